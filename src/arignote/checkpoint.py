@@ -10,7 +10,8 @@ writes the manifest and renames the folder. So a power failure never leaves a ch
 complete and is not.
 
 A state is nested dicts, lists, tuples, plain values and tensors. Its tensors are stored as
-safetensors, the structure around them as JSON in the file's metadata. Nothing is pickled.
+safetensors, the structure around them as JSON in the file's metadata, with a checksum for the
+copies in memory, which have no manifest. Nothing is pickled.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from typing import IO, Any
 import safetensors
 import safetensors.torch
 import torch
+import xxhash
 from torch.utils.dlpack import from_dlpack
 
 from arignote.comm.base import Communicator
@@ -36,7 +38,7 @@ from arignote.files import file_sha256, flush, read_bytes
 FOLDER = "checkpoints"
 WEIGHTS, COMMON = "weights.safetensors", "common.safetensors"
 MANIFEST, BEST = "manifest.json", "best.json"
-_STRUCTURE = "structure"
+_STRUCTURE, _CHECKSUM = "structure", "xxh3"
 _UNREADABLE = (OSError, ValueError, KeyError, TypeError, RecursionError)
 """What reading a damaged JSON file may raise."""
 
@@ -252,12 +254,20 @@ def weights_sha256(tensors: Mapping[str, torch.Tensor]) -> str:
 
     It covers name, dtype, shape and row-major content of each tensor, sorted by name.
     """
-    digest = hashlib.sha256()
+    return _digest(tensors, hashlib.sha256())
+
+
+def _checksum(tensors: Mapping[str, torch.Tensor], structure: str) -> str:
+    """A digest of a packed state that takes no longer than reading it from memory."""
+    return _digest(tensors, xxhash.xxh3_64(structure.encode()))
+
+
+def _digest(tensors: Mapping[str, torch.Tensor], digest: Any) -> str:
     for name in sorted(tensors):
         tensor = tensors[name].detach().cpu().contiguous()
         digest.update(f"{name} {tensor.dtype} {tuple(tensor.shape)}\n".encode())
-        digest.update(tensor.flatten().view(torch.uint8).numpy().tobytes())
-    return digest.hexdigest()
+        digest.update(tensor.flatten().view(torch.uint8).numpy())
+    return str(digest.hexdigest())
 
 
 def pack(state: Any) -> tuple[dict[str, torch.Tensor], str]:
@@ -316,7 +326,8 @@ def save_state(path: Path, state: Any) -> None:
 def write_state(file: IO[bytes], state: Any) -> None:
     """Write `state` to an open file; safetensors' own functions would copy all tensors first."""
     tensors, structure = pack(state)
-    header: dict[str, Any] = {"__metadata__": {_STRUCTURE: structure}}
+    metadata = {_STRUCTURE: structure, _CHECKSUM: _checksum(tensors, structure)}
+    header: dict[str, Any] = {"__metadata__": metadata}
     end = 0
     for key, tensor in tensors.items():
         begin, end = end, end + tensor.nbytes
@@ -342,12 +353,16 @@ def load_state(path: Path) -> Any:
     """Read what `save_state` wrote.
 
     Raises:
-        CheckpointError: the file holds something else.
+        CheckpointError: the file is damaged, or holds something else.
     """
     try:
         with safetensors.safe_open(path, framework="pt") as file:
             # Copied, because the tensors are mapped from a file that may be deleted.
             tensors = {key: file.get_tensor(key).clone() for key in file.keys()}  # noqa: SIM118
-            return _unpack(json.loads(file.metadata()[_STRUCTURE]), tensors)
+            metadata = file.metadata()
+        structure = metadata[_STRUCTURE]
+        if _CHECKSUM in metadata and metadata[_CHECKSUM] != _checksum(tensors, structure):
+            raise CheckpointError(f"{path} is damaged: its checksum does not match")
+        return _unpack(json.loads(structure), tensors)
     except (safetensors.SafetensorError, ValueError, KeyError, TypeError, RecursionError) as error:
         raise CheckpointError(f"{path} holds nothing that Arignote saved ({error!r})") from None

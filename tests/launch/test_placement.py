@@ -170,3 +170,13 @@ def test_gpus_of_this_machine(monkeypatch):
     # AMD GPUs cannot be counted without torch.
     monkeypatch.setattr(placement, "count_gpus", lambda: None)
     assert place(Launch(workers=1, devices=["cuda:3"])).workers == 1
+
+
+def test_spares_stay_free():
+    layer = launch_layer({"hosts": "a:2,b:2,c:2", "spares": 2})
+    placement = place(Launch(**layer), has_servers=True)
+    assert (placement.workers, placement.servers) == (4, 0)
+    with pytest.raises(UserError, match="beside 3 workers the hosts have 1 free slot: add hosts"):
+        launch_layer({"hosts": "a:2,b:2", "workers": 3, "spares": 2})
+    with pytest.raises(UserError, match="name several with --hosts"):
+        launch_layer({"workers": 2, "spares": 1})

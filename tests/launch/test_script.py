@@ -35,7 +35,8 @@ def test_a_killed_script(tmp_path):
         run(tmp_path, f"{loads}; import os; os.kill(os.getpid(), 9)")
 
 
-def test_a_script_on_other_hosts_starts_again(tmp_path, capsys):
+@pytest.mark.parametrize("here", [False, True], ids=["on other hosts", "before it has joined"])
+def test_a_killed_script_starts_again(tmp_path, capsys, here):
     script = tmp_path / "script.py"
     script.write_text(
         "import os, pathlib\n"
@@ -44,7 +45,7 @@ def test_a_script_on_other_hosts_starts_again(tmp_path, capsys):
         "else: os.kill(os.getpid(), 9)"
     )
     settings = Launch(restarts=1)
-    launched = replace(prepare(settings, [sys.executable, str(script)]), here=False)
+    launched = replace(prepare(settings, [sys.executable, str(script)]), here=here)
     assert run_script(settings, launched) == 0
     assert capsys.readouterr().out == "finished\n"
 

@@ -88,10 +88,9 @@ def test_a_killed_worker_leaves_no_loaders(
     process.communicate(timeout=60)
     assert process.returncode
     wait_until(lambda: not any(p.is_running() for p in family), 10, "the loaders are gone")
-    # MPI's own segments are not ours to delete.
-    of_mpi = ("sm_segment.", "mpich_shm_", "vader_segment.")
-    left = {path.name for path in set(shared.iterdir()) - before}
-    assert {name for name in left if not name.startswith(of_mpi)} == set()
+    # Some may belong to a test that runs at the same time.
+    left = set(shared.iterdir()) - before
+    wait_until(lambda: not any(path.exists() for path in left), 60, f"{left} are gone")
 
 
 @pytest.mark.slow

@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+import os
 import re
+import signal
+import time
+from pathlib import Path
 from typing import Any
 
 import pytest
+
+from arignote.recorder.events import read_events
 
 SHORT = ("--epochs", "5")
 SCRIPT = """
@@ -70,3 +76,39 @@ def test_a_script_that_cannot_load_does_not_start_again(cli: Any) -> None:
     (cli.folder / "mine.py").write_text(SCRIPT.format(load="if False else 0"))
     killed = cli("run", "-n", "2", "--restarts", "1", "mine.py", "kill", code=1)
     assert "--restarts needs a script that calls arignote.load" in killed.err
+
+
+def test_a_single_worker_starts_again_too(cli: Any) -> None:
+    once = "import os\nif not os.path.exists('x'): os.mkdir('x'); os.kill(os.getpid(), 9)\nprint(1)"
+    (cli.folder / "mine.py").write_text(once)
+    assert cli("run", "-n", "1", "--restarts", "1", "mine.py").out == "1\n"
+
+
+@pytest.mark.slow
+def test_workers_that_die_as_they_join_leave_no_shared_memory(cli: Any) -> None:
+    (cli.folder / "mine.py").write_text(
+        "import os\nfrom mpi4py import MPI\n"
+        "open('maps', 'a').write(open('/proc/self/maps').read())\nos.kill(os.getppid(), 9)"
+    )
+    cli("run", "-n", "2", "mine.py", code=1)
+    segments = re.findall(r"/dev/shm/\S+", (cli.folder / "maps").read_text())
+    assert segments
+    assert not any(Path(segment).exists() for segment in segments)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seconds", [0.0, 0.3])
+def test_ctrl_c_just_after_a_death_saves_the_state_in_memory(
+    cli: Any, wait_until: Any, seconds: float
+) -> None:
+    endless = ("--epochs", "100000", "--set", "checkpoint.every_epochs=0")
+    with cli.start("train", "digits-mlp", "-n", "2", "--out", "run", *endless) as process:
+        run = cli.folder / "run"
+        wait_until(lambda: any(e["event"] == "epoch" for e in read_events(run)), 60, "an epoch")
+        os.kill(read_events(run)[0]["peers"][1]["pid"], signal.SIGKILL)
+        time.sleep(seconds)
+        process.send_signal(signal.SIGINT)
+        errors = process.communicate(timeout=60)[1]
+    saved = re.search(r"stopped by SIGINT, saved at step (\d+)", errors)
+    assert saved, errors
+    assert int(saved[1]) > 11

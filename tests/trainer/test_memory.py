@@ -103,6 +103,17 @@ def test_after_a_restart_synchronous_rules_give_the_same_bits(train: Any, rule: 
     assert again.sha == straight.sha
 
 
+def test_a_copy_with_a_flipped_bit_is_not_used(train: Any, files: Any) -> None:
+    straight = train(2, SMALL, folder="straight")
+    train(2, SMALL | {"train.steps": 14})
+    file = max(files[0], key=lambda file: os.fstat(file).st_size)
+    middle = os.fstat(file).st_size // 2
+    os.pwrite(file, bytes([os.pread(file, 1, middle)[0] ^ 1]), middle)
+    again = train(2, SMALL, recover=True)
+    assert resumed(again) == []
+    assert again.sha == straight.sha
+
+
 def conserved(rule: Any, replica: Any) -> list[torch.Tensor]:
     """This worker's share of the sums over all workers and servers that only gradients change."""
     x = replica.parameters[0].clone()

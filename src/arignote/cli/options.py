@@ -44,6 +44,9 @@ _PLACEMENT = (
         "--restarts", type=int, metavar="N", help="How often to go on after a worker has died."
     ),
     click.option(
+        "--spares", type=click.IntRange(0), metavar="K", help="Slots to keep free for a lost host."
+    ),
+    click.option(
         "--min-workers", type=int, metavar="M", help="Go on with so many if a host is lost."
     ),
     click.option("--dry-run", is_flag=True, help="Print the command that would start the workers."),

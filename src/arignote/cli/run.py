@@ -47,7 +47,7 @@ def run(script: str, arguments: tuple[str, ...], dry_run: bool, **given: Any) ->
     if dry_run:
         click.echo(launched.shell())
         return 0
-    if not launched.flavor.has_launcher:
+    if not launched.flavor.has_launcher and not settings.restarts:
         # One worker needs no launcher: terminal, debugger and exit code are the script's own.
         sys.stdout.flush()
         os.execve(command[0], command, launched.environment)

@@ -11,7 +11,7 @@ import click
 
 from arignote.cli.train import RUNS_FOLDER, run_name, settings_of, train
 
-_DECIDED_BY_SLURM = ("hosts", "hostfile", "resume", "auto_resume", "dry_run")
+_DECIDED_BY_SLURM = ("spares", "hosts", "hostfile", "resume", "auto_resume", "dry_run")
 """Options of `train` that Slurm or the script decides on."""
 _WRITTEN_OTHERWISE = ("model", "workers", "out")
 """Options of `train` that the script contains in another form."""

@@ -2,12 +2,14 @@
 
 MPICH and Open MPI delete their segments in /dev/shm at the end of a run. Killed workers never get
 there, and after a few crashes the host's memory is full. So the launcher notes which segments its
-workers map, and removes those that are left after all processes have ended. All other files are in
-the run's control folder.
+workers map, and removes those that are left after all processes have ended. That misses a worker
+that is killed as it starts, so on one host Open MPI gets a folder of its own there. All other files
+are in the run's control folder.
 """
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 from collections.abc import Iterable
 from contextlib import suppress
@@ -18,6 +20,7 @@ from arignote.control import CONTROL_VARIABLE
 _NAMES = ("mpich_shm_", "sm_segment.", "vader_segment.")
 """How MPIs name their segments; no other file is touched."""
 _SHARED = Path("/dev/shm")
+_FOLDER_VARIABLE = "OMPI_MCA_btl_sm_backing_directory"
 _AFTER_DEATH = f"""
 while read -r segment; do set -- "$@" "$segment"; done
 # Here the launcher has been killed. Its mpirun and workers need a moment to end; forked ones do not
@@ -45,18 +48,26 @@ class Leftovers:
     """The segments of one run, and a shell that removes them if this process is killed.
 
     The shell reads their names from a pipe that only this process keeps open.
+
+    Attributes:
+        variables: tell Open MPI to put its segments into a folder that exists on this host only.
     """
 
     def __init__(self, control_folder: Path) -> None:
         self._segments: set[Path] = set()
+        self._folder = _SHARED / f"{control_folder.name}-segments"
         self._shell = subprocess.Popen(
-            ["/bin/sh", "-c", _AFTER_DEATH, "sh", str(control_folder)],
+            ["/bin/sh", "-c", _AFTER_DEATH, "sh", str(control_folder), str(self._folder)],
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
             text=True,
             start_new_session=True,
         )
+        self.variables: dict[str, str] = {}
+        with suppress(OSError):
+            self._folder.mkdir(mode=0o700)
+            self.variables = {_FOLDER_VARIABLE: str(self._folder)}
 
     def note(self, pids: Iterable[int]) -> None:
         """Add the segments that these processes map now."""
@@ -72,6 +83,7 @@ class Leftovers:
         self._shell.kill()
         with suppress(BrokenPipeError):
             self._shell.communicate()
+        shutil.rmtree(self._folder, ignore_errors=True)
         for segment in self._segments:
             with suppress(OSError):
                 segment.unlink(missing_ok=True)

@@ -62,7 +62,7 @@ def launch_layer(options: Mapping[str, Any]) -> dict[str, Any]:
         options: by name; those of `where_options` and `devices_option` count if they are there.
 
     Raises:
-        UserError: a device or host cannot be parsed, or hosts are named twice.
+        UserError: a device or host cannot be parsed, hosts are named twice, or spares have no room.
     """
     workers, per_node = options.get("workers"), options.get("per_node")
     hosts, hostfile, devices = (options.get(name) for name in ("hosts", "hostfile", "devices"))
@@ -88,9 +88,22 @@ def launch_layer(options: Mapping[str, Any]) -> dict[str, Any]:
         allocation = None if named else find_allocation()
         nodes = len(named or (allocation.hosts if allocation else ())) or 1
         layer["workers"] = per_node * nodes
+    spares = options.get("spares") or 0
+    slots = sum(host.slots for host in named) - layer.get("servers", 0)
     if named:
-        slots = sum(host.slots for host in named)
-        layer.setdefault("workers", max(1, slots - layer.get("servers", 0)))
+        layer.setdefault("workers", max(1, slots - spares))
+    if spares:
+        if len(named) < 2:
+            raise UserError("--spares replace a lost host: name several with --hosts or --hostfile")
+        free = max(0, slots - layer["workers"])
+        if free < spares:
+            raise UserError(
+                f"--spares {spares}, but beside {_count(layer['workers'], 'worker')} the hosts "
+                f"have {_count(free, 'free slot')}: add hosts, or use fewer workers or spares"
+            )
+        if free == spares:
+            # By default a parameter server would take a free slot.
+            layer.setdefault("servers", 0)
     return layer
 
 

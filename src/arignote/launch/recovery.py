@@ -127,22 +127,32 @@ class Recovery:
         self._repeats = 0
         """How often in a row the workers have failed without getting further than that."""
 
+    @property
+    def has_trained(self) -> bool:
+        """Whether earlier workers have trained, and so may have left a state in memory."""
+        return self._step >= 0
+
     def next_settings(self, outcome: Outcome, settings: Launch) -> Launch | None:
         """The settings with which the workers start again; None if the run is over.
 
-        It is over if it has finished or was asked to stop, if the user made a mistake, or if the
+        It is over if it has finished or stopped, if the user made a mistake, or if the
         workers fail again and again without getting any further.
 
         Raises:
             ArignoteError: a host is lost, and too few workers would be left.
         """
         begun = self._display.begun
-        if outcome.asked_to_stop or self._display.ended or not self._restarts_left:
+        if outcome.cut_short or self._display.ended or not self._restarts_left:
             return None
+        if outcome.asked_to_stop:
+            if outcome.death is None:
+                return None
+            # One last start, which saves the state in memory.
+            self._restarts_left = 1
         if outcome.report is not None and not self._may_pass(outcome.report):
             return None
         # If a run cannot begin, it rarely helps to try again.
-        if begun is None and self._step < 0 and (outcome.death is None or self._repeats > 1):
+        if begun is None and not self.has_trained and (outcome.death is None or self._repeats > 1):
             return None
         step = self._step if begun is None else int(begun["steps"])
         self._repeats = self._repeats + 1 if step == self._step else 0
@@ -171,4 +181,4 @@ class Recovery:
         if report.expected:
             return report.may_pass
         same, self._last_error = report.message == self._last_error, report.message
-        return not same and (self._display.stepped or self._step >= 0)
+        return not same and (self._display.stepped or self.has_trained)

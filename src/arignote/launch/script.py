@@ -46,16 +46,19 @@ def run_script(settings: Launch, launched: Launched) -> int:
         ArignoteError: a worker failed.
     """
     check_hosts(settings, launched.forwarded)
-    screen = _Plain()
+    screen, loads = _Plain(), False
     for left in range(settings.restarts or 0, -1, -1):
         outcome = Supervisor(launched, settings, screen, script=True).run()
         lost = outcome.report.may_pass if outcome.report else outcome.death is not None
         if not left or outcome.asked_to_stop or not lost:
             break
         why = reason(outcome, None, settings)
-        # Calls on other hosts are not seen here.
-        if launched.here and not outcome.loaded:
-            raise failed(f"{why}; --restarts needs a script that calls arignote.load")
+        loads = loads or outcome.loaded
+        # Calls on other hosts are not seen here. Before all have joined, nothing can be lost.
+        if launched.here and outcome.joined and not loads:
+            raise failed(
+                f"{why}; --restarts needs a script that calls arignote.load, and this one had not"
+            )
         screen.line(f"arignote: {why}; the script starts again", error=True)
     if outcome.asked_to_stop:
         # 0: the script noticed the request and stopped by itself.

@@ -35,7 +35,7 @@ _AFTER_END_SECONDS = 30.0
 _LOOK_SECONDS = 0.5
 _TERMINATE_SECONDS = 1.5
 _KILLED = 128 + signal.SIGKILL
-_LATE = "not all workers have joined"
+_LATE, _ASKED, _ASKED_AGAIN = "not all workers have joined", "asked to stop", "asked again"
 
 
 @dataclass
@@ -53,10 +53,12 @@ class Outcome:
     """The workers did not all join in time."""
     missing: str = ""
     """Those that have not begun to join, as in `worker 1, worker 3`, if all run on this host."""
+    cut_short: bool = False
+    """Whether the launcher killed the workers because it was asked to stop."""
     loaded: bool = False
     """Whether a worker on this host has called `arignote.load`."""
     joined: bool = False
-    """Whether the run's events name these workers."""
+    """Whether all workers had joined; then the run's events name them."""
     ended_at: float = 0.0
     """When the first process was seen to have ended, in seconds since 1970."""
 
@@ -89,6 +91,8 @@ class Supervisor:
         asked: the list of an enclosing `stop_signals`.
         fork_server: the process id of this host's fork server, if it can be watched. The workers
             are its descendants, not mpirun's.
+        recovers: the workers go on from a state that is only in memory, so a request to stop lets
+            them start and save it.
     """
 
     def __init__(
@@ -101,7 +105,9 @@ class Supervisor:
         must_leave: Callable[[], bool] = lambda: False,
         asked: list[int] | None = None,
         fork_server: int | None = None,
+        recovers: bool = False,
     ) -> None:
+        self._recovers = recovers
         self._fork_server = fork_server
         self._launched = launched
         self._settings = settings
@@ -130,6 +136,8 @@ class Supervisor:
             control.offer_terminal(folder)
         environment = self._launched.environment
         on_one_host = self._launched.local_processes > 0
+        if on_one_host:
+            environment = self._leftovers.variables | environment
         added = control.variables(str(folder), environment, on_one_host=on_one_host)
         process = subprocess.Popen(
             self._launched.argv,
@@ -148,7 +156,7 @@ class Supervisor:
         for pump in pumps:
             pump.start()
         try:
-            overdue = self._watch(process, folder)
+            why = self._watch(process, folder)
         finally:
             ended_at, by_itself = time.time(), process.poll() is not None
             self._end_all(process)
@@ -157,8 +165,11 @@ class Supervisor:
         if process.stdin is not None:
             process.stdin.close()
         self._screen.refresh()
-        outcome = self._outcome(process.returncode, folder, overdue=overdue, by_itself=by_itself)
-        outcome.ended_at, outcome.joined = ended_at, self._screen.joined
+        outcome = self._outcome(
+            process.returncode, folder, overdue=why == _LATE, by_itself=by_itself
+        )
+        outcome.ended_at, outcome.cut_short = ended_at, why in (_ASKED, _ASKED_AGAIN)
+        outcome.joined = (folder / control.JOINED).exists() if self._script else self._screen.joined
         outcome.loaded = (folder / control.LOADED).exists()
         return outcome
 
@@ -173,8 +184,8 @@ class Supervisor:
         with stream:
             self._output.read(stream, error)
 
-    def _watch(self, process: subprocess.Popen[bytes], folder: Path) -> bool:
-        """Wait until the process ends or must be ended; True if workers did not join in time."""
+    def _watch(self, process: subprocess.Popen[bytes], folder: Path) -> str:
+        """Wait until the process ends, or return why it must be ended."""
         forwarded, joined, look_again = 0, False, 0.0
         since: dict[str, float] = {}  # when each reason to end the processes was first seen
         while process.poll() is None:
@@ -202,19 +213,20 @@ class Supervisor:
             since = {reason: since.get(reason, now) for reason in reasons}
             for reason, seconds in reasons.items():
                 if now - since[reason] >= seconds:
-                    return reason == _LATE
-        return False
+                    return reason
+        return ""
 
     def _reasons_to_end(self, folder: Path, joined: bool, asked_again: bool) -> dict[str, float]:
         """Why the processes must end; for each reason, how many seconds they have left."""
         here = self._launched.local_processes > 0
         to_clean_up = _AFTER_FAILURE_HERE_SECONDS if here else _AFTER_FAILURE_SECONDS
         joining = not joined and (not self._script or any(folder.glob(control.joining("*"))))
+        can_save = joined or (self._recovers and len(self._asked) == 1)
         reasons = {
             "a worker died": (any(folder.glob(f"{control.DIED}*")), 0.0),
             "MPI launcher reports it": (self._launched.flavor.has_failed(self._output.noise), 0.0),
-            "asked to stop": (bool(self._asked), self._settings.grace_seconds if joined else 0.0),
-            "asked again": (asked_again, 0.0),
+            _ASKED: (bool(self._asked), self._settings.grace_seconds if can_save else 0.0),
+            _ASKED_AGAIN: (asked_again, 0.0),
             # The MPI launcher's own clean-up hangs if a process is stopped (SIGSTOP).
             "a worker failed": ((folder / failure.FAILURE_FILE).exists(), to_clean_up),
             # If the link to another host is cut, mpirun ends those here, and then hangs.
@@ -274,7 +286,8 @@ class Supervisor:
         if death is None and returncode < 0 and by_itself and not self._asked:
             death = Death(-returncode, launcher=flavor.has_launcher)
         # If a worker is killed at once, Open MPI's exit code is all that says so.
-        quietly = not (self._script or self._asked or report) and returncode == _KILLED
+        own_code = self._script and (folder / control.JOINED).exists()
+        quietly = not (own_code or self._asked or report) and returncode == _KILLED
         if death is None and quietly:
             death = Death(signal.SIGKILL)
         if death is None and not (self._workers_left or by_itself or self._screen.ended):

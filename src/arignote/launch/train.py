@@ -68,6 +68,7 @@ def train(settings: Settings, run_folder: Path, *, resume: bool, again: bool = F
                         must_leave=resizer.must_stop,
                         asked=asked,
                         fork_server=server.ensure(launched),
+                        recovers=recovery.has_trained,
                     ).run()
                     resized, before = resizer.goes_on(outcome), settings.launch
                     if not resized:

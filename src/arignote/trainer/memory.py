@@ -288,7 +288,7 @@ def _copies(rank: int) -> dict[int, tuple[int, _Copy]]:
     found = {}
     # A worker does not inherit files that were created after it was forked.
     for turn, file in enumerate(_files.get(rank, ())):
-        # Empty, or the worker died while it wrote.
+        # Empty or damaged, or the worker died while it wrote.
         with suppress(CheckpointError):
             step, *state, backups = load_state(_path(file))
             found[int(step)] = turn, _Copy(State(*state), backups)
