@@ -279,25 +279,26 @@ def pack(state: Any) -> tuple[dict[str, torch.Tensor], str]:
         TypeError: it holds something else than containers, plain values and tensors.
     """
     tensors: dict[str, torch.Tensor] = {}
+    return tensors, json.dumps(_pack(state, tensors))
 
-    def walk(value: Any) -> Any:
-        if hasattr(value, "__dlpack__") and not isinstance(value, torch.Tensor):
-            value = from_dlpack(value)
-        if isinstance(value, torch.Tensor):
-            key = str(len(tensors))
-            tensors[key] = value.detach().cpu().contiguous()
-            return {"tensor": key}
-        if isinstance(value, dict):
-            # As pairs: JSON would turn the integer keys of an optimizer into text.
-            return {"dict": [[walk(key), walk(item)] for key, item in value.items()]}
-        if isinstance(value, (list, tuple)):
-            kind = "tuple" if isinstance(value, tuple) else "list"
-            return {kind: [walk(item) for item in value]}
-        if value is None or isinstance(value, (bool, int, float, str)):
-            return value
-        raise TypeError(f"a checkpoint cannot hold a {type(value).__name__}: {value!r}")
 
-    return tensors, json.dumps(walk(state))
+def _pack(value: Any, tensors: dict[str, torch.Tensor]) -> Any:
+    # Not a closure: a recursive one is a reference cycle, which would keep all tensors alive.
+    if hasattr(value, "__dlpack__") and not isinstance(value, torch.Tensor):
+        value = from_dlpack(value)
+    if isinstance(value, torch.Tensor):
+        key = str(len(tensors))
+        tensors[key] = value.detach().cpu().contiguous()
+        return {"tensor": key}
+    if isinstance(value, dict):
+        # As pairs: JSON would turn the integer keys of an optimizer into text.
+        return {"dict": [[_pack(part, tensors) for part in pair] for pair in value.items()]}
+    if isinstance(value, (list, tuple)):
+        kind = "tuple" if isinstance(value, tuple) else "list"
+        return {kind: [_pack(item, tensors) for item in value]}
+    if value is None or isinstance(value, (bool, int, float, str)):
+        return value
+    raise TypeError(f"a checkpoint cannot hold a {type(value).__name__}: {value!r}")
 
 
 def _unpack(value: Any, tensors: Mapping[str, torch.Tensor]) -> Any:

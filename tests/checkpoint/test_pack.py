@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import gc
+import weakref
 from pathlib import Path
 
 import numpy as np
 import pytest
 import torch
 
-from arignote.checkpoint import load_state, save_state, weights_sha256
+from arignote.checkpoint import load_state, pack, save_state, weights_sha256
 from arignote.files import file_sha256
 
 
@@ -57,3 +59,12 @@ def test_weights_digest() -> None:
 def test_file_digest(tmp_path: Path) -> None:
     (tmp_path / "x").write_bytes(b"abc")
     assert file_sha256(tmp_path / "x").startswith("ba7816bf8f01cfea414140de5dae2223")
+
+
+def test_packed_tensors_are_freed_without_the_garbage_collector() -> None:
+    gc.disable()
+    try:
+        tensor = weakref.ref(pack([torch.ones(3)])[0]["0"])
+        assert tensor() is None
+    finally:
+        gc.enable()

@@ -134,6 +134,16 @@ class Communicator(ABC):
         start them and wait for them in the same order.
         """
 
+    def barrier(self, what: str) -> None:
+        """Wait for all workers, at the end of a collective that all are known to have begun.
+
+        Unlike `allreduce_scalars`, it need not notice workers that make another call.
+
+        Raises:
+            LostWorkerError: a worker did not arrive within `timeout_seconds`.
+        """
+        self.allreduce_scalars([], what)
+
     @abstractmethod
     def allreduce_(self, vector: torch.Tensor, what: str) -> None:
         """Replace `vector` (1-D, contiguous) by the sum of all workers' vectors.

@@ -110,6 +110,10 @@ class MPICommunicator(Communicator):
         """See `Communicator.allreduce_scalars`; also sends a checksum of `call`."""
         return self._begin(_checksum(call or what), values).wait(what)
 
+    def barrier(self, what: str) -> None:
+        if not self._poll(self._comm.Ibarrier().Test, what):
+            self._name_missing(what)
+
     def _begin(self, kind: float, values: Sequence[float]) -> _Scalars:
         # Arrays of Python's own are made faster than NumPy's.
         mine = array("d", (kind, *values, *_PADDING[len(values) :]))

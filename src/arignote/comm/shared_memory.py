@@ -141,6 +141,7 @@ class SharedRows:
         self._rows = flat.view(count, -1)
         self.own = self._rows[comm.rank % count, :elements]
         """This worker's row, shape (elements,)."""
+        self._address, self._dtype = self.own.data_ptr(), dtype
 
     @cached_property
     def rows(self) -> npt.NDArray[np.generic]:
@@ -157,9 +158,9 @@ class SharedRows:
 
     def offset(self, vector: torch.Tensor) -> int | None:
         """Index of the start of `vector` in this worker's row; None if it is not in it."""
-        start = vector.data_ptr() - self.own.data_ptr()
-        inside = 0 <= start < self._row_bytes and vector.dtype == self.own.dtype
-        return start // vector.element_size() if inside else None
+        start = vector.data_ptr() - self._address
+        inside = 0 <= start < self._row_bytes and vector.dtype == self._dtype
+        return start // self._dtype.itemsize if inside else None
 
 
 class CommonVector:

@@ -141,10 +141,12 @@ class Exchange:
         self.apply_weight(vector, weight, what)
         is_double = vector.dtype == torch.float64 and self.codec.lossless
         dtype = torch.float64 if is_double else torch.float32
-        if vector.device.type not in self.route.devices:
+        # For short vectors, `device` and `to` would take as long as the exchange.
+        if ("cpu" if vector.is_cpu else vector.device.type) not in self.route.devices:
             return self._through_host(vector, dtype, what)
-        carried = vector.to(dtype)  # `vector` itself, if it has this dtype.
-        wire_bytes = self._carry(carried, self._key(vector), what)
+        carried = vector if vector.dtype == dtype else vector.to(dtype)
+        key = "no state" if self.codec.lossless else self._key(vector)
+        wire_bytes = self._carry(carried, key, what)
         if carried is not vector:
             vector.copy_(carried)
         return wire_bytes

@@ -158,6 +158,7 @@ def update(
     state: dict[str, Any],
     rows: Any,
     start: int,
+    factor: float = 1.0,
 ) -> None:
     """Update `tensor` and its `state` as `kind` does, with the mean of `rows` as its gradient.
 
@@ -166,9 +167,10 @@ def update(
         tensor: 1-D, on the CPU, in float32 or float64.
         rows: the gradients of the workers, of shape (workers, elements); contiguous.
         start: where that of `tensor` begins in a row.
+        factor: multiplies the mean, to clip it.
     """
     weights = tensor.detach().numpy()
-    rounded, scale = partial(_rounded, weights.dtype), 1 / len(rows)
+    rounded, scale = partial(_rounded, weights.dtype), factor / len(rows)
     rate, decay = float(group["lr"]), float(group["weight_decay"])
     if kind is torch.optim.SGD:
         momentum = float(group["momentum"])
@@ -188,8 +190,8 @@ def update(
     decoupled = kind is torch.optim.AdamW or group.get("decoupled_weight_decay", False)
     weight = weights.dtype.type(1 - beta1)
     first, second = state["exp_avg"].numpy(), state["exp_avg_sq"].numpy()
-    factor = 1 - rate * decay if decoupled else decay
-    numbers = rounded(scale, factor, weight, 1 - weight, beta2, 1 - beta2)
+    shrink = 1 - rate * decay if decoupled else decay
+    numbers = rounded(scale, shrink, weight, 1 - weight, beta2, 1 - beta2)
     _adam(rows, start, weights, first, second, decoupled, numbers)
     # Torch's square root is not always the nearest number, so it must be torch's.
     root = state["exp_avg_sq"].sqrt().numpy()

@@ -138,11 +138,12 @@ class ShardedOptimizer:
         """Whether `step` can average the gradients of all workers itself."""
         return bool(self._shards.rows) and self._in_one_pass
 
-    def step(self, *, average: bool = False) -> None:
+    def step(self, *, average: bool = False, factor: float = 1.0) -> None:
         """One update of this worker's slices, with the current hyperparameters.
 
         Args:
             average: the gradients are not averaged yet.
+            factor: multiplies gradients that are averaged already.
         """
         # torch's schedulers check this flag, and warn if the optimizer has not stepped.
         self.optimizer._opt_called = True  # type: ignore[attr-defined]
@@ -156,11 +157,13 @@ class ShardedOptimizer:
         for common, own_slice in zip(self._shards.common, self._shards.slices, strict=False):
             common.publish(own_slice)
         if self._in_one_pass:
-            self._update_in_one_pass(average)
-        else:
-            self._own.step()
+            self._update_in_one_pass(average, factor)
+            return
+        for part in self._own_gradients() if factor != 1 else ():
+            part.mul_(factor)
+        self._own.step()
 
-    def _update_in_one_pass(self, average: bool) -> None:
+    def _update_in_one_pass(self, average: bool, factor: float) -> None:
         for group, pieces in zip(self.optimizer.param_groups, self._groups, strict=True):
             for tensor, _, _, vector, start in pieces:
                 if average and vector is not None:
@@ -169,16 +172,18 @@ class ShardedOptimizer:
                     assert tensor.grad is not None
                     rows, start = tensor.grad.numpy()[None], 0
                 state = self._own.state[tensor]
-                one_pass.update(type(self.optimizer), group, tensor, state, rows, start)
+                one_pass.update(type(self.optimizer), group, tensor, state, rows, start, factor)
 
-    def clip_gradients(self, max_norm: float) -> None:
-        """Do the same as torch.nn.utils.clip_grad_norm_, with the norm in float64; collective."""
-        own = [v[part] for v, part in zip(self._gradients, self._shards.slices, strict=True)]
+    def _own_gradients(self) -> list[torch.Tensor]:
+        return [v[part] for v, part in zip(self._gradients, self._shards.slices, strict=True)]
+
+    def clipping_factor(self, max_norm: float) -> float:
+        """The factor of torch.nn.utils.clip_grad_norm_, with the norm in float64; collective."""
+        own = self._own_gradients()
         norms = [float(torch.linalg.vector_norm(part, dtype=torch.float64)) for part in own]
         norm = math.sqrt(self._shards.allreduce(math.fsum(n**2 for n in norms)))
-        for part in own:
-            # This order of arguments keeps NaN.
-            part.mul_(min(max_norm / (norm + 1e-6), 1.0))
+        # This order of arguments keeps NaN.
+        return min(max_norm / (norm + 1e-6), 1.0)
 
     def state_dict(self) -> dict[str, Any]:
         """The state of all slices, in the format of the user's optimizer; collective.
@@ -200,7 +205,7 @@ class ShardedOptimizer:
                     state[index] = {
                         key: copy.deepcopy(value)
                         if key in _SCALARS
-                        else flat[key][number][part].view(parameter.shape).clone()
+                        else flat[key][number][part].view(parameter.shape)
                         for key, value in dummy.items()
                     }
                 index += 1

@@ -27,6 +27,7 @@ from arignote.frameworks.base import (
     lay_out,
     shapes_of,
 )
+from arignote.frameworks.direct_gradients import DirectGradients
 from arignote.frameworks.sharded import ShardedOptimizer, is_elementwise
 
 _LARGE = 1 << 16
@@ -124,7 +125,9 @@ def _copy_gradient(parameter: torch.Tensor, view: torch.Tensor) -> None:
     alike = gradient.stride() == view.stride() or (
         gradient.is_contiguous() and view.is_contiguous()
     )
-    if plain and gradient.dtype == view.dtype and alike:
+    if gradient.data_ptr() == view.data_ptr() and alike:
+        pass  # Backward has computed it there: see `direct_gradients`.
+    elif plain and gradient.dtype == view.dtype and alike:
         # Faster than torch's copy, which first reads the memory that it overwrites.
         np.copyto(view.detach().numpy(), gradient.detach().numpy())
     else:
@@ -259,6 +262,7 @@ class TorchReplica(BaseModuleReplica):
         ]
         self.flat_gradients = FlatGradients(self.trained, allocate)
         self.gradients = self.flat_gradients.vectors
+        self.direct_gradients = DirectGradients(module, self.flat_gradients.places)
         self._shard: ShardedOptimizer | None = None
 
     @property
@@ -302,9 +306,8 @@ class TorchReplica(BaseModuleReplica):
     def update(self) -> None:
         """Unscale and clip the gradients, then run the optimizer, or its shard."""
         if self._shard is not None:
-            if self._clip_norm:
-                self._shard.clip_gradients(self._clip_norm)
-            self._shard.step(average=self.update_averages)
+            factor = self._shard.clipping_factor(self._clip_norm) if self._clip_norm else 1.0
+            self._shard.step(average=self.update_averages, factor=factor)
             return
         if self.scaler is not None:
             self.scaler.unscale_(self.optimizer)

@@ -155,7 +155,8 @@ class TorchTask(Task):
         if not self.replica.module.training:
             self.replica.module.train()
         self.replica.zero_grad()
-        loss = self._forward_backward(batch) if samples else self._train_on_nothing(batch)
+        with self.replica.direct_gradients.installed():
+            loss = self._forward_backward(batch) if samples else self._train_on_nothing(batch)
         self.replica.take_replaced()
         self._report_bad_input(loss, batch, request)
         recorder.train_error(recorder.steps, loss, self._error(batch.targets, 1), samples)
@@ -175,9 +176,10 @@ class TorchTask(Task):
                 f"{type(self.model).__name__}.loss returned {what}: expected a tensor of one "
                 "element that depends on the parameters"
             )
-        scaler = self.replica.scaler
         if len(batch.inputs):  # Else `_train_on_nothing` drops the gradients: send none of them.
             self.replica.begin(float(len(batch.inputs)))
+        self.replica.direct_gradients.assign(loss)
+        scaler = self.replica.scaler
         (loss if scaler is None else scaler.scale(loss)).backward()  # type: ignore[no-untyped-call]
         return float(loss.detach())
 

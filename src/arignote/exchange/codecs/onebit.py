@@ -12,7 +12,8 @@ those with small ones; and sign(0) is +1, which error feedback corrects.
 A block whose scale is not finite decodes to NaN, and its error is reset to zero.
 
 Bit b of a block's word w is the sign of element b W + w, where W is the number of words in the
-block. So a loop over w packs W elements at once, and vectorizes.
+block. So a loop over w packs W elements at once, and vectorizes. Indices are unsigned, because
+the check for negative ones would prevent that.
 """
 
 from __future__ import annotations
@@ -62,25 +63,24 @@ def pack(error: Floats, scale: np.float32, words: Any) -> None:
     """words <- signs of a block; error <- error - scale * sign."""
     words[:] = 0
     size, count = np.float32(scale).view(np.uint32), words.size
-    for bit in range(-(-error.size // count)):
-        row = error[bit * count : min(error.size, bit * count + count)]
-        shift = np.uint32(31 - bit)
-        for w in range(row.size):
-            sign = np.uint32(np.float32(row[w]).view(np.uint32) & SIGN)
+    for bit in range(32):
+        shift = np.uint32((31 - bit) & 31)
+        for w in range(min(count, error.size - bit * count)):
+            j = np.uint64(bit * count + w)
+            sign = np.uint32(np.float32(error[j]).view(np.uint32) & SIGN)
+            error[j] -= np.uint32(size | sign).view(np.float32)
             words[w] = np.uint32(words[w] | np.uint32(sign >> shift))
-            row[w] -= np.uint32(size | sign).view(np.float32)
 
 
 @jit
 def unpack(words: Any, scale: np.float32, values: Floats) -> None:
     """values <- scale * sign of a block."""
     size, count = np.float32(scale).view(np.uint32), words.size
-    for bit in range(-(-values.size // count)):
-        row = values[bit * count : min(values.size, bit * count + count)]
-        shift = np.uint32(31 - bit)
-        for w in range(row.size):
+    for bit in range(32):
+        shift = np.uint32((31 - bit) & 31)
+        for w in range(min(count, values.size - bit * count)):
             sign = np.uint32(np.uint32(words[w] << shift) & SIGN)
-            row[w] = np.uint32(size | sign).view(np.float32)
+            values[np.uint64(bit * count + w)] = np.uint32(size | sign).view(np.float32)
 
 
 @jit

@@ -149,9 +149,14 @@ class SharedMemory(Route):
 
     def mean_(self, vector: torch.Tensor, codec: Codec, state: State, what: str) -> int:
         """Average this worker's slice of all vectors, into all of them."""
-        with self._memory.place(vector, what) as (block, offset):
-            self._reduce(block, offset, vector.numel(), to=-1)
-            self.comm.allreduce_scalars([], what)
+        if found := self._memory.find(vector):
+            self._reduce(*found, vector.numel(), to=-1)
+            self.comm.barrier(what)
+            return 0
+        # `place` could do both, but a context manager is slow beside a short vector's exchange.
+        with self._memory.place(vector, what) as staged:
+            self._reduce(*staged, vector.numel(), to=-1)
+            self.comm.barrier(what)
         return 0
 
     def reduce_scatter_(self, vector: torch.Tensor, what: str) -> int:
@@ -171,7 +176,7 @@ class SharedMemory(Route):
             block, offset = found
             part = self.own_slice(vector.numel())
             self._memory.spread(block, offset + part.start, offset + part.stop)
-        self.comm.allreduce_scalars([], what)
+        self.comm.barrier(what)
         return 0
 
     def _reduce(self, block: SharedRows, offset: int, elements: int, *, to: int) -> None:

@@ -1,0 +1,79 @@
+"""Linear layers that write their gradients into the flat vector give torch's bits."""
+
+from __future__ import annotations
+
+import copy
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+
+from arignote.frameworks import direct_gradients
+from arignote.frameworks.torch_replica import TorchReplica
+
+
+def penalty(net: Any, x: torch.Tensor) -> torch.Tensor:
+    (slope,) = torch.autograd.grad(net(x).sum(), x, create_graph=True)
+    return slope
+
+
+def after_own_backward(net: Any, x: torch.Tensor) -> torch.Tensor:
+    net(2 * x).sum().backward()
+    return net(x)
+
+
+def in_bf16(net: Any, x: torch.Tensor) -> torch.Tensor:
+    with torch.autocast("cpu", torch.bfloat16):
+        return net(x).float()
+
+
+USES = {
+    "plain": lambda net, x: net(x),
+    "one sample": lambda net, x: net(x[:1]),
+    "twice": lambda net, x: net(net(x)),
+    "weight in the loss": lambda net, x: net(x) + net[0].weight.square().sum(),
+    "sequences": lambda net, x: net(x.view(2, 3, -1)),
+    "checkpoint": lambda net, x: checkpoint(net, x, use_reentrant=False),
+    "reentrant": lambda net, x: net(checkpoint(net, net(x), use_reentrant=True)),
+    "vmap": lambda net, x: torch.vmap(net)(x.view(2, 3, -1)),
+    "gradient penalty": penalty,
+    "own backward": after_own_backward,
+    "autocast": in_bf16,
+}
+
+
+@pytest.mark.parametrize("use", USES)
+def test_gradients_are_those_of_torch(use: str) -> None:
+    torch.manual_seed(0)
+    net = nn.Sequential(nn.Linear(1024, 1040), nn.Tanh(), nn.Linear(1040, 1024, bias=False))
+    plain, optimizer = copy.deepcopy(net), torch.optim.SGD(net.parameters())
+    replica = TorchReplica(net, optimizer, allocate=lambda n, dtype, _: torch.zeros(n, dtype=dtype))
+    addresses = []
+    replica.flat_gradients.arriving = lambda parameter: addresses.append(parameter.grad.data_ptr())
+    for x in torch.randn(2, 6, 1024):
+        x = x.detach().requires_grad_()
+        plain.zero_grad()
+        USES[use](plain, x).square().mean().backward()
+        replica.zero_grad()
+        with replica.direct_gradients.installed():
+            loss = USES[use](net, x).square().mean()
+            replica.direct_gradients.assign(loss)
+            loss.backward()
+        expected = torch.cat([parameter.grad.flatten() for parameter in plain.parameters()])
+        assert torch.equal(replica.gradients[0], expected)
+    assert use != "plain" or replica.gradients[0].data_ptr() in addresses
+    assert "forward" not in vars(net[0])
+
+
+@pytest.mark.parametrize(
+    "rule", ["bsp", "bsp:overlap=on", "bsp:delay=1", "diloco:period=3", "sgp", "slowmo:period=2"]
+)
+def test_a_run_has_the_same_weights(train: Any, monkeypatch: Any, rule: str) -> None:
+    settings = {"run.rule": rule, "train.epochs": 1}
+    copied = train(3, settings, folder="copied")
+    monkeypatch.setattr(direct_gradients, "LEAST_ELEMENTS", 1)
+    direct = train(3, settings)
+    assert direct.trainer.task.replica.direct_gradients._layers
+    assert direct.sha == copied.sha
