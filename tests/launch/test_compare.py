@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
@@ -96,3 +97,27 @@ def test_started_again(compare: Any, tmp_path: Path) -> None:
     assert "error: no run finished" in out
     # A run that was interrupted goes on.
     assert compare("--rules", "bsp", "--seeds", "2")[2] == ["bsp-auto-n2-seed1"]
+
+
+def test_a_search_gives_every_row_as_many_trials(compare: Any) -> None:
+    grid = ("--rules", "ddp,local-sgd,bsp/diloco:period=20", "--trials", "5", "--lr", "0.3,0.01")
+    code, out, started = compare(*grid, "--seeds", "2")
+    assert code == 0
+    for rule, periods in (("ddp", ()), ("local-sgd", range(2, 33)), ("bsp_diloco", range(5, 81))):
+        *trials, last = [name for name in started if name.startswith(rule)]
+        assert len(trials) == 5
+        # The first trial fails, and of the others the highest learning rate is the best.
+        best = max(trials[1:], key=lambda name: float(name.split("-")[-2].removeprefix("lr")))
+        assert last == best.replace("seed0", "seed1")
+        tried = {int(period) for period in re.findall(r"period=(\d+)", " ".join(trials))}
+        assert tried <= set(periods)
+        assert len(tried) > 1 or not periods
+    assert "each row shows the best of 5 trials" in out
+    # Started again, it repeats only the runs that failed.
+    assert compare(*grid)[2] == [name for name in started if "lr0.3-" in name]
+    assert "is a run with another train.epochs" in compare(*grid, "--epochs", "7")[1]
+
+
+def test_a_search_without_optuna(compare: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("arignote.launch.search.find_spec", lambda name: None)
+    assert 'pip install "arignote[optuna]"' in compare("--trials", "3")[1]

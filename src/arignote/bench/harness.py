@@ -258,9 +258,9 @@ def run_worker(bench: Bench) -> None:
         comm, rank = groups.workers, groups.whole.rank
         comm.timeout_seconds = settings.train.timeout_seconds
         torch.set_num_threads(int(os.environ.get("OMP_NUM_THREADS", torch.get_num_threads())))
-        text = report(bench(options, settings, groups), comm, as_json=options["as_json"])
-        if rank == 0:
-            out.write(f"{text}\n")
+        rows = list(bench(options, settings, groups))
+        if rows and rank == 0:
+            out.write(f"{report(rows, comm, as_json=options['as_json'])}\n")
             out.flush()
         groups.whole.close()
     except BaseException as error:

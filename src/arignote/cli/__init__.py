@@ -17,6 +17,7 @@ from arignote.cli.chaos import chaos
 from arignote.cli.compare import compare
 from arignote.cli.inference import evaluate, export, infer
 from arignote.cli.info import doctor, list_families, plot, report, watch
+from arignote.cli.predict import predict
 from arignote.cli.prepare import prepare
 from arignote.cli.run import run
 from arignote.cli.submit import submit
@@ -35,7 +36,7 @@ def arignote() -> None:
 
 for command in (
     *(train, run, submit, resize, evaluate, infer, export),
-    *(watch, report, plot, compare, prepare, list_families, doctor, bench, chaos),
+    *(watch, report, plot, compare, predict, prepare, list_families, doctor, bench, chaos),
 ):
     arignote.add_command(command)
 

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import io
-import json
 import re
-import sys
 from collections.abc import Callable, Iterable
 from contextlib import redirect_stdout
 from pathlib import Path
@@ -85,7 +83,7 @@ def exchange(**given: Any) -> int:
     from arignote.errors import UserError
     from arignote.launch.placement import place
 
-    settings = _settings(given, {}, {})
+    settings = bench_settings(given, {}, {})
     if settings.launch.workers < 2:
         raise UserError("one worker has nothing to exchange: use -n 2 or more")
     hosts = max(1, len(place(settings.launch).hosts))
@@ -113,7 +111,7 @@ def step(**given: Any) -> int:
 
     named = {f"run.{key}": given[key] for key in ("model", "data", "rule", "exchange")}
     named["train.batch_size"] = given["batch_size"]
-    settings = _settings(given, find_model(given["model"]).defaults, named)
+    settings = bench_settings(given, find_model(given["model"]).defaults, named)
     check(settings)
     if settings.train.precision not in ("auto", "fp32"):
         raise UserError(
@@ -152,7 +150,9 @@ def loader(context: click.Context, /, **given: Any) -> int:
         return _run("loader", settings, {**given, "images": images, "prepared": prepared})
 
 
-def _settings(given: dict[str, Any], defaults: dict[str, Any], named: dict[str, Any]) -> Settings:
+def bench_settings(
+    given: dict[str, Any], defaults: dict[str, Any], named: dict[str, Any]
+) -> Settings:
     """The settings by the model's `defaults`, --config, --set and the options in `named`."""
     from arignote.config.load import nest, resolve
 
@@ -162,12 +162,9 @@ def _settings(given: dict[str, Any], defaults: dict[str, Any], named: dict[str, 
 
 def _run(name: str, settings: Settings, given: dict[str, Any]) -> int:
     """Start the workers of a benchmark; the first one prints the report."""
-    from arignote.launch.command import prepare as prepare_launch
-    from arignote.launch.script import run_script
+    from arignote.launch.script import prepare_bench, run_script
 
-    options = json.dumps({**given, "settings": settings.model_dump()})
-    command = [sys.executable, "-m", f"arignote.bench.{name}", options]
-    launched = prepare_launch(settings.launch, command)
+    launched = prepare_bench(name, settings, given)
     if given.get("dry_run"):
         click.echo(launched.shell())
         return 0

@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from arignote.cli.options import given_layers, settings_options
+from arignote.cli.options import given_layers, set_options, where_options
 from arignote.plugins import Registry
 from arignote.registry import CODECS, DATA, MODELS, ROUTES, RULES
 
@@ -48,7 +48,8 @@ def _list_models() -> None:
 
 
 @click.command(short_help="What this machine, or each host, has and lacks.")
-@settings_options
+@where_options
+@set_options
 @click.option(
     "--timeout",
     type=click.FloatRange(1, 3600),
@@ -154,7 +155,7 @@ def watch(run: str | None) -> None:
     from arignote.launch.run_folder import has_launcher
     from arignote.recorder.watch import watch as follow
 
-    folder = Path(run) if run else newest_run()
+    folder = Path(run) if run else newest_run(scripts=True)
     follow(folder, lambda: has_launcher(folder))
 
 
@@ -164,6 +165,6 @@ def _folders_and_target(
     """The folders of the runs, and the file to write: by default beside them."""
     from arignote.cli.train import newest_run
 
-    folders = [Path(run) for run in runs] or [newest_run()]
+    folders = [Path(run) for run in runs] or [newest_run(scripts=True)]
     beside = folders[0] / name if len(folders) == 1 else Path(name)
     return folders, Path(output) if output else beside

@@ -27,7 +27,6 @@ _WHERE = (
 )
 
 _SETTINGS = (
-    *_WHERE,
     click.option(
         "--set",
         "assignments",
@@ -39,6 +38,7 @@ _SETTINGS = (
 )
 
 _PLACEMENT = (
+    *_WHERE,
     *_SETTINGS,
     click.option(
         "--restarts", type=int, metavar="N", help="How often to go on after a worker has died."
@@ -66,15 +66,15 @@ def where_options(command: F) -> F:
     return command
 
 
-def settings_options(command: F) -> F:
-    """Add the options of `where_options`, --set and --config."""
+def set_options(command: F) -> F:
+    """Add --set and --config."""
     for option in reversed(_SETTINGS):
         command = option(command)
     return command
 
 
 def placement_options(command: F) -> F:
-    """Add the options of `settings_options` and --dry-run."""
+    """Add the options of `where_options` and `set_options`, those of recovery, and --dry-run."""
     for option in reversed(_PLACEMENT):
         command = option(command)
     return command

@@ -10,6 +10,7 @@ from typing import Any
 import click
 
 from arignote.cli.options import devices_option, given_layers, placement_options
+from arignote.cli.train import new_run_folder
 
 
 @click.command(
@@ -18,6 +19,8 @@ from arignote.cli.options import devices_option, given_layers, placement_options
 )
 @placement_options
 @devices_option
+@click.option("--out", metavar="DIR", help="Record the run there, for watch, report and plot.")
+@click.option("--log", metavar="tensorboard|wandb|mlflow", help="Show curves there during the run.")
 @click.argument("script")
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
 def run(script: str, arguments: tuple[str, ...], dry_run: bool, **given: Any) -> int:
@@ -31,22 +34,31 @@ def run(script: str, arguments: tuple[str, ...], dry_run: bool, **given: Any) ->
     from arignote.launch.command import prepare
     from arignote.launch.hosts import allocation_layer
     from arignote.launch.placement import place
-    from arignote.launch.script import run_script, with_ranks
+    from arignote.launch.script import run_recorded, run_script, with_ranks
+    from arignote.recorder.events import OUT_VARIABLE
 
     if not Path(script).is_file():
         raise UserError(
             f"no script {script!r}: check the path; write "
             "arignote run [OPTIONS] SCRIPT [ARGUMENTS], without `python`"
         )
-    layers = given_layers(given, {})
+    layers = given_layers(given, {"recorder.log": given["log"]})
     allocated = allocation_layer([layer for _, layer in layers], {})
-    settings = resolve([("", allocated), *layers]).launch
+    resolved = resolve([("", allocated), *layers])
+    settings, log = resolved.launch, resolved.recorder.log
+    folder = Path(given["out"]) if given["out"] else None
+    if folder is None and log != "none":
+        folder = new_run_folder(Path(script).stem)
     placement = place(settings)
     command = with_ranks([sys.executable, script, *arguments], placement)
+    if folder is not None:
+        command = ["env", f"{OUT_VARIABLE}={folder.resolve()}", *command]
     launched = prepare(settings, command, placement)
     if dry_run:
         click.echo(launched.shell())
         return 0
+    if folder is not None:
+        return run_recorded(settings, launched, folder, log)
     if not launched.flavor.has_launcher and not settings.restarts:
         # One worker needs no launcher: terminal, debugger and exit code are the script's own.
         sys.stdout.flush()

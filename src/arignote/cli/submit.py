@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import sys
-import time
 from pathlib import Path
 from typing import Any
 
 import click
 
-from arignote.cli.train import RUNS_FOLDER, run_name, settings_of, train
+from arignote.cli.train import new_run_folder, run_name, settings_of, train
 
 _DECIDED_BY_SLURM = ("spares", "hosts", "hostfile", "resume", "auto_resume", "dry_run")
 """Options of `train` that Slurm or the script decides on."""
@@ -60,7 +59,7 @@ def submit(nodes: int | None, limit: str | None, save_before: int, **given: Any)
     # The devices, memory and data of the nodes are unknown here.
     elsewhere = {"launch": launch.model_copy(update={"hosts": somewhere, "hostfile": ""})}
     check(settings.model_copy(update=elsewhere), resume=resumed is not None)
-    run_folder = out or Path(RUNS_FOLDER, f"{run_name(settings)}-{time.strftime('%Y%m%d-%H%M%S')}")
+    run_folder = out or new_run_folder(run_name(settings))
     command = [sys.executable, "-m", "arignote", "train", *_train_options(given)]
     if launch.grace_seconds == Launch.model_fields["grace_seconds"].default:
         command += ["--set", f"launch.grace_seconds={save_before - _SPARE_SECONDS}"]

@@ -76,13 +76,18 @@ def train(**given: Any) -> int:
     settings = settings_of(given, folder if resume else None)
     check(settings, resume=resume)
     if folder is None:
-        folder = Path(RUNS_FOLDER, f"{run_name(settings)}-{time.strftime('%Y%m%d-%H%M%S')}")
+        folder = new_run_folder(run_name(settings))
     if given["dry_run"]:
         if not (resume or again):
             refuse_begun(folder)
         click.echo(prepare_run(settings, folder, resume=resume).shell())
         return 0
     return start(settings, folder, resume=resume, again=again)
+
+
+def new_run_folder(name: str) -> Path:
+    """The default folder of a run that starts now."""
+    return Path(RUNS_FOLDER, f"{name}-{time.strftime('%Y%m%d-%H%M%S')}")
 
 
 def run_name(settings: Any) -> str:
@@ -109,19 +114,21 @@ def _run_folder(given: dict[str, Any]) -> tuple[Path | None, bool]:
     return folder, True
 
 
-def newest_run() -> Path:
-    """The newest run in `runs/`.
+def newest_run(*, scripts: bool = False) -> Path:
+    """The newest run in `runs/`; those of `arignote run` count only with `scripts`.
 
     Raises:
         UserError: there is none.
     """
     from arignote.config.load import CONFIG_FILE
     from arignote.errors import UserError
+    from arignote.recorder.events import EVENTS_FILE
 
-    runs = [path.parent for path in Path(RUNS_FOLDER).glob(f"*/{CONFIG_FILE}")]
+    names = (EVENTS_FILE, CONFIG_FILE) if scripts else (CONFIG_FILE,)
+    runs = {path.parent: path for name in names for path in Path(RUNS_FOLDER).glob(f"*/{name}")}
     if not runs:
         raise UserError(f"no run in {RUNS_FOLDER}/: name the folder of one")
-    return max(runs, key=lambda run: (run / CONFIG_FILE).stat().st_mtime_ns)
+    return max(runs, key=lambda run: runs[run].stat().st_mtime_ns)
 
 
 def settings_of(given: dict[str, Any], resumed: Path | None, *, here: bool = True) -> Any:

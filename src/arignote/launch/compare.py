@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import math
 import sys
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import product
 from pathlib import Path
 from statistics import mean, median
@@ -14,12 +15,15 @@ from arignote.config.load import CONFIG_FILE, read_config
 from arignote.config.settings import Settings
 from arignote.errors import ArignoteError, UserError
 from arignote.launch.ending import failed
+from arignote.launch.search import require_optuna, search
 from arignote.launch.series import one_fork_server, train
 from arignote.recorder.history import read_histories
 from arignote.recorder.report import write_report
-from arignote.recorder.summary import Summary, metrics_text, read_summary
+from arignote.recorder.summary import Summary, markdown_table, metrics_text, read_summary
 
 DDP, _DDP_RULE = "ddp", "arignote.bench.ddp:DDP"
+_NEVER_SECONDS = 1e8
+"""In a search, runs that reach no target come after all others, in the order of their metric."""
 
 
 @dataclass(frozen=True)
@@ -49,6 +53,7 @@ class Cell:
 class Result:
     """What the table says about a finished run."""
 
+    folder: Path
     summary: Summary
     target: tuple[int, float, float] | None
     """Steps, seconds of training, and MB sent by worker 0 until the target; None: never."""
@@ -61,6 +66,7 @@ def compare(
     exchanges: Sequence[str],
     workers: Sequence[int],
     rates: Sequence[str],
+    trials: int,
     seeds: int,
     target: float | None,
     out: Path,
@@ -71,6 +77,7 @@ def compare(
     Args:
         arguments: for `arignote train`, in all runs.
         rates: learning rates; the table shows the best of each cell. [""]: only the model's.
+        trials: of a search for the learning rate and period of each cell; 0: no search.
         target: an accuracy, or a loss if the model has no accuracy.
         check: the settings of a run with such arguments; a UserError if it is impossible.
 
@@ -86,37 +93,82 @@ def compare(
     settings, reasons = _check(cells, rates, lambda words: check([*arguments, *words]))
     for cell, reason in reasons.items():
         sys.stdout.write(f"impossible: {cell}: {reason}\n")
-    # Seeds change last, so that an interrupted comparison knows something about every cell.
-    runs = [(cell, rate, seed) for seed in range(seeds) for cell, rate in settings]
-    for cell, rate, seed in runs:
+    if trials:
+        require_optuna()
+    for (cell, rate), seed in product(settings, range(seeds)):
         _refuse_others(out / cell.name(rate, seed), settings[cell, rate])
     results: dict[tuple[Cell, str], list[Result]] = {}
-    folders = []
     with one_fork_server() as variables:
-        for cell, rate, seed in runs:
-            folder = out / cell.name(rate, seed)
-            sys.stdout.write(f"{folder.name}: ")
-            sys.stdout.flush()
-            try:
-                summary = read_summary(folder)
-                if summary is None or summary.status != "finished":
-                    words = [*arguments, *cell.arguments(rate), "--seed", str(seed)]
-                    summary = train([*words, "--auto-resume"], folder, variables)
-            except ArignoteError as error:
-                sys.stdout.write(f"failed: {error}\n")
-                continue
-            sys.stdout.write(f"{metrics_text(summary.metrics)}\n")
-            folders.append(folder)
-            reached = None if target is None else _reached(folder, summary, target)
-            results.setdefault((cell, rate), []).append(Result(summary, reached))
-    if not folders:
+        runs, chosen = _Runs(arguments, check, out, target, variables), list(settings)
+        if trials:
+            cells = [cell for cell in cells if cell not in reasons]
+            chosen = [runs.tune(c, [settings[c, rate] for rate in rates], trials) for c in cells]
+        # Seeds change last, so that an interrupted comparison knows something about every cell.
+        for seed, (cell, rate) in product(range(seeds), dict.fromkeys(chosen)):
+            if result := runs.result(cell, rate, seed):
+                results.setdefault((cell, rate), []).append(result)
+    if not results:
         raise failed("no run finished")
-    _print_table(results, rates, seeds, target)
-    if len(rates) > 1:
+    _print_table(results, seeds, target, with_rate=len(rates) > 1 or trials > 0)
+    if trials:
+        sys.stdout.write(f"each row shows the best of {trials} trials with seed 0\n")
+    elif len(rates) > 1:
         budget = f"{len(rates)} learning rates, after {len(rates) * seeds} runs"
         sys.stdout.write(f"each row shows the best of {budget}\n")
+    folders = [result.folder for found in results.values() for result in found]
     write_report(folders, out / "report.html")
     sys.stdout.write(f"report {out / 'report.html'}\n")
+
+
+@dataclass(frozen=True)
+class _Runs:
+    """Trains the runs of a comparison; see `compare` for the fields."""
+
+    arguments: Sequence[str]
+    check: Callable[[Sequence[str]], Settings]
+    out: Path
+    target: float | None
+    variables: dict[str, str]
+
+    def result(self, cell: Cell, rate: str, seed: int) -> Result | None:
+        """Train one run, unless it has finished before, and print a line; None if it fails."""
+        folder = self.out / cell.name(rate, seed)
+        words = [*self.arguments, *cell.arguments(rate)]
+        if (folder / CONFIG_FILE).is_file():
+            _refuse_others(folder, self.check(words))
+        sys.stdout.write(f"{folder.name}: ")
+        sys.stdout.flush()
+        try:
+            summary = read_summary(folder)
+            if summary is None or summary.status != "finished":
+                words += ["--seed", str(seed), "--auto-resume"]
+                summary = train(words, folder, self.variables)
+        except ArignoteError as error:
+            sys.stdout.write(f"failed: {error}\n")
+            return None
+        sys.stdout.write(f"{metrics_text(summary.metrics)}\n")
+        reached = None if self.target is None else _reached(folder, summary, self.target)
+        return Result(folder, summary, reached)
+
+    def tune(self, cell: Cell, settings: Sequence[Settings], trials: int) -> tuple[Cell, str]:
+        """The cell with its best period, and its best learning rate near those of `settings`."""
+
+        def with_rule(rule: str) -> Cell:
+            return cell if cell.rule == DDP else replace(cell, rule=rule)
+
+        def cost(rule: str, rate: str) -> float:
+            result = self.result(with_rule(rule), rate, seed=0)
+            if result is None:
+                return math.inf
+            if result.target is not None:
+                # By seconds: by steps, the shortest period would always win.
+                return result.target[1]
+            name, sign = _metric(result.summary)
+            return _NEVER_SECONDS - sign * result.summary.metrics.get(name, math.inf)
+
+        rates = [each.optimizer.learning_rate for each in settings]
+        rule, rate = search(settings[0].run.rule, rates, trials, cost)
+        return with_rule(rule), rate
 
 
 def _check(
@@ -180,9 +232,10 @@ def _reached(folder: Path, summary: Summary, target: float) -> tuple[int, float,
 
 def _print_table(
     results: dict[tuple[Cell, str], list[Result]],
-    rates: Sequence[str],
     seeds: int,
     target: float | None,
+    *,
+    with_rate: bool,
 ) -> None:
     """Print a Markdown table with a row for each cell, at its best learning rate."""
     name, sign = _metric(next(iter(results.values()))[0].summary)
@@ -197,7 +250,7 @@ def _print_table(
     rows = [["rule", "exchange", "n", name, "samples/s"]]
     if target is not None:
         rows[0] += [f"seconds to {target:g}", f"MB to {target:g}"]
-    if len(rates) > 1:
+    if with_rate:
         rows[0].append("learning rate")
     for cell in dict.fromkeys(cell for cell, _ in results):
         own = [(rate, found) for (other, rate), found in results.items() if other == cell]
@@ -211,12 +264,8 @@ def _print_table(
             reached = [result.target[1:] for result in best if result.target]
             row += [_spread(values, "{:.3g}", seeds) for values in zip(*reached, strict=True)]
             row += [] if reached else ["never", "never"]
-        rows.append([*row, rate] if len(rates) > 1 else row)
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    rows.insert(1, ["-" * width for width in widths])
-    for row in rows:
-        cells = (text.ljust(width) for text, width in zip(row, widths, strict=True))
-        sys.stdout.write(f"| {' | '.join(cells)} |\n")
+        rows.append([*row, rate] if with_rate else row)
+    sys.stdout.write(f"{markdown_table(rows)}\n")
 
 
 def _spread(values: Sequence[float], form: str, seeds: int) -> str:

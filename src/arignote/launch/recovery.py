@@ -26,7 +26,7 @@ from arignote.launch.hostcheck import silent_hosts
 from arignote.launch.placement import STUB, named_hosts
 from arignote.launch.supervise import Outcome
 from arignote.recorder.display import Display
-from arignote.recorder.events import EventFile
+from arignote.recorder.events import append_event
 
 _PAUSES = (0.0, 0.0, 1.0, 2.0, 5.0)
 """Seconds to wait before each restart from the same step; after the last one the run ends."""
@@ -168,9 +168,7 @@ class Recovery:
         known = outcome.death is not None and outcome.death.signal
         remaining = settings if known else without_lost_hosts(settings)
         # The display reports it once the new workers train.
-        log = EventFile(self._run_folder)
-        log.write("restart", reason=why, ended_at=self._ended_at)
-        log.close()
+        append_event(self._run_folder, "restart", reason=why, ended_at=self._ended_at)
         return remaining
 
     def _may_pass(self, report: Report) -> bool:

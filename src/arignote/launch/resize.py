@@ -29,7 +29,7 @@ from arignote.launch.ending import failed, reason
 from arignote.launch.run_folder import PROGRAM_SETTINGS, has_launcher
 from arignote.launch.supervise import Outcome
 from arignote.recorder.display import Display
-from arignote.recorder.events import EventFile
+from arignote.recorder.events import append_event
 from arignote.recorder.summary import read_summary
 
 REQUEST, ANSWER = ".resize-request.json", ".resize-answer.json"
@@ -219,14 +219,13 @@ class Resizer:
             self._stage = _Stage.IDLE
             return False
         self.settings, self._other = self._other, self.settings
-        log = EventFile(self._run_folder)
-        log.write(
+        append_event(
+            self._run_folder,
             "resize",
             before=self._other.launch.workers,
             workers=self.settings.launch.workers,
             problem=self._problem,
         )
-        log.close()
         return True
 
     def _take(self) -> bool:

@@ -1,24 +1,32 @@
-"""Run a user's script, or a bench, as all workers, without a run folder or display."""
+"""Run a user's script, or a bench, as all workers."""
 
 from __future__ import annotations
 
+import json
 import socket
 import sys
 from contextlib import closing
+from pathlib import Path
+from typing import Any
 
-from arignote.config.settings import Launch
+from arignote.config.load import CONFIG_FILE
+from arignote.config.settings import Launch, Settings
+from arignote.errors import UserError
 from arignote.launch import ranks
-from arignote.launch.command import Launched
+from arignote.launch.command import Launched, prepare
 from arignote.launch.ending import failed, raise_report, reason, who
 from arignote.launch.hostcheck import check_hosts
 from arignote.launch.placement import Placement
+from arignote.launch.run_folder import only_launcher
 from arignote.launch.supervise import Supervisor
+from arignote.recorder.events import EVENTS_FILE, EventTail, append_event
+from arignote.recorder.loggers import logged, require_package
 
 
 class _Plain:
     """Prints the workers' lines as they are."""
 
-    joined = ended = False  # a script has no events; workers leave files when they have joined
+    joined = ended = False  # a script's workers leave files when they have joined
 
     def line(self, text: str, *, error: bool) -> None:
         (sys.stderr if error else sys.stdout).write(text + "\n")
@@ -36,11 +44,45 @@ def with_ranks(command: list[str], placement: Placement) -> list[str]:
     return [sys.executable, "-SEI", ranks.__file__, *master, *command]
 
 
-def run_script(settings: Launch, launched: Launched) -> int:
+def prepare_bench(name: str, settings: Settings, options: dict[str, Any]) -> Launched:
+    """What starts the module `arignote.bench.NAME` as all workers."""
+    argument = json.dumps({**options, "settings": settings.model_dump()})
+    return prepare(settings.launch, [sys.executable, "-m", f"arignote.bench.{name}", argument])
+
+
+def run_recorded(settings: Launch, launched: Launched, folder: Path, log: str) -> int:
+    """Like `run_script`, for a script whose events go to `folder`, and on to the logger `log`.
+
+    Raises:
+        UserError: the folder belongs to another run, or the logger is not installed.
+    """
+    require_package(log)
+    if (folder / CONFIG_FILE).exists() and (folder / EVENTS_FILE).exists():
+        raise UserError(f"{folder} is a run of `arignote train`: choose another --out")
+    with only_launcher(folder), logged(log, folder, EventTail(folder, from_end=True)):
+        (folder / EVENTS_FILE).touch()
+        sys.stderr.write(f"arignote: run folder {folder}\n")
+        tail, asked = EventTail(folder, from_end=True), list[int]()
+        code = run_script(settings, launched, folder, asked)
+        if any(event["event"] == "step" for event in tail.new()):
+            append_event(folder, "end", status="stopped" if code or asked else "finished")
+        elif not code:
+            sys.stderr.write(
+                "arignote: no step was recorded: only those of an optimizer that was passed to "
+                "arignote.attach are\n"
+            )
+    return code
+
+
+def run_script(
+    settings: Launch, launched: Launched, folder: Path | None = None, asked: list[int] | None = None
+) -> int:
     """Start a script as all workers; returns its exit code.
 
     Args:
         launched: what `prepare` made of these settings.
+        folder: where to record restarts.
+        asked: gets the signals that ask the run to stop.
 
     Raises:
         ArignoteError: a worker failed.
@@ -48,7 +90,7 @@ def run_script(settings: Launch, launched: Launched) -> int:
     check_hosts(settings, launched.forwarded)
     screen, loads = _Plain(), False
     for left in range(settings.restarts or 0, -1, -1):
-        outcome = Supervisor(launched, settings, screen, script=True).run()
+        outcome = Supervisor(launched, settings, screen, script=True, asked=asked).run()
         lost = outcome.report.may_pass if outcome.report else outcome.death is not None
         if not left or outcome.asked_to_stop or not lost:
             break
@@ -60,6 +102,8 @@ def run_script(settings: Launch, launched: Launched) -> int:
                 f"{why}; --restarts needs a script that calls arignote.load, and this one had not"
             )
         screen.line(f"arignote: {why}; the script starts again", error=True)
+        if folder is not None:
+            append_event(folder, "restart", reason=why, ended_at=outcome.ended_at)
     if outcome.asked_to_stop:
         # 0: the script noticed the request and stopped by itself.
         return 128 + outcome.asked_to_stop if outcome.exit_code else 0

@@ -117,9 +117,14 @@ def running_means(steps: Sequence[Event], kept: Sequence[int]) -> list[float | N
 
 def _positions(history: History, events: Sequence[Event]) -> dict[str, list[float]]:
     """Where events lie on each horizontal axis."""
-    size = history.samples_per_epoch
+    size, counted = history.samples_per_epoch, history.counts_samples
     return {
-        "samples": [round(event["epoch"] * size) for event in events],
+        "samples": [
+            # A user's own loop counts its samples, because its epochs may have any size.
+            event.get("samples_done")
+            or (round(event["epoch"] * size) if counted else event["step"])
+            for event in events
+        ],
         "seconds": [round(event["elapsed"], 2) for event in events],
         "bytes": [round(event["sent"]) for event in events],
     }

@@ -11,7 +11,7 @@ import json
 import math
 import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -28,6 +28,8 @@ if TYPE_CHECKING:
     from arignote.rules.base import StepResult
 
 EVENTS_FILE = "events.jsonl"
+OUT_VARIABLE = "ARIGNOTE_OUT"
+"""Names the folder for the events of a user's own loop."""
 
 
 class EventFile:
@@ -39,6 +41,9 @@ class EventFile:
 
     def write(self, event: str, **values: Any) -> None:
         """Append one event. If the disk is full, the event is lost and the run continues."""
+        # JSON has neither NaN nor infinity.
+        bad = [k for k, v in values.items() if isinstance(v, float) and not math.isfinite(v)]
+        values |= dict.fromkeys(bad)
         line = json.dumps({"event": event, "time": time.time(), **values}) + "\n"
         with suppress(OSError):
             self._file.write(line.encode())
@@ -46,6 +51,12 @@ class EventFile:
     def close(self) -> None:
         """Close the file."""
         self._file.close()
+
+
+def append_event(run_folder: Path, event: str, **values: Any) -> None:
+    """Append a single event, as the launcher does while no workers run."""
+    with closing(EventFile(run_folder)) as file:
+        file.write(event, **values)
 
 
 class EventTail:
@@ -132,9 +143,7 @@ class EventLog:
     def event(self, event: str, **values: Any) -> None:
         """Write one event."""
         if self._file is not None:
-            # JSON has neither NaN nor infinity.
-            bad = {k for k, v in values.items() if isinstance(v, float) and not math.isfinite(v)}
-            self._file.write(event, **{k: None if k in bad else v for k, v in values.items()})
+            self._file.write(event, **values)
 
     def warn(self, message: str) -> None:
         """Log a warning and write it as an event, which may fail if the disk is full."""

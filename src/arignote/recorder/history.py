@@ -69,6 +69,11 @@ class History:
         return int(counted or self.begin.get("train_size", 1))
 
     @property
+    def counts_samples(self) -> bool:
+        """False for a user's own loop without a sharded loader, of which only steps are known."""
+        return bool(self.newest.get("samples_done", True))
+
+    @property
     def newest(self) -> Event:
         """The newest step or epoch; zeros if there is none."""
         nothing = {"step": 0, "epoch": 0.0, "elapsed": 0.0, "sent": 0}
@@ -92,6 +97,7 @@ class History:
             near = self.newest
             part = event["step"] / near["step"] if near["step"] else 1.0
             event["epoch"], event["sent"] = near["epoch"] * part, near["sent"] * part
+            event["samples_done"] = near.get("samples_done")
             self.validations.append(event)
         else:
             self.facts[kind] = event
@@ -127,7 +133,7 @@ def require_run(run_folder: Path) -> None:
     if not (run_folder / EVENTS_FILE).is_file():
         raise UserError(
             f"{run_folder} is not a run: it has no {EVENTS_FILE}; pass the folder of a run "
-            "(only `arignote train` writes one, not `arignote run`)"
+            "(`arignote run` writes one only with --out)"
         )
 
 

@@ -85,7 +85,7 @@ def _figure(histories: Sequence[History], against: str) -> Figure:
         _curve(loss, history.validations, "loss", against, unit[0], {**style, "ls": "--"})
         for accuracy in others:
             _curve(accuracy, history.validations, "accuracy", against, unit[0], style)
-    values = [event["loss"] for h in histories for event in (*h.epochs, *h.validations)]
+    values = [event.get("loss") for h in histories for event in (*h.epochs, *h.validations)]
     is_positive = all(value is None or value > 0 for value in values)
     loss.set(xlabel=unit[1], ylabel="loss", yscale="log" if is_positive else "linear")
     kinds = {"training": "-", "validation": "--"}

@@ -76,10 +76,11 @@ def _overview(index: int, history: History) -> str:
     samples = sum(event.get("samples", 0) for event in history.epochs)
     seconds = sum(sum(event["seconds"].values()) for event in history.epochs)
     rate = f"{samples / seconds:,.0f}/s" if samples and seconds else "–"
+    of_all = f" of {begin['epochs']}" if begin["epochs"] else ""
     cells = [
         ("Accuracy", *_best(history, "accuracy", max, "{:.2%}")),
         ("Validation loss", *_best(history, "loss", min, "{:.4g}")),
-        ("Time", duration(now["elapsed"]), f"epoch {now['epoch']:.3g} of {begin['epochs']}"),
+        ("Time", duration(now["elapsed"]), f"epoch {now['epoch']:.3g}{of_all}"),
         ("Speed", rate, _sample_name(history)),
         ("Sent by worker 0", _bytes(now["sent"]), f"in {now['step']:,} steps"),
     ]
@@ -212,7 +213,7 @@ def _table(histories: Sequence[History], columns: Sequence[Mapping[str, str]]) -
 
 
 def _sample_name(history: History) -> str:
-    return str(history.begin.get("sample_name", "samples"))
+    return str(history.begin.get("sample_name", "samples")) if history.counts_samples else "steps"
 
 
 def _workers(count: int) -> str:

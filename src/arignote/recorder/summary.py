@@ -128,3 +128,10 @@ def phase_rows(seconds: dict[str, float], steps: int) -> list[tuple[str, float, 
         (name, spent, 1000 * spent / max(1, steps), spent / total if total else 0.0)
         for name, spent in named
     ]
+
+
+def markdown_table(rows: Sequence[Sequence[str]]) -> str:
+    """Format rows, the first with the headings, as a table that is aligned in a terminal too."""
+    widths = [max(1, *map(len, column)) for column in zip(*rows, strict=True)]
+    lines = [rows[0], ["-" * width for width in widths], *rows[1:]]
+    return "\n".join(f"| {' | '.join(map(str.ljust, line, widths))} |" for line in lines)

@@ -37,7 +37,7 @@ _POINTS = 1000
 _CURVES = {"training": "blue", "validation": "magenta"}
 
 Point = tuple[float, float]
-"""Epoch and value."""
+"""Epoch, or step of a user's own loop, and value."""
 _NOTES_SHOWN = 4
 
 
@@ -106,20 +106,21 @@ def _head(history: History) -> Iterator[RenderableType]:
     workers = f"{begin['workers']} worker{'' if begin['workers'] == 1 else 's'}"
     facts = (begin["model"], begin["data"] or "its own data", begin["rule"], begin["exchange"])
     yield _line(" · ".join((*facts, workers)), "dim")
-    part = min(1.0, now["epoch"] / begin["epochs"]) if begin["epochs"] else 1.0
-    bar = f"{'━' * round(part * _BAR_WIDTH / 2):╌<{_BAR_WIDTH // 2}}"
-    left, done = "", now["epoch"] - begin["epoch"]
-    if done > 0 and history.status == "running":
-        seconds = (now["elapsed"] - begin["elapsed"]) / done * (begin["epochs"] - now["epoch"])
-        left = f" · about {duration(max(0.0, seconds))} left"
-    yield _line(
-        f"epoch {now['epoch']:.3g}/{begin['epochs']}  {bar}  step {now['step']:,} · "
-        f"{duration(history.last['elapsed'])}{left}"
-    )
+    bar, left = " · ", ""
+    # It is not known how many epochs a user's own loop has.
+    if epochs := begin["epochs"]:
+        part, done = min(1.0, now["epoch"] / epochs), now["epoch"] - begin["epoch"]
+        bar = f"/{epochs}  {'━' * round(part * _BAR_WIDTH / 2):╌<{_BAR_WIDTH // 2}}  "
+        if done > 0 and history.status == "running":
+            seconds = (now["elapsed"] - begin["elapsed"]) / done * (epochs - now["epoch"])
+            left = f" · about {duration(max(0.0, seconds))} left"
+    elapsed = duration(history.last["elapsed"])
+    yield _line(f"epoch {now['epoch']:.3g}{bar}step {now['step']:,} · {elapsed}{left}")
     if "loss" in now:
         loss = "-" if now["loss"] is None else f"{now['loss']:.4g}"
         rate = f"{now['images_per_second']:,.0f} {begin.get('sample_name', 'samples')}/s"
-        yield _line(f"loss {loss} · learning rate {now['learning_rate']:.3g} · {rate}")
+        speed = f" · {rate}" if history.counts_samples else ""
+        yield _line(f"loss {loss} · learning rate {now['learning_rate']:.3g}{speed}")
 
 
 def _line(text: str, style: str = "", *, wraps: bool = False) -> Text:
@@ -133,7 +134,9 @@ def _charts(history: History, width: int, height: int) -> Table:
     steps = history.steps[:: len(history.steps) // _POINTS + 1]
     means = running_means(steps, range(len(steps)))
     training = [
-        (event["epoch"], mean) for event, mean in zip(steps, means, strict=True) if mean is not None
+        (event[_axis(history)], mean)
+        for event, mean in zip(steps, means, strict=True)
+        if mean is not None
     ]
     charts = {"loss": {"training": training, "validation": _validations(history, "loss")}}
     accuracy = _validations(history, "accuracy")
@@ -150,8 +153,12 @@ def _charts(history: History, width: int, height: int) -> Table:
     return grid
 
 
+def _axis(history: History) -> str:
+    return "epoch" if history.begin["epochs"] else "step"
+
+
 def _validations(history: History, name: str) -> list[Point]:
-    return [(e["epoch"], e[name]) for e in history.validations if e.get(name) is not None]
+    return [(e[_axis(history)], e[name]) for e in history.validations if e.get(name) is not None]
 
 
 def _chart(curves: dict[str, list[Point]], width: int, height: int) -> Text:

@@ -14,10 +14,12 @@ A hook on every parameter and a callback at the end of `backward` collect the gr
 from __future__ import annotations
 
 import functools
+import os
 import types
 import zlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 from weakref import WeakSet
 
@@ -35,8 +37,10 @@ from arignote.exchange.base import Codec
 from arignote.exchange.exchange import open_exchange
 from arignote.frameworks.module_replica import ModuleReplica, fingerprint, layout_of
 from arignote.log import logger
+from arignote.recorder.events import OUT_VARIABLE
 from arignote.rules.base import Rule, StepInput, StepResult
 from arignote.script.data import BatchInfo, ShardedLoader, batch_info
+from arignote.script.events import LoopEvents
 from arignote.script.process import at_line, process
 from arignote.trainer.batch_norm import SynchronizedBatchNorm
 from arignote.trainer.device import recorder_for
@@ -45,6 +49,7 @@ from arignote.trainer.saving import resume_rule
 
 _SAME_GRADIENTS = 3
 """Warn after this many steps in a row in which all workers computed the same gradient."""
+_EVENT_FIELDS = {"event", "time", "step", "epoch", "elapsed", "sent", "metrics", "samples_done"}
 _PROBED_GRADIENTS = 50
 """How many gradients are checked for this, from the first step on."""
 
@@ -58,6 +63,7 @@ class AttachedReplica:
         optimizers: tuple[torch.optim.Optimizer, ...],
         rule: Rule,
         rule_name: str,
+        out: Path | None = None,
     ) -> None:
         self.module, self.optimizers = module, optimizers
         self.recorder = rule.recorder
@@ -99,6 +105,7 @@ class AttachedReplica:
         """Optimizers whose gradients we unscale ourselves, instead of the GradScaler."""
         self._stop = StopFlag()
         self._handles_signals = self._stopping = False
+        self._events = LoopEvents(out, rule, rule_name, self._replica) if out else None
         rule.start(self._replica)
         for warning in rule.warnings if self.rank == 0 else ():
             logger.warning(warning)
@@ -186,8 +193,36 @@ class AttachedReplica:
         ).tolist()
         return float(total / weight) if weight else float("nan")
 
+    def log_loss(self, loss: Any) -> None:
+        """Record the loss of a batch, a number or a tensor of one element.
+
+        Only worker 0 records, and only with `arignote run --out` or `--log`. It is not collective,
+        and does not wait for a GPU.
+
+        Raises:
+            UserError: `loss` is something else.
+        """
+        value = _scalar(loss, "log_loss")
+        if self._events is not None:
+            self._events.add_loss(value)
+
+    def log_validation(self, **metrics: Any) -> None:
+        """Record the results of a validation, such as `accuracy=0.93, loss=0.2`; see `log_loss`.
+
+        Raises:
+            UserError: a value is not a single number, or its name is that of a field of events.
+        """
+        if taken := sorted(metrics.keys() & _EVENT_FIELDS):
+            raise UserError(f"log_validation: {taken[0]} is recorded anyway: leave it out")
+        values = {name: float(_scalar(value, name)) for name, value in metrics.items()}
+        if self._events is not None:
+            self._events.validation(values)
+
     def rule_state(self) -> dict[str, Any]:
         """The state that the rule needs to resume; collective."""
+        if self._events is not None:
+            # A resumed run reads from this event how far it is.
+            self._events.step(now=True)
         self._replica.collect_parameters()
         return {"name": self._name, "rule": self._rule.state_dict()}
 
@@ -209,6 +244,11 @@ class AttachedReplica:
         """Called when the loop takes a batch, and with None at the end of its data."""
         self._batch = batch or BatchInfo()
         self._samples += 0 if batch is None else batch.samples
+        if self._events is not None and batch is not None:
+            self._events.begin()
+            self._events.samples += self.size * self._batch.samples / (self._batch.share or 1)
+        elif self._events is not None and not (self._handles_signals and self.stopping):
+            self._events.epoch()
         if self._rule.exchanges_gradients:
             comm = self._rule.gradient_comm
             if self._batch.share is not None and comm is not self._comm:
@@ -345,9 +385,13 @@ class AttachedReplica:
         self._has_gradients, self._samples = False, 0.0
         self._replica.collect_parameters()
         self._replica.run_update = update
+        if self._events is not None:
+            self._events.begin()
         result = self._rule.step(self._replica, StepInput(samples=samples, stop=self._stop.is_set))
         self._stopping = self._stopping or result.stop
         self.recorder.steps += 1
+        if self._events is not None:
+            self._events.step()
         return returned
 
     def _mean_loss(self, closure: Callable[[], Any]) -> Callable[[], Any]:
@@ -364,6 +408,17 @@ class AttachedReplica:
             return loss.new_tensor(total[0] / self.size)
 
         return mean_loss
+
+
+def _scalar(value: Any, name: str) -> Any:
+    """A number, or a tensor without its graph, in at least float32."""
+    if isinstance(value, torch.Tensor) and value.numel() == 1:
+        return value.detach().float()
+    try:
+        return float(value)
+    except (TypeError, ValueError, RuntimeError):
+        what = f"shape {tuple(value.shape)}" if hasattr(value, "shape") else repr(value)
+        raise UserError(f"{name}: got {what}, expected a single number") from None
 
 
 def _begin_batch(batch: BatchInfo | None) -> None:
@@ -466,7 +521,10 @@ def attach(
         seed=seed,
     )
     _check_optimizers(module, optimizers, built, name)
-    replica = AttachedReplica(module, optimizers, built, name)
+    out = os.environ.get(OUT_VARIABLE) if comm.rank == 0 else None
+    # The first module has the run's folder, and each further one a folder in it.
+    inner = f"module-{len(here.replicas) + 1}" if here.replicas else ""
+    replica = AttachedReplica(module, optimizers, built, name, Path(out, inner) if out else None)
     here.replicas.append(replica)
     _attached.update((module, *optimizers))
     return replica

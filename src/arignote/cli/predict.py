@@ -1,0 +1,130 @@
+"""`arignote predict`: how fast would each rule and exchange be on a cluster?"""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from dataclasses import asdict
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from arignote.cli.bench import NameList, bench_settings
+from arignote.cli.options import set_options
+from arignote.errors import UserError
+
+if TYPE_CHECKING:
+    from arignote.config.settings import Settings
+
+_MOST_WORKERS = 65536
+
+
+@click.command(
+    context_settings={"show_default": True},
+    short_help="Predict the speed of rules and exchanges on a cluster.",
+)
+@click.argument("model")
+@click.option(
+    "-n", "--workers", "counts", default="1..64", metavar="N,...|A..B", help="A range doubles."
+)
+@click.option("--link", default="10gbit,50us", metavar="RATE,LATENCY", help="Of each host.")
+@click.option(
+    "--nproc-per-node", "per_host", type=click.IntRange(1), default=1, help="Workers on each host."
+)
+@click.option(
+    "--servers",
+    type=click.IntRange(0, _MOST_WORKERS),
+    default=0,
+    help="Further hosts that are parameter servers.",
+)
+@click.option(
+    "--straggler",
+    type=click.FloatRange(1, 1000),
+    default=1.0,
+    help="One worker takes this many times as long.",
+)
+@click.option("--rules", type=NameList(), metavar="A,B,...", help="As --rule.  [default: all]")
+@click.option(
+    "--exchanges", type=NameList(), metavar="A,B,...", help="As --exchange.  [default: all codecs]"
+)
+@click.option("--calibrate", metavar="RUN", help="Take the time of the computation from a run.")
+@click.option("--data", metavar="SPEC", help="As in `arignote train`.")
+@click.option("--batch-size", type=int, metavar="PER_WORKER", help="Samples per worker and step.")
+@set_options
+@click.option("--seconds", type=click.IntRange(1, 3600), default=10, help="How long to measure.")
+@click.option("--json", "as_json", is_flag=True, help="Print all predictions as JSON.")
+def predict(
+    counts: str, link: str, per_host: int, servers: int, straggler: float, **given: Any
+) -> None:
+    """Time the parts of a step of MODEL here, and predict its speed with more workers and hosts.
+
+    It predicts speed, not accuracy: `arignote compare` measures both.
+    """
+    from arignote.predict import advice
+    from arignote.predict.calibration import measure_costs, parse_link, read_calibration
+    from arignote.predict.formulas import Cluster, codec_of
+
+    if math.isnan(straggler):
+        raise UserError("--straggler: got nan, expected a factor such as 1.5")
+    clusters = [Cluster(n, parse_link(link), per_host, servers, straggler) for n in _counts(counts)]
+    settings, run = _settings(given), given["calibrate"]
+    choices, impossible = advice.choices_of(given["rules"], given["exchanges"], clusters[-1])
+    calibration = read_calibration(Path(run), settings) if run else None
+    for warning in calibration.warnings if calibration else ():
+        click.echo(f"arignote: {warning}", err=True)
+    codecs = (codec_of(choice.exchange) for choice in choices)
+    costs, refused = measure_costs(settings, codecs, given["seconds"])
+    costs = calibration.apply(costs) if calibration else costs
+    for reason in (*impossible, *refused.values()):
+        click.echo(f"impossible: {reason}", err=True)
+    rows = [row for cluster in clusters for row in advice.predictions(costs, cluster, choices)]
+    if given["as_json"]:
+        click.echo(json.dumps({"costs": asdict(costs), "rows": advice.as_json(rows)}))
+        return
+    here = f"on this machine's CPU, launch.threads={settings.launch.threads}"
+    source = f"in {run}" if calibration and calibration.busy_seconds else here
+    click.echo(
+        f"{settings.run.model} ({costs.parameters:,} parameters) · batches of "
+        f"{settings.train.batch_size} · workers per host: {per_host} · link {link}\n"
+        f"forward and backward take {advice.milliseconds(costs.compute_seconds)} {source}; "
+        f"workers differ by {costs.spread:.0%}\n"
+    )
+    click.echo("\n\n".join(advice.as_text(rows, settings.train.batch_size)))
+
+
+def _counts(text: str) -> list[int]:
+    """The numbers of workers in `2,3,8..32`: 2, 3, 8, 16 and 32."""
+    found: set[int] = set()
+    for part in text.split(","):
+        match = re.fullmatch(r"(\d{1,9})(?:\.\.(\d{1,9}))?", part.strip(), re.ASCII)
+        low, high = (int(match[1]), int(match[2] or match[1])) if match else (0, 0)
+        if not 1 <= low <= high <= _MOST_WORKERS:
+            raise UserError(
+                f"-n: got {part!r}, expected numbers from 1 to {_MOST_WORKERS}, as in 2,8 or 1..64"
+            )
+        found |= {min(low << doubled, high) for doubled in range(high.bit_length() + 1)}
+    return sorted(found)
+
+
+def _settings(given: dict[str, Any]) -> Settings:
+    """The settings of the two workers that measure on this machine."""
+    from arignote.config.model_source import find_model
+    from arignote.launch.train import check
+
+    named = {"run.model": given["model"], "run.data": given["data"]}
+    named |= {"train.batch_size": given["batch_size"], "loading.loaders": 0}
+    defaults = {"launch.threads": 1, **find_model(given["model"]).defaults}
+    settings = bench_settings(given, defaults, named)
+    if settings.train.balance or settings.train.batch_norm == "synchronized":
+        raise UserError(
+            "there is no formula for train.balance or train.batch_norm=synchronized: leave them "
+            "out, or use `arignote compare`"
+        )
+    # A file of settings may be that of a run on a cluster.
+    here = {"workers": 2, "servers": 0, "min_workers": 0, "restarts": 0}
+    launch = settings.launch.model_copy(update={**here, "hosts": [], "hostfile": "", "devices": []})
+    settings = settings.model_copy(update={"launch": launch})
+    check(settings)
+    return settings

@@ -1,0 +1,300 @@
+"""The time of a step on a cluster, from what its parts cost on one machine.
+
+    waiting      s sqrt(H) z(n)               for the slowest of n workers, after H steps alone
+    average      2 (h-1)/h B/b + 2 a          reduce-scatter and all-gather between h hosts
+    overlap      e_i = max(e_{i-1}, r_i) + t_i      bucket i is ready at r_i, and takes t_i
+    server       at most b/B rounds a second, however many workers ask
+
+    s  standard deviation of a step's computation       Costs.spread
+    z  expected maximum of n standard normal values     expected_maximum
+    B  bytes of the encoded vector                      CodecCosts.wire_bytes
+    b  bytes per second of a host's link, each way      Link.bytes_per_second
+    a  its latency                                      Link.latency_seconds
+
+Encoding and summing take time on a worker's own cores, so they hide behind the wire but never
+behind computation. The switch is no bottleneck. All results are means over a long run.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from statistics import NormalDist
+from typing import Any
+
+from arignote.config.exchange_spec import ExchangeSpec
+from arignote.config.rule_spec import TWO_LEVEL, RuleSpec
+from arignote.errors import UserError
+from arignote.registry import RULES
+
+_KERNEL_COPIES = 4.0
+"""To send and receive a byte over TCP takes the processor as long as so many copies of it."""
+_PEER_SECONDS = 1e-4
+"""Processor time for the messages to and from each further worker in an average."""
+_ROUND_COPIES = {"diloco": 6.0, "streaming-diloco": 6.0, "slowmo": 5.0, "easgd-sync": 4.0}
+"""What else a rule computes in a round, in copies of the weights."""
+_MIXING_COPIES = 2.0
+"""The same for rules that mix their weights with those of a server or a partner."""
+_CHUNKS_IN_FLIGHT, _SERVER_CHUNK_ELEMENTS = 4, 1 << 20
+"""As in `exchange.routes.asa` and `exchange.remote_server`, which the launcher must not import."""
+
+
+@dataclass(frozen=True)
+class CodecCosts:
+    """What an exchange of a model's whole vector costs with one codec."""
+
+    seconds: float
+    """Processor time of a worker: encoding, summing and decoding."""
+    wire_bytes: float
+    """Size of the encoded vector."""
+
+
+@dataclass(frozen=True)
+class Costs:
+    """What the parts of a step cost one worker; `bench.costs` measures them."""
+
+    parameters: int
+    compute_seconds: float
+    """To load a batch, and run forward and backward."""
+    codecs: Mapping[str, CodecCosts]
+    """By `codec_of`."""
+    spread: float = 0.0
+    """Standard deviation of `compute_seconds` between workers, as a fraction of it."""
+    update_seconds: float = 0.0
+    """An update of all weights, as bsp makes it between hosts."""
+    local_update_seconds: float = 0.0
+    """The same as other rules make it, with a fused optimizer."""
+    shared_update_seconds: float = 0.0
+    """Exchange and update of bsp within one host."""
+    copy_seconds: float = 0.0
+    """A copy of the weights."""
+    buckets: Sequence[tuple[float, float]] = ((1.0, 1.0),)
+    """For each, the fraction of `compute_seconds` until it is ready, and of the weights in it."""
+
+
+@dataclass(frozen=True)
+class Link:
+    """The connection of each host to the switch."""
+
+    bytes_per_second: float
+    latency_seconds: float
+    """From host to host, one way."""
+
+
+@dataclass(frozen=True)
+class Cluster:
+    """Workers that each have cores of their own."""
+
+    workers: int
+    link: Link
+    per_host: int = 1
+    servers: int = 0
+    """Parameter servers, each on a further host; 0: worker 0 serves."""
+    straggler: float = 1.0
+    """One worker computes this many times as long as the others."""
+
+    @property
+    def hosts(self) -> int:
+        """Number of hosts with workers."""
+        return -(-self.workers // self.per_host)
+
+    @property
+    def local(self) -> int:
+        """Number of workers on the fullest host."""
+        return min(self.workers, self.per_host)
+
+
+@dataclass(frozen=True)
+class Step:
+    """Mean seconds of a step by phase. In a step, n workers train on n batches."""
+
+    calc: float
+    comm: float = 0.0
+    sync: float = 0.0
+    limit: str = ""
+    """What the network cannot keep up with, if anything."""
+
+    @property
+    def seconds(self) -> float:
+        """The sum of the phases."""
+        return self.calc + self.comm + self.sync
+
+
+def codec_of(exchange: ExchangeSpec) -> str:
+    """The codec with its options, such as `topk,k=0.05`."""
+    return exchange.name.partition(":")[2] or "fp32"
+
+
+def expected_maximum(count: int) -> float:
+    """The expected maximum of `count` standard normal values, by Blom's approximation."""
+    return NormalDist().inv_cdf((count - 0.375) / (count + 0.25))
+
+
+def require_formula(rule: RuleSpec) -> None:
+    """Raise a UserError for a rule of the user's own, which may send anything."""
+    if rule.name not in RULES:
+        raise UserError(
+            f"there is no formula for the rule {rule}: use one of `arignote list rules`, or "
+            "measure it with `arignote compare`"
+        )
+
+
+def predict(costs: Costs, cluster: Cluster, rule: RuleSpec, exchange: ExchangeSpec) -> Step:
+    """The mean step of a long run."""
+    model = _Model(costs, cluster, exchange)
+    options: Any = rule.options
+    if cluster.workers == 1:
+        return Step(model.calc)
+    if rule.name == "bsp":
+        return model.bsp(options)
+    if rule.name == TWO_LEVEL:
+        outer = model.periodic(options.outer)
+        period = options.inner.options.steps_apart
+        inside = model.within_host / period
+        sync = max(outer.sync, model.waiting(cluster.local, period))
+        return Step(outer.calc, outer.comm + inside, sync)
+    if options.has_servers:
+        return model.with_server(options.steps_apart)
+    return model.gossip(rule) if options.asynchronous else model.periodic(rule)
+
+
+class _Model:
+    """The formulas for one model, cluster and exchange; all times are in seconds."""
+
+    def __init__(self, costs: Costs, cluster: Cluster, exchange: ExchangeSpec) -> None:
+        self.costs, self.cluster, self.exchange = costs, cluster, exchange
+        self.codec = costs.codecs[codec_of(exchange)]
+        self.hierarchical = exchange.route in ("auto", "shm", "hier")
+        self.within_host = costs.copy_seconds if cluster.local > 1 else 0.0
+        """An average in shared memory."""
+        self.lag = (cluster.straggler - 1) * costs.compute_seconds
+        """How much longer the straggler's step takes."""
+        self.alone = costs.compute_seconds + costs.local_update_seconds
+        self.calc = self.alone + self.lag / cluster.workers
+        """The mean over the workers, if all make as many steps."""
+
+    def waiting(self, group: int, period: float) -> float:
+        """Mean wait per step if so many workers synchronize every `period` steps."""
+        deviation = self.costs.spread * self.costs.compute_seconds / math.sqrt(period)
+        slowest = max(self.lag, deviation * expected_maximum(group))
+        return slowest - self.lag / self.cluster.workers
+
+    def kernel(self, sent_bytes: float) -> float:
+        """Processor time to send so many bytes, and receive as many."""
+        return _KERNEL_COPIES * self.costs.copy_seconds * sent_bytes / (4 * self.costs.parameters)
+
+    def average(self, part: float = 1.0) -> tuple[float, float]:
+        """(processor time, duration) of an average of this fraction of the vector."""
+        cluster, size = self.cluster, part * self.codec.wire_bytes
+        hosts, local, workers = cluster.hosts, cluster.local, cluster.workers
+        inside = part * self.within_host if self.hierarchical else 0.0
+        if hosts == 1:
+            busy = inside if self.hierarchical else part * self.codec.seconds
+            return busy, busy
+        # With hier a host acts as one worker, whose work its workers share.
+        members, senders = (hosts, 1) if self.hierarchical else (workers, local)
+        # The mean of topk has the elements of all members.
+        dense = part * 4 * self.costs.parameters
+        mean = min(size * members, dense) if self.exchange.codec == "topk" else size
+        sent = senders * (members - senders) / members * (size + mean)
+        busy = (senders * part * self.codec.seconds + self.kernel(sent)) / local
+        busy += (members - 2) * _PEER_SECONDS
+        wire, latency = sent / cluster.link.bytes_per_second, 2 * cluster.link.latency_seconds
+        if self.exchange.codec == "powersgd":
+            # Two averages, each between two passes over the gradients.
+            return inside + busy, inside + busy + wire + 2 * latency
+        # Only a few chunks are in flight, so a long latency limits the rate too.
+        chunk = self.exchange.codec_type.chunk * _CHUNKS_IN_FLIGHT
+        round_trips = part * self.costs.parameters / workers / chunk
+        return inside + busy, inside + max(busy, wire, round_trips * latency) + latency
+
+    def message(self) -> tuple[float, float]:
+        """(processor time, duration) if each worker sends its weights to one other."""
+        cluster, size = self.cluster, self.codec.wire_bytes
+        remote = (cluster.workers - cluster.local) / (cluster.workers - 1)
+        busy = self.codec.seconds + _MIXING_COPIES * self.costs.copy_seconds
+        wire = cluster.local * size / cluster.link.bytes_per_second + cluster.link.latency_seconds
+        return busy + remote * self.kernel(size), busy + remote * wire
+
+    def signals(self) -> float:
+        """The small allreduce with which all workers synchronize."""
+        return 2 * math.ceil(math.log2(self.cluster.hosts)) * self.cluster.link.latency_seconds
+
+    def bsp(self, options: Any) -> Step:
+        costs, cluster = self.costs, self.cluster
+        sync = self.waiting(cluster.workers, 1) + self.signals()
+        compute = costs.compute_seconds + self.lag / cluster.workers
+        update, (busy, duration) = costs.update_seconds, self.average()
+        if options.delay:
+            # The swap of old and new gradients takes two copies.
+            comm = max(busy, duration - compute - update - sync)
+            return Step(compute + update + 2 * costs.copy_seconds, comm, sync)
+        if options.scheme == "weights":
+            return Step(compute + update, duration, sync)
+        can_shard = self.exchange.codec == "fp32" and self.exchange.route in ("auto", "shm", "asa")
+        one_host = cluster.hosts == 1
+        by_itself = options.sharded == "auto" and options.overlap != "on" and one_host
+        if can_shard and (options.sharded == "on" or by_itself):
+            if one_host and self.hierarchical:
+                return Step(compute + costs.shared_update_seconds, 0.0, sync)
+            return Step(compute + update / cluster.workers, duration, sync)
+        if options.overlap == "off" or one_host:
+            return Step(compute + update, duration, sync)
+        end = used = 0.0
+        for ready, part in costs.buckets:
+            # Backward is late by the processor time that earlier buckets have used.
+            bucket_busy, bucket_duration = self.average(part)
+            end = max(end, ready * (compute + sync) + used) + bucket_duration
+            used += bucket_busy
+        return Step(compute + update, max(busy, end - compute - sync), sync)
+
+    def periodic(self, rule: RuleSpec) -> Step:
+        period, workers = rule.options.steps_apart, self.cluster.workers
+        fragments = getattr(rule.options, "fragments", 1)
+        busy, duration = self.average(1 / fragments) if rule.type.averages else self.message()
+        steps_hidden = getattr(rule.options, "delay", 0) or getattr(rule.options, "overlap", 0)
+        apart = period / fragments
+        # However late a result may be, the link carries one round at a time.
+        exposed = max(busy, duration - min(steps_hidden, apart) * self.alone)
+        outer = _ROUND_COPIES.get(rule.name, 0.0) * self.costs.copy_seconds / period
+        sync = self.waiting(workers, apart) + self.signals() / apart
+        return Step(self.calc, exposed / apart + outer, sync)
+
+    def unsynchronized(self, comm: float, limit: str = "") -> Step:
+        """The step if each worker takes batches at its own speed."""
+        own, workers = self.alone + comm, self.cluster.workers
+        batches_per_second = (workers - 1) / own + 1 / (own + self.lag)
+        return Step(workers / batches_per_second - comm, comm, 0.0, limit)
+
+    def with_server(self, period: float) -> Step:
+        costs, cluster = self.costs, self.cluster
+        mixing = _MIXING_COPIES * costs.copy_seconds
+        if cluster.hosts == 1 and not cluster.servers:
+            return self.unsynchronized(mixing / period)
+        servers, size = max(1, cluster.servers), self.codec.wire_bytes
+        wire = size / cluster.link.bytes_per_second
+        busy = self.codec.seconds + mixing
+        service = max(wire, busy + self.kernel(size))
+        # The reply to a chunk travels while later chunks are sent.
+        last_chunk = min(1 / servers, _SERVER_CHUNK_ELEMENTS / costs.parameters)
+        round_trip = service + (wire + busy) * last_chunk + 2 * cluster.link.latency_seconds
+        near = 0 if cluster.servers else cluster.local
+        remote = cluster.workers - near
+        free = self.unsynchronized(round_trip / period)
+        most = period * min(servers / service, (cluster.hosts - bool(near)) / wire)
+        rate = min(remote / free.seconds, most)
+        limit = "the server is saturated" if rate == most else ""
+        if near:
+            # Worker 0 computes in the time that its server's thread leaves.
+            serving = min(0.5, rate / period * (busy + self.kernel(size)))
+            rate += (near - serving) / self.unsynchronized(2 * busy / period).seconds
+        return Step(free.calc, cluster.workers / rate - free.calc, 0.0, limit)
+
+    def gossip(self, rule: RuleSpec) -> Step:
+        """No worker waits: it skips the messages for which the link has no room."""
+        messages = (2 if getattr(rule.type, "answered", False) else 1) / rule.options.steps_apart
+        busy, duration = self.message()
+        sent = min(messages, self.alone / (duration - busy)) if duration > busy else messages
+        limit = f"skips {1 - sent / messages:.0%} of its messages" if sent < messages else ""
+        return self.unsynchronized(sent * busy, limit)
