@@ -48,7 +48,7 @@ def used_bytes() -> int:
 
 
 def megabytes(commands: Sequence[Sequence[str]], ready: Callable[[], bool]) -> float:
-    """The mean memory of Python with these arguments, from when `ready` holds."""
+    """Run Python with each of `commands`; return their mean total MB once `ready()` is true."""
     processes = [
         subprocess.Popen([sys.executable, *c], stdout=subprocess.DEVNULL) for c in commands
     ]

@@ -1,11 +1,11 @@
 """Compare `arignote predict` with runs on emulated hosts, and with Theano-MPI's tables.
 
-    scripts/netlab 4 1gbit -- python benchmarks/prediction.py measure 1gbit OUT.jsonl
+    scripts/netlab 4 1gbit -- python benchmarks/prediction.py measure 1gbit OUT.jsonl   # 3 times
     python benchmarks/prediction.py compare OUT.jsonl
     python benchmarks/prediction.py theano-mpi
 
 Emulated hosts share this machine's cores, so costs are measured with as many workers as the runs
-have. No prediction sees anything of the runs that it is compared with.
+have.
 """
 
 from __future__ import annotations
@@ -17,10 +17,11 @@ import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import asdict
-from itertools import product
+from itertools import pairwise, product
 from pathlib import Path
 from statistics import median, quantiles
-from tempfile import TemporaryDirectory
+from tempfile import NamedTemporaryFile, TemporaryDirectory
+from typing import Any
 
 from arignote.config.exchange_spec import ExchangeSpec
 from arignote.config.load import nest, resolve
@@ -28,18 +29,17 @@ from arignote.config.model_source import find_model
 from arignote.config.rule_spec import RuleSpec
 from arignote.forkserver.stub import SHARED_SERVER
 from arignote.launch.series import one_fork_server, train
-from arignote.predict.advice import Choice, best, choices_of, predictions
+from arignote.predict.advice import Choice, Prediction, best, choices_of, predictions
 from arignote.predict.calibration import measure_costs, parse_link
 from arignote.predict.formulas import Cluster, CodecCosts, Costs, Link, codec_of, predict
 from arignote.recorder.events import read_events
 from arignote.recorder.summary import markdown_table
 
-BATCH_SIZES = {"cifar10-cnn": 32, "wide-resnet-16-4": 4, "cifar10-alexnet": 16}
+BATCH_SIZES = {"cifar10-cnn": 32, "gpt-nano": 4, "cifar10-alexnet": 16}
 PERIOD = 4
 RULES = ("bsp", "bsp:delay=1", f"diloco:period={PERIOD}", f"easgd:period={PERIOD}")
 CODECS = ("fp16", "int8", "powersgd")
-PLACEMENTS = ((2, 1), (4, 1), (4, 2))
-"""Workers, and how many of them are on each host."""
+WORKERS = (2, 4)
 SETTINGS = {
     "run.data": "synthetic:3x32x32,10,train=100000",
     "optimizer.learning_rate": 1e-4,
@@ -50,7 +50,8 @@ SETTINGS = {
     "train.validate_every_epochs": 0,
     "recorder.every_seconds": 1e-9,
 }
-RUN_SECONDS = 3
+RUN_SECONDS = 1.5
+TEXT = Path(__file__).parents[1] / "LICENSE"
 THEANO_MPI = {
     "2017 AlexNet-128b": (128, 20.50, (10.35, 0.78), 5.13 + 0.54, 2.63 + 0.61),
     "2017 GoogLeNet-32b": (32, 63.89, (31.40, 1.00), 15.51 + 0.71, 7.69 + 0.80),
@@ -86,8 +87,9 @@ def warm_hosts() -> Iterator[dict[str, str]]:
 
 def choices(cluster: Cluster) -> list[Choice]:
     """The rules and exchanges of the study."""
-    route = "hier" if cluster.per_host > 1 else "asa"
-    return choices_of(RULES, ["auto", *(f"{route}:{codec}" for codec in CODECS)], cluster)[0]
+    return choices_of(RULES, ["auto", *(f"asa:{codec}" for codec in CODECS)], cluster, resolve([]))[
+        0
+    ]
 
 
 def step_seconds(arguments: list[str], steps: int, variables: dict[str, str]) -> float:
@@ -104,46 +106,68 @@ def step_seconds(arguments: list[str], steps: int, variables: dict[str, str]) ->
 
 def measure(link: str, out: str) -> None:
     """Append the costs and the runs of each model and placement to `out`, one line each."""
-    with warm_hosts() as variables, Path(out).open("a", buffering=1) as file:
-        for (workers, per_host), model in product(PLACEMENTS, BATCH_SIZES):
+    with (
+        warm_hosts() as variables,
+        Path(out).open("a", buffering=1) as file,
+        NamedTemporaryFile() as text,
+    ):
+        Path(text.name).write_text(50 * TEXT.read_text())
+        for workers, model in product(WORKERS, BATCH_SIZES):
             given = {**SETTINGS, "run.model": model, "train.batch_size": BATCH_SIZES[model]}
+            given |= {"run.data": f"text:{text.name}"} if "gpt" in model else {}
             layers = (find_model(model).defaults, given, {"launch.workers": workers})
             settings = resolve([("", nest(layer, "")) for layer in layers])
-            cluster = Cluster(workers, parse_link(link), per_host)
-            costs, _ = measure_costs(settings, (codec_of(c.exchange) for c in choices(cluster)), 8)
+            cluster = Cluster(workers, parse_link(link))
+            costs, _ = measure_costs(settings, (codec_of(c.exchange) for c in choices(cluster)), 5)
             common = [f"--set={key}={json.dumps(value)}" for key, value in given.items()]
-            common += ["--hosts", ",".join(f"h{i}:{per_host}" for i in range(cluster.hosts))]
+            common += ["--hosts", ",".join(f"h{i}:1" for i in range(cluster.hosts))]
             runs = {}
             for row in predictions(costs, cluster, choices(cluster)):
                 rule, exchange = row.choice.rule, row.choice.exchange
-                least = 4 if rule.options.asynchronous else 2
+                least = 3 if rule.options.asynchronous else 2
                 steps = PERIOD * max(least, round(RUN_SECONDS / row.step.seconds / PERIOD))
                 arguments = [*common, f"--rule={rule}", f"--exchange={exchange}"]
                 runs[str(row.choice)] = step_seconds(arguments, steps, variables)
-            where = {"model": model, "link": link, "workers": workers, "per_host": per_host}
+            where = {"model": model, "link": link, "workers": workers}
             file.write(json.dumps({**where, "costs": asdict(costs), "runs": runs}) + "\n")
 
 
+def predicted(line: dict[str, Any]) -> list[Prediction]:
+    """The predictions from the costs in a line that `measure` wrote."""
+    codecs = {name: CodecCosts(**fields) for name, fields in line["costs"]["codecs"].items()}
+    cluster = Cluster(line["workers"], parse_link(line["link"]))
+    return predictions(Costs(**line["costs"] | {"codecs": codecs}), cluster, choices(cluster))
+
+
 def compare(path: str) -> None:
-    """Print measured milliseconds with the errors of their predictions."""
-    table, errors = [["model", "n / hosts", "rule", "fp32", *CODECS]], []
-    verdicts = [["model", "n / hosts", "recommended", "slower than the best by"]]
-    for line in map(json.loads, Path(path).read_text().splitlines()):
-        codecs = {name: CodecCosts(**fields) for name, fields in line["costs"]["codecs"].items()}
-        cluster = Cluster(line["workers"], parse_link(line["link"]), line["per_host"])
-        rows = predictions(Costs(**line["costs"] | {"codecs": codecs}), cluster, choices(cluster))
-        where, runs = [line["model"], f"{cluster.workers} / {cluster.hosts}"], line["runs"]
-        for rule in RULES:
-            cells = []
-            for row in (row for row in rows if str(row.choice.rule) == rule):
-                seconds = runs[str(row.choice)]
-                errors.append(abs(error := row.step.seconds / seconds - 1))
-                cells.append(f"{seconds * 1e3:.0f} ({error:+.0%})")
-            table.append([*where, rule, *cells, *[""] * (1 + len(CODECS) - len(cells))])
-        chosen = str(best(rows).choice)
-        verdicts.append([*where, chosen, f"{runs[chosen] / min(runs.values()) - 1:.0%}"])
+    """Print measured milliseconds with the errors of their predictions; medians over the passes."""
+    lines = [json.loads(line) for line in Path(path).read_text().splitlines()]
+    table = [["model", "n", "rule", "fp32", *CODECS]]
+    verdicts = [["model", "n", "recommended", "slower than the best by"]]
+    errors, single, noise = [], [], []
+    for model, workers in product(BATCH_SIZES, WORKERS):
+        passes = [line for line in lines if (line["model"], line["workers"]) == (model, workers)]
+        rows, measured = [], {}
+        for same in zip(*map(predicted, passes), strict=True):
+            row = sorted(same, key=lambda row: row.step.seconds)[len(same) // 2]
+            runs = [line["runs"][str(row.choice)] for line in passes]
+            measured[row.choice] = seconds = median(runs)
+            rows.append(row)
+            errors.append(abs(error := row.step.seconds / seconds - 1))
+            single += [abs(each.step.seconds / seconds - 1) for each in same]
+            noise += [abs(one / other - 1) for one, other in pairwise(runs)]
+            if row.choice.exchange.is_auto:
+                table.append([model, str(workers), str(row.choice.rule)])
+            table[-1].append(f"{seconds * 1e3:.0f} ({error:+.0%})")
+        chosen = best(rows).choice
+        loss = measured[chosen] / min(measured.values()) - 1
+        verdicts.append([model, str(workers), str(chosen), f"{loss:.0%}"])
+    table = [[*row, *[""] * (len(table[0]) - len(row))] for row in table]
     sys.stdout.write(
-        f"{markdown_table(table)}\n\n{markdown_table(verdicts)}\n\n{summary(errors)}\n"
+        f"{markdown_table(table)}\n\n{markdown_table(verdicts)}\n\n"
+        f"- Medians: {summary(errors)}\n"
+        f"- From a single measurement of the costs: {summary(single)}\n"
+        f"- A run as a prediction of the same run in the next pass: {summary(noise)}\n"
     )
 
 

@@ -73,7 +73,7 @@ def test_gradients_are_those_of_torch(use: str) -> None:
 def test_a_run_has_the_same_weights(train: Any, monkeypatch: Any, rule: str) -> None:
     settings = {"run.rule": rule, "train.epochs": 1}
     copied = train(3, settings, folder="copied")
-    monkeypatch.setattr(direct_gradients, "LEAST_ELEMENTS", 1)
+    monkeypatch.setattr(direct_gradients, "MIN_ELEMENTS", 1)
     direct = train(3, settings)
     assert direct.trainer.task.replica.direct_gradients._layers
     assert direct.sha == copied.sha

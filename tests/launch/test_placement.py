@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from pydantic import ValidationError
 
+from arignote.cli.options import given_layers
 from arignote.config.settings import Launch
 from arignote.errors import UserError
 from arignote.launch import placement
@@ -180,3 +181,7 @@ def test_spares_stay_free():
         launch_layer({"hosts": "a:2,b:2", "workers": 3, "spares": 2})
     with pytest.raises(UserError, match="name several with --hosts"):
         launch_layer({"workers": 2, "spares": 1})
+    with pytest.raises(UserError, match="cannot replace a host with 4 slots"):
+        launch_layer({"hosts": "a:4,b:4", "spares": 1})
+    with pytest.raises(UserError, match="as -n and --servers"):
+        given_layers({"spares": 1, "config": None, "assignments": ["launch.servers=1"]}, {})

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
+import shutil
 import subprocess
 import sys
 import zipfile
@@ -95,6 +96,27 @@ def test_fragments(cli: Any, page: str) -> None:
     )
     (cli.folder / "fragments.py").write_text(f"{SETUP}{code}\narignote.print('done')\n")
     assert cli("run", "-n", "2", "fragments.py").out.endswith("done\n")
+
+
+NOT_HERE = r"--host|DIR|SRC|hf:|photos|my_package|resize|submit|/shared|\||doctor"
+"""Commands that need a cluster, the reader's own files, or a run that goes on."""
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_commands_that_need_nothing_else_run(cli: Any) -> None:
+    (cli.folder / "examples").symlink_to(ROOT / "examples")
+    (cli.folder / "train.py").symlink_to(ROOT / EXAMPLE)
+    run_page(cli, ROOT / "README.md")
+    for name in "abc":
+        shutil.copytree(cli.folder / "runs/mine", cli.folder / "runs" / name)
+    text = "".join(page.read_text() for page in PAGES)
+    # Marked blocks have tests of their own.
+    text = re.sub(r"-->\n```.*?```", "", text, flags=re.S).replace("\\\n", " ")
+    for line in dict.fromkeys(re.findall(r"^(?:\$ )?arignote ([^#\n]*)", text, re.M)):
+        if not re.search(NOT_HERE, line):
+            briefly = ["--seconds=1"] if line.startswith(("bench", "predict")) else []
+            cli(*shlex.split(line), *briefly)
 
 
 def test_commands_in_the_pages_parse(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,8 +10,12 @@ import torch
 from thread_communicator import run_threads, thread_comms
 from torch import nn
 
+from arignote.comm.serial import SerialCommunicator
 from arignote.config.rule_spec import RuleSpec
+from arignote.errors import UserError
 from arignote.exchange.exchange import open_exchange
+from arignote.recorder.curves import chart_data
+from arignote.recorder.history import read_histories
 from arignote.recorder.phases import Recorder
 from arignote.script.data import batch_info
 from arignote.script.replica import AttachedReplica
@@ -46,3 +50,25 @@ def test_two_levels_weigh_batches_within_a_host() -> None:
     mean = (4 * 1 + 2 * 2) / 6
     for pair, wanted in zip(found, [(mean, mean)] * 2 + [(3, 3)] * 2 + [(0, 5)], strict=True):
         assert pair == pytest.approx(wanted)
+
+
+def test_a_loop_without_a_loader_records_steps(tmp_path: Any, monkeypatch: Any) -> None:
+    at_exit: list[Any] = []
+    comm, spec, module = SerialCommunicator(), RuleSpec("bsp"), nn.Linear(1, 1)
+    rule = spec.type(spec.options, comm, open_exchange("asa", comm), Recorder())
+    optimizer = torch.optim.SGD(module.parameters())
+    replica = AttachedReplica(module, (optimizer,), rule, "bsp", tmp_path)
+    monkeypatch.setattr("arignote.script.events.atexit", SimpleNamespace(register=at_exit.append))
+    monkeypatch.setattr("arignote.script.events._EVERY_SECONDS", 1e9)
+    for loss in (float("nan"), 2, torch.tensor([4.0], requires_grad=True)):
+        module(torch.ones(1)).backward()
+        replica.log_loss(loss)
+        optimizer.step()
+    at_exit[0]()
+    (history,) = read_histories([tmp_path])
+    assert [event["loss"] for event in history.steps] == [None, 3]
+    assert chart_data([history])["runs"][0]["tables"]["steps"]["samples"] == [1, 3]
+    with pytest.raises(UserError, match=r"log_loss: got shape \(2,\), expected a single number"):
+        replica.log_loss(torch.ones(2))
+    with pytest.raises(UserError, match="epoch is recorded anyway"):
+        replica.log_validation(epoch=1)

@@ -34,7 +34,7 @@ from arignote.trainer.torch_task import TorchTask
 
 _WHAT = "a round of the measurement"
 _LEARNING_RATE = 1e-9
-"""The same gradient is applied many times."""
+"""Tiny, because the same gradient is applied many times."""
 
 
 class _Backward:
@@ -69,6 +69,11 @@ class _Backward:
 def bench(options: dict[str, Any], settings: Settings, groups: ProcessGroups) -> Iterable[Row]:
     """Write the fields of `predict.formulas.Costs` to the file `options["out"]`, as JSON."""
     comm = groups.workers
+    if len({peer.host for peer in comm.peers}) > 1:
+        raise UserError(
+            "predict measures with two workers on one host, but this job puts them on two: use "
+            "a job with -N 1 -n 2"
+        )
     exchange, private = open_exchange("auto", comm), open_exchange("asa", comm).route
     whole, local = (_task(settings, name, comm, private) for name in ("bsp", "local-sgd"))
     shared = _task(settings, "bsp", comm, exchange.route)
@@ -98,7 +103,7 @@ def bench(options: dict[str, Any], settings: Settings, groups: ProcessGroups) ->
     sent = comm.allreduce_scalars([case.sent_bytes for case in codecs.values()], _WHAT)
     found = {
         "parameters": sum(vector.numel() for vector in weights),
-        "compute_seconds": np.median(times.mean(axis=0)),
+        "compute_seconds": times.mean(),
         "spread": math.sqrt((times / times.mean(axis=0)).var(axis=0, ddof=1).mean()),
         **{name: seconds[name] for name in parts},
         "buckets": backward.buckets(),

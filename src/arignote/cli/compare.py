@@ -29,7 +29,7 @@ _OF_ONE_RUN = ("rule", "exchange", "seed", "resume", "auto_resume", "dry_run")
 @click.option("-n", "--workers", type=NameList(numbers=True), default="2", metavar="N,...")
 @click.option("--lr", "rates", type=NameList(), metavar="X,...", help="Show the best of these.")
 @click.option(
-    "--trials", type=click.IntRange(0), default=0, help="Search for learning rates and periods."
+    "--trials", type=click.IntRange(0), default=0, help="Runs per row to tune --lr and period."
 )
 @click.option("--seeds", type=click.IntRange(1), default=1, help="Runs of each kind.")
 @click.option("--target", type=float, metavar="ACCURACY", help="Show when it was reached.")

@@ -109,12 +109,10 @@ def _echo_rows(rows: dict[str, Any]) -> None:
 )
 @click.option(
     "--against",
-    type=click.Choice(["epochs", "seconds", "bytes"]),
-    default="epochs",
-    show_default=True,
-    help="The horizontal axis: how far, how long, or how much worker 0 had sent.",
+    type=click.Choice(["epochs", "steps", "seconds", "bytes"]),
+    help="The horizontal axis.  [default: epochs; steps for your own loop]",
 )
-def plot(runs: tuple[str, ...], output: str | None, against: str) -> None:
+def plot(runs: tuple[str, ...], output: str | None, against: str | None) -> None:
     """Draw loss, accuracy and phases of runs (default: the newest in runs/) into one figure."""
     from arignote.recorder.plots import plot_runs
 

@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 import click
 
 from arignote.config.devices import ACCELERATOR, EXAMPLE
+from arignote.errors import UserError
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -95,9 +96,10 @@ def given_layers(given: Mapping[str, Any], named: Mapping[str, Any]) -> list[tup
 
     config = given["config"]
     options = nest({key: value for key, value in named.items() if value is not None}, "")
+    lower: list[tuple[str, Any]] = [] if config is None else [(config, read_file(Path(config)))]
+    lower.append(("--set", parse_set(given["assignments"])))
+    sections = [layer["launch"] for _, layer in lower if isinstance(layer.get("launch"), dict)]
+    if given.get("spares") and any({"workers", "servers"} & each.keys() for each in sections):
+        raise UserError("with --spares, give launch.workers and launch.servers as -n and --servers")
     options["launch"] = launch_layer(given)
-    return [
-        *([] if config is None else [(config, read_file(Path(config)))]),
-        ("--set", parse_set(given["assignments"])),
-        ("", options),
-    ]
+    return [*lower, ("", options)]

@@ -27,9 +27,11 @@ _MOST_WORKERS = 65536
 )
 @click.argument("model")
 @click.option(
-    "-n", "--workers", "counts", default="1..64", metavar="N,...|A..B", help="A range doubles."
+    "-n", "--workers", "counts", default="1..64", metavar="N,...|A..B", help="2..16 is 2,4,8,16."
 )
-@click.option("--link", default="10gbit,50us", metavar="RATE,LATENCY", help="Of each host.")
+@click.option(
+    "--link", default="10gbit,50us", metavar="RATE,LATENCY", help="The network link of each host."
+)
 @click.option(
     "--nproc-per-node", "per_host", type=click.IntRange(1), default=1, help="Workers on each host."
 )
@@ -70,7 +72,9 @@ def predict(
         raise UserError("--straggler: got nan, expected a factor such as 1.5")
     clusters = [Cluster(n, parse_link(link), per_host, servers, straggler) for n in _counts(counts)]
     settings, run = _settings(given), given["calibrate"]
-    choices, impossible = advice.choices_of(given["rules"], given["exchanges"], clusters[-1])
+    choices, impossible = advice.choices_of(
+        given["rules"], given["exchanges"], clusters[-1], settings
+    )
     calibration = read_calibration(Path(run), settings) if run else None
     for warning in calibration.warnings if calibration else ():
         click.echo(f"arignote: {warning}", err=True)

@@ -2,9 +2,9 @@
 
     dW = dY^T X        written to the place of W's gradient
 
-Otherwise the kernel zeroes new memory for it, backward fills that, and a hook copies it: four
-passes over the memory instead of one. The products are those of torch's own backward, with the same
-bits.
+Otherwise the operating system zeroes new memory for it, backward fills that, and a hook copies it:
+four passes over the memory instead of one. The products are those of torch's own backward, with the
+same bits.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from torch.autograd.function import BackwardCFunction
 
 from arignote.frameworks.base import Place
 
-LEAST_ELEMENTS = 1 << 20
+MIN_ELEMENTS = 1 << 20
 """The gradients of smaller weights are still in the cache when they are copied."""
 _ALIGNMENT = 64
 """In bytes, as for torch's own tensors. BLAS may round differently at other addresses."""
@@ -62,8 +62,8 @@ class DirectGradients:
         """Tell the layers in the graph of `loss` where to write; call it just before backward."""
         nodes = _graph(loss) if self._views else set()
         custom: list[Any] = [node for node in nodes if isinstance(node, BackwardCFunction)]
-        # Others may run a backward of their own, as reentrant checkpoints do, which would overwrite
-        # a gradient that autograd has not accumulated yet.
+        # Other functions may run a backward of their own, as reentrant checkpoints do, which would
+        # overwrite a gradient that autograd has not accumulated yet.
         if any(node._forward_cls is not _Linear for node in custom):
             return
         # If a weight is used several times, one use gets its place, and autograd adds the others.
@@ -87,7 +87,7 @@ def _suits(view: torch.Tensor) -> bool:
     return (
         view.is_cpu
         and view.dtype in (torch.float32, torch.float64)
-        and view.numel() >= LEAST_ELEMENTS
+        and view.numel() >= MIN_ELEMENTS
         and min(view.shape) > 1
         and view.data_ptr() % _ALIGNMENT == 0
     )

@@ -101,6 +101,12 @@ def launch_layer(options: Mapping[str, Any]) -> dict[str, Any]:
                 f"--spares {spares}, but beside {_count(layer['workers'], 'worker')} the hosts "
                 f"have {_count(free, 'free slot')}: add hosts, or use fewer workers or spares"
             )
+        largest = max(host.slots for host in merge_hosts(named))
+        if spares < largest and "min_workers" not in layer:
+            raise UserError(
+                f"--spares {spares} cannot replace a host with {largest} slots: use --spares "
+                f"{largest}, or add --min-workers"
+            )
         if free == spares:
             # By default a parameter server would take a free slot.
             layer.setdefault("servers", 0)

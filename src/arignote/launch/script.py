@@ -63,14 +63,18 @@ def run_recorded(settings: Launch, launched: Launched, folder: Path, log: str) -
         (folder / EVENTS_FILE).touch()
         sys.stderr.write(f"arignote: run folder {folder}\n")
         tail, asked = EventTail(folder, from_end=True), list[int]()
-        code = run_script(settings, launched, folder, asked)
-        if any(event["event"] == "step" for event in tail.new()):
-            append_event(folder, "end", status="stopped" if code or asked else "finished")
-        elif not code:
-            sys.stderr.write(
-                "arignote: no step was recorded: only those of an optimizer that was passed to "
-                "arignote.attach are\n"
-            )
+        code = 1
+        try:
+            code = run_script(settings, launched, folder, asked)
+        finally:
+            if any(event["event"] == "step" for event in tail.new()):
+                status = "stopped" if asked else "failed" if code else "finished"
+                append_event(folder, "end", status=status)
+            elif not code:
+                sys.stderr.write(
+                    "arignote: no step was recorded: that takes an optimizer in arignote.attach, "
+                    f"and a worker 0 that sees {folder}\n"
+                )
     return code
 
 
@@ -96,10 +100,10 @@ def run_script(
             break
         why = reason(outcome, None, settings)
         loads = loads or outcome.loaded
-        # Calls on other hosts are not seen here. Before all have joined, nothing can be lost.
+        # Calls on other hosts are not seen here. Before all have joined, none can have called it.
         if launched.here and outcome.joined and not loads:
             raise failed(
-                f"{why}; --restarts needs a script that calls arignote.load, and this one had not"
+                f"{why}; --restarts needs a script that calls arignote.load before it trains"
             )
         screen.line(f"arignote: {why}; the script starts again", error=True)
         if folder is not None:

@@ -27,7 +27,7 @@ def search(
 ) -> tuple[str, str]:
     """The rule and the learning rate with the lowest `cost`, of so many trials.
 
-    The first trial is `rule` with the first of `rates`. Equal costs lead to equal trials, so a
+    The first trial is `rule` with the first of `rates`. The sampler is seeded, so a
     search that is started again finds its earlier runs.
 
     Args:
@@ -42,16 +42,19 @@ def search(
     # Of two levels, the outer one has the period that matters.
     periodic: RuleSpec = getattr(rule.options, "outer", rule)
     period = getattr(periodic.options, "period", 0)
+    # A period of streaming-diloco must hold its fragments and its delay.
+    needed = getattr(periodic.options, "fragments", 1), getattr(periodic.options, "delay", 0) + 1
+    shortest = max(-(-period // _FACTOR), *needed)
     study.enqueue_trial({"rate": rates[0], "period": period})
-    tried = []
+    tried: list[tuple[str, str]] = []
     for _ in range(trials):
         trial, text = study.ask(), str(rule)
         rate = trial.suggest_float("rate", min(rates) / margin, max(rates) * margin, log=True)
         if period:
-            steps = trial.suggest_int("period", -(-period // _FACTOR), period * _FACTOR, log=True)
+            steps = trial.suggest_int("period", shortest, period * _FACTOR, log=True)
             spec = parse_spec(str(periodic))
             changed = replace(spec, options={**spec.options, "period": str(steps)})
             text = f"{text.removesuffix(str(periodic))}{changed}"
-        tried.append((text, f"{rate:.3g}"))
+        tried.append((text, f"{rate:.3g}" if tried else str(rate)))
         study.tell(trial, cost(*tried[-1]))
     return tried[study.best_trial.number]

@@ -286,8 +286,8 @@ class Supervisor:
         if death is None and returncode < 0 and by_itself and not self._asked:
             death = Death(-returncode, launcher=flavor.has_launcher)
         # If a worker is killed at once, Open MPI's exit code is all that says so.
-        own_code = self._script and (folder / control.JOINED).exists()
-        quietly = not (own_code or self._asked or report) and returncode == _KILLED
+        script_may_have_set_it = self._script and (folder / control.JOINED).exists()
+        quietly = not (script_may_have_set_it or self._asked or report) and returncode == _KILLED
         if death is None and quietly:
             death = Death(signal.SIGKILL)
         if death is None and not (self._workers_left or by_itself or self._screen.ended):

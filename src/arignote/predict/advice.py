@@ -9,13 +9,23 @@ from typing import Any
 
 from arignote.config.exchange_spec import AUTO, ExchangeSpec
 from arignote.config.rule_spec import RuleSpec
+from arignote.config.settings import Settings
 from arignote.errors import UserError
-from arignote.predict.formulas import Cluster, Costs, Step, codec_of, predict, require_formula
+from arignote.predict.formulas import (
+    Cluster,
+    Costs,
+    Step,
+    can_shard,
+    codec_of,
+    predict,
+    require_formula,
+)
 from arignote.recorder.summary import markdown_table
 from arignote.registry import CODECS, RULES
 
 ERROR = 0.2
 """Nine of ten predictions were this close to a measurement (`benchmarks/prediction.py`)."""
+_MOST_MEASURED = 4
 _TIE = 0.03
 """Choices that are this close to the fastest count as equally fast."""
 _NOT_BY_DEFAULT = ("swap", "two-level", "post-local")
@@ -49,7 +59,7 @@ class Prediction:
     """The size of the vector in float32, over its size on the wire."""
 
     @property
-    def deviation(self) -> tuple[float, ...]:
+    def distance_from_plain(self) -> tuple[float, ...]:
         """Sorts choices by how much they change the training; plain averaging comes first."""
         rule = self.choice.rule
         late = getattr(rule.options, "delay", 0)
@@ -57,34 +67,49 @@ class Prediction:
 
 
 def choices_of(
-    rules: Sequence[str] | None, exchanges: Sequence[str] | None, largest: Cluster
+    rules: Sequence[str] | None,
+    exchanges: Sequence[str] | None,
+    largest: Cluster,
+    settings: Settings,
 ) -> tuple[list[Choice], list[str]]:
-    """Plain averaging and all possible combinations, and why others that were named are not.
+    """The possible choices, plain averaging first, and the reasons for skipping others.
 
     Args:
         rules, exchanges: None for all.
 
     Raises:
-        UserError: a rule or an exchange is unknown, or does not work on this cluster.
+        UserError: a rule or an exchange is unknown, or is for GPUs.
     """
-    named = bool(rules and exchanges)
+    named = bool(rules)
     route = "hier" if largest.hosts > 1 and largest.per_host > 1 else "asa"
     if not rules:
         rules = [entry.name for entry in RULES if entry.name not in _NOT_BY_DEFAULT]
         rules += ["bsp:delay=1", *["bsp/diloco"] * (route == "hier")]
     all_exchanges = [AUTO, *(f"{route}:{entry.name}" for entry in CODECS if entry.name != "fp32")]
-    found, impossible = [PLAIN], []
+    found, impossible = [PLAIN], {}
     grid = product(map(RuleSpec, rules), map(ExchangeSpec, exchanges or all_exchanges))
     for rule, exchange in grid:
         carries, choice = rule.options.carries, Choice(rule, exchange)
         require_formula(rule)
-        exchange.check(hosts=largest.hosts)
+        exchange.check()
         try:
+            exchange.check(hosts=largest.hosts)
+            rule.options.check(settings)
+            if getattr(rule.options, "sharded", "") == "on" and not can_shard(exchange, largest):
+                raise UserError("sharded=on needs shm:fp32 or asa:fp32")
             exchange.check_rule(str(rule), carries)
             found.append(choice)
         except UserError as error:
-            impossible.append(f"{choice}: {error}")
-    return list(dict.fromkeys(found)), impossible if named else []
+            impossible[choice] = f"{choice}: {error}"
+    # That a default does not suit what the user named is no news.
+    lines = [
+        line
+        for choice, line in impossible.items()
+        if (named and exchanges)
+        or (named and all(other.rule != choice.rule for other in found))
+        or (choice.rule == PLAIN.rule)
+    ]
+    return list(dict.fromkeys(found)), lines
 
 
 def predictions(costs: Costs, cluster: Cluster, choices: Sequence[Choice]) -> list[Prediction]:
@@ -108,7 +133,7 @@ def best(rows: Sequence[Prediction]) -> Prediction:
     sound = [row for row in rows if not row.step.limit]
     fastest = min(row.step.seconds for row in sound)
     close = [row for row in sound if row.step.seconds <= (1 + _TIE) * fastest]
-    return min(close, key=lambda row: row.deviation)
+    return min(close, key=lambda row: row.distance_from_plain)
 
 
 def as_json(rows: Sequence[Prediction]) -> list[dict[str, Any]]:
@@ -148,13 +173,15 @@ def as_text(rows: Sequence[Prediction], batch_size: int) -> Iterator[str]:
         yield markdown_table(table)
         yield "Cells show a step and its efficiency. A single -n shows all choices, by phase."
     yield _verdict(groups[-1])
+    if rows[-1].workers > _MOST_MEASURED:
+        yield f"That is the error for up to {_MOST_MEASURED} workers; with more it may be larger."
 
 
 def _verdict(rows: Sequence[Prediction]) -> str:
     plain, chosen = rows[0], best(rows)
     gain = plain.step.seconds / chosen.step.seconds
     if gain <= 1 + ERROR:
-        rest = "" if chosen is plain else f" {chosen.choice} would gain less than that error."
+        rest = "" if chosen is plain else f" {chosen.choice} is faster, but within that error."
         return f"n = {plain.workers}: plain averaging is best here, {_with_error(plain)}.{rest}"
     rule, exchange = chosen.choice.rule, chosen.choice.exchange
     return (

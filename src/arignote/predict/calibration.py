@@ -100,7 +100,7 @@ def read_calibration(run_folder: Path, settings: Settings) -> Calibration:
     with refuse_damage([run_folder]):
         (history,), config = read_histories([run_folder]), read_config(run_folder)
         begin = history.begin
-        # The first step of the last workers is left out, because it warms up.
+        # The steps since the last restart, except the first, which warms up.
         steps = [step for step in history.steps if step["time"] > begin["time"]]
         if len(steps) < 2:
             raise UserError(
@@ -112,24 +112,28 @@ def read_calibration(run_folder: Path, settings: Settings) -> Calibration:
         busy = spent["calc"] + spent["wait"]
         seconds = busy / (last["own_steps"] - first["own_steps"])
         workers = history.facts["placement"]["workers"]
-        in_step = begin["rule"].partition(":")[0] == "bsp" and len(workers) > 1
+        is_bsp = begin["rule"].partition(":")[0] == "bsp" and len(workers) > 1
         one_host = len({worker["host"] for worker in workers}) == 1
         # Between hosts, `sync` also holds time in which the network is busy.
         spread = None
-        if in_step and one_host:
-            spread = spent["sync"] / busy / expected_maximum(len(workers))
-        shares = in_step and begin["exchange"].startswith("shm")
-        update = "shared_update" if shares else "update" if in_step else "local_update"
+        if is_bsp and one_host:
+            # An epoch has the mean over the workers, whereas worker 0 may be the slowest.
+            phases = history.epochs[-1]["seconds"] if history.epochs else spent
+            waiting = phases["sync"] / (phases["calc"] + phases["wait"])
+            spread = waiting / expected_maximum(len(workers))
+        how = history.facts.get("exchange", {}).get("update", "")
+        shares = how.startswith(("one copy", "each worker updates its part"))
+        update = "shared_update" if shares else "update" if is_bsp else "local_update"
         warnings, there = [], workers[0]["name"] or workers[0]["processor"]
         if not there.startswith(processor_name()):
             warnings.append(f"ran on {there}, but codecs are timed here, on {processor_name()}")
         ours = (settings.run.model, settings.train.batch_size, settings.run.data)
         theirs = (begin["model"], config["train"]["batch_size"], begin["data"])
         if theirs[:2] != ours[:2]:
-            seconds = None
+            seconds = spread = None
             warnings.append(
                 f"trained {theirs[0]} with batches of {theirs[1]}, not {ours[0]} with {ours[1]}: "
-                "its time for a step is not used"
+                "its times are not used"
             )
         elif theirs != ours:
             warnings.append(f"trained on {theirs[2]}, not on {ours[2]}")

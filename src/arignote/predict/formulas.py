@@ -5,7 +5,7 @@
     overlap      e_i = max(e_{i-1}, r_i) + t_i      bucket i is ready at r_i, and takes t_i
     server       at most b/B rounds a second, however many workers ask
 
-    s  standard deviation of a step's computation       Costs.spread
+    s  standard deviation of a step's computation       Costs.spread * compute_seconds
     z  expected maximum of n standard normal values     expected_maximum
     B  bytes of the encoded vector                      CodecCosts.wire_bytes
     b  bytes per second of a host's link, each way      Link.bytes_per_second
@@ -13,6 +13,8 @@
 
 Encoding and summing take time on a worker's own cores, so they hide behind the wire but never
 behind computation. The switch is no bottleneck. All results are means over a long run.
+`_TCP_COPIES` and `_NOT_HIDDEN` were fitted to runs on emulated hosts; the other constants are
+estimates.
 """
 
 from __future__ import annotations
@@ -28,8 +30,10 @@ from arignote.config.rule_spec import TWO_LEVEL, RuleSpec
 from arignote.errors import UserError
 from arignote.registry import RULES
 
-_KERNEL_COPIES = 4.0
-"""To send and receive a byte over TCP takes the processor as long as so many copies of it."""
+_TCP_COPIES = 8.0
+"""Processor time to send and receive a byte over TCP, in copies of it in memory."""
+_NOT_HIDDEN = 0.25
+"""The part of the shorter of two overlapping stages that adds to the time nevertheless."""
 _PEER_SECONDS = 1e-4
 """Processor time for the messages to and from each further worker in an average."""
 _ROUND_COPIES = {"diloco": 6.0, "streaming-diloco": 6.0, "slowmo": 5.0, "easgd-sync": 4.0}
@@ -37,7 +41,7 @@ _ROUND_COPIES = {"diloco": 6.0, "streaming-diloco": 6.0, "slowmo": 5.0, "easgd-s
 _MIXING_COPIES = 2.0
 """The same for rules that mix their weights with those of a server or a partner."""
 _CHUNKS_IN_FLIGHT, _SERVER_CHUNK_ELEMENTS = 4, 1 << 20
-"""As in `exchange.routes.asa` and `exchange.remote_server`, which the launcher must not import."""
+"""As in `exchange.routes.asa` and `exchange.remote_server`; a test compares them."""
 
 
 @dataclass(frozen=True)
@@ -64,13 +68,13 @@ class Costs:
     update_seconds: float = 0.0
     """An update of all weights, as bsp makes it between hosts."""
     local_update_seconds: float = 0.0
-    """The same as other rules make it, with a fused optimizer."""
+    """An update with the fused optimizer that the other rules use."""
     shared_update_seconds: float = 0.0
     """Exchange and update of bsp within one host."""
     copy_seconds: float = 0.0
     """A copy of the weights."""
     buckets: Sequence[tuple[float, float]] = ((1.0, 1.0),)
-    """For each, the fraction of `compute_seconds` until it is ready, and of the weights in it."""
+    """Per bucket: (when it is ready, as a fraction of `compute_seconds`; its part of the size)."""
 
 
 @dataclass(frozen=True)
@@ -126,13 +130,23 @@ def codec_of(exchange: ExchangeSpec) -> str:
     return exchange.name.partition(":")[2] or "fp32"
 
 
+def can_shard(exchange: ExchangeSpec, cluster: Cluster) -> bool:
+    """Whether each worker of bsp can update a slice of the weights."""
+    auto_is_hier = exchange.is_auto and cluster.hosts > 1 and cluster.per_host > 1
+    return (
+        exchange.codec == "fp32" and exchange.route in ("auto", "shm", "asa") and not auto_is_hier
+    )
+
+
 def expected_maximum(count: int) -> float:
     """The expected maximum of `count` standard normal values, by Blom's approximation."""
     return NormalDist().inv_cdf((count - 0.375) / (count + 0.25))
 
 
 def require_formula(rule: RuleSpec) -> None:
-    """Raise a UserError for a rule of the user's own, which may send anything."""
+    """Raise a UserError if it is not known what the rule sends in a step."""
+    if "post-local" in str(rule):
+        raise UserError("post-local changes its speed: predict local-sgd with period 1 and its own")
     if rule.name not in RULES:
         raise UserError(
             f"there is no formula for the rule {rule}: use one of `arignote list rules`, or "
@@ -142,24 +156,29 @@ def require_formula(rule: RuleSpec) -> None:
 
 def predict(costs: Costs, cluster: Cluster, rule: RuleSpec, exchange: ExchangeSpec) -> Step:
     """The mean step of a long run."""
-    model = _Model(costs, cluster, exchange)
+    formulas = _Formulas(costs, cluster, exchange)
     options: Any = rule.options
     if cluster.workers == 1:
-        return Step(model.calc)
+        return Step(formulas.calc)
     if rule.name == "bsp":
-        return model.bsp(options)
+        return formulas.bsp(options)
     if rule.name == TWO_LEVEL:
-        outer = model.periodic(options.outer)
+        outer = formulas.periodic(options.outer)
         period = options.inner.options.steps_apart
-        inside = model.within_host / period
-        sync = max(outer.sync, model.waiting(cluster.local, period))
+        inside = formulas.within_host / period
+        sync = max(outer.sync, formulas.waiting(cluster.local, period))
         return Step(outer.calc, outer.comm + inside, sync)
     if options.has_servers:
-        return model.with_server(options.steps_apart)
-    return model.gossip(rule) if options.asynchronous else model.periodic(rule)
+        return formulas.with_server(options.steps_apart)
+    return formulas.gossip(rule) if options.asynchronous else formulas.periodic(rule)
 
 
-class _Model:
+def _together(one: float, other: float) -> float:
+    """The time of two stages of a pipeline that run at once."""
+    return max(one, other) + _NOT_HIDDEN * min(one, other)
+
+
+class _Formulas:
     """The formulas for one model, cluster and exchange; all times are in seconds."""
 
     def __init__(self, costs: Costs, cluster: Cluster, exchange: ExchangeSpec) -> None:
@@ -180,9 +199,9 @@ class _Model:
         slowest = max(self.lag, deviation * expected_maximum(group))
         return slowest - self.lag / self.cluster.workers
 
-    def kernel(self, sent_bytes: float) -> float:
+    def tcp(self, sent_bytes: float) -> float:
         """Processor time to send so many bytes, and receive as many."""
-        return _KERNEL_COPIES * self.costs.copy_seconds * sent_bytes / (4 * self.costs.parameters)
+        return _TCP_COPIES * self.costs.copy_seconds * sent_bytes / (4 * self.costs.parameters)
 
     def average(self, part: float = 1.0) -> tuple[float, float]:
         """(processor time, duration) of an average of this fraction of the vector."""
@@ -192,13 +211,14 @@ class _Model:
         if hosts == 1:
             busy = inside if self.hierarchical else part * self.codec.seconds
             return busy, busy
-        # With hier a host acts as one worker, whose work its workers share.
+        # With hier a host acts as one worker, whose work is shared by as many as the last host has.
         members, senders = (hosts, 1) if self.hierarchical else (workers, local)
+        sharing = workers - (hosts - 1) * local if self.hierarchical else local
         # The mean of topk has the elements of all members.
         dense = part * 4 * self.costs.parameters
         mean = min(size * members, dense) if self.exchange.codec == "topk" else size
         sent = senders * (members - senders) / members * (size + mean)
-        busy = (senders * part * self.codec.seconds + self.kernel(sent)) / local
+        busy = (senders * part * self.codec.seconds + self.tcp(sent)) / sharing
         busy += (members - 2) * _PEER_SECONDS
         wire, latency = sent / cluster.link.bytes_per_second, 2 * cluster.link.latency_seconds
         if self.exchange.codec == "powersgd":
@@ -207,7 +227,8 @@ class _Model:
         # Only a few chunks are in flight, so a long latency limits the rate too.
         chunk = self.exchange.codec_type.chunk * _CHUNKS_IN_FLIGHT
         round_trips = part * self.costs.parameters / workers / chunk
-        return inside + busy, inside + max(busy, wire, round_trips * latency) + latency
+        wire = max(wire, round_trips * latency)
+        return inside + busy, inside + _together(busy, wire) + latency
 
     def message(self) -> tuple[float, float]:
         """(processor time, duration) if each worker sends its weights to one other."""
@@ -215,15 +236,15 @@ class _Model:
         remote = (cluster.workers - cluster.local) / (cluster.workers - 1)
         busy = self.codec.seconds + _MIXING_COPIES * self.costs.copy_seconds
         wire = cluster.local * size / cluster.link.bytes_per_second + cluster.link.latency_seconds
-        return busy + remote * self.kernel(size), busy + remote * wire
+        return busy + remote * self.tcp(size), busy + remote * wire
 
-    def signals(self) -> float:
+    def barrier(self) -> float:
         """The small allreduce with which all workers synchronize."""
         return 2 * math.ceil(math.log2(self.cluster.hosts)) * self.cluster.link.latency_seconds
 
     def bsp(self, options: Any) -> Step:
         costs, cluster = self.costs, self.cluster
-        sync = self.waiting(cluster.workers, 1) + self.signals()
+        sync = self.waiting(cluster.workers, 1) + self.barrier()
         compute = costs.compute_seconds + self.lag / cluster.workers
         update, (busy, duration) = costs.update_seconds, self.average()
         if options.delay:
@@ -232,13 +253,13 @@ class _Model:
             return Step(compute + update + 2 * costs.copy_seconds, comm, sync)
         if options.scheme == "weights":
             return Step(compute + update, duration, sync)
-        can_shard = self.exchange.codec == "fp32" and self.exchange.route in ("auto", "shm", "asa")
         one_host = cluster.hosts == 1
         by_itself = options.sharded == "auto" and options.overlap != "on" and one_host
-        if can_shard and (options.sharded == "on" or by_itself):
+        if can_shard(self.exchange, cluster) and (options.sharded == "on" or by_itself):
             if one_host and self.hierarchical:
                 return Step(compute + costs.shared_update_seconds, 0.0, sync)
             return Step(compute + update / cluster.workers, duration, sync)
+        # Within a host there is no wire, so overlap hides nothing.
         if options.overlap == "off" or one_host:
             return Step(compute + update, duration, sync)
         end = used = 0.0
@@ -246,6 +267,8 @@ class _Model:
             # Backward is late by the processor time that earlier buckets have used.
             bucket_busy, bucket_duration = self.average(part)
             end = max(end, ready * (compute + sync) + used) + bucket_duration
+            # Beside backward, the exchange gets only half of the processor.
+            end += min(bucket_busy, (1 - ready) * compute)
             used += bucket_busy
         return Step(compute + update, max(busy, end - compute - sync), sync)
 
@@ -258,7 +281,7 @@ class _Model:
         # However late a result may be, the link carries one round at a time.
         exposed = max(busy, duration - min(steps_hidden, apart) * self.alone)
         outer = _ROUND_COPIES.get(rule.name, 0.0) * self.costs.copy_seconds / period
-        sync = self.waiting(workers, apart) + self.signals() / apart
+        sync = self.waiting(workers, apart) + self.barrier() / apart
         return Step(self.calc, exposed / apart + outer, sync)
 
     def unsynchronized(self, comm: float, limit: str = "") -> Step:
@@ -275,7 +298,7 @@ class _Model:
         servers, size = max(1, cluster.servers), self.codec.wire_bytes
         wire = size / cluster.link.bytes_per_second
         busy = self.codec.seconds + mixing
-        service = max(wire, busy + self.kernel(size))
+        service = max(wire, busy + self.tcp(size))
         # The reply to a chunk travels while later chunks are sent.
         last_chunk = min(1 / servers, _SERVER_CHUNK_ELEMENTS / costs.parameters)
         round_trip = service + (wire + busy) * last_chunk + 2 * cluster.link.latency_seconds
@@ -287,7 +310,7 @@ class _Model:
         limit = "the server is saturated" if rate == most else ""
         if near:
             # Worker 0 computes in the time that its server's thread leaves.
-            serving = min(0.5, rate / period * (busy + self.kernel(size)))
+            serving = min(0.5, rate / period * (busy + self.tcp(size)))
             rate += (near - serving) / self.unsynchronized(2 * busy / period).seconds
         return Step(free.calc, cluster.workers / rate - free.calc, 0.0, limit)
 

@@ -59,7 +59,7 @@ class History:
 
     @property
     def status(self) -> str:
-        """`finished`, `stopped`, or `running` (or killed) if the run has not ended."""
+        """`finished`, `stopped`, `failed` (scripts only), or else `running`, even if killed."""
         return str(self.last["status"]) if self.last.get("event") == "end" else "running"
 
     @property
@@ -67,6 +67,11 @@ class History:
         """The samples of the last epoch; before its end, the size of the data set."""
         counted = self.epochs[-1].get("samples", 0) if self.epochs else 0
         return int(counted or self.begin.get("train_size", 1))
+
+    @property
+    def is_own_loop(self) -> bool:
+        """Whether it is a user's script, whose epochs are only known when they end."""
+        return self.begin.get("epochs", 0) is None
 
     @property
     def counts_samples(self) -> bool:
@@ -117,8 +122,11 @@ class History:
     def _begin(self, event: Event) -> None:
         done = event.get("steps", 0)
         for events in (self.steps, self.epochs, self.validations):
-            while events and events[-1]["step"] > done:
+            while events and (events[-1]["step"] > done or not done):
                 events.pop()
+        if self.begin and not done and self._change is None:
+            # Another run in the same folder.
+            self._began_at, event["elapsed"], self.notes = event["time"], 0.0, []
         # If the number of workers has changed, its counter holds what all had sent.
         self._sent_before = self.newest["sent"] - event.get("wire_bytes", 0)
         self.begin = event

@@ -21,7 +21,7 @@ from arignote.recorder.history import Event, History, read_histories, refuse_dam
 from arignote.recorder.phases import PHASES
 
 SUFFIXES = (".png", ".svg", ".pdf")
-AXES = {"epochs": "epoch", "seconds": "elapsed", "bytes": "sent"}
+AXES = {"epochs": "epoch", "steps": "step", "seconds": "elapsed", "bytes": "sent"}
 """What a curve can be plotted against, and its key in the events of a `History`."""
 _COLORS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "#5b5f66")
 """Those of Okabe and Ito, which color-blind people can tell apart."""
@@ -29,6 +29,7 @@ _MARKERS = "os^Dv<>"
 _PHASE_COLORS = dict(zip(PHASES, ("#55637a", "#e69f00", "#56b4e9", "#cc79a7"), strict=True))
 _UNITS: dict[str, list[tuple[float, str]]] = {
     "epochs": [(1, "epoch")],
+    "steps": [(1, "step")],
     "seconds": [(1, "seconds"), (60, "minutes"), (3600, "hours")],
     "bytes": [(1e3, "kB"), (1e6, "MB"), (1e9, "GB"), (1e12, "TB")],
 }
@@ -50,11 +51,11 @@ _STYLE: dict[Any, Any] = {
 }
 
 
-def plot_runs(run_folders: Sequence[Path], target: Path, against: str = "epochs") -> None:
+def plot_runs(run_folders: Sequence[Path], target: Path, against: str | None = None) -> None:
     """Plot all runs in one figure, and write it to `target` (.png, .svg or .pdf).
 
     Args:
-        against: a name in `AXES`.
+        against: a name in `AXES`; by default epochs, or steps if a run is a user's own loop.
 
     Raises:
         UserError: a folder has no events, or `target` has another suffix or is not writable.
@@ -64,9 +65,10 @@ def plot_runs(run_folders: Sequence[Path], target: Path, against: str = "epochs"
     with refuse_damage(run_folders), mpl.rc_context(_STYLE):
         histories = read_histories(run_folders)
         for history, folder in zip(histories, run_folders, strict=True):
-            if not (history.epochs or history.validations):
+            if not (_training(history) or history.validations):
                 raise UserError(f"{folder} has nothing to plot yet: no epoch in its {EVENTS_FILE}")
-        figure = _figure(histories, against)
+        own_loops = any(history.is_own_loop for history in histories)
+        figure = _figure(histories, against or ("steps" if own_loops else "epochs"))
         try:
             figure.savefig(target)
         except OSError as error:
@@ -81,11 +83,11 @@ def _figure(histories: Sequence[History], against: str) -> Figure:
     unit = _unit(histories, against)
     for index, history in enumerate(histories):
         style = {"color": _COLORS[index % 7], "marker": _MARKERS[index % 7]}
-        _curve(loss, history.epochs, "loss", against, unit[0], style)
+        _curve(loss, _training(history), "loss", against, unit[0], style)
         _curve(loss, history.validations, "loss", against, unit[0], {**style, "ls": "--"})
         for accuracy in others:
             _curve(accuracy, history.validations, "accuracy", against, unit[0], style)
-    values = [event.get("loss") for h in histories for event in (*h.epochs, *h.validations)]
+    values = [event.get("loss") for h in histories for event in (*_training(h), *h.validations)]
     is_positive = all(value is None or value > 0 for value in values)
     loss.set(xlabel=unit[1], ylabel="loss", yscale="log" if is_positive else "linear")
     kinds = {"training": "-", "validation": "--"}
@@ -101,6 +103,11 @@ def _figure(histories: Sequence[History], against: str) -> Figure:
         ]
         figure.legend(handles=lines, loc="outside upper center", ncols=min(4, len(lines)))
     return figure
+
+
+def _training(history: History) -> list[Event]:
+    """The events with the training loss; a user's own loop may have no epochs."""
+    return history.steps if history.is_own_loop else history.epochs
 
 
 def _unit(histories: Sequence[History], against: str) -> tuple[float, str]:

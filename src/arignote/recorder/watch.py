@@ -77,7 +77,7 @@ def _follow(
         if shown != now:
             shown = now
             live.update(snapshot(history, *live.console.size), refresh=True)
-        if history.status == "finished":
+        if history.status in ("finished", "failed"):
             return
         # A run that was stopped may go on with other workers.
         patience = _STOPPED_SECONDS if history.status == "stopped" else _QUIET_SECONDS
@@ -154,7 +154,7 @@ def _charts(history: History, width: int, height: int) -> Table:
 
 
 def _axis(history: History) -> str:
-    return "epoch" if history.begin["epochs"] else "step"
+    return "step" if history.is_own_loop else "epoch"
 
 
 def _validations(history: History, name: str) -> list[Point]:

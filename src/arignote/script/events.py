@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from arignote.frameworks.module_replica import ModuleReplica
+from arignote.log import logger
 from arignote.recorder.events import EventFile, read_events
 from arignote.rules.base import Rule
 
@@ -32,20 +33,27 @@ class LoopEvents:
         self._file: EventFile | None = None
         self._epochs, self._due = 0, 0.0
         self.samples = 0.0
+        self._attached_at = time.monotonic()
+        self._baseline: dict[str, Any] = {}
+        """The results of a validation before the first step."""
         self._losses: dict[str, tuple[Any, int]] = {}
         """Sum and number of the losses since the last event of each kind."""
         self._last: dict[str, tuple[int, float, float]] = {}
         """Step, samples and time of the last event of each kind."""
 
     def begin(self) -> EventFile:
-        """Write that training begins, once. By now the script has loaded its checkpoint."""
+        """Write that training begins, once: in the first step, when any checkpoint is loaded."""
         if self._file is not None:
             return self._file
-        rule = self._rule
-        earlier = [e for e in read_events(self._folder) if e.get("step") == rule.steps > 0]
+        rule, events = self._rule, read_events(self._folder)
+        if events and not rule.steps and events[-1]["event"] != "restart":
+            logger.warning(
+                f"this run starts at step 0, so it replaces the curves in {self._folder}"
+            )
+        earlier = [event for event in events if event.get("step") == rule.steps > 0]
         before: dict[str, Any] = next((e for e in reversed(earlier) if "samples_done" in e), {})
         self._epochs, samples = before.get("epoch", 0), before.get("samples_done", 0)
-        self._last = dict.fromkeys(("step", "epoch"), (rule.steps, samples, time.monotonic()))
+        self._last = dict.fromkeys(("step", "epoch"), (rule.steps, samples, self._attached_at))
         self._folder.mkdir(parents=True, exist_ok=True)
         self._file = EventFile(self._folder)
         atexit.register(self._close)
@@ -64,6 +72,8 @@ class LoopEvents:
             parameters=sum(parameter.numel() for parameter in self._replica.trained),
         )
         self.samples += samples
+        if self._baseline and not rule.steps:
+            self.validation(self._baseline)
         return self._file
 
     def add_loss(self, loss: Any) -> None:
@@ -84,12 +94,18 @@ class LoopEvents:
             self._epochs += 1
             self.step(now=True)
             self._write("epoch", seconds=self._rule.recorder.take_seconds())
+        else:
+            # The script has only looked at the data.
+            self.samples = self._last["epoch"][1] if self._last else 0.0
 
     def validation(self, metrics: Mapping[str, Any]) -> None:
         """Write the results of a validation."""
+        if self._file is None:
+            self._baseline |= metrics
+            return
         self.step(now=True)
         where = {"step": self._rule.steps, "metrics": list(metrics)}
-        self.begin().write("validation", **where, **metrics)
+        self._file.write("validation", **where, **metrics)
 
     def _has_stepped(self, kind: str) -> bool:
         return kind in self._last and self._last[kind][0] != self._rule.steps

@@ -245,7 +245,6 @@ class AttachedReplica:
         self._batch = batch or BatchInfo()
         self._samples += 0 if batch is None else batch.samples
         if self._events is not None and batch is not None:
-            self._events.begin()
             self._events.samples += self.size * self._batch.samples / (self._batch.share or 1)
         elif self._events is not None and not (self._handles_signals and self.stopping):
             self._events.epoch()

@@ -1,0 +1,95 @@
+"""Predicted steps against closed forms, and against simulations where those are approximations."""
+
+from __future__ import annotations
+
+import heapq
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import pytest
+
+from arignote.config.exchange_spec import ExchangeSpec
+from arignote.config.rule_spec import RuleSpec
+from arignote.exchange import remote_server
+from arignote.exchange.routes import asa
+from arignote.predict import formulas
+from arignote.predict.formulas import Cluster, CodecCosts, Costs, Link, Step, predict
+from arignote.registry import RULES
+
+# A step computes for a second, and the vector takes four seconds on the link.
+COSTS = Costs(10**9, 1.0, {"fp32": CodecCosts(0.0, 4e9), "int8": CodecCosts(0.25, 1e9)})
+LINK, FREE = Link(1e9, 0.0), Link(1e30, 0.0)
+
+
+def step(
+    rule: str, workers: int, exchange: str = "auto", costs: Costs = COSTS, **cluster: Any
+) -> Step:
+    where = Cluster(workers, **{"link": LINK, **cluster})
+    return predict(costs, where, RuleSpec(rule), ExchangeSpec(exchange))
+
+
+def about(value: float) -> Any:
+    return pytest.approx(value, rel=0.01)
+
+
+@pytest.mark.parametrize("workers", [1, 2, 3, 64])
+def test_an_average_takes_as_long_as_its_bytes(workers: int) -> None:
+    wire = 2 * (workers - 1) / workers * 4
+    assert step("bsp:overlap=off", workers).seconds == about(1 + wire)
+    assert step("local-sgd:period=8", workers).seconds == about(1 + wire / 8)
+    assert step("bsp:delay=1", workers).seconds == about(max(1, wire))
+
+
+def test_buckets_hide_behind_backward_but_the_codec_does_not() -> None:
+    costs = replace(COSTS, buckets=[(0.4, 0.9), (1.0, 0.1)])
+    assert step("bsp", 2, costs=costs).seconds == about(0.4 + 4)
+    assert step("bsp", 2, costs=costs, link=Link(1e10, 0)).seconds == about(1 + 0.04)
+    assert step("bsp", 2, "asa:int8", costs, link=FREE).seconds == about(1.25)
+
+
+def test_with_hier_a_host_sends_as_much_as_one_worker() -> None:
+    assert step("bsp", 8, per_host=4).comm == about(step("bsp", 2).comm)
+    assert step("bsp", 8, "asa", per_host=4).comm == about(4 * step("bsp", 2).comm)
+    assert step("bsp", 4, per_host=4).comm == 0
+
+
+@pytest.mark.parametrize(("workers", "period"), [(2, 1), (16, 4), (1024, 1)])
+def test_all_wait_for_the_slowest(workers: int, period: int) -> None:
+    times = np.random.default_rng(0).normal(1, 0.1, (4000, workers, period)).mean(axis=2)
+    found = step(f"local-sgd:period={period}", workers, costs=replace(COSTS, spread=0.1))
+    assert found.sync == pytest.approx(times.max(axis=1).mean() - 1, rel=0.07)
+
+
+def test_a_straggler_slows_only_synchronous_rules_to_its_pace() -> None:
+    assert step("bsp", 4, link=FREE, straggler=3).seconds == about(3)
+    assert step("gosgd", 4, link=FREE, straggler=3).seconds == about(4 / (3 + 1 / 3))
+
+
+@pytest.mark.parametrize("workers", [2, 8, 1024])
+def test_a_server_is_a_queue_simulated_for_a_day(workers: int) -> None:
+    asks, free_at, rounds = [20.0] * workers, 0.0, 0
+    while free_at < 86400:
+        free_at = max(free_at, asks[0]) + 4
+        heapq.heapreplace(asks, free_at + 20)
+        rounds += 1
+    found = step("easgd:period=20", workers, servers=1)
+    assert found.seconds == about(86400 / (rounds * 20 / workers))
+    assert bool(found.limit) == (workers > 6)
+
+
+def test_gossip_skips_messages_instead_of_waiting() -> None:
+    assert step("gosgd:p=1", 2) == Step(1.0, limit="skips 75% of its messages")
+
+
+@pytest.mark.parametrize("rule", [entry.name.replace("two-level", "bsp/diloco") for entry in RULES])
+def test_every_rule_has_a_formula(rule: str) -> None:
+    for workers, per_host in ((2, 1), (3, 2), (4, 4), (1024, 8)):
+        slow, fast = (step(rule, workers, per_host=per_host, link=link) for link in (LINK, FREE))
+        assert slow.seconds >= fast.seconds == pytest.approx(1, rel=0.02)
+        assert min(slow.calc, slow.comm, slow.sync) >= 0
+
+
+def test_its_constants_are_those_of_the_exchange() -> None:
+    assert formulas._CHUNKS_IN_FLIGHT == asa.AHEAD
+    assert formulas._SERVER_CHUNK_ELEMENTS == remote_server.CHUNK_ELEMENTS

@@ -1,0 +1,22 @@
+"""`arignote predict` with real workers."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import pytest
+
+
+@pytest.mark.slow
+def test_it_measures_the_bytes_of_each_codec_and_reads_a_run(cli: Any) -> None:
+    cli("train", "digits-cnn", "-n", "2", "--out", "run", "--set", "recorder.every_seconds=0.01")
+    exchanges = ("--exchanges", "asa:bf16,asa:topk,k=0.1,asa:powersgd,rank=999")
+    ended = cli("predict", "digits-cnn", *exchanges, "--calibrate=run", "--seconds=1", "--json")
+    costs = json.loads(ended.out)["costs"]
+    sizes = {name: codec["wire_bytes"] / 21546 for name, codec in costs["codecs"].items()}
+    assert sizes == pytest.approx({"fp32": 4, "bf16": 2, "topk,k=0.1": 0.8}, rel=0.01)
+    assert "impossible: asa:powersgd,rank=999 makes none" in ended.err
+    assert "arignote: run " not in ended.err
+    assert "is not an arignote.Model" in cli("predict", "lsgan-digits", code=2).err
+    assert "use --batch-size 718" in cli("predict", "digits-mlp", "--batch-size=999", code=2).err
