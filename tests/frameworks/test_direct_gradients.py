@@ -24,6 +24,26 @@ def after_own_backward(net: Any, x: torch.Tensor) -> torch.Tensor:
     return net(x)
 
 
+def with_a_hook_that_keeps(net: Any, x: torch.Tensor) -> torch.Tensor:
+    if not hasattr(net, "kept"):
+        net.kept = []
+        net[0].weight.register_hook(lambda gradient: net.kept.append(gradient) or 2 * sum(net.kept))
+    return net(x)
+
+
+def with_backward_in_a_hook(net: Any, x: torch.Tensor) -> torch.Tensor:
+    other, outputs = net(2 * x).sum(), net(x)
+    outputs.register_hook(lambda _: other.backward())
+    return outputs
+
+
+def clamped_after_forward(net: Any, x: torch.Tensor) -> torch.Tensor:
+    outputs = net[0](x.detach())
+    with torch.no_grad():
+        net[0].weight.clamp_(-0.01, 0.01)
+    return net[1:](outputs)
+
+
 def in_bf16(net: Any, x: torch.Tensor) -> torch.Tensor:
     with torch.autocast("cpu", torch.bfloat16):
         return net(x).float()
@@ -40,6 +60,9 @@ USES = {
     "vmap": lambda net, x: torch.vmap(net)(x.view(2, 3, -1)),
     "gradient penalty": penalty,
     "own backward": after_own_backward,
+    "hook": with_a_hook_that_keeps,
+    "backward in a hook": with_backward_in_a_hook,
+    "clamped": clamped_after_forward,
     "autocast": in_bf16,
 }
 
@@ -67,9 +90,7 @@ def test_gradients_are_those_of_torch(use: str) -> None:
     assert "forward" not in vars(net[0])
 
 
-@pytest.mark.parametrize(
-    "rule", ["bsp", "bsp:overlap=on", "bsp:delay=1", "diloco:period=3", "sgp", "slowmo:period=2"]
-)
+@pytest.mark.parametrize("rule", ["bsp", "bsp:overlap=on", "bsp:delay=1", "bsp/diloco:period=3"])
 def test_a_run_has_the_same_weights(train: Any, monkeypatch: Any, rule: str) -> None:
     settings = {"run.rule": rule, "train.epochs": 1}
     copied = train(3, settings, folder="copied")

@@ -70,13 +70,14 @@ def made_run(folder: Path, processor: str, steps: int = 30, **begin: Any) -> Pat
 def test_calibration(predict: Any, tmp_path: Path) -> None:
     same = predict("--calibrate", made_run(tmp_path / "same", processor_name()))
     assert "take 2,250 ms in " in same.out
-    assert same.err == ""
+    (warning,) = same.err.splitlines()
+    assert "steps vary by 38% between workers" in warning
     other = predict("--calibrate", made_run(tmp_path / "other", "Z80", model="alexnet"))
     assert "ran on Z80, but codecs are timed here" in other.err
     assert "trained alexnet with batches of 32, not digits-cnn" in other.err
     assert "take 100 ms on this machine" in other.out
     short = made_run(tmp_path / "short", "", steps=1)
-    assert "fewer than two steps" in predict("--calibrate", short, code=2).err
+    assert "trained too briefly" in predict("--calibrate", short, code=2).err
 
 
 @pytest.mark.parametrize(

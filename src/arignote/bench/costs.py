@@ -95,7 +95,7 @@ def bench(options: dict[str, Any], settings: Settings, groups: ProcessGroups) ->
             codecs[codec] = _codec_case(codec, local, copies)
         except UserError as error:
             refused[codec] = str(error)
-    title = f"measuring {settings.run.model}"
+    title = f"compiling the codecs, then measuring {settings.run.model}"
     rows = measure(title, [*cases, *codecs.values()], comm, options["seconds"])
     seconds = {row.name: row.median_seconds for row in rows}
     # Shape (workers, rounds).

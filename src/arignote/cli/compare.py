@@ -21,7 +21,7 @@ _OF_ONE_RUN = ("rule", "exchange", "seed", "resume", "auto_resume", "dry_run")
     context_settings={"ignore_unknown_options": True, "show_default": True},
     short_help="Train with several rules, exchanges and numbers of workers.",
 )
-@click.argument("arguments", metavar="MODEL [OPTIONS]", nargs=-1, type=click.UNPROCESSED)
+@click.argument("arguments", metavar="MODEL [OPTIONS OF TRAIN]", nargs=-1, type=click.UNPROCESSED)
 @click.option("--rules", type=NameList(), default="bsp,ddp", metavar="A,B,...", help="As --rule.")
 @click.option(
     "--exchanges", type=NameList(), default="auto", metavar="A,B,...", help="As --exchange."

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from arignote.config.settings import Settings
 
 _MOST_WORKERS = 65536
+_NOISY = 0.2
 
 
 @click.command(
@@ -81,6 +82,12 @@ def predict(
     codecs = (codec_of(choice.exchange) for choice in choices)
     costs, refused = measure_costs(settings, codecs, given["seconds"])
     costs = calibration.apply(costs) if calibration else costs
+    if costs.spread > _NOISY:
+        click.echo(
+            f"arignote: steps vary by {costs.spread:.0%} between workers, which favors rules that "
+            "do not wait: if other programs kept the machine busy, measure again",
+            err=True,
+        )
     for reason in (*impossible, *refused.values()):
         click.echo(f"impossible: {reason}", err=True)
     rows = [row for cluster in clusters for row in advice.predictions(costs, cluster, choices)]
@@ -91,9 +98,11 @@ def predict(
     source = f"in {run}" if calibration and calibration.busy_seconds else here
     click.echo(
         f"{settings.run.model} ({costs.parameters:,} parameters) · batches of "
-        f"{settings.train.batch_size} · workers per host: {per_host} · link {link}\n"
-        f"forward and backward take {advice.milliseconds(costs.compute_seconds)} {source}; "
-        f"workers differ by {costs.spread:.0%}\n"
+        f"{settings.train.batch_size} · workers per host: {per_host} · "
+        f"link {link.partition(',')[0]}, "
+        f"latency {clusters[0].link.latency_seconds * 1e3:g} ms\n"
+        f"forward and backward take {advice.milliseconds(costs.compute_seconds)} {source}, "
+        f"and vary by {costs.spread:.0%} between workers\n"
     )
     click.echo("\n\n".join(advice.as_text(rows, settings.train.batch_size)))
 

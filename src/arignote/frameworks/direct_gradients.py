@@ -68,7 +68,10 @@ class DirectGradients:
             return
         # If a weight is used several times, one use gets its place, and autograd adds the others.
         for key, node in {id(node.weight): node for node in custom}.items():
-            if key in self._views and node.weight.grad is None:
+            # A user's hook may keep the gradient that it gets. One post-accumulate hook is ours.
+            weight = node.weight
+            hooked = weight._backward_hooks or len(weight._post_accumulate_grad_hooks or ()) > 1
+            if key in self._views and not hooked:
                 node.place = self._views[key]
 
 
@@ -114,7 +117,8 @@ def _forward(layer: nn.Linear, input: torch.Tensor) -> torch.Tensor:
 class _Linear(torch.autograd.Function):
     @staticmethod
     def forward(context: Any, inputs: Any, weight: Any, bias: Any) -> torch.Tensor:
-        context.save_for_backward(inputs, weight)
+        for_inputs, for_weight, _ = context.needs_input_grad
+        context.save_for_backward(inputs if for_weight else None, weight if for_inputs else None)
         context.weight, context.place = weight, None
         return F.linear(inputs, weight, bias)
 
@@ -122,8 +126,9 @@ class _Linear(torch.autograd.Function):
     def backward(context: Any, gradient: torch.Tensor) -> Any:
         inputs, weight = context.saved_tensors
         for_inputs, for_weight, for_bias = context.needs_input_grad
+        is_free = context.place is not None and context.weight.grad is None
         # Autograd keeps a gradient without copying it only if nothing else refers to the tensor.
-        out = None if context.place is None else context.place.detach()
+        out = context.place.detach() if is_free else None
         return (
             gradient.mm(weight) if for_inputs else None,
             torch.mm(gradient.t(), inputs, out=out) if for_weight else None,

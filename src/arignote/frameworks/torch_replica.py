@@ -302,6 +302,7 @@ class TorchReplica(BaseModuleReplica):
 
     def disable_flat_gradients(self) -> None:
         self.flat_gradients.remove_hooks()
+        self.direct_gradients = DirectGradients(self.module, {})
 
     def update(self) -> None:
         """Unscale and clip the gradients, then run the optimizer, or its shard."""

@@ -6,7 +6,7 @@ import math
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from itertools import product
+from itertools import count, product
 from pathlib import Path
 from statistics import mean, median
 
@@ -152,11 +152,13 @@ class _Runs:
 
     def tune(self, cell: Cell, settings: Sequence[Settings], trials: int) -> tuple[Cell, str]:
         """The cell with its best period, and its best learning rate near those of `settings`."""
+        numbers = count(1)
 
         def with_rule(rule: str) -> Cell:
             return cell if cell.rule == DDP else replace(cell, rule=rule)
 
         def cost(rule: str, rate: str) -> float:
+            sys.stdout.write(f"trial {next(numbers)} of {trials}, ")
             result = self.result(with_rule(rule), rate, seed=0)
             if result is None:
                 return math.inf

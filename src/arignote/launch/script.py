@@ -67,10 +67,10 @@ def run_recorded(settings: Launch, launched: Launched, folder: Path, log: str) -
         try:
             code = run_script(settings, launched, folder, asked)
         finally:
-            if any(event["event"] == "step" for event in tail.new()):
+            if code or any(event["event"] == "step" for event in tail.new()):
                 status = "stopped" if asked else "failed" if code else "finished"
                 append_event(folder, "end", status=status)
-            elif not code:
+            else:
                 sys.stderr.write(
                     "arignote: no step was recorded: that takes an optimizer in arignote.attach, "
                     f"and a worker 0 that sees {folder}\n"

@@ -157,12 +157,26 @@ def as_text(rows: Sequence[Prediction], batch_size: int) -> Iterator[str]:
     """Paragraphs: all choices for one number of workers, or the best for each of several."""
     groups = _by_workers(rows)
     if len(groups) == 1:
-        table = [["rule, exchange", "step", "calc", "comm", "sync", "samples/s", "efficiency", ""]]
+        table = [
+            [
+                "rule, exchange",
+                "period",
+                "step",
+                "calc",
+                "comm",
+                "sync",
+                "samples/s",
+                "efficiency",
+                "",
+            ]
+        ]
         for row in sorted(rows, key=lambda row: row.step.seconds):
             step = row.step
             times = map(milliseconds, (step.seconds, step.calc, step.comm, step.sync))
             rate = f"{row.workers * batch_size / step.seconds:,.0f}"
-            table.append([str(row.choice), *times, rate, f"{row.efficiency:.0%}", step.limit])
+            what = str(row.choice), f"{row.choice.rule.options.steps_apart:g}"
+            note = "plain averaging" if row.choice == PLAIN else step.limit
+            table.append([*what, *times, rate, f"{row.efficiency:.0%}", note])
         yield markdown_table(table)
     else:
         table = [["n", "plain averaging", "best with bsp", "", "best of all", ""]]
@@ -174,7 +188,7 @@ def as_text(rows: Sequence[Prediction], batch_size: int) -> Iterator[str]:
         yield "Cells show a step and its efficiency. A single -n shows all choices, by phase."
     yield _verdict(groups[-1])
     if rows[-1].workers > _MOST_MEASURED:
-        yield f"That is the error for up to {_MOST_MEASURED} workers; with more it may be larger."
+        yield f"The ± was measured with up to {_MOST_MEASURED} workers; with more, expect more."
 
 
 def _verdict(rows: Sequence[Prediction]) -> str:

@@ -104,8 +104,8 @@ def read_calibration(run_folder: Path, settings: Settings) -> Calibration:
         steps = [step for step in history.steps if step["time"] > begin["time"]]
         if len(steps) < 2:
             raise UserError(
-                f"--calibrate: {run_folder} has recorded fewer than two steps: let it train for "
-                "some seconds"
+                f"--calibrate: {run_folder} has trained too briefly since its last start: let it "
+                "train for some seconds"
             )
         first, last = steps[0], steps[-1]
         spent = {phase: value - first["seconds"][phase] for phase, value in last["seconds"].items()}

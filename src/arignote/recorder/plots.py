@@ -90,7 +90,8 @@ def _figure(histories: Sequence[History], against: str) -> Figure:
     values = [event.get("loss") for h in histories for event in (*_training(h), *h.validations)]
     is_positive = all(value is None or value > 0 for value in values)
     loss.set(xlabel=unit[1], ylabel="loss", yscale="log" if is_positive else "linear")
-    kinds = {"training": "-", "validation": "--"}
+    validated = any(event.get("loss") is not None for h in histories for event in h.validations)
+    kinds = {"training": "-", "validation": "--"} if validated else {"training": "-"}
     loss.legend([Line2D([], [], color="#55637a", ls=style) for style in kinds.values()], kinds)
     for accuracy in others:
         accuracy.set(xlabel=unit[1], ylabel="validation accuracy")

@@ -90,7 +90,9 @@ def snapshot(history: History, width: int, height: int) -> Group:
     """A run as it is now, for a screen of this size."""
     begin = history.begin
     if not begin:
-        return Group(f"{history.name}: training has not begun yet")
+        early = f"{history.status} before training began"
+        state = "training has not begun yet" if history.status == "running" else early
+        return Group(_line(f"{history.name}: {state}"))
     notes = history.notes[-_NOTES_SHOWN:]
     # Besides: four lines at the top, two that are empty, and the head of the table.
     room = height - 8 - len(notes)

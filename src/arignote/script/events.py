@@ -93,7 +93,9 @@ class LoopEvents:
         if self._has_stepped("epoch"):
             self._epochs += 1
             self.step(now=True)
-            self._write("epoch", seconds=self._rule.recorder.take_seconds())
+            seconds = self._rule.recorder.take_seconds()
+            by_worker = {phase: [spent] for phase, spent in seconds.items()}
+            self._write("epoch", seconds=seconds, worker_seconds=by_worker)
         else:
             # The script has only looked at the data.
             self.samples = self._last["epoch"][1] if self._last else 0.0
