@@ -18,7 +18,8 @@ run = [sys.executable, "-m", "arignote", "train", "digits-cnn", *sys.argv[2:]]
 run += ["--epochs", "6", "--set", "train.timeout_seconds=5", "--set", "checkpoint.every_epochs=0"]
 process = subprocess.Popen(run, text=True, stderr=subprocess.PIPE)
 events = pathlib.Path(sys.argv[-1], "events.jsonl")
-while not (events.exists() and '"event": "step"' in events.read_text()):
+# The first step is recorded before its state is copied.
+while not (events.exists() and '"event": "epoch"' in events.read_text()):
     assert process.poll() is None
     time.sleep(0.05)
 start = next(e for e in map(json.loads, events.read_text().splitlines()) if e["event"] == "start")

@@ -98,7 +98,7 @@ def test_fragments(cli: Any, page: str) -> None:
     assert cli("run", "-n", "2", "fragments.py").out.endswith("done\n")
 
 
-NOT_HERE = r"--host|DIR|SRC|hf:|photos|my_package|resize|submit|/shared|\||doctor"
+NOT_HERE = r"--host|DIR|OUT|hf:|photos|my_package|resize|submit|/shared|\||doctor"
 """Commands that need a cluster, the reader's own files, or a run that goes on."""
 
 

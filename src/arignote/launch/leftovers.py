@@ -39,7 +39,7 @@ def mapped_segments(pid: int) -> set[Path]:
     with suppress(OSError):
         for line in Path(f"/proc/{pid}/maps").read_text(errors="replace").splitlines():
             _, slash, name = line.partition(f" {_SHARED}/")
-            if slash and name.startswith(_NAMES):
+            if slash and Path(name).name.startswith(_NAMES):
                 found.add(_SHARED / name.removesuffix(" (deleted)"))
     return found
 
