@@ -36,7 +36,9 @@ RATES = {"cifar10-alexnet": (0.005, 0.01, 0.02), "cifar10-cnn": (0.01, 0.02, 0.0
 METHODS = {
     "ddp": ("--rule", "arignote.bench.ddp:DDP"),
     "powersgd": ("--rule", "bsp", "--exchange", "asa:powersgd"),
+    "int8": ("--rule", "bsp", "--exchange", "asa:int8"),
 }
+TRIED = {"cifar10-alexnet": ("ddp", "powersgd"), "cifar10-cnn": tuple(METHODS)}
 SETTINGS = (
     *("schedule.name=constant", "schedule.milestones=[]", "schedule.scaling=none"),
     *("schedule.warmup=from-zero", "schedule.warmup_epochs=1", "train.augment=none"),
@@ -145,7 +147,7 @@ def main() -> None:
     write_row(*["---"] * len(headings))
     with one_fork_server() as variables:
         for model, workers in product(RATES, WORKERS):
-            rows = [Row(model, workers, m, given.data, given.out, variables) for m in METHODS]
+            rows = [Row(model, workers, m, given.data, given.out, variables) for m in TRIED[model]]
             ddp = rows[0]
             target = median(max(ddp.accuracies(ddp.best_rate(), seed)) for seed in SEEDS)
             ddp_seconds: dict[str, float] = {}

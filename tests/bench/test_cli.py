@@ -43,6 +43,12 @@ def test_step(cli: Any) -> None:
 
 
 @pytest.mark.slow
+def test_step_of_a_model_whose_loss_reads_attributes_of_its_module(cli: Any) -> None:
+    small = ("--data", "synthetic:3x32x32,10", "--batch-size", "1", "--seconds", "0.05")
+    assert "ddp" in rows(cli("bench", "step", "--model", "googlenet", *small, "--json").out)
+
+
+@pytest.mark.slow
 def test_loader(cli: Any) -> None:
     options = ("--images", "8", "--size", "16", "--batch-size", "4", "--loaders", "1")
     found = rows(cli("bench", "loader", *options, "--seconds", "0.05", "--json").out)

@@ -116,10 +116,13 @@ def test_watchdog_acts_only_after_the_deadline() -> None:
     watchdog.close()
 
 
-def test_a_job_of_the_wrong_size(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_job_of_the_wrong_size(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     import subprocess
     import sys
 
+    # Without a launcher, nothing removes Open MPI's files.
+    for name in ("OMPI_MCA_btl_sm_backing_directory", "TMPDIR"):
+        monkeypatch.setenv(name, str(tmp_path))
     # As when mpirun and mpi4py belong to different MPIs: each process is a job of its own.
     code = "from arignote.comm.mpi import join_mpi; join_mpi(expected_size=2, timeout_seconds=5)"
     done = subprocess.run(

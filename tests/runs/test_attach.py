@@ -101,7 +101,7 @@ def test_coming_from_ddp(cli: Any) -> None:
     done = subprocess.run(
         [sys.executable, *torchrun, "old.py"],
         cwd=cli.folder,
-        env=cli.environment,
+        env=cli.environment | {"TMPDIR": str(cli.folder)},
         capture_output=True,
         text=True,
         check=True,

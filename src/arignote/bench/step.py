@@ -119,7 +119,11 @@ def _load_once(task: TorchTask) -> Callable[[], Batch]:
 
 
 def _ddp(module: nn.Module) -> nn.Module:
-    return DistributedDataParallel(module, gradient_as_bucket_view=True)
+    """Let `forward` run through DDP; a wrapper would hide attributes that a model's loss uses."""
+    wrapped = nn.Module()
+    wrapped.module, wrapped.forward = module, module.forward
+    module.forward = DistributedDataParallel(wrapped, gradient_as_bucket_view=True).forward
+    return module
 
 
 def _plain_step(
@@ -135,7 +139,7 @@ def _plain_step(
     model.settings, model.dataset = settings, task.dataset
     model.module = model.build().train()
     if settings.train.compile:
-        model.module.compile()
+        model.module.forward = torch.compile(model.module.forward)
     transform = open_device_transform(settings, task.dataset, model.module, _CPU)
     optimizer = model.optimizer(p for p in model.module.parameters() if p.requires_grad)
     model.module = wrap(model.module)
@@ -145,6 +149,8 @@ def _plain_step(
         loss = model.loss(transform(batch()))
         loss.backward()  # type: ignore[no-untyped-call]
         if update:
+            if settings.train.clip_norm:
+                nn.utils.clip_grad_norm_(model.module.parameters(), settings.train.clip_norm)
             optimizer.step()
         # Wait for the loss, like a loop that prints it or checks it for NaN.
         loss.item()
