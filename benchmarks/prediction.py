@@ -1,6 +1,6 @@
 """Compare `arignote predict` with runs on emulated hosts, and with Theano-MPI's tables.
 
-    scripts/netlab 4 1gbit -- python benchmarks/prediction.py measure 1gbit OUT.jsonl   # 3 times
+    scripts/netlab 4 1gbit -- python benchmarks/prediction.py measure 1gbit OUT.jsonl   # one pass
     python benchmarks/prediction.py compare OUT.jsonl
     python benchmarks/prediction.py theano-mpi
 
@@ -16,7 +16,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from itertools import pairwise, product
 from pathlib import Path
 from statistics import median, quantiles
@@ -31,7 +31,7 @@ from arignote.forkserver.stub import SHARED_SERVER
 from arignote.launch.series import one_fork_server, train
 from arignote.predict.advice import Choice, Prediction, best, choices_of, predictions
 from arignote.predict.calibration import measure_costs, parse_link
-from arignote.predict.formulas import Cluster, CodecCosts, Costs, Link, codec_of, predict
+from arignote.predict.formulas import Cluster, CodecCosts, Costs, Link, Step, codec_of, predict
 from arignote.recorder.events import read_events
 from arignote.recorder.summary import markdown_table
 
@@ -149,7 +149,8 @@ def compare(path: str) -> None:
         passes = [line for line in lines if (line["model"], line["workers"]) == (model, workers)]
         rows, measured = [], {}
         for same in zip(*map(predicted, passes), strict=True):
-            row = sorted(same, key=lambda row: row.step.seconds)[len(same) // 2]
+            middle = median(each.step.seconds for each in same)
+            row = replace(same[0], step=Step(middle, limit=same[0].step.limit))
             runs = [line["runs"][str(row.choice)] for line in passes]
             measured[row.choice] = seconds = median(runs)
             rows.append(row)

@@ -23,7 +23,7 @@ from arignote.predict.formulas import (
 from arignote.recorder.summary import markdown_table
 from arignote.registry import CODECS, RULES
 
-ERROR = 0.2
+ERROR = 0.25
 """Nine of ten predictions were this close to a measurement (`benchmarks/prediction.py`)."""
 _MOST_MEASURED = 4
 _TIE = 0.03

@@ -34,8 +34,8 @@ from arignote.checkpoint import (
 from arignote.errors import CheckpointError
 from arignote.files import memory_file
 
-_SHARE = 0.01
-"""The share of the time that workers may spend on writing states."""
+_SHARE = 0.008
+"""The share of the time for writing states; what follows a write brings it to about 1 %."""
 _FIRST_STEPS = 10
 """Steps between the first copy and the second. How long a step takes is only known afterwards."""
 _CGROUPS, _OWN_CGROUPS = Path("/sys/fs/cgroup"), Path("/proc/self/cgroup")
