@@ -126,7 +126,7 @@ def predictions(costs: Costs, cluster: Cluster, choices: Sequence[Choice]) -> li
 
 
 def best(rows: Sequence[Prediction]) -> Prediction:
-    """Of those that are about as fast as the fastest, the one that changes the training least.
+    """The choice that changes the training least, among those about as fast as the fastest.
 
     Rules that the network cannot keep up with are left out: they only seem fast.
     """

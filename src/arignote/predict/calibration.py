@@ -68,7 +68,7 @@ class Calibration:
     """What a run says about the computation of a step; None where it says nothing."""
 
     busy_seconds: float | None
-    """Of a step: waiting for data, forward, backward and update."""
+    """Seconds per step for data, forward, backward and update."""
     update: str
     """The field of `Costs` with the time of that run's update."""
     spread: float | None

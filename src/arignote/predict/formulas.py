@@ -41,7 +41,7 @@ _ROUND_COPIES = {"diloco": 6.0, "streaming-diloco": 6.0, "slowmo": 5.0, "easgd-s
 _MIXING_COPIES = 2.0
 """The same for rules that mix their weights with those of a server or a partner."""
 _CHUNKS_IN_FLIGHT, _SERVER_CHUNK_ELEMENTS = 4, 1 << 20
-"""As in `exchange.routes.asa` and `exchange.remote_server`; a test compares them."""
+"""The values of `exchange.routes.asa` and `exchange.remote_server`; a test compares them."""
 
 
 @dataclass(frozen=True)
