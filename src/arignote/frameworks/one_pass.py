@@ -19,6 +19,10 @@ import torch
 from arignote.jit import jit, jit_contract
 
 BLOCK = 4096
+MIN_ELEMENTS = 1 << 20
+"""A smaller model stays in the cache, so that torch's passes cost little."""
+_MOST_THREADS = 2
+"""Our pass uses one thread, and takes a third of the time of torch's passes, which use all."""
 _UNSUPPORTED = ("amsgrad", "capturable", "differentiable", "foreach", "fused", "maximize")
 """With these options, torch's own update runs."""
 
@@ -151,6 +155,43 @@ def _rounded(dtype: np.dtype[Any], *numbers: float) -> tuple[Any, ...]:
     return tuple(map(dtype.type, numbers))
 
 
+def _flat(tensor: torch.Tensor) -> Any:
+    return tensor.detach().numpy().reshape(-1)
+
+
+def step(optimizer: torch.optim.Optimizer) -> None:
+    """Do the same as `optimizer.step()`, in one pass where that is possible and faster."""
+    trained = [
+        (group, parameter)
+        for group in optimizer.param_groups
+        for parameter in group["params"]
+        if parameter.grad is not None
+    ]
+    if not (
+        torch.get_num_threads() <= _MOST_THREADS
+        and sum(parameter.numel() for _, parameter in trained) >= MIN_ELEMENTS
+        and all(_suits(t) for _, p in trained for t in (p, *optimizer.state.get(p, {}).values()))
+        and "step" not in vars(optimizer)  # It is wrapped, as by a scheduler.
+        and supports(optimizer)
+    ):
+        optimizer.step()
+        return
+    for group, parameter in trained:
+        state, rows = optimizer.state.get(parameter, {}), _flat(parameter.grad)[None]
+        update(type(optimizer), group, parameter, state, rows, 0)
+        if state:
+            optimizer.state[parameter] = state
+
+
+def _suits(value: object) -> bool:
+    return (
+        isinstance(value, torch.Tensor)
+        and value.is_cpu
+        and value.dtype in (torch.float32, torch.float64)
+        and value.is_contiguous()
+    )
+
+
 def update(
     kind: type[torch.optim.Optimizer],
     group: Mapping[str, Any],
@@ -164,12 +205,12 @@ def update(
 
     Args:
         group: the hyperparameters.
-        tensor: 1-D, on the CPU, in float32 or float64.
+        tensor: contiguous, on the CPU, in float32 or float64.
         rows: the gradients of the workers, of shape (workers, elements); contiguous.
         start: where that of `tensor` begins in a row.
         factor: multiplies the mean, to clip it.
     """
-    weights = tensor.detach().numpy()
+    weights = _flat(tensor)
     rounded, scale = partial(_rounded, weights.dtype), factor / len(rows)
     rate, decay = float(group["lr"]), float(group["weight_decay"])
     if kind is torch.optim.SGD:
@@ -178,7 +219,7 @@ def update(
         if momentum:
             if is_new:
                 state["momentum_buffer"] = torch.empty_like(tensor)
-            buffer = state["momentum_buffer"].numpy()
+            buffer = _flat(state["momentum_buffer"])
         numbers = rounded(scale, rate, momentum, 1 - group["dampening"], decay)
         _sgd(rows, start, weights, buffer, is_new, group["nesterov"], numbers)
         return
@@ -186,14 +227,14 @@ def update(
         state["step"] = torch.tensor(0.0)
         state["exp_avg"], state["exp_avg_sq"] = torch.zeros_like(tensor), torch.zeros_like(tensor)
     state["step"] += 1
-    step, (beta1, beta2) = state["step"].item(), group["betas"]
+    count, (beta1, beta2) = state["step"].item(), group["betas"]
     decoupled = kind is torch.optim.AdamW or group.get("decoupled_weight_decay", False)
     weight = weights.dtype.type(1 - beta1)
-    first, second = state["exp_avg"].numpy(), state["exp_avg_sq"].numpy()
+    first, second = _flat(state["exp_avg"]), _flat(state["exp_avg_sq"])
     shrink = 1 - rate * decay if decoupled else decay
     numbers = rounded(scale, shrink, weight, 1 - weight, beta2, 1 - beta2)
     _adam(rows, start, weights, first, second, decoupled, numbers)
     # Torch's square root is not always the nearest number, so it must be torch's.
-    root = state["exp_avg_sq"].sqrt().numpy()
-    numbers = rounded((1 - beta2**step) ** 0.5, group["eps"], rate / (1 - beta1**step))
+    root = _flat(state["exp_avg_sq"].sqrt())
+    numbers = rounded((1 - beta2**count) ** 0.5, group["eps"], rate / (1 - beta1**count))
     _move(weights, first, root, numbers)

@@ -19,6 +19,7 @@ import torch
 from torch import nn
 
 from arignote.errors import CheckpointError, UserError
+from arignote.frameworks import one_pass
 from arignote.frameworks.base import (
     Allocate,
     GradientListener,
@@ -314,11 +315,13 @@ class TorchReplica(BaseModuleReplica):
             self.scaler.unscale_(self.optimizer)
         if self._clip_norm:
             torch.nn.utils.clip_grad_norm_(self.trained, self._clip_norm)
-        if self.scaler is None:
-            self.optimizer.step()
-        else:
+        if self.scaler is not None:
             self.scaler.step(self.optimizer)
             self.scaler.update()
+        elif self.reason_not_to_shard():
+            self.optimizer.step()
+        else:
+            one_pass.step(self.optimizer)
 
     @property
     def update_averages(self) -> bool:
