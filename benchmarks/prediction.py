@@ -45,11 +45,9 @@ SETTINGS = {
     "optimizer.learning_rate": 1e-4,
     "launch.threads": 1,
     "launch.bind": False,
-    "launch.check_hosts": False,
     "launch.restarts": 0,
-    "train.validate_every_epochs": 0,
-    "recorder.every_seconds": 1e-9,
 }
+TIMED = ("launch.check_hosts=false", "train.validate_every_epochs=0", "recorder.every_seconds=1e-9")
 RUN_SECONDS = 1.5
 TEXT = Path(__file__).parents[1] / "LICENSE"
 THEANO_MPI = {
@@ -85,6 +83,11 @@ def warm_hosts() -> Iterator[dict[str, str]]:
         yield variables
 
 
+def hosts(count: int, per_host: int = 1) -> str:
+    """The option of `arignote train` for so many emulated hosts."""
+    return "--hosts=" + ",".join(f"h{host}:{per_host}" for host in range(count))
+
+
 def choices(cluster: Cluster) -> list[Choice]:
     """The rules and exchanges of the study."""
     return choices_of(RULES, ["auto", *(f"asa:{codec}" for codec in CODECS)], cluster, resolve([]))[
@@ -95,7 +98,11 @@ def choices(cluster: Cluster) -> list[Choice]:
 def step_seconds(arguments: list[str], steps: int, variables: dict[str, str]) -> float:
     """The mean time of about so many steps of a run, after its first period."""
     with TemporaryDirectory() as name:
-        train([*arguments, f"--steps={PERIOD + steps}"], Path(name), variables)
+        train(
+            [*arguments, *(f"--set={s}" for s in TIMED), f"--steps={PERIOD + steps}"],
+            Path(name),
+            variables,
+        )
         events = [
             e for e in read_events(Path(name)) if e["event"] == "step" and e["step"] >= PERIOD
         ]
@@ -120,7 +127,7 @@ def measure(link: str, out: str) -> None:
             cluster = Cluster(workers, parse_link(link))
             costs, _ = measure_costs(settings, (codec_of(c.exchange) for c in choices(cluster)), 5)
             common = [f"--set={key}={json.dumps(value)}" for key, value in given.items()]
-            common += ["--hosts", ",".join(f"h{i}:1" for i in range(cluster.hosts))]
+            common += [hosts(cluster.hosts)]
             runs = {}
             for row in predictions(costs, cluster, choices(cluster)):
                 rule, exchange = row.choice.rule, row.choice.exchange

@@ -1,25 +1,29 @@
 """How much sooner than DistributedDataParallel do we reach its accuracy across a slow network?
 
-    python benchmarks/slow_network.py PREPARED_CIFAR10 OUT [--only-steps]
+    python benchmarks/slow_network.py steps PREPARED_CIFAR10 OUT
+    scripts/netlab 4 1gbit -- python benchmarks/slow_network.py times PREPARED_CIFAR10 OUT 1gbit
+    scripts/netlab 4 1gbit -- python benchmarks/slow_network.py whole PREPARED_CIFAR10 OUT 1gbit
 
-Synchronous rules compute the same weights on any network, so the time has two factors that are
+Synchronous rules need the same steps on any network, so the time has two factors that are
 measured apart: the steps to the target, on one host, and the seconds of a step, on emulated hosts.
-That saves the hours that DDP would wait for the slowest link. Finished runs in OUT are kept.
+That saves the hours that DDP would wait for the slowest link; `whole` spends them, as a check.
+Finished runs in OUT are kept.
 """
 
 from __future__ import annotations
 
 import argparse
 import math
-import subprocess
 import sys
-from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import cached_property
 from itertools import product
 from pathlib import Path
-from statistics import median
+from statistics import median, median_low
+from typing import Any
 
 import numpy as np
+from prediction import hosts, step_seconds, warm_hosts
 
 from arignote.config.spec import Spec
 from arignote.data.base import Batch, Dataset, open_data
@@ -28,17 +32,19 @@ from arignote.launch.series import one_fork_server, train
 from arignote.recorder.events import read_events
 from arignote.recorder.summary import read_summary
 
-PART, TEST_IMAGES, BATCH_SIZE = 3200, 2000, 32
-PARTS, MOST_PARTS = 5, 10
+PART, TEST_IMAGES, BATCH_SIZE = 3200, 2000, 16
+PARTS, MOST_PARTS = 8, 15
 """The target is DDP's accuracy after `PARTS`; a run that has not reached it goes on."""
-SEEDS, WORKERS, LINKS = (0, 1, 2), (2, 4), ("100mbit", "1gbit")
-RATES = {"cifar10-alexnet": (0.005, 0.01, 0.02), "cifar10-cnn": (0.01, 0.02, 0.04)}
+SEEDS, TURNS = (0, 1, 2), 3
+RATES = {"cifar10-alexnet": (0.000625, 0.00125, 0.0025), "cifar10-cnn": (0.00375, 0.0075, 0.015)}
+"""The learning rates to try, divided by the number of workers."""
 METHODS = {
     "ddp": ("--rule", "arignote.bench.ddp:DDP"),
     "powersgd": ("--rule", "bsp", "--exchange", "asa:powersgd"),
     "int8": ("--rule", "bsp", "--exchange", "asa:int8"),
+    "no exchange": ("--rule", "local-sgd:period=1000"),  # the floor for the time of a step
 }
-TRIED = {"cifar10-alexnet": ("ddp", "powersgd"), "cifar10-cnn": tuple(METHODS)}
+OURS = {"cifar10-alexnet": "powersgd", "cifar10-cnn": "int8"}
 SETTINGS = (
     *("schedule.name=constant", "schedule.milestones=[]", "schedule.scaling=none"),
     *("schedule.warmup=from-zero", "schedule.warmup_epochs=1", "train.augment=none"),
@@ -46,7 +52,6 @@ SETTINGS = (
     *("checkpoint.every_epochs=0", "checkpoint.keep_last=1", "checkpoint.keep_best=false"),
     "train.timeout_seconds=3600",
 )
-NETLAB = Path(__file__).parents[1] / "scripts" / "netlab"
 
 
 class Parts(Dataset):
@@ -79,7 +84,7 @@ class Row:
     method: str
     data: Path
     out: Path
-    variables: Mapping[str, str]
+    variables: dict[str, str]
 
     def arguments(self, rate: float, seed: int) -> list[str]:
         """For `arignote train`."""
@@ -89,77 +94,102 @@ class Row:
             *(f"--lr={rate}", f"--seed={seed}", *(f"--set={setting}" for setting in SETTINGS)),
         ]
 
-    def accuracies(self, rate: float, seed: int, parts: int = PARTS) -> list[float]:
-        """The test accuracy after each of so many parts."""
-        folder = self.out / f"{self.model}-n{self.workers}-{self.method}-lr{rate}-seed{seed}"
+    def events(self, rate: float, seed: int, parts: int, link: str = "") -> list[dict[str, Any]]:
+        """Train on at least so many parts, on one host or across `link`."""
+        folder = self.out / link / f"{self.model}-n{self.workers}-{self.method}-lr{rate}-seed{seed}"
         summary = read_summary(folder)
         if summary is None or summary.epochs < parts:
-            more = [f"--epochs={parts}", "--auto-resume"]
+            more = [f"--epochs={parts}", "--auto-resume", *([hosts(self.workers)] if link else [])]
             train([*self.arguments(rate, seed), *more], folder, self.variables)
-        return [e["accuracy"] for e in read_events(folder) if e["event"] == "validation"][:parts]
+        return read_events(folder)
 
-    def best_rate(self) -> float:
-        """The learning rate with the best accuracy for the first seed."""
-        return max(RATES[self.model], key=lambda rate: max(self.accuracies(rate, SEEDS[0])))
+    def accuracies(self, rate: float, seed: int, parts: int = PARTS) -> list[float]:
+        """The test accuracy after each of so many parts."""
+        events = self.events(rate, seed, parts)
+        return [event["accuracy"] for event in events if event["event"] == "validation"][:parts]
 
-    def steps_to(self, target: float, seed: int) -> float:
-        """Steps until the first validation that reaches `target`; infinite if none does."""
+    @cached_property
+    def rate(self) -> float:
+        """The learning rate with the best last three accuracies for the first seed."""
+        rates = [rate * self.workers for rate in RATES[self.model]]
+        return max(rates, key=lambda rate: sum(self.accuracies(rate, SEEDS[0])[-3:]))
+
+    def parts_to(self, target: float, seed: int) -> float:
+        """Parts until the first validation that reaches `target`; infinite if none does."""
         for parts in range(PARTS, MOST_PARTS + 1):
-            for done, accuracy in enumerate(self.accuracies(self.best_rate(), seed, parts), 1):
+            for done, accuracy in enumerate(self.accuracies(self.rate, seed, parts), 1):
                 if accuracy >= target:
-                    return done * PART // (BATCH_SIZE * self.workers)
+                    return done
         return math.inf
 
-    def step_seconds(self, link: str) -> float:
-        """The mean time of a step with one worker on each emulated host, without the first two."""
-        folder = self.out / f"{self.model}-n{self.workers}-{self.method}-{link}"
-        if read_summary(folder) is None:
-            hosts = ",".join(f"h{host}:1" for host in range(self.workers))
-            slow = (self.model, self.method, link) == ("cifar10-alexnet", "ddp", "100mbit")
-            command = [
-                *(str(NETLAB), str(self.workers), link, "--", sys.executable, "-m", "arignote"),
-                *("train", *self.arguments(self.best_rate(), SEEDS[0]), f"--hosts={hosts}"),
-                *(f"--steps={7 if slow else 25}", f"--out={folder}", "--auto-resume"),
-                *("--set=train.validate_every_epochs=0", "--set=recorder.every_seconds=1e-9"),
-            ]
-            subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
-        ends = [event["time"] for event in read_events(folder) if event["event"] == "step"]
-        return float(np.diff(ends[1:]).mean())
+    def steps_to(self, target: float) -> list[float]:
+        """The same in steps, for each seed."""
+        return [self.parts_to(target, seed) * PART / BATCH_SIZE / self.workers for seed in SEEDS]
 
 
-def write_row(*cells: object) -> None:
+def print_steps(ddp: Row, ours: Row, target: float, link: str) -> None:
+    """Learning rate, best accuracy within `PARTS` by seed, and steps to the target by seed."""
+    for row in (ddp, ours):
+        best = ", ".join(f"{max(row.accuracies(row.rate, seed)):.1%}" for seed in SEEDS)
+        steps = ", ".join(f"{steps:g}" for steps in row.steps_to(target))
+        write_row(row, f"{target:.1%}", row.rate, best, steps)
+
+
+def print_times(ddp: Row, ours: Row, target: float, link: str) -> None:
+    """Milliseconds of a step in each turn, seconds to the target, and how much sooner that is."""
+    rows = ddp, ours, replace(ddp, method="no exchange")
+    turns: dict[str, list[float]] = {row.method: [] for row in rows}
+    for _, row in product(range(TURNS), rows):
+        steps = 100 // row.workers if row.model == "cifar10-cnn" else 10
+        if (row.model, row.method, link) == ("cifar10-alexnet", "ddp", "100mbit"):
+            if turns[row.method]:
+                continue  # Only the link sets this time, so it hardly varies.
+            steps = 4
+        arguments = [*row.arguments(ddp.rate, SEEDS[0]), hosts(row.workers)]
+        turns[row.method].append(step_seconds(arguments, steps, row.variables))
+    totals = []
+    for row in rows:
+        step = turns[row.method]
+        totals.append(median(step) * median((row if row is ours else ddp).steps_to(target)))
+        each = ", ".join(f"{seconds * 1e3:.0f}" for seconds in sorted(step))
+        write_row(row, each, f"{totals[-1]:,.1f}", f"{totals[0] / totals[-1]:.2f} x")
+
+
+def print_whole(ddp: Row, ours: Row, target: float, link: str) -> None:
+    """Median seed, steps, accuracy and seconds of a run across the link, validations included."""
+    for row in (ddp, ours):
+        parts, seed = median_low((row.parts_to(target, seed), seed) for seed in SEEDS)
+        last = {event["event"]: event for event in row.events(row.rate, seed, int(parts), link)}
+        end = last["validation"]
+        seconds = end["time"] - last["begin"]["time"]
+        write_row(row, seed, end["step"], f"{end['accuracy']:.1%}", f"{seconds:,.0f}")
+
+
+def write_row(row: Row, *cells: object) -> None:
     """Print a row of a Markdown table."""
-    sys.stdout.write(f"| {' | '.join(map(str, cells))} |\n")
+    sys.stdout.write(f"| {' | '.join(map(str, (row.model, row.workers, row.method, *cells)))} |\n")
     sys.stdout.flush()
 
 
 def main() -> None:
-    """Train what is missing, and print the table."""
-    parser = argparse.ArgumentParser(description=__doc__)
+    """Train what is missing, and print a table."""
+    tables = {"steps": print_steps, "times": print_times, "whole": print_whole}
+    parser = argparse.ArgumentParser(usage=__doc__)
+    parser.add_argument("table", choices=tables)
     parser.add_argument("data", type=Path)
     parser.add_argument("out", type=Path)
-    parser.add_argument("--only-steps", action="store_true", help="Do not emulate hosts.")
+    parser.add_argument("link", nargs="?", default="")
+    parser.add_argument("--models", nargs="+", choices=RATES, default=RATES)
+    parser.add_argument("--workers", nargs="+", type=int, default=(2, 4))
     given = parser.parse_args()
-    links = () if given.only_steps else LINKS
-    timed = [heading for link in links for heading in (f"{link}: step", "to the target", "sooner")]
-    headings = ["model", "n", "target", "method", "learning rate", "steps by seed", *timed]
-    write_row(*headings)
-    write_row(*["---"] * len(headings))
-    with one_fork_server() as variables:
-        for model, workers in product(RATES, WORKERS):
-            rows = [Row(model, workers, m, given.data, given.out, variables) for m in TRIED[model]]
-            ddp = rows[0]
-            target = median(max(ddp.accuracies(ddp.best_rate(), seed)) for seed in SEEDS)
-            ddp_seconds: dict[str, float] = {}
-            for row in rows:
-                steps = [row.steps_to(target, seed) for seed in SEEDS]
-                cells = [row.method, row.best_rate(), ", ".join(map(str, steps))]
-                for link in links:
-                    step = row.step_seconds(link)
-                    seconds = step * median(steps)
-                    sooner = ddp_seconds.setdefault(link, seconds) / seconds
-                    cells += [f"{step * 1e3:,.0f} ms", f"{seconds:.1f} s", f"{sooner:.2f} x"]
-                write_row(model, workers, f"{target:.1%}", *cells)
+    if (given.table == "steps") == bool(given.link):
+        parser.error("times and whole need the rate of the link, steps does not")
+    sys.stdout.write(f"{tables[given.table].__doc__}\n")
+    with warm_hosts() if given.link else one_fork_server() as variables:
+        for model, workers in product(given.models, given.workers):
+            ddp = Row(model, workers, "ddp", given.data, given.out, variables)
+            target = median(max(ddp.accuracies(ddp.rate, seed)) for seed in SEEDS)
+            tables[given.table](ddp, replace(ddp, method=OURS[model]), target, given.link)
 
 
 if __name__ == "__main__":
