@@ -1,26 +1,30 @@
 """Compare `arignote predict` with runs on emulated hosts, and with Theano-MPI's tables.
 
-    scripts/netlab 4 1gbit -- python benchmarks/prediction.py measure 1gbit OUT.jsonl   # one pass
-    python benchmarks/prediction.py compare OUT.jsonl
+    scripts/netlab 4 1gbit -- python benchmarks/prediction.py measure grid OUT.jsonl
+    scripts/netlab 4 1gbit -- python benchmarks/prediction.py measure race OUT.jsonl
+    scripts/netlab 4 100mbit -- python benchmarks/prediction.py measure effects OUT.jsonl
+    python benchmarks/prediction.py print grid|race|effects OUT.jsonl
     python benchmarks/prediction.py theano-mpi
 
-Emulated hosts share this machine's cores, so costs are measured with as many workers as the runs
-have.
+`grid` has models x rules x exchanges x workers. Afterwards, `race` runs each advised choice beside
+its closest rivals. `effects` has the other rules, several workers on a host, and a straggler.
+Each `measure` adds one pass; repeat it. It expects two cores: on more, use `taskset -c 0,1`.
 """
 
 from __future__ import annotations
 
 import json
 import os
+import random
 import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import asdict, replace
+from dataclasses import asdict, dataclass, replace
 from itertools import pairwise, product
 from pathlib import Path
-from statistics import median, quantiles
-from tempfile import NamedTemporaryFile, TemporaryDirectory
+from statistics import mean, median, quantiles, stdev
+from tempfile import TemporaryDirectory
 from typing import Any
 
 from arignote.config.exchange_spec import ExchangeSpec
@@ -29,9 +33,17 @@ from arignote.config.model_source import find_model
 from arignote.config.rule_spec import RuleSpec
 from arignote.forkserver.stub import SHARED_SERVER
 from arignote.launch.series import one_fork_server, train
-from arignote.predict.advice import Choice, Prediction, best, choices_of, predictions
+from arignote.predict.advice import Prediction, best, choices_of, predictions
 from arignote.predict.calibration import measure_costs, parse_link
-from arignote.predict.formulas import Cluster, CodecCosts, Costs, Link, Step, codec_of, predict
+from arignote.predict.formulas import (
+    Cluster,
+    CodecCosts,
+    Costs,
+    Link,
+    Step,
+    expected_maximum,
+    predict,
+)
 from arignote.recorder.events import read_events
 from arignote.recorder.summary import markdown_table
 
@@ -39,7 +51,7 @@ BATCH_SIZES = {"cifar10-cnn": 32, "gpt-nano": 4, "cifar10-alexnet": 16}
 PERIOD = 4
 RULES = ("bsp", "bsp:delay=1", f"diloco:period={PERIOD}", f"easgd:period={PERIOD}")
 CODECS = ("fp16", "int8", "powersgd")
-WORKERS = (2, 4)
+CORES = 2
 SETTINGS = {
     "run.data": "synthetic:3x32x32,10,train=100000",
     "optimizer.learning_rate": 1e-4,
@@ -69,6 +81,57 @@ THEANO_MPI = {
 """From the versions of its README: batch size, and seconds for `IMAGES` with 1, 2, 4 and 8 GPUs.
 Those with 2 are (training, exchange) if the table has them apart."""
 IMAGES = 5120
+STRAGGLER = """
+import socket, torch
+from arignote.models.cifar10 import Cifar10CNN
+
+class Net(Cifar10CNN):
+    def loss(self, batch):
+        if socket.gethostname() == "h1":
+            torch.autograd.grad(super().loss(batch), list(self.module.parameters()))
+        return super().loss(batch)
+"""
+"""A model that computes everything twice on the second host."""
+
+
+@dataclass(frozen=True)
+class Cell:
+    """A model on a cluster, and the choices to run there."""
+
+    workers: int
+    rules: tuple[str, ...]
+    exchanges: tuple[str, ...] = ("auto",)
+    model: str = "cifar10-cnn"
+    link: str = "100mbit"
+    per_host: int = 1
+    straggler: int = 1
+
+    @property
+    def cluster(self) -> Cluster:
+        """For the formulas."""
+        return Cluster(self.workers, parse_link(self.link), self.per_host, 0, self.straggler)
+
+    def __str__(self) -> str:
+        hosts = f", {self.per_host} a host" if self.per_host > 1 else ""
+        return f"{self.model}, n = {self.workers}{hosts}{', straggler' * (self.straggler > 1)}"
+
+
+def periodic(*names: str) -> tuple[str, ...]:
+    """These rules with the period of the studies."""
+    return tuple(f"{name}:period={PERIOD}" for name in names)
+
+
+GRID = [
+    Cell(workers, RULES, ("auto", *(f"asa:{codec}" for codec in CODECS)), model, "1gbit")
+    for workers, model in product((2, 4), BATCH_SIZES)
+]
+EFFECTS = [
+    Cell(2, ("sgp", "gosgd", *periodic("slowmo", "streaming-diloco", "asgd", "adpsgd"))),
+    Cell(4, ("sgp", "gosgd", "easgd:period=1", *periodic("easgd-sync"))),
+    Cell(4, ("bsp", *periodic("bsp/diloco")), ("auto", "hier:int8"), per_host=2),
+    Cell(2, ("gosgd", *periodic("local-sgd", "easgd")), straggler=2),
+]
+STUDIES = {"grid": GRID, "race": GRID, "effects": EFFECTS}
 
 
 @contextmanager
@@ -88,13 +151,6 @@ def hosts(count: int, per_host: int = 1) -> str:
     return "--hosts=" + ",".join(f"h{host}:{per_host}" for host in range(count))
 
 
-def choices(cluster: Cluster) -> list[Choice]:
-    """The rules and exchanges of the study."""
-    return choices_of(RULES, ["auto", *(f"asa:{codec}" for codec in CODECS)], cluster, resolve([]))[
-        0
-    ]
-
-
 def step_seconds(arguments: list[str], steps: int, variables: dict[str, str]) -> float:
     """The mean time of about so many steps of a run, after its first period."""
     with TemporaryDirectory() as name:
@@ -111,72 +167,119 @@ def step_seconds(arguments: list[str], steps: int, variables: dict[str, str]) ->
     )
 
 
-def measure(link: str, out: str) -> None:
-    """Append the costs and the runs of each model and placement to `out`, one line each."""
-    with (
-        warm_hosts() as variables,
-        Path(out).open("a", buffering=1) as file,
-        NamedTemporaryFile() as text,
-    ):
-        Path(text.name).write_text(50 * TEXT.read_text())
-        for workers, model in product(WORKERS, BATCH_SIZES):
+def measure(study: str, out: Path) -> None:
+    """Append a pass of a study to `out`: a line for each measurement of costs, and for each run."""
+    with warm_hosts() as variables, out.open("a", buffering=1) as file, TemporaryDirectory() as tmp:
+        Path(tmp, "text").write_text(50 * TEXT.read_text())
+        Path(tmp, "straggler.py").write_text(STRAGGLER)
+        for cell in STUDIES[study]:
+            model = cell.model
             given = {**SETTINGS, "run.model": model, "train.batch_size": BATCH_SIZES[model]}
-            given |= {"run.data": f"text:{text.name}"} if "gpt" in model else {}
-            layers = (find_model(model).defaults, given, {"launch.workers": workers})
-            settings = resolve([("", nest(layer, "")) for layer in layers])
-            cluster = Cluster(workers, parse_link(link))
-            costs, _ = measure_costs(settings, (codec_of(c.exchange) for c in choices(cluster)), 5)
+            given |= {"run.data": f"text:{tmp}/text"} if "gpt" in model else {}
+            if study != "race":
+                layers = (find_model(model).defaults, given, {"launch.workers": CORES})
+                settings = resolve([("", nest(layer, "")) for layer in layers])
+                costs, _ = measure_costs(settings, ("fp32", *CODECS), 6)
+                file.write(json.dumps({"study": study, "model": model, **asdict(costs)}) + "\n")
+            given |= {"run.model": f"{tmp}/straggler.py:Net"} if cell.straggler > 1 else {}
             common = [f"--set={key}={json.dumps(value)}" for key, value in given.items()]
-            common += [hosts(cluster.hosts)]
-            runs = {}
-            for row in predictions(costs, cluster, choices(cluster)):
+            common.append(hosts(cell.cluster.hosts, cell.per_host))
+            data = Data(out)
+            rows = data.contenders(cell) if study == "race" else data.predicted(study, cell)
+            for row in random.sample(rows, len(rows)):
                 rule, exchange = row.choice.rule, row.choice.exchange
                 least = 3 if rule.options.asynchronous else 2
                 steps = PERIOD * max(least, round(RUN_SECONDS / row.step.seconds / PERIOD))
                 arguments = [*common, f"--rule={rule}", f"--exchange={exchange}"]
-                runs[str(row.choice)] = step_seconds(arguments, steps, variables)
-            where = {"model": model, "link": link, "workers": workers}
-            file.write(json.dumps({**where, "costs": asdict(costs), "runs": runs}) + "\n")
+                run = {"study": study, "run": f"{cell}: {row.choice}"}
+                seconds = round(step_seconds(arguments, steps, variables), 5)
+                file.write(json.dumps({**run, "seconds": seconds}) + "\n")
 
 
-def predicted(line: dict[str, Any]) -> list[Prediction]:
-    """The predictions from the costs in a line that `measure` wrote."""
-    codecs = {name: CodecCosts(**fields) for name, fields in line["costs"]["codecs"].items()}
-    cluster = Cluster(line["workers"], parse_link(line["link"]))
-    return predictions(Costs(**line["costs"] | {"codecs": codecs}), cluster, choices(cluster))
+class Data:
+    """What `measure` wrote."""
+
+    def __init__(self, path: Path) -> None:
+        self._lines = [json.loads(line) for line in path.read_text().splitlines()]
+
+    def _find(self, **wanted: str) -> list[dict[str, Any]]:
+        return [line for line in self._lines if wanted.items() <= line.items()]
+
+    def runs(self, study: str, cell: Cell, row: Prediction) -> list[float]:
+        """The seconds of a step in each pass."""
+        return [line["seconds"] for line in self._find(study=study, run=f"{cell}: {row.choice}")]
+
+    def each_predicted(self, study: str, cell: Cell) -> list[list[Prediction]]:
+        """The predictions from each measurement of the model's costs."""
+        choices, _ = choices_of(cell.rules, cell.exchanges, cell.cluster, resolve([]))
+        lines = self._find(study=study, model=cell.model)
+        return [predictions(costs_of(line, cell.workers), cell.cluster, choices) for line in lines]
+
+    def predicted(self, study: str, cell: Cell) -> list[Prediction]:
+        """Their means."""
+        return [
+            replace(
+                same[0], step=Step(mean(s.step.seconds for s in same), limit=same[0].step.limit)
+            )
+            for same in zip(*self.each_predicted(study, cell), strict=True)
+        ]
+
+    def contenders(self, cell: Cell) -> list[Prediction]:
+        """The advised choice, and the three others that were fastest in the grid."""
+        rows = self.predicted("grid", cell)
+        rows.remove(advised := best(rows))
+        return [advised, *sorted(rows, key=lambda row: mean(self.runs("grid", cell, row)))[:3]]
 
 
-def compare(path: str) -> None:
-    """Print measured milliseconds with the errors of their predictions; medians over the passes."""
-    lines = [json.loads(line) for line in Path(path).read_text().splitlines()]
-    table = [["model", "n", "rule", "fp32", *CODECS]]
-    verdicts = [["model", "n", "recommended", "slower than the best by"]]
-    errors, single, noise = [], [], []
-    for model, workers in product(BATCH_SIZES, WORKERS):
-        passes = [line for line in lines if (line["model"], line["workers"]) == (model, workers)]
-        rows, measured = [], {}
-        for same in zip(*map(predicted, passes), strict=True):
-            middle = median(each.step.seconds for each in same)
-            row = replace(same[0], step=Step(middle, limit=same[0].step.limit))
-            runs = [line["runs"][str(row.choice)] for line in passes]
-            measured[row.choice] = seconds = median(runs)
-            rows.append(row)
-            errors.append(abs(error := row.step.seconds / seconds - 1))
-            single += [abs(each.step.seconds / seconds - 1) for each in same]
-            noise += [abs(one / other - 1) for one, other in pairwise(runs)]
-            if row.choice.exchange.is_auto:
-                table.append([model, str(workers), str(row.choice.rule)])
-            table[-1].append(f"{seconds * 1e3:.0f} ({error:+.0%})")
-        chosen = best(rows).choice
-        loss = measured[chosen] / min(measured.values()) - 1
-        verdicts.append([model, str(workers), str(chosen), f"{loss:.0%}"])
-    table = [[*row, *[""] * (len(table[0]) - len(row))] for row in table]
-    sys.stdout.write(
-        f"{markdown_table(table)}\n\n{markdown_table(verdicts)}\n\n"
-        f"- Medians: {summary(errors)}\n"
-        f"- From a single measurement of the costs: {summary(single)}\n"
-        f"- A run as a prediction of the same run in the next pass: {summary(noise)}\n"
+def costs_of(line: dict[str, Any], workers: int) -> Costs:
+    """The costs in a line, for so many workers that share the cores."""
+    slower = workers / CORES
+    return Costs(
+        **{name: slower * value for name, value in line.items() if name.endswith("_seconds")},
+        **{name: line[name] for name in ("parameters", "correlation", "buckets")},
+        codecs={
+            name: CodecCosts(slower * codec["seconds"], codec["wire_bytes"])
+            for name, codec in line["codecs"].items()
+        },
+        # All wait for the slowest core, however many workers there are.
+        spread=line["spread"] * expected_maximum(CORES) / expected_maximum(workers),
     )
+
+
+def print_errors(study: str, data: Data) -> None:
+    """Print measured milliseconds with the errors of their predictions; means over the passes."""
+    exchanges = list(dict.fromkeys(name for cell in STUDIES[study] for name in cell.exchanges))
+    table: dict[tuple[str, str], list[str]] = {}
+    errors, single, noise = [], [], []
+    for cell in STUDIES[study]:
+        each = data.each_predicted(study, cell)
+        for row, *same in zip(data.predicted(study, cell), *each, strict=True):
+            seconds = mean(runs := data.runs(study, cell, row))
+            errors.append(abs(error := row.step.seconds / seconds - 1))
+            single += [abs(one.step.seconds / seconds - 1) for one in same]
+            noise += [abs(one / other - 1) for one, other in pairwise(runs)]
+            line = table.setdefault((str(cell), str(row.choice.rule)), [""] * len(exchanges))
+            line[exchanges.index(str(row.choice.exchange))] = f"{seconds * 1e3:.0f} ({error:+.0%})"
+    rows = [["", "rule", *exchanges], *([*key, *line] for key, line in table.items())]
+    sys.stdout.write(
+        f"{markdown_table(rows)}\n\n- Means: {summary(errors)}\n"
+        f"- From a single measurement of the costs: {summary(single)}\n"
+    )
+    if noise:
+        sys.stdout.write(f"- A run as a prediction of its repetition: {summary(noise)}\n")
+
+
+def print_race(data: Data) -> None:
+    """Print how much slower the advised choice is than its best rival, with the standard error."""
+    table = [["", "advised", "fastest other", "the advised takes longer by"]]
+    for cell in STUDIES["race"]:
+        advised, *others = data.contenders(cell)
+        rival = min(others, key=lambda row: mean(data.runs("race", cell, row)))
+        ours, theirs = (data.runs("race", cell, row) for row in (advised, rival))
+        losses = [(a - b) / mean(theirs) for a, b in zip(ours, theirs, strict=True)]
+        loss = f"{mean(losses):+.1%} ± {stdev(losses) / len(losses) ** 0.5:.1%}"
+        table.append([str(cell), str(advised.choice), str(rival.choice), loss])
+    sys.stdout.write(f"{markdown_table(table)}\n")
 
 
 def theano_mpi() -> None:
@@ -209,10 +312,12 @@ def summary(errors: list[float]) -> str:
 
 if __name__ == "__main__":
     match sys.argv[1:]:
-        case ["measure", rate, target]:
-            measure(rate, target)
-        case ["compare", source]:
-            compare(source)
+        case ["measure", chosen, target] if chosen in STUDIES:
+            measure(chosen, Path(target))
+        case ["print", "race", source]:
+            print_race(Data(Path(source)))
+        case ["print", chosen, source] if chosen in STUDIES:
+            print_errors(chosen, Data(Path(source)))
         case ["theano-mpi"]:
             theano_mpi()
         case _:

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from arignote.bench.costs import variation
 from arignote.config.exchange_spec import ExchangeSpec
 from arignote.config.rule_spec import RuleSpec
 from arignote.exchange import remote_server
@@ -45,7 +46,8 @@ def test_buckets_hide_behind_backward_but_the_codec_does_not() -> None:
     costs = replace(COSTS, buckets=[(0.4, 0.9), (1.0, 0.1)])
     assert step("bsp", 2, costs=costs).seconds == about(0.4 + 4)
     assert step("bsp", 2, costs=costs, link=Link(1e10, 0)).seconds == about(1 + 0.04)
-    assert step("bsp", 2, "asa:int8", costs, link=FREE).seconds == about(1.25)
+    assert step("bsp:overlap=off", 2, "asa:int8", costs, link=FREE).seconds == about(1.25)
+    assert step("bsp", 2, "asa:int8", costs, link=FREE).seconds > 1.25
 
 
 def test_with_hier_a_host_sends_as_much_as_one_worker() -> None:
@@ -54,11 +56,26 @@ def test_with_hier_a_host_sends_as_much_as_one_worker() -> None:
     assert step("bsp", 4, per_host=4).comm == 0
 
 
-@pytest.mark.parametrize(("workers", "period"), [(2, 1), (16, 4), (1024, 1)])
-def test_all_wait_for_the_slowest(workers: int, period: int) -> None:
-    times = np.random.default_rng(0).normal(1, 0.1, (4000, workers, period)).mean(axis=2)
-    found = step(f"local-sgd:period={period}", workers, costs=replace(COSTS, spread=0.1))
-    assert found.sync == pytest.approx(times.max(axis=1).mean() - 1, rel=0.07)
+@pytest.mark.parametrize(
+    ("workers", "period", "correlation"), [(2, 1, 0), (16, 4, 0), (16, 8, 0.5), (1024, 4, 0.2)]
+)
+def test_all_wait_for_the_slowest_simulated_for_a_day(
+    workers: int, period: int, correlation: float
+) -> None:
+    random, clock, steps = np.random.default_rng(0), 0.0, 0
+    while clock < 86400:
+        paces = random.normal(1, 0.1 * correlation**0.5, workers)
+        noise = random.normal(0, 0.1 * (1 - correlation) ** 0.5, (period, workers))
+        clock, steps = clock + (paces + noise).sum(axis=0).max(), steps + period
+    costs = replace(COSTS, spread=0.1, correlation=correlation)
+    found = step(f"local-sgd:period={period}", workers, costs=costs)
+    assert found.sync == pytest.approx(clock / steps - 1, rel=0.07)
+
+
+def test_a_worker_that_stays_slow_is_told_apart_from_noise() -> None:
+    noise = np.random.default_rng(0).normal(1, 0.1, (2, 10_000))
+    assert variation(noise) == pytest.approx({"spread": 0.1, "correlation": 0}, abs=0.02)
+    assert variation(np.array([[1.0] * 5, [2.0] * 5]))["correlation"] == about(1)
 
 
 def test_a_straggler_slows_only_synchronous_rules_to_its_pace() -> None:
@@ -79,7 +96,12 @@ def test_a_server_is_a_queue_simulated_for_a_day(workers: int) -> None:
 
 
 def test_gossip_skips_messages_instead_of_waiting() -> None:
-    assert step("gosgd:p=1", 2) == Step(1.0, limit="skips 75% of its messages")
+    found = step("gosgd:p=1", 2)
+    assert (found.seconds, found.limit) == (about(1), "skips 75% of its messages")
+
+
+def test_asking_for_the_next_batch_takes_a_round_trip() -> None:
+    assert step("gosgd", 64, link=Link(1e30, 0.05)).seconds == about(1.1)
 
 
 @pytest.mark.parametrize("rule", [entry.name.replace("two-level", "bsp/diloco") for entry in RULES])

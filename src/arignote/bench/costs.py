@@ -33,6 +33,8 @@ from arignote.rules.bsp import BSP, BSPOptions
 from arignote.trainer.torch_task import TorchTask
 
 _WHAT = "a round of the measurement"
+_UNCACHED_ELEMENTS = 1 << 23
+"""In a run, activations push the weights out of the cache, so copies are timed with so many."""
 _LEARNING_RATE = 1e-9
 """Tiny, because the same gradient is applied many times."""
 
@@ -81,11 +83,12 @@ def bench(options: dict[str, Any], settings: Settings, groups: ProcessGroups) ->
     rule.start(shared.replica)
     backward, weights = _Backward(whole), whole.replica.parameters
     copies = [vector.clone() for vector in weights]
+    large = torch.ones(2, _UNCACHED_ELEMENTS)
     parts: dict[str, Callable[[], object]] = {
         "update_seconds": whole.replica.update,
         "local_update_seconds": local.replica.update,
         "shared_update_seconds": partial(rule.step, shared.replica, StepInput(1)),
-        "copy_seconds": partial(_copy, weights, copies),
+        "copy_seconds": partial(large[0].copy_, large[1]),
     }
     compute = Case("compute", backward.run)
     cases = [compute, *(Case(name, partial(_drop_result, run)) for name, run in parts.items())]
@@ -98,13 +101,14 @@ def bench(options: dict[str, Any], settings: Settings, groups: ProcessGroups) ->
     title = f"compiling the codecs, then measuring {settings.run.model}"
     rows = measure(title, [*cases, *codecs.values()], comm, options["seconds"])
     seconds = {row.name: row.median_seconds for row in rows}
-    # Shape (workers, rounds).
+    parameters = sum(vector.numel() for vector in weights)
+    seconds["copy_seconds"] *= parameters / _UNCACHED_ELEMENTS
     times = np.array(comm.allgather_object(compute.seconds, _WHAT))
     sent = comm.allreduce_scalars([case.sent_bytes for case in codecs.values()], _WHAT)
     found = {
-        "parameters": sum(vector.numel() for vector in weights),
+        "parameters": parameters,
         "compute_seconds": times.mean(),
-        "spread": math.sqrt((times / times.mean(axis=0)).var(axis=0, ddof=1).mean()),
+        **variation(times),
         **{name: seconds[name] for name in parts},
         "buckets": backward.buckets(),
         "codecs": {
@@ -119,6 +123,16 @@ def bench(options: dict[str, Any], settings: Settings, groups: ProcessGroups) ->
     if comm.rank == 0:
         Path(options["out"]).write_text(json.dumps(found))
     return ()
+
+
+def variation(times: Any) -> dict[str, float]:
+    """`Costs.spread` and `Costs.correlation` of times with the shape (workers, rounds)."""
+    deviations = times / times.mean(axis=0) - 1
+    correlation = (deviations[:, 1:] * deviations[:, :-1]).mean() / (deviations**2).mean()
+    return {
+        "spread": math.sqrt(deviations.var(axis=0, ddof=1).mean()),
+        "correlation": float(np.clip(correlation, 0, 1)),
+    }
 
 
 def _task(settings: Settings, rule: str, comm: Communicator, route: Route) -> TorchTask:

@@ -1,11 +1,12 @@
 """The time of a step on a cluster, from what its parts cost on one machine.
 
-    waiting      s sqrt(H) z(n)               for the slowest of n workers, after H steps alone
+    waiting      s sqrt(H + c H (H-1)) z(n)   for the slowest of n workers, after H steps alone
     average      2 (h-1)/h B/b + 2 a          reduce-scatter and all-gather between h hosts
     overlap      e_i = max(e_{i-1}, r_i) + t_i      bucket i is ready at r_i, and takes t_i
     server       at most b/B rounds a second, however many workers ask
 
     s  standard deviation of a step's computation       Costs.spread * compute_seconds
+    c  correlation between two steps of a worker        Costs.correlation
     z  expected maximum of n standard normal values     expected_maximum
     B  bytes of the encoded vector                      CodecCosts.wire_bytes
     b  bytes per second of a host's link, each way      Link.bytes_per_second
@@ -13,8 +14,7 @@
 
 Encoding and summing take time on a worker's own cores, so they hide behind the wire but never
 behind computation. The switch is no bottleneck. All results are means over a long run.
-`_TCP_COPIES` and `_NOT_HIDDEN` were fitted to runs on emulated hosts; the other constants are
-estimates.
+The first four constants were fitted to runs on emulated hosts; the others are estimates.
 """
 
 from __future__ import annotations
@@ -34,9 +34,13 @@ _TCP_COPIES = 8.0
 """Processor time to send and receive a byte over TCP, in copies of it in memory."""
 _NOT_HIDDEN = 0.25
 """The part of the shorter of two overlapping stages that adds to the time nevertheless."""
+_IN_BACKGROUND = 1.5
+"""An exchange beside computation takes this many times the processor time: they share a cache."""
+_ANSWER_SECONDS = 3e-3
+"""Until the thread of a busy worker 0 answers a request."""
 _PEER_SECONDS = 1e-4
 """Processor time for the messages to and from each further worker in an average."""
-_ROUND_COPIES = {"diloco": 6.0, "streaming-diloco": 6.0, "slowmo": 5.0, "easgd-sync": 4.0}
+_ROUND_COPIES = {"diloco": 8.0, "streaming-diloco": 8.0, "slowmo": 5.0, "easgd-sync": 4.0}
 """What else a rule computes in a round, in copies of the weights."""
 _MIXING_COPIES = 2.0
 """The same for rules that mix their weights with those of a server or a partner."""
@@ -65,6 +69,8 @@ class Costs:
     """By `codec_of`."""
     spread: float = 0.0
     """Standard deviation of `compute_seconds` between workers, as a fraction of it."""
+    correlation: float = 0.0
+    """Between two steps of a worker: 1 if the same workers are slow in both, 0 if by chance."""
     update_seconds: float = 0.0
     """An update of all weights, as bsp makes it between hosts."""
     local_update_seconds: float = 0.0
@@ -72,7 +78,7 @@ class Costs:
     shared_update_seconds: float = 0.0
     """Exchange and update of bsp within one host."""
     copy_seconds: float = 0.0
-    """A copy of the weights."""
+    """A copy of the weights when they are not in the cache."""
     buckets: Sequence[tuple[float, float]] = ((1.0, 1.0),)
     """Per bucket: (when it is ready, as a fraction of `compute_seconds`; its part of the size)."""
 
@@ -195,7 +201,9 @@ class _Formulas:
 
     def waiting(self, group: int, period: float) -> float:
         """Mean wait per step if so many workers synchronize every `period` steps."""
-        deviation = self.costs.spread * self.costs.compute_seconds / math.sqrt(period)
+        costs = self.costs
+        remaining = math.sqrt(costs.correlation + (1 - costs.correlation) / period)
+        deviation = remaining * costs.spread * costs.compute_seconds
         slowest = max(self.lag, deviation * expected_maximum(group))
         return slowest - self.lag / self.cluster.workers
 
@@ -249,7 +257,7 @@ class _Formulas:
         update, (busy, duration) = costs.update_seconds, self.average()
         if options.delay:
             # The swap of old and new gradients takes two copies.
-            comm = max(busy, duration - compute - update - sync)
+            comm = max(_IN_BACKGROUND * busy, duration - compute - update - sync)
             return Step(compute + update + 2 * costs.copy_seconds, comm, sync)
         if options.scheme == "weights":
             return Step(compute + update, duration, sync)
@@ -266,11 +274,10 @@ class _Formulas:
         for ready, part in costs.buckets:
             # Backward is late by the processor time that earlier buckets have used.
             bucket_busy, bucket_duration = self.average(part)
-            end = max(end, ready * (compute + sync) + used) + bucket_duration
-            # Beside backward, the exchange gets only half of the processor.
-            end += min(bucket_busy, (1 - ready) * compute)
-            used += bucket_busy
-        return Step(compute + update, max(busy, end - compute - sync), sync)
+            extra = (_IN_BACKGROUND - 1) * bucket_busy
+            end = max(end, ready * (compute + sync) + used) + bucket_duration + extra
+            used += bucket_busy + extra
+        return Step(compute + update, max(used, end - compute - sync), sync)
 
     def periodic(self, rule: RuleSpec) -> Step:
         period, workers = rule.options.steps_apart, self.cluster.workers
@@ -286,6 +293,9 @@ class _Formulas:
 
     def unsynchronized(self, comm: float, limit: str = "") -> Step:
         """The step if each worker takes batches at its own speed."""
+        if self.cluster.hosts > 1:
+            # It asks worker 0 which batch is next.
+            comm += _ANSWER_SECONDS + 2 * self.cluster.link.latency_seconds
         own, workers = self.alone + comm, self.cluster.workers
         batches_per_second = (workers - 1) / own + 1 / (own + self.lag)
         return Step(workers / batches_per_second - comm, comm, 0.0, limit)
@@ -298,7 +308,7 @@ class _Formulas:
         servers, size = max(1, cluster.servers), self.codec.wire_bytes
         wire = size / cluster.link.bytes_per_second
         busy = self.codec.seconds + mixing
-        service = max(wire, busy + self.tcp(size))
+        service = _together(wire, busy + self.tcp(size))
         # The reply to a chunk travels while later chunks are sent.
         last_chunk = min(1 / servers, _SERVER_CHUNK_ELEMENTS / costs.parameters)
         round_trip = service + (wire + busy) * last_chunk + 2 * cluster.link.latency_seconds
@@ -310,7 +320,7 @@ class _Formulas:
         limit = "the server is saturated" if rate == most else ""
         if near:
             # Worker 0 computes in the time that its server's thread leaves.
-            serving = min(0.5, rate / period * (busy + self.tcp(size)))
+            serving = min(0.5, rate / period * _IN_BACKGROUND * (busy + self.tcp(size)))
             rate += (near - serving) / self.unsynchronized(2 * busy / period).seconds
         return Step(free.calc, cluster.workers / rate - free.calc, 0.0, limit)
 
