@@ -14,6 +14,7 @@ from matplotlib.axes import Axes
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
+from matplotlib.ticker import LogLocator
 
 from arignote.errors import UserError
 from arignote.recorder.events import EVENTS_FILE
@@ -88,8 +89,14 @@ def _figure(histories: Sequence[History], against: str) -> Figure:
         for accuracy in others:
             _curve(accuracy, history.validations, "accuracy", against, unit[0], style)
     values = [event.get("loss") for h in histories for event in (*_training(h), *h.validations)]
-    is_positive = all(value is None or value > 0 for value in values)
-    loss.set(xlabel=unit[1], ylabel="loss", yscale="log" if is_positive else "linear")
+    known = [value for value in values if value is not None]
+    loss.set(xlabel=unit[1], ylabel="loss")
+    if known and 0 < min(known) < max(known) / 10:
+        loss.set_yscale("log")
+        if min(known) > max(known) / 1000:
+            loss.yaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
+        loss.yaxis.set_major_formatter("{x:g}")
+        loss.tick_params(which="minor", labelleft=False)
     validated = any(event.get("loss") is not None for h in histories for event in h.validations)
     kinds = {"training": "-", "validation": "--"} if validated else {"training": "-"}
     loss.legend([Line2D([], [], color="#55637a", ls=style) for style in kinds.values()], kinds)

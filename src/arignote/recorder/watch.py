@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import statistics
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -31,7 +32,7 @@ _FILLS = dict(zip(PHASES, "█▓▒░", strict=True))
 _BAR_WIDTH = 30
 _CHART_HEIGHTS = (8, 16)
 """In lines, for small and for large screens."""
-_WIDE = 70
+_WIDE = 76
 """Columns of a screen that has room for two charts, and for numbers beside bars."""
 _POINTS = 1000
 _CURVES = {"training": "blue", "validation": "magenta"}
@@ -148,7 +149,7 @@ def _charts(history: History, width: int, height: int) -> Table:
     keys = []
     for title, curves in charts.items():
         shown = [(f"  ⠒⠒ {label}", _CURVES[label]) for label, points in curves.items() if points]
-        keys.append(Text.assemble((title, "bold"), *shown))
+        keys.append(Text.assemble((title, "bold"), f" by {_axis(history)}", *shown))
     grid.add_row(*keys)
     each = width // len(charts) - 1
     grid.add_row(*(_chart(curves, each, height - 1) for curves in charts.values()))
@@ -176,7 +177,18 @@ def _chart(curves: dict[str, list[Point]], width: int, height: int) -> Text:
         if points:
             x, y = zip(*points, strict=True)
             plotext.plot(x, y, marker="braille", color=_CURVES[label])
+    if last := max((x for points in curves.values() for x, _ in points), default=0):
+        ticks = _ticks(last)
+        plotext.xlim(0, last)
+        plotext.xticks(ticks, [f"{tick:,.10g}" for tick in ticks])
     return Text.from_ansi(plotext.build())
+
+
+def _ticks(last: float) -> list[float]:
+    """At most six round numbers from 0 to `last`."""
+    unit = 10.0 ** math.floor(math.log10(last / 5))
+    apart = next(unit * factor for factor in (1, 2, 5, 10) if 6 * unit * factor > last)
+    return [apart * number for number in range(int(last / apart) + 1)]
 
 
 def _workers(history: History, width: int, limit: int) -> RenderableType:
