@@ -4,6 +4,7 @@ VENV   := .venv
 BIN    := $(VENV)/bin
 READY  := $(VENV)/.ready
 DOCS   := $(VENV)/.ready-docs
+ALL    := $(VENV)/.ready-all
 
 .PHONY: setup train lint test test-all docs clean
 
@@ -32,8 +33,14 @@ test: lint
 	$(BIN)/python -m pytest -n 2 -m "not slow"
 
 # Everything, before a release: also the tests that take long.
-test-all: lint $(DOCS)
+test-all: lint $(ALL)
 	$(BIN)/python -m pytest -n 2
+
+$(ALL): $(DOCS)
+	@$(BIN)/python -m pip install --quiet --constraint constraints.txt --editable '.[wandb,mlflow]' albumentations
+	@# In a folder of its own: it fails to import with a CPU build of torch, and so would Lightning.
+	@$(BIN)/python -m pip install --quiet --no-deps --constraint constraints.txt --upgrade --target $(VENV)/vision torchvision
+	@touch $(ALL)
 
 $(DOCS): $(READY)
 	@$(BIN)/python -m pip install --quiet --constraint constraints.txt --editable '.[docs]'

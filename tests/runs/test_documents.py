@@ -7,6 +7,7 @@ import shlex
 import shutil
 import subprocess
 import sys
+import tarfile
 import zipfile
 from importlib.util import find_spec
 from pathlib import Path
@@ -14,6 +15,7 @@ from typing import Any
 
 import click
 import pytest
+from PIL import Image
 
 from arignote import __all__ as public_names
 from arignote import __version__
@@ -98,24 +100,85 @@ def test_fragments(cli: Any, page: str) -> None:
     assert cli("run", "-n", "2", "fragments.py").out.endswith("done\n")
 
 
-NOT_HERE = r"--host|DIR|OUT|hf:|photos|my_package|resize|submit|/shared|\||doctor"
-"""Commands that need a cluster, the reader's own files, or a run that goes on."""
+@pytest.mark.slow
+def test_theano_mpis_way_to_start(cli: Any) -> None:
+    (cli.folder / "examples").symlink_to(ROOT / "examples")
+    (code,) = re.findall(
+        r"```python\n(.*?)```", (ROOT / "docs/other-frameworks.md").read_text(), re.S
+    )
+    subprocess.run([sys.executable, "-c", code], cwd=cli.folder, env=cli.environment, check=True)
+    assert list(cli.folder.glob("runs/*/summary.json"))
+
+
+def write_readers_files(folder: Path) -> None:
+    """The files that the commands in the pages name, with a few random samples."""
+    for name, code in (block for page in PAGES for block in blocks(page.read_text(), "file")):
+        (folder / name).write_text(code)
+    for name in ("shards", "my_package"):
+        (folder / name).mkdir()
+    links = {"examples": ROOT / "examples", "train.py": ROOT / EXAMPLE, "DIR": "photos"}
+    links |= {"SRC": "photos", "my_package/models.py": "../my_model.py"}
+    for name, target in links.items():
+        (folder / name).symlink_to(target)
+    (folder / "reviews.csv").write_text("text,stars\n" + "a good film,1\na bad film,0\n" * 20)
+    for split, count in (("train", 128), ("val", 6)):
+        with tarfile.open(folder / f"shards/{split}-000.tar", "w") as shard:
+            for number in range(count):
+                image = folder / f"photos/{split}/{number % 2}/{number}.jpg"
+                image.parent.mkdir(parents=True, exist_ok=True)
+                Image.effect_noise((80, 64), 50).convert("RGB").save(image)
+                (folder / "label").write_text(str(number % 2))
+                shard.add(image, image.name)
+                shard.add(folder / "label", f"{number}.cls")
+
+
+ONE_STEP = ("--steps=1", "--batch-size=2")
+VISION = Path(sys.prefix, "vision")
+WITHOUT_OPERATORS = f"""\
+import sys, torch
+sys.path.append("{VISION}")
+if torch.version.cuda is None:
+    for name in ("nms", "qnms"):
+        torch.library.define("torchvision::" + name, "(Tensor a, Tensor b, float c) -> Tensor")
+"""
+"""A CPU build of torch cannot load the operators of torchvision, whose import fails unless these
+two are declared. Transforms and data sets use none."""
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not VISION.exists(), reason="needs torchvision: make test-all")
+def test_torchvision_and_albumentations(cli: Any) -> None:
+    write_readers_files(cli.folder)
+    for file in (cli.folder / "my_transforms.py", cli.folder / "my_photos.py"):
+        file.write_text(WITHOUT_OPERATORS + file.read_text())
+    cli.environment["NO_ALBUMENTATIONS_UPDATE"] = "1"
+    (line,) = (line for line in unmarked_commands() if "my_transforms" in line)
+    cli(*shlex.split(f"{line}+my_transforms.py:blur"), *ONE_STEP)
+    cli("train", "my_photos.py:Net", "-n", "2", *ONE_STEP)
+
+
+def unmarked_commands() -> list[str]:
+    """What follows `arignote` in the commands of the pages; marked blocks have their own tests."""
+    text = "".join(page.read_text() for page in PAGES)
+    text = re.sub(r"-->\n```.*?```", "", text, flags=re.S).replace("\\\n", " ")
+    return list(dict.fromkeys(re.findall(r"^(?:\$ )?arignote ([^#\n]*)", text, re.M)))
+
+
+ELSEWHERE = r"--host|^resize|^submit|/shared|my_transforms"
+"""Commands that tests/cluster/test_pages.py runs, or the test above."""
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_commands_that_need_nothing_else_run(cli: Any) -> None:
-    (cli.folder / "examples").symlink_to(ROOT / "examples")
-    (cli.folder / "train.py").symlink_to(ROOT / EXAMPLE)
+def test_commands_for_one_machine(cli: Any) -> None:
+    write_readers_files(cli.folder)
     run_page(cli, ROOT / "README.md")
     for name in "abc":
         shutil.copytree(cli.folder / "runs/mine", cli.folder / "runs" / name)
-    text = "".join(page.read_text() for page in PAGES)
-    # Marked blocks have tests of their own.
-    text = re.sub(r"-->\n```.*?```", "", text, flags=re.S).replace("\\\n", " ")
-    for line in dict.fromkeys(re.findall(r"^(?:\$ )?arignote ([^#\n]*)", text, re.M)):
-        if not re.search(NOT_HERE, line):
+    for line in unmarked_commands():
+        if not re.search(ELSEWHERE, line):
             briefly = ["--seconds=1"] if line.startswith(("bench", "predict")) else []
+            briefly += ONE_STEP if re.match("train .*--data", line) else ()
             cli(*shlex.split(line), *briefly)
 
 
