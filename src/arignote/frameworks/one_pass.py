@@ -21,8 +21,8 @@ from arignote.jit import jit, jit_contract
 BLOCK = 4096
 MIN_ELEMENTS = 1 << 20
 """A smaller model stays in the cache, so that torch's passes cost little."""
-_MOST_THREADS = 2
-"""Our pass uses one thread, and takes a third of the time of torch's passes, which use all."""
+_MAX_THREADS = 2
+"""Our update is single-threaded. With more threads than this, torch's is as fast."""
 _UNSUPPORTED = ("amsgrad", "capturable", "differentiable", "foreach", "fused", "maximize")
 """With these options, torch's own update runs."""
 
@@ -128,6 +128,7 @@ def supports(optimizer: torch.optim.Optimizer) -> bool:
     return (
         kind in (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW)
         and not any(group.get(name) for group in optimizer.param_groups for name in _UNSUPPORTED)
+        and not any(torch.is_tensor(group["lr"]) for group in optimizer.param_groups)
         and _rounds_like_torch(kind)
     )
 
@@ -160,19 +161,26 @@ def _flat(tensor: torch.Tensor) -> Any:
 
 
 def step(optimizer: torch.optim.Optimizer) -> None:
-    """Do the same as `optimizer.step()`, in one pass where that is possible and faster."""
+    """Do the same as `optimizer.step()`, in one pass where that is possible and faster.
+
+    That pass calls no step hooks.
+    """
     trained = [
         (group, parameter)
         for group in optimizer.param_groups
         for parameter in group["params"]
         if parameter.grad is not None
     ]
-    if not (
-        torch.get_num_threads() <= _MOST_THREADS
+    is_faster = (
+        torch.get_num_threads() <= _MAX_THREADS
         and sum(parameter.numel() for _, parameter in trained) >= MIN_ELEMENTS
-        and all(_suits(t) for _, p in trained for t in (p, *optimizer.state.get(p, {}).values()))
-        and "step" not in vars(optimizer)  # It is wrapped, as by a scheduler.
+    )
+    # A scheduler may have wrapped step().
+    if not (
+        is_faster
+        and "step" not in vars(optimizer)
         and supports(optimizer)
+        and all(_is_plain(p, optimizer.state.get(p, {})) for _, p in trained)
     ):
         optimizer.step()
         return
@@ -183,12 +191,14 @@ def step(optimizer: torch.optim.Optimizer) -> None:
             optimizer.state[parameter] = state
 
 
-def _suits(value: object) -> bool:
-    return (
-        isinstance(value, torch.Tensor)
+def _is_plain(parameter: torch.Tensor, state: Mapping[str, Any]) -> bool:
+    """Whether the compiled loops, which check no bounds, can update it and its state in place."""
+    return parameter.dtype in (torch.float32, torch.float64) and all(
+        torch.is_tensor(value)
         and value.is_cpu
-        and value.dtype in (torch.float32, torch.float64)
         and value.is_contiguous()
+        and (value.shape, value.dtype) == (parameter.shape, parameter.dtype)
+        for value in (parameter, *(state[key] for key in state if key != "step"))
     )
 
 

@@ -17,6 +17,7 @@ from typing import Any
 import numpy as np
 import torch
 from torch import nn
+from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimizer_pre_hooks
 
 from arignote.errors import CheckpointError, UserError
 from arignote.frameworks import one_pass
@@ -29,7 +30,7 @@ from arignote.frameworks.base import (
     shapes_of,
 )
 from arignote.frameworks.direct_gradients import DirectGradients
-from arignote.frameworks.sharded import ShardedOptimizer, is_elementwise
+from arignote.frameworks.sharded import ELEMENTWISE, ShardedOptimizer, is_elementwise
 
 _LARGE = 1 << 16
 """From so many elements on, NumPy copies a gradient faster than torch."""
@@ -318,7 +319,7 @@ class TorchReplica(BaseModuleReplica):
         if self.scaler is not None:
             self.scaler.step(self.optimizer)
             self.scaler.update()
-        elif self.reason_not_to_shard():
+        elif self._has_step_hooks():
             self.optimizer.step()
         else:
             one_pass.step(self.optimizer)
@@ -328,11 +329,14 @@ class TorchReplica(BaseModuleReplica):
         # Clipping needs the norm of the mean before the update.
         return self._shard is not None and self._shard.can_average and not self._clip_norm
 
+    def _has_step_hooks(self) -> bool:
+        own = self.optimizer._optimizer_step_pre_hooks, self.optimizer._optimizer_step_post_hooks
+        return any((*own, _global_optimizer_pre_hooks, _global_optimizer_post_hooks))
+
     def reason_not_to_shard(self) -> str:
         if self.scaler is not None:
             return "fp16 must check the whole gradient for infinities"
-        optimizer: Any = self.optimizer
-        if optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks:
+        if self._has_step_hooks():
             return "the optimizer has step hooks, which expect to see all parameters"
         if not is_elementwise(self.optimizer):
             return (
@@ -377,12 +381,25 @@ class TorchReplica(BaseModuleReplica):
                 f"the checkpoint's optimizer is {state['kind']} over {sizes[0]} parameters, but "
                 f"this one is {kind} over {sizes[1]}: resume with the optimizer settings of the run"
             )
+        if kind in ELEMENTWISE:
+            _check_shapes(before["state"], self.optimizer)
         if self._shard is not None:
             self._shard.load_state_dict(before)
         else:
             self.optimizer.load_state_dict({**before, "param_groups": now["param_groups"]})
         if self.scaler is not None and state["scaler"]:
             self.scaler.load_state_dict(state["scaler"])
+
+
+def _check_shapes(state: dict[int, dict[str, Any]], optimizer: torch.optim.Optimizer) -> None:
+    """Raise a CheckpointError if `state` belongs to other parameters; torch does not check it."""
+    for index, parameter in enumerate(p for g in optimizer.param_groups for p in g["params"]):
+        for value in state.get(index, {}).values():
+            if torch.is_tensor(value) and value.ndim and value.shape != parameter.shape:
+                raise CheckpointError(
+                    f"parameter {index} of the optimizer has shape {tuple(parameter.shape)}, but "
+                    f"{tuple(value.shape)} in the checkpoint: pass the parameters in the same order"
+                )
 
 
 def flatten(tensors: Iterable[torch.Tensor], allocate: Allocate) -> tuple[torch.Tensor, ...]:
