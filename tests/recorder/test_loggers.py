@@ -29,7 +29,7 @@ def test_tensorboard(tmp_path, capsys):
     found = {tag: read.Scalars(tag) for tag in read.Tags()["scalars"]}
     assert [point.value for point in found["validation/accuracy"]] == pytest.approx([0.9])
     assert found["seconds/calc"][0].value == 2.0
-    assert {"train/learning_rate", "train/samples_per_second"} <= {*found}
+    assert {"train/epoch_loss", "train/learning_rate", "train/samples_per_second"} <= {*found}
     losses = {point.step: point.value for point in found["train/loss"]}
     assert losses == pytest.approx({step: 1 / step for step in range(1, 16)} | {7: 100, 16: 5})
 

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from made_run import events, write_run
 
+from arignote.cli import main
 from arignote.errors import UserError
 from arignote.recorder.events import EventFile
 from arignote.recorder.plots import plot_runs
@@ -100,3 +101,16 @@ def test_a_target_that_cannot_be_written(tmp_path):
         plot_runs([run], tmp_path / "none" / "plot.png")
     with pytest.raises(UserError, match=r"plot\.png cannot be written: Not a directory"):
         plot_runs([run], tmp_path / "file" / "plot.png")
+
+
+def test_ticks_are_plain_and_exact(tmp_path):
+    plot_runs([make_run(tmp_path / "one", 2, losses=[3.0, 0.1])], tmp_path / "plot.svg")
+    assert {"0.1", "0.2", "0.5", "52.5%"} <= {*legends(tmp_path / "plot.svg")}
+
+
+def test_a_folder_of_runs(tmp_path):
+    make_run(tmp_path / "one")
+    make_run(tmp_path / "two")
+    with pytest.raises(SystemExit, match="0"):
+        main(["plot", str(tmp_path), "-o", str(tmp_path / "plot.svg")])
+    assert {"one", "two"} <= {*legends(tmp_path / "plot.svg")}

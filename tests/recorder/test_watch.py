@@ -47,3 +47,10 @@ def test_runs_that_have_not_begun(tmp_path, capsys):
     (tmp_path / "config.toml").touch()
     watch(tmp_path, lambda: True)
     assert "training has not begun yet" in capsys.readouterr().out
+
+
+def test_the_axis_has_a_name_and_round_ticks(tmp_path, capsys, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "80")
+    watch(write_run(tmp_path / "one", events(steps=70, epochs=7)), lambda: True)
+    lines = [line.split() for line in capsys.readouterr().out.splitlines()]
+    assert lines[lines.index(["epoch"] * 2) - 1] == ["2", "4", "6"] * 2

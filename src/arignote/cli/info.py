@@ -165,4 +165,13 @@ def _folders_and_target(
 
     folders = [Path(run) for run in runs] or [newest_run(scripts=True)]
     beside = folders[0] / name if len(folders) == 1 else Path(name)
-    return folders, Path(output) if output else beside
+    found = [run for folder in folders for run in _runs_in(folder)]
+    return found, Path(output) if output else beside
+
+
+def _runs_in(folder: Path) -> list[Path]:
+    """The folder itself, or the runs in it, as `arignote compare` writes them."""
+    from arignote.recorder.events import EVENTS_FILE
+
+    inside = sorted(file.parent for file in folder.glob(f"*/{EVENTS_FILE}"))
+    return inside if inside and not (folder / EVENTS_FILE).exists() else [folder]

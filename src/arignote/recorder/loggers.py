@@ -152,6 +152,7 @@ def scalars(event: dict[str, Any]) -> dict[str, float]:
         values["train/samples_per_second"] = event["images_per_second"]
     elif event["event"] == "epoch":
         values = {f"seconds/{phase}": seconds for phase, seconds in event["seconds"].items()}
+        values["train/epoch_loss"] = event.get("loss")
     elif event["event"] == "validation":
         values = {f"validation/{name}": event[name] for name in event["metrics"]}
     return {name: value for name, value in values.items() if value is not None}

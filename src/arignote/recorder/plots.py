@@ -89,11 +89,13 @@ def _figure(histories: Sequence[History], against: str) -> Figure:
         for accuracy in others:
             _curve(accuracy, history.validations, "accuracy", against, unit[0], style)
     values = [event.get("loss") for h in histories for event in (*_training(h), *h.validations)]
-    known = [value for value in values if value is not None]
+    losses = [value for value in values if value is not None]
     loss.set(xlabel=unit[1], ylabel="loss")
-    if known and 0 < min(known) < max(known) / 10:
+    loss.ticklabel_format(useOffset=False)
+    # A log axis if the loss spans more than a decade; below three, with ticks at 1, 2 and 5.
+    if losses and 0 < min(losses) < max(losses) / 10:
         loss.set_yscale("log")
-        if min(known) > max(known) / 1000:
+        if min(losses) > max(losses) / 1000:
             loss.yaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
         loss.yaxis.set_major_formatter("{x:g}")
         loss.tick_params(which="minor", labelleft=False)
@@ -102,7 +104,9 @@ def _figure(histories: Sequence[History], against: str) -> Figure:
     loss.legend([Line2D([], [], color="#55637a", ls=style) for style in kinds.values()], kinds)
     for accuracy in others:
         accuracy.set(xlabel=unit[1], ylabel="validation accuracy")
-        accuracy.yaxis.set_major_formatter("{x:.0%}")
+        accuracy.yaxis.set_major_formatter(lambda value, _: f"{round(100 * value, 6):g}%")
+    for axes in (loss, *others):
+        axes.locator_params(axis="x", steps=(1, 2, 5, 10))
     _phases(phases, histories)
     if len(histories) > 1:
         lines = [

@@ -18,7 +18,7 @@ from rich.text import Text
 from arignote.config.load import CONFIG_FILE
 from arignote.recorder.curves import running_means
 from arignote.recorder.events import EventTail
-from arignote.recorder.history import History, Note, duration, refuse_damage, require_run
+from arignote.recorder.history import Event, History, Note, duration, refuse_damage, require_run
 from arignote.recorder.phases import PHASES
 
 _POLL_SECONDS = 0.5
@@ -32,10 +32,12 @@ _FILLS = dict(zip(PHASES, "█▓▒░", strict=True))
 _BAR_WIDTH = 30
 _CHART_HEIGHTS = (8, 16)
 """In lines, for small and for large screens."""
-_WIDE = 76
+_WIDE = 70
 """Columns of a screen that has room for two charts, and for numbers beside bars."""
 _POINTS = 1000
 _CURVES = {"training": "blue", "validation": "magenta"}
+_MARKERS = {"training": "braille", "validation": "•"}
+_KEYS = {"training": "⠒⠒", "validation": "••"}
 
 Point = tuple[float, float]
 """Epoch, or step of a user's own loop, and value."""
@@ -141,18 +143,27 @@ def _charts(history: History, width: int, height: int) -> Table:
         for event, mean in zip(steps, means, strict=True)
         if mean is not None
     ]
-    charts = {"loss": {"training": training, "validation": _validations(history, "loss")}}
-    accuracy = _validations(history, "accuracy")
+    if len(history.epochs) > len(training):
+        # Steps are recorded only every few seconds, so short epochs say more.
+        training = _points(history, history.epochs, "loss")
+    charts = {
+        "loss": {"training": training, "validation": _points(history, history.validations, "loss")}
+    }
+    accuracy = [(x, 100 * y) for x, y in _points(history, history.validations, "accuracy")]
     if accuracy and width >= _WIDE:
-        charts["accuracy"] = {"training": [], "validation": accuracy}
+        charts["accuracy in %"] = {"training": [], "validation": accuracy}
     grid = Table.grid(padding=(0, 1))
     keys = []
     for title, curves in charts.items():
-        shown = [(f"  ⠒⠒ {label}", _CURVES[label]) for label, points in curves.items() if points]
-        keys.append(Text.assemble((title, "bold"), f" by {_axis(history)}", *shown))
+        shown = [
+            (f"  {_KEYS[label]} {label}", _CURVES[label])
+            for label, points in curves.items()
+            if points
+        ]
+        keys.append(Text.assemble((title, "bold"), *shown))
     grid.add_row(*keys)
     each = width // len(charts) - 1
-    grid.add_row(*(_chart(curves, each, height - 1) for curves in charts.values()))
+    grid.add_row(*(_chart(curves, _axis(history), each, height - 1) for curves in charts.values()))
     return grid
 
 
@@ -160,12 +171,12 @@ def _axis(history: History) -> str:
     return "step" if history.is_own_loop else "epoch"
 
 
-def _validations(history: History, name: str) -> list[Point]:
-    return [(e[_axis(history)], e[name]) for e in history.validations if e.get(name) is not None]
+def _points(history: History, events: Sequence[Event], name: str) -> list[Point]:
+    return [(e[_axis(history)], e[name]) for e in events if e.get(name) is not None]
 
 
-def _chart(curves: dict[str, list[Point]], width: int, height: int) -> Text:
-    """Curves over epochs; logarithmic if there are several, since these are of the loss."""
+def _chart(curves: dict[str, list[Point]], axis: str, width: int, height: int) -> Text:
+    """Curves over `axis`; those of the loss are logarithmic."""
     plotext.clear_figure()
     plotext.limit_size(False, False)
     plotext.plot_size(width, height)
@@ -176,19 +187,21 @@ def _chart(curves: dict[str, list[Point]], width: int, height: int) -> Text:
     for label, points in curves.items():
         if points:
             x, y = zip(*points, strict=True)
-            plotext.plot(x, y, marker="braille", color=_CURVES[label])
-    if last := max((x for points in curves.values() for x, _ in points), default=0):
-        ticks = _ticks(last)
-        plotext.xlim(0, last)
+            plotext.plot(x, y, marker=_MARKERS[label], color=_CURVES[label])
+    positions = {x for points in curves.values() for x, _ in points}
+    if len(positions) > 1:
+        ticks = _ticks(min(positions), max(positions))
         plotext.xticks(ticks, [f"{tick:,.10g}" for tick in ticks])
+    plotext.xlabel(axis)
     return Text.from_ansi(plotext.build())
 
 
-def _ticks(last: float) -> list[float]:
-    """At most six round numbers from 0 to `last`."""
-    unit = 10.0 ** math.floor(math.log10(last / 5))
-    apart = next(unit * factor for factor in (1, 2, 5, 10) if 6 * unit * factor > last)
-    return [apart * number for number in range(int(last / apart) + 1)]
+def _ticks(first: float, last: float) -> list[float]:
+    """At most six round numbers between `first` and `last`."""
+    least = (last - first) / 5
+    unit = 10.0 ** math.floor(math.log10(least))
+    spacing = next((unit * factor for factor in (1, 2, 5) if unit * factor >= least), 10 * unit)
+    return [spacing * n for n in range(math.ceil(first / spacing), math.floor(last / spacing) + 1)]
 
 
 def _workers(history: History, width: int, limit: int) -> RenderableType:
