@@ -38,7 +38,7 @@ test-all: lint $(ALL)
 
 $(ALL): $(DOCS)
 	@$(BIN)/python -m pip install --quiet --constraint constraints.txt --editable '.[wandb,mlflow]' albumentations
-	@# In a folder of its own: it fails to import with a CPU build of torch, and so would Lightning.
+	@# Install torchvision separately: with a CPU build of torch its import fails, which would break Lightning too.
 	@$(BIN)/python -m pip install --quiet --no-deps --constraint constraints.txt --upgrade --target $(VENV)/vision torchvision
 	@touch $(ALL)
 

@@ -59,7 +59,11 @@ SETTINGS = {
     "launch.bind": False,
     "launch.restarts": 0,
 }
-TIMED = ("launch.check_hosts=false", "train.validate_every_epochs=0", "recorder.every_seconds=1e-9")
+TIMING_SETTINGS = (
+    "launch.check_hosts=false",
+    "train.validate_every_epochs=0",
+    "recorder.every_seconds=1e-9",
+)
 RUN_SECONDS = 1.5
 TEXT = Path(__file__).parents[1] / "LICENSE"
 THEANO_MPI = {
@@ -108,7 +112,7 @@ class Cell:
 
     @property
     def cluster(self) -> Cluster:
-        """For the formulas."""
+        """The cluster that `predict` takes."""
         return Cluster(self.workers, parse_link(self.link), self.per_host, 0, self.straggler)
 
     def __str__(self) -> str:
@@ -147,7 +151,7 @@ def warm_hosts() -> Iterator[dict[str, str]]:
 
 
 def hosts(count: int, per_host: int = 1) -> str:
-    """The option of `arignote train` for so many emulated hosts."""
+    """The `--hosts` option for `count` emulated hosts."""
     return "--hosts=" + ",".join(f"h{host}:{per_host}" for host in range(count))
 
 
@@ -155,7 +159,7 @@ def step_seconds(arguments: list[str], steps: int, variables: dict[str, str]) ->
     """The mean time of about so many steps of a run, after its first period."""
     with TemporaryDirectory() as name:
         train(
-            [*arguments, *(f"--set={s}" for s in TIMED), f"--steps={PERIOD + steps}"],
+            [*arguments, *(f"--set={s}" for s in TIMING_SETTINGS), f"--steps={PERIOD + steps}"],
             Path(name),
             variables,
         )
@@ -184,11 +188,11 @@ def measure(study: str, out: Path) -> None:
             given |= {"run.model": f"{tmp}/straggler.py:Net"} if cell.straggler > 1 else {}
             common = [f"--set={key}={json.dumps(value)}" for key, value in given.items()]
             common.append(hosts(cell.cluster.hosts, cell.per_host))
-            data = Data(out)
-            rows = data.contenders(cell) if study == "race" else data.predicted(study, cell)
+            data = Measurements(out)
+            rows = data.contenders(cell) if study == "race" else data.mean_predictions(study, cell)
             for row in random.sample(rows, len(rows)):
                 rule, exchange = row.choice.rule, row.choice.exchange
-                least = 3 if rule.options.asynchronous else 2
+                least = 4 if rule.options.asynchronous else 2
                 steps = PERIOD * max(least, round(RUN_SECONDS / row.step.seconds / PERIOD))
                 arguments = [*common, f"--rule={rule}", f"--exchange={exchange}"]
                 run = {"study": study, "run": f"{cell}: {row.choice}"}
@@ -196,7 +200,7 @@ def measure(study: str, out: Path) -> None:
                 file.write(json.dumps({**run, "seconds": seconds}) + "\n")
 
 
-class Data:
+class Measurements:
     """What `measure` wrote."""
 
     def __init__(self, path: Path) -> None:
@@ -209,30 +213,30 @@ class Data:
         """The seconds of a step in each pass."""
         return [line["seconds"] for line in self._find(study=study, run=f"{cell}: {row.choice}")]
 
-    def each_predicted(self, study: str, cell: Cell) -> list[list[Prediction]]:
+    def all_predictions(self, study: str, cell: Cell) -> list[list[Prediction]]:
         """The predictions from each measurement of the model's costs."""
         choices, _ = choices_of(cell.rules, cell.exchanges, cell.cluster, resolve([]))
         lines = self._find(study=study, model=cell.model)
         return [predictions(costs_of(line, cell.workers), cell.cluster, choices) for line in lines]
 
-    def predicted(self, study: str, cell: Cell) -> list[Prediction]:
-        """Their means."""
+    def mean_predictions(self, study: str, cell: Cell) -> list[Prediction]:
+        """The mean prediction for each choice."""
         return [
             replace(
                 same[0], step=Step(mean(s.step.seconds for s in same), limit=same[0].step.limit)
             )
-            for same in zip(*self.each_predicted(study, cell), strict=True)
+            for same in zip(*self.all_predictions(study, cell), strict=True)
         ]
 
     def contenders(self, cell: Cell) -> list[Prediction]:
         """The advised choice, and the three others that were fastest in the grid."""
-        rows = self.predicted("grid", cell)
+        rows = self.mean_predictions("grid", cell)
         rows.remove(advised := best(rows))
         return [advised, *sorted(rows, key=lambda row: mean(self.runs("grid", cell, row)))[:3]]
 
 
 def costs_of(line: dict[str, Any], workers: int) -> Costs:
-    """The costs in a line, for so many workers that share the cores."""
+    """The recorded costs, scaled for `workers` workers that keep `CORES` cores busy."""
     slower = workers / CORES
     return Costs(
         **{name: slower * value for name, value in line.items() if name.endswith("_seconds")},
@@ -246,14 +250,14 @@ def costs_of(line: dict[str, Any], workers: int) -> Costs:
     )
 
 
-def print_errors(study: str, data: Data) -> None:
+def print_errors(study: str, data: Measurements) -> None:
     """Print measured milliseconds with the errors of their predictions; means over the passes."""
     exchanges = list(dict.fromkeys(name for cell in STUDIES[study] for name in cell.exchanges))
     table: dict[tuple[str, str], list[str]] = {}
     errors, single, noise = [], [], []
     for cell in STUDIES[study]:
-        each = data.each_predicted(study, cell)
-        for row, *same in zip(data.predicted(study, cell), *each, strict=True):
+        each = data.all_predictions(study, cell)
+        for row, *same in zip(data.mean_predictions(study, cell), *each, strict=True):
             seconds = mean(runs := data.runs(study, cell, row))
             errors.append(abs(error := row.step.seconds / seconds - 1))
             single += [abs(one.step.seconds / seconds - 1) for one in same]
@@ -269,16 +273,16 @@ def print_errors(study: str, data: Data) -> None:
         sys.stdout.write(f"- A run as a prediction of its repetition: {summary(noise)}\n")
 
 
-def print_race(data: Data) -> None:
+def print_race(data: Measurements) -> None:
     """Print how much slower the advised choice is than its best rival, with the standard error."""
-    table = [["", "advised", "fastest other", "the advised takes longer by"]]
+    table = [["", "advised", "fastest other", "advised is slower by"]]
     for cell in STUDIES["race"]:
         advised, *others = data.contenders(cell)
         rival = min(others, key=lambda row: mean(data.runs("race", cell, row)))
         ours, theirs = (data.runs("race", cell, row) for row in (advised, rival))
-        losses = [(a - b) / mean(theirs) for a, b in zip(ours, theirs, strict=True)]
-        loss = f"{mean(losses):+.1%} ± {stdev(losses) / len(losses) ** 0.5:.1%}"
-        table.append([str(cell), str(advised.choice), str(rival.choice), loss])
+        slowdowns = [(a - b) / mean(theirs) for a, b in zip(ours, theirs, strict=True)]
+        slowdown = f"{mean(slowdowns):+.1%} ± {stdev(slowdowns) / len(slowdowns) ** 0.5:.1%}"
+        table.append([str(cell), str(advised.choice), str(rival.choice), slowdown])
     sys.stdout.write(f"{markdown_table(table)}\n")
 
 
@@ -315,9 +319,9 @@ if __name__ == "__main__":
         case ["measure", chosen, target] if chosen in STUDIES:
             measure(chosen, Path(target))
         case ["print", "race", source]:
-            print_race(Data(Path(source)))
+            print_race(Measurements(Path(source)))
         case ["print", chosen, source] if chosen in STUDIES:
-            print_errors(chosen, Data(Path(source)))
+            print_errors(chosen, Measurements(Path(source)))
         case ["theano-mpi"]:
             theano_mpi()
         case _:

@@ -6,8 +6,8 @@
 
 Synchronous rules need the same steps on any network, so the time has two factors that are
 measured apart: the steps to the target, on one host, and the seconds of a step, on emulated hosts.
-That saves the hours that DDP would wait for the slowest link; `whole` spends them, as a check.
-Finished runs in OUT are kept.
+That saves the hours that DDP would wait for the slowest link. `whole` runs the full training across
+the link, as a check. Runs in OUT are reused, so take a new one after any change.
 """
 
 from __future__ import annotations
@@ -35,9 +35,9 @@ from arignote.recorder.summary import read_summary
 PART, TEST_IMAGES, BATCH_SIZE = 3200, 2000, 16
 PARTS, MOST_PARTS = 8, 15
 """The target is DDP's accuracy after `PARTS`; a run that has not reached it goes on."""
-SEEDS, TURNS = (0, 1, 2), 3
+SEEDS, REPEATS = (0, 1, 2), 3
 RATES = {"cifar10-alexnet": (0.000625, 0.00125, 0.0025), "cifar10-cnn": (0.00375, 0.0075, 0.015)}
-"""The learning rates to try, divided by the number of workers."""
+"""Learning rates per worker; `Row.rate` multiplies them by the number of workers."""
 METHODS = {
     "ddp": ("--rule", "arignote.bench.ddp:DDP"),
     "powersgd": ("--rule", "bsp", "--exchange", "asa:powersgd"),
@@ -94,8 +94,8 @@ class Row:
             *(f"--lr={rate}", f"--seed={seed}", *(f"--set={setting}" for setting in SETTINGS)),
         ]
 
-    def events(self, rate: float, seed: int, parts: int, link: str = "") -> list[dict[str, Any]]:
-        """Train on at least so many parts, on one host or across `link`."""
+    def run(self, rate: float, seed: int, parts: int, link: str = "") -> list[dict[str, Any]]:
+        """Train for at least `parts` parts, on one host or across `link`; return the events."""
         folder = self.out / link / f"{self.model}-n{self.workers}-{self.method}-lr{rate}-seed{seed}"
         summary = read_summary(folder)
         if summary is None or summary.epochs < parts:
@@ -105,8 +105,9 @@ class Row:
 
     def accuracies(self, rate: float, seed: int, parts: int = PARTS) -> list[float]:
         """The test accuracy after each of so many parts."""
-        events = self.events(rate, seed, parts)
-        return [event["accuracy"] for event in events if event["event"] == "validation"][:parts]
+        events = self.run(rate, seed, parts)
+        by_step = {e["step"]: e["accuracy"] for e in events if e["event"] == "validation"}
+        return list(by_step.values())[:parts]
 
     @cached_property
     def rate(self) -> float:
@@ -123,7 +124,7 @@ class Row:
         return math.inf
 
     def steps_to(self, target: float) -> list[float]:
-        """The same in steps, for each seed."""
+        """Steps to reach `target`, for each seed."""
         return [self.parts_to(target, seed) * PART / BATCH_SIZE / self.workers for seed in SEEDS]
 
 
@@ -136,30 +137,35 @@ def print_steps(ddp: Row, ours: Row, target: float, link: str) -> None:
 
 
 def print_times(ddp: Row, ours: Row, target: float, link: str) -> None:
-    """Milliseconds of a step in each turn, seconds to the target, and how much sooner that is."""
+    """Milliseconds of a step in each repeat, seconds to the target, and how much sooner that is."""
     rows = ddp, ours, replace(ddp, method="no exchange")
-    turns: dict[str, list[float]] = {row.method: [] for row in rows}
-    for _, row in product(range(TURNS), rows):
+    repeats: dict[str, list[float]] = {row.method: [] for row in rows}
+    for _, row in product(range(REPEATS), rows):
         steps = 100 // row.workers if row.model == "cifar10-cnn" else 10
         if (row.model, row.method, link) == ("cifar10-alexnet", "ddp", "100mbit"):
-            if turns[row.method]:
+            if repeats[row.method]:
                 continue  # Only the link sets this time, so it hardly varies.
             steps = 4
         arguments = [*row.arguments(ddp.rate, SEEDS[0]), hosts(row.workers)]
-        turns[row.method].append(step_seconds(arguments, steps, row.variables))
+        repeats[row.method].append(step_seconds(arguments, steps, row.variables))
     totals = []
     for row in rows:
-        step = turns[row.method]
+        step = repeats[row.method]
         totals.append(median(step) * median((row if row is ours else ddp).steps_to(target)))
         each = ", ".join(f"{seconds * 1e3:.0f}" for seconds in sorted(step))
-        write_row(row, each, f"{totals[-1]:,.1f}", f"{totals[0] / totals[-1]:.2f} x")
+        write_row(row, each, f"{totals[-1]:,.1f}", f"{totals[0] / totals[-1]:.1f} x")
 
 
 def print_whole(ddp: Row, ours: Row, target: float, link: str) -> None:
     """Median seed, steps, accuracy and seconds of a run across the link, validations included."""
     for row in (ddp, ours):
         parts, seed = median_low((row.parts_to(target, seed), seed) for seed in SEEDS)
-        last = {event["event"]: event for event in row.events(row.rate, seed, int(parts), link)}
+        last = {
+            event["event"]: event
+            for event in row.run(row.rate, seed, int(min(parts, MOST_PARTS)), link)
+        }
+        if last["begin"]["steps"]:
+            sys.exit(f"a run in {row.out / link} was interrupted: remove it")
         end = last["validation"]
         seconds = end["time"] - last["begin"]["time"]
         write_row(row, seed, end["step"], f"{end['accuracy']:.1%}", f"{seconds:,.0f}")

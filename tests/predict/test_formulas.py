@@ -59,9 +59,7 @@ def test_with_hier_a_host_sends_as_much_as_one_worker() -> None:
 @pytest.mark.parametrize(
     ("workers", "period", "correlation"), [(2, 1, 0), (16, 4, 0), (16, 8, 0.5), (1024, 4, 0.2)]
 )
-def test_all_wait_for_the_slowest_simulated_for_a_day(
-    workers: int, period: int, correlation: float
-) -> None:
+def test_waiting_matches_a_simulated_day(workers: int, period: int, correlation: float) -> None:
     random, clock, steps = np.random.default_rng(0), 0.0, 0
     while clock < 86400:
         paces = random.normal(1, 0.1 * correlation**0.5, workers)
@@ -100,8 +98,9 @@ def test_gossip_skips_messages_instead_of_waiting() -> None:
     assert (found.seconds, found.limit) == (about(1), "skips 75% of its messages")
 
 
-def test_asking_for_the_next_batch_takes_a_round_trip() -> None:
-    assert step("gosgd", 64, link=Link(1e30, 0.05)).seconds == about(1.1)
+def test_the_request_for_the_next_batch_hides_behind_a_step() -> None:
+    assert step("gosgd", 64, link=Link(1e30, 0.05)).seconds == about(1)
+    assert step("gosgd", 2, link=Link(1e30, 2)).seconds == about(2 / (1 + 1 / 4))
 
 
 @pytest.mark.parametrize("rule", [entry.name.replace("two-level", "bsp/diloco") for entry in RULES])

@@ -101,7 +101,7 @@ def test_fragments(cli: Any, page: str) -> None:
 
 
 @pytest.mark.slow
-def test_theano_mpis_way_to_start(cli: Any) -> None:
+def test_theano_mpi_launch_example(cli: Any) -> None:
     (cli.folder / "examples").symlink_to(ROOT / "examples")
     (code,) = re.findall(
         r"```python\n(.*?)```", (ROOT / "docs/other-frameworks.md").read_text(), re.S
@@ -110,7 +110,7 @@ def test_theano_mpis_way_to_start(cli: Any) -> None:
     assert list(cli.folder.glob("runs/*/summary.json"))
 
 
-def write_readers_files(folder: Path) -> None:
+def write_example_files(folder: Path) -> None:
     """The files that the commands in the pages name, with a few random samples."""
     for name, code in (block for page in PAGES for block in blocks(page.read_text(), "file")):
         (folder / name).write_text(code)
@@ -134,7 +134,7 @@ def write_readers_files(folder: Path) -> None:
 
 ONE_STEP = ("--steps=1", "--batch-size=2")
 VISION = Path(sys.prefix, "vision")
-WITHOUT_OPERATORS = f"""\
+TORCHVISION_PRELUDE = f"""\
 import sys, torch
 sys.path.append("{VISION}")
 if torch.version.cuda is None:
@@ -148,9 +148,9 @@ two are declared. Transforms and data sets use none."""
 @pytest.mark.slow
 @pytest.mark.skipif(not VISION.exists(), reason="needs torchvision: make test-all")
 def test_torchvision_and_albumentations(cli: Any) -> None:
-    write_readers_files(cli.folder)
+    write_example_files(cli.folder)
     for file in (cli.folder / "my_transforms.py", cli.folder / "my_photos.py"):
-        file.write_text(WITHOUT_OPERATORS + file.read_text())
+        file.write_text(TORCHVISION_PRELUDE + file.read_text())
     cli.environment["NO_ALBUMENTATIONS_UPDATE"] = "1"
     (line,) = (line for line in unmarked_commands() if "my_transforms" in line)
     cli(*shlex.split(f"{line}+my_transforms.py:blur"), *ONE_STEP)
@@ -165,13 +165,13 @@ def unmarked_commands() -> list[str]:
 
 
 ELSEWHERE = r"--host|^resize|^submit|/shared|my_transforms"
-"""Commands that tests/cluster/test_pages.py runs, or the test above."""
+"""Commands covered by tests/cluster/test_pages.py or `test_torchvision_and_albumentations`."""
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_commands_for_one_machine(cli: Any) -> None:
-    write_readers_files(cli.folder)
+    write_example_files(cli.folder)
     run_page(cli, ROOT / "README.md")
     for name in "abc":
         shutil.copytree(cli.folder / "runs/mine", cli.folder / "runs" / name)

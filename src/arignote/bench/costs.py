@@ -34,7 +34,7 @@ from arignote.trainer.torch_task import TorchTask
 
 _WHAT = "a round of the measurement"
 _UNCACHED_ELEMENTS = 1 << 23
-"""In a run, activations push the weights out of the cache, so copies are timed with so many."""
+"""Size of the vector used to time a copy: in a run, activations evict weights from the cache."""
 _LEARNING_RATE = 1e-9
 """Tiny, because the same gradient is applied many times."""
 
@@ -82,7 +82,7 @@ def bench(options: dict[str, Any], settings: Settings, groups: ProcessGroups) ->
     rule = BSP(BSPOptions(), comm, exchange, Recorder())
     rule.start(shared.replica)
     backward, weights = _Backward(whole), whole.replica.parameters
-    copies = [vector.clone() for vector in weights]
+    codec_inputs = [vector.clone() for vector in weights]
     large = torch.ones(2, _UNCACHED_ELEMENTS)
     parts: dict[str, Callable[[], object]] = {
         "update_seconds": whole.replica.update,
@@ -95,10 +95,10 @@ def bench(options: dict[str, Any], settings: Settings, groups: ProcessGroups) ->
     codecs, refused = {}, {}
     for codec in options["codecs"]:
         try:
-            codecs[codec] = _codec_case(codec, local, copies)
+            codecs[codec] = _codec_case(codec, local, codec_inputs)
         except UserError as error:
             refused[codec] = str(error)
-    title = f"compiling the codecs, then measuring {settings.run.model}"
+    title = f"measuring {settings.run.model}"
     rows = measure(title, [*cases, *codecs.values()], comm, options["seconds"])
     seconds = {row.name: row.median_seconds for row in rows}
     parameters = sum(vector.numel() for vector in weights)

@@ -83,9 +83,11 @@ def predict(
     costs, refused = measure_costs(settings, codecs, given["seconds"])
     costs = calibration.apply(costs) if calibration else costs
     if costs.spread > _NOISY:
+        what = "the run" if calibration and calibration.spread is not None else "this command"
         click.echo(
             f"arignote: steps vary by {costs.spread:.0%} between workers, which favors rules that "
-            "do not wait: if other programs kept the machine busy, measure again",
+            "do not wait: if other programs were running, repeat "
+            f"{what} without them",
             err=True,
         )
     for reason in (*impossible, *refused.values()):

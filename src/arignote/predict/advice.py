@@ -188,7 +188,7 @@ def as_text(rows: Sequence[Prediction], batch_size: int) -> Iterator[str]:
         yield "Cells show a step and its efficiency. A single -n shows all choices, by phase."
     yield _verdict(groups[-1])
     if rows[-1].workers > _MOST_MEASURED:
-        yield f"The ± was measured with up to {_MOST_MEASURED} workers; with more, expect more."
+        yield f"The ± was measured with up to {_MOST_MEASURED} workers; beyond, it may be larger."
 
 
 def _verdict(rows: Sequence[Prediction]) -> str:

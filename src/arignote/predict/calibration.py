@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import sys
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -49,6 +50,7 @@ def measure_costs(
     Raises:
         ArignoteError: the model cannot be trained.
     """
+    sys.stderr.write("arignote: starting the workers; the first time, they compile the codecs\n")
     with TemporaryDirectory(prefix="arignote-") as folder:
         out = Path(folder, "costs.json")
         options = {"codecs": list(dict.fromkeys(codecs)), "seconds": seconds, "out": str(out)}

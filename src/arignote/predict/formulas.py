@@ -14,7 +14,6 @@
 
 Encoding and summing take time on a worker's own cores, so they hide behind the wire but never
 behind computation. The switch is no bottleneck. All results are means over a long run.
-The first four constants were fitted to runs on emulated hosts; the others are estimates.
 """
 
 from __future__ import annotations
@@ -30,14 +29,16 @@ from arignote.config.rule_spec import TWO_LEVEL, RuleSpec
 from arignote.errors import UserError
 from arignote.registry import RULES
 
+# These were fitted to runs on emulated hosts.
 _TCP_COPIES = 8.0
 """Processor time to send and receive a byte over TCP, in copies of it in memory."""
 _NOT_HIDDEN = 0.25
 """The part of the shorter of two overlapping stages that adds to the time nevertheless."""
-_IN_BACKGROUND = 1.5
-"""An exchange beside computation takes this many times the processor time: they share a cache."""
-_ANSWER_SECONDS = 3e-3
-"""Until the thread of a busy worker 0 answers a request."""
+_BACKGROUND_SLOWDOWN = 1.5
+"""Factor on the processor time of an exchange in a background thread, which polls, and shares the
+cache with training."""
+
+# These are estimates.
 _PEER_SECONDS = 1e-4
 """Processor time for the messages to and from each further worker in an average."""
 _ROUND_COPIES = {"diloco": 8.0, "streaming-diloco": 8.0, "slowmo": 5.0, "easgd-sync": 4.0}
@@ -70,7 +71,7 @@ class Costs:
     spread: float = 0.0
     """Standard deviation of `compute_seconds` between workers, as a fraction of it."""
     correlation: float = 0.0
-    """Between two steps of a worker: 1 if the same workers are slow in both, 0 if by chance."""
+    """Correlation of a worker's step times: 1 if slow workers stay slow, 0 if independent."""
     update_seconds: float = 0.0
     """An update of all weights, as bsp makes it between hosts."""
     local_update_seconds: float = 0.0
@@ -197,13 +198,14 @@ class _Formulas:
         """How much longer the straggler's step takes."""
         self.alone = costs.compute_seconds + costs.local_update_seconds
         self.calc = self.alone + self.lag / cluster.workers
-        """The mean over the workers, if all make as many steps."""
+        """Mean computation time if all workers take the same number of steps."""
 
     def waiting(self, group: int, period: float) -> float:
         """Mean wait per step if so many workers synchronize every `period` steps."""
         costs = self.costs
-        remaining = math.sqrt(costs.correlation + (1 - costs.correlation) / period)
-        deviation = remaining * costs.spread * costs.compute_seconds
+        # Over a period, noise averages out, but a slow worker stays slow.
+        factor = math.sqrt(costs.correlation + (1 - costs.correlation) / period)
+        deviation = factor * costs.spread * costs.compute_seconds
         slowest = max(self.lag, deviation * expected_maximum(group))
         return slowest - self.lag / self.cluster.workers
 
@@ -219,7 +221,7 @@ class _Formulas:
         if hosts == 1:
             busy = inside if self.hierarchical else part * self.codec.seconds
             return busy, busy
-        # With hier a host acts as one worker, whose work is shared by as many as the last host has.
+        # With hier, each host acts as one worker. The host with the fewest workers sets the pace.
         members, senders = (hosts, 1) if self.hierarchical else (workers, local)
         sharing = workers - (hosts - 1) * local if self.hierarchical else local
         # The mean of topk has the elements of all members.
@@ -257,13 +259,13 @@ class _Formulas:
         update, (busy, duration) = costs.update_seconds, self.average()
         if options.delay:
             # The swap of old and new gradients takes two copies.
-            comm = max(_IN_BACKGROUND * busy, duration - compute - update - sync)
+            comm = max(_BACKGROUND_SLOWDOWN * busy, duration - compute - update - sync)
             return Step(compute + update + 2 * costs.copy_seconds, comm, sync)
         if options.scheme == "weights":
             return Step(compute + update, duration, sync)
         one_host = cluster.hosts == 1
-        by_itself = options.sharded == "auto" and options.overlap != "on" and one_host
-        if can_shard(self.exchange, cluster) and (options.sharded == "on" or by_itself):
+        shards_by_default = options.sharded == "auto" and options.overlap != "on" and one_host
+        if can_shard(self.exchange, cluster) and (options.sharded == "on" or shards_by_default):
             if one_host and self.hierarchical:
                 return Step(compute + costs.shared_update_seconds, 0.0, sync)
             return Step(compute + update / cluster.workers, duration, sync)
@@ -274,7 +276,7 @@ class _Formulas:
         for ready, part in costs.buckets:
             # Backward is late by the processor time that earlier buckets have used.
             bucket_busy, bucket_duration = self.average(part)
-            extra = (_IN_BACKGROUND - 1) * bucket_busy
+            extra = (_BACKGROUND_SLOWDOWN - 1) * bucket_busy
             end = max(end, ready * (compute + sync) + used) + bucket_duration + extra
             used += bucket_busy + extra
         return Step(compute + update, max(used, end - compute - sync), sync)
@@ -284,6 +286,7 @@ class _Formulas:
         fragments = getattr(rule.options, "fragments", 1)
         busy, duration = self.average(1 / fragments) if rule.type.averages else self.message()
         steps_hidden = getattr(rule.options, "delay", 0) or getattr(rule.options, "overlap", 0)
+        busy *= _BACKGROUND_SLOWDOWN if steps_hidden else 1
         apart = period / fragments
         # However late a result may be, the link carries one round at a time.
         exposed = max(busy, duration - min(steps_hidden, apart) * self.alone)
@@ -293,12 +296,12 @@ class _Formulas:
 
     def unsynchronized(self, comm: float, limit: str = "") -> Step:
         """The step if each worker takes batches at its own speed."""
-        if self.cluster.hosts > 1:
-            # It asks worker 0 which batch is next.
-            comm += _ANSWER_SECONDS + 2 * self.cluster.link.latency_seconds
-        own, workers = self.alone + comm, self.cluster.workers
-        batches_per_second = (workers - 1) / own + 1 / (own + self.lag)
-        return Step(workers / batches_per_second - comm, comm, 0.0, limit)
+        cluster, own = self.cluster, self.alone + comm
+        paces = [own] * cluster.local
+        # While they compute, workers on other hosts ask worker 0 for their next batch.
+        paces += [max(own, 2 * cluster.link.latency_seconds)] * (cluster.workers - cluster.local)
+        paces[-1] = max(paces[-1], own + self.lag)
+        return Step(cluster.workers / sum(1 / pace for pace in paces) - comm, comm, 0.0, limit)
 
     def with_server(self, period: float) -> Step:
         costs, cluster = self.costs, self.cluster
@@ -314,15 +317,15 @@ class _Formulas:
         round_trip = service + (wire + busy) * last_chunk + 2 * cluster.link.latency_seconds
         near = 0 if cluster.servers else cluster.local
         remote = cluster.workers - near
-        free = self.unsynchronized(round_trip / period)
-        most = period * min(servers / service, (cluster.hosts - bool(near)) / wire)
-        rate = min(remote / free.seconds, most)
-        limit = "the server is saturated" if rate == most else ""
+        unsaturated = self.unsynchronized(round_trip / period)
+        max_rate = period * min(servers / service, (cluster.hosts - bool(near)) / wire)
+        rate = min(remote / unsaturated.seconds, max_rate)
+        limit = "the server is saturated" if rate == max_rate else ""
         if near:
             # Worker 0 computes in the time that its server's thread leaves.
-            serving = min(0.5, rate / period * _IN_BACKGROUND * (busy + self.tcp(size)))
+            serving = min(0.5, rate / period * _BACKGROUND_SLOWDOWN * (busy + self.tcp(size)))
             rate += (near - serving) / self.unsynchronized(2 * busy / period).seconds
-        return Step(free.calc, cluster.workers / rate - free.calc, 0.0, limit)
+        return Step(unsaturated.calc, cluster.workers / rate - unsaturated.calc, 0.0, limit)
 
     def gossip(self, rule: RuleSpec) -> Step:
         """No worker waits: it skips the messages for which the link has no room."""
@@ -330,4 +333,4 @@ class _Formulas:
         busy, duration = self.message()
         sent = min(messages, self.alone / (duration - busy)) if duration > busy else messages
         limit = f"skips {1 - sent / messages:.0%} of its messages" if sent < messages else ""
-        return self.unsynchronized(sent * busy, limit)
+        return self.unsynchronized(sent * busy * _BACKGROUND_SLOWDOWN, limit)
