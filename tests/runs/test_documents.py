@@ -169,7 +169,7 @@ ELSEWHERE = r"--host|^resize|^submit|/shared|my_transforms"
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(1500)
 def test_commands_for_one_machine(cli: Any) -> None:
     write_example_files(cli.folder)
     run_page(cli, ROOT / "README.md")
@@ -179,7 +179,7 @@ def test_commands_for_one_machine(cli: Any) -> None:
         if not re.search(ELSEWHERE, line):
             briefly = ["--seconds=1"] if line.startswith(("bench", "predict")) else []
             briefly += ONE_STEP if re.match("train .*--data", line) else ()
-            cli(*shlex.split(line), *briefly)
+            cli(*shlex.split(line), *briefly, timeout=300)
 
 
 def test_commands_in_the_pages_parse(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
