@@ -35,13 +35,14 @@ from arignote.recorder.summary import read_summary
 PART, TEST_IMAGES, BATCH_SIZE = 3200, 2000, 16
 PARTS, MOST_PARTS = 8, 15
 """The target is DDP's accuracy after `PARTS`; a run that has not reached it goes on."""
-SEEDS, REPEATS = (0, 1, 2), 3
+SEEDS, REPEATS = (0, 1, 2), 5
 RATES = {"cifar10-alexnet": (0.000625, 0.00125, 0.0025), "cifar10-cnn": (0.00375, 0.0075, 0.015)}
 """Learning rates per worker; `Row.rate` multiplies them by the number of workers."""
 METHODS = {
     "ddp": ("--rule", "arignote.bench.ddp:DDP"),
-    "powersgd": ("--rule", "bsp", "--exchange", "asa:powersgd"),
+    "powersgd": ("--rule", "bsp:overlap=off", "--exchange", "asa:powersgd"),
     "int8": ("--rule", "bsp", "--exchange", "asa:int8"),
+    "plain": ("--rule", "bsp"),  # the same training as DDP's, up to rounding
     "no exchange": ("--rule", "local-sgd:period=1000"),  # the floor for the time of a step
 }
 OURS = {"cifar10-alexnet": "powersgd", "cifar10-cnn": "int8"}
@@ -138,11 +139,11 @@ def print_steps(ddp: Row, ours: Row, target: float, link: str) -> None:
 
 def print_times(ddp: Row, ours: Row, target: float, link: str) -> None:
     """Milliseconds of a step in each repeat, seconds to the target, and how much sooner that is."""
-    rows = ddp, ours, replace(ddp, method="no exchange")
+    rows = ddp, replace(ddp, method="plain"), ours, replace(ddp, method="no exchange")
     repeats: dict[str, list[float]] = {row.method: [] for row in rows}
     for _, row in product(range(REPEATS), rows):
         steps = 100 // row.workers if row.model == "cifar10-cnn" else 10
-        if (row.model, row.method, link) == ("cifar10-alexnet", "ddp", "100mbit"):
+        if (row.model, link) == ("cifar10-alexnet", "100mbit") and row.method in ("ddp", "plain"):
             if repeats[row.method]:
                 continue  # Only the link sets this time, so it hardly varies.
             steps = 4

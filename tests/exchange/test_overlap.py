@@ -184,6 +184,16 @@ def test_auto_overlaps_between_hosts_only(exchange: str) -> None:
         assert run_threads(thread_comms(2, hosts=["a", "b"]), overlaps) == [True, True]
 
 
+@pytest.mark.parametrize(("option", "when"), [("auto", "after"), ("on", "during")])
+def test_a_single_bucket_only_gets_a_thread_on_request(option: str, when: str) -> None:
+    def work(comm: Any) -> None:
+        rule, replica = make(comm, option, "asa", lambda: nn.Linear(3, 2))
+        rule.finish(replica)
+        assert f"exchanged {when} backward" in rule.exchange.report["update"]
+
+    run_threads(thread_comms(2, hosts=["a", "b"]), work)
+
+
 def test_an_mpi_of_one_thread_cannot_overlap() -> None:
     def work(comm: Any) -> None:
         comm.thread_multiple = False

@@ -48,6 +48,7 @@ def test_buckets_hide_behind_backward_but_the_codec_does_not() -> None:
     assert step("bsp", 2, costs=costs, link=Link(1e10, 0)).seconds == about(1 + 0.04)
     assert step("bsp:overlap=off", 2, "asa:int8", costs, link=FREE).seconds == about(1.25)
     assert step("bsp", 2, "asa:int8", costs, link=FREE).seconds > 1.25
+    assert step("bsp", 2, "asa:int8", link=FREE).seconds == about(1.25)
 
 
 def test_with_hier_a_host_sends_as_much_as_one_worker() -> None:

@@ -26,7 +26,7 @@ from arignote.registry import CODECS, RULES
 ERROR = 0.25
 """Nine of ten predictions were this close to a measurement (`benchmarks/prediction.py`)."""
 _MOST_MEASURED = 4
-_TIE = 0.03
+_TIE = 0.02
 """Choices that are this close to the fastest count as equally fast."""
 _NOT_BY_DEFAULT = ("swap", "two-level", "post-local")
 """The first averages nothing, the second needs options, and the third changes its period."""

@@ -269,8 +269,8 @@ class _Formulas:
             if one_host and self.hierarchical:
                 return Step(compute + costs.shared_update_seconds, 0.0, sync)
             return Step(compute + update / cluster.workers, duration, sync)
-        # Within a host there is no wire, so overlap hides nothing.
-        if options.overlap == "off" or one_host:
+        # Overlap hides nothing within a host, which has no wire, or with a single bucket.
+        if options.overlap == "off" or one_host or len(costs.buckets) == 1:
             return Step(compute + update, duration, sync)
         end = used = 0.0
         for ready, part in costs.buckets:

@@ -60,7 +60,7 @@ class BSPOptions(RuleOptions):
     sharded: Literal["auto", "on", "off"] = "auto"
     """Each worker updates a slice of the weights; auto: on one host, if possible."""
     overlap: Literal["auto", "on", "off"] = "auto"
-    """Exchange gradients while backward still runs; auto: across hosts, if possible."""
+    """Exchange gradients while backward still runs; auto: across hosts, except for small models."""
     delay: Annotated[int, Field(ge=0, le=1)] = 0
     """1: exchange gradients while the next step is computed, and apply them one step late."""
 
@@ -129,6 +129,8 @@ class BSP(Rule):
             UserError: the model shows no gradients, and the scheme, the codec or another option
                 needs them; or an option that the exchange, the model or this MPI does not support.
         """
+        from arignote.exchange.overlap import buckets_of
+
         options, comm = self.options, self.comm
         self._shows_gradients = bool(replica.gradients)
         if not self._shows_gradients and (
@@ -159,7 +161,9 @@ class BSP(Rule):
         if options.overlap != "on" and _wanted("sharded", options.sharded, one_host, not_sharded):
             self._shard(replica)
             return
-        if _wanted("overlap", options.overlap, not one_host, one_thread):
+        # A single bucket is only ready when backward ends, so a thread would just cost time.
+        pays = not one_host and len(buckets_of(replica.shapes)) > 1
+        if _wanted("overlap", options.overlap, pays, one_thread):
             self._open_overlap(replica)
         how = "after backward" if self._overlap is None else "during backward"
         why = f": {not_sharded}" if one_host and not_sharded else ""
