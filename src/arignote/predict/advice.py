@@ -24,7 +24,7 @@ from arignote.recorder.summary import markdown_table
 from arignote.registry import CODECS, RULES
 
 ERROR = 0.25
-"""Nine of ten predictions were this close to a measurement (`benchmarks/prediction.py`)."""
+"""About nine of ten predictions were this close to a measurement (`benchmarks/prediction.py`)."""
 _MOST_MEASURED = 4
 _TIE = 0.02
 """Choices that are this close to the fastest count as equally fast."""
