@@ -39,11 +39,12 @@ sys.exit(process.returncode)
 def test_a_free_slot_or_fewer_workers_take_its_place(netlab: Any) -> None:
     (netlab.folder / "lose.py").write_text(PROGRAM)
     lab, hosts = ("3", "1gbit", "--", sys.executable, "lose.py"), ("--hosts", "h0:1,h1:1,h2:1")
-    spare = netlab(*lab, "kill", *hosts, "--spares", "1", "--out", "spare")
+    overlap = "--rule=bsp:overlap=on"  # as larger models do by default
+    spare = netlab(*lab, "kill", *hosts, overlap, "--spares", "1", "--out", "spare")
     assert "the run went on from step" in spare.out
     assert workers(netlab.folder / "spare") == 2
     # The worker there lives, and the others notice only that it does not answer.
-    fewer = netlab(*lab, "cut", *hosts, "-n", "3", "--min-workers", "2", "--out", "fewer")
+    fewer = netlab(*lab, "cut", *hosts, overlap, "-n", "3", "--min-workers", "2", "--out", "fewer")
     assert "2 workers instead of 3" in fewer.out
     assert workers(netlab.folder / "fewer") == 2
     ended = netlab(*lab, "kill", *hosts, "-n", "3", "--out", "ended", code=1)

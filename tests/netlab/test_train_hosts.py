@@ -20,9 +20,11 @@ MPICH = Path(sys.prefix) / "mpich" / "bin" / "mpiexec"
 def test_two_and_four_hosts_give_the_bits_of_one(netlab: Any, train: Any) -> None:
     lab, others = netlab, "".join(f"h{i}\n" for i in range(4))
     (lab.folder / "hosts").write_text(others)
-    commands = [f"{TRAIN} --hosts h0:2,h1:2 --out two"]
+    commands = [f"{TRAIN} --rule bsp:overlap=on --hosts h0:2,h1:2 --out two"]
     if MPICH.exists():
-        commands.append(f"ARIGNOTE_MPIRUN={MPICH} {TRAIN} --hostfile hosts --out four")
+        commands.append(
+            f"ARIGNOTE_MPIRUN={MPICH} {TRAIN} --rule bsp:overlap=on --hostfile hosts --out four"
+        )
     lab("4", "1gbit", "--", "sh", "-ec", "\n".join(commands), timeout=200)
     settings = {"train.steps": STEPS, "run.exchange": EXCHANGE}
     one = train(4, settings)

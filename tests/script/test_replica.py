@@ -52,6 +52,26 @@ def test_two_levels_weigh_batches_within_a_host() -> None:
         assert pair == pytest.approx(wanted)
 
 
+def test_overlap_begins_when_a_large_layer_is_unfrozen() -> None:
+    def work(comm: Any) -> None:
+        spec = RuleSpec("bsp")
+        rule: Any = spec.type(spec.options, comm, open_exchange("asa", comm), Recorder())
+        module = nn.Sequential(nn.Linear(1, 1), nn.Linear(1024, 1024).requires_grad_(False))
+        optimizer = torch.optim.SGD(module.parameters())
+        replica = AttachedReplica(module, (optimizer,), rule, "")
+        for unfrozen in (False, True, True):
+            module[1].requires_grad_(unfrozen)
+            optimizer.zero_grad()
+            trained = [p for p in module.parameters() if p.requires_grad]
+            torch.cat([comm.rank * p.flatten() for p in trained]).sum().backward()
+            assert (rule._overlap is not None) == unfrozen
+            assert all(p.grad is not None and p.grad.eq(0.5).all() for p in trained)
+            optimizer.step()
+        rule.finish(replica._replica)
+
+    run_threads(thread_comms(2, hosts="ab"), work)
+
+
 def test_a_loop_without_a_loader_records_steps(tmp_path: Any, monkeypatch: Any) -> None:
     at_exit: list[Any] = []
     comm, spec, module = SerialCommunicator(), RuleSpec("bsp"), nn.Linear(1, 1)

@@ -269,8 +269,9 @@ class _Formulas:
             if one_host and self.hierarchical:
                 return Step(compute + costs.shared_update_seconds, 0.0, sync)
             return Step(compute + update / cluster.workers, duration, sync)
-        # Overlap hides nothing within a host, which has no wire, or with a single bucket.
-        if options.overlap == "off" or one_host or len(costs.buckets) == 1:
+        too_small = options.overlap == "auto" and len(costs.buckets) == 1
+        # Within a host there is no wire, so overlap hides nothing.
+        if options.overlap == "off" or one_host or too_small:
             return Step(compute + update, duration, sync)
         end = used = 0.0
         for ready, part in costs.buckets:

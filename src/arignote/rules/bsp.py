@@ -100,6 +100,7 @@ class BSP(Rule):
 
     _shows_gradients = True
     _sharded = False
+    _may_overlap = False
     _overlap: Overlap | None = None
     _late: tuple[torch.Tensor, ...] = ()
     """With delay=1: the last step's gradients, which become their means during this step."""
@@ -129,8 +130,6 @@ class BSP(Rule):
             UserError: the model shows no gradients, and the scheme, the codec or another option
                 needs them; or an option that the exchange, the model or this MPI does not support.
         """
-        from arignote.exchange.overlap import buckets_of
-
         options, comm = self.options, self.comm
         self._shows_gradients = bool(replica.gradients)
         if not self._shows_gradients and (
@@ -161,9 +160,8 @@ class BSP(Rule):
         if options.overlap != "on" and _wanted("sharded", options.sharded, one_host, not_sharded):
             self._shard(replica)
             return
-        # A single bucket is only ready when backward ends, so a thread would just cost time.
-        pays = not one_host and len(buckets_of(replica.shapes)) > 1
-        if _wanted("overlap", options.overlap, pays, one_thread):
+        self._may_overlap = _wanted("overlap", options.overlap, not one_host, one_thread)
+        if options.overlap == "on" or self._overlap_pays(replica):
             self._open_overlap(replica)
         how = "after backward" if self._overlap is None else "during backward"
         why = f": {not_sharded}" if one_host and not_sharded else ""
@@ -217,6 +215,12 @@ class BSP(Rule):
             else "averaged, then applied (one pass is for SGD, Adam and AdamW without clipping)"
         )
         self.exchange.report["update"] = f"{weights}; gradients are {passes}"
+
+    def _overlap_pays(self, replica: Replica) -> bool:
+        from arignote.exchange.overlap import buckets_of
+
+        # A single bucket is only ready when backward ends, so a thread would just cost time.
+        return self._may_overlap and len(buckets_of(replica.shapes)) > 1
 
     def _open_overlap(self, replica: Replica) -> None:
         from arignote.exchange.overlap import Overlap
@@ -344,6 +348,7 @@ class BSP(Rule):
         self.exchange.prepare(replica.gradients, replica.shapes)
         if self._overlap is not None:
             self._overlap.close()
+        if self._overlap is not None or self._overlap_pays(replica):
             self._open_overlap(replica)
 
     def finish(self, replica: Replica) -> None:
