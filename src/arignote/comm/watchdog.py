@@ -44,12 +44,13 @@ class StatusQueries:
 
     def ask(self, what: str) -> dict[int, str]:
         """What the other workers are waiting for, by rank; only workers that reply in time."""
-        # Late answers to an earlier query would be out of date.
-        self.answer(what)
         with self._lock:
             if self._comm is None:
                 return {}
+            # Late answers to an earlier query would be out of date.
+            self._arrived(_ANSWER)
             self._answers = {}
+            # Ask before answering: a worker that has all its answers may move on.
             size, rank = self._comm.Get_size(), self._comm.Get_rank()
             others = [other for other in range(size) if other != rank]
             self._sent = [request for request in self._sent if not request.Test()]
