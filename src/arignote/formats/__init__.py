@@ -1,0 +1,1 @@
+"""Stored formats, and how the older ones are read."""
