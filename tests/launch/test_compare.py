@@ -120,4 +120,4 @@ def test_a_search_gives_every_row_as_many_trials(compare: Any) -> None:
 
 def test_a_search_without_optuna(compare: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("arignote.launch.search.find_spec", lambda name: None)
-    assert 'pip install "arignote[optuna]"' in compare("--trials", "3")[1]
+    assert "pip install optuna" in compare("--trials", "3")[1]
