@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence, Set
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -40,7 +41,7 @@ START_WORKERS = (
     *("tests/runs/", "tests/netlab/", "tests/cluster/", "tests/gpu/", "tests/bench/test_cli.py"),
     "tests/common/test_every_communicator.py",
     *("tests/horovod/", "tests/launch/test_doctor.py", "tests/test_lean.py"),
-    "tests/torch_backend/",
+    *("tests/torch_backend/", "tests/habits/", "tests/surface/test_json.py"),
 )
 """Where tests start workers as processes: those use all cores, have deadlines, and look for what
 is left on the machine, so they run one by one. (Of marks, xdist's master knows nothing.)"""
@@ -50,6 +51,7 @@ is left on the machine, so they run one by one. (Of marks, xdist's master knows 
 # runs of real processes whose weights are compared with others get `launch.threads=1`.
 torch.set_num_threads(1)
 
+USER_ENVIRONMENT = dict(os.environ)
 # Hugging Face's libraries read these when they are imported: no network, and a cache for the tests.
 HF_CACHE = TemporaryDirectory(prefix="arignote-hf-")
 os.environ |= {"HF_HUB_OFFLINE": "1", "HF_HOME": HF_CACHE.name}
@@ -74,10 +76,34 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> OneByOne:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Hold it true that only `START_WORKERS` do."""
+    """Check that only `START_WORKERS` start workers, and that only slow tests download."""
     for item in items:
-        starts = {"cli", "mpi_cli", "netlab"} & set(getattr(item, "fixturenames", ()))
+        fixtures = set(getattr(item, "fixturenames", ()))
+        starts = {"cli", "mpi_cli", "netlab"} & fixtures
         assert not starts or item.nodeid.startswith((*START_WORKERS, WAIT)), item.nodeid
+        assert "distilgpt2" not in fixtures or item.get_closest_marker("slow"), item.nodeid
+
+
+@pytest.fixture(scope="session")
+def distilgpt2() -> str:
+    """The name of a pretrained model, by which tests and their workers can load it offline.
+
+    It is downloaded once into the user's own cache, and the cache of the tests links to it.
+    """
+    name = "distilbert/distilgpt2"
+    files = ["config.json", "generation_config.json", "model.safetensors", "token*.json"]
+    files += ["vocab.json", "merges.txt"]
+    code = "from huggingface_hub import snapshot_download\n"
+    code += f"print(snapshot_download({name!r}, allow_patterns={files}))"
+    done = subprocess.run(
+        [sys.executable, "-c", code], env=USER_ENVIRONMENT, capture_output=True, text=True
+    )
+    assert done.returncode == 0, f"{name} cannot be downloaded: {done.stderr}"
+    model = Path(done.stdout.splitlines()[-1]).parents[1]
+    link = Path(HF_CACHE.name, "hub", model.name)
+    link.parent.mkdir(exist_ok=True)
+    link.symlink_to(model)
+    return name
 
 
 @dataclass
@@ -287,7 +313,8 @@ def train(tmp_path: Path) -> Callable[..., Result]:
         with one_builds_at_a_time():
             trainers = run_threads(comms, build, in_turns=True)
         if stop_at is not None:
-            _stop(trainers[-1], stop_at)
+            # With an asynchronous rule, a given worker may never get that many batches.
+            _stop(trainers if resolved.run.rule.options.asynchronous else trainers[-1:], stop_at)
         run_threads(comms, lambda comm: trainers[comm.rank].run())
         summary = json.loads((path / "summary.json").read_text())
         return Result(trainers[0], summary, read_events(path))
@@ -315,13 +342,14 @@ def one_builds_at_a_time() -> Iterator[None]:
         yield
 
 
-def _stop(trainer: Trainer, step: int) -> None:
-    """Let one worker be told to stop while it computes step number `step`."""
-    train = trainer.task.train
+def _stop(trainers: Sequence[Trainer], step: int) -> None:
+    """Tell one worker to stop: the first of these that computes its step number `step`."""
+    first = threading.Lock()
 
-    def told(*arguments: Any) -> Any:
-        if trainer.recorder.steps + 1 == step:
+    def told(trainer: Trainer, train: Callable[..., Any], *arguments: Any) -> Any:
+        if trainer.recorder.steps + 1 == step and first.acquire(blocking=False):
             trainer.stop.is_set = True
         return train(*arguments)
 
-    trainer.task.train = told  # type: ignore[method-assign]
+    for trainer in trainers:
+        trainer.task.train = partial(told, trainer, trainer.task.train)  # type: ignore[method-assign]

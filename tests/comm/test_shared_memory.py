@@ -7,7 +7,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -106,10 +105,10 @@ def test_a_stopped_holder_is_named_and_a_killed_one_releases_its_lock(
         with pytest.raises(LostWorkerError, match=message), locks.held(0, "the counter"):
             pass
         os.kill(child.pid, signal.SIGKILL)
-        begun = time.monotonic()
         comm.timeout_seconds = 20.0
+        # The holder's death frees the lock. Otherwise this would raise at the deadline.
         with locks.held(0, "the counter"):
-            assert time.monotonic() - begun < 10
+            pass
     finally:
         end(child)
 

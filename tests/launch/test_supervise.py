@@ -8,6 +8,7 @@ import sys
 import threading
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import psutil
 import pytest
@@ -65,6 +66,19 @@ def send(wait_until):
     for thread in threads:
         thread.join(20)
         assert not thread.is_alive()
+
+
+@pytest.fixture
+def clock_waits_for(monkeypatch):
+    """Stop the supervisor's clock until a file exists, so that a slow child misses no deadline."""
+
+    def stop(path):
+        clock = SimpleNamespace(time=time.time, sleep=time.sleep)
+        clock.monotonic = lambda: time.monotonic() if path.exists() else 0.0
+        monkeypatch.setattr("arignote.launch.supervise.time", clock)
+        return path
+
+    return stop
 
 
 def test_lines_are_passed_on(screen):
@@ -145,9 +159,8 @@ def test_errors_from_other_hosts_are_shown_once(screen):
 
 def test_after_a_report_the_remaining_processes_are_ended(screen, monkeypatch):
     monkeypatch.setattr("arignote.launch.supervise._AFTER_FAILURE_SECONDS", 0.2)
-    begun = time.monotonic()
     outcome = run(screen, REPORT + "time.sleep(60)")
-    assert time.monotonic() - begun < 20
+    assert outcome.exit_code < 0  # by a signal, not at the end of its sleep
     assert outcome.report.message == "no such thing"
 
 
@@ -213,10 +226,10 @@ def test_a_graceful_child_may_save(screen, send, tmp_path):
     assert screen.out == ["saved"]
 
 
-def test_the_grace_period_is_limited(screen, send, tmp_path):
-    ready = tmp_path / "ready"
+def test_the_grace_period_is_limited(screen, send, clock_waits_for, tmp_path):
+    ready, slow = tmp_path / "ready", clock_waits_for(tmp_path / "slow")
     send((ready.exists, signal.SIGTERM))
-    outcome = run(screen, GRACEFUL, ready, tmp_path / "slow", settings={"grace_seconds": 0.3})
+    outcome = run(screen, GRACEFUL, ready, slow, settings={"grace_seconds": 0.3})
     assert outcome.asked_to_stop == signal.SIGTERM
     assert outcome.exit_code == -signal.SIGTERM
     assert screen.out == ["saved"]
@@ -225,9 +238,8 @@ def test_the_grace_period_is_limited(screen, send, tmp_path):
 def test_a_second_signal_does_not_wait(screen, send, tmp_path):
     ready, slow = tmp_path / "ready", tmp_path / "slow"
     send((ready.exists, signal.SIGINT), (slow.exists, signal.SIGTERM))
-    begun = time.monotonic()
-    outcome = run(screen, GRACEFUL, ready, slow, settings={"grace_seconds": 100})
-    assert time.monotonic() - begun < 40
+    outcome = run(screen, GRACEFUL, ready, slow, settings={"grace_seconds": 3600})
+    assert outcome.exit_code < 0  # by a signal, not at the end of its sleep
     assert outcome.asked_to_stop == signal.SIGINT
 
 
@@ -269,13 +281,15 @@ def test_workers_that_have_not_joined_get_no_time_to_save(screen, send, tmp_path
     assert screen.out == []
 
 
-def test_a_start_timeout_names_the_missing_ranks(screen):
+def test_a_start_timeout_names_the_missing_ranks(screen, clock_waits_for, tmp_path):
     screen.joined = False
     code = (
-        "import time; from arignote import control\n"
-        "control.mark(control.joining(control.own_rank())); time.sleep(120)"
+        "import sys, time; from arignote import control\n"
+        "control.mark(control.joining(control.own_rank()))\n"
+        "open(sys.argv[1], 'w').close(); time.sleep(120)"
     )
-    outcome = run(screen, code, local_processes=3, settings={"start_timeout_seconds": 1.5})
+    marked = clock_waits_for(tmp_path / "marked")
+    outcome = run(screen, code, marked, local_processes=3, settings={"start_timeout_seconds": 0.1})
     assert outcome.overdue
     assert outcome.missing == "worker 1, worker 2"
     assert outcome.exit_code == -signal.SIGKILL
@@ -330,11 +344,11 @@ def test_a_nested_launch_has_its_own_control_folder(monkeypatch):
 
 def test_the_start_timeout_of_a_script_begins_when_a_worker_joins(screen):
     screen.joined = False
-    code = "import time; from arignote import control\n{}; time.sleep(0.6)"
+    code = "import time; from arignote import control\n{}; time.sleep({})"
     joining, joined = "control.mark('joining-0')", "control.mark(control.JOINED)"
-    for marks, overdue in (("", False), (joining, True), (f"{joining}; {joined}", False)):
+    for marks, overdue in (("pass", False), (joining, True), (f"{joining}; {joined}", False)):
         given = {"script": True, "settings": {"start_timeout_seconds": 0.1}}
-        assert run(screen, code.format(marks), **given).overdue == overdue
+        assert run(screen, code.format(marks, 120 if overdue else 0.6), **given).overdue == overdue
 
 
 def test_processes_left_after_the_end_are_killed_and_not_reported(screen, monkeypatch):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from typing import Any
 
 LONG = (
@@ -14,7 +13,8 @@ LONG = (
 def start(cli: Any, wait_until: Any, reached: Any, workers: int, *more: str) -> Any:
     """A long run that has come to step 25, and that ends if a worker dies."""
     command = ("train", "cifar10-cnn", "-n", str(workers), *LONG, "--restarts", "0")
-    command += ("--out", "run", *more)
+    # However busy the machine is, the workers have time to save.
+    command += ("--set", "launch.grace_seconds=3600.0", "--out", "run", *more)
     process = cli.start(*command)
     try:
         wait_until(
@@ -27,9 +27,12 @@ def start(cli: Any, wait_until: Any, reached: Any, workers: int, *more: str) -> 
     return process
 
 
-def finish(process: Any, seconds: float) -> str:
-    """Wait at most `seconds` for its end; returns its stderr."""
-    begun = time.monotonic()
-    _, err = process.communicate(timeout=60)
-    assert time.monotonic() - begun < seconds
-    return str(err)
+def finish(process: Any) -> str:
+    """Wait for the end of the run, and return its stderr.
+
+    The limit only catches a hang. It is below the run's own deadlines, so those cannot end the run.
+    """
+    try:
+        return str(process.communicate(timeout=100)[1])
+    finally:
+        process.kill()

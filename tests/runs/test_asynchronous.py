@@ -64,7 +64,7 @@ def test_a_signal_saves_and_resumes(
         cli, wait_until, reached, 2, "--epochs", "50", "--rule", "easgd", "--servers", "1"
     )
     process.send_signal(signal.SIGINT)
-    err = finish(process, 20)
+    err = finish(process)
     assert process.returncode == 128 + signal.SIGINT
     assert worker_processes() == []
     stopped = summary_of(cli.folder / "run")
@@ -93,7 +93,7 @@ def test_a_killed_server_ends_the_run(
     processes = peers(cli.folder / "run")
     assert [peer["kind"] for peer in processes] == ["worker", "worker", "server"]
     os.kill(processes[2]["pid"], signal.SIGKILL)
-    err = finish(process, 20)
+    err = finish(process)
     assert process.returncode == 1
     assert worker_processes() == []
     last = err.strip().splitlines()[-1]
@@ -112,7 +112,7 @@ def test_a_stopped_worker_or_server_is_named(
     )
     peer = peers(cli.folder / "run")[victim]
     os.kill(peer["pid"], signal.SIGSTOP)
-    err = finish(process, 30)
+    err = finish(process)
     assert process.returncode == 1
     assert worker_processes() == []
     wanted = rf"{peer['kind']} {victim} \(host \S+, pid {peer['pid']}\) (did not|has not released)"

@@ -6,7 +6,6 @@ import os
 import re
 import signal
 import sys
-import time
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -27,7 +26,7 @@ def test_ctrl_c_saves_and_resume_gives_the_same_bits(
 ) -> None:
     process = start(cli, wait_until, reached, workers, "--epochs", "50")
     process.send_signal(signal.SIGINT)
-    err = finish(process, 10)
+    err = finish(process)
     assert process.returncode == 128 + signal.SIGINT
     stopped = summary_of(cli.folder / "run")
     assert stopped["status"] == "stopped"
@@ -51,7 +50,7 @@ def test_other_signals_stop_too(
 ) -> None:
     process = start(mpi_cli, wait_until, reached, 2, "--epochs", "50")
     process.send_signal(number)
-    err = finish(process, 10)
+    err = finish(process)
     assert process.returncode == 128 + number
     assert summary_of(mpi_cli.folder / "run")["status"] == "stopped"
     assert f"stopped by {signal.Signals(number).name}, saved at step" in err
@@ -74,7 +73,7 @@ def test_a_killed_worker_is_named_and_ends_the_run(
     shared = segments(process.pid)
     assert shared
     os.kill(peer["pid"], signal.SIGKILL)
-    err = finish(process, 10)
+    err = finish(process)
     assert process.returncode == 1
     assert worker_processes() == []
     assert not any(segment.exists() for segment in shared)
@@ -189,9 +188,11 @@ def test_a_second_signal_ends_the_run_at_once(
     # One worker cannot come to the step after which all stop.
     os.kill(peer["pid"], signal.SIGSTOP)
     process.send_signal(signal.SIGINT)
-    time.sleep(0.5)
+    # Two signals that arrive together count as one, so wait until the first was passed on.
+    status = Path(f"/proc/{peer['pid']}/status")
+    wait_until(lambda: re.search(r"ShdPnd:\s+0*[^0\s]", status.read_text()), 60, "the first signal")
     process.send_signal(signal.SIGINT)
-    err = finish(process, 6)
+    err = finish(process)
     assert process.returncode == 130
     assert "stopped by SIGINT" in err
     assert worker_processes() == []

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
 from dataclasses import dataclass
 from itertools import chain
 from typing import Any
@@ -174,18 +173,31 @@ def test_step_limits_and_checkpoints_with_asynchronous_rules(train: Any, parts: 
     assert samples(parts, 1) == list(range(203))
 
 
-def test_a_slow_worker_trains_on_fewer_batches(train: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    forward = TorchTask._forward_backward
+def test_a_slow_worker_trains_on_fewer_batches(
+    train: Any, wait_until: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    forward, take = TorchTask._forward_backward, scheduler.DynamicScheduler._take
+    finished_blocks, slow_began = [0, 0, 0], threading.Event()
+
+    def counted(self: Any, *arguments: Any) -> int | None:
+        number = take(self, *arguments)
+        finished_blocks[self._comm.rank] += number is None
+        return number
 
     def slow(self: Any, batch: Any) -> float:
-        time.sleep(0.1 if self.comm.rank == 1 else 0.002)
+        if self.comm.rank == 1:
+            # A batch of this worker lasts until the others have run out of parts.
+            slow_began.set()
+            wait_until(lambda: min(finished_blocks[::2]) > finished_blocks[1], 60, "the others")
+        assert slow_began.wait(60)
         return forward(self, batch)
 
+    monkeypatch.setattr(scheduler.DynamicScheduler, "_take", counted)
     monkeypatch.setattr(TorchTask, "_forward_backward", slow)
     settings = SMALL | {"run.rule": "asgd", "train.batch_size": 4, "train.epochs": 1}
     steps = train(3, settings).summary["worker_steps"]
     assert sum(steps) == 51
-    assert steps[1] < min(steps[0], steps[2]) / 2
+    assert 1 <= steps[1] <= finished_blocks[1] < 17
 
 
 @pytest.mark.parametrize(("before", "after", "workers"), [("bsp", "easgd", 3), ("asgd", "bsp", 2)])

@@ -13,7 +13,8 @@ from thread_communicator import run_threads, thread_comms
 from arignote.comm.base import Communicator
 from arignote.comm.serial import SerialCommunicator
 from arignote.data.sharding import shared_slice
-from arignote.recorder.phases import Recorder
+from arignote.recorder import phases
+from arignote.recorder.phases import HostClock, Recorder
 from arignote.trainer import scheduler as scheduler_module
 from arignote.trainer.scheduler import Balance, BatchScheduler, DynamicScheduler, new_shares
 from arignote.trainer.torch_task import TorchTask
@@ -84,23 +85,29 @@ def test_a_stop_request_ends_after_a_whole_step(size: int, hosts: Any) -> None:
     assert 5 <= steps <= 5 + 2 * size
 
 
-def test_a_slow_worker_trains_on_fewer_parts_and_delays_nobody() -> None:
-    def work(comm: Communicator) -> tuple[int, float]:
-        recorder = Recorder()
-        scheduler, trained = DynamicScheduler(comm, recorder), []
+def test_a_slow_worker_trains_on_fewer_parts_and_delays_nobody(wait_until: Any) -> None:
+    trained, slow_began = [0, 0, 0], threading.Event()
+
+    def work(comm: Communicator) -> float:
+        # The clock shows the number of finished parts.
+        recorder = Recorder(HostClock(lambda: sum(trained)))
+        scheduler = DynamicScheduler(comm, recorder)
 
         def train(step: int, part: int) -> bool:
-            time.sleep(0.2 if comm.rank == 1 else 0.005)
-            trained.append(step)
+            if comm.rank == 1:
+                slow_began.set()
+                wait_until(lambda: sum(trained) == 59, 60, "all other parts")
+            assert slow_began.wait(60)
+            trained[comm.rank] += 1
             return False
 
-        scheduler.run(20, train)
-        return len(trained), recorder.seconds["sync"]
+        assert scheduler.run(20, train) == (20, False)
+        scheduler.close()
+        return recorder.seconds["sync"]
 
-    (first, _), (slow, sync), (third, _) = run(3, work)
-    assert first + slow + third == 60
-    assert slow <= 3
-    assert sync < 0.15
+    waited = run(3, work)
+    assert (trained[1], sum(trained)) == (1, 60)
+    assert waited[1] == 0
 
 
 def test_how_many_parts_a_slow_worker_leaves_to_others(wait_until: Any) -> None:
@@ -206,22 +213,25 @@ def test_a_slow_worker_gets_smaller_batches_and_the_weights_are_the_same(
     monkeypatch.setattr(scheduler_module, "_MEASURE_EVERY", 3)
     sizes: dict[int, list[int]] = {0: [], 1: []}
     forward = TorchTask._forward_backward
+    # Each worker has a clock of its own, on which worker 1 needs four times as long for a sample.
+    clock = threading.local()
 
     def slow(self: TorchTask, batch: Any) -> float:
         sizes[self.comm.rank].append(len(batch.inputs))
-        time.sleep(0.0002 * len(batch.inputs) * (1 + 3 * self.comm.rank))
+        clock.now = getattr(clock, "now", 0.0) + len(batch.inputs) * (1 + 3 * self.comm.rank)
         return forward(self, batch)
 
     settings = {"train.epochs": 1, "train.batch_size": 32, "train.precision": "fp64"}
     alone = train(1, settings | {"train.batch_size": 64}, folder="alone")
     monkeypatch.setattr(TorchTask, "_forward_backward", slow)
+    monkeypatch.setattr(phases, "HostClock", lambda: HostClock(lambda: getattr(clock, "now", 0.0)))
     # Loaders must have room for batches of any size.
     balanced = settings | {"train.balance": True, "loading.loaders": 1}
     result = train(2, balanced, folder="balanced")
     assert result.trainer.task.sampler.max_samples == 64
     assert result.summary["samples"] == alone.summary["samples"]
     assert sizes[0][0] == sizes[1][0] == 32
-    assert sizes[0][-2] > 1.5 * sizes[1][-2]
+    assert (sizes[0][-2], sizes[1][-2]) == (51, 13)
     assert all(a + b == 64 for a, b in zip(sizes[0][:5], sizes[1][:5], strict=True))
     tensors = [r.trainer.task.replica.named_tensors() for r in (alone, result)]
     assert relative_difference(*tensors) < 1e-9
