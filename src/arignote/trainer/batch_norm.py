@@ -2,15 +2,16 @@
 
 Forward, for each channel, with sums over the samples and pixels of all workers:
 
-    m = S1 / N,  v = S2 / N,  y = (x - m) / sqrt(v + eps) * gamma + beta
+    m = S1 / N,  v = S2 / N,  s = 1 / sqrt(v + eps),  x^ = (x - m) s,  y = x^ gamma + beta
     S1 = sum x,  S2 = sum (x - m)^2,  N = count
 
-Backward, with x^ = (x - m)/sqrt(v + eps) and g = dL/dy * gamma:
+Backward, with g = dL/dx^ and h = dL/ds:
 
-    dL/dx = (g - (sum g + x^ * sum g x^) / N) / sqrt(v + eps)
+    dL/dx = (g - (sum g + x^ (sum g x^ + s sum h)) / N) s
 
-Each worker's L is the mean over its own n_i samples, and gradients are later averaged, weighted by
-n_i. So each worker multiplies its g by n_i/N before the sums, and divides the result by it.
+This formula uses only x^, s and a differentiable sum, so autograd can differentiate it again; h
+occurs only then. Its sums weight each worker as its gradient will be weighted when gradients are
+averaged (`comm.differentiable`).
 
 Ioffe and Szegedy, arXiv 1502.03167. The variance is computed in a second pass around the true mean,
 so the results of n workers and of one differ only by rounding.
@@ -18,57 +19,103 @@ so the results of n workers and of one differ only by rounding.
 
 from __future__ import annotations
 
+import copy
+from collections.abc import Callable
 from typing import Any
 
 import torch
-from torch import nn
+from torch import Tensor, nn
+from torch.nn.modules.batchnorm import _BatchNorm
 
 from arignote.comm.base import Communicator
+from arignote.comm.differentiable import SumOverWorkers
 
-
-def _sum_over_workers(values: torch.Tensor, comm: Communicator) -> torch.Tensor:
-    """The sum of the `values` of all workers, computed in float64."""
-    total = comm.allreduce_scalars(
-        values.double().flatten().cpu().tolist(), "synchronized batch norm"
-    )
-    return torch.from_numpy(total).to(values).view(values.shape)
+Share = Callable[[], float]
+"""Returns the factor by which this worker's gradients are multiplied when they are averaged."""
 
 
 class _Normalize(torch.autograd.Function):
-    """x (N, C, *) -> (y, mean (C,), biased variance (C,), count), over all workers."""
+    """x (N, C, *) -> (x^, s (C,), mean (C,), biased variance (C,), count), over all workers."""
 
     @staticmethod
     def forward(
-        ctx: Any, x: torch.Tensor, eps: float, comm: Communicator, counts: bool
-    ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor, torch.Tensor]:
+        ctx: Any,
+        x: Tensor,
+        eps: float,
+        allreduce: Callable[[Tensor], Tensor],
+        counts: bool,
+        share: Share | None,
+    ) -> tuple[Tensor, ...]:
         axes = [axis for axis in range(x.ndim) if axis != 1]
         shape = [-1 if axis == 1 else 1 for axis in range(x.ndim)]
-        own = x.new_tensor([x.numel() // max(1, x.shape[1])], dtype=torch.float64)
-        first = torch.cat([x.double().sum(axes), own]) * counts
-        total = _sum_over_workers(first, comm)
-        count = total[-1]
-        mean = total[:-1] / count
-        centered = x.double() - mean.view(shape)
-        variance = _sum_over_workers(centered.square().sum(axes) * counts, comm) / count
+        own = x.numel() // max(1, x.shape[1]) if counts else 0
+
+        def total(sums: Tensor) -> Tensor:
+            return allreduce(sums if counts else torch.zeros_like(sums))
+
+        wide = x.double()
+        first = total(torch.cat([wide.sum(axes), wide.new_tensor([own])]))
+        count = first[-1].clone()
+        mean = first[:-1] / count
+        centered = wide - mean.view(shape)
+        variance = total(centered.square().sum(axes)) / count
         scale = (variance + eps).rsqrt()
         normal = (centered * scale.view(shape)).to(x.dtype)
-        ctx.save_for_backward(normal, scale, own * counts / count, count)
-        ctx.comm, ctx.axes, ctx.shape = comm, axes, shape
+        ctx.save_for_backward(normal, scale)
+        ctx.axes, ctx.shape, ctx.count = axes, shape, float(count)
+        by_count = own / ctx.count if own else 0.0
+        ctx.over = SumOverWorkers(allreduce, share or (lambda: by_count))
         ctx.mark_non_differentiable(mean, variance, count)
-        return normal, mean, variance, count
+        ctx.set_materialize_grads(False)
+        return normal, scale, mean, variance, count
 
     @staticmethod
-    def backward(ctx: Any, grad: torch.Tensor, *_: Any) -> tuple[torch.Tensor, None, None, None]:
-        normal, scale, share, count = ctx.saved_tensors
-        g = grad.double()
-        own = torch.stack([g.sum(ctx.axes), (g * normal).sum(ctx.axes)])
-        empty = bool(share == 0)
-        total = _sum_over_workers(torch.zeros_like(own) if empty else own * share, ctx.comm)
-        if empty:
-            return torch.zeros_like(grad), None, None, None
-        first, second = (total / (share * count)).unbind()
+    def backward(ctx: Any, grad: Tensor | None, of_scale: Tensor | None, *_: Any) -> Any:
+        normal, scale = ctx.saved_tensors
+        g = (torch.zeros_like(normal) if grad is None else grad).double()
+        along = (g * normal).sum(ctx.axes)
+        if of_scale is not None:
+            along = along + of_scale * scale
+        first, second = ctx.over.backward(ctx, torch.stack([g.sum(ctx.axes), along]), ctx.count)
         inner = g - first.view(ctx.shape) - normal * second.view(ctx.shape)
-        return (inner * scale.view(ctx.shape)).to(grad.dtype), None, None, None
+        return (inner * scale.view(ctx.shape)).to(normal.dtype), None, None, None, None
+
+
+def batch_norm_over_workers(
+    layer: _BatchNorm,
+    x: Tensor,
+    allreduce: Callable[[Tensor], Tensor],
+    *,
+    counts: bool = True,
+    share: Share | None = None,
+) -> Tensor:
+    """Apply `layer` to `x` (N, C, ...) with the statistics of all workers; collective.
+
+    Args:
+        allreduce: returns the sum of a float64 tensor over all workers.
+        counts: whether this worker's batch is part of the statistics.
+        share: None means that the share is proportional to the size of `x`.
+    """
+    normal: Tensor
+    normal, _, mean, variance, count = _Normalize.apply(  # type: ignore[no-untyped-call]
+        x, layer.eps, allreduce, counts, share
+    )
+    if layer.track_running_stats and layer.running_mean is not None:
+        assert layer.running_var is not None and layer.num_batches_tracked is not None
+        layer.num_batches_tracked.add_(1)
+        rate = layer.momentum
+        if rate is None:
+            rate = 1.0 / float(layer.num_batches_tracked)
+        unbiased = variance * count / (count - 1).clamp(min=1)
+        layer.running_mean.lerp_(mean.to(layer.running_mean), rate)
+        layer.running_var.lerp_(unbiased.to(layer.running_var), rate)
+    if not layer.affine:
+        # Backward needs `normal` as it is, and the next layer may work in place.
+        return normal.clone()
+    shape = [-1 if axis == 1 else 1 for axis in range(x.ndim)]
+    bias: Tensor | None = layer.bias
+    scaled = normal * layer.weight.view(shape)
+    return scaled if bias is None else scaled + bias.view(shape)
 
 
 class SynchronizedBatchNorm(nn.SyncBatchNorm):
@@ -77,28 +124,33 @@ class SynchronizedBatchNorm(nn.SyncBatchNorm):
     comm: Communicator
     counts: bool = True
     """Whether this worker's batch counts; if False, it adds zeros to the sums."""
+    share: Share | None = None
+    """See `batch_norm_over_workers`. A batch whose share is 0 in forward does not count either."""
 
-    def forward(self, input: torch.Tensor) -> torch.Tensor:
+    def forward(self, input: Tensor) -> Tensor:
         """Normalize (N, C, ...) by channel; collective in training."""
         if not self.training:
             return super().forward(input)
-        normal, mean, variance, count = _Normalize.apply(  # type: ignore[no-untyped-call]
-            input, self.eps, self.comm, self.counts
-        )
-        if self.running_mean is not None and self.running_var is not None:
-            assert self.num_batches_tracked is not None
-            self.num_batches_tracked.add_(1)
-            rate = self.momentum
-            if rate is None:
-                rate = 1.0 / float(self.num_batches_tracked)
-            unbiased = variance * count / (count - 1).clamp(min=1)
-            self.running_mean.lerp_(mean.to(self.running_mean), rate)
-            self.running_var.lerp_(unbiased.to(self.running_var), rate)
-        outputs: torch.Tensor = normal
-        if self.affine:
-            shape = [-1 if axis == 1 else 1 for axis in range(input.ndim)]
-            outputs = normal * self.weight.view(shape) + self.bias.view(shape)
-        return outputs
+        comm, share = self.comm, self.share
+        counts = self.counts and (share is None or share() != 0)
+
+        def allreduce(values: Tensor) -> Tensor:
+            total = comm.allreduce_scalars(values.flatten().tolist(), "synchronized batch norm")
+            return torch.tensor(total, device=values.device).view(values.shape)
+
+        return batch_norm_over_workers(self, input, allreduce, counts=counts, share=share)
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        """Pickle it as torch's own layer, because the workers cannot be saved with it."""
+        ours = ("comm", "counts", "share")
+        state = {name: value for name, value in self.__getstate__().items() if name not in ours}  # type: ignore[no-untyped-call]
+        return nn.SyncBatchNorm, (self.num_features,), state
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> SynchronizedBatchNorm:
+        """A copy, such as a teacher, is synchronized over the same workers."""
+        clone = memo[id(self)] = object.__new__(type(self))
+        clone.__setstate__(copy.deepcopy(self.__getstate__(), memo))  # type: ignore[no-untyped-call]
+        return clone
 
 
 def synchronize_batch_norm(module: nn.Module, comm: Communicator) -> None:

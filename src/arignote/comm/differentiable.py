@@ -1,0 +1,94 @@
+"""A sum over all workers that autograd can differentiate any number of times.
+
+Each worker calls backward on its own loss L_i, and its gradients are multiplied by a share w_i
+afterwards, when they are averaged. So the workers together differentiate sum_i w_i L_i. If a worker
+uses y = sum_j x_j, and g_i = dL_i/dy, the gradient that worker j must pass on to x_j is
+
+    sum_i w_i g_i / w_j
+
+That is again a sum over all workers, which gives the higher derivatives. A worker with w_j = 0 adds
+nothing, not even a NaN, and passes on zeros.
+
+The shares do not apply to a derivative that becomes part of the loss, such as a force or a gradient
+penalty: `torch.autograd.grad(outputs.sum(), inputs, create_graph=True)` means the plain sum of the
+outputs of all workers. There, every w_i that is not 0 is taken as 1.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+
+@dataclass(frozen=True)
+class SumOverWorkers:
+    """The sum of a tensor over all workers; collective in forward and in backward.
+
+    Args:
+        allreduce: returns the sum of a tensor over all workers as a new tensor, without autograd.
+        share: returns w_i of the running backward pass; only the ratios between workers matter.
+    """
+
+    allreduce: Callable[[Tensor], Tensor]
+    share: Callable[[], float]
+
+    def __call__(self, values: Tensor) -> Tensor:
+        total: Tensor = _Sum.apply(values, self)  # type: ignore[no-untyped-call]
+        return total
+
+    def backward(self, node: Any, gradient: Tensor, divisor: float = 1.0) -> Tensor:
+        """The formula above, divided by `divisor`; `node` is the running node of the graph."""
+        share = self.share()
+        if share and _becomes_part_of_the_loss(node):
+            share = 1.0
+        return _times(self(_times(gradient, share)), float(share != 0)) / (share * divisor or 1.0)
+
+
+class _Sum(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, values: Tensor, over: SumOverWorkers) -> Tensor:
+        ctx.over = over
+        return over.allreduce(values.detach())
+
+    @staticmethod
+    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, None]:
+        return ctx.over.backward(ctx, gradient), None
+
+
+def _times(values: Tensor, factor: float) -> Tensor:
+    """`values * factor`, where 0 times NaN is 0.
+
+    The zeros stay connected to the graph, because every worker must take part in its backward pass.
+    """
+    if factor == 0:
+        return values.masked_fill(values.new_ones((), dtype=torch.bool), 0)
+    return values if factor == 1 else values * factor
+
+
+def _becomes_part_of_the_loss(node: Any) -> bool:
+    """Whether this backward pass creates a graph, and reaches no parameter through `node`."""
+    # The private function is False exactly in `autograd.grad` and `backward(inputs=...)`.
+    if not torch.is_grad_enabled() or torch.autograd._is_checkpoint_valid():  # type: ignore[no-untyped-call]
+        return False
+    waiting, seen = [node], set()
+    while waiting:
+        for earlier, _ in waiting.pop().next_functions:
+            if earlier is None or earlier in seen:
+                continue
+            seen.add(earlier)
+            waiting.append(earlier)
+            if isinstance(getattr(earlier, "variable", None), nn.Parameter) and _is_wanted(earlier):
+                return False
+    return True
+
+
+def _is_wanted(leaf: Any) -> bool:
+    """Whether the running backward pass computes the gradient of the node of a leaf tensor."""
+    try:
+        return bool(torch._C._will_engine_execute_node(leaf))  # type: ignore[attr-defined]
+    except RuntimeError:
+        return True  # Torch refuses to answer for the inputs of `autograd.grad`, and only for them.
