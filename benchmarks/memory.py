@@ -14,6 +14,7 @@ from pathlib import Path
 from statistics import mean
 from tempfile import TemporaryDirectory
 
+import click
 import psutil
 
 from arignote.recorder.events import read_events
@@ -78,18 +79,20 @@ def of_run(out: Path, *options: str) -> float:
     )
 
 
+@click.command()
 def main() -> None:
     """Print the three results."""
     with TemporaryDirectory() as name:
         marks = [Path(name, str(number)) for number in range(WORKERS)]
         commands = [["-c", PLAIN, str(mark)] for mark in marks]
         plain = megabytes(commands, lambda: all(mark.exists() for mark in marks))
+        sys.stdout.write("| | MB | / plain PyTorch |\n|---|---|---|\n")
         for label, used in {
-            "plain PyTorch": plain,
-            "arignote, --restarts 0": of_run(Path(name, "without"), "--restarts=0"),
-            "arignote": of_run(Path(name, "with")),
+            "four processes of plain PyTorch": plain,
+            "`arignote train --restarts 0`": of_run(Path(name, "without"), "--restarts=0"),
+            "`arignote train`, with the copy for recovery": of_run(Path(name, "with")),
         }.items():
-            sys.stdout.write(f"{label:24}{used:8,.0f} MB{used / plain:8.2f}\n")
+            sys.stdout.write(f"| {label} | {used:,.0f} | {used / plain:.2f} |\n")
 
 
 if __name__ == "__main__":

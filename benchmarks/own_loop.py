@@ -10,6 +10,7 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
+import click
 import torch
 from torch import nn
 
@@ -61,16 +62,19 @@ def case(name: str, module: nn.Module, inputs: torch.Tensor) -> Case:
     return Case(name, step, peer=name != "attach", samples=len(inputs))
 
 
-def main() -> None:
-    """Measure four models."""
+@click.command()
+@click.option("--seconds", default=20.0, show_default=True, help="For each model.")
+@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+def main(seconds: float, as_json: bool) -> None:
+    """Time steps of four models with attach, with DDP, and without any exchange."""
     comm = process().groups.workers
     torch.manual_seed(comm.rank)
     images, layout = torch.randn(8, 3, 64, 64), torch.channels_last
     models: dict[str, tuple[nn.Module, torch.Tensor]] = {
         "MLP, 1.3 M parameters": (perceptron(512, 5), torch.randn(32, 512)),
         "MLP, 59 M parameters": (perceptron(2048, 14), torch.randn(16, 2048)),
-        "ResNet-18, 64 x 64": (residual(), images),
-        "the same, channels_last": (
+        "ResNet-18, 8 images of 64 x 64": (residual(), images),
+        "ResNet-18, channels_last": (
             residual().to(memory_format=layout),  # type: ignore[call-overload]
             images.to(memory_format=layout),
         ),
@@ -79,9 +83,9 @@ def main() -> None:
     with gloo_group(comm):
         for title, (module, inputs) in models.items():
             cases = [case(name, module, inputs) for name in WRAPPERS]
-            rows += measure(title, cases, comm, seconds=20)
+            rows += measure(title, cases, comm, seconds)
             del cases
-    arignote.print(report(rows, comm))
+    arignote.print(report(rows, comm, as_json=as_json))
 
 
 if __name__ == "__main__":

@@ -9,6 +9,7 @@ with a throughput of b bytes per second are saturated when p * 8n = tau * T * b.
 
 from __future__ import annotations
 
+import os
 import time
 
 import click
@@ -27,6 +28,9 @@ def main(rule: str, elements: int, seconds: float) -> None:
     replica = arignote.attach(module, optimizer, rule=rule)
     module.weight.grad = torch.zeros_like(module.weight)
     optimizer.step()
+    arignote.print("| the weights are | workers | GB/s in and out | a push_pull of worker 0 |")
+    arignote.print("|---|---|---|---|")
+    where = "on a server rank" if int(os.environ.get("ARIGNOTE_SERVERS", 0)) else "with worker 0"
     for count in range(1, replica.size + 1):
         arignote.barrier()
         steps, spent = 0, 0.0
@@ -37,9 +41,8 @@ def main(rule: str, elements: int, seconds: float) -> None:
             spent += replica.recorder.seconds["comm"] - before
             steps += 1
         rate = arignote.allreduce(8 * elements * steps / spent if steps else 0.0, "sum")
-        arignote.print(
-            f"{count} workers: {rate / 1e9:.2f} GB/s, {spent / max(steps, 1) * 1e3:.1f} ms each"
-        )
+        milliseconds = spent / max(steps, 1) * 1e3
+        arignote.print(f"| {where} | {count} | {rate / 1e9:.1f} | {milliseconds:.0f} ms |")
 
 
 if __name__ == "__main__":

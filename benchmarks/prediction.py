@@ -27,6 +27,8 @@ from statistics import mean, median, quantiles, stdev
 from tempfile import TemporaryDirectory
 from typing import Any
 
+import click
+
 from arignote.config.exchange_spec import ExchangeSpec
 from arignote.config.load import nest, resolve
 from arignote.config.model_source import find_model
@@ -138,6 +140,11 @@ EFFECTS = [
 STUDIES = {"grid": GRID, "race": GRID, "effects": EFFECTS}
 
 
+@click.group()
+def main() -> None:
+    """Compare `arignote predict` with runs on emulated hosts, and with Theano-MPI's tables."""
+
+
 @contextmanager
 def warm_hosts() -> Iterator[dict[str, str]]:
     """A fork server on each host, so that runs need not import torch."""
@@ -171,8 +178,11 @@ def step_seconds(arguments: list[str], steps: int, variables: dict[str, str]) ->
     )
 
 
+@main.command()
+@click.argument("study", type=click.Choice(list(STUDIES)))
+@click.argument("out", type=Path)
 def measure(study: str, out: Path) -> None:
-    """Append a pass of a study to `out`: a line for each measurement of costs, and for each run."""
+    """Append a pass of a study to OUT: a line for each measurement of costs, and for each run."""
     with warm_hosts() as variables, out.open("a", buffering=1) as file, TemporaryDirectory() as tmp:
         Path(tmp, "text").write_text(50 * TEXT.read_text())
         Path(tmp, "straggler.py").write_text(STRAGGLER)
@@ -286,6 +296,18 @@ def print_race(data: Measurements) -> None:
     sys.stdout.write(f"{markdown_table(table)}\n")
 
 
+@main.command("print")
+@click.argument("study", type=click.Choice(list(STUDIES)))
+@click.argument("source", type=Path)
+def print_study(study: str, source: Path) -> None:
+    """Print the table of a study from the measurements in SOURCE."""
+    if study == "race":
+        print_race(Measurements(source))
+    else:
+        print_errors(study, Measurements(source))
+
+
+@main.command("theano-mpi")
 def theano_mpi() -> None:
     """Predict the columns of 4 and 8 GPUs from those of 1 and 2."""
     table = [["README, model", "4 GPUs", "predicted", "8 GPUs", "predicted"]]
@@ -315,14 +337,4 @@ def summary(errors: list[float]) -> str:
 
 
 if __name__ == "__main__":
-    match sys.argv[1:]:
-        case ["measure", chosen, target] if chosen in STUDIES:
-            measure(chosen, Path(target))
-        case ["print", "race", source]:
-            print_race(Measurements(Path(source)))
-        case ["print", chosen, source] if chosen in STUDIES:
-            print_errors(chosen, Measurements(Path(source)))
-        case ["theano-mpi"]:
-            theano_mpi()
-        case _:
-            sys.exit(__doc__)
+    main()

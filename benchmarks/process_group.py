@@ -1,4 +1,4 @@
-"""The backend "arignote" of torch.distributed beside gloo, in turns.
+"""Compare the backend "arignote" of torch.distributed with gloo.
 
 arignote run -n 2 benchmarks/process_group.py [all_reduce] [ddp]
 """
@@ -11,6 +11,7 @@ from functools import partial
 from itertools import pairwise
 from typing import Any
 
+import click
 import torch
 import torch.distributed as dist
 from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook
@@ -25,7 +26,6 @@ REPEATS = 100
 """Allreduces of a small tensor in one measured run."""
 LAYERS = ([1024, 3200, 3200, 3200, 512], [2048, 5000, 5000, 4500, 512])
 """Widths of networks with 25 and 60 million parameters."""
-SECONDS = 12.0
 
 
 def step(model: Any, optimizer: torch.optim.Optimizer, batch: torch.Tensor) -> None:
@@ -46,7 +46,7 @@ def read_and_write(tensor: torch.Tensor) -> None:
     tensor.neg_()
 
 
-def all_reduce(groups: dict[str, Any]) -> list[Row]:
+def all_reduce(groups: dict[str, Any], seconds: float) -> list[Row]:
     """Sums of one tensor; the floor is to read and write it once, in place."""
     comm, found = process().groups.workers, []
     for elements in SMALL + LARGE:
@@ -59,11 +59,11 @@ def all_reduce(groups: dict[str, Any]) -> list[Row]:
         if elements in LARGE:
             cases.append(Case("read and write", partial(read_and_write, tensor)))
         title = f"{times} x {4 * elements} bytes" if times > 1 else f"{elements / 1e6:g} M elements"
-        found += measure(title, cases, comm, SECONDS)
+        found += measure(title, cases, comm, seconds)
     return found
 
 
-def ddp(groups: dict[str, Any]) -> list[Row]:
+def ddp(groups: dict[str, Any], seconds: float) -> list[Row]:
     """Steps of plain DistributedDataParallel; the floor is DDP with a hook that sends nothing."""
     comm, found = process().groups.workers, []
     for widths in LAYERS:
@@ -80,19 +80,30 @@ def ddp(groups: dict[str, Any]) -> list[Row]:
             run = partial(step, model, optimizer, torch.randn(16, widths[0]))
             cases.append(Case(name, run, peer=name == "gloo", samples=16))
         elements = sum(parameter.numel() for parameter in models["gloo"])
-        found += measure(f"DDP, {elements / 1e6:.0f} M parameters", cases, comm, SECONDS)
+        found += measure(f"DDP, {elements / 1e6:.0f} M parameters", cases, comm, seconds)
         if not all(map(torch.equal, models["gloo"], models["arignote"])):
             raise RuntimeError("the weights differ between the backends")
     return found
 
 
-if __name__ == "__main__":
+PARTS = {"all_reduce": all_reduce, "ddp": ddp}
+
+
+@click.command()
+@click.argument("parts", nargs=-1, type=click.Choice(list(PARTS)))
+@click.option("--seconds", default=12.0, show_default=True, help="For each size or model.")
+@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+def main(parts: tuple[str, ...], seconds: float, as_json: bool) -> None:
+    """Time allreduces and steps of DDP over both backends."""
     dist.init_process_group("arignote", "mpi://")
-    both = {"gloo": dist.new_group(backend="gloo"), "arignote": dist.group.WORLD}
-    parts = {"all_reduce": all_reduce, "ddp": ddp}
-    rows = [row for name in sys.argv[1:] or parts for row in parts[name](both)]
-    text = report(rows, process().groups.workers)
+    both = {"arignote": dist.group.WORLD, "gloo": dist.new_group(backend="gloo")}
+    rows = [row for name in parts or PARTS for row in PARTS[name](both, seconds)]
+    text = report(rows, process().groups.workers, as_json=as_json)
     if dist.get_rank() == 0:
         sys.stdout.write(f"{text}\n")
-    gc.collect()  # the reducers of DDP, before their groups
+    gc.collect()  # The reducers of DDP must be destroyed before their groups.
     dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main()

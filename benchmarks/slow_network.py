@@ -12,7 +12,6 @@ the link, as a check. Runs in OUT are reused, so take a new one after any change
 
 from __future__ import annotations
 
-import argparse
 import math
 import sys
 from dataclasses import dataclass, replace
@@ -22,6 +21,7 @@ from pathlib import Path
 from statistics import median, median_low
 from typing import Any
 
+import click
 import numpy as np
 from prediction import hosts, step_seconds, warm_hosts
 
@@ -46,6 +46,11 @@ METHODS = {
     "no exchange": ("--rule", "local-sgd:period=1000"),  # the floor for the time of a step
 }
 OURS = {"cifar10-alexnet": "powersgd", "cifar10-cnn": "int8"}
+HEADINGS = {
+    "steps": ("target", "learning rate", "best accuracy by seed", "steps by seed"),
+    "times": ("link", "steps of the repeats, ms", "to the target, s", "sooner than DDP"),
+    "whole": ("link", "seed", "steps", "accuracy", "seconds"),
+}
 SETTINGS = (
     *("schedule.name=constant", "schedule.milestones=[]", "schedule.scaling=none"),
     *("schedule.warmup=from-zero", "schedule.warmup_epochs=1", "train.augment=none"),
@@ -154,7 +159,7 @@ def print_times(ddp: Row, ours: Row, target: float, link: str) -> None:
         step = repeats[row.method]
         totals.append(median(step) * median((row if row is ours else ddp).steps_to(target)))
         each = ", ".join(f"{seconds * 1e3:.0f}" for seconds in sorted(step))
-        write_row(row, each, f"{totals[-1]:,.1f}", f"{totals[0] / totals[-1]:.1f} x")
+        write_row(row, link, each, f"{totals[-1]:,.1f}", f"{totals[0] / totals[-1]:.1f} x")
 
 
 def print_whole(ddp: Row, ours: Row, target: float, link: str) -> None:
@@ -169,7 +174,7 @@ def print_whole(ddp: Row, ours: Row, target: float, link: str) -> None:
             sys.exit(f"a run in {row.out / link} was interrupted: remove it")
         end = last["validation"]
         seconds = end["time"] - last["begin"]["time"]
-        write_row(row, seed, end["step"], f"{end['accuracy']:.1%}", f"{seconds:,.0f}")
+        write_row(row, link, seed, end["step"], f"{end['accuracy']:.1%}", f"{seconds:,.0f}")
 
 
 def write_row(row: Row, *cells: object) -> None:
@@ -178,25 +183,29 @@ def write_row(row: Row, *cells: object) -> None:
     sys.stdout.flush()
 
 
-def main() -> None:
-    """Train what is missing, and print a table."""
-    tables = {"steps": print_steps, "times": print_times, "whole": print_whole}
-    parser = argparse.ArgumentParser(usage=__doc__)
-    parser.add_argument("table", choices=tables)
-    parser.add_argument("data", type=Path)
-    parser.add_argument("out", type=Path)
-    parser.add_argument("link", nargs="?", default="")
-    parser.add_argument("--models", nargs="+", choices=RATES, default=RATES)
-    parser.add_argument("--workers", nargs="+", type=int, default=(2, 4))
-    given = parser.parse_args()
-    if (given.table == "steps") == bool(given.link):
-        parser.error("times and whole need the rate of the link, steps does not")
-    sys.stdout.write(f"{tables[given.table].__doc__}\n")
-    with warm_hosts() if given.link else one_fork_server() as variables:
-        for model, workers in product(given.models, given.workers):
-            ddp = Row(model, workers, "ddp", given.data, given.out, variables)
+TABLES = {"steps": print_steps, "times": print_times, "whole": print_whole}
+
+
+@click.command()
+@click.argument("table", type=click.Choice(list(TABLES)))
+@click.argument("data", type=Path)
+@click.argument("out", type=Path)
+@click.argument("link", default="")
+@click.option("--model", "models", type=click.Choice(list(RATES)), multiple=True)
+@click.option("--workers", "counts", type=int, multiple=True, default=(2, 4), show_default=True)
+def main(
+    table: str, data: Path, out: Path, link: str, models: tuple[str, ...], counts: tuple[int, ...]
+) -> None:
+    """Train what is missing in OUT on the prepared CIFAR-10 in DATA, and print a table."""
+    if (table == "steps") == bool(link):
+        raise click.UsageError("times and whole need the rate of the link, steps does not")
+    headings = ("model", "n", "method", *HEADINGS[table])
+    sys.stdout.write(f"| {' | '.join(headings)} |\n{'|---' * len(headings)}|\n")
+    with warm_hosts() if link else one_fork_server() as variables:
+        for model, workers in product(models or RATES, counts):
+            ddp = Row(model, workers, "ddp", data, out, variables)
             target = median(max(ddp.accuracies(ddp.rate, seed)) for seed in SEEDS)
-            tables[given.table](ddp, replace(ddp, method=OURS[model]), target, given.link)
+            TABLES[table](ddp, replace(ddp, method=OURS[model]), target, link)
 
 
 if __name__ == "__main__":

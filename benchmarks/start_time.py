@@ -1,18 +1,18 @@
 """Compare how long `arignote run` and torchrun take for a script with one training step.
 
-python benchmarks/start_time.py [WORKERS]
+python benchmarks/start_time.py [WORKERS] [--rounds N]
 """
 
 from __future__ import annotations
 
 import subprocess
 import sys
-from collections.abc import Callable
+import time
 from pathlib import Path
+from statistics import median
 from tempfile import TemporaryDirectory
 
-from arignote.bench.harness import Case, measure, report
-from arignote.comm.serial import SerialCommunicator
+import click
 
 SCRIPT = """\
 import os
@@ -37,32 +37,35 @@ if torchrun:
 """
 
 
-def starter(command: list[str]) -> Callable[[], None]:
-    """A function that runs `command` to its end."""
-
-    def start() -> None:
-        subprocess.run(command, check=True, capture_output=True)
-
-    return start
+def seconds_of(command: list[str]) -> float:
+    """Run `command` to its end, and return how long that took."""
+    begun = time.perf_counter()
+    subprocess.run(command, check=True, capture_output=True)
+    return time.perf_counter() - begun
 
 
-def main(workers: str = "2") -> None:
-    """Time both commands alternately."""
+@click.command()
+@click.argument("workers", default="2")
+@click.option("--rounds", type=click.IntRange(1), default=5, show_default=True)
+def main(workers: str, rounds: int) -> None:
+    """Time both commands alternately, after a round that fills the caches."""
     commands = {
-        "arignote": ("arignote", "run", "-n", workers),
+        "arignote run": ("arignote", "run", "-n", workers),
         "torchrun": ("torch.distributed.run", "--standalone", "--nproc-per-node", workers),
     }
+    times: dict[str, list[float]] = {name: [] for name in commands}
     with TemporaryDirectory() as folder:
         script = Path(folder, "script.py")
         script.write_text(SCRIPT)
-        cases = []
-        for name, command in commands.items():
-            line = [sys.executable, "-m", *command, str(script)]
-            cases.append(Case(name, starter(line), peer=name == "torchrun"))
-        comm = SerialCommunicator()
-        rows = measure(f"{workers} workers", cases, comm, seconds=60)
-        sys.stdout.write(report(rows, comm) + "\n")
+        for _ in range(1 + rounds):
+            for name, command in commands.items():
+                times[name].append(seconds_of([sys.executable, "-m", *command, str(script)]))
+    click.echo("| launcher | median | range | / torchrun |\n|---|---|---|---|")
+    for name, (_, *seconds) in times.items():
+        ratio = median(a / b for a, b in zip(seconds, times["torchrun"][1:], strict=True))
+        spread = f"{min(seconds):.2f} to {max(seconds):.2f} s"
+        click.echo(f"| `{name}` | {median(seconds):.2f} s | {spread} | {ratio:.2f} |")
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    main()

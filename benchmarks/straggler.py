@@ -1,8 +1,6 @@
 """Measure how much one slow worker slows down a rule.
 
-    for rule in bsp local-sgd easgd asgd adpsgd; do
-        arignote run -n 4 benchmarks/straggler.py $rule
-    done
+    arignote run -n 4 benchmarks/straggler.py bsp local-sgd easgd asgd adpsgd
 
 Computation is emulated by sleeping, since workers may share cores; the rule and its exchange are
 real. If the last of 4 workers is half as fast and all wait for each other in every step, they reach
@@ -12,6 +10,7 @@ at most 57 % of their combined speed.
 from __future__ import annotations
 
 import time
+from typing import Any
 
 import click
 import torch
@@ -21,14 +20,25 @@ from arignote.config.rule_spec import RuleSpec
 
 
 @click.command(help=__doc__.partition("\n")[0] if __doc__ else None)
-@click.argument("rule")
+@click.argument("rules", nargs=-1, required=True)
 @click.option(
     "--slow", default=2.0, show_default=True, help="How many times slower the last worker is."
 )
 @click.option("--step-seconds", default=0.02, show_default=True, help="A step of the others.")
 @click.option("--elements", default=100_000, show_default=True, help="Parameters of the model.")
-@click.option("--seconds", default=8.0, show_default=True)
-def main(rule: str, slow: float, step_seconds: float, elements: int, seconds: float) -> None:
+@click.option("--seconds", default=8.0, show_default=True, help="For each rule.")
+def main(rules: tuple[str, ...], **options: Any) -> None:
+    arignote.print("| rule | steps/s of all workers | share of their combined speed |")
+    arignote.print("|---|---|---|")
+    for rule in rules:
+        total, alone = measure(rule, **options)
+        arignote.print(f"| `{rule}` | {total:.1f} | {100 * total / alone:.0f} % |")
+
+
+def measure(
+    rule: str, slow: float, step_seconds: float, elements: int, seconds: float
+) -> tuple[float, float]:
+    """Return the steps per second of all workers, and how many their sleeping alone would allow."""
     module = torch.nn.Linear(elements, 1, bias=False)
     optimizer = torch.optim.SGD(module.parameters(), lr=1e-4)
     replica = arignote.attach(module, optimizer, rule=rule)
@@ -54,8 +64,8 @@ def main(rule: str, slow: float, step_seconds: float, elements: int, seconds: fl
         for _ in range(steps):
             step(pace)
     speed = steps / (time.perf_counter() - begun)
-    total, alone = arignote.allreduce(speed, "sum"), arignote.allreduce(1 / pace, "sum")
-    arignote.print(f"{rule:24} {total:7.1f} steps/s, {total / alone:4.0%} of {alone:.1f}")
+    replica.detach()
+    return arignote.allreduce(speed, "sum"), arignote.allreduce(1 / pace, "sum")
 
 
 if __name__ == "__main__":
