@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import doctest
+import json
 import re
 import shlex
 import shutil
@@ -9,11 +11,14 @@ import subprocess
 import sys
 import tarfile
 import zipfile
+from collections.abc import Iterator
+from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
 import click
+import numpy as np
 import pytest
 from PIL import Image
 
@@ -21,10 +26,14 @@ from arignote import __all__ as public_names
 from arignote import __version__
 from arignote.cli import arignote
 from arignote.cli.bench import bench
+from arignote.cli.train import settings_of
+from arignote.launch.train import check
 
 ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text()
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
+BENCHMARK_PAGES = sorted((ROOT / "docs/benchmarks").glob("*.md"))
+ALL_PAGES = [*PAGES, *BENCHMARK_PAGES, ROOT / "ARCHITECTURE.md", ROOT / "CONTRIBUTING.md"]
 EXAMPLE = "examples/plain_loop.py"
 
 
@@ -51,7 +60,7 @@ def test_readme(cli: Any) -> None:
     (cli.folder / "examples").symlink_to(ROOT / "examples")
     printed = run_page(cli, ROOT / "README.md")
     assert (cli.folder / "runs/mine/report.html").exists()
-    # Three changed lines, as the README says.
+    # Three added lines, as the README says.
     assert (ROOT / EXAMPLE).read_text().count("(arignote)") - 1 == 3
     match = re.search(r"n = 2: accuracy (\S+),", printed[f"$ arignote run -n 2 {EXAMPLE}"])
     assert match
@@ -182,18 +191,200 @@ def test_commands_for_one_machine(cli: Any) -> None:
             cli(*shlex.split(line), *briefly, timeout=300)
 
 
+def command_lines(page: Path) -> Iterator[str]:
+    """The lines in the shell blocks of a page, without comments."""
+    for language, code in re.findall(r"^```(\w*)\n(.*?)^```", page.read_text(), re.M | re.S):
+        if language in ("", "bash", "console"):
+            yield from (line.partition("#")[0] for line in code.replace("\\\n", " ").splitlines())
+
+
+def parsed(words: list[str]) -> click.Context:
+    """Parse the words that follow `arignote`."""
+    command, words = arignote, [*words]
+    while isinstance(command, click.Group):
+        command = command.commands[words.pop(0)]
+    return command.make_context("arignote", words)
+
+
 def test_commands_in_the_pages_parse(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Many of them need a cluster, or run for long."""
     (tmp_path / "photos").mkdir()
     monkeypatch.chdir(tmp_path)
     for page in PAGES:
-        for language, code in re.findall(r"^```(\w*)\n(.*?)^```", page.read_text(), re.M | re.S):
-            lines = code.replace("\\\n", " ") if language in ("", "bash", "console") else ""
-            for line in re.findall(r"^[^#\n]*?\barignote ([^#|>&\n]*)", lines, re.M):
-                command, words = arignote, shlex.split(line)
-                while isinstance(command, click.Group):
-                    command = command.commands[words.pop(0)]
-                command.make_context("arignote", words)
+        for line in command_lines(page):
+            if found := re.search(r"\barignote ([^|>&]*)", line):
+                parsed(shlex.split(found[1]))
+
+
+@pytest.fixture
+def refresh(monkeypatch: pytest.MonkeyPatch) -> Any:
+    """benchmarks/refresh.py; the other scripts of that folder can be imported too."""
+    monkeypatch.syspath_prepend(ROOT / "benchmarks")
+    return import_module("refresh")
+
+
+class WouldStartError(Exception):
+    """A command has passed all its checks, and would now start processes."""
+
+
+def would_start(*_: Any, **__: Any) -> None:
+    raise WouldStartError
+
+
+def check_script(words: list[str], tables: Any) -> None:
+    """Check the arguments of a script in benchmarks/, which is the first word."""
+    assert (ROOT / words[0]).exists()
+    script, arguments = import_module(Path(words[0]).stem), words[1:]
+    if script.__name__ == "refresh":
+        assert set(arguments) <= tables.keys()
+    else:
+        command = script.main
+        if isinstance(command, click.Group):
+            command = command.commands[arguments.pop(0)]
+        command.make_context(words[0], arguments)
+
+
+def test_commands_in_the_benchmark_pages_pass_their_checks(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, refresh: Any
+) -> None:
+    """They take minutes to hours, so they are stopped where they would start a process."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("arignote.launch.script.prepare_bench", would_start)
+    monkeypatch.setattr("arignote.launch.placement.WORKER_GIB", 1e-6)  # One run has 64 workers.
+    Path("tinyshakespeare.txt").write_text("To be, or not to be. " * 500)
+    Path("arrays").mkdir()
+    for split in ("train", "test"):
+        Path(f"cifar10/{split}/cat").mkdir(parents=True)
+        Image.new("RGB", (32, 32)).save(f"cifar10/{split}/cat/0.jpg")
+        np.save(f"arrays/x_{split}.npy", np.zeros((8, 32, 32, 3), np.uint8))
+        np.save(f"arrays/y_{split}.npy", np.arange(8) % 2)
+    tables, lines = refresh.find_tables(), [x for p in BENCHMARK_PAGES for x in command_lines(p)]
+    assert len(lines) > len(tables) > 10
+    for words in map(shlex.split, lines):
+        assert words[0] == "$"
+        assert not words[1].startswith("scripts/") or (ROOT / words[1]).exists()
+        scripts = [n for n, word in enumerate(words) if re.fullmatch(r"benchmarks/\w+\.py", word)]
+        if scripts:
+            check_script(words[scripts[0] :], tables)
+            if "arignote" not in words:
+                continue
+        words = words[words.index("arignote") + 1 :]
+        context = parsed(words)
+        if words[0] == "chaos":
+            context = parsed(["train", *context.params["arguments"]])
+        if words[0] in ("train", "chaos"):
+            check(settings_of(context.params, None))
+        elif words[:2] in (["bench", "exchange"], ["bench", "step"]):
+            with context, pytest.raises(WouldStartError):
+                context.command.invoke(context)
+
+
+def test_refresh_finds_every_marked_table(refresh: Any) -> None:
+    text = "".join(page.read_text() for page in BENCHMARK_PAGES)
+    names = re.findall(r"<!-- (?:measured|calculated): ([\w-]+)", text)
+    assert names == list(refresh.find_tables())
+    assert all("|" in table.block["result"] for table in refresh.find_tables().values())
+
+
+def test_refresh_rewrites_only_its_table(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, refresh: Any
+) -> None:
+    rows = [
+        {"group": "small", "name": name, "median_seconds": seconds, "ratios": {"ddp": ratio}}
+        for name, seconds, ratio in (("ours", 0.00125, 0.5), ("ddp", 2.5, 1.0))
+    ]
+    (tmp_path / "times").write_text(f"print({json.dumps({'rows': rows})!r})")
+    command = f"$ python {tmp_path}/times  # mlp"
+    first = f"Text.\n\n<!-- measured: a against ddp -->\n```console\n{command}\n```\n"
+    second = "<!-- end -->\n<!-- calculated: b -->\n```console\n$ false\n```\nkept\n<!-- end -->\n"
+    page = tmp_path / "page.md"
+    page.write_text(f"{first}old\n{second}")
+    monkeypatch.setattr(refresh, "machine", lambda: "A machine.")
+    refresh.refresh("a", tmp_path)
+    with pytest.raises(SystemExit, match="its page is unchanged"):
+        refresh.refresh("b", tmp_path)
+    new = page.read_text().removeprefix(first).removesuffix(second).strip().splitlines()
+    assert new[0].split() == ["|", "|", "ours", "|", "ddp", "|"]
+    assert new[2] == "| mlp, small | 1.25 ms (0.50) | 2.5 s |"
+    assert new[-1] == "A machine."
+
+
+SHORTENED = {
+    "exchange": "--elements=1000 --seconds=0.1",
+    "straggler": "--seconds=0.2",
+    "parameter-server": "--elements=1000 --seconds=0.1",
+    "loader": "--images=8 --batch-size=2 --size=32 --seconds=0.1",
+    "start": "--rounds=1",
+}
+"""Tables that a few more arguments make quick."""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", SHORTENED)
+def test_a_table_can_be_measured(cli: Any, name: str, refresh: Any) -> None:
+    for folder in ("benchmarks", "docs/benchmarks"):
+        shutil.copytree(ROOT / folder, cli.folder / folder)
+    table = refresh.find_tables(cli.folder / "docs/benchmarks")[name]
+    command = f"$ {shlex.join(table.commands[-1][0])} {SHORTENED[name]}\n"
+    block = table.block[0].replace(table.block["commands"], command)
+    table.page.write_text(block.replace(table.block["result"], ""))
+    script = [sys.executable, "benchmarks/refresh.py", name]
+    subprocess.run(script, cwd=cli.folder, env=cli.environment, check=True)
+    assert re.search(r"^\|.*\d.*\|\n\n", table.page.read_text(), re.M)
+    assert f"Arignote {__version__} measured this" in table.page.read_text()
+
+
+@pytest.mark.slow
+def test_calculated_tables_are_fresh(refresh: Any) -> None:
+    for name, table in refresh.find_tables().items():
+        if table.block["kind"] == "calculated":
+            fresh = refresh.result_of(table) == table.block["result"].strip()
+            assert fresh, f"run python benchmarks/refresh.py {name}"
+
+
+def test_doctests() -> None:
+    source = ROOT / "src"
+    files = [file for file in source.rglob("*.py") if ">>> " in file.read_text()]
+    assert files
+    for file in files:
+        name = ".".join(file.relative_to(source).with_suffix("").parts).removesuffix(".__init__")
+        failed, attempted = doctest.testmod(import_module(name))
+        assert attempted, name
+        assert not failed, name
+
+
+DATE = r"\b20\d\d-\d\d-\d\d\b"
+HASH = r"(?<![\w.-])(?=[0-9a-f]*[a-f])(?=[0-9a-f]*\d)[0-9a-f]{7,40}(?![\w-])"
+DIARY = (
+    r"(?i)\b(earlier\s+rounds?|not\s+reached:|(the\s+)?goal(:|\s+(is|was))|at\s+commit"
+    r"|the\s+version\s+that\s+was\s+measured|ha(s|ve)\s+gone\s+since|issue\s+#?\d+)"
+)
+
+
+def test_the_documents_are_no_diary() -> None:
+    """They describe the product as it is; git has the history."""
+    files = [*(ROOT / "docs").rglob("*"), *(ROOT / "benchmarks").rglob("*"), *ALL_PAGES]
+    for file in files:
+        assert not re.search(DATE, file.name), file
+        if file.suffix in (".md", ".py", ".txt", ".json", ".jsonl"):
+            # That page names the commit that wrote each stored format.
+            patterns = (DATE, DIARY) if file == ROOT / "docs/formats.md" else (DATE, DIARY, HASH)
+            found = [match[0] for p in patterns for match in re.finditer(p, file.read_text())]
+            assert found == [], file
+
+
+def test_nothing_advises_an_extra_from_the_package_index() -> None:
+    """Arignote is not there, so `pip install` would fail, or install somebody else's package."""
+    for file in (*ALL_PAGES, *(ROOT / "src").rglob("*.py")):
+        assert not re.search(r"pip install \W*arignote\b", file.read_text()), file
+
+
+def test_the_readme_and_the_site_list_every_page() -> None:
+    site, index = (ROOT / "zensical.toml").read_text(), ROOT / "docs/benchmarks/README.md"
+    for page in (*PAGES[1:], *BENCHMARK_PAGES):
+        path = page.relative_to(ROOT)
+        assert f'"{path}"' in site
+        assert f"({path})" in README or f"({page.name})" in index.read_text(), path
 
 
 def test_the_site_has_every_public_name() -> None:
@@ -202,7 +393,7 @@ def test_the_site_has_every_public_name() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(find_spec("zensical") is None, reason="needs arignote[docs]: make docs")
+@pytest.mark.skipif(find_spec("zensical") is None, reason="needs zensical: make docs")
 def test_site() -> None:
     """It builds without a broken link or anchor, and loads nothing from other servers."""
     subprocess.run(["make", "docs"], cwd=ROOT, check=True)
@@ -234,11 +425,18 @@ def test_every_option_that_the_readme_names_exists() -> None:
     assert named - known == set()
 
 
+def anchors(page: Path) -> set[str]:
+    headings = re.findall(r"^#+ (.*)", page.read_text(), re.M)
+    return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
 def test_files_that_the_documents_name_exist() -> None:
-    for page in (*PAGES, ROOT / "ARCHITECTURE.md", ROOT / "CONTRIBUTING.md"):
+    for page in ALL_PAGES:
         text = page.read_text()
-        for target in re.findall(r"\]\((?!https?:)([^)#]+)(?:#[\w-]+)?\)", text):
-            assert (page.parent / target).exists(), f"{page.name} links to {target}"
+        for target, anchor in re.findall(r"\]\((?!https?:)([^)#]*)(?:#([\w-]+))?\)", text):
+            file = page.parent / target if target else page
+            assert file.exists(), f"{page.name} links to {target}"
+            assert not anchor or anchor in anchors(file), f"{page.name} links to {target}#{anchor}"
         for path in re.findall(r"`((?:[a-z_]+/)+[a-z_]+\.py)`", text):
             candidates = [ROOT / path, ROOT / "src/arignote" / path]
             assert any(candidate.exists() for candidate in candidates), f"{page.name}: {path}"
