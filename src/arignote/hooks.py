@@ -50,7 +50,7 @@ class CodecState:
         ExchangeSpec(self._name).check()
         group: Any = process_group or dist.group.WORLD
         # MPI would wait forever for a worker that does not create the communicator.
-        group.barrier(call=("CodecState", codec)).wait()
+        group.agree("CodecState", codec)
         ranks = dist.get_process_group_ranks(process_group)
         self._comm = GroupCommunicator(ranks, 0, timeout_seconds)
         self._comm.timeout_name = "the timeout_seconds of CodecState"

@@ -5,23 +5,35 @@ All calls are nonblocking and polled, so each has a deadline and can raise an er
 
 from __future__ import annotations
 
+import ctypes
+import itertools
 import os
-from collections.abc import Mapping, Sequence
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 import torch
 
-from arignote.comm.base import Peer
+from arignote.comm.base import Peer, Request
+from arignote.comm.mailbox import Mailbox, Message, buffers
 from arignote.comm.mpi import MPICommunicator
-from arignote.errors import UserError
+from arignote.errors import LostWorkerError
 
 _TAG = 0
 _YIELDS = 100
 """Short waits give the core away at once: about 100 µs if nobody needs it."""
-_LARGEST_MESSAGE = 1 << 30
-"""Bytes in one MPI message; MPI counts with 32 bits."""
+
+_numbers = itertools.count()
+_closed: list[GroupCommunicator] = []
+"""Communicators that this worker no longer uses, but whose MPI communicators still exist."""
+_abandoned: list[object] = []
+"""Operations that did not finish. MPI may use their memory until it is finalized."""
+# MPI is finalized after Python has cleared its modules, so this list must outlive them.
+ctypes.pythonapi.Py_IncRef(ctypes.py_object(_abandoned))
 
 
 class GroupCommunicator(MPICommunicator):
@@ -30,25 +42,57 @@ class GroupCommunicator(MPICommunicator):
     Args:
         ranks: the members, by their rank in the run.
         tag: the same number on all members; groups that are created at the same time differ in it.
+
+    Attributes:
+        mailbox: carries messages between two members, apart from all collectives.
     """
+
+    _disturbed = False
+    """Whether this worker may have sent something that nobody will receive."""
+    aborted = False
+    """Whether all waits should fail at once."""
 
     def __init__(self, ranks: Sequence[int], tag: int, timeout_seconds: float) -> None:
         from mpi4py import MPI
 
         everyone = MPI.COMM_WORLD.Get_group()
-        comm = MPI.COMM_WORLD.Create_group(everyone.Incl(list(ranks)), tag)
+        members = everyone.Incl(list(ranks))
+        comm = MPI.COMM_WORLD.Create_group(members, tag)
+        members.Free()
+        everyone.Free()
+        # The error of a start that times out names the members, before their hosts are known.
+        self.peers = tuple(Peer(rank, "unknown", 0) for rank in ranks)
         super().__init__(comm, timeout_seconds)
         self.peers = tuple(
             Peer(rank, peer.host, peer.pid) for rank, peer in zip(ranks, self.peers, strict=True)
         )
+        self.mailbox = Mailbox(comm, self.peers)
+        self._name = self._free_closed()
         self.timeout_name = "the timeout of init_process_group"
-        self._messages = comm
-        """For `send_message` and `receive_message`, apart from all collectives."""
-        self._kept: list[Any] = []
-        """Operations that timed out: MPI may still use their memory."""
+
+    def _free_closed(self) -> str:
+        """Free the communicators that all their members have closed with no message under way.
+
+        MPI gives the identity of a freed communicator to a later one, which would then receive
+        what is left of an operation that timed out. Only its sender knows of that, and closing
+        must not wait for others. So the members compare notes when they create the next group.
+
+        Returns:
+            A name of this communicator, the same on all members.
+        """
+        mine = {one._name: one for one in _closed if not one._disturbed and not one.mailbox.pending}
+        note = [next(_numbers), {name: one.mailbox.balance for name, one in mine.items()}]
+        notes = self.allgather_object(note, "the creation of a group")
+        for name, closed in mine.items():
+            balances = [theirs[name] for _, theirs in notes if name in theirs]
+            if len(balances) == closed.size and not sum(balances):
+                _closed.remove(closed)
+                closed.mailbox.comm.Free()
+                MPICommunicator.close(closed)
+        return f"{self.peers[0].rank}.{notes[0][0]}"
 
     def gather_bytes(self, own: bytes, what: str) -> bytes:
-        """All workers' `own`, of the same length, in the order of ranks."""
+        """Gather `own`, which has the same length on all workers, in the order of ranks."""
         everything = bytearray(len(own) * self.size)
         request = self._comm.Iallgather(own, everything)
         for _ in range(_YIELDS):
@@ -56,114 +100,126 @@ class GroupCommunicator(MPICommunicator):
                 return bytes(everything)
             # The worker that is missing may need this core.
             os.sched_yield()
-        self._complete(request, what, everything)
+        self._complete(request, what, (own, everything))
         return bytes(everything)
 
     def gather_rows(self, row: npt.NDArray[Any], what: str) -> npt.NDArray[Any]:
-        """All workers' `row`, shape (size, *row.shape)."""
+        """Gather all workers' `row` in an array of shape (size, *row.shape)."""
         rows = np.empty((self.size, *row.shape), row.dtype)
         self._complete(self._comm.Iallgather(row, rows), what, (row, rows))
         return rows
 
+    def gather_vectors(self, vector: torch.Tensor, what: str) -> torch.Tensor:
+        """Gather all workers' short `vector` as the rows of a matrix."""
+        rows = vector.new_empty(self.size, len(vector))
+        (own,), (everything,) = buffers(self._mpi, vector), buffers(self._mpi, rows)
+        self._complete(self._comm.Iallgather(own, everything), what, (vector, rows))
+        return rows
+
     def broadcast_from(self, root: int, data: torch.Tensor, what: str) -> None:
-        """Replace `data` (bytes) by that of `root`."""
-        for part in torch.split(data, _LARGEST_MESSAGE):
-            self._complete(self._comm.Ibcast(part.numpy(), root), what, part)
+        """Replace `data`, a contiguous CPU tensor, by that of `root`."""
+        for part in buffers(self._mpi, data):
+            self._complete(self._comm.Ibcast(part, root), what, data)
 
     def _complete(self, request: Any, what: str, memory: object) -> None:
-        if not self._poll(request.Test, what):
-            self._kept.append((request, memory))
-            self._name_missing(what)
+        try:
+            if not self._poll(request.Test, what):
+                self._name_missing(what)
+        except BaseException:
+            self.abandon((request, memory))
+            raise
+
+    def send(self, buffer: torch.Tensor, to: int, tag: int) -> Request:
+        return self._transfer(self._comm.Isend, buffer, to, tag)
+
+    def receive(self, buffer: torch.Tensor, source: int, tag: int) -> Request:
+        return self._transfer(self._comm.Irecv, buffer, source, tag)
+
+    def _transfer(self, start: Any, data: torch.Tensor, peer: int, tag: int) -> Request:
+        requests = [start(part, peer, tag) for part in buffers(self._mpi, data)]
+        if len(requests) == 1:
+            return _Transfer(peer, requests[0].Test, data)
+        return _Transfer(peer, lambda: self._mpi.Request.Testall(requests), data)
+
+    def wait(self, requests: Sequence[Request], what: str) -> None:
+        try:
+            super().wait(requests, what)
+        except BaseException:
+            self.abandon(requests)
+            raise
 
     def exchange(
         self, sends: Mapping[int, torch.Tensor], receives: Mapping[int, torch.Tensor], what: str
     ) -> None:
-        """Send and receive bytes, by the other's rank; both sides know all sizes."""
-        requests = [
-            self.receive(part, source, _TAG)
-            for source, data in receives.items()
-            for part in torch.split(data, _LARGEST_MESSAGE)
-        ]
-        requests += [
-            self.send(part, to, _TAG)
-            for to, data in sends.items()
-            for part in torch.split(data, _LARGEST_MESSAGE)
-        ]
+        """Send and receive contiguous CPU tensors, by the other's rank; both know all sizes."""
+        requests = [self.receive(data, source, _TAG) for source, data in receives.items()]
+        requests += [self.send(data, to, _TAG) for to, data in sends.items()]
+        self.wait(requests, what)
+
+    def wait_at_most(
+        self, seconds: float, done: Callable[[], bool], what: str, peers: Sequence[int] = ()
+    ) -> bool:
+        """Poll `done` for `seconds` instead of `timeout_seconds`; return whether it became true."""
+        deadline = time.monotonic() + seconds
+        while not self._poll(lambda: done() or time.monotonic() > deadline, what, peers):
+            pass
+        return done()
+
+    def wait_for_message(self, message: Message, what: str, seconds: float) -> None:
+        """Wait until a message of the mailbox is complete.
+
+        Raises:
+            LostWorkerError: it took longer than `seconds`. It may still be waited for again.
+            UserError: it does not have the size of its tensor.
+        """
+        peers = [] if message.peer is None else [message.peer]
+        message.awaited = True
         try:
-            self.wait(requests, what)
-        except BaseException:
-            self._kept.append(requests)
-            raise
+            done = message.done() or self.wait_at_most(seconds, message.done, what, peers)
+        finally:
+            message.awaited = False
+        if not done:
+            raise LostWorkerError(
+                f"{what} timed out after {seconds:g} s: check that the other worker makes the "
+                f"matching call, or raise the timeout of wait or {self.timeout_name}"
+            )
+        if message.error is not None:
+            raise message.error
 
-    def send_message(self, data: torch.Tensor, to: int, tag: int) -> Message:
-        """Start to send bytes to one worker."""
-        return Message(self, self._messages.Isend(data.numpy(), to, tag), data, to)
+    def _here(self, what: str) -> dict[int, str]:
+        # A worker that is not waiting does not receive the query.
+        self._disturbed = True
+        return super()._here(what)
 
-    def receive_message(self, data: torch.Tensor, source: int | None, tag: int) -> Message:
-        """Start to receive exactly `data.numel()` bytes; None: from any worker."""
-        start = self._mpi.ANY_SOURCE if source is None else source
-        return Message(self, self._messages.Irecv(data.numpy(), start, tag), data, source, True)
+    def still_waiting(self, what: str, begun: float, peers: Sequence[int] = ()) -> None:
+        if self.aborted:
+            raise LostWorkerError(f"{what} did not finish: the process group was aborted")
+        super().still_waiting(what, begun, peers)
+
+    def abandon(self, operations: object) -> None:
+        """Keep the memory of operations that nobody waits for anymore."""
+        self._disturbed = True
+        _abandoned.append(operations)
+
+    def stop_threads(self) -> None:
+        """End the threads of this communicator, which can still be used afterward."""
+        # The garbage collector may call this in one of them, which cannot join itself.
+        for stop in (self.mailbox.stop, self._watchdog.close):
+            with suppress(RuntimeError):
+                stop()
+        if unfinished := [one for one in self.mailbox.pending.copy() if not one.done()]:
+            self.abandon(unfinished)
 
     def close(self) -> None:
-        self._messages.Free()
-        super().close()
+        """Give up the communicator, without waiting for the other members."""
+        self.stop_threads()
+        _closed.append(self)
 
 
-class Message:
-    """A message that is being sent or received.
+@dataclass(eq=False, slots=True)
+class _Transfer:
+    """A pending send or receive, with the tensor whose memory it uses."""
 
-    Attributes:
-        peer: the other's rank; None until it is known.
-    """
-
-    def __init__(
-        self,
-        comm: GroupCommunicator,
-        request: Any,
-        data: torch.Tensor,
-        peer: int | None,
-        received: bool = False,
-    ) -> None:
-        self.peer = peer
-        self._comm, self._request, self._data = comm, request, data
-        self._received = received
-        self._done = False
-
-    def done(self) -> bool:
-        """Whether it is complete.
-
-        Raises:
-            UserError: the message does not have the size of its buffer.
-        """
-        if self._done:
-            return True
-        mpi, expected = self._comm._mpi, self._data.numel()
-        status = mpi.Status()
-        try:
-            if not self._request.Test(status):
-                return False
-            size = status.Get_count(mpi.BYTE) if self._received else expected
-        except mpi.Exception as error:
-            if error.Get_error_class() != mpi.ERR_TRUNCATE:
-                raise
-            size = None
-        self._done = True
-        if size != expected:
-            raise UserError(
-                f"recv: {self._comm.peers[status.Get_source()]} sent "
-                f"{'more' if size is None else size} bytes, but the tensor here has {expected}: "
-                "both need the same shape and dtype"
-            )
-        if self._received:
-            self.peer = status.Get_source()
-        return True
-
-    def wait(self, what: str) -> None:
-        """Wait until it is complete.
-
-        Raises:
-            LostWorkerError: it took longer than the communicator's `timeout_seconds`.
-        """
-        if not self._comm._poll(self.done, what, [] if self.peer is None else [self.peer]):
-            self._comm._kept.append(self)
-            self._comm._name_missing(what)
+    peer: int
+    done: Callable[[], bool]
+    data: torch.Tensor

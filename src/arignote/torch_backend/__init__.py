@@ -22,8 +22,13 @@ def register() -> None:
 
 
 def _create(options: Any, backend_options: Any) -> Any:
+    import torch
+
     from arignote.torch_backend.start import create
 
+    if not torch.cuda.is_available():
+        # Torch would move sharded tensors to the GPU of any backend but gloo that names one.
+        torch.distributed.Backend.backend_capability["arignote"] = ["cpu"]
     return create(options, backend_options)
 
 

@@ -1,451 +1,283 @@
-"""A process group of torch.distributed over MPI.
+"""A process group of torch.distributed over MPI: the methods that torch calls.
 
-Each collective starts by comparing a checksum of its arguments, which also shows who is missing.
-Then the members exchange bytes; `reduction.py` has the sums, and `work.py` what torch waits for.
+Each collective checks its arguments (`checks.py`), and gives a job (`collectives.py`) to the
+group's queue (`work.py`). `dispatch.py` adds the other forms in which torch accepts the call.
 """
 
 from __future__ import annotations
 
-import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-import numpy as np
-import torch
-import torch.distributed as dist
 from torch import Tensor
 
-from arignote.comm.base import Peer
 from arignote.comm.group import GroupCommunicator
 from arignote.errors import UserError
-from arignote.torch_backend.reduction import (
-    AVG,
-    OPERATIONS,
-    SMALL_BYTES,
-    SUM,
-    SharedReduction,
-    combine,
-)
-from arignote.torch_backend.work import Completed, Transfer, WorkQueue
-
-if TYPE_CHECKING:
-    # Torch's stubs have overloads that only its C++ class offers.
-    class _ProcessGroup:
-        def __init__(self, rank: int, size: int) -> None: ...
-else:
-    _ProcessGroup = dist.ProcessGroup
+from arignote.torch_backend import checks
+from arignote.torch_backend.collectives import flat, put
+from arignote.torch_backend.dispatch import c10d, collective
+from arignote.torch_backend.members import Members
+from arignote.torch_backend.modes import below_autograd
+from arignote.torch_backend.reduction import combine
+from arignote.torch_backend.work import Completed, Transfer
 
 
-class Group(_ProcessGroup):
-    """The members of a process group.
+class Group(Members):
+    """The collectives of a process group, and messages between two of its members."""
 
-    Args:
-        comm: connects them; None if there is only one.
-        name: torch's name of the group.
-        peer: the only member.
-    """
+    def _run(self, job: Callable[[], None], result: Sequence[Tensor], opts: Any) -> Completed:
+        self._started += 1
+        return self._queue.run(job, result, opts)
 
-    def __init__(self, comm: GroupCommunicator | None, name: str, peer: Peer | None = None) -> None:
-        self._comm = comm
-        self._peers = (peer,) if comm is None else comm.peers
-        self._rank = comm.rank if comm else 0
-        self._size = len(self._peers)
-        super().__init__(self._rank, self._size)
-        self._name = name
-        self._queue = WorkQueue(comm)
-        self._checksums: dict[Any, bytes] = {}
-        self._shared: SharedReduction | None = None
-        if comm is not None and len({peer.host for peer in comm.peers}) == 1:
-            self._shared = SharedReduction(comm)
+    def agree(self, *call: Any) -> None:
+        """Wait for all members, whose `call` must be the same."""
+        self._run(partial(self._collectives.match, *call), [], None).wait()
 
-    # Called by torch
+    @collective("barrier", c10d.BarrierOptions)
+    def barrier(self, opts: Any) -> Completed:
+        """Wait for all members."""
+        return self._run(partial(self._collectives.match, "barrier"), [], opts)
 
-    def getBackendName(self) -> str:  # noqa: N802
-        return "arignote"
+    @collective("allreduce_", c10d.AllreduceOptions)
+    def allreduce(self, tensors: Any, opts: Any) -> Completed:
+        """Reduce all tensors of all members, and replace each by the result."""
+        checks.alike("all_reduce", tensors)
+        operation, (first, *others) = checks.operation(opts, tensors), tensors
+        if others or not first.is_sparse:
+            checks.dense("all_reduce", first)
 
-    def getGroupName(self) -> str:  # noqa: N802
-        return self._name
+        def job() -> None:
+            if others:
+                combine(tensors, operation, first)
+            self._collectives.all_reduce(first, operation)
+            for other in others:
+                other.copy_(first)
 
-    def setGroupName(self, name: str) -> None:  # noqa: N802
-        self._name = name
+        return self._run(job, tensors, opts)
 
-    def shutdown(self) -> None:
-        """Free the communicator, after the last operation."""
-        self._queue.close()
-        if self._comm is not None:
-            self._comm.close()
-            self._comm = None
-
-    abort = shutdown
-
-    # The parts of collectives
-
-    def _match(self, *call: Any) -> None:
-        """Wait for all members, and compare what they call.
-
-        Args:
-            call: the operation's name and arguments, which must be the same on all members.
-
-        Raises:
-            LostWorkerError: a member did not arrive in time.
-            UserError: the calls differ; raised on all members.
-        """
-        if self._comm is None:
-            return
-        own = self._checksums.get(call)
-        if own is None:
-            own = self._checksums[call] = zlib.crc32(repr(call).encode()).to_bytes(8, "little")
-        if self._comm.gather_bytes(own, call[0]) != own * self._size:
-            calls = self._comm.allgather_object(_describe(call), "the comparison of calls")
-            differences = "; ".join(
-                f"{peer.kind} {peer.rank}: {text}"
-                for peer, text in zip(self._comm.peers, calls, strict=True)
-            )
-            raise UserError(f"the workers made different calls: {differences}")
-
-    def _match_sizes(self, sends: Sequence[Tensor], receives: Sequence[Tensor]) -> None:
-        """Compare what each member sends with what the others expect.
-
-        Raises:
-            UserError: they differ; raised on all members.
-        """
-        if self._comm is None:
-            return
-        mine = np.array([[one.numel() for one in tensors] for tensors in (sends, receives)])
-        sizes = self._comm.gather_rows(mine, "all_to_all")
-        for source, to in np.argwhere(sizes[:, 0] != sizes[:, 1].T):
-            raise UserError(
-                f"all_to_all: {self._peers[source]} sends {sizes[source, 0, to]} elements to "
-                f"{self._peers[to]}, which expects {sizes[to, 1, source]}"
-            )
-
-    def _check(self, call: str, parts: Sequence[Tensor], own: Tensor, equal: bool = False) -> None:
-        """Refuse `parts` that are not one tensor per member, with this worker's like `own`.
-
-        Args:
-            equal: all must have the size of `own`.
-
-        Raises:
-            UserError: only on this worker, before anything is sent.
-        """
-        if len(parts) != self._size:
-            raise UserError(
-                f"{call}: got {len(parts)} tensors, expected one for each of {self._size} workers"
-            )
-        part = parts[self._rank]
-        for one in parts:
-            if one.dtype != own.dtype or (equal and one.numel() != own.numel()):
-                part = one
-        if (part.dtype, part.numel()) != (own.dtype, own.numel()):
-            raise UserError(
-                f"{call}: got {part.dtype} {list(part.shape)} in the list, but {own.dtype} "
-                f"{list(own.shape)} as this worker's tensor: both need the same dtype and size"
-            )
-
-    def _split(self, call: str, whole: Tensor, part: Tensor) -> Sequence[Tensor]:
-        """`whole` as one part for each member, like `part`."""
-        if whole.numel() != part.numel() * self._size:
-            raise UserError(
-                f"{call}: got tensors of {whole.numel()} and {part.numel()} elements: with "
-                f"{self._size} workers, one must be {self._size} times as large as the other"
-            )
-        return whole.view(self._size, part.numel()).unbind()
-
-    def _exchange(
-        self, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor], what: str
-    ) -> None:
-        """Send `sends[q]` to member q, and receive `receives[q]` from it."""
-
-        def of_others(tensors: Mapping[int, Tensor]) -> dict[int, Tensor]:
-            return {q: _flat(one) for q, one in tensors.items() if q != self._rank and one.numel()}
-
-        arriving = of_others(receives)
-        if self._comm is not None:
-            leaving = {q: _bytes(flat) for q, flat in of_others(sends).items()}
-            self._comm.exchange(leaving, {q: _bytes(flat) for q, flat in arriving.items()}, what)
-        if self._rank in receives:
-            own = receives[self._rank]
-            own.copy_(sends[self._rank].reshape(own.shape))
-        for q, flat in arriving.items():
-            _put(flat, receives[q])
-
-    def _to_all(self, tensor: Tensor) -> dict[int, Tensor]:
-        return dict.fromkeys(range(self._size), tensor)
-
-    def _allreduce(self, tensor: Tensor, operation: int) -> None:
-        call = ("all_reduce", OPERATIONS[operation][0], tensor.dtype, tensor.shape)
-        if self._comm is None or not tensor.numel():
-            self._match(*call)
-            return
-        flat = _flat(tensor)
-        if self._shared is not None:
-            self._shared.allreduce_(flat, operation, partial(self._match, *call))
-        else:
-            self._match(*call)
-            if flat.nbytes <= SMALL_BYTES:
-                rows = torch.from_numpy(self._comm.gather_rows(_bytes(flat).numpy(), call[0]))
-                combine(rows.view(flat.dtype).unbind(), operation, flat)
-            else:
-                parts = flat.tensor_split(self._size)
-                mine = torch.empty_like(parts[self._rank])
-                self._reduce_parts(parts, operation, mine)
-                self._exchange(self._to_all(mine), dict(enumerate(parts)), call[0])
-        _put(flat, tensor)
-
-    def _allreduce_sparse(self, tensor: Tensor, operation: int) -> None:
-        """Sum sparse tensors: the elements of all members, one after the other."""
-        name = OPERATIONS[operation][0]
-        if name != "SUM":
-            raise UserError(f"all_reduce: got ReduceOp.{name} for a sparse tensor, expected SUM")
-        self._match("all_reduce", "sparse", tensor.dtype, tensor.shape)
-        if self._comm is None:
-            return
-        own = tensor.coalesce()
-        counts = self._comm.gather_rows(np.array(own.indices().shape[1]), "all_reduce").tolist()
-        indices = [own.indices().new_empty(len(own.indices()), count) for count in counts]
-        values = [own.values().new_empty(count, *own.values().shape[1:]) for count in counts]
-        self._exchange(self._to_all(own.indices()), dict(enumerate(indices)), "all_reduce")
-        self._exchange(self._to_all(own.values()), dict(enumerate(values)), "all_reduce")
-        total = torch.sparse_coo_tensor(
-            torch.cat(indices, 1), torch.cat(values), tensor.shape, check_invariants=False
-        )
-        tensor.copy_(total.coalesce())
-
-    def _reduce_parts(self, parts: Sequence[Tensor], operation: int, out: Tensor) -> None:
-        """Reduce the members' `parts[rank]` into `out`."""
-        arrived = [torch.empty_like(parts[self._rank], device="cpu") for _ in parts]
-        self._exchange(dict(enumerate(parts)), dict(enumerate(arrived)), "reduce_scatter")
-        combine(arrived, operation, arrived[0])
-        out.copy_(arrived[0].view(out.shape))
-
-    # The collectives of torch.distributed
-
-    def allreduce(self, tensors: Any, opts: Any = None) -> Completed:
+    @collective("allreduce_coalesced_", c10d.AllreduceCoalescedOptions)
+    def allreduce_coalesced(self, tensors: Any, opts: Any) -> Completed:
         """Reduce each tensor over all members, in place."""
-        # DistributedDataParallel passes one without a list for workers that have joined.
-        tensors = [tensors] if isinstance(tensors, Tensor) else tensors
-        operation = self._operation(opts, tensors)
+        operation = checks.operation(opts, tensors)
 
         def job() -> None:
             for tensor in tensors:
-                (self._allreduce_sparse if tensor.is_sparse else self._allreduce)(tensor, operation)
+                self._collectives.all_reduce(tensor, operation)
 
-        return self._queue.run(job, tensors, opts)
+        return self._run(job, tensors, opts)
 
-    allreduce_coalesced = allreduce
-
+    @collective("reduce_", c10d.ReduceOptions)
     def reduce(self, tensors: Any, opts: Any) -> Completed:
         """Reduce into the tensor of the root."""
-        operation, root = self._operation(opts, tensors), opts.rootRank
-        (tensor,) = tensors
+        tensor, operation = checks.single("reduce", tensors), checks.operation(opts, tensors)
+        root = checks.member("reduce", opts.rootRank, self._size)
+        return self._run(partial(self._collectives.reduce, tensor, operation, root), tensors, opts)
 
-        def job() -> None:
-            self._match("reduce", root)
-            total = tensor if self._rank == root else tensor.clone()
-            self._allreduce(total, operation)
-
-        return self._queue.run(job, tensors, opts)
-
+    @collective("broadcast_", c10d.BroadcastOptions)
     def broadcast(self, tensors: Any, opts: Any) -> Completed:
-        """Replace the tensor by that of the root."""
-        root = opts.rootRank
-        (tensor,) = tensors
+        """Replace all tensors by one of the root."""
+        checks.alike("broadcast", tensors)
+        root = checks.member("broadcast", opts.rootRank, self._size)
+        source = tensors[checks.member("broadcast", opts.rootTensor, len(tensors))]
+        checks.dense("broadcast", source)
 
         def job() -> None:
-            self._match("broadcast", root, tensor.dtype, tensor.shape)
-            if self._comm is not None and tensor.numel():
-                flat = _flat(tensor)
-                self._comm.broadcast_from(root, _bytes(flat), "broadcast")
-                _put(flat, tensor)
+            self._collectives.broadcast(source, root)
+            for tensor in tensors:
+                if tensor is not source:
+                    tensor.copy_(source)
 
-        return self._queue.run(job, tensors, opts)
+        return self._run(job, tensors, opts)
 
-    def allgather(self, output_tensors: Any, input_tensors: Any, opts: Any = None) -> Completed:
-        """Gather all members' tensors, which may differ in shape, on each."""
-        for outputs, tensor in zip(output_tensors, input_tensors, strict=True):
-            self._check("all_gather", outputs, tensor)
+    # Gathering
 
-        def job() -> None:
-            for outputs, tensor in zip(output_tensors, input_tensors, strict=True):
-                sizes = tuple(output.numel() for output in outputs)
-                self._match("all_gather", tensor.dtype, sizes)
-                self._exchange(self._to_all(tensor), dict(enumerate(outputs)), "all_gather")
-
-        return self._queue.run(job, [one for outputs in output_tensors for one in outputs], opts)
-
-    def allgather_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> Completed:
-        """Gather several tensors; `outputs[rank]` has one for each."""
-        return self.allgather(list(zip(*outputs, strict=True)), inputs, opts)
-
-    def all_gather_single_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> Completed:
-        """Gather all members' tensors in one tensor, for several pairs."""
-        parts = [
-            self._split("all_gather", output, tensor)
-            for output, tensor in zip(outputs, inputs, strict=True)
-        ]
-        return self.allgather(parts, inputs, opts)
-
-    allgather_into_tensor_coalesced = all_gather_single_coalesced
-
-    def all_gather_single(self, output: Tensor, tensor: Tensor, opts: Any = None) -> Completed:
-        """Gather all members' tensors in one tensor."""
-        return self.all_gather_single_coalesced([output], [tensor], opts)
-
-    _allgather_base = all_gather_single
-
-    def gather(self, output_tensors: Any, input_tensors: Any, opts: Any) -> Completed:
-        """Gather all members' tensors on the root."""
-        root = opts.rootRank
-        (tensor,) = input_tensors
-        outputs = output_tensors[0] if self._rank == root else []
-        if self._rank == root:
-            self._check("gather", outputs, tensor, equal=True)
+    def _all_gather(self, lists: Any, inputs: Any, result: Any, opts: Any) -> Completed:
+        """Gather each of `inputs` in its list, which has a tensor for each member."""
+        pairs = list(zip(lists, inputs, strict=True))
+        for outputs, tensor in pairs:
+            checks.parts("all_gather", outputs, tensor, self._rank, self._size)
 
         def job() -> None:
-            self._match("gather", root, tensor.dtype, tensor.shape)
-            self._exchange({root: tensor}, dict(enumerate(outputs)), "gather")
+            for outputs, tensor in pairs:
+                self._collectives.all_gather(outputs, tensor)
 
-        return self._queue.run(job, outputs, opts)
+        return self._run(job, result, opts)
 
-    def scatter(self, output_tensors: Any, input_tensors: Any, opts: Any) -> Completed:
-        """Send one tensor of the root to each member."""
-        root = opts.rootRank
-        (tensor,) = output_tensors
-        inputs = input_tensors[0] if self._rank == root else []
-        if self._rank == root:
-            self._check("scatter", inputs, tensor, equal=True)
+    @collective("allgather_", c10d.AllgatherOptions)
+    def allgather(self, lists: Any, inputs: Any, opts: Any) -> Completed:
+        """Gather all tensors of all members in each list; the members' sizes may differ."""
+        checks.alike("all_gather", inputs)
+        count = len(inputs)
+        columns = [outputs[index::count] for outputs in lists for index in range(count)]
+        result = [one for outputs in lists for one in outputs]
+        return self._all_gather(columns, [*inputs] * len(lists), result, opts)
 
-        def job() -> None:
-            self._match("scatter", root, tensor.dtype, tensor.shape)
-            self._exchange(dict(enumerate(inputs)), {root: tensor}, "scatter")
-
-        return self._queue.run(job, output_tensors, opts)
-
-    def reduce_scatter(
-        self, output_tensors: Any, input_tensors: Any, opts: Any = None
-    ) -> Completed:
-        """Reduce lists of tensors, and leave one on each member."""
-        operation = self._operation(opts, output_tensors)
-        for output, inputs in zip(output_tensors, input_tensors, strict=True):
-            self._check("reduce_scatter", inputs, output)
-
-        def job() -> None:
-            for output, inputs in zip(output_tensors, input_tensors, strict=True):
-                shapes = tuple(one.numel() for one in inputs)
-                name = OPERATIONS[operation][0]
-                self._match("reduce_scatter", name, output.dtype, shapes)
-                self._reduce_parts(inputs, operation, output)
-
-        return self._queue.run(job, output_tensors, opts)
-
-    def reduce_scatter_single_coalesced(
-        self, outputs: Any, inputs: Any, opts: Any = None
-    ) -> Completed:
-        """Reduce tensors, and leave one part of each on each member."""
-        parts = [
-            self._split("reduce_scatter", tensor.contiguous(), output)
-            for output, tensor in zip(outputs, inputs, strict=True)
-        ]
-        return self.reduce_scatter(outputs, parts, opts)
-
-    reduce_scatter_tensor_coalesced = reduce_scatter_single_coalesced
-
-    def reduce_scatter_single(self, output: Tensor, tensor: Tensor, opts: Any = None) -> Completed:
-        """Reduce a tensor, and leave one part on each member."""
-        return self.reduce_scatter_single_coalesced([output], [tensor], opts)
-
-    _reduce_scatter_base = reduce_scatter_single
-
-    def alltoall(self, output_tensors: Any, input_tensors: Any, opts: Any = None) -> Completed:
-        """Send tensor q to member q."""
-        self._check("all_to_all", input_tensors, output_tensors[self._rank])
-
-        def job() -> None:
-            self._match("all_to_all", output_tensors[0].dtype)
-            self._match_sizes(input_tensors, output_tensors)
-            self._exchange(
-                dict(enumerate(input_tensors)), dict(enumerate(output_tensors)), "all_to_all"
+    @collective("allgather_coalesced_", c10d.AllgatherOptions)
+    def allgather_coalesced(self, lists: Any, inputs: Any, opts: Any) -> Completed:
+        """Gather several tensors; `lists[rank]` has one for each."""
+        if any(len(outputs) != len(inputs) for outputs in lists):
+            raise UserError(
+                f"all_gather_coalesced: got lists of {[len(one) for one in lists]} tensors, "
+                f"expected {len(inputs)} in each, as many as this worker sends"
             )
+        result = [one for outputs in lists for one in outputs]
+        return self._all_gather(zip(*lists, strict=True), inputs, result, opts)
 
-        return self._queue.run(job, output_tensors, opts)
+    @collective("_allgather_base_", c10d.AllgatherOptions, "_allgather_base")
+    def all_gather_single(self, output: Tensor, tensor: Tensor, opts: Any) -> Completed:
+        """Gather all members' tensors in one tensor."""
+        parts = checks.split("all_gather", output, tensor, self._size)
+        return self._all_gather([parts], [tensor], [output], opts)
 
+    @collective(
+        "allgather_into_tensor_coalesced_", c10d.AllgatherOptions, "allgather_into_tensor_coalesced"
+    )
+    def all_gather_single_coalesced(self, outputs: Any, inputs: Any, opts: Any) -> Completed:
+        """Gather all members' tensors in one tensor, for several pairs."""
+        lists = [
+            checks.split("all_gather", output, tensor, self._size)
+            for output, tensor in zip(outputs, inputs, strict=True)
+        ]
+        return self._all_gather(lists, inputs, outputs, opts)
+
+    def _gather(self, outputs: Any, tensor: Tensor, opts: Any) -> Completed:
+        root = checks.member("gather", opts.rootRank, self._size)
+        if self._rank == root:
+            checks.parts("gather", outputs, tensor, root, self._size, equal=True)
+        return self._run(partial(self._collectives.gather, outputs, tensor, root), outputs, opts)
+
+    @collective("gather_", c10d.GatherOptions)
+    def gather(self, lists: Any, inputs: Any, opts: Any) -> Completed:
+        """Gather all members' tensors on the root."""
+        outputs = lists[0] if lists and self._rank == opts.rootRank else []
+        return self._gather(outputs, checks.single("gather", inputs), opts)
+
+    @collective("gather_into_tensor_", c10d.GatherOptions)
+    def gather_single(self, output: Tensor, tensor: Tensor, opts: Any) -> Completed:
+        """Gather all members' tensors in one tensor of the root."""
+        is_root = self._rank == opts.rootRank
+        outputs = checks.split("gather", output, tensor, self._size) if is_root else []
+        return self._gather(outputs, checks.single("gather", [tensor]), opts)
+
+    # Scattering
+
+    @collective("scatter_", c10d.ScatterOptions)
+    def scatter(self, outputs: Any, lists: Any, opts: Any) -> Completed:
+        """Send one tensor of the root to each member."""
+        output = checks.single("scatter", outputs)
+        root = checks.member("scatter", opts.rootRank, self._size)
+        inputs = lists[0] if lists and self._rank == root else []
+        if self._rank == root:
+            checks.parts("scatter", inputs, output, root, self._size, equal=True)
+        return self._run(partial(self._collectives.scatter, output, inputs, root), outputs, opts)
+
+    def _reduce_scatter(self, outputs: Any, lists: Any, opts: Any) -> Completed:
+        operation, pairs = checks.operation(opts, outputs), list(zip(outputs, lists, strict=True))
+        for output, inputs in pairs:
+            checks.parts("reduce_scatter", inputs, output, self._rank, self._size)
+
+        def job() -> None:
+            for output, inputs in pairs:
+                self._collectives.reduce_scatter(output, inputs, operation)
+
+        return self._run(job, outputs, opts)
+
+    def _reduce_scatter_wholes(self, outputs: Any, inputs: Any, opts: Any) -> Completed:
+        lists = [
+            checks.split("reduce_scatter", tensor.contiguous(), output, self._size)
+            for output, tensor in zip(outputs, inputs, strict=True)
+        ]
+        return self._reduce_scatter(outputs, lists, opts)
+
+    @collective("reduce_scatter_", c10d.ReduceScatterOptions)
+    def reduce_scatter(self, outputs: Any, lists: Any, opts: Any) -> Completed:
+        """Reduce lists of tensors, and leave one on each member."""
+        return self._reduce_scatter(outputs, lists, opts)
+
+    @collective("_reduce_scatter_base_", c10d.ReduceScatterOptions, "_reduce_scatter_base")
+    def reduce_scatter_single(self, output: Tensor, tensor: Tensor, opts: Any) -> Completed:
+        """Reduce a tensor, and leave one part on each member."""
+        return self._reduce_scatter_wholes([output], [tensor], opts)
+
+    @collective(
+        "reduce_scatter_tensor_coalesced_",
+        c10d.ReduceScatterOptions,
+        "reduce_scatter_tensor_coalesced",
+    )
+    def reduce_scatter_single_coalesced(self, outputs: Any, inputs: Any, opts: Any) -> Completed:
+        """Reduce tensors, and leave one part of each on each member."""
+        return self._reduce_scatter_wholes(outputs, inputs, opts)
+
+    def _all_to_all(self, outputs: Any, inputs: Any, result: Any, opts: Any) -> Completed:
+        checks.one_each("all_to_all", outputs, self._size)
+        checks.parts("all_to_all", inputs, outputs[self._rank], self._rank, self._size)
+        checks.parts("all_to_all", outputs, inputs[self._rank], self._rank, self._size)
+        return self._run(partial(self._collectives.all_to_all, outputs, inputs), result, opts)
+
+    @collective("alltoall_", c10d.AllToAllOptions)
+    def alltoall(self, outputs: Any, inputs: Any, opts: Any) -> Completed:
+        """Send tensor q to member q."""
+        return self._all_to_all(outputs, inputs, outputs, opts)
+
+    @collective("alltoall_base_", c10d.AllToAllOptions, "alltoall_base")
     def all_to_all_single(
-        self,
-        output: Tensor,
-        tensor: Tensor,
-        output_split_sizes: list[int],
-        input_split_sizes: list[int],
-        opts: Any = None,
+        self, output: Tensor, tensor: Tensor, output_rows: Any, input_rows: Any, opts: Any
     ) -> Completed:
-        """Send one part of a tensor to each member; without sizes, the parts are equal."""
-        equal = [len(output) // self._size] * self._size
-        return self.alltoall(
-            torch.split(output, output_split_sizes or equal),
-            torch.split(tensor, input_split_sizes or equal),
-            opts,
-        )
+        """Send some rows of a tensor to each member; without counts, equally many to all."""
+        outputs = checks.rows("all_to_all", output, output_rows, self._size)
+        inputs = checks.rows("all_to_all", tensor, input_rows, self._size)
+        return self._all_to_all(outputs, inputs, [output], opts)
 
+    # Other versions of torch call these names.
+    _allgather_base = all_gather_single
+    allgather_into_tensor_coalesced = all_gather_single_coalesced
+    gather_into_tensor = gather_single
+    _reduce_scatter_base = reduce_scatter_single
+    reduce_scatter_tensor_coalesced = reduce_scatter_single_coalesced
     alltoall_base = all_to_all_single
-
-    def barrier(self, opts: Any = None, call: tuple[Any, ...] = ("barrier",)) -> Completed:
-        """Wait for all members, whose `call` must be the same."""
-        return self._queue.run(lambda: self._match(*call), [], opts)
 
     # Messages between two members
 
+    @collective("send")
     def send(self, tensors: Any, to: int, tag: int) -> Completed:
         """Send a tensor to one member."""
-        (tensor,) = tensors
-        assert self._comm is not None
-        message = self._comm.send_message(_bytes(_flat(tensor)), to, tag)
-        return Transfer(message, f"send to {self._peers[to]}", tensor, lambda: None)
+        tensor, comm = checks.single("send", tensors), self._connection("send", to, tag)
+        message = comm.mailbox.send(flat(tensor), to, tag)
+        return Transfer(comm, message, tensor, f"send to {comm.peers[to]}", self._queue.seconds)
 
-    def recv(self, tensors: Any, source: int | None, tag: int) -> Completed:
+    def _receive(self, tensors: Any, source: int | None, tag: int) -> Completed:
+        tensor, comm = checks.single("recv", tensors), self._connection("recv", source, tag)
+        vector = flat(tensor)
+        message = comm.mailbox.receive(vector, source, tag, partial(_arrived, vector, tensor))
+        sender = "any worker" if source is None else comm.peers[source]
+        return Transfer(comm, message, tensor, f"recv from {sender}", self._queue.seconds)
+
+    @collective("recv_")
+    def recv(self, tensors: Any, source: int, tag: int) -> Completed:
         """Receive a tensor from one member."""
-        (tensor,) = tensors
-        assert self._comm is not None
-        flat = _flat(tensor)
-        message = self._comm.receive_message(_bytes(flat), source, tag)
-        sender = "any worker" if source is None else str(self._peers[source])
-        return Transfer(message, f"recv from {sender}", tensor, lambda: _put(flat, tensor))
+        return self._receive(tensors, source, tag)
 
+    @collective("recv_any_source_")
     def recv_anysource(self, tensors: Any, tag: int) -> Completed:
         """Receive a tensor from any member."""
-        return self.recv(tensors, None, tag)
+        return self._receive(tensors, None, tag)
 
-    def _operation(self, opts: Any, tensors: Sequence[Tensor]) -> int:
-        """The number of `opts.reduceOp`.
-
-        Raises:
-            UserError: we cannot do it.
-        """
-        operation = int(opts.reduceOp.op) if opts else SUM
-        if operation not in OPERATIONS:
-            known = ", ".join(name for name, _ in OPERATIONS.values())
-            raise UserError(f"got {opts.reduceOp.op}, expected one of ReduceOp.{known}")
-        for tensor in tensors:
-            if operation == AVG and not (tensor.is_floating_point() or tensor.is_complex()):
-                raise UserError(f"cannot average {tensor.dtype}: use ReduceOp.SUM")
-        return operation
+    def _connection(self, call: str, other: int | None, tag: int) -> GroupCommunicator:
+        """Return the communicator, if it can carry a message with this peer and tag."""
+        if self._comm is None:
+            raise UserError(f"{call}: this worker is the only member of the group")
+        if other is not None:
+            checks.member(call, other, self._size)
+        if not 0 <= tag <= self._comm.mailbox.largest_tag:
+            raise UserError(
+                f"{call}: got the tag {tag}, but this MPI library allows 0 to "
+                f"{self._comm.mailbox.largest_tag}"
+            )
+        return self._comm
 
 
-def _flat(tensor: Tensor) -> Tensor:
-    """The elements as a vector in host memory: a view if possible."""
-    return tensor.detach().contiguous().cpu().view(-1)
-
-
-def _put(flat: Tensor, tensor: Tensor) -> None:
-    """Copy `_flat(tensor)` back, unless it is a view."""
-    if flat.data_ptr() != tensor.data_ptr():
-        tensor.detach().copy_(flat.view(tensor.shape))
-
-
-def _bytes(flat: Tensor) -> Tensor:
-    return flat.view(torch.uint8)
-
-
-def _describe(call: tuple[Any, ...]) -> str:
-    """`all_reduce(SUM, float32, [3, 4])`."""
-    values = (list(v) if isinstance(v, tuple) else str(v).replace("torch.", "") for v in call[1:])
-    return f"{call[0]}({', '.join(map(str, values))})"
+def _arrived(vector: Tensor, tensor: Tensor) -> None:
+    """Put a message in its place; any thread may call this."""
+    with below_autograd():
+        put(vector, tensor)

@@ -16,6 +16,8 @@ SMALL_BYTES = 1 << 16
 """Up to this size each worker gets all vectors and reduces them by itself."""
 _CHUNK_BYTES = 1 << 20
 """Of a vector in shared memory, so that its buffers stay in the cache."""
+_KEPT_VIEWS = 1024
+"""Views of shared memory are kept for so many kinds of call; a script's sizes may never repeat."""
 
 OPERATIONS: dict[int, tuple[str, Any]] = {
     int(getattr(dist.ReduceOp, name).value): (name, function)
@@ -54,6 +56,10 @@ class SharedReduction:
         self._shared: SharedRows | None = None
         self._turn = 0
         self._views: dict[tuple[int, torch.dtype, int, int], list[list[Tensor]]] = {}
+
+    def restart(self) -> None:
+        """Start again with the first buffers, after a call that only some workers have made."""
+        self._turn = 0
 
     def allreduce_(self, flat: Tensor, operation: int, synchronize: Callable[[], None]) -> None:
         """Reduce a vector in place.
@@ -110,6 +116,8 @@ class SharedReduction:
         key = (self._turn, dtype, elements, parts)
         buffers = self._views.get(key)
         if buffers is None:
+            if len(self._views) == _KEPT_VIEWS:
+                self._views.clear()
             largest = _chunk_bytes(self._comm.size)
             assert self._shared is not None
             start = self._turn * largest

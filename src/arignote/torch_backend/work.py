@@ -14,8 +14,10 @@ import torch.distributed as dist
 from torch import Tensor
 
 from arignote import accelerator
-from arignote.comm.group import GroupCommunicator, Message
+from arignote.comm.group import GroupCommunicator
+from arignote.comm.mailbox import Message
 from arignote.errors import LostWorkerError, UserError
+from arignote.torch_backend.modes import below_autograd, not_compiled
 
 if TYPE_CHECKING:
     # Torch's stubs have overloads that only its C++ classes offer.
@@ -24,48 +26,49 @@ else:
     _Work = dist.Work
 
 
+@not_compiled
 class Completed(_Work):
     """A completed operation.
 
     Args:
-        result: its tensors.
+        result: the tensors that it changes.
     """
 
     def __init__(self, result: Sequence[Tensor] = ()) -> None:
         super().__init__()
-        self._result = list(result)
+        self.tensors = result
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        """Nothing to wait for."""
+        """Return at once."""
         return True
 
     def is_completed(self) -> bool:
         return True
 
     def is_success(self) -> bool:
-        return True
+        """Return whether it has not failed so far, as gloo does."""
+        return self.exception() is None
 
     def exception(self) -> BaseException | None:
         return None
 
     def synchronize(self) -> None:
-        """Like `wait`."""
+        """Do what `wait` does."""
         self.wait()
 
     def result(self) -> list[Tensor]:
-        """The tensors."""
-        return self._result
+        """Wait for the operation, and return its tensors."""
+        self.wait()
+        return list(self.tensors)
 
     def get_future(self) -> Any:
-        """A completed future with the tensors."""
+        """Return a completed future with the tensors."""
         future: Any = torch.futures.Future()
-        future.set_result(self._result)
+        future.set_result(self.result())
         return future
 
 
-_DONE = Completed()
-
-
+@not_compiled
 class Queued(Completed):
     """An operation in the thread of a `WorkQueue`."""
 
@@ -76,75 +79,72 @@ class Queued(Completed):
         self._job, self._thread = job, thread
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        """Wait for it, and raise its error."""
+        """Wait for it, and raise its error. After `timeout` it may be waited for again."""
         if threading.current_thread() is self._thread and not self._job.done():
             raise UserError(
                 "a callback waits for an operation that runs after it: wait outside of callbacks"
             )
+        seconds = timeout.total_seconds() if timeout else None
         try:
-            self._job.result(timeout.total_seconds() if timeout else None)
+            self._job.result(seconds)
         except TimeoutError:
-            raise LostWorkerError(f"the operation did not end within {timeout}") from None
+            raise LostWorkerError(
+                f"Operation timed out! It did not end within the {seconds:g} s given to wait"
+            ) from None
         return True
 
     def is_completed(self) -> bool:
         return self._job.done()
 
-    def is_success(self) -> bool:
-        return self._job.done() and self._job.exception() is None
-
     def exception(self) -> BaseException | None:
         return self._job.exception() if self._job.done() else None
 
     def get_future(self) -> Any:
-        """A future with the tensors; C++ sees an error only if it is raised in `then`."""
+        """Return a future with the tensors; C++ sees an error only if it is raised in `then`."""
         future: Any = torch.futures.Future()
+        job, result = self._job, self.tensors
 
         def finish(_: object) -> list[Tensor]:
-            self._job.result()
-            return self._result
+            job.result()
+            return list(result)
 
         following = future.then(finish)
-        self._job.add_done_callback(lambda _: future.set_result(None))
+        job.add_done_callback(lambda _: future.set_result(None))
         return following
 
 
+@not_compiled
 class Transfer(Completed):
     """A message that is being sent or received.
 
     Args:
-        arrived: called once it is complete.
+        what: names it in errors.
+        seconds: how long `wait` waits if it gets no timeout.
     """
 
     def __init__(
-        self, message: Message, what: str, tensor: Tensor, arrived: Callable[[], object]
+        self, comm: GroupCommunicator, message: Message, tensor: Tensor, what: str, seconds: float
     ) -> None:
         super().__init__([tensor])
-        self._message, self._what, self._arrived = message, what, arrived
-        self._finished = False
+        self._comm, self._message, self._what, self._seconds = comm, message, what, seconds
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        """Wait for it, and raise its error."""
-        if not self._finished:
-            self._message.wait(self._what)
-            self._finished = True
-            self._arrived()
+        """Wait for it, and raise its error. After `timeout` it may be waited for again."""
+        seconds = timeout.total_seconds() if timeout else self._seconds
+        self._comm.wait_for_message(self._message, self._what, seconds)
         return True
 
     def is_completed(self) -> bool:
         return self._message.done()
 
-    def is_success(self) -> bool:
-        return self._message.done()
+    def exception(self) -> BaseException | None:
+        return self._message.error
 
-    def get_future(self) -> Any:
-        """Wait for it, and return a completed future."""
-        self.wait()
-        return super().get_future()
+    def source_rank(self) -> int:
+        """Return the sender's rank in the group; -1 while it is unknown."""
+        return -1 if self._message.peer is None else self._message.peer
 
-    def _source_rank(self) -> int:
-        assert self._message.peer is not None
-        return self._message.peer
+    _source_rank = source_rank
 
 
 class WorkQueue:
@@ -155,17 +155,18 @@ class WorkQueue:
 
     Args:
         comm: the group's communicator, if it has several members.
+        seconds: how long an operation without a timeout of its own waits for other members.
     """
 
-    def __init__(self, comm: GroupCommunicator | None) -> None:
+    def __init__(self, comm: GroupCommunicator | None, seconds: float) -> None:
         self._comm = comm
-        self._jobs: queue.SimpleQueue[tuple[Future[None], Callable[[], None]] | None]
+        self.seconds = seconds
+        self._jobs: queue.SimpleQueue[tuple[Future[None], Callable[[], None], float] | None]
         self._jobs = queue.SimpleQueue()
         self._thread: threading.Thread | None = None
         self._queued = self._finished = 0
         """Operations given to the thread, and those of which the callbacks have run too."""
-        self._lock = threading.Lock()
-        """Held during an operation."""
+        self._queueing, self._running = threading.Lock(), threading.Lock()
         self._failure = ""
         """Of an earlier operation, after which the members' messages no longer match."""
 
@@ -181,21 +182,26 @@ class WorkQueue:
         for tensor in result:
             if not tensor.is_cpu:  # never run
                 accelerator.settle(tensor.device)
-        in_callback = threading.current_thread() is self._thread
-        waits = options is not None and not options.asyncOp
-        if in_callback or (waits and self._queued == self._finished):
-            self._execute(job)
-            return _DONE if waits else Completed(result)
-        if self._thread is None:
-            self._thread = threading.Thread(target=self._serve, name="arignote", daemon=True)
-            self._thread.start()
-        self._queued += 1
+        seconds, waits = self.seconds, False
+        if options is not None:
+            own = options.timeout.total_seconds()
+            seconds, waits = own if own > 0 else seconds, not getattr(options, "asyncOp", True)
+        if (waits and self._queued == self._finished) or threading.current_thread() is self._thread:
+            self._execute(job, seconds)
+            return Completed(result)
         future: Future[None] = Future()
-        self._jobs.put((future, job))
-        return Queued(future, result, self._thread)
+        with self._queueing:
+            if self._thread is None:
+                self._thread = threading.Thread(target=self._serve, name="arignote", daemon=True)
+                self._thread.start()
+            self._queued += 1
+            self._jobs.put((future, job, seconds))
+            return Queued(future, result, self._thread)
 
-    def _execute(self, job: Callable[[], None]) -> None:
-        with self._lock:
+    def _execute(self, job: Callable[[], None], seconds: float) -> None:
+        with self._running, below_autograd():
+            if self._comm is not None:
+                self._comm.timeout_seconds = seconds
             if self._failure:
                 raise LostWorkerError(
                     f"an earlier operation of this process group failed: {self._failure}"
@@ -205,27 +211,47 @@ class WorkQueue:
             except UserError:
                 raise  # On all members.
             except BaseException as error:
-                self._failure = str(error) or type(error).__name__
+                self._failure = self._failure or str(error) or type(error).__name__
                 raise
 
     def _serve(self) -> None:
         while (item := self._jobs.get()) is not None:
-            future, job = item
-            if self._comm:
-                self._comm.yield_when_idle = True
-            try:
-                self._execute(job)
-            except BaseException as error:
-                future.set_exception(error)
-            else:
-                future.set_result(None)
-            if self._comm:
-                self._comm.yield_when_idle = False
-            self._finished += 1
+            self._complete(*item)
+            # Otherwise the operation's tensors would live until the next one starts.
+            del item
 
-    def close(self) -> None:
-        """Wait for the last operation, and end the thread."""
-        if self._thread is not None:
-            self._jobs.put(None)
-            self._thread.join()
-            self._thread = None
+    def _complete(self, future: Future[None], job: Callable[[], None], seconds: float) -> None:
+        if self._comm:
+            self._comm.yield_when_idle = True
+        try:
+            self._execute(job, seconds)
+        except BaseException as error:
+            future.set_exception(error)
+        else:
+            future.set_result(None)
+        if self._comm:
+            self._comm.yield_when_idle = False
+        self._finished += 1
+
+    def abort(self) -> None:
+        """Let the running operation and all later ones fail instead of waiting for others."""
+        self._failure = self._failure or "the group was aborted"
+        if self._comm is not None:
+            self._comm.aborted = True
+
+    def close(self, seconds: float | None = None) -> None:
+        """Wait for the last operation, and end the thread; the next operation starts another.
+
+        Args:
+            seconds: abort the operations that have not ended after this time.
+        """
+        thread = self._thread
+        if thread is None:
+            return
+        self._jobs.put(None)
+        if thread is not threading.current_thread():
+            thread.join(seconds)
+            if thread.is_alive() and self._queued > self._finished:
+                self.abort()
+            thread.join()
+        self._thread = None
