@@ -10,11 +10,14 @@ import importlib
 import os
 from typing import TYPE_CHECKING, Any
 
-__version__ = "0.1.0"
+from arignote.compat import modules as _modules
+
+__version__ = "0.2.0"
 
 # Torch reads this at its first allocation. Every backward allocates new gradients, and with small
 # pages, page faults take almost half of its time.
 os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")
+_modules.install()
 
 if TYPE_CHECKING:
     from arignote.data.base import Batch as Batch
@@ -33,6 +36,7 @@ if TYPE_CHECKING:
     from arignote.models.base import Model as Model
     from arignote.script.checkpoint import load as load
     from arignote.script.checkpoint import save as save
+    from arignote.script.gather import all_gather as all_gather
     from arignote.script.process import allgather_object as allgather_object
     from arignote.script.process import allreduce as allreduce
     from arignote.script.process import barrier as barrier
@@ -46,6 +50,7 @@ if TYPE_CHECKING:
     from arignote.script.replica import attach as attach
 
 _MODULES = {
+    "compat.attach": ("attach",),  # script.replica's, which also takes the old arguments
     "data.base": ("Batch", "Dataset"),
     "data.torch_data": ("TorchData",),
     "errors": (
@@ -59,7 +64,7 @@ _MODULES = {
         *("allgather_object", "allreduce", "barrier", "broadcast_object", "device", "is_main"),
         *("local_rank", "print", "rank", "size"),
     ),
-    "script.replica": ("attach",),
+    "script.gather": ("all_gather",),
 }
 _HOMES = {name: module for module, names in _MODULES.items() for name in names}
 __all__ = sorted(_HOMES)

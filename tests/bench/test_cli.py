@@ -20,12 +20,32 @@ def rows(output: str) -> dict[str, dict[str, Any]]:
 
 
 def test_exchange(cli: Any) -> None:
-    options = ("--elements", "1000", "--exchanges", "asa,shm,auto")
+    options = ("--elements", "1000", "--exchanges", "asa,shm,auto", "--plot", "a.png")
     found = rows(cli("bench", "exchange", "-n", "2", *options, "--seconds", "0.05", "--json").out)
     sent = {name: row["sent_bytes"] for name, row in found.items() if "auto" not in name}
     assert sent == {"asa:fp32": 4000, "shm:fp32": 0, "mpi": 4000, "gloo": 4000, "copy": 0}
     assert any(name.startswith("auto (") for name in found)
     assert set(found["asa:fp32"]["ratios"]) == {"mpi", "gloo", "copy"}
+    assert {row["elements"] for row in found.values()} == {1000}
+    assert (cli.folder / "a.png").read_bytes().startswith(b"\x89PNG")
+
+
+@pytest.mark.slow
+def test_straggler(cli: Any) -> None:
+    options = ("-n", "2", "--rules", "bsp,asgd", "--elements", "100", "--seconds", "0.2", "--json")
+    bsp, asgd = json.loads(cli("bench", "straggler", *options).out)["rows"]
+    assert (bsp["steps"], bsp["bound"]) == ([5, 5], pytest.approx(2 / 3))
+    assert (asgd["name"], asgd["bound"], asgd["exchanges"]) == ("asgd", None, asgd["steps"])
+
+
+@pytest.mark.slow
+def test_centre(cli: Any) -> None:
+    options = ("--servers", "1", "--elements", "100", "--step-seconds", "0.001", "--seconds", "0.1")
+    found = json.loads(cli("bench", "centre", *options, "--json").out)["rows"]
+    assert [row["kind"] for row in found] == [
+        *("stream", "stream", "load", "load", "model", "comm", "comm")
+    ]
+    assert found[4]["bytes_per_second"] == max(row["bytes_per_second"] for row in found[:2])
 
 
 @pytest.mark.slow
@@ -44,8 +64,9 @@ def test_step(cli: Any) -> None:
 
 @pytest.mark.slow
 def test_step_of_a_model_whose_loss_reads_attributes_of_its_module(cli: Any) -> None:
-    small = ("--data", "synthetic:3x32x32,10", "--batch-size", "1", "--seconds", "0.05")
-    assert "ddp" in rows(cli("bench", "step", "--model", "googlenet", *small, "--json").out)
+    small = ("--data", "synthetic:3x32x32,10", "--batch-size", "1", "--steps", "1")
+    found = rows(cli("bench", "step", "--model", "googlenet", *small, "--json").out)
+    assert list(found) == ["arignote", "ddp", "forward_backward", "one_worker"]
 
 
 @pytest.mark.slow

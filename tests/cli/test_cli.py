@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
@@ -263,7 +264,7 @@ class TestDoctor:
         )
         calls = []
 
-        def examine(settings, *, timeout_seconds):
+        def examine(settings, *, timeout_seconds, link_seconds):
             calls.append((settings, timeout_seconds))
             return report
 
@@ -285,7 +286,10 @@ class TestDoctor:
         (tmp_path / "run.toml").write_text('[launch]\nhosts = ["a:1", "b:1"]\nworkers = 2\n')
         code, out, _ = call("doctor", "-c", "run.toml", "--set", "launch.threads=3", "--json")
         assert code == (1 if found.advice else 0)
-        assert doctor.Diagnosis.model_validate_json(out) == found.report
+        printed, expected = json.loads(out), found.report.model_dump()
+        assert printed["hosts"]["h0"].items() >= expected["hosts"]["h0"].items()
+        assert printed.items() >= {**expected, "hosts": printed["hosts"]}.items()
+        assert printed["facts"]["torch"] == printed["hosts"]["h0"]["packages"]["torch"] == "2.13.0"
         [(settings, _)] = found.calls
         assert (settings.hosts, settings.threads) == (["a:1", "b:1"], 3)
 

@@ -86,3 +86,23 @@ def test_gpus_without_a_cuda_aware_mpi(fake, facts):
     fake.hosts["h0"] = facts(gpus=[{"name": "H100"}])
     [line] = advice(hosts=["h0:2"], workers=2)
     assert line.startswith("this MPI is not CUDA-aware")
+
+
+def test_links_between_hosts(fake):
+    link = '{"first": 0, "second": 2, "there_mbit": 9, "back_mbit": 8, "latency_us": 7}'
+    fake.job = JOB.replace('s": 2', f's": 3, "links": [{link}]')
+    found = doctor.examine(Launch(hosts=["a", "b", "c"], workers=3), timeout_seconds=1)
+    assert [(link.first, link.second, link.back_mbit) for link in found.links] == [("a", "c", 8)]
+    assert (found.links_left_out, "links" in found.mpi) == (2, False)
+
+
+def test_every_pair_is_measured_unless_the_time_is_over(cli):
+    (cli.folder / "links.py").write_text(
+        "from mpi4py.MPI import COMM_WORLD as comm\n"
+        "from arignote.comm.links import measure_links\n"
+        "assert measure_links(comm, 0) == []\n"
+        "links = measure_links(comm, 600)\n"
+        "assert [(x.pop('first'), x.pop('second')) for x in links] == [(0, 1), (1, 2), (0, 2)]\n"
+        "assert all(len(link) == 3 and min(link.values()) > 0 for link in links)\n"
+    )
+    cli("run", "-n", "3", "links.py")

@@ -57,7 +57,7 @@ def test_wait_before_init():
     [
         (["cpu"], "none.py", "Net", {}, r"no file '.*none\.py' for the model"),
         (["cpu"], "no_such_module", "Net", {}, r"no module 'no_such_module' for the model"),
-        (["cpu"], "", "Net", {}, r"no module '' for the model"),
+        (["cpu"], "", "Net", {}, r"a model needs a file and a class"),
         (["cpu"], "{net}", "Nett", {}, r"net\.py: unknown class 'Nett': did you mean 'Net'"),
         (["gpu0"], "{net}", "Net", {}, r"got device 'gpu0'"),
         (["cpu"], "{net}", "Net", {"train.epochs": 0}, r"settings: train\.epochs: got 0"),
@@ -130,7 +130,7 @@ def test_mistakes_of_asynchronous_rules(net, started):
     with pytest.raises(UserError, match=r"rule gosgd: p: got '2'"):
         GOSGD(p=2)
     for rule in (EASGD(), ASGD()):
-        with pytest.raises(UserError, match=r"launch\.workers: got 0"):
+        with pytest.raises(UserError, match="leaves none for a worker"):
             rule.init(["cpu0"], net, "Net")
         with pytest.raises(UserError, match=r"1 server for one worker: use --servers 0"):
             rule.init(["cpu0", "cpu1"], net, "Net")

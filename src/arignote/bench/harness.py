@@ -12,6 +12,7 @@ from __future__ import annotations
 import gc
 import json
 import os
+import platform
 import subprocess
 import sys
 import time
@@ -82,25 +83,28 @@ class Row:
     """Peer -> median over all rounds of (this case's time / the peer's time)."""
 
 
-def measure(group: str, cases: Sequence[Case], comm: Communicator, seconds: float) -> list[Row]:
+def measure(
+    group: str, cases: Sequence[Case], comm: Communicator, seconds: float, *, rounds: int = 0
+) -> list[Row]:
     """Time `cases` alternately for about `seconds`; collective, with equal results on all workers.
 
-    There are 5 to 100 rounds, after a warm-up round that is not counted.
+    There are 5 to 100 rounds, or `rounds` if given, after a warm-up round that is not counted.
     """
     if comm.rank == 0:
-        sys.stderr.write(f"arignote: {group}, about {seconds:g} s\n")
+        length = f"{rounds} rounds" if rounds else f"about {seconds:g} s"
+        sys.stderr.write(f"arignote: {group}, {length}\n")
     for case in cases:
         _run_turn(case, comm, warm_up=0)
     first = comm.allreduce_scalars([case.seconds.pop() for case in cases], _WHAT) / comm.size
     # The previous case has filled the caches. All cases of a group get equally many warm-up runs.
     warm_up = 3 if min(first) < 0.005 else 1
-    rounds, number, begun = _MIN_ROUNDS, 0, time.perf_counter()
-    while number < rounds:
+    number, begun = 0, time.perf_counter()
+    while not rounds or number < rounds:
         # Rotate the order, so that every case runs after each of the others.
         for place in range(number, number + len(cases)):
             _run_turn(cases[place % len(cases)], comm, warm_up)
         number += 1
-        if number == 1:
+        if not rounds:
             (total,) = comm.allreduce_scalars([time.perf_counter() - begun], _WHAT)
             rounds = min(max(int(seconds * comm.size / total), _MIN_ROUNDS), _MAX_ROUNDS)
     return _rows(group, cases, comm)
@@ -148,7 +152,7 @@ def _rows(group: str, cases: Sequence[Case], comm: Communicator) -> list[Row]:
     peers = {case.name: slowest[i] for i, case in enumerate(cases) if case.peer}
     rows = []
     for case, seconds, sent_bytes in zip(cases, slowest, sent, strict=True):
-        low, middle, high = quantiles(seconds, n=4, method="inclusive")
+        low, middle, high = _quartiles(seconds)
         workers = 1 if case.alone else comm.size
         ratios = {
             peer: median(own / other for own, other in zip(seconds, others, strict=True))
@@ -159,12 +163,18 @@ def _rows(group: str, cases: Sequence[Case], comm: Communicator) -> list[Row]:
     return rows
 
 
-def report(rows: Iterable[Row], comm: Communicator, *, as_json: bool = False) -> str:
-    """Format the rows and a description of the machine as a table or as JSON."""
-    rows = list(rows)
-    machine = {
+def _quartiles(values: list[float]) -> list[float]:
+    return quantiles(values, n=4, method="inclusive") if len(values) > 1 else values * 3
+
+
+def describe_machine(comm: Communicator) -> dict[str, Any]:
+    """Where a benchmark ran."""
+    return {
         "cpu": processor_name(),
         "cores": psutil.cpu_count(logical=False) or os.cpu_count(),
+        "memory_gib": round(psutil.virtual_memory().total / 2**30, 1),
+        "system": f"{platform.system()} {platform.release()}",
+        "python": platform.python_version(),
         "workers": comm.size,
         "hosts": len({peer.host for peer in comm.peers}),
         "threads": torch.get_num_threads(),
@@ -173,6 +183,11 @@ def report(rows: Iterable[Row], comm: Communicator, *, as_json: bool = False) ->
         "torch": torch.__version__,
         "arignote": commit(),
     }
+
+
+def report(rows: Iterable[Row], comm: Communicator, *, as_json: bool = False) -> str:
+    """Format the rows and a description of the machine as a table or as JSON."""
+    rows, machine = list(rows), describe_machine(comm)
     if as_json:
         return json.dumps({"machine": machine, "rows": [asdict(row) for row in rows]})
     samples = any(row.samples_per_second for row in rows)
@@ -260,7 +275,10 @@ def run_worker(bench: Bench) -> None:
         torch.set_num_threads(int(os.environ.get("OMP_NUM_THREADS", torch.get_num_threads())))
         rows = list(bench(options, settings, groups))
         if rows and rank == 0:
-            out.write(f"{report(rows, comm, as_json=options['as_json'])}\n")
+            if not options["as_json"]:
+                out.write(f"{report(rows, comm)}\n")
+            if options["as_json"] or options.get("plot"):
+                out.write(f"{report(rows, comm, as_json=True)}\n")
             out.flush()
         groups.whole.close()
     except BaseException as error:

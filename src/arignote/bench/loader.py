@@ -34,8 +34,13 @@ _FLOATS_PER_PAGE = 4096 // 4
 
 
 def bench(options: dict[str, Any], settings: Settings, groups: ProcessGroups) -> Iterator[Row]:
-    """Measure all three data sets, which contain the same images."""
-    size, batch_size, loaders = options["size"], options["batch_size"], options["loaders"]
+    """Measure all three data sets, which contain the same images, with each number of loaders."""
+    for loaders in options["loaders"]:
+        yield from _measure(options, loaders, groups)
+
+
+def _measure(options: dict[str, Any], loaders: int, groups: ProcessGroups) -> Iterator[Row]:
+    size, batch_size = options["size"], options["batch_size"]
     images, prepared = Path(options["images"]), Path(options["prepared"])
     specs = {
         "prepared": (f"prepared:{prepared},size={size}", "crop+mirror"),
@@ -65,8 +70,9 @@ def bench(options: dict[str, Any], settings: Settings, groups: ProcessGroups) ->
         )
         batches = _batches(dataset.train_size, batch_size, 4 * loaders)
         cases.append(_our_case(name, feeds[-1], batches))
-    torch_folder = TorchFolder(images, size, dataset.mean, dataset.deviation)
-    cases.append(_torch_case(torch_folder, loaders, batches))
+    if "torch" in options["vs"]:
+        torch_folder = TorchFolder(images, size, dataset.mean, dataset.deviation)
+        cases.append(_torch_case(torch_folder, loaders, batches))
     for case in cases:
         case.samples = batch_size * 4 * loaders
     group = f"{loaders} loaders, {size} x {size} pixels"

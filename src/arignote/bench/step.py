@@ -98,7 +98,8 @@ def _measure(options: dict[str, Any], settings: Settings, groups: ProcessGroups)
     for case in cases:
         case.samples = batch_size
     parameters = sum(p.numel() for p in task.replica.parameters)
-    rows = measure(f"{parameters:,} parameters", cases, comm, options["seconds"])
+    group, rounds = f"{parameters:,} parameters", options.get("steps") or 0
+    rows = measure(group, cases, comm, options["seconds"], rounds=rounds)
     rule.finish(task.replica)
     task.close()
     return rows

@@ -15,17 +15,21 @@ from arignote import __version__
 from arignote.cli.bench import bench
 from arignote.cli.chaos import chaos
 from arignote.cli.compare import compare
+from arignote.cli.data import data
 from arignote.cli.inference import evaluate, export, infer
-from arignote.cli.info import doctor, list_families, plot, report, watch
+from arignote.cli.info import completion, doctor, list_families, plot, report, watch
 from arignote.cli.predict import predict
 from arignote.cli.prepare import prepare
 from arignote.cli.run import run
 from arignote.cli.submit import submit
 from arignote.cli.train import resize, train
+from arignote.compat.bench import centre, straggler
 from arignote.errors import ArignoteError, UserError
 
 _LONGEST = 1500
 """Characters of an error message; the middle of longer ones is left out."""
+_NO_ARGUMENTS: Any = getattr(click.exceptions, "NoArgsIsHelpError", ())
+"""Raised since click 8.2; before, click prints the help itself."""
 
 
 @click.group(context_settings={"help_option_names": ["-h", "--help"]})
@@ -36,9 +40,12 @@ def arignote() -> None:
 
 for command in (
     *(train, run, submit, resize, evaluate, infer, export),
-    *(watch, report, plot, compare, predict, prepare, list_families, doctor, bench, chaos),
+    *(watch, report, plot, compare, predict, prepare, data, list_families, doctor, bench, chaos),
+    completion,
 ):
     arignote.add_command(command)
+for command in (straggler, centre):
+    bench.add_command(command)
 
 
 def _refuse_empty(context: click.Context, parameter: click.Parameter, value: Any) -> Any:
@@ -68,7 +75,7 @@ def main(arguments: list[str] | None = None) -> None:
     try:
         _require_folder()
         code = arignote.main(arguments, prog_name="arignote", standalone_mode=False)
-    except click.exceptions.NoArgsIsHelpError as error:
+    except _NO_ARGUMENTS as error:
         click.echo(error.format_message())
         code = 2
     except click.ClickException as error:

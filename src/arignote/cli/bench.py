@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import io
+import json
+import os
 import re
 from collections.abc import Callable, Iterable
 from contextlib import redirect_stdout
@@ -13,17 +15,25 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from arignote.cli.options import given_layers, placement_options
-from arignote.cli.prepare import prepare
+from arignote.cli.prepare import class_from_name_option, prepare, source_of
+from arignote.compat.reports import bench_keys
+from arignote.compat.settings import model_defaults, without_pair
 
 if TYPE_CHECKING:
     from arignote.config.settings import Settings
+    from arignote.data.imagefolder import EncodedSplits
+    from arignote.launch.command import Launched
+
+    _ParamType = click.ParamType[Any]
+else:
+    _ParamType = click.ParamType  # generic only since click 8.4
 
 F = TypeVar("F", bound=Callable[..., Any])
-_STORED_SIZE = 256
-_SECONDS = click.FloatRange(0, min_open=True)
+_STORED_SIZE, _IMAGES = 256, 512
+POSITIVE = click.FloatRange(0, min_open=True)
 
 
-class NameList(click.ParamType[Any]):
+class NameList(_ParamType):
     """Names or numbers separated by commas; `k=0.01` after a comma belongs to the name before."""
 
     name = "list"
@@ -44,11 +54,13 @@ class NameList(click.ParamType[Any]):
         return [int(part) for part in parts] if self._numbers else parts
 
 
-def _report_options(seconds: float) -> Callable[[F], F]:
+def report_options(seconds: float) -> Callable[[F], F]:
+    """Add --json, and --seconds with this default."""
+
     def add(command: F) -> F:
         command = click.option("--json", "as_json", is_flag=True, help="Print JSON.")(command)
         help_text = "How long to measure each group of rows."
-        return click.option("--seconds", type=_SECONDS, default=seconds, help=help_text)(command)
+        return click.option("--seconds", type=POSITIVE, default=seconds, help=help_text)(command)
 
     return add
 
@@ -76,7 +88,8 @@ def bench() -> None:
 @click.option(
     "--vs", type=NameList(["mpi", "gloo"]), default="mpi,gloo", metavar="PEER,...", help="Peers."
 )
-@_report_options(10.0)
+@click.option("--plot", metavar="FILE", help="Draw time against size: a .png, .svg or .pdf.")
+@report_options(10.0)
 def exchange(**given: Any) -> int:
     """Average vectors of several sizes by our exchanges, by MPI and by gloo."""
     from arignote.config.exchange_spec import ExchangeSpec
@@ -91,6 +104,10 @@ def exchange(**given: Any) -> int:
         given["exchanges"] = ["allreduce", "asa", "shm" if hosts == 1 else "hier"]
     for name in given["exchanges"]:
         ExchangeSpec(name).check(hosts=hosts)
+    if given["plot"]:
+        from arignote.recorder.exchange_plot import check_target
+
+        check_target(Path(given["plot"]))
     return _run("exchange", settings, given)
 
 
@@ -102,16 +119,16 @@ def exchange(**given: Any) -> int:
 @click.option("--exchange", metavar="auto|ROUTE[:CODEC]", help="How.")
 @click.option("--batch-size", type=int, metavar="PER_WORKER", help="Samples a worker a step.")
 @click.option("--vs", type=NameList(["ddp"]), default="ddp", metavar="PEER", help="Peers.")
-@_report_options(20.0)
+@click.option("--steps", type=click.IntRange(1), help="Steps of each kind, instead of --seconds.")
+@report_options(20.0)
 def step(**given: Any) -> int:
     """Time training steps: ours, DistributedDataParallel's, and those of one worker alone."""
-    from arignote.config.model_source import find_model
     from arignote.errors import UserError
     from arignote.launch.train import check
 
     named = {f"run.{key}": given[key] for key in ("model", "data", "rule", "exchange")}
     named["train.batch_size"] = given["batch_size"]
-    settings = bench_settings(given, find_model(given["model"]).defaults, named)
+    settings = without_pair(bench_settings(given, model_defaults(given["model"]), named))
     check(settings)
     if settings.train.precision not in ("auto", "fp32"):
         raise UserError(
@@ -123,27 +140,49 @@ def step(**given: Any) -> int:
 @bench.command(context_settings={"show_default": True})
 @click.option(
     "--data",
-    type=click.Path(exists=True, file_okay=False),
-    metavar="DIR",
-    help="Images in DIR/train/CLASS and DIR/val/CLASS.  [default: made-up images]",
+    type=click.Path(exists=True),
+    metavar="SRC",
+    help="Anything that `arignote prepare` reads.  [default: made-up images]",
 )
-@click.option("--images", type=click.IntRange(8), default=512, help="How many to make up.")
-@click.option("--size", type=click.IntRange(8, _STORED_SIZE - 1), default=224, help="In pixels.")
-@click.option("--loaders", type=click.IntRange(1), default=2, help="Processes that load.")
+@class_from_name_option
+@click.option(
+    "--images",
+    type=click.IntRange(1),
+    help=f"How many to use.  [default: all in SRC/train, else {_IMAGES}]",
+)
+@click.option("--size", type=click.IntRange(1, _STORED_SIZE), default=224, help="In pixels.")
+@click.option(
+    "--loaders",
+    type=NameList(numbers=True),
+    default="2",
+    metavar="K,...",
+    help="Processes that load.",
+)
+@click.option("--vs", type=NameList(["torch"]), default="torch", metavar="PEER", help="Peers.")
 @click.option("--batch-size", type=click.IntRange(1), default=128, help="Samples of a batch.")
-@_report_options(30.0)
+@report_options(30.0)
 @click.pass_context
 def loader(context: click.Context, /, **given: Any) -> int:
     """Load images from prepared arrays and from JPEG files, beside torch's DataLoader.
 
-    Shards and made-up images lie in a temporary folder (see TMPDIR).
+    Prepared arrays and copies of the images are kept in a temporary folder (see TMPDIR).
     """
     from arignote.config.load import resolve
+    from arignote.errors import UserError
 
+    data, by_name, count = given["data"], given["class_from_name"], given["images"]
+    if by_name and data is None:
+        raise UserError("--class-from-name says how --data is read: add it, or leave this out")
+    if not given["loaders"]:
+        raise UserError("--loaders: got none, expected whole numbers above 0, such as 1,2")
     with TemporaryDirectory(prefix="arignote-") as folder:
-        images, prepared = given["data"] or f"{folder}/images", f"{folder}/prepared"
-        if given["data"] is None:
-            _make_images(Path(images), given["images"])
+        images, prepared = f"{folder}/images", f"{folder}/prepared"
+        if data is None:
+            _make_images(Path(images), count or _IMAGES)
+        elif count or by_name or not Path(data, "train").is_dir():
+            _copy_images(source_of(Path(data), by_name, None), Path(images), count or _IMAGES)
+        else:
+            images = data
         with redirect_stdout(io.StringIO()):
             context.invoke(prepare, src=images, out=prepared, size=_STORED_SIZE)
         settings = resolve([("", {"launch": {"workers": 1}})])
@@ -168,7 +207,50 @@ def _run(name: str, settings: Settings, given: dict[str, Any]) -> int:
     if given.get("dry_run"):
         click.echo(launched.shell())
         return 0
-    return run_script(settings.launch, launched)
+    if not (given["as_json"] or given.get("plot")):
+        return run_script(settings.launch, launched)
+    report = json_report(name, settings, launched, given)
+    if given["as_json"]:
+        click.echo(json.dumps(report))
+    if given.get("plot"):
+        from arignote.recorder.exchange_plot import plot_exchanges
+
+        plot_exchanges(report["rows"], Path(given["plot"]))
+    return 0
+
+
+def json_report(
+    name: str, settings: Settings, launched: Launched, given: dict[str, Any]
+) -> dict[str, Any]:
+    """Run the workers of a benchmark, and return the JSON that the first one prints."""
+    from arignote.launch.ending import failed
+    from arignote.launch.script import run_script
+
+    load, report = round(os.getloadavg()[0], 2), None
+    # Worker 0 may be on another host, so the report comes through its output.
+    with redirect_stdout(io.StringIO()) as printed:
+        code = run_script(settings.launch, launched)
+    for line in printed.getvalue().splitlines():
+        if line.startswith('{"machine"'):
+            report = json.loads(line)
+        else:
+            click.echo(line, err=given["as_json"])
+    if code:
+        raise click.exceptions.Exit(code)
+    if report is None:
+        raise failed("the workers ended without a report")
+    report["machine"].setdefault("servers", settings.launch.servers or 0)
+    return bench_keys(report, name, {**given, "load": load})
+
+
+def _copy_images(source: EncodedSplits, folder: Path, count: int) -> None:
+    """Copy at most `count` training images, evenly spread, to an image folder of one class."""
+    files = source.files["train"]
+    chosen = sorted({number * len(files) // count for number in range(count)})
+    for split, numbers in (("train", chosen), ("val", chosen[:1])):
+        (folder / split / "all").mkdir(parents=True)
+        for number in numbers:
+            (folder / split / "all" / f"{number}.jpg").write_bytes(files.read(number))
 
 
 def _make_images(folder: Path, count: int) -> None:
@@ -182,6 +264,6 @@ def _make_images(folder: Path, count: int) -> None:
         smooth = Image.fromarray(coarse).resize((500, 375), Image.Resampling.BICUBIC)
         pixels = np.asarray(smooth, np.float32) + random.normal(0, 18, (375, 500, 3))
         split = "val" if number == count else "train"
-        path = folder / split / f"class{number % 8}" / f"{number}.jpg"
+        path = folder / split / f"class{number % count % 8}" / f"{number}.jpg"
         path.parent.mkdir(parents=True, exist_ok=True)
         Image.fromarray(pixels.clip(0, 255).astype(np.uint8)).save(path, quality=90)

@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from arignote.cli.options import trust_option
+from arignote.compat.reports import inference_keys
+from arignote.compat.settings import respelled
 
 if TYPE_CHECKING:
     from arignote.config.settings import Settings
@@ -42,6 +44,7 @@ def evaluate(run: str, data: str | None, checkpoint: str, trust: bool, as_json: 
 
     settings = _checked_settings(run, trust=trust)
     if data is not None:
+        data = respelled({"run.data": data})["run.data"]
         DATA.find(parse_spec(data).name)
     elif not trust:
         refuse_foreign_code(Path(run), {"run.data": settings.run.data})
@@ -49,7 +52,7 @@ def evaluate(run: str, data: str | None, checkpoint: str, trust: bool, as_json: 
 
     result = _call(inference.evaluate, run, checkpoint, data)
     if as_json:
-        click.echo(json.dumps(result))
+        click.echo(json.dumps(inference_keys(result)))
         return
     samples = result["samples"]
     click.echo(
@@ -120,7 +123,7 @@ def infer(
     else:
         result = _call(inference.classify, run, checkpoint, files, top)
     if as_json:
-        click.echo(json.dumps(result))
+        click.echo(json.dumps(inference_keys(result)))
     elif prompt is not None:
         click.echo(result["prompt"] + result["text"])
     else:

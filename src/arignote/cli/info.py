@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from typing import Any
 
 import click
 
 from arignote.cli.options import given_layers, set_options, where_options
+from arignote.compat.reports import doctor_keys
 from arignote.plugins import Registry
 from arignote.registry import CODECS, DATA, MODELS, ROUTES, RULES
 
@@ -16,14 +18,17 @@ _FAMILIES: dict[str, tuple[Registry, ...]] = {
     "exchanges": (ROUTES, CODECS),
     "models": (MODELS,),
     "data": (DATA,),
+    "augmentations": (),
 }
 
 
-@click.command("list", short_help="List rules, exchanges, models, data sets.")
+@click.command("list", short_help="List rules, exchanges, models, data sets and more.")
 @click.argument("family", required=False, type=click.Choice(list(_FAMILIES)))
 def list_families(family: str | None) -> None:
-    """List rules, exchanges (routes and codecs), models and data sets."""
+    """List rules, exchanges (routes and codecs), models, data sets and augmentations."""
     for name in [family] if family else _FAMILIES:
+        if name == "augmentations":
+            _list_augmentations()
         for registry in _FAMILIES[name]:
             if registry is MODELS:
                 _list_models()
@@ -31,6 +36,16 @@ def list_families(family: str | None) -> None:
             click.echo(f"{registry.kind}s")
             for entry in registry:
                 click.echo(f"  {entry.name:<17} {entry.summary}")
+
+
+def _list_augmentations() -> None:
+    """The steps of `train.augment`, with the defaults of their options."""
+    from arignote.config.augment_options import STEPS
+
+    click.echo("augmentations")
+    for name, options in STEPS.items():
+        defaults = ",".join(f"{key}={value}" for key, value in options().model_dump().items())
+        click.echo(f"  {name:<17} {defaults}".rstrip())
 
 
 def _list_models() -> None:
@@ -57,20 +72,27 @@ def _list_models() -> None:
     show_default=True,
     help="Seconds that a host may take to answer.",
 )
+@click.option(
+    "--seconds",
+    type=click.FloatRange(0, 3600),
+    default=60.0,
+    show_default=True,
+    help="After this time, no further link between hosts is measured.",
+)
 @click.option("--json", "as_json", is_flag=True, help="One JSON object instead of a table.")
-def doctor(timeout: float, as_json: bool, **given: Any) -> int:
+def doctor(timeout: float, seconds: float, as_json: bool, **given: Any) -> int:
     """Report software, MPI, cores, memory and GPUs, with advice for what is wrong.
 
-    With --hosts or --hostfile, or in an allocation (Slurm, LSF, PBS): of every host, and how they
-    differ. The exit code is 1 if anything is wrong.
+    With --hosts or --hostfile, or in an allocation (Slurm, LSF, PBS): of every host, how they
+    differ, and how fast the links between them are. The exit code is 1 if anything is wrong.
     """
     from arignote.config.load import resolve
     from arignote.launch.doctor import examine
 
     settings = resolve(given_layers(given, {})).launch
-    found = examine(settings, timeout_seconds=timeout)
+    found = examine(settings, timeout_seconds=timeout, link_seconds=seconds)
     if as_json:
-        click.echo(found.model_dump_json(indent=1))
+        click.echo(json.dumps(doctor_keys(found.model_dump()), indent=1))
         return 1 if found.advice else 0
     for host, facts in found.hosts.items():
         click.echo(host if facts else f"{host} did not answer")
@@ -87,6 +109,13 @@ def doctor(timeout: float, as_json: bool, **given: Any) -> int:
     if found.mpi:
         click.echo("MPI job")
         _echo_rows(found.mpi)
+    for link in found.links:
+        click.echo(
+            f"link {link.first} - {link.second}: {link.there_mbit:,.0f} Mbit/s there, "
+            f"{link.back_mbit:,.0f} back, latency {link.latency_us:,.0f} µs"
+        )
+    if found.links_left_out:
+        click.echo(f"{found.links_left_out} links were not measured within --seconds")
     for line in found.advice:
         click.echo(f"advice: {line}")
     if not found.advice:
@@ -155,6 +184,18 @@ def watch(run: str | None) -> None:
 
     folder = Path(run) if run else newest_run(scripts=True)
     follow(folder, lambda: has_launcher(folder))
+
+
+@click.command(short_help="Print a completion script for bash, zsh or fish.")
+@click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
+@click.pass_context
+def completion(context: click.Context, shell: str) -> None:
+    """Print a script that makes SHELL complete our commands: eval "$(arignote completion bash)"."""
+    from click.shell_completion import get_completion_class
+
+    found = get_completion_class(shell)
+    assert found is not None
+    click.echo(found(context.find_root().command, {}, "arignote", "_ARIGNOTE_COMPLETE").source())
 
 
 def _folders_and_target(

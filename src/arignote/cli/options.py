@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 
 import click
 
+from arignote.compat.settings import read_settings, respelled_layer
 from arignote.config.devices import ACCELERATOR, EXAMPLE
 from arignote.errors import UserError
 
@@ -91,15 +92,15 @@ def given_layers(given: Mapping[str, Any], named: Mapping[str, Any]) -> list[tup
     Raises:
         UserError: a mistake in one of them.
     """
-    from arignote.config.load import nest, parse_set, read_file
+    from arignote.config.load import nest, parse_set
     from arignote.launch.placement import launch_layer
 
     config = given["config"]
     options = nest({key: value for key, value in named.items() if value is not None}, "")
-    lower: list[tuple[str, Any]] = [] if config is None else [(config, read_file(Path(config)))]
+    lower: list[tuple[str, Any]] = [] if config is None else [(config, read_settings(Path(config)))]
     lower.append(("--set", parse_set(given["assignments"])))
     sections = [layer["launch"] for _, layer in lower if isinstance(layer.get("launch"), dict)]
     if given.get("spares") and any({"workers", "servers"} & each.keys() for each in sections):
         raise UserError("with --spares, give launch.workers and launch.servers as -n and --servers")
     options["launch"] = launch_layer(given)
-    return [*lower, ("", options)]
+    return [(origin, respelled_layer(layer)) for origin, layer in [*lower, ("", options)]]

@@ -13,6 +13,7 @@ import click
 
 from arignote.cli.bench import NameList, bench_settings
 from arignote.cli.options import set_options
+from arignote.compat.settings import model_defaults
 from arignote.errors import UserError
 
 if TYPE_CHECKING:
@@ -125,12 +126,11 @@ def _counts(text: str) -> list[int]:
 
 def _settings(given: dict[str, Any]) -> Settings:
     """The settings of the two workers that measure on this machine."""
-    from arignote.config.model_source import find_model
     from arignote.launch.train import check
 
     named = {"run.model": given["model"], "run.data": given["data"]}
     named |= {"train.batch_size": given["batch_size"], "loading.loaders": 0}
-    defaults = {"launch.threads": 1, **find_model(given["model"]).defaults}
+    defaults = {"launch.threads": 1, **model_defaults(given["model"])}
     settings = bench_settings(given, defaults, named)
     if settings.train.balance or settings.train.batch_norm == "synchronized":
         raise UserError(

@@ -3,11 +3,50 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
+from arignote.errors import UserError
+
+if TYPE_CHECKING:
+    from arignote.data.imagefolder import EncodedSplits
+
+F = TypeVar("F", bound=Callable[..., Any])
 _SHOWN = 20
+_VAL_SHARE = 0.1
+
+class_from_name_option = click.option(
+    "--class-from-name", is_flag=True, help="There are no class folders: names are CLASS_*.jpg."
+)
+
+
+def naming_options(command: F) -> F:
+    """Add the options for images without class folders."""
+    share = click.option(
+        "--val-share",
+        type=click.FloatRange(0, 1, min_open=True, max_open=True),
+        help="With --class-from-name: the fraction for validation, chosen by a hash of the name.  "
+        f"[default: {_VAL_SHARE}]",
+    )
+    return class_from_name_option(share(command))
+
+
+def source_of(path: Path, class_from_name: bool, val_share: float | None) -> EncodedSplits:
+    """The image files in a folder or a tar, as those options say.
+
+    Raises:
+        UserError: the options do not fit, or there are no such images.
+    """
+    from arignote.data.sources import open_source
+
+    if val_share is not None and not class_from_name:
+        raise UserError(
+            "--val-share splits images without folders: add --class-from-name, or leave it out"
+        )
+    return open_source(path, val_share=(val_share or _VAL_SHARE) if class_from_name else None)
 
 
 @click.command(context_settings={"show_default": True})
@@ -19,17 +58,30 @@ _SHOWN = 20
 @click.option(
     "--workers", type=click.IntRange(min=1), help="Threads that decode.  [default: cores]"
 )
+@naming_options
 @click.option("--skip-bad", is_flag=True, help="Leave out files that hold no whole image.")
-def prepare(src: str, out: str, size: int, workers: int | None, skip_bad: bool) -> None:
+@click.option("--force", is_flag=True, help="Start again if OUT holds prepared data.")
+def prepare(
+    src: str,
+    out: str,
+    size: int,
+    workers: int | None,
+    class_from_name: bool,
+    val_share: float | None,
+    skip_bad: bool,
+    force: bool,
+) -> None:
     """Decode the images of SRC once, for --data prepared:OUT.
 
-    SRC is a folder with train/CLASS/*.jpg and val/CLASS/*.jpg. After an interruption the same
-    command continues.
+    SRC is a folder with train/CLASS/*.jpg and val/CLASS/*.jpg, a tar of such a folder, or a folder
+    with ImageNet's archives. After an interruption the same command continues.
     """
-    from arignote.data.imagefolder import list_images
     from arignote.data.prepared import prepare as run
+    from arignote.data.prepared_folder import remove_prepared, write_checksums
 
-    source = list_images(Path(src))
+    source = source_of(Path(src), class_from_name, val_share)
+    if force:
+        remove_prepared(Path(out))
     images = sum(map(len, source.files.values()))
     with click.progressbar(length=images, label=f"decoding {images:,} images") as bar:
         skipped = run(
@@ -40,6 +92,7 @@ def prepare(src: str, out: str, size: int, workers: int | None, skip_bad: bool) 
             skip_bad=skip_bad,
             advance=bar.update,
         )
+    write_checksums(Path(out))
     for name in skipped[:_SHOWN]:
         click.echo(f"skipped {name}")
     click.echo(

@@ -9,6 +9,7 @@ from typing import Any
 import click
 
 from arignote.cli.train import new_run_folder, run_name, settings_of, train
+from arignote.compat import submit as old
 
 _DECIDED_BY_SLURM = ("spares", "hosts", "hostfile", "resume", "auto_resume", "dry_run")
 """Options of `train` that Slurm or the script decides on."""
@@ -16,16 +17,24 @@ _WRITTEN_OTHERWISE = ("model", "workers", "out")
 """Options of `train` that the script contains in another form."""
 _SPARE_SECONDS = 5
 """Time for the script between the end of the run and that of the job."""
+_LONGEST_GRACE_SECONDS = 3600
 
 
 @click.command(
     context_settings={"show_default": True}, short_help="Print a job for Slurm: pipe it to sbatch."
 )
 @click.option("--nodes", type=click.IntRange(min=1), metavar="N", help="Over how many nodes.")
-@click.option("--time", "limit", metavar="TIME", help="Time limit, as for sbatch.")
+@click.option(
+    "--time",
+    "limit",
+    default="",
+    show_default=False,
+    metavar="TIME",
+    help="Time limit, as for sbatch.",
+)
 @click.option(
     "--save-before",
-    type=click.IntRange(min=15, max=3600),
+    type=click.IntRange(min=15, max=65535),
     metavar="SECONDS",
     default=120,
     help="How long before its limit the run saves and the job is queued again.",
@@ -62,16 +71,19 @@ def submit(nodes: int | None, limit: str | None, save_before: int, **given: Any)
     run_folder = out or new_run_folder(run_name(settings))
     command = [sys.executable, "-m", "arignote", "train", *_train_options(given)]
     if launch.grace_seconds == Launch.model_fields["grace_seconds"].default:
-        command += ["--set", f"launch.grace_seconds={save_before - _SPARE_SECONDS}"]
+        grace = min(save_before - _SPARE_SECONDS, _LONGEST_GRACE_SECONDS)
+        command += ["--set", f"launch.grace_seconds={grace}"]
     command += ["--out", str(run_folder), "--auto-resume"]
     options = {
-        "job-name": run_name(settings),
+        "job-name": None if given["job_name"] else run_name(settings),
         "ntasks": tasks,
         "nodes": nodes,
         "time": limit,
         "cpus-per-task": launch.threads,
     }
-    click.echo(script(command, run_folder, options, save_before_seconds=save_before), nl=False)
+    more = old.sbatch_options(given)
+    text = script(command, run_folder, options, save_before_seconds=save_before, more=more)
+    old.deliver(text, run_folder, given)
 
 
 def _train_options(given: dict[str, Any]) -> list[str]:
@@ -94,4 +106,4 @@ def _shared() -> list[Any]:
     return [option for option in train.params if option.name not in _DECIDED_BY_SLURM]
 
 
-submit.params = [*_shared(), *submit.params]
+submit.params = [*_shared(), *submit.params, *old.OPTIONS]

@@ -15,6 +15,7 @@ from arignote.cli.options import (
     trust_option,
     where_options,
 )
+from arignote.compat.settings import model_defaults, without_pair
 from arignote.plugins import Registry
 from arignote.registry import DATA, MODELS, RULES
 
@@ -143,7 +144,6 @@ def settings_of(given: dict[str, Any], resumed: Path | None, *, here: bool = Tru
         UserError: a mistake in the settings.
     """
     from arignote.config.load import CONFIG_FILE, nest, read_config, resolve
-    from arignote.config.model_source import find_model
     from arignote.errors import UserError
     from arignote.launch.hosts import allocation_layer
     from arignote.launch.run_folder import CODE_SETTINGS, refuse_foreign_code, text_setting
@@ -175,8 +175,8 @@ def settings_of(given: dict[str, Any], resumed: Path | None, *, here: bool = Tru
     if not model:
         resolve(layers)
     if resumed is None:
-        defaults = nest(find_model(model).defaults, f"{model}.defaults")
-        return resolve([(f"{model}.defaults", defaults), *layers])
+        defaults = nest(model_defaults(model), f"{model}.defaults")
+        return without_pair(resolve([(f"{model}.defaults", defaults), *layers]))
     its = text_setting("run.model", saved)
     if model != its:
         raise UserError(
@@ -187,7 +187,7 @@ def settings_of(given: dict[str, Any], resumed: Path | None, *, here: bool = Tru
         # What the command line names is the user's own choice.
         own = [name for name in CODE_SETTINGS if not text_setting(name, *asked)]
         refuse_foreign_code(resumed, {name: text_setting(name, saved) for name in own})
-    return resolve(layers)
+    return without_pair(resolve(layers))
 
 
 def _without_programs(

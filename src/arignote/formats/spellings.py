@@ -29,6 +29,16 @@ _RENAMED_VALUES = {
         f"{_LASAGNE}.resnet152:ResNet152": "resnet152",
         f"{_LASAGNE}.vgg16:VGG16": "vgg16",
         f"{_LASAGNE}.wgan:WGAN": "wgan",
+        "arignote.models.gpt:GPTNano": "gpt-nano",
+        "arignote.models.gpt:GPTSmall": "gpt-small",
+        "arignote.models.lsgan:LSGAN": "lsgan",
+        "arignote.models.lsgan:LSGANDigits": "lsgan-digits",
+        "arignote.models.lstm:CharLSTM": "char-lstm",
+        "arignote.models.lstm:LSTM": "lstm",
+        "arignote.models.mlp:MLP56M": "mlp-56m",
+        "arignote.models.wgan:WGAN": "wgan",
+        "arignote.models.wide_resnet:WideResNet16x4": "wide-resnet-16-4",
+        "arignote.models.wide_resnet:WideResNet28x4": "wide-resnet-28-4",
     },
 }
 

@@ -44,6 +44,7 @@ def script(
     options: Mapping[str, object],
     *,
     save_before_seconds: int,
+    more: Sequence[str] = (),
 ) -> str:
     """The text of the script.
 
@@ -51,6 +52,7 @@ def script(
         command: starts or resumes the run.
         options: sbatch's, by name; those without a value are left out.
         save_before_seconds: how long before the time limit the run saves.
+        more: further options of sbatch, as on its command line.
     """
     given = {
         **options,
@@ -59,9 +61,9 @@ def script(
         # Keep the output of earlier parts.
         "open-mode": "append",
     }
-    lines = [shlex.quote(f"--{name}={value}") for name, value in given.items() if value]
+    lines = [f"--{name}={value}" for name, value in given.items() if value]
     return _SCRIPT.format(
-        options="\n".join(f"#SBATCH {line}" for line in [*lines, "--requeue"]),
+        options="\n".join(f"#SBATCH {shlex.quote(line)}" for line in [*lines, "--requeue", *more]),
         run=shlex.quote(str(run_folder)),
         command=shlex.join(command),
     )

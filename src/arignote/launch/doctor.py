@@ -19,9 +19,10 @@ from arignote.launch.hosts import find_allocation
 from arignote.launch.placement import place
 
 _JOB = """
-import ctypes, json, platform
+import ctypes, json, platform, sys
 from mpi4py import MPI
 from arignote.comm.cuda_aware import cuda_aware
+from arignote.comm.links import measure_links
 from arignote.topology import allowed_cpus, format_ranges
 comm, levels = MPI.COMM_WORLD, ["SINGLE", "FUNNELED", "SERIALIZED", "MULTIPLE"]
 level = [getattr(MPI, f"THREAD_{name}") for name in levels].index(MPI.Query_thread())
@@ -34,10 +35,23 @@ facts = {
     "ULFM": "yes" if ulfm else "no",
     "CUDA-aware": "yes" if cuda_aware() else "no",
     "binding": "; ".join(cpus or []),
+    "links": measure_links(comm, float(sys.argv[1])),
 }
 if comm.rank == 0:
     print("\\n" + json.dumps(facts), flush=True)
 """
+
+
+class Link(BaseModel):
+    """The network between two hosts, as MPI's messages find it."""
+
+    first: str
+    second: str
+    there_mbit: float
+    """From the first to the second, in Mbit/s."""
+    back_mbit: float
+    latency_us: float
+    """One way."""
 
 
 class Diagnosis(BaseModel):
@@ -48,13 +62,17 @@ class Diagnosis(BaseModel):
     mpi: dict[str, Any]
     """About the MPI job that was started on all hosts."""
     advice: list[str]
+    links: list[Link] = []
+    links_left_out: int = 0
+    """Pairs of hosts whose link was not measured."""
 
 
-def examine(settings: Launch, *, timeout_seconds: float) -> Diagnosis:
+def examine(settings: Launch, *, timeout_seconds: float, link_seconds: float = 0) -> Diagnosis:
     """Look at the hosts that these settings place workers on; by default at this machine.
 
     Args:
         timeout_seconds: how long a host, and then the MPI job, may take to answer.
+        link_seconds: after this time, no further link between hosts is measured.
 
     Raises:
         UserError: a host cannot be parsed, or has too few slots.
@@ -74,15 +92,26 @@ def examine(settings: Launch, *, timeout_seconds: float) -> Diagnosis:
     if facts:
         advice += [*differences(facts), *shortages(facts, slots)]
     if len(facts) == len(slots):
-        mpi, problems = _run_job(settings, list(slots), timeout_seconds)
+        mpi, problems = _run_job(settings, list(slots), timeout_seconds, link_seconds)
         advice += problems
         if mpi.get("CUDA-aware") == "no" and any(one.gpus for one in facts.values()):
             advice.append("this MPI is not CUDA-aware: vectors on GPUs go through host memory")
-    return Diagnosis(hosts={name: facts.get(name) for name in slots}, mpi=mpi, advice=advice)
+    names = list(slots)
+    links = [
+        Link(first=names[link.pop("first")], second=names[link.pop("second")], **link)
+        for link in mpi.pop("links", [])
+    ]
+    return Diagnosis(
+        hosts={name: facts.get(name) for name in slots},
+        mpi=mpi,
+        advice=advice,
+        links=links,
+        links_left_out=len(names) * (len(names) - 1) // 2 - len(links),
+    )
 
 
 def _run_job(
-    settings: Launch, hosts: Sequence[str], timeout_seconds: float
+    settings: Launch, hosts: Sequence[str], timeout_seconds: float, link_seconds: float
 ) -> tuple[dict[str, Any], list[str]]:
     """Start one process on each host, or two on this machine: (facts, problems)."""
     allocation = find_allocation()
@@ -91,15 +120,15 @@ def _run_job(
         changes |= {"hosts": [f"{host}:1" for host in hosts], "hostfile": "", "bind": False}
         count = len(hosts)
     else:
-        count = 2 if allocation is None else min(2, allocation.slots)
+        count, link_seconds = 2 if allocation is None else min(2, allocation.slots), 0
     settings = settings.model_copy(update=changes | {"workers": count})
     try:
         launcher = find_launcher(settings)
-        launched = prepare(settings, [sys.executable, "-c", _JOB])
+        launched = prepare(settings, [sys.executable, "-c", _JOB, str(link_seconds)])
     except UserError as error:
         return {"launcher": "none"}, [str(error)]
     facts: dict[str, Any] = {"launcher": f"{launcher.version} ({launcher.program})"}
-    printed = run_child(launched.argv, launched.environment, timeout_seconds)
+    printed = run_child(launched.argv, launched.environment, timeout_seconds + link_seconds)
     found = [json.loads(line) for line in printed.splitlines() if line.startswith("{")]
     if not found:
         return facts, [f"{count} processes under {launcher.program}: {printed}"]

@@ -7,23 +7,78 @@ rule.wait()
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 import tempfile
+import warnings
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from arignote import control
-from arignote.config.devices import parse_device
+from arignote.config.devices import ACCELERATOR, CPU, parse_device
 from arignote.config.load import nest, resolve, to_toml
 from arignote.config.model_source import find_model
 from arignote.config.rule_spec import RuleSpec
 from arignote.errors import ArignoteError, UserError, unknown
+from arignote.formats.spellings import respell
 from arignote.launch.train import check
 
 SCHEMES = {"cdd": "auto", "avg": "weights"}
 """Theano-MPI's `sync_type` -> the option `scheme` of bsp."""
+
+
+def model_name(modelfile: str, modelclass: str) -> str:
+    """A file or a dotted module, and a class in it, as `run.model`.
+
+    Raises:
+        UserError: one of them is empty.
+    """
+    if not modelfile or not modelclass:
+        raise UserError(
+            f"a model needs a file and a class: got modelfile={modelfile!r}, "
+            f"modelclass={modelclass!r}"
+        )
+    return f"{modelfile}:{modelclass}"
+
+
+def device_settings(entries: Sequence[str], rule: str) -> dict[str, Any]:
+    """`["cuda0", "cuda1"]` or `["host1:cuda0,cuda1", "host2:cuda0"]` as settings of [launch].
+
+    With easgd and asgd the first device is the server's. Servers are the last ranks, so its host
+    comes last.
+
+    Raises:
+        UserError: a device cannot be parsed, or none is left for a worker.
+    """
+    by_host: dict[str, list[str]] = {}
+    for entry in entries:
+        # A device may have a colon too: `cuda:0` is not a host called cuda.
+        named = re.fullmatch(rf"(?!(?:{CPU}|{ACCELERATOR})\d*:)([^:,]+):(.+)", entry)
+        host, own = named.groups() if named else ("", entry)
+        by_host.setdefault(host, []).extend(map(parse_device, filter(None, own.split(","))))
+    slots = {host: len(own) for host, own in by_host.items()}
+    settings: dict[str, Any] = {}
+    if rule.partition(":")[0] in ("easgd", "asgd"):
+        if sum(slots.values()) < 2:
+            raise UserError(
+                f"devices {list(entries)}: the first is the server's, which leaves none for a "
+                "worker: name more, or choose another rule"
+            )
+        first = next(host for host in slots if slots[host])
+        by_host[first], settings["servers"] = by_host.pop(first)[1:], 1
+    if any(by_host):
+        settings["hosts"] = [f"{host}:{slots[host]}" for host in by_host if host]
+    devices = [device for own in by_host.values() for device in own]
+    return {**settings, "devices": devices, "workers": len(devices)}
+
+
+def _respelled(settings: Mapping[str, Any]) -> dict[str, Any]:
+    new, notes = respell(dict(settings))
+    for note in notes:
+        warnings.warn(note, DeprecationWarning, stacklevel=3)
+    return new
 
 
 class _Session:
@@ -52,8 +107,8 @@ class _Session:
         """Start one worker per device, and return immediately.
 
         Args:
-            devices: such as `cuda0` or `cpu0`. For EASGD and ASGD the first one is the parameter
-                server's.
+            devices: such as `cuda0`, `cpu0` or `host:cuda0,cuda1`. For EASGD and ASGD the first one
+                is the parameter server's.
             modelfile, modelclass: a file or a dotted module, and the class in it.
             out: the run's folder.
             settings: further settings by their dotted names, such as `{"train.epochs": 5}`.
@@ -68,20 +123,13 @@ class _Session:
             )
         if self._process is not None:
             raise UserError("this rule is running already: call wait(), or create another one")
-        model = f"{modelfile}:{modelclass}"
-        source = find_model(model)
-        names = [parse_device(device) for device in devices]
-        launch: dict[str, Any] = {"devices": names, "workers": len(names)}
-        if self._rule.name in ("easgd", "asgd"):
-            launch = {"devices": names[1:], "workers": len(names) - 1, "servers": 1}
-        own = {
-            "run": {"model": model, "rule": str(self._rule), "exchange": self._exchange},
-            "launch": launch,
-        }
-        defaults = nest(source.defaults, f"{model}.defaults")
-        resolved = resolve(
-            [("", defaults), ("settings", nest(dict(settings or {}), "settings")), ("", own)]
-        )
+        run = {"run.rule": str(self._rule), "run.exchange": self._exchange}
+        own = nest(_respelled({**run, "run.model": model_name(modelfile, modelclass)}), "")
+        own["launch"] = device_settings(devices, self._rule.name)
+        model = own["run"]["model"]
+        defaults = nest(_respelled(find_model(model).defaults), f"{model}.defaults")
+        given = nest(_respelled(settings or {}), "settings")
+        resolved = resolve([("", defaults), ("settings", given), ("", own)])
         check(resolved)
         with tempfile.NamedTemporaryFile("w", suffix=".toml", delete=False) as file:
             file.write(to_toml(resolved))

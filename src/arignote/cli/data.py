@@ -1,0 +1,111 @@
+"""`arignote data info|verify|mean DIR`: what a folder of images holds."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import click
+
+from arignote.cli.prepare import naming_options, source_of
+from arignote.errors import DataError, UserError
+
+_folder = click.argument("folder", metavar="DIR", type=click.Path(exists=True, path_type=Path))
+
+
+@click.group(short_help="Look at prepared data.")
+def data() -> None:
+    """Look at what `arignote prepare` wrote."""
+
+
+@data.command()
+@_folder
+def info(folder: Path) -> None:
+    """Show what DIR holds, and the mean and deviation that training uses."""
+    from arignote.data.prepared_folder import read_mark
+
+    dataset = _open(folder)
+    if index := read_mark(folder, "index.json"):
+        size, names = index["size"], list(index["skipped"])
+    else:
+        size, progress = _stored_images(folder).shape[1], read_mark(folder, "prepare.json") or {}
+        skipped = {split: progress.get(split, {}).get("skipped", ()) for split in ("train", "val")}
+        names = [f"file {number} of {split}" for split in skipped for number in skipped[split]]
+    classes = dataset.classes
+    click.echo(f"training    {dataset.train_size:,} images")
+    click.echo(f"validation  {dataset.validation_size:,} images")
+    click.echo(
+        f"classes     {len(classes):,}: {', '.join(classes[:5])}{', ...' * (len(classes) > 5)}"
+    )
+    click.echo(f"size        {size}x{size}")
+    click.echo(f"bytes       {(dataset.train_size + dataset.validation_size) * size * size * 3:,}")
+    _echo_statistics(dataset.mean, dataset.deviation)
+    click.echo(f"skipped     {len(names):,} files")
+    for name in names:
+        click.echo(f"            {name}")
+
+
+@data.command()
+@_folder
+def verify(folder: Path) -> None:
+    """Read all of DIR, and compare it with its checksums."""
+    from arignote.data.prepared_folder import damages, read_checksums
+
+    checksums = read_checksums(folder)
+    found = list(damages(folder, checksums))
+    for line in found:
+        click.echo(line)
+    if found:
+        raise DataError(
+            f"{len(found):,} of {len(checksums):,} files in {folder} are damaged: copy them "
+            "again, or use prepare --force"
+        )
+    click.echo(f"{folder}: all {len(checksums):,} files are as they were written")
+
+
+@data.command()
+@_folder
+@naming_options
+def mean(folder: Path, class_from_name: bool, val_share: float | None) -> None:
+    """Compute mean and deviation of each channel over all training pixels (0..255).
+
+    DIR is what `arignote prepare` wrote, or anything that it reads; then the images are taken at
+    their own sizes.
+    """
+    from arignote.data.decode import decode
+    from arignote.data.prepared_folder import exact_statistics, is_prepared, read_mark
+
+    if not is_prepared(folder):
+        files = source_of(folder, class_from_name, val_share).files["train"]
+        images = (decode(files.read(i), files.name(i), None) for i in range(len(files)))
+        _echo_statistics(*exact_statistics(images))
+        return
+    if class_from_name or val_share:
+        raise UserError(f"{folder} is prepared: leave out --class-from-name and --val-share")
+    _open(folder)  # Says what is wrong with it.
+    if index := read_mark(folder, "index.json"):
+        _echo_statistics(index["mean"], index["deviation"])
+    else:
+        _echo_statistics(*exact_statistics(_stored_images(folder)))
+
+
+def _open(folder: Path) -> Any:
+    from arignote.config.spec import Spec
+    from arignote.data.prepared import Prepared
+    from arignote.data.prepared_folder import is_prepared
+
+    if not is_prepared(folder):
+        raise DataError(f"{folder} is not prepared: name a folder that `arignote prepare` wrote")
+    return Prepared.open(Spec("prepared", (str(folder),)), augment="none")
+
+
+def _stored_images(folder: Path) -> Any:
+    import numpy as np
+
+    return np.load(folder / "x_train.npy", mmap_mode="r")
+
+
+def _echo_statistics(mean: Sequence[float], deviation: Sequence[float]) -> None:
+    click.echo(f"mean        {' '.join(f'{value:.4f}' for value in mean)}")
+    click.echo(f"deviation   {' '.join(f'{value:.4f}' for value in deviation)}")

@@ -1,0 +1,63 @@
+"""Rate and latency of the links between ranks, for `arignote doctor`; needs no torch."""
+
+from __future__ import annotations
+
+import time
+from itertools import combinations
+from statistics import median
+from typing import Any
+
+_PINGS = 20
+_LEAST_BYTES, _MOST_BYTES = 256 * 1024, 8 * 1024 * 1024
+_ENOUGH_SECONDS = 0.25
+_NAP_SECONDS = 0.005
+
+
+def measure_links(comm: Any, seconds: float) -> list[dict[str, float]]:
+    """Measure one pair of ranks after the other, neighbors first; collective.
+
+    Args:
+        comm: a communicator of mpi4py.
+        seconds: no further pair is begun after this time.
+    """
+    links, end = [], time.monotonic() + seconds
+    for first, second in sorted(combinations(range(comm.size), 2), key=lambda p: p[1] - p[0]):
+        if comm.bcast(time.monotonic() >= end):
+            break
+        link: dict[str, float] = {"first": first, "second": second}
+        if comm.rank in (first, second):
+            latency = median(_transfer(comm, first, second, 0) for _ in range(_PINGS)) / 2
+            link["latency_us"] = latency * 1e6
+            link["there_mbit"] = _rate(comm, first, second)
+            link["back_mbit"] = _rate(comm, second, first)
+        # The others sleep: a blocking call would take a core from a pair on the same machine.
+        barrier = comm.Ibarrier()
+        while not barrier.Test():
+            time.sleep(_NAP_SECONDS)
+        links.append(comm.bcast(link, root=first))
+    return links
+
+
+def _rate(comm: Any, source: int, target: int) -> float:
+    """Mbit/s of a message that is long enough to hide the latency, but short on a slow link."""
+    size = _LEAST_BYTES
+    while (spent := _transfer(comm, source, target, size)) < _ENOUGH_SECONDS and size < _MOST_BYTES:
+        size *= 2
+    return 8 * size / spent / 1e6
+
+
+def _transfer(comm: Any, source: int, target: int, size: int) -> float:
+    """Seconds from sending `size` bytes to their acknowledgment; the same on both ranks."""
+    message = bytearray(size)
+    if comm.rank == target:
+        comm.Send(bytearray(), source)
+        comm.Recv(message, source)
+        comm.Send(bytearray(), source)
+        return float(comm.recv(source=source))
+    comm.Recv(bytearray(), target)
+    begun = time.perf_counter()
+    comm.Send(message, target)
+    comm.Recv(bytearray(), target)
+    spent = time.perf_counter() - begun
+    comm.send(spent, target)
+    return spent

@@ -1,0 +1,67 @@
+"""The keys that `--json` had in the first release, added to today's.
+
+Where both releases have a key with different meanings, today's is kept.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+_STEP_NAMES = {"forward + backward": "forward_backward", "one worker": "one_worker"}
+
+
+def bench_keys(report: dict[str, Any], name: str, given: dict[str, Any]) -> dict[str, Any]:
+    """The report of `arignote bench NAME` with the options `given`."""
+    machine = report["machine"]
+    machine |= {"load_before": given["load"], "threads_per_worker": machine["threads"]}
+    for row in report["rows"]:
+        if "group" not in row:
+            continue
+        # A group begins with its number of elements, of parameters or of loaders.
+        number = int(row["group"].partition(" ")[0].replace(",", ""))
+        row |= {"spread": row["quartiles"], "wire_bytes": row["sent_bytes"]}
+        if name == "loader":
+            row |= {"kind": "loader", "loaders": number, "batch_size": given["batch_size"]}
+            row["images_per_second"] = row["samples_per_second"]
+        else:
+            row["elements"] = number
+        if chosen := re.fullmatch(r"auto \((.*)\)", row["name"]):
+            row["chosen"] = chosen[1]
+        ratios = row["ratios"]
+        ratios |= {old: ratios[new] for new, old in _STEP_NAMES.items() if new in ratios}
+        if given.get("steps"):
+            # Only the first release had --steps, so this caller expects the names of that one.
+            row["name"] = _STEP_NAMES.get(row["name"], row["name"])
+    return {**report, "commit": machine["arignote"]}
+
+
+def inference_keys(result: dict[str, Any]) -> dict[str, Any]:
+    """The result of `arignote evaluate` or `infer`."""
+    return {**result, "remarks": result["warnings"]}
+
+
+def doctor_keys(report: dict[str, Any]) -> dict[str, Any]:
+    """The report of `arignote doctor`; `facts` are those of the first host that answered."""
+    mpi, facts = report["mpi"], {}
+    for host in filter(None, reversed(report["hosts"].values())):
+        packages = dict(host["software"])
+        python, library = packages.pop("Python", ""), packages.pop("MPI", "")
+        packages["arignote"], _, code = packages.get("arignote", "").partition(" (code ")
+        host |= {"python": python, "packages": packages, "code": code.rstrip(")")}
+        host |= {"mpi": library, "devices": host["gpus"]}
+        host["cuda_aware"] = {"yes": True, "no": False}.get(mpi.get("CUDA-aware"))
+        facts = {
+            "python": python,
+            "host": host["node"],
+            "cores": str(host["cores"]),
+            "memory": f"{host['free_memory_gib']} GiB free",
+            "shared memory": f"{host['free_shared_memory_gib']} GiB free",
+            "MPI": library,
+            "torch": packages.get("torch", ""),
+            "devices": ", ".join(gpu["name"] for gpu in host["gpus"]) or "cpu",
+        }
+    facts |= {key: mpi[key] for key in ("launcher", "ULFM", "binding") if key in mpi}
+    if "thread level" in mpi:
+        facts |= {"thread level": mpi["thread level"].lower(), "CUDA-aware MPI": mpi["CUDA-aware"]}
+    return {**report, "facts": facts}

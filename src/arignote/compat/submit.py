@@ -1,0 +1,92 @@
+"""The options of `arignote submit` that sbatch has itself, and those that replace a pipe."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import shutil
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import click
+
+from arignote.compat.settings import note
+from arignote.errors import UserError
+
+_SBATCH_SECONDS = 60
+_SET_BY_SUBMIT = {
+    **dict.fromkeys(("--nodes", "-N"), "--nodes"),
+    **dict.fromkeys(("--ntasks", "-n"), "-n"),
+    **dict.fromkeys(("--time", "-t"), "--time"),
+    **dict.fromkeys(("--cpus-per-task", "-c"), "--set launch.threads=K"),
+    "--signal": "--save-before",
+}
+"""Options of sbatch on which the script relies, and our option for each."""
+
+OPTIONS = [
+    click.Option(["--job-name"], default="", hidden=True),
+    click.Option(["--partition"], default="", hidden=True),
+    click.Option(["--sbatch"], multiple=True, hidden=True),
+    click.Option(["--to"], hidden=True),
+    click.Option(["--go"], is_flag=True, hidden=True),
+]
+
+
+def sbatch_options(given: dict[str, Any]) -> list[str]:
+    """What --job-name, --partition and --sbatch add to the script.
+
+    Raises:
+        UserError: one is not an option of sbatch, or `submit` sets it itself.
+    """
+    named = {"--job-name": given["job_name"], "--partition": given["partition"]}
+    options = [*(f"{name}={value}" for name, value in named.items() if value), *given["sbatch"]]
+    for option in options:
+        match = re.fullmatch(r"(--[a-z][a-z-]*)(?:=.*)?|(-[A-Za-z]).*", option)
+        if match is None or not option.isprintable():
+            raise UserError(f"got {option!r}, expected an option of sbatch, such as --account=NAME")
+        if ours := _SET_BY_SUBMIT.get(match[1] or match[2]):
+            raise UserError(f"--sbatch got {option!r}, which submit sets itself: use {ours}")
+    if options or given["go"]:
+        note(f"pipe the script to sbatch: arignote submit ... | {shlex.join(['sbatch', *options])}")
+    return options
+
+
+def deliver(script: str, run_folder: Path, given: dict[str, Any]) -> None:
+    """Write the script to --to, submit it with --go, or else print it.
+
+    Raises:
+        UserError: the file cannot be written, there is no sbatch, or Slurm refuses the job.
+    """
+    if given["go"] and shutil.which("sbatch") is None:
+        raise UserError("no sbatch on PATH: leave out --go, and submit the script where Slurm is")
+    if given["to"]:
+        note(f"redirect the script: arignote submit ... > {given['to']}")
+        try:
+            Path(given["to"]).write_text(script, encoding="utf-8")
+        except OSError as error:
+            raise UserError(f"--to {given['to']} cannot be written: {error.strerror}") from None
+    if given["go"]:
+        job = _sbatch(script)
+        click.echo(f"submitted job {job}: run folder {run_folder}, output slurm-{job}.out")
+    elif not given["to"]:
+        click.echo(script, nl=False)
+
+
+def _sbatch(script: str) -> str:
+    """Submit a script, and return the number of the job."""
+    try:
+        done = subprocess.run(
+            ["sbatch", "--parsable"],
+            input=script,
+            capture_output=True,
+            text=True,
+            timeout=_SBATCH_SECONDS,
+            check=False,
+        )
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise UserError(f"sbatch failed ({error}): check with sinfo that Slurm answers") from None
+    if done.returncode:
+        why = "; ".join(line.removeprefix("sbatch: error: ") for line in done.stderr.splitlines())
+        raise UserError(f"Slurm refuses the job: {why or f'exit code {done.returncode}'}")
+    return done.stdout.strip().partition(";")[0]
