@@ -64,13 +64,16 @@ DATA = Registry(
     """
     name         target                        summary
     digits       data.digits:Digits            scikit-learn's 1,797 digits of 8x8 pixels
-    imagefolder  data.imagefolder:ImageFolder  imagefolder:DIR[,size=N,keep=false]: train/CLASS/*.jpg and val/CLASS/*.jpg
+    imagefolder  data.imagefolder:ImageFolder  imagefolder:DIR[,size=N,keep=false,skip_bad=true]: train/CLASS/*.jpg and val/CLASS/*.jpg
     prepared     data.prepared:Prepared        prepared:DIR[,size=224]: images that `arignote prepare` decoded once, for large data sets
     hf           data.hf:HuggingFace           hf:PATH[,image=,text=,label=COLUMN]: Parquet, WebDataset, CSV, JSON, Arrow, text (Hugging Face's datasets)
-    cifar10      data.cifar10:Cifar10          cifar10:DIR: the original binary files
+    wds          data.wds:WebDataset           wds:DIR/train-{000..012}.tar[,validation=PATTERN,size=N]: WebDataset's tars of images, read in place
+    parquet      data.parquet:Parquet          parquet:DIR_OR_PATTERN[,image=,text=,label=COLUMN]: Parquet or Arrow files of images or texts
+    cifar10      data.cifar10:Cifar10          cifar10:DIR: the original binary files, or the same images in .npy arrays
     idx          data.idx:Idx                  idx:DIR[,num_classes=N]: MNIST's files and all that follow its format
     npy          data.npy:Npy                  npy:DIR: x_train.npy, y_train.npy, x_test.npy, y_test.npy: uint8 images, or any floats
     text         data.text:Text                text:FILE[,level=char|byte,length=64,validation=0.1]: any UTF-8 text, for language models
+    textfolder   data.textfolder:TextFolder    textfolder:DIR[,vocabulary=10000,length=200]: train/CLASS/*.txt and val/CLASS/*.txt
     synthetic    data.synthetic:Synthetic      synthetic:3x32x32,10[,train=N,validation=N]: random images, for measuring speed
     """,
     base="arignote.data.base:Dataset",
@@ -100,7 +103,7 @@ MODELS = Registry(
     gpt-nano          models.language:GPTNano        1,032,704    256 of 65 tokens       sequences  Radford 2019      small transformer, predicts characters
     gpt-small         models.language:GPTSmall       124,439,808  1024 of 50257 tokens   sequences  Radford 2019      GPT-2's smallest transformer
     char-lstm         models.language:CharLSTM       946,625      256 of 65 tokens       sequences  arXiv 1506.02078  two LSTM layers that predict characters
-    lstm              models.language:LSTM           1,412,354    200 of 10000 words, 2  texts      Hochreiter 1997   classifies texts (hf:DIR)
+    lstm              models.language:LSTM           1,412,354    200 of 10000 words, 2  texts      Hochreiter 1997   classifies texts (textfolder:DIR, hf:PATH)
     lsgan-digits      models.gan:LSGANDigits        24,961       1x8x8                  images     arXiv 1611.04076  draws digits; critics travel (--rule swap)
     lsgan             models.gan:LSGAN              6,632,321    1x28x28                images     arXiv 1611.04076  least-squares GAN of images of any size
     wgan              models.gan:WGAN               13,393,089   1x28x28                images     arXiv 1701.07875  Wasserstein GAN of images of any size

@@ -5,12 +5,14 @@ from __future__ import annotations
 import numpy as np
 import pytest
 import torch
+from archives import tar, write
 from PIL import Image
 
 from arignote.config.settings import Loading, Settings
 from arignote.data.base import Batch, open_data
+from arignote.data.fed import fed_dataset
 from arignote.data.imagefolder import list_images
-from arignote.data.images import fed_dataset, normalize
+from arignote.data.images import normalize
 from arignote.data.prepared import prepare
 from arignote.errors import DataError, UserError
 from arignote.registry import DATA
@@ -81,6 +83,34 @@ def make_hf_texts(folder):
     return f"hf:{folder},vocabulary=20,length=16"
 
 
+def make_wds(folder):
+    make_imagefolder(folder)
+    for split in ("train", "test"):
+        members = []
+        for key, path in enumerate(sorted((folder / split).glob("*/*"))):
+            members += [(f"{key}.png", path.read_bytes()), (f"{key}.cls", b"%d" % (key % 2))]
+        write(folder, {f"{split}-0.tar": tar(*members)})
+    return f"wds:{folder}/train-*.tar"
+
+
+def make_parquet(folder):
+    import pyarrow
+    from pyarrow import parquet
+
+    make_imagefolder(folder)
+    for split in ("train", "test"):
+        images = [path.read_bytes() for path in sorted((folder / split).glob("*/*"))]
+        table = pyarrow.table({"image": images, "label": np.arange(len(images)) % 2})
+        parquet.write_table(table, folder / f"{split}-0.parquet")
+    return f"parquet:{folder}"
+
+
+def make_textfolder(folder):
+    for split, count in (("train", 40), ("test", 10)):
+        write(folder, {f"{split}/{n % 2}/{n}.txt": b"Film %d" % n for n in range(count)})
+    return f"textfolder:{folder},vocabulary=20,length=16"
+
+
 def make_npy(folder):
     for split, count in (("train", 40), ("test", 10)):
         np.save(folder / f"x_{split}.npy", random_images(count, 16, 12, 3))
@@ -110,12 +140,15 @@ MAKERS = {
     "idx": make_idx,
     "hf": make_hf,
     "hf texts": make_hf_texts,
+    "wds": make_wds,
+    "parquet": make_parquet,
+    "textfolder": make_textfolder,
     "npy": make_npy,
     "npy numbers": make_numbers,
     "text": make_text,
 }
 """A second one of a member has a name of two words."""
-NO_IMAGES = ("text", "hf texts", "npy numbers")
+NO_IMAGES = ("text", "textfolder", "hf texts", "npy numbers")
 """Those whose samples are tokens or numbers; the others' are images."""
 NAMES = list(MAKERS)
 AUGMENTATIONS = ("none", "crop+mirror", "resized-crop+mirror")

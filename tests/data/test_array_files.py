@@ -146,7 +146,7 @@ def test_npy_class_names(npy):
     names.write_text("fox\nwolf\n")
     refused(f"npy:{npy}", r"y_train.npy, sample 2: got label 2, expected 0\.\.1, the classes of c")
     names.write_text("fox\nwolf\nfox\n")
-    refused(f"npy:{npy}", r"classes.txt holds no names or one twice: write one")
+    refused(f"npy:{npy}", r"classes.txt holds no names or one twice, or has an empty line")
 
 
 @pytest.mark.parametrize(
@@ -196,7 +196,7 @@ def test_the_digits_are_split_by_class_and_none_is_in_both_splits():
 
 def test_the_digits_without_scikit_learn(monkeypatch):
     monkeypatch.setitem(sys.modules, "sklearn", None)
-    refused("digits", r'needs scikit-learn: pip install "arignote\[demo\]"$')
+    refused("digits", r"needs scikit-learn: pip install scikit-learn$")
 
 
 # synthetic

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from arignote.data.draws import more_bits, sample_bits
+from arignote.data.draws import Draws, sample_bits
 
 
 def step(state):
@@ -23,11 +23,11 @@ def test_bits_follow_splitmix64():
     assert got.tolist() == expected
 
 
-def test_more_bits_of_a_sample():
+def test_further_draws_of_a_sample():
     """These numbers must never change, or runs would."""
-    expected = [0x7B7E39288122AF5A, 0xFECC3DB07DE9DABB]
-    assert more_bits(0xE220A8397B1DCDAF, 0x812F599EBA3E71EB, 2) == expected
-    assert more_bits(5, 1, 1) != more_bits(5, 2, 1)
+    draws = Draws(0xE220A8397B1DCDAF, "resized-crop")
+    assert [draws.below(2**64), draws.below(2**64)] == [0x7B7E39288122AF5A, 0xFECC3DB07DE9DABB]
+    assert Draws(5, "mix").uniform(0, 1) != Draws(5, "randaugment").uniform(0, 1)
 
 
 def test_bits_are_set_half_the_time_and_differ_between_seeds_and_epochs():

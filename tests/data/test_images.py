@@ -183,7 +183,13 @@ def test_steps():
         ("", "unknown augmentation ''"),
         ("mirror+crop+mirror", r"mirror comes twice: keep one"),
         ("crop+resized-crop", r"crop and resized-crop exclude each other: keep one"),
-        ("a.py:f+mirror", r"write functions after crop and resized-crop and mirror"),
+        ("a.py:f+mirror", r"write functions after all other steps"),
+        ("none+mirror", r"none stands alone"),
+        ("randaugment+crop", r"crop chooses a part of the image: put it first"),
+        ("randaugment:m=31", r"augmentation randaugment: m: got '31', input should be less"),
+        ("color-jitter:hu=0.1", r"unknown key 'hu': did you mean 'hue'"),
+        ("color-jitter:0.4", r"got '0.4', expected key=value; keys: brightness, "),
+        ("crop:pad=4", r"augmentation crop: unknown key 'pad'"),
     ],
 )
 def test_wrong_steps(text, message):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -12,8 +13,10 @@ import psutil
 import pytest
 from PIL import Image
 
+from arignote.config.settings import Settings
+from arignote.data.base import open_data
 from arignote.errors import DataError, LoaderError, UserError
-from arignote.loading.pool import Pool, SampleRequest, _share_memory, loader_count
+from arignote.loading.pool import Pool, SampleRequest, ServerProcess, _share_memory, loader_count
 
 SYNTHETIC = "synthetic:3x8x8,10,train=50,validation=20"
 HALF_A_MIB = "synthetic:1x128x128,10,train=50,validation=20"
@@ -116,6 +119,16 @@ def test_a_loader_that_hangs(open_pool: Any) -> None:
     loader.suspend()
     with pytest.raises(LoaderError, match=r"loader 0 of worker 1 has delivered nothing for 0\.2 s"):
         pool.take(requests("train", 50)[1])
+
+
+def test_the_time_to_open_a_data_set_is_not_a_timeout() -> None:
+    data = open_data(SYNTHETIC, "none")
+    assert data.open_seconds > 0
+    data.open_seconds = 100.0
+    # No process can start within this timeout.
+    settings = Settings(run={"data": SYNTHETIC}, loading={"loaders": 1, "timeout_seconds": 1e-6})
+    with closing(Pool(ServerProcess(), settings, data, samples=8, worker=0)) as pool:
+        assert len(pool.take(requests("train", 50)[0]).targets) > 0
 
 
 def test_a_data_set_that_was_deleted(open_pool: Any, tmp_path: Path, monkeypatch: Any) -> None:

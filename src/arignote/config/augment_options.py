@@ -1,36 +1,115 @@
-"""`train.augment`: `none`, or steps joined by `+`, such as `crop+mirror+my_transforms.py:blur`."""
+"""The settings `train.augment` and `train.mix`, which are checked before a process starts.
+
+`train.augment` is `none`, or steps joined by `+`: `crop+mirror+color-jitter:hue=0.1+mine.py:blur`.
+`train.mix` is `none`, `mixup[:alpha=x]` or `cutmix[:alpha=x]`.
+"""
 
 from __future__ import annotations
 
-from typing import Literal, NamedTuple
+from typing import Annotated, Literal, NamedTuple
 
+from pydantic import Field
+
+from arignote.config.spec import Options, Positive, Probability, parse_options, parse_spec
 from arignote.errors import UserError, unknown
 
 NONE = "none"
-STEPS = ("crop", "resized-crop", "mirror")
+
+Strength = Annotated[float, Field(ge=0, le=1)]
+
+
+class ResizedCropOptions(Options):
+    """Options of resized-crop."""
+
+    scale: Probability = 0.08
+    """The smallest area of a crop, as a fraction of the image's area."""
+
+
+class ColorJitterOptions(Options):
+    """Options of color-jitter."""
+
+    brightness: Strength = 0.4
+    """The brightness is multiplied by a factor from 1 - brightness to 1 + brightness."""
+    contrast: Strength = 0.4
+    """The contrast is multiplied by a factor from 1 - contrast to 1 + contrast."""
+    saturation: Strength = 0.4
+    """The saturation is multiplied by a factor from 1 - saturation to 1 + saturation."""
+    hue: Annotated[float, Field(ge=0, le=0.5)] = 0.0
+    """Hues are rotated by up to this fraction of the color circle, in either direction."""
+
+
+class RandAugmentOptions(Options):
+    """Options of randaugment."""
+
+    n: Annotated[int, Field(ge=1, le=14)] = 2
+    """The number of operations that are applied to each image."""
+    m: Annotated[int, Field(ge=0, le=30)] = 9
+    """The magnitude of the operations."""
+
+
+class MixupOptions(Options):
+    """Options of mixup."""
+
+    alpha: Positive = 0.2
+    """An image's share of a mixed sample is drawn from Beta(alpha, alpha)."""
+
+
+class CutmixOptions(Options):
+    """Options of cutmix."""
+
+    alpha: Positive = 1.0
+    """An image's share of a mixed sample is drawn from Beta(alpha, alpha)."""
+
+
+STEPS: dict[str, type[Options]] = {
+    "crop": Options,
+    "resized-crop": ResizedCropOptions,
+    "mirror": Options,
+    "color-jitter": ColorJitterOptions,
+    "randaugment": RandAugmentOptions,
+}
 """The registered steps; any other is a function, `FILE.py:NAME` or `package.module:NAME`."""
+MIXES: dict[str, type[MixupOptions | CutmixOptions]] = {
+    "mixup": MixupOptions,
+    "cutmix": CutmixOptions,
+}
 
 
 class Augment(NamedTuple):
-    """The steps for a training image, in the order in which they are applied."""
+    """What is done to a training image, in this order: crop, mirror, transforms, functions."""
 
     crop: Literal["", "crop", "resized-crop"] = ""
     mirror: bool = False
     functions: tuple[str, ...] = ()
     """Names of the user's functions, in the order written."""
+    transforms: tuple[tuple[str, Options], ...] = ()
+    """Names and options of the other steps, in the order written. A `mirror` that follows one of
+    them is listed here too."""
+    scale: float = ResizedCropOptions().scale
+    """The option of resized-crop."""
+
+
+class Mix(NamedTuple):
+    """How training images are mixed."""
+
+    name: str
+    alpha: float
 
 
 def parse_augment(text: str) -> Augment:
-    """The steps that `train.augment` names.
+    """Parse `train.augment`.
 
     Raises:
-        UserError: a step is unknown, comes twice, or does not fit the others.
+        UserError: a step or an option is unknown, or a step comes twice or does not fit the others.
     """
     if text == NONE:
         return Augment()
-    names = text.split("+")
-    functions = tuple(name for name in names if ":" in name)
+    parts = text.split("+")
+    functions = tuple(part for part in parts if _is_function(part))
+    names = [part if part in functions else part.partition(":")[0].strip() for part in parts]
     for name in names:
+        if name == NONE:
+            raise UserError(f"augmentation {text}: none stands alone: remove it, or all the rest")
         if name not in functions and name not in STEPS:
             raise UserError(
                 unknown("augmentation", name, (NONE, *STEPS)) + "; or a function, FILE.py:NAME"
@@ -38,10 +117,43 @@ def parse_augment(text: str) -> Augment:
         if names.count(name) > 1:
             raise UserError(f"augmentation {text}: {name} comes twice: keep one")
     if functions and names[-len(functions) :] != list(functions):
-        raise UserError(f"augmentation {text}: write functions after {' and '.join(STEPS)}")
+        raise UserError(f"augmentation {text}: write functions after all other steps")
     if "crop" in names and "resized-crop" in names:
         raise UserError(f"augmentation {text}: crop and resized-crop exclude each other: keep one")
-    crop: Literal["", "crop", "resized-crop"] = "crop" if "crop" in names else ""
-    return Augment(
-        "resized-crop" if "resized-crop" in names else crop, "mirror" in names, functions
-    )
+    augment = Augment(functions=functions)
+    for name, part in zip(names, parts[: len(parts) - len(functions)], strict=False):
+        options = parse_options(STEPS[name], parse_spec(part), f"augmentation {name}")
+        if name.endswith("crop") and augment.transforms:
+            raise UserError(
+                f"augmentation {text}: {name} chooses a part of the image: put it first"
+            )
+        if isinstance(options, ResizedCropOptions):
+            augment = augment._replace(crop="resized-crop", scale=options.scale)
+        elif name == "crop":
+            augment = augment._replace(crop="crop")
+        elif name == "mirror" and not augment.transforms:
+            augment = augment._replace(mirror=True)
+        else:
+            augment = augment._replace(transforms=(*augment.transforms, (name, options)))
+    return augment
+
+
+def _is_function(part: str) -> bool:
+    """Whether a step is `FILE.py:NAME` or `module:NAME`, and not `name:key=value`."""
+    source, colon, name = part.rpartition(":")
+    return bool(colon) and "=" not in name and (name.isidentifier() or source not in STEPS)
+
+
+def parse_mix(text: str) -> Mix | None:
+    """Parse `train.mix`; the result is None for `none`.
+
+    Raises:
+        UserError: the name or an option is unknown or out of range.
+    """
+    if text == NONE:
+        return None
+    spec = parse_spec(text)
+    if spec.name not in MIXES:
+        raise UserError(unknown("mix", text if spec.name == NONE else spec.name, (NONE, *MIXES)))
+    options: MixupOptions | CutmixOptions = parse_options(MIXES[spec.name], spec, spec.name)
+    return Mix(spec.name, options.alpha)

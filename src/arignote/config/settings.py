@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from typing import Annotated, Any, Literal
 
-from pydantic import BaseModel, ConfigDict, Field, field_validator, model_validator
+from pydantic import BaseModel, ConfigDict, Field, ValidationInfo, field_validator, model_validator
 
-from arignote.config.augment_options import parse_augment
+from arignote.config.augment_options import parse_augment, parse_mix
 from arignote.config.exchange_spec import ExchangeSpec
 from arignote.config.rule_spec import RuleSpec
 from arignote.config.spec import Fraction, NonNegative, Positive, TextSpec
@@ -128,8 +128,12 @@ class Train(Section):
     """bf16 and fp16: autocast (fp16 with loss scaling); fp64: the whole model in float64; auto:
     bf16 on GPUs that support it, else fp32."""
     augment: str = "none"
-    """Random changes of training images, joined by `+`: `crop` or `resized-crop`, `mirror`, and
-    functions of your own, `FILE.py:NAME`; see [Data sets](datasets.md#augmentation)."""
+    """Random changes of training images, joined by `+`: `crop` or `resized-crop`, `mirror`,
+    `color-jitter`, `randaugment`, and functions of your own, `FILE.py:NAME`; see
+    [Data sets](datasets.md#augmentation)."""
+    mix: str = "none"
+    """Mix each training image and its target with another one: `mixup[:alpha=0.2]` or
+    `cutmix[:alpha=1.0]`; see [Data sets](datasets.md#mixing)."""
     channels_last: bool | None = None
     """Store images with channels innermost in memory, which speeds up most convolutions; unset: if
     the model has convolutions."""
@@ -149,11 +153,11 @@ class Train(Section):
     on_nan: Literal["stop", "continue"] = "stop"
     """What to do if a loss is NaN or infinite."""
 
-    @field_validator("augment")
+    @field_validator("augment", "mix")
     @classmethod
-    def _parses(cls, text: str) -> str:
+    def _parses(cls, text: str, info: ValidationInfo) -> str:
         try:
-            parse_augment(text)
+            (parse_mix if info.field_name == "mix" else parse_augment)(text)
         except UserError as error:
             raise ValueError(str(error)) from None
         return text

@@ -7,7 +7,7 @@ pixels of CIFAR-10 that is the usual padding by 4; He et al. 2015 pad with zeros
 **resized-crop** is a part of random area and aspect ratio, resized to the sample's size by
 antialiased bilinear interpolation:
 
-    area   a uniform from 0.08 to 1, of the image's
+    area   a uniform from `scale` to 1, of the image's
     ratio  r log-uniform from 3/4 to 4/3, width by height
     part   round(sqrt(a W H r)) x round(sqrt(a W H / r)), anywhere inside the image
 
@@ -16,7 +16,8 @@ RandomResizedCrop: the first of ten draws that fits, else the middle, as wide as
 
 **mirror** exchanges left and right with probability 1/2.
 
-All of it is a function of the sample's 64 random bits: see `data.draws`.
+Color jitter and RandAugment are in `data.transforms`. All of it is a function of the
+sample's 64 random bits: see `data.draws`.
 """
 
 from __future__ import annotations
@@ -33,8 +34,8 @@ from arignote.config.augment_options import Augment, parse_augment
 from arignote.data.decode import Box, Images, Size
 from arignote.data.draws import (
     Bits,
+    Draws,
     global_generators_restored,
-    more_bits,
     seed_global_generators,
 )
 from arignote.data.sharding import Indices
@@ -42,10 +43,8 @@ from arignote.errors import UserError
 from arignote.plugins import find_code
 
 _LOW_24_BITS = np.uint64(0xFFFFFF)
-_LEAST_AREA = 0.08
 _RATIOS = (3 / 4, 4 / 3)
 _TRIES = 10
-_KEY = 0x812F599EBA3E71EB
 
 
 class Windows(NamedTuple):
@@ -74,9 +73,13 @@ def random_windows(augment: Augment, bits: Bits, size: Size, whole: Size) -> Win
             _below(full - part + 2 * pad + 1, drawn) - pad
             for full, part, pad, drawn in zip(whole, size, pads, draws, strict=True)
         )
+    return Windows(y, x, is_mirrored(bits) & augment.mirror)
+
+
+def is_mirrored(bits: Bits) -> npt.NDArray[np.bool_]:
+    """Which of the samples `mirror` flips, (N,)."""
     # The top bit: the crop uses the lower 48.
-    mirrored = (bits >> np.uint64(63)).astype(bool) if augment.mirror else np.zeros(len(bits), bool)
-    return Windows(y, x, mirrored)
+    return (bits >> np.uint64(63)).astype(bool)
 
 
 def _below(bound: int, bits: Bits) -> Indices:
@@ -97,9 +100,9 @@ def copy_windows(images: Images | Sequence[Images], windows: Windows, out: Image
         out[:] = images
         return
     places = zip(y.tolist(), x.tolist(), mirrored.tolist(), strict=True)
-    for target, image, (top, left, is_mirrored) in zip(out, images, places, strict=True):
+    for target, image, (top, left, flipped) in zip(out, images, places, strict=True):
         window = image[top : top + height, left : left + width]
-        if is_mirrored:
+        if flipped:
             # Channel by channel, so that NumPy's innermost loop runs along a row: over whole
             # pixels, backwards, it would copy three bytes at a time, which takes longer.
             for channel in range(channels):
@@ -108,29 +111,21 @@ def copy_windows(images: Images | Sequence[Images], windows: Windows, out: Image
             target[:] = window
 
 
-def random_part(width: int, height: int, bits: int) -> Box:
+def random_part(width: int, height: int, bits: int, scale: float = Augment().scale) -> Box:
     """The part of an image of width x height pixels that `resized-crop` uses."""
-    draws = iter(more_bits(bits, _KEY, 4 * _TRIES))
+    draws = Draws(bits, "resized-crop")
     low, high = (math.log(ratio) for ratio in _RATIOS)
     for _ in range(_TRIES):
-        area = _uniform(_LEAST_AREA, 1, next(draws)) * width * height
-        ratio = math.exp(_uniform(low, high, next(draws)))
+        area = draws.uniform(scale, 1) * width * height
+        ratio = math.exp(draws.uniform(low, high))
         wide, tall = round(math.sqrt(area * ratio)), round(math.sqrt(area / ratio))
         if 0 < wide <= width and 0 < tall <= height:
-            left, top = (
-                next(draws) * (whole - part + 1) >> 64
-                for whole, part in ((width, wide), (height, tall))
-            )
+            left, top = draws.below(width - wide + 1), draws.below(height - tall + 1)
             return left, top, left + wide, top + tall
     wide = min(width, round(height * _RATIOS[1]))
     tall = min(height, round(width / _RATIOS[0]))
     left, top = (width - wide) // 2, (height - tall) // 2
     return left, top, left + wide, top + tall
-
-
-def _uniform(low: float, high: float, bits: int) -> float:
-    """A number from `low` to `high`, from the upper 53 of 64 random bits."""
-    return low + (high - low) * (bits >> 11) * 2**-53
 
 
 def open_augment(text: str) -> Augment:

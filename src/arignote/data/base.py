@@ -10,6 +10,7 @@ batches into NumPy arrays, so that loader processes need not import torch.
 
 from __future__ import annotations
 
+import time
 from abc import ABC, abstractmethod
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple, TypeAlias
@@ -35,7 +36,8 @@ class Batch(NamedTuple):
     inputs: torch.Tensor
     """(N, *sample_shape): float32 numbers, or int64 tokens where there is a `vocabulary`."""
     targets: torch.Tensor
-    """int64 indices into `classes`: (N,), or (N, T) where each of T tokens has a target."""
+    """int64 indices into `classes`: (N,), or (N, T) where each of T tokens has a target. With
+    `train.mix`, training targets are float32 class probabilities (N, classes)."""
 
 
 class Dataset(ABC):
@@ -60,6 +62,8 @@ class Dataset(ABC):
     """Mean of each channel of images, in pixel values 0..255; empty: unknown."""
     deviation: tuple[float, ...] = ()
     """Standard deviation of each channel, likewise."""
+    open_seconds: float = 0.0
+    """How long `open_data` took. The loaders open the data set again, and get extra time for it."""
 
     @classmethod
     def open(cls, spec: Spec, *, augment: str) -> Dataset:
@@ -88,15 +92,15 @@ class Arrays(NamedTuple):
 
     inputs: npt.NDArray[Any]
     """(N, *sample_shape), of the data set's `input_type`."""
-    targets: npt.NDArray[np.int64]
-    """(N, *target_shape)."""
+    targets: npt.NDArray[Any]
+    """(N, *target_shape) int64, or (N, classes) float32 for mixed samples."""
 
 
 class ArrayDataset(Dataset):
     """Base of Arignote's own data sets."""
 
-    input_type: ClassVar[type[np.float32] | type[np.int64] | type[np.uint8]] = np.float32
-    """float32 numbers, int64 tokens, or images as bytes that the device will normalize."""
+    input_type: ClassVar[type[np.float32] | type[np.int64]] = np.float32
+    """float32 numbers or int64 tokens."""
     target_shape: tuple[int, ...] = ()
     """Shape of a sample's target: () for a class, (T,) for T tokens."""
     form: ClassVar[str]
@@ -162,8 +166,8 @@ class ArrayDataset(Dataset):
             DataError: a sample cannot be read.
         """
 
-    def new_arrays(self, count: int) -> Arrays:
-        """Uninitialized arrays for `count` samples."""
+    def new_arrays(self, count: int, split: Split = "train") -> Arrays:
+        """Uninitialized arrays for `count` samples of `split`."""
         return Arrays(
             np.empty((count, *self.sample_shape), self.input_type),
             np.empty((count, *self.target_shape), np.int64),
@@ -178,7 +182,7 @@ class ArrayDataset(Dataset):
     def _batch(self, split: Split, indices: Indices, *, seed: int, epoch: int) -> Batch:
         import torch
 
-        out = self.new_arrays(len(indices))
+        out = self.new_arrays(len(indices), split)
         self.load(split, indices, out, seed=seed, epoch=epoch)
         return Batch(torch.from_numpy(out.inputs), torch.from_numpy(out.targets))
 
@@ -202,8 +206,9 @@ def open_data(text: str, augment: str) -> Dataset:
         UserError: the spec, its name or one of its options is not known.
         DataError: the data is missing, empty, damaged, or its labels or shapes do not fit.
     """
-    spec = parse_spec(text)
+    spec, begun = parse_spec(text), time.monotonic()
     dataset: Dataset = DATA.load(spec.name).open(spec, augment=augment)
+    dataset.open_seconds = time.monotonic() - begun
     # Compute the statistics of images now and not with the first batch, to find bad images early.
     getattr(dataset, "statistics", None)
     return dataset

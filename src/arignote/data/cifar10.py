@@ -1,4 +1,4 @@
-"""CIFAR-10 in its original binary files; never Python pickles."""
+"""CIFAR-10 in its original binary files, or as NumPy arrays; never Python pickles."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from arignote.data.base import Split
 from arignote.data.decode import Images
 from arignote.data.images import ImageDataset
 from arignote.data.labels import Labels, LocatedLabels
+from arignote.data.npy import read_labeled
 from arignote.errors import DataError
 
 _FOLDER = "cifar-10-batches-bin"
@@ -29,6 +30,7 @@ class Cifar10(ImageDataset):
     """`cifar10:DIR`: samples (3, 32, 32), ten classes.
 
     DIR, or DIR/cifar-10-batches-bin, holds data_batch_1.bin to data_batch_5.bin and test_batch.bin.
+    Otherwise DIR holds x_train.npy, y_train.npy, x_test.npy and y_test.npy.
     """
 
     form = "cifar10:DIR"
@@ -38,12 +40,28 @@ class Cifar10(ImageDataset):
         folder, _ = cls.parse_folder(spec)
         if (folder / _FOLDER).is_dir():
             folder /= _FOLDER
+        has_arrays = (folder / "x_train.npy").is_file() and not any(folder.glob("*_batch*.bin"))
         images, labels = {}, {}
         for split, names in _FILES.items():
+            if has_arrays:
+                images[split], labels[split] = _map(folder, "train" if split == "train" else "test")
+                continue
             parts = [_read(folder / name) for name in names]
             images[split] = np.concatenate([pixels for pixels, _ in parts])
             labels[split] = np.concatenate([classes for _, classes in parts])
         return cls(images, labels, _CLASSES, augment=augment)
+
+
+def _map(folder: Path, name: str) -> tuple[Images, Labels]:
+    """Images (N, 32, 32, 3) and labels from x_NAME.npy and y_NAME.npy."""
+    images, labels = read_labeled(folder, name)
+    if images.dtype != np.uint8 or images.shape[1:] not in ((32, 32, 3), (3, 32, 32)):
+        raise DataError(
+            f"{folder}/x_{name}.npy holds {images.dtype} of shape {images.shape}, expected uint8 "
+            "of shape (N, 32, 32, 3) or (N, 3, 32, 32)"
+        )
+    labels.check(len(_CLASSES), ": get it again")
+    return images if images.shape[3] == 3 else images.transpose(0, 2, 3, 1), labels.values
 
 
 def _read(path: Path) -> tuple[Images, Labels]:

@@ -52,8 +52,8 @@ class BadImageError(DataError):
     """A file could be read, but does not hold a whole image."""
 
 
-def read_file(path: str) -> bytes:
-    """The content of a file. If its storage fails, try again for `PATIENCE_SECONDS`.
+def read_file(path: str, offset: int = 0, size: int = -1) -> bytes:
+    """Read a file, or `size` bytes of it. If its storage fails, try again for `PATIENCE_SECONDS`.
 
     Raises:
         DataError: it cannot be read.
@@ -62,7 +62,8 @@ def read_file(path: str) -> bytes:
     while True:
         try:
             with stage("read"), open_regular(Path(path)) as file:
-                return file.read()
+                file.seek(offset)
+                return file.read(size)
         except OSError as error:
             reason = f"{path} cannot be read ({error.strerror})"
             if error.errno in _PERMANENT:
@@ -120,10 +121,14 @@ def decode_like(path: str, sample_shape: tuple[int, int, int]) -> Images:
     return array.reshape(1, height, width, channels)
 
 
+def to_picture(image: Images) -> Image.Image:
+    """Convert an image (H, W, C), C 1 or 3, to one of Pillow's."""
+    return Image.fromarray(image[..., 0] if image.shape[-1] == 1 else image)
+
+
 def resize_part(image: Images, box: Box, size: Size) -> Images:
     """`box` of an image (H, W, C), C 1 or 3, resized to `size`, antialiased."""
-    picture = Image.fromarray(image[..., 0] if image.shape[-1] == 1 else image)
-    return np.asarray(_resized(picture, box, (size[1], size[0]))).reshape(*size, -1)
+    return np.asarray(_resized(to_picture(image), box, (size[1], size[0]))).reshape(*size, -1)
 
 
 def _resized(picture: Image.Image, box: Box, size: tuple[int, int]) -> Image.Image:

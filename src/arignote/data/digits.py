@@ -57,4 +57,4 @@ def _read_table() -> npt.NDArray[np.float64]:
         if file.is_file():
             with gzip.open(file, "rt") as lines:
                 return np.loadtxt(lines, delimiter=",")
-    raise UserError('data set digits needs scikit-learn: pip install "arignote[demo]"')
+    raise UserError("data set digits needs scikit-learn: pip install scikit-learn")

@@ -12,11 +12,13 @@ followed by the finalizer, so that (seed, epoch) and (seed + 1, epoch - 1) have 
 
 from __future__ import annotations
 
+import hashlib
 import random
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TypeAlias
+from functools import cache
+from typing import Any, TypeAlias, TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -26,7 +28,11 @@ from arignote.data.sharding import Indices
 Bits: TypeAlias = npt.NDArray[np.uint64]
 """64 random bits for each sample, shape (N,): see `sample_bits`."""
 
-_GOLDEN = np.uint64(0x9E3779B97F4A7C15)
+_Item = TypeVar("_Item")
+_State = TypeVar("_State", int, Bits)
+
+_GOLDEN = 0x9E3779B97F4A7C15
+_ALL_BITS = 2**64 - 1
 
 
 def sample_bits(indices: Indices, *, seed: int, epoch: int) -> Bits:
@@ -37,18 +43,47 @@ def sample_bits(indices: Indices, *, seed: int, epoch: int) -> Bits:
     return _finalize((state ^ indices.astype(np.uint64)) + _GOLDEN)
 
 
-def more_bits(bits: int, key: int, count: int) -> list[int]:
-    """`count` further numbers of 64 bits from those of a sample; other ones for each `key`."""
-    state = _finalize(np.array([bits ^ key], np.uint64))
-    more = _finalize(state + _GOLDEN * np.arange(1, count + 1, dtype=np.uint64))
-    return [int(bits) for bits in more]
+class Draws:
+    """A sequence of random numbers for one sample and one purpose, such as `color-jitter`.
+
+    Each purpose has its own sequence, so adding a step changes nothing that other steps draw.
+    """
+
+    def __init__(self, bits: int, purpose: str) -> None:
+        self._state = _finalize(bits ^ _key(purpose))
+
+    def uniform(self, low: float, high: float) -> float:
+        """Draw a number from `low` to `high`."""
+        return low + (high - low) * (self._next() >> 11) * 2**-53
+
+    def below(self, bound: int) -> int:
+        """Draw a number in range(bound)."""
+        return self._next() * bound >> 64
+
+    def shuffled(self, items: list[_Item]) -> list[_Item]:
+        """Shuffle `items` in place (Fisher and Yates), and return them."""
+        for last in range(len(items) - 1, 0, -1):
+            other = self.below(last + 1)
+            items[last], items[other] = items[other], items[last]
+        return items
+
+    def _next(self) -> int:
+        self._state = (self._state + _GOLDEN) & _ALL_BITS
+        return _finalize(self._state)
 
 
-def _finalize(state: Bits) -> Bits:
-    """SplitMix64's finalizer; uint64 arithmetic wraps around as it needs."""
-    state = (state ^ (state >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
-    state = (state ^ (state >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
-    return state ^ (state >> np.uint64(31))
+@cache
+def _key(purpose: str) -> int:
+    return int.from_bytes(hashlib.sha256(purpose.encode()).digest()[:8], "little")
+
+
+def _finalize(state: _State) -> _State:
+    """SplitMix64's finalizer, for one number or an array of them."""
+    mixed: Any = state
+    mixed = (mixed ^ (mixed >> 30)) * 0xBF58476D1CE4E5B9 & _ALL_BITS
+    mixed = (mixed ^ (mixed >> 27)) * 0x94D049BB133111EB & _ALL_BITS
+    state = mixed ^ (mixed >> 31)
+    return state
 
 
 @contextmanager

@@ -13,7 +13,6 @@ import numpy as np
 import numpy.typing as npt
 
 from arignote.config.augment_options import Augment
-from arignote.config.settings import Settings
 from arignote.data.augment import (
     apply_functions,
     copy_windows,
@@ -21,12 +20,13 @@ from arignote.data.augment import (
     random_part,
     random_windows,
 )
-from arignote.data.base import ArrayDataset, Arrays, Dataset, Split
+from arignote.data.base import ArrayDataset, Arrays, Split
 from arignote.data.decode import BadImageError, Images, Part, Size, decode, read_file, resize_part
 from arignote.data.draws import sample_bits
 from arignote.data.labels import Labels
 from arignote.data.sharding import Indices
 from arignote.data.stages import stage
+from arignote.data.transforms import apply_transforms
 from arignote.errors import DataError, UserError
 
 if TYPE_CHECKING:
@@ -161,7 +161,8 @@ class EncodedImages:
             return decode(self._files.read(index), self._files.name(index), self._size, part)
         except BadImageError as error:
             raise DataError(
-                f"{error}: replace it, or leave out such files with arignote prepare --skip-bad"
+                f"{error}: replace it, or leave out such files with arignote prepare --skip-bad, or "
+                "with the option skip_bad=true of imagefolder"
             ) from None
 
 
@@ -216,6 +217,13 @@ class ImageDataset(ArrayDataset):
         self.sample_shape = (channels, size or height, size or width)
         self.train_size, self.validation_size = len(labels["train"]), len(labels["validation"])
         self._augment = open_augment(augment)
+        if channels not in (1, 3) and (
+            self._augment.transforms or self._augment.crop == "resized-crop"
+        ):
+            raise UserError(
+                f"augmentation {augment} needs images of 1 or 3 channels, got {channels}: use only "
+                "crop and mirror"
+            )
 
     @cached_property
     def mean(self) -> tuple[float, ...]:  # type: ignore[override]
@@ -256,12 +264,15 @@ class ImageDataset(ArrayDataset):
         size = out.shape[1], out.shape[2]
         images: Images | Sequence[Images]
         if augment.crop == "resized-crop":
-            parts = [partial(random_part, bits=own) for own in bits.tolist()]
+            parts = [partial(random_part, bits=own, scale=augment.scale) for own in bits.tolist()]
             images = source.parts(indices, parts, size)
         else:
             images = source.whole(indices)
         with stage("copy"):
             copy_windows(images, random_windows(augment, bits, size, images[0].shape[:2]), out)
+        if augment.transforms:
+            with stage("augment"):
+                apply_transforms(augment.transforms, out, bits)
         if augment.functions:
             with stage("augment"):
                 apply_functions(augment.functions, out, bits)
@@ -308,40 +319,3 @@ def normalize(
         plane = out[:, channel]
         np.subtract(images[..., channel], np.float32(shift), out=plane)
         np.divide(plane, np.float32(scale), out=plane)
-
-
-class ByteImages(ArrayDataset):
-    """The images of a data set as bytes (H, W, C), for a device that normalizes them itself.
-
-    That is a quarter of the memory, and of what is copied to the device.
-    """
-
-    input_type = np.uint8
-
-    def __init__(self, images: ImageDataset) -> None:
-        channels, *size = images.sample_shape
-        self.sample_shape, self.classes = (*size, channels), images.classes
-        self.train_size, self.validation_size = images.train_size, images.validation_size
-        self._images = images
-
-    def load(
-        self, split: Split, indices: Indices, out: Arrays, *, seed: int = 0, epoch: int = 0
-    ) -> None:
-        self._images.load_images(split, indices, out.inputs, seed=seed, epoch=epoch)
-        out.targets[:] = self._images.labels(split, indices)
-
-
-def fed_dataset(dataset: Dataset, settings: Settings) -> Dataset:
-    """What a worker gets of `dataset`: images as bytes if its device normalizes them.
-
-    Raises:
-        UserError: the device is to do so with samples that are no images of ours.
-    """
-    if settings.loading.normalize == "loader":
-        return dataset
-    if not isinstance(dataset, ImageDataset):
-        raise UserError(
-            "loading.normalize=device is for images that Arignote reads, not for "
-            f"{type(dataset).__name__}: leave it at 'loader'"
-        )
-    return ByteImages(dataset)

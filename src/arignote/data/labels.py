@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Annotated, NamedTuple
 
 import numpy as np
@@ -11,6 +12,7 @@ from pydantic import Field
 
 from arignote.config.spec import Options
 from arignote.data.base import Split
+from arignote.data.text import read_document
 from arignote.errors import DataError, UserError
 
 _MOST_CLASSES = 10**6
@@ -47,7 +49,7 @@ class LocatedLabels(NamedTuple):
                 f"0..{classes - 1}{advice}"
             )
 
-    def count_classes(self) -> int:
+    def count_classes(self, *, allow_gaps: bool) -> int:
         """One more than the largest label.
 
         Raises:
@@ -56,7 +58,7 @@ class LocatedLabels(NamedTuple):
         self.check(_MOST_CLASSES, ": number the classes from 0")
         counts = np.bincount(self.values.astype(np.int64, copy=False))
         missing = np.flatnonzero(counts == 0)
-        if len(missing):
+        if len(missing) and not allow_gaps:
             first = int(np.argmax(self.values > missing[0]))
             raise DataError(
                 f"{self.place} {first}: got label {self.values[first]}, but no sample has label "
@@ -66,17 +68,36 @@ class LocatedLabels(NamedTuple):
         return len(counts)
 
 
+def read_class_names(folder: Path) -> tuple[str, ...]:
+    """Read the names of the classes from the lines of classes.txt; empty if there is no such file.
+
+    Raises:
+        DataError: it is not UTF-8, or a name is missing or comes twice.
+    """
+    path = folder / "classes.txt"
+    if not path.is_file():
+        return ()
+    names = tuple(line.strip() for line in read_document(path).strip().splitlines())
+    if not names or not all(names) or len(set(names)) < len(names):
+        raise DataError(
+            f"{path} holds no names or one twice, or has an empty line: write one class name a line"
+        )
+    return names
+
+
 def check_labels(
     labels: Mapping[Split, LocatedLabels],
     num_classes: int | None,
     names: tuple[str, ...] = (),
     source: str = "",
+    *,
+    allow_gaps: bool = False,
 ) -> tuple[dict[Split, Labels], tuple[str, ...]]:
     """The labels of each split, after a check, and the names of the classes.
 
     Args:
         num_classes: how many there are; if None and without `names`, it follows from the training
-            labels, which must have no gaps.
+            labels, which must have no gaps unless `allow_gaps` is set.
         names: as `source` lists them; if empty, the classes are called "0", "1", ...
 
     Raises:
@@ -90,7 +111,8 @@ def check_labels(
         )
     if not names:
         source = "num_classes" if num_classes else "the training set"
-        names = tuple(map(str, range(num_classes or labels["train"].count_classes())))
+        count = num_classes or labels["train"].count_classes(allow_gaps=allow_gaps)
+        names = tuple(map(str, range(count)))
     for each in labels.values():
         each.check(len(names), f", the classes of {source}")
     return {split: each.values for split, each in labels.items()}, names

@@ -12,7 +12,7 @@ import numpy.typing as npt
 from arignote.config.spec import Spec
 from arignote.data.base import ArrayDataset, Arrays, Split, refuse_augmentation
 from arignote.data.images import ImageDataset
-from arignote.data.labels import LabelOptions, Labels, LocatedLabels, check_labels
+from arignote.data.labels import LabelOptions, Labels, LocatedLabels, check_labels, read_class_names
 from arignote.data.sharding import Indices
 from arignote.errors import DataError
 
@@ -71,26 +71,35 @@ def open_arrays(
     located: dict[Split, LocatedLabels] = {}
     files: dict[Split, str] = {"train": "train", "validation": validation}
     for split, name in files.items():
-        path = folder / f"y_{name}.npy"
-        arrays[split], labels = _map(folder / f"x_{name}.npy"), _map(path)
-        if labels.dtype.kind not in "iu" or labels.size != len(labels):
-            raise DataError(
-                f"{path} holds {labels.dtype} of shape {labels.shape}, expected whole numbers of "
-                "shape (N,) or (N, 1)"
-            )
-        if len(arrays[split]) != len(labels):
-            raise DataError(
-                f"{folder}/x_{name}.npy holds {len(arrays[split])} samples, {path.name} "
-                f"{len(labels)} labels: their numbers must be equal"
-            )
-        located[split] = LocatedLabels(np.array(labels).reshape(-1), f"{path}, sample")
+        arrays[split], located[split] = read_labeled(folder, name)
     is_image = _check_samples(folder, arrays["train"], arrays["validation"])
-    names = _read_class_names(folder / "classes.txt")
+    names = read_class_names(folder)
     checked, classes = check_labels(located, num_classes, names, "classes.txt")
     if is_image:
         return ImageDataset(arrays, checked, classes, augment=augment, size=size)
     refuse_augmentation(augment, "npy")
     return Numbers(arrays, checked, classes)
+
+
+def read_labeled(folder: Path, name: str) -> tuple[npt.NDArray[Any], LocatedLabels]:
+    """Map the samples in x_NAME.npy, and read their labels from y_NAME.npy.
+
+    Raises:
+        DataError: a file is missing or no array, or the two do not fit together.
+    """
+    path = folder / f"y_{name}.npy"
+    samples, labels = _map(folder / f"x_{name}.npy"), _map(path)
+    if labels.dtype.kind not in "iu" or labels.size != len(labels):
+        raise DataError(
+            f"{path} holds {labels.dtype} of shape {labels.shape}, expected whole numbers of "
+            "shape (N,) or (N, 1)"
+        )
+    if len(samples) != len(labels):
+        raise DataError(
+            f"{folder}/x_{name}.npy holds {len(samples)} samples, {path.name} {len(labels)} "
+            "labels: their numbers must be equal"
+        )
+    return samples, LocatedLabels(np.array(labels).reshape(-1), f"{path}, sample")
 
 
 def _map(path: Path) -> npt.NDArray[Any]:
@@ -114,16 +123,6 @@ def _map(path: Path) -> npt.NDArray[Any]:
     return array
 
 
-def _read_class_names(path: Path) -> tuple[str, ...]:
-    """The lines of classes.txt, which are the names of the classes; empty if it is missing."""
-    if not path.is_file():
-        return ()
-    names = tuple(path.read_text(encoding="utf-8", errors="replace").strip().splitlines())
-    if not names or len(set(names)) < len(names):
-        raise DataError(f"{path} holds no names or one twice: write one class name a line")
-    return names
-
-
 def _check_samples(folder: Path, train: npt.NDArray[Any], validation: npt.NDArray[Any]) -> bool:
     """Whether both are images; else both must be floats, and their samples of one shape."""
     shape = train.shape[1:]
@@ -134,7 +133,8 @@ def _check_samples(folder: Path, train: npt.NDArray[Any], validation: npt.NDArra
             "(uint8 of shape (N, H, W) or (N, H, W, C) with C 1 or 3) or floats of shape (N, ...): "
             "convert it"
         )
-    if validation.shape[1:] != shape or validation.dtype != train.dtype:
+    alike = validation.dtype == np.uint8 if is_image else validation.dtype.kind == "f"
+    if validation.shape[1:] != shape or not alike:
         raise DataError(
             f"{folder}: training samples are {train.dtype} of shape {shape}, those for validation "
             f"{validation.dtype} of shape {validation.shape[1:]}: both must be alike"

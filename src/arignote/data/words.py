@@ -5,10 +5,13 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
+from typing import Annotated
 
 import numpy as np
 import numpy.typing as npt
+from pydantic import Field
 
+from arignote.config.spec import Options
 from arignote.data.base import Split
 from arignote.data.labels import Labels
 from arignote.data.npy import Numbers
@@ -18,6 +21,15 @@ PADDING, UNKNOWN = 0, 1
 NAMES = ("<padding>", "<unknown>")
 """Their names, the first two entries of every vocabulary."""
 _WORD = re.compile(r"\w+(?:'\w+)*")
+
+
+class WordOptions(Options):
+    """How texts become word numbers."""
+
+    vocabulary: Annotated[int, Field(ge=3, le=10**7)] = 10_000
+    """The number of words that are known in texts, the most frequent ones."""
+    length: Annotated[int, Field(ge=1, le=10**6)] = 200
+    """The number of words that are read of each text."""
 
 
 def split_words(text: str) -> list[str]:

@@ -28,7 +28,8 @@ import numpy as np
 from arignote.config.settings import Settings
 from arignote.config.spec import parse_spec
 from arignote.data.base import Arrays, Batch, Dataset, Split
-from arignote.data.images import ImageDataset, fed_dataset
+from arignote.data.fed import fed_dataset
+from arignote.data.images import ImageDataset
 from arignote.data.sharding import Indices, worker_slice
 from arignote.data.stages import STAGES
 from arignote.errors import DataError, ForeignError, LoaderError, UserError
@@ -165,6 +166,8 @@ class Pool:
         """Seconds that the loaders spent on each stage."""
         self._server, self._worker = server, worker
         self._timeout_seconds = settings.loading.timeout_seconds
+        self._opened_by = time.monotonic() + 2 * getattr(dataset, "open_seconds", 0.0)
+        """When the server should have opened the data set; the timeout only counts from then."""
         self._types = _array_types(fed_dataset(dataset, settings))
         self._requested: dict[_Key, _Batch] = {}
         """Batches that were not taken yet, oldest request first."""
@@ -266,7 +269,7 @@ class Pool:
         self._free.append(self._requested.pop(key).begin)
 
     def _wait_for(self, batch: _Batch) -> None:
-        deadline = time.monotonic() + self._timeout_seconds
+        deadline = max(time.monotonic(), self._opened_by) + self._timeout_seconds
         while batch.parts_left:
             left = deadline - time.monotonic()
             self._handle_answers(left)

@@ -29,6 +29,7 @@ from arignote.config.spec import parse_spec
 from arignote.control import die_with_parent
 from arignote.data import images
 from arignote.data.base import ArrayDataset, Arrays, Dataset
+from arignote.data.fed import fed_dataset
 from arignote.data.stages import stage, take_seconds
 from arignote.errors import ArignoteError, DataError
 from arignote.loading.channel import Message, receive, send
@@ -96,7 +97,7 @@ def _open(given: Message) -> Dataset:
     dataset = opened()
     if isinstance(dataset, images.ImageDataset):
         dataset.statistics = given["statistics"]
-    return images.fed_dataset(dataset, settings)
+    return fed_dataset(dataset, settings)
 
 
 def _report_end(number: int, process: int) -> None:

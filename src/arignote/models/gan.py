@@ -129,6 +129,8 @@ class LSGAN:
     """Whether the critic's last layer has a bias."""
     clip = math.inf
     """Maximum magnitude of the critic's weights, without biases."""
+    exchanges_generator = True
+    """Whether rules other than swap exchange the generator too."""
     learning_rate = 2e-4
     betas = (0.5, 0.999)
 
@@ -144,7 +146,7 @@ class LSGAN:
         for network in (self.generator, self.critic):
             self.initialize(network, random)
         self.params = [parameter.detach() for parameter in self.critic.parameters()]
-        if parse_spec(config["rule"]).name != "swap":
+        if self.exchanges_generator and parse_spec(config["rule"]).name != "swap":
             others = (*self.generator.parameters(), *self.generator.buffers())
             self.params += [tensor.detach() for tensor in others if tensor.is_floating_point()]
         self._optimizers = [self.optimizer(network) for network in (self.critic, self.generator)]
@@ -391,6 +393,12 @@ class LSGANDigits(LSGAN):
             if isinstance(module, nn.Linear):
                 nn.init.kaiming_uniform_(module.weight, a=math.sqrt(5), generator=random)
                 nn.init.zeros_(module.bias)
+
+
+class LSGANDigitsCritics(LSGANDigits):
+    """Every worker keeps its own generator under every rule, as stored runs of format 1 did."""
+
+    exchanges_generator = False
 
 
 class WGAN(LSGAN):

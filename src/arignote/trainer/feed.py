@@ -23,8 +23,10 @@ from arignote.accelerator import Mark, PinnedMemory, SideStream, keep_for_curren
 from arignote.config.settings import Settings
 from arignote.data import stages
 from arignote.data.base import Batch, Dataset, Split
-from arignote.data.images import fed_dataset
+from arignote.data.fed import fed_dataset
+from arignote.errors import UserError
 from arignote.loading.pool import Pool, SampleRequest, ServerProcess
+from arignote.models.base import Model
 from arignote.trainer.device import wants_channels_last
 
 
@@ -189,6 +191,28 @@ class Copy:
             # The copy stream allocated it, and must not reuse it while this stream needs it.
             keep_for_current_stream(tensor)
         return self._batch
+
+
+def check_mixing(model: object, settings: Settings) -> None:
+    """Check that `model` can train on the class probabilities that `train.mix` produces.
+
+    Raises:
+        UserError: it loads its own batches, or its own loss may not accept probabilities.
+    """
+    mix, name = settings.train.mix, type(model).__name__
+    if mix == "none":
+        return
+    if not isinstance(model, Model):
+        raise UserError(
+            f"train.mix={mix} needs an arignote.Model, but {name} loads its own batches: leave it "
+            "at 'none'"
+        )
+    if type(model).loss is not Model.loss and not model.takes_probabilities:
+        raise UserError(
+            f"train.mix={mix} turns targets into class probabilities (N, classes), and {name} has "
+            f"its own loss: if that accepts them, set {name}.takes_probabilities = True; otherwise "
+            "use train.mix=none"
+        )
 
 
 def open_feed(

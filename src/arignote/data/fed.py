@@ -1,0 +1,71 @@
+"""The data set as a worker receives it: mixed, or as bytes, if the settings say so."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from arignote.config.augment_options import Mix, parse_mix
+from arignote.config.settings import Settings
+from arignote.data.base import ArrayDataset, Arrays, Dataset, Split
+from arignote.data.images import ImageDataset, normalize
+from arignote.data.mixing import load_mixed
+from arignote.data.sharding import Indices
+from arignote.data.stages import stage
+from arignote.errors import UserError
+
+
+class FedImages(ArrayDataset):
+    """A view of a data set of images.
+
+    Args:
+        mix: how training samples are mixed; their targets are then probabilities (N, classes).
+        as_bytes: leave the images as bytes (H, W, C), for a device that normalizes them itself.
+            That is a quarter of the memory, and of what is copied to the device.
+    """
+
+    def __init__(self, images: ImageDataset, mix: Mix | None, *, as_bytes: bool) -> None:
+        channels, *size = images.sample_shape
+        self._byte_shape = (*size, channels)
+        self.sample_shape = self._byte_shape if as_bytes else images.sample_shape
+        self.classes = images.classes
+        self.train_size, self.validation_size = images.train_size, images.validation_size
+        self._images, self._mix, self._as_bytes = images, mix, as_bytes
+
+    def new_arrays(self, count: int, split: Split = "train") -> Arrays:
+        inputs = np.empty((count, *self.sample_shape), np.uint8 if self._as_bytes else np.float32)
+        if self._mix and split == "train":
+            return Arrays(inputs, np.empty((count, len(self.classes)), np.float32))
+        return Arrays(inputs, np.empty(count, np.int64))
+
+    def load(
+        self, split: Split, indices: Indices, out: Arrays, *, seed: int = 0, epoch: int = 0
+    ) -> None:
+        images, pixels = self._images, out.inputs
+        if not self._as_bytes:
+            pixels = np.empty((len(indices), *self._byte_shape), np.uint8)
+        if self._mix and split == "train":
+            load_mixed(images, self._mix, indices, pixels, out.targets, seed=seed, epoch=epoch)
+        else:
+            images.load_images(split, indices, pixels, seed=seed, epoch=epoch)
+            out.targets[:] = images.labels(split, indices)
+        if not self._as_bytes:
+            with stage("copy"):
+                normalize(pixels, images.mean, images.deviation, out.inputs)
+
+
+def fed_dataset(dataset: Dataset, settings: Settings) -> Dataset:
+    """Apply `train.mix` and `loading.normalize` to `dataset`.
+
+    Raises:
+        UserError: one of them is set, and the samples are not images that Arignote reads.
+    """
+    mix, as_bytes = parse_mix(settings.train.mix), settings.loading.normalize == "device"
+    if not mix and not as_bytes:
+        return dataset
+    if not isinstance(dataset, ImageDataset):
+        setting = f"train.mix={settings.train.mix}" if mix else "loading.normalize=device"
+        raise UserError(
+            f"{setting} is for images that Arignote reads, not for {type(dataset).__name__}: "
+            f"leave it at {'none' if mix else 'loader'!r}"
+        )
+    return FedImages(dataset, mix, as_bytes=as_bytes)

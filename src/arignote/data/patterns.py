@@ -1,0 +1,74 @@
+"""Patterns that name many files: `train-{000..012}.tar`, `train-*.parquet`."""
+
+from __future__ import annotations
+
+import glob
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+from arignote.data.base import Split
+from arignote.data.imagefolder import VALIDATION_FOLDERS
+from arignote.errors import DataError
+
+_RANGE = re.compile(r"\{(\d{1,9})\.\.(\d{1,9})\}")
+
+
+def split_files(train: str, validation: str) -> dict[Split, list[str]]:
+    """Find the files of both splits.
+
+    Args:
+        validation: if it is empty, the last "train" in the name of the training files or of their
+            folder is replaced by val, validation or test, and their ranges by `*`.
+
+    Raises:
+        DataError: a file is missing, or a pattern matches none.
+    """
+    files = _match(train)
+    if validation:
+        return {"train": files, "validation": _match(validation)}
+    path = Path(train)
+    before, found, after = str(Path(path.parent.name, path.name)).rpartition("train")
+    if not found:
+        raise DataError(
+            f"{train} has no 'train' in its name, so the validation files cannot be found: add "
+            "validation=PATTERN"
+        )
+    patterns = [
+        str(path.parent.parent / _RANGE.sub("*", before + name + after))
+        for name in VALIDATION_FOLDERS
+    ]
+    for pattern in patterns:
+        if others := find_files(pattern):
+            return {"train": files, "validation": others}
+    raise DataError(f"no file matches {', '.join(patterns)}: add validation=PATTERN")
+
+
+def find_files(pattern: str) -> list[str]:
+    """The sorted files that match `pattern`, in which only `*` is special."""
+    names = glob.glob(glob.escape(pattern).replace("[*]", "*"))  # noqa: PTH207 - Path has no escape
+    return sorted(name for name in names if Path(name).is_file())
+
+
+def _match(pattern: str) -> list[str]:
+    """The files of a pattern with ranges, in order; each number of a range must have a file."""
+    files = []
+    for name in _expand(pattern):
+        if not (found := find_files(name)):
+            raise DataError(f"no file matches {name}: check the path")
+        files += found
+    return files
+
+
+def _expand(pattern: str) -> Iterator[str]:
+    """Expand the ranges as a shell does: the last one counts fastest, and zeros pad the numbers."""
+    if not (found := _RANGE.search(pattern)):
+        yield pattern
+        return
+    first, last = found.groups()
+    if int(first) > int(last):
+        raise DataError(f"{pattern} counts downward: write {{{last}..{first}}}")
+    padded = any(len(number) > 1 and number.startswith("0") for number in (first, last))
+    width = max(len(first), len(last)) if padded else 1
+    for number in range(int(first), int(last) + 1):
+        yield from _expand(f"{pattern[: found.start()]}{number:0{width}}{pattern[found.end() :]}")

@@ -1,0 +1,160 @@
+"""The sources of `arignote prepare`: class folders, a tar of them, ImageNet, or named images."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path, PurePosixPath
+from typing import TypeVar
+
+import numpy as np
+
+from arignote.data.base import Split
+from arignote.data.imagefolder import (
+    SUFFIXES,
+    VALIDATION_FOLDERS,
+    EncodedSplits,
+    list_files,
+    list_images,
+)
+from arignote.data.images import ImageFiles
+from arignote.data.tars import Member, TarImages, list_members
+from arignote.data.text import read_document
+from arignote.errors import DataError, unknown
+
+_TRAIN, _VALIDATION = "ILSVRC2012_img_train.tar", "ILSVRC2012_img_val.tar"
+_LABELS = "val_labels.txt"
+_OR_NAMES = "or add --class-from-name if the images are named CLASS_*.jpg"
+
+_File = TypeVar("_File", str, Member)
+
+
+def open_source(path: Path, *, val_share: float | None = None) -> EncodedSplits:
+    """List the labeled images in a folder or an uncompressed tar.
+
+    Args:
+        val_share: if given, the name of each image begins with its class and an underscore, and
+            about this share of the images is used for validation. Otherwise `path` holds
+            train/CLASS/* and val/CLASS/*, or ImageNet's archives.
+
+    Raises:
+        DataError: the source is missing or damaged, or has none of these layouts.
+    """
+    if not path.exists():
+        raise DataError(f"{path} does not exist: name a folder of images, or a tar of one")
+    if val_share is not None:
+        if path.is_dir():
+            return _by_names(path, {name: name for name in list_files(path)}, val_share, ImageFiles)
+        return _by_names(path, {m.name: m for m in _images_in(str(path))}, val_share, TarImages)
+    if not path.is_dir():
+        return _tar_of_folders(path)
+    if (path / _TRAIN).is_file():
+        return _imagenet(path)
+    if not (path / "train").is_dir():
+        raise DataError(
+            f"{path} has no folder train and no {_TRAIN}: expected {path}/train/CLASS/*.jpg; "
+            + _OR_NAMES
+        )
+    return list_images(path)
+
+
+def _images_in(archive: str | Member, suffixes: tuple[str, ...] = SUFFIXES) -> list[Member]:
+    """The images in a tar, sorted by name. Of several with one name the last counts, as in tar."""
+    members = {PurePosixPath(member.name).parts: member for member in list_members(archive)}
+    return [
+        member
+        for parts, member in sorted(members.items())
+        if member.name.lower().endswith(suffixes) and not any(p.startswith(".") for p in parts)
+    ]
+
+
+def _labeled(
+    path: Path,
+    samples: Mapping[Split, Sequence[tuple[_File, str]]],
+    kind: Callable[[Sequence[_File]], ImageFiles],
+    classes: Sequence[str] = (),
+) -> EncodedSplits:
+    """Number the classes of (file, class name) pairs; by default, training has all classes."""
+    names = classes or sorted({name for _, name in samples["train"]})
+    numbers = {name: number for number, name in enumerate(names)}
+    source = EncodedSplits({}, {}, tuple(names))
+    for split, pairs in samples.items():
+        if not pairs:
+            raise DataError(
+                f"{path} has no {split} images: expected train/CLASS/*.jpg and val/CLASS/*.jpg; "
+                + _OR_NAMES
+            )
+        for file, name in pairs:
+            if name not in numbers:
+                raise DataError(f"{file}: {unknown('class', name, names)}")
+        source.files[split] = kind([file for file, _ in pairs])
+        source.labels[split] = np.array([numbers[name] for _, name in pairs])
+    return source
+
+
+def _tar_of_folders(path: Path) -> EncodedSplits:
+    """The images SPLIT/CLASS/NAME of a tar, which may have further folders above them."""
+    found: dict[str, list[tuple[Member, str]]] = {}
+    for member in _images_in(str(path)):
+        folder = PurePosixPath(member.name).parent
+        found.setdefault(folder.parent.name, []).append((member, folder.name))
+    validation = next((found[name] for name in VALIDATION_FOLDERS if name in found), [])
+    return _labeled(path, {"train": found.get("train", []), "validation": validation}, TarImages)
+
+
+def _imagenet(folder: Path) -> EncodedSplits:
+    """ImageNet as it is downloaded: its training archive holds one tar for each class."""
+    for name in (_VALIDATION, _LABELS):
+        if not (folder / name).is_file():
+            raise DataError(f"{folder} has {_TRAIN} but no {name}: see docs/prepare.md")
+    labels: dict[str, str] = {}
+    for number, line in enumerate(read_document(folder / _LABELS).splitlines(), 1):
+        match line.split():
+            case [name, label] if labels.setdefault(name, label) == label:
+                pass
+            case [_, *_]:
+                raise DataError(
+                    f"{folder / _LABELS}, line {number}: got {line!r}, expected FILENAME CLASS, "
+                    "with one class for each file"
+                )
+    validation = []
+    for member in _images_in(str(folder / _VALIDATION)):
+        if (name := PurePosixPath(member.name).name) not in labels:
+            raise DataError(f"{folder / _LABELS} has no line for {name}: add '{name} CLASS'")
+        validation.append((member, labels[name]))
+    train = [
+        (member, PurePosixPath(inner.name).stem)
+        for inner in _images_in(str(folder / _TRAIN), (".tar",))
+        for member in _images_in(inner)
+    ]
+    return _labeled(folder, {"train": train, "validation": validation}, TarImages)
+
+
+def _by_names(
+    path: Path,
+    files: Mapping[str, _File],
+    val_share: float,
+    kind: Callable[[Sequence[_File]], ImageFiles],
+) -> EncodedSplits:
+    """Split images named CLASS_* by a hash of the name, so that adding images moves no others."""
+    if not files:
+        raise DataError(f"{path} holds no {', '.join(SUFFIXES)} file: name a tar of images")
+    samples: dict[Split, list[tuple[_File, str]]] = {"train": [], "validation": []}
+    for whole_name, file in files.items():
+        name = PurePosixPath(whole_name).name
+        label, underscore, _ = name.partition("_")
+        if not label or not underscore:
+            raise DataError(
+                f"{file} does not begin with a class and an underscore, as --class-from-name "
+                "expects: rename it, or put the images into class folders"
+            )
+        digest = hashlib.sha256(name.encode(errors="surrogateescape")).digest()
+        is_validation = int.from_bytes(digest[:8], "big") / 2**64 < val_share
+        samples["validation" if is_validation else "train"].append((file, label))
+    if not all(samples.values()):
+        empty, advice = ("training", "lower") if samples["validation"] else ("validation", "raise")
+        raise DataError(
+            f"--val-share {val_share:g} leaves no {empty} image of {len(files):,}: {advice} it"
+        )
+    classes = sorted({label for pairs in samples.values() for _, label in pairs})
+    return _labeled(path, samples, kind, classes)

@@ -1,0 +1,99 @@
+"""Files inside uncompressed tar archives, which are read in place and in any order."""
+
+from __future__ import annotations
+
+import tarfile
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+
+from arignote.data.decode import read_file
+from arignote.data.images import ImageFiles
+from arignote.errors import DataError
+from arignote.files import open_regular
+
+
+class Member(NamedTuple):
+    """A file in a tar."""
+
+    name: str
+    tar: str
+    """The path of the tar."""
+    offset: int
+    """The position of its first byte in the tar."""
+    size: int
+    """Its length in bytes; -1 for a link or a sparse file, whose bytes are somewhere else."""
+
+    def __str__(self) -> str:
+        return f"{self.tar}: {self.name}"
+
+    def read(self) -> bytes:
+        """Read its content.
+
+        Raises:
+            DataError: it is a link, or the tar cannot be read or has become shorter.
+        """
+        if self.size < 0:
+            raise DataError(
+                f"{self} is a link or a sparse file: make the archive with tar --dereference "
+                "--hard-dereference"
+            )
+        content = read_file(self.tar, self.offset, self.size)
+        if len(content) < self.size:
+            raise DataError(f"{self.tar} has become shorter: do not change data that is in use")
+        return content
+
+
+def list_members(archive: str | Member, *, needs_end: bool = True) -> list[Member]:
+    """List the files of a tar, or of a tar inside another one, in the order in which they lie.
+
+    Args:
+        needs_end: require the block of zeros that ends a tar. Without it, a tar that was cut
+            between two files looks complete.
+
+    Raises:
+        DataError: it cannot be read, or is compressed, damaged or cut short.
+    """
+    path, begin = (archive, 0) if isinstance(archive, str) else (archive.tar, archive.offset)
+    try:
+        with open_regular(Path(path)) as file:
+            end = file.seek(0, 2) if isinstance(archive, str) else begin + archive.size
+            file.seek(begin)
+            with tarfile.open(fileobj=file, mode="r:") as tar:
+                found = [entry for entry in tar if not entry.isdir()]
+                # tarfile takes a damaged header for the end of the archive.
+                last = file.seek(tar.offset)
+            block = file.read(tarfile.BLOCKSIZE)
+    except OSError as error:
+        raise DataError(f"{archive} cannot be read ({error.strerror}): make it readable") from None
+    except (tarfile.TarError, ValueError) as error:
+        raise DataError(
+            f"{archive} is not a whole, uncompressed tar ({error}): decompress it, or get it again"
+        ) from None
+    if last > end or any(block) or (needs_end and last == end):
+        raise DataError(f"{archive} is damaged or cut short at byte {last:,}: get it again")
+    return [
+        Member(e.name, path, e.offset_data, e.size if e.isreg() and not e.issparse() else -1)
+        for e in found
+    ]
+
+
+class TarImages(ImageFiles):
+    """Images that are members of tars."""
+
+    def __init__(self, members: Sequence[Member]) -> None:
+        super().__init__([member.name for member in members])
+        self._tars = [member.tar for member in members]
+        # For a million images, an array needs much less memory than the tuples.
+        self._places = np.array([member[2:] for member in members], np.int64)
+
+    def name(self, index: int) -> str:
+        return str(self._member(index))
+
+    def read(self, index: int) -> bytes:
+        return self._member(index).read()
+
+    def _member(self, index: int) -> Member:
+        return Member(self._paths[index], self._tars[index], *self._places[index].tolist())

@@ -1,0 +1,101 @@
+"""WebDataset's tars of labeled images, which are read in place and shuffled across all tars."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from itertools import groupby
+from pathlib import Path
+
+import numpy as np
+
+from arignote.config.settings import Count
+from arignote.config.spec import Spec
+from arignote.data.base import Split
+from arignote.data.imagefolder import EncodedSplits
+from arignote.data.images import ImageDataset, ImageFiles
+from arignote.data.labels import LabelOptions, LocatedLabels, check_labels, read_class_names
+from arignote.data.patterns import split_files
+from arignote.data.tars import Member, TarImages, list_members
+from arignote.errors import DataError
+
+_NAME = re.compile(r"(?!__[^/]*__(?:$|/))((?:.*/)?[^./]+)\.([^/]*)")
+"""KEY.SUFFIX. Hidden files and WebDataset's metadata, `__NAME__`, are not part of any sample."""
+
+
+class WebDatasetOptions(LabelOptions):
+    """Which tars are used for validation, and how images are decoded."""
+
+    validation: str = ""
+    """The pattern of the validation tars; empty: it follows from that of the training tars."""
+    size: Count = 0
+    """Resize the shorter side of images to this many pixels; 0: keep their size."""
+
+
+class WebDataset(ImageDataset):
+    """`wds:PATTERN`: samples (3, H, W) of KEY.jpg, .jpeg or .png, labeled by KEY.cls or KEY.json.
+
+    A file classes.txt beside the first tar may name the classes.
+    """
+
+    reads_samples = True
+    form = "wds:PATTERN[,validation=PATTERN][,size=N][,num_classes=N]"
+    options_type = WebDatasetOptions
+
+    @classmethod
+    def check(cls, spec: Spec, *, augment: str) -> str:
+        """Like `ArrayDataset.check`, but only look for the tars."""
+        (pattern,), options = cls.parse(spec)
+        split_files(pattern, options.validation)
+        return cls.sample_name
+
+    @classmethod
+    def open(cls, spec: Spec, *, augment: str) -> ImageDataset:
+        (pattern,), options = cls.parse(spec)
+        tars = split_files(pattern, options.validation)
+        files: dict[Split, ImageFiles] = {}
+        located: dict[Split, LocatedLabels] = {}
+        for split, paths in tars.items():
+            samples = [sample for path in paths for sample in _samples(path)]
+            if not samples:
+                raise DataError(f"{paths[0]} holds no samples: expected KEY.jpg and KEY.cls")
+            images, values = zip(*samples, strict=True)
+            files[split] = TarImages(images)
+            located[split] = LocatedLabels(np.array(values), f"{spec}, {split} sample")
+        names = read_class_names(Path(tars["train"][0]).parent)
+        labels, classes = check_labels(
+            located, options.num_classes, names, "classes.txt", allow_gaps=True
+        )
+        encoded = EncodedSplits(files, labels, classes)
+        return encoded.open(size=options.size, keep=True, augment=augment)
+
+
+def _samples(path: str) -> Iterator[tuple[Member, int]]:
+    """The image and the label of each sample: a run of files with the same key."""
+    # A writer of the library `webdataset` that was not closed leaves no end mark.
+    members = list_members(path, needs_end=False)
+    named = [(m[1], m[2].lower(), each) for each in members if (m := _NAME.fullmatch(each.name))]
+    for key, group in groupby(named, key=lambda entry: entry[0]):
+        entries = [entry[1:] for entry in group]
+        files = dict(entries)
+        image = files.get("jpg") or files.get("jpeg") or files.get("png")
+        label = files.get("cls") or files.get("json")
+        if not image or not label or len(files) < len(entries):
+            raise DataError(
+                f"{path}: sample {key} has {', '.join(suffix for suffix, _ in entries)}, expected "
+                "one jpg, jpeg or png and one cls or json, next to each other (tar --sort=name)"
+            )
+        yield image, _read_label(label, is_json="cls" not in files)
+
+
+def _read_label(member: Member, *, is_json: bool) -> int:
+    content = member.read()
+    try:
+        label = json.loads(content)["label"] if is_json else int(content.decode("utf-8-sig"))
+    except (ValueError, KeyError, TypeError, RecursionError):
+        label = None
+    if type(label) is not int or not 0 <= label < 2**31:
+        where = ' under the key "label"' if is_json else ""
+        raise DataError(f"{member} holds {content[:40]!r}, expected a class number from 0{where}")
+    return label
