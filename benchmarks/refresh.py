@@ -124,7 +124,8 @@ def cell(row: dict[str, Any], peer: str, unit: str | None) -> str:
     else:
         name, scale = ("s", 1) if seconds >= 1 else ("ms", 1e3) if seconds >= 1e-3 else ("µs", 1e6)
         text = f"{float(f'{seconds * scale:.3g}'):g} {name}"
-    return text if row["name"] == peer else f"{text} ({ratio:.2f})"
+    digits = ".2f" if ratio >= 0.1 else ".2g"
+    return text if row["name"] == peer else f"{text} ({ratio:{digits}})"
 
 
 def machine() -> str:
