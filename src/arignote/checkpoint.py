@@ -3,7 +3,7 @@
     weights.safetensors        the weights to validate and to use
     common.safetensors         position, optimizer, rule: what is equal on all workers
     worker-00000.safetensors   random states, counters, own optimizer: what each worker has itself
-    manifest.json              SHA-256 of each file
+    manifest.json              the format, and the SHA-256 of each file
 
 All workers write to a hidden folder and flush their files. Only after all have succeeded, worker 0
 writes the manifest and renames the folder. So a power failure never leaves a checkpoint that looks
@@ -19,6 +19,7 @@ from __future__ import annotations
 import hashlib
 import json
 import math
+import operator
 import shutil
 from collections.abc import Callable, Collection, Mapping
 from functools import cache
@@ -32,8 +33,10 @@ import xxhash
 from torch.utils.dlpack import from_dlpack
 
 from arignote.comm.base import Communicator
-from arignote.errors import CheckpointError
+from arignote.errors import CheckpointError, UserError
 from arignote.files import file_sha256, flush, read_bytes
+from arignote.formats import FORMAT, require_known
+from arignote.formats.checkpoint import renamed
 
 FOLDER = "checkpoints"
 WEIGHTS, COMMON = "weights.safetensors", "common.safetensors"
@@ -104,7 +107,7 @@ class CheckpointStore:
         if not problem:
             every = self.comm.allgather_object(digests, "saving a checkpoint")
             files = {name: digest for own_files in every for name, digest in own_files.items()}
-            manifest = {"step": step, "workers": workers, "files": files}
+            manifest = {"format": FORMAT, "step": step, "workers": workers, "files": files}
             problem = self._try(lambda: self._complete(hidden, step, manifest))
         if problem and rank == 0:
             shutil.rmtree(hidden, ignore_errors=True)
@@ -167,17 +170,26 @@ class CheckpointStore:
         """The newest undamaged checkpoint, and what is wrong with each newer one; collective.
 
         Only those of steps later than `after` are considered.
+
+        Raises:
+            UserError: the checkpoint has a newer format.
         """
-        found: tuple[str | None, list[str]] = None, []
-        if self.comm.rank == 0:
+        name, problems, refusal = None, [], ""
+        try:
             # This holds for -1 too, because "-" sorts before all digits.
-            for name in reversed([n for n in self.names() if n > self.path(after).name]):
-                problem = damage(self.folder / name)
+            names = [] if self.comm.rank else [n for n in self.names() if n > self.path(after).name]
+            for candidate in reversed(names):
+                problem = damage(self.folder / candidate)
                 if problem is None:
-                    found = name, found[1]
+                    name = candidate
                     break
-                found[1].append(problem)
-        name, problems = self.comm.allgather_object(found, "the choice of a checkpoint")[0]
+                problems.append(problem)
+        except UserError as error:
+            refusal = str(error)
+        found = [name, problems, refusal]
+        name, problems, refusal = self.comm.allgather_object(found, "the choice of a checkpoint")[0]
+        if refusal:
+            raise UserError(refusal)
         return name, problems
 
     def load(self, name: str, part: str) -> Any:
@@ -204,10 +216,17 @@ class CheckpointStore:
 
 
 def damage(checkpoint: Path, needed: Collection[str] | None = None) -> str | None:
-    """What is wrong with a checkpoint, or with its files `needed`; None if it is sound."""
+    """What is wrong with a checkpoint, or with its files `needed`; None if it is sound.
+
+    Raises:
+        UserError: it has a newer format. That is no damage: a run that went on from an older
+            checkpoint would delete this one.
+    """
     problem = f"checkpoint {checkpoint.name} is damaged:"
     try:
         manifest = json.loads(read_bytes(checkpoint / MANIFEST, most_bytes=2**26))
+        if "format" in manifest:
+            require_known(operator.index(manifest["format"]), checkpoint)
         files, workers = dict(manifest["files"]), manifest["workers"]
     except _UNREADABLE:
         return f"{problem} its {MANIFEST} cannot be read"
@@ -225,21 +244,22 @@ def damage(checkpoint: Path, needed: Collection[str] | None = None) -> str | Non
     return None
 
 
-def refuse_other_tensors(
+def fitting_weights(
     name: str,
     model: str,
     theirs: Mapping[str, torch.Tensor],
     ours: Mapping[str, torch.Tensor],
-) -> None:
-    """Check that the weights of a checkpoint fit a model by name and shape.
+) -> dict[str, torch.Tensor]:
+    """Return the weights of a checkpoint under today's names, if they fit a model's tensors.
 
     Args:
         name: of the checkpoint.
         model: that it was saved from.
 
     Raises:
-        CheckpointError: they do not.
+        CheckpointError: a name or a shape differs.
     """
+    theirs = renamed(theirs, ours)
     there, here = ({key: tuple(t.shape) for key, t in each.items()} for each in (theirs, ours))
     for key in sorted(here.keys() | there.keys()):
         if here.get(key) != there.get(key):
@@ -247,6 +267,7 @@ def refuse_other_tensors(
                 f"checkpoint {name} is of another model ({model}): {key} is "
                 f"{there.get(key, 'missing')} there and {here.get(key, 'missing')} here"
             )
+    return theirs
 
 
 def weights_sha256(tensors: Mapping[str, torch.Tensor]) -> str:

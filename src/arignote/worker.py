@@ -22,12 +22,13 @@ from arignote.checkpoint import CheckpointStore
 from arignote.comm.base import Communicator
 from arignote.comm.location import Location, computed_with, locate
 from arignote.comm.process_groups import ProcessGroups, open_groups
-from arignote.config.load import NEXT_CONFIG_FILE, read_file, resolve
+from arignote.config.load import NEXT_CONFIG_FILE, read_toml, resolve
 from arignote.config.model_source import find_model
 from arignote.config.settings import Settings
 from arignote.control import die_with_parent, note_exits
 from arignote.errors import UserError
 from arignote.exchange.exchange import Exchange, open_exchange
+from arignote.formats.settings import SECTION, version_of
 from arignote.frameworks.seeds import seed_build
 from arignote.loading.pool import ServerProcess, loader_count
 from arignote.models.base import Model
@@ -104,7 +105,11 @@ def read_settings(run_folder: Path) -> Settings:
             f"this host does not see {config}: put the run on a file system that all hosts share "
             "(--out DIR)"
         )
-    return resolve([("", read_file(config))])
+    # The launcher has just written them, so they need no upgrade.
+    layer = read_toml(config)
+    version_of(layer, config)
+    layer.pop(SECTION, None)
+    return resolve([("", layer)])
 
 
 def build_trainer(

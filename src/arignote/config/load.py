@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import tomli_w
 from pydantic import ValidationError
 
+from arignote.config.defaults import defaults_of, with_defaults
 from arignote.config.settings import Settings
 from arignote.config.spec import one_line
 from arignote.errors import UserError, unknown
 from arignote.files import read_text
+from arignote.formats import settings as stored_settings
+from arignote.formats.checkpoint import count_classes
 
 if sys.version_info >= (3, 11):
     import tomllib
@@ -148,10 +152,25 @@ def parse_toml(text: str) -> Layer:
 
 
 def read_file(path: Path) -> Layer:
-    """The settings in a TOML file.
+    """The settings in a TOML file. Those that a run has stored are upgraded to today's format.
 
     Raises:
         UserError: it is missing, cannot be read, or has the wrong format.
+    """
+    layer = read_toml(path)
+    return _upgraded(layer, path) if stored_settings.is_stored(layer) else layer
+
+
+def _upgraded(layer: Layer, path: Path) -> Layer:
+    stored = stored_settings.upgrade(layer, path, partial(count_classes, path.parent))
+    return with_defaults(stored.settings, stored.defaults)
+
+
+def read_toml(path: Path) -> Layer:
+    """The content of a file of settings, as it is written.
+
+    Raises:
+        UserError: it is missing, cannot be read, or is not TOML.
     """
     try:
         text = read_text(path)
@@ -166,10 +185,10 @@ def read_file(path: Path) -> Layer:
 
 
 def read_config(run_folder: Path) -> Layer:
-    """The settings in the folder of a run.
+    """The settings in the folder of a run, upgraded to today's format.
 
     Raises:
-        UserError: it is not the folder of a run, or its config.toml is incomplete.
+        UserError: it is not the folder of a run, or its config.toml is incomplete or too new.
     """
     path = run_folder / CONFIG_FILE
     if not path.is_file():
@@ -177,14 +196,28 @@ def read_config(run_folder: Path) -> Layer:
             f"{run_folder} is not a run: it has no {CONFIG_FILE}; pass the folder of a run "
             "(a script goes on if you start it again and it calls arignote.load)"
         )
-    layer = read_file(path)
+    layer = read_toml(path)
+    if layer.get(stored_settings.SECTION):
+        # First, because a newer format may end with another setting.
+        stored_settings.version_of(layer, path)
     section, key = _LAST_KEY
     if not isinstance(layer.get(section), dict) or key not in layer[section]:
         raise UserError(
             f"{path} is cut short: its last setting, {section}.{key}, is missing: restore the "
             "file, or write the missing settings into it"
         )
-    return layer
+    return _upgraded(layer, path)
+
+
+def to_stored(settings: Settings, *, exclude_none: bool = False) -> Layer:
+    """All settings as a run stores them, with their format and the options that specs omit."""
+    sections = settings.model_dump(exclude_none=exclude_none)
+    return stored_settings.stamped(sections, defaults_of(sections))
+
+
+def to_stored_toml(settings: Settings) -> str:
+    """The content of a run's config.toml."""
+    return tomli_w.dumps(to_stored(settings, exclude_none=True))
 
 
 def to_toml(settings: Settings) -> str:

@@ -3,7 +3,8 @@
 A folder holds x_train.npy and x_val.npy (N, size, size, 3) uint8, y_train.npy and y_val.npy (N,),
 and classes.txt; `npy:` reads it too, as does `numpy.load`. While an array is being written it is
 called x_train.npy.part, and prepare.json says how many images of it are on the disk, so that the
-same command continues after an interruption.
+same command continues after an interruption. prepare.json also states the format. Folders of
+format 1 (`formats.prepared`) are read too.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ import os
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, cast
 
 import numpy as np
 
@@ -23,12 +24,15 @@ from arignote.config.spec import Options, Spec
 from arignote.data.base import ArrayDataset, Split
 from arignote.data.decode import BadImageError, Images, decode
 from arignote.data.imagefolder import EncodedSplits
-from arignote.data.images import ImageDataset, ImageFiles
+from arignote.data.images import ArrayImages, ImageDataset, ImageFiles
 from arignote.data.npy import open_arrays
 from arignote.errors import DataError
-from arignote.files import flush
+from arignote.files import flush, read_bytes
+from arignote.formats import FORMAT, require_known
+from arignote.formats import prepared as format_1
 
 _NAMES: dict[Split, str] = {"train": "train", "validation": "val"}
+_PROGRESS = "prepare.json"
 _BLOCK = 512
 """Images between two entries in prepare.json."""
 
@@ -54,6 +58,10 @@ class Prepared(ImageDataset):
     @classmethod
     def open(cls, spec: Spec, *, augment: str) -> ArrayDataset:
         folder, options = cls.parse_folder(spec)
+        if format_1.is_format_1(folder):
+            return _open_format_1(folder, augment=augment, size=options.size)
+        if (folder / _PROGRESS).exists():
+            _read_record(folder)
         if any(folder.glob("*.part")):
             raise DataError(
                 f"{folder} is not complete: run `arignote prepare` again with the same arguments, "
@@ -63,6 +71,28 @@ class Prepared(ImageDataset):
         if not options.size and dataset.sample_shape == (3, 256, 256):
             dataset = open_arrays(folder, None, augment=augment, size=224)
         return dataset
+
+
+def _open_format_1(folder: Path, *, augment: str, size: int) -> ImageDataset:
+    index = format_1.read_index(folder)
+    format_1.allow_open_files(folder, index)
+    splits: dict[Split, format_1.SplitIndex] = {
+        "train": index.train,
+        "validation": index.validation,
+    }
+    images: dict[Split, Any] = {
+        name: ArrayImages(cast(Images, format_1.Shards(folder, split, index.size)))
+        for name, split in splits.items()
+    }
+    labels = {
+        name: format_1.read_labels(folder, split, len(index.classes))
+        for name, split in splits.items()
+    }
+    size = size or (224 if index.size == 256 else 0)
+    dataset = ImageDataset(images, labels, index.classes, augment=augment, size=size)
+    # These were computed from all training images, and not from a sample of them.
+    dataset.statistics = index.mean, index.deviation
+    return dataset
 
 
 def prepare(
@@ -163,14 +193,13 @@ def _write_header(array: BinaryIO, images: int, size: int) -> None:
 
 def _read_progress(out: Path, source: str) -> dict[str, Any]:
     """What prepare.json says: the digest of the source, and how far each split is written."""
-    path = out / "prepare.json"
-    if not path.exists():
+    if not (out / _PROGRESS).exists():
         if others := sorted(entry.name for entry in out.iterdir()):
             raise DataError(f"{out} holds other files ({others[0]}): name a new or empty folder")
         splits = {name: {"done": 0, "skipped": []} for name in _NAMES.values()}
-        _write_progress(out, {"source": source, **splits})
-    progress: dict[str, Any] = json.loads(path.read_bytes())
-    if progress["source"] != source:
+        _write_progress(out, {"format": FORMAT, "source": source, **splits})
+    progress = _read_record(out)
+    if progress.get("source") != source:
         raise DataError(
             f"{out} was written from another SRC or with another --size: name another folder, or "
             "remove it first"
@@ -178,12 +207,30 @@ def _read_progress(out: Path, source: str) -> dict[str, Any]:
     return progress
 
 
+def _read_record(folder: Path) -> dict[str, Any]:
+    """Read prepare.json, which states no format if it has format 2.
+
+    Raises:
+        DataError: it is damaged.
+        UserError: it has a newer format.
+    """
+    path = folder / _PROGRESS
+    try:
+        record = dict(json.loads(read_bytes(path, most_bytes=2**28)))
+    except (OSError, ValueError, TypeError, RecursionError):
+        raise DataError(
+            f"{path} cannot be read: copy it again, or prepare the data in a new folder"
+        ) from None
+    require_known(record.get("format", 2), folder)
+    return record
+
+
 def _write_progress(out: Path, progress: dict[str, Any]) -> None:
     """Write prepare.json so that after a crash it is either as before or complete."""
     part = out / ".prepare.json"
     part.write_text(json.dumps(progress))
     flush(part)
-    part.replace(out / "prepare.json")
+    part.replace(out / _PROGRESS)
 
 
 def _digest(source: EncodedSplits, size: int) -> str:

@@ -1,1 +1,36 @@
-"""Stored formats, and how the older ones are read."""
+"""The formats of what Arignote stores, and the upgrades of older ones; see docs/formats.md.
+
+Each module upgrades one kind of stored thing, in memory. None of them changes a file or imports
+torch.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from arignote.errors import UserError
+
+FORMAT = 3
+"""The format that this version writes."""
+
+
+def require_known(version: Any, what: object) -> int:
+    """Return the format that a stored thing states, if this version can read it.
+
+    Args:
+        what: the file or folder, for the message.
+
+    Raises:
+        UserError: the format is newer than `FORMAT`, or is not a number of a format.
+    """
+    if type(version) is not int or version < 1:
+        raise UserError(
+            f"{what} states the format {version!r}, expected a number from 1 to {FORMAT}: restore "
+            "the file"
+        )
+    if version > FORMAT:
+        raise UserError(
+            f"{what} has format {version}, but this Arignote reads formats up to {FORMAT}: "
+            "upgrade Arignote"
+        )
+    return version

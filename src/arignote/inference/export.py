@@ -67,7 +67,7 @@ def _checked_target(out: str, *, force: bool) -> Path:
     if not target.parent.is_dir():
         raise UserError(f"no folder {str(target.parent)!r} for {target.name}: create it first")
     if target.suffix == ".onnx" and not (find_spec("onnx") and find_spec("onnxscript")):
-        raise UserError('.onnx needs two more packages: pip install "arignote[onnx]"')
+        raise UserError(".onnx needs two more packages: pip install onnx onnxscript")
     return target
 
 

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from arignote.checkpoint import refuse_other_tensors
+from arignote.checkpoint import fitting_weights
 from arignote.comm.serial import SerialCommunicator
 from arignote.data.card import DataCard
 from arignote.data.decode import decode_like
@@ -52,9 +52,10 @@ def evaluate(run: str, checkpoint: str, data: str | None = None) -> dict[str, An
     _refuse_other_data(settings.run.data or "the data", card, saved.card)
     if (card.mean, card.deviation) != (saved.card.mean, saved.card.deviation):
         task.dataset.mean, task.dataset.deviation = saved.card.mean, saved.card.deviation
+    task.replica.fit_buffers(saved.weights)
     weights = task.replica.named_tensors()
-    refuse_other_tensors(saved.name, settings.run.model, saved.weights, weights)
-    task.replica.load_named_tensors(saved.weights)
+    weights = fitting_weights(saved.name, settings.run.model, saved.weights, weights)
+    task.replica.load_named_tensors(weights)
     recorder = Recorder()
     task.validate(recorder, lambda: False)
     sums = recorder.take_validation_sums()

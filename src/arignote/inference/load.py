@@ -17,19 +17,22 @@ from arignote.checkpoint import (
     WEIGHTS,
     CheckpointStore,
     damage,
+    fitting_weights,
     load_state,
-    refuse_other_tensors,
 )
 from arignote.comm.serial import SerialCommunicator
+from arignote.config.defaults import with_defaults
 from arignote.config.devices import ACCELERATOR, CPU, is_accelerator
 from arignote.config.load import read_config, resolve
 from arignote.config.model_source import find_model
 from arignote.config.settings import Settings
 from arignote.data.card import AbsentData, DataCard
 from arignote.errors import CheckpointError, UserError, unknown
+from arignote.frameworks.buffers import fit_buffers
 from arignote.frameworks.seeds import seed_build
 from arignote.models.base import Model
 from arignote.trainer.device import with_device_defaults
+from arignote.trainer.saving import settings_in
 
 
 @dataclass(frozen=True)
@@ -81,11 +84,13 @@ def read_checkpoint(run: str, which: str) -> Checkpoint:
                     weights = load_state(path / WEIGHTS)
                 except FileNotFoundError:
                     continue
+                stored = settings_in(common, name)
+                settings = with_defaults(stored.settings, stored.defaults)
                 return Checkpoint(
                     name=name,
                     step=int(common["position"]["steps"]),
                     model_type=model_type,
-                    settings=resolve([("", common["settings"]), ("", {"run": {"model": model}})]),
+                    settings=resolve([("", settings), ("", {"run": {"model": model}})]),
                     weights=weights,
                     card=DataCard.load(common["data"]),
                     warnings=[f"{problem}; using an older one" for problem in problems],
@@ -195,7 +200,8 @@ def load_trained(run: str, which: str, device: torch.device | None = None) -> Tr
             "only classes, vocabulary, sample_shape, mean and deviation"
         ) from None
     model.module = module.double() if settings.train.precision == "fp64" else module
-    refuse_other_tensors(saved.name, settings.run.model, saved.weights, module.state_dict())
-    module.load_state_dict(saved.weights)
+    fit_buffers(module, saved.weights)
+    weights = fitting_weights(saved.name, settings.run.model, saved.weights, module.state_dict())
+    module.load_state_dict(weights)
     module.to(device).eval()
-    return TrainedModel(replace(saved, settings=settings), model, device)
+    return TrainedModel(replace(saved, settings=settings, weights=weights), model, device)

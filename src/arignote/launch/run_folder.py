@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import fcntl
+import os
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, TextIO
 
 from arignote.config.augment_options import NONE, parse_augment
 from arignote.config.exchange_spec import ExchangeSpec
-from arignote.config.load import CONFIG_FILE, NEXT_CONFIG_FILE, Layer, to_toml
+from arignote.config.load import CONFIG_FILE, NEXT_CONFIG_FILE, Layer, to_stored_toml
 from arignote.config.rule_spec import RuleSpec
 from arignote.config.settings import Settings
 from arignote.config.spec import parse_spec
@@ -48,7 +49,7 @@ def make_run_folder(
             files.append(CONFIG_FILE)
         run_folder.mkdir(parents=True, exist_ok=True)
         for name in files:
-            (run_folder / name).write_text(to_toml(settings), encoding="utf-8")
+            (run_folder / name).write_text(to_stored_toml(settings), encoding="utf-8")
     except UnicodeError:
         raise UserError("a setting holds text that is not valid UTF-8: rename that path") from None
     except OSError as error:
@@ -63,19 +64,25 @@ def has_begun(run_folder: Path) -> bool:
 
 
 @contextmanager
-def restored_unless_begun(run_folder: Path) -> Iterator[None]:
-    """Restore the folder if the workers that are started in this context never begin to train."""
+def restored_unless_begun(run_folder: Path, *, resume: bool = True) -> Iterator[None]:
+    """Restore the folder if the workers that are started in this context never begin to train.
+
+    Args:
+        resume: whether the workers append to the events that are there.
+    """
     # An earlier launcher may have been killed before it could do so.
-    _restore(run_folder)
+    _restore(run_folder, None)
+    events = run_folder / EVENTS_FILE
+    size = events.stat().st_size if resume and events.exists() else None
     try:
         yield
     finally:
-        _restore(run_folder)
+        _restore(run_folder, size)
 
 
-def _restore(run_folder: Path) -> None:
+def _restore(run_folder: Path, events_bytes: int | None) -> None:
     if not has_begun(run_folder):
-        drop_last_start(run_folder)
+        drop_last_start(run_folder, events_bytes)
         (run_folder / NEXT_CONFIG_FILE).unlink()
 
 
@@ -102,22 +109,38 @@ def only_launcher(run_folder: Path) -> Iterator[None]:
     Raises:
         UserError: another launcher holds it, or the folder cannot be written.
     """
+    path = run_folder / _LOCK_FILE
     try:
         run_folder.mkdir(parents=True, exist_ok=True)
-        lock = (run_folder / _LOCK_FILE).open("w")
+        existed = path.exists()
+        lock = path.open("a")
     except UnicodeError:
         raise UserError(f"run folder {str(run_folder)!r} is not valid UTF-8") from None
     except OSError as error:
         raise UserError(f"run folder {run_folder} cannot be written: {error.strerror}") from None
     with lock:
+        if not _take(lock, path):
+            raise UserError(f"{run_folder} is in use by another arignote process")
         try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise UserError(f"{run_folder} is in use by another arignote process") from None
-        except OSError:
-            # Some shared file systems have no locks.
-            pass
-        yield
+            yield
+        finally:
+            # A resume that fails must leave the folder as it was.
+            if not existed:
+                with suppress(OSError):
+                    path.unlink()
+
+
+def _take(lock: TextIO, path: Path) -> bool:
+    """Lock the open file `path`; return False if another launcher holds it, or held it just now."""
+    try:
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        # A lock on a file that its last holder has removed would keep nobody out.
+        return os.path.samestat(os.fstat(lock.fileno()), path.stat())
+    except (BlockingIOError, FileNotFoundError):
+        return False
+    except OSError:
+        # Some shared file systems have no locks.
+        return True
 
 
 def has_launcher(run_folder: Path) -> bool:

@@ -50,7 +50,8 @@ def train(settings: Settings, run_folder: Path, *, resume: bool, again: bool = F
     # One list for all starts, so that a signal between two of them stops the run properly too.
     asked: list[int] = []
     server = ForkServer(run_folder)
-    with only_launcher(run_folder), restored_unless_begun(run_folder), closing(server):
+    restored = restored_unless_begun(run_folder, resume=resume)
+    with only_launcher(run_folder), restored, closing(server):
         with stop_signals(asked):
             make_run_folder(run_folder, settings, resume=resume, again=again)
             forget_requests(run_folder)

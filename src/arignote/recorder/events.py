@@ -2,13 +2,14 @@
 
 Every event has `event` (its kind) and `time` (seconds since 1970). Kinds: start, placement,
 exchange, weights, begin, step, epoch, validation, checkpoint, warning, resume, end, and those that
-the launcher writes: restart, resize.
+the launcher writes: restart, resize. `start` states the `format` of the events that follow it.
 """
 
 from __future__ import annotations
 
 import json
 import math
+import os
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
@@ -19,6 +20,8 @@ from typing import TYPE_CHECKING, Any
 from arignote.config.load import CONFIG_FILE, NEXT_CONFIG_FILE
 from arignote.errors import RunFolderError
 from arignote.files import open_regular
+from arignote.formats import FORMAT
+from arignote.formats.events import EventUpgrader
 from arignote.log import logger
 from arignote.recorder.phases import PHASES, Recorder
 from arignote.recorder.summary import SUMMARY_FILE, Summary, loading_summary
@@ -37,13 +40,20 @@ class EventFile:
 
     def __init__(self, run_folder: Path) -> None:
         # Unbuffered: a line that failed on a full disk must not be written with the next one.
-        self._file = (run_folder / EVENTS_FILE).open("ab", buffering=0)
+        self._file = (run_folder / EVENTS_FILE).open("ab+", buffering=0)
+        with suppress(OSError):
+            # If a crash has cut the last line short, the next event must not become part of it.
+            self._file.seek(-1, os.SEEK_END)
+            if self._file.read(1) != b"\n":
+                self._file.write(b"\n")
 
     def write(self, event: str, **values: Any) -> None:
         """Append one event. If the disk is full, the event is lost and the run continues."""
         # JSON has neither NaN nor infinity.
         bad = [k for k, v in values.items() if isinstance(v, float) and not math.isfinite(v)]
         values |= dict.fromkeys(bad)
+        if event == "start":
+            values = {"format": FORMAT, **values}
         line = json.dumps({"event": event, "time": time.time(), **values}) + "\n"
         with suppress(OSError):
             self._file.write(line.encode())
@@ -65,9 +75,14 @@ class EventTail:
     def __init__(self, run_folder: Path, *, from_end: bool = False) -> None:
         self._path = run_folder / EVENTS_FILE
         self._position = self._path.stat().st_size if from_end and self._path.exists() else 0
+        self._upgrader = EventUpgrader(self._path)
 
     def new(self) -> Iterator[dict[str, Any]]:
-        """Events since the last call, except for an incomplete last line."""
+        """Events since the last call in today's format, except for an incomplete last line.
+
+        Raises:
+            UserError: an event has a newer format.
+        """
         if not self._path.exists():
             return
         with open_regular(self._path) as file:
@@ -78,7 +93,7 @@ class EventTail:
                 self._position += len(line)
                 parsed = _parse(line)
                 if parsed is not None:
-                    yield parsed
+                    yield self._upgrader.upgrade(parsed)
 
 
 def read_events(run_folder: Path) -> list[dict[str, Any]]:
@@ -86,19 +101,27 @@ def read_events(run_folder: Path) -> list[dict[str, Any]]:
     return list(EventTail(run_folder).new())
 
 
-def drop_last_start(run_folder: Path) -> None:
-    """Remove the events of workers that started but never began training."""
+def drop_last_start(run_folder: Path, earlier_bytes: int | None = None) -> None:
+    """Remove the events of workers that started but never began training.
+
+    Args:
+        earlier_bytes: the size of the file before this launcher started any workers, if it is
+            known. If none of them began, the file gets exactly that size again.
+    """
     path = run_folder / EVENTS_FILE
     if not path.exists():
         return
-    position, start = 0, None
+    position, start = earlier_bytes or 0, earlier_bytes
     with path.open("rb+") as file:
+        file.seek(position)
         for line in file:
             kind = (_parse(line) or {}).get("event")
-            if kind in ("start", "begin"):
-                start = position if kind == "start" else None
+            if kind == "begin":
+                start = None
+            elif kind == "start" and (start is None or earlier_bytes is None):
+                start = position
             position += len(line)
-        if start is not None:
+        if start is not None and start < file.seek(0, os.SEEK_END):
             file.truncate(start)
 
 

@@ -79,6 +79,11 @@ class History:
         return bool(self.newest.get("samples_done", True))
 
     @property
+    def counts_bytes(self) -> bool:
+        """False for a run of format 1 that was too short to record what it sent."""
+        return "wire_bytes" in self.newest or not self.newest["step"]
+
+    @property
     def newest(self) -> Event:
         """The newest step or epoch; zeros if there is none."""
         nothing = {"step": 0, "epoch": 0.0, "elapsed": 0.0, "sent": 0}
@@ -128,7 +133,8 @@ class History:
             # Another run in the same folder.
             self._began_at, event["elapsed"], self.notes = event["time"], 0.0, []
         # If the number of workers has changed, its counter holds what all had sent.
-        self._sent_before = self.newest["sent"] - event.get("wire_bytes", 0)
+        counted = event.get("wire_bytes", 0) if self.counts_bytes else 0
+        self._sent_before = self.newest["sent"] - counted
         self.begin = event
         if self._change is not None:
             seconds = event["elapsed"] - self._change.elapsed

@@ -102,7 +102,7 @@ LOGGERS: dict[str, type[ScalarLogger]] = {
 def require_package(name: str) -> None:
     """Raise a UserError if the package of a logger is not installed; `none` needs none."""
     if name in LOGGERS and find_spec(name) is None:
-        raise UserError(f'--log {name} needs another package: pip install "arignote[{name}]"')
+        raise UserError(f"--log {name} needs another package: pip install {name}")
 
 
 @contextmanager

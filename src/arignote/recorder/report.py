@@ -77,12 +77,13 @@ def _overview(index: int, history: History) -> str:
     seconds = sum(sum(event["seconds"].values()) for event in history.epochs)
     rate = f"{samples / seconds:,.0f}/s" if samples and seconds else "–"
     of_all = f" of {begin['epochs']}" if begin["epochs"] else ""
+    sent = _bytes(now["sent"]) if history.counts_bytes else "–"
     cells = [
         ("Accuracy", *_best(history, "accuracy", max, "{:.2%}")),
         ("Validation loss", *_best(history, "loss", min, "{:.4g}")),
         ("Time", duration(now["elapsed"]), f"epoch {now['epoch']:.3g}{of_all}"),
         ("Speed", rate, _sample_name(history)),
-        ("Sent by worker 0", _bytes(now["sent"]), f"in {now['step']:,} steps"),
+        ("Sent by worker 0", sent, f"in {now['step']:,} steps"),
     ]
     return (
         f'<article class="run" style="--color:var(--run{index % 8})"><div>'
@@ -157,7 +158,9 @@ def _facts(history: History) -> dict[str, str]:
         "Exchange refused": "; ".join(f"{k}: {v}" for k, v in exchange.get("refused", {}).items()),
         "Device memory": exchange.get("memory", ""),
         "Update": exchange.get("update", ""),
-        "Sent by worker 0": f"{_bytes(now['sent'] / steps)} per step",
+        "Sent by worker 0": f"{_bytes(now['sent'] / steps)} per step"
+        if history.counts_bytes
+        else "",
         "Exchanging": f"{seconds['comm'] / total:.1%} of the time" if total else "",
         "Waiting for other workers": f"{seconds['sync'] / total:.1%} of the time" if total else "",
         "Parameters": f"{begin['parameters']:,}",
@@ -179,6 +182,7 @@ def _settings(run_folder: Path) -> dict[str, str]:
         for section, values in sections.items()
         if isinstance(values, dict)
         for key, value in values.items()
+        if value is not None
     }
 
 

@@ -10,6 +10,8 @@ from typing import Any, Literal
 
 from pydantic import BaseModel, ConfigDict
 
+from arignote.formats import FORMAT
+from arignote.formats.events import upgrade_summary
 from arignote.recorder.phases import PHASES
 
 SUMMARY_FILE = "summary.json"
@@ -23,8 +25,9 @@ def loading_summary(costs: Sequence[Mapping[str, Any]]) -> dict[str, Any] | None
             stage (read, decode, augment, copy), `steps`, `step_seconds` and `wait_seconds`.
 
     Returns:
-        `loaders` per worker, the sums of `restarts` and `seconds`, and `advice`, which is empty if
-        the workers hardly waited; None if `costs` is empty.
+        `loaders` per worker, the sums of `restarts` and `seconds`, the number of `workers`, their
+        mean `steps`, `step_seconds` and `wait_seconds`, and `advice`, which is empty if the workers
+        hardly waited; None if `costs` is empty.
     """
     if not costs:
         return None
@@ -50,7 +53,17 @@ def loading_summary(costs: Sequence[Mapping[str, Any]]) -> dict[str, Any] | None
             if enough > loaders
             else "more loaders would not help, because the workers use most of the cores"
         )
-    return {"loaders": loaders, "restarts": restarts, "seconds": seconds, "advice": advice}
+    workers = len(costs)
+    return {
+        "loaders": loaders,
+        "restarts": restarts,
+        "seconds": seconds,
+        "workers": workers,
+        "steps": round(steps / workers),
+        "step_seconds": spent / workers,
+        "wait_seconds": wait / workers,
+        "advice": advice,
+    }
 
 
 class Summary(BaseModel):
@@ -58,6 +71,7 @@ class Summary(BaseModel):
 
     model_config = ConfigDict(extra="forbid", use_attribute_docstrings=True)
 
+    format: int = FORMAT
     status: Literal["finished", "stopped"]
     """A run that was stopped by a signal can be resumed."""
     model: str
@@ -100,7 +114,7 @@ def read_summary(run_folder: Path) -> Summary | None:
     path = run_folder / SUMMARY_FILE
     if not path.exists():
         return None
-    return Summary(**json.loads(path.read_text()))
+    return Summary(**upgrade_summary(json.loads(path.read_text()), path))
 
 
 def metrics_text(metrics: Mapping[str, Any], *, unit: str = "") -> str:

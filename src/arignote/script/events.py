@@ -56,7 +56,7 @@ class LoopEvents:
         self._last = dict.fromkeys(("step", "epoch"), (rule.steps, samples, self._attached_at))
         self._folder.mkdir(parents=True, exist_ok=True)
         self._file = EventFile(self._folder)
-        atexit.register(self._close)
+        atexit.register(self.close)
         self._file.write("start")
         self._file.write(
             "begin",
@@ -129,8 +129,11 @@ class LoopEvents:
             **values,
         )
 
-    def _close(self) -> None:
+    def close(self) -> None:
+        """Write the last step and close the file. A second call does nothing."""
+        if self._file is None or not self._last:
+            return
         self.step(now=True)
         # An unfinished loop over the data may still be closed after this.
         self._last.clear()
-        self.begin().close()
+        self._file.close()

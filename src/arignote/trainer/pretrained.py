@@ -14,6 +14,7 @@ import safetensors.torch
 import torch
 
 from arignote.errors import UserError
+from arignote.formats.checkpoint import renamed
 from arignote.frameworks.base import Replica
 
 _WRAPPERS = ("state_dict", "model")
@@ -28,7 +29,8 @@ def load_pretrained(path: Path, replica: Replica) -> dict[str, list[str]]:
     Raises:
         UserError: the file cannot be read, or no tensor matches.
     """
-    theirs, ours = read_weights(path), replica.named_tensors()
+    ours = replica.named_tensors()
+    theirs = renamed(read_weights(path), ours)
     match = match_tensors(theirs, ours)
     if not match["loaded"]:
         raise UserError(

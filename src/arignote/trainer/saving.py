@@ -6,12 +6,17 @@ import math
 import time
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
+from functools import cached_property
 from typing import Any
 
-from arignote.checkpoint import COMMON, WEIGHTS, CheckpointStore, refuse_other_tensors
+from arignote.checkpoint import COMMON, WEIGHTS, CheckpointStore, fitting_weights
+from arignote.config.defaults import defaults_of, exchange_name_today, with_defaults
+from arignote.config.load import to_stored
 from arignote.config.rule_spec import RuleSpec
 from arignote.config.settings import Settings
 from arignote.errors import CheckpointError, RunFolderError
+from arignote.formats import checkpoint as stored_states
+from arignote.formats import settings as stored_settings
 from arignote.frameworks.base import Replica
 from arignote.frameworks.seeds import load_random_state, random_state, seed_worker
 from arignote.recorder.events import EventLog
@@ -32,6 +37,12 @@ class Position:
     """Completed steps since the start of the run."""
     validation: dict[str, float] = field(default_factory=dict)
     """Metrics of the last validation."""
+
+
+def settings_in(common: dict[str, Any], name: str) -> stored_settings.Stored:
+    """Return the settings in the common state of the checkpoint `name`, in today's spelling."""
+    classes = len(common.get("data", {}).get("classes", ()))
+    return stored_settings.upgrade(common["settings"], f"checkpoint {name}", lambda: classes)
 
 
 def resume_rule(
@@ -123,7 +134,7 @@ class Saver:
             "position": asdict(position),
             "model": self.settings.run.model,
             "workers": self.store.comm.size,
-            "settings": self.settings.model_dump(),
+            "settings": self._stored_settings,
             "computed_with": self.computed_with,
         }
         if self.store.comm.rank == 0:
@@ -137,6 +148,10 @@ class Saver:
             weights = {name: tensor.clone() for name, tensor in tensors.items()}
         return State(weights, common, own)
 
+    @cached_property
+    def _stored_settings(self) -> dict[str, Any]:
+        return to_stored(self.settings)
+
     def _own_state(self) -> dict[str, Any]:
         """The state that differs between workers, without the optimizer's; collective."""
         replica = self.task.replica
@@ -145,7 +160,7 @@ class Saver:
             "rule": self.rule.state_dict(),
             "random": random_state(),
             "recorder": self.rule.recorder.state_dict(),
-            "buffers": [*replica.buffers, *replica.counters],
+            "buffers": replica.buffer_state(),
             "parameters": list(replica.parameters) if self.rule.weights_are_local else [],
         }
 
@@ -185,12 +200,14 @@ class Saver:
             name = newest
             common, weights = self.store.load(name, COMMON), self.store.load(name, WEIGHTS)
             states = self.store.load_own(name, int(common["workers"]))
+            common, states = stored_states.upgrade(common, states, f"checkpoint {name}")
             self.saved_at = int(common["position"]["steps"])
         else:
             assert found is not None
             name, weights, common, states = "memory", found.weights, found.common, [found.own]
         replica = self.task.replica
-        refuse_other_tensors(name, common["model"], weights, replica.named_tensors())
+        replica.fit_buffers(weights)
+        weights = fitting_weights(name, common["model"], weights, replica.named_tensors())
         replica.load_named_tensors(weights)
         replica.publish_parameters()
         changes = self._load_own(common, states, name)
@@ -212,36 +229,43 @@ class Saver:
             )
         own = states[comm.rank % len(states)]
         replica.load_optimizer_state((own if "optimizer" in own else common)["optimizer"])
-        same_rule = RuleSpec(common["settings"]["run"]["rule"]).name == self.settings.run.rule.name
-        rules = [{**state["rule"], "common": common["rule"]} for state in states]
+        stored = settings_in(common, name)
+        same_rule = RuleSpec(stored.settings["run"]["rule"]).name == self.settings.run.rule.name
+        was = exchange_name_today(own["rule"]["exchange_name"], stored.defaults)
+        rules = [{**s["rule"], "common": common["rule"], "exchange_name": was} for s in states]
         resume_rule(self.rule, replica, rules, same_rule=same_rule, same_workers=same_workers)
         if same_rule and same_workers:
             if own["parameters"]:
                 _copy(own["parameters"], replica.parameters)
             replica.publish_parameters()
-            _copy(own["buffers"], [*replica.buffers, *replica.counters])
+            replica.load_buffer_state(own["buffers"])
         if same_workers:
             load_random_state(own["random"])
             self.rule.recorder.load_state_dict(own["recorder"])
         else:
             self.rule.recorder.merge([state["recorder"] for state in states], comm.rank)
             seed_worker(self.settings.run.seed + int(common["position"]["steps"]), comm.rank)
-        changes = self._changes(common)
-        was, now = own["rule"]["exchange_name"], self.rule.exchange.name
+        changes, now = self._changes(common, stored), self.rule.exchange.name
         if own["rule"]["exchange"] and not (same_workers and same_rule and was == now):
             changes.append(f"the error feedback of {was} is dropped")
         return changes
 
-    def _changes(self, common: Any) -> list[str]:
+    def _changes(self, common: Any, stored: stored_settings.Stored) -> list[str]:
         """Descriptions of what the resumed run does differently."""
         before, now = int(common["workers"]), self.store.comm.size
         changes = [f"{now} workers instead of {before}"] if before != now else []
-        settings, old_settings = self.settings.model_dump(), common["settings"]
+        settings, old_settings = self.settings.model_dump(), stored.settings
+        # With equal defaults, the specs of a user's own classes are compared as they are written.
+        if stored.defaults != defaults_of(settings):
+            old_settings = with_defaults(old_settings, stored.defaults)
         for section in ("run", "train", "optimizer", "schedule"):
             for key, value in settings[section].items():
                 old = old_settings[section].get(key)
                 if old != value:
                     changes.append(f"{section}.{key} {value!r} instead of {old!r}")
+        reader = stored_settings.data_reader(self.settings.run.data)
+        if reader != stored.data_reader and old_settings["run"]["data"] == self.settings.run.data:
+            changes.append(f"version {reader} of the data reader instead of {stored.data_reader}")
         for name, old in common["computed_with"].items():
             if self.computed_with.get(name, old) != old:
                 changes.append(f"{name}: {self.computed_with[name]} instead of {old}")

@@ -1,0 +1,123 @@
+"""The options that the specs of a run leave out.
+
+A run stores their values beside its specs. When it is read again, every option whose default has
+changed since then is written into its spec. So a stored run keeps its meaning, and the specs that
+users see stay as short as they wrote them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
+
+from arignote.config.augment_options import MIXES, STEPS
+from arignote.config.exchange_spec import ExchangeSpec
+from arignote.config.rule_spec import TWO_LEVEL, RuleSpec
+from arignote.config.spec import Options, Spec, parse_spec
+from arignote.errors import UserError
+from arignote.formats.defaults import Defaults
+from arignote.registry import CODECS, DATA, RULES
+
+_SETTINGS = {
+    "rule": ("run", "rule"),
+    "codec": ("run", "exchange"),
+    "data": ("run", "data"),
+    "augment": ("train", "augment"),
+    "mix": ("train", "mix"),
+}
+"""The section and the key of the setting that names the members of each family."""
+_REGISTRIES = {"rule": RULES, "codec": CODECS, "data": DATA}
+_TABLES: dict[str, Mapping[str, type[Options]]] = {"augment": STEPS, "mix": MIXES}
+
+
+def defaults_of(settings: Mapping[str, Any]) -> Defaults:
+    """Return today's values of the options that the specs in `settings` leave out.
+
+    This imports a rule or a codec of the user's own, so the settings must be trusted.
+    """
+    found: Defaults = {}
+    for family, (section, key) in _SETTINGS.items():
+        for part in _split(family, settings[section][key]):
+            with suppress(UserError):
+                spec = _parse(family, part)
+                # Only the workers import a user's own data set.
+                today = todays_defaults(family, spec.name, imports_own=family != "data")
+                left_out = {k: v for k, v in today.items() if k not in spec.options}
+                if left_out:
+                    found.setdefault(family, {}).setdefault(spec.name, {}).update(left_out)
+    return found
+
+
+def with_defaults(settings: Mapping[str, Any], stored: Defaults) -> dict[str, Any]:
+    """Return settings by section whose specs mean today what they meant with the `stored` defaults.
+
+    No code of the user's is imported, so the options of such classes are always written out.
+    """
+    settings = dict(settings)
+    for family, (section, key) in _SETTINGS.items():
+        keys = settings.get(section)
+        if isinstance(keys, dict) and isinstance(keys.get(key), str):
+            parts = [_keep(family, part, stored) for part in _split(family, keys[key])]
+            settings[section] = {**keys, key: ("/" if family == "rule" else "+").join(parts)}
+    return settings
+
+
+def exchange_name_today(name: str, stored: Defaults) -> str:
+    """Translate a stored `Exchange.name`, which leaves out the options that have their defaults."""
+    with suppress(UserError):
+        spec = ExchangeSpec(_keep("codec", name, stored))
+        if spec.codec in CODECS:
+            return f"{spec.route}:{spec.codec_type(spec.options)}"
+    return name
+
+
+def todays_defaults(family: str, name: str, *, imports_own: bool = False) -> dict[str, Any]:
+    """Return those defaults of a rule, a codec, a data set or a step that a spec can express.
+
+    Raises:
+        UserError: `imports_own` is set, and there is no such class.
+    """
+    options = Options
+    if family in _TABLES:
+        options = _TABLES[family].get(name, Options)
+    elif name in _REGISTRIES[family] or imports_own:
+        options = _REGISTRIES[family].load(name).options_type
+    values = {key: field.default for key, field in options.model_fields.items()}
+    return {
+        k: v for k, v in values.items() if type(v) in (bool, int, float, str) and "," not in str(v)
+    }
+
+
+def _keep(family: str, part: str, stored: Defaults) -> str:
+    """Add the stored defaults that differ from today's to the spec of one member."""
+    try:
+        spec = _parse(family, part)
+    except UserError:
+        # The checks of the settings say what is wrong with it.
+        return part
+    then = stored.get(family, {}).get(spec.name, {})
+    today = todays_defaults(family, spec.name) if then else {}
+    added = [
+        f"{key}={str(value).lower() if isinstance(value, bool) else value}"
+        for key, value in then.items()
+        if key not in spec.options and today.get(key) != value
+    ]
+    if not added:
+        return part
+    is_bare = family != "codec" and not (spec.arguments or spec.options)
+    return f"{part}{':' if is_bare else ','}{','.join(added)}"
+
+
+def _split(family: str, text: str) -> list[str]:
+    """Split a setting into the specs of its members, such as the two levels of a rule."""
+    with suppress(UserError):
+        if family == "rule" and RuleSpec(text).name == TWO_LEVEL:
+            return text.split("/")
+    return text.split("+") if family == "augment" else [text]
+
+
+def _parse(family: str, part: str) -> Spec:
+    if family == "codec":
+        part = (ExchangeSpec(part).name.partition(":")[2] or "fp32").replace(",", ":", 1)
+    return parse_spec(part)

@@ -1,0 +1,123 @@
+"""The states in the checkpoints of a run.
+
+Formats 2 and 3 differ in their settings (`formats.settings`) and in a worker's buffers, which were
+a list and now have names. Only the model knows the names, so `Replica.load_buffer_state` takes
+both. The folders of `arignote.save` exist since format 2 and need no upgrade.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Collection, Mapping, Sequence
+from pathlib import Path
+from typing import Any, TypeVar
+
+from arignote.files import open_regular
+from arignote.formats.settings import version_of
+
+T = TypeVar("T")
+
+_SAME_ON_ALL = ("old", "velocity", "momentum", "centre")
+"""The vectors of diloco, slowmo and easgd-sync, in the order of their `common_state`."""
+_GPT_LAYERS = {
+    "attention_norm": "norm1",
+    "attention.queries_keys_values": "attn.qkv",
+    "attention.out": "attn.proj",
+    "mlp_norm": "norm2",
+    "mlp.0": "mlp.fc1",
+    "mlp.2": "mlp.fc2",
+}
+_GPT_NAME = re.compile(rf"(\bblocks\.\d+\.)({'|'.join(map(re.escape, _GPT_LAYERS))})(?=\.\w+$)")
+_MOST_HEADER_BYTES = 2**27
+
+
+def upgrade(
+    common: dict[str, Any], workers: Sequence[dict[str, Any]], what: object
+) -> tuple[dict[str, Any], list[dict[str, Any]]]:
+    """Return the common state and the states of some workers in today's format.
+
+    The settings in the common state stay as they are.
+    """
+    if version_of(common["settings"], what) > 1:
+        return common, list(workers)
+    rule = common["settings"]["run"]["rule"].partition(":")[0]
+    workers = [_worker_of_format_1(state, rule) for state in workers]
+    # Each worker stored the vectors that are equal on all of them.
+    vectors = [state["rule"].pop("common") for state in workers]
+    return {**_with_shared(common), "rule": vectors[0], "computed_with": {}}, workers
+
+
+def _worker_of_format_1(state: dict[str, Any], rule: str) -> dict[str, Any]:
+    recorder = state["recorder"]
+    return {
+        "parameters": [],
+        **_with_shared(state),
+        "rule": _rule_of_format_1(state["rule"], rule),
+        "recorder": {**recorder, "seconds_taken": recorder["seconds"]},
+    }
+
+
+def _with_shared(state: dict[str, Any]) -> dict[str, Any]:
+    """Models of Theano-MPI's contract now also store their shared variables; these had none."""
+    if "optimizer" not in state or "kind" in state["optimizer"]:
+        return state
+    return {**state, "optimizer": {"shared": [], **state["optimizer"]}}
+
+
+def _rule_of_format_1(old: dict[str, Any], rule: str) -> dict[str, Any]:
+    state = dict(old)
+    state["common"] = [vector for key in _SAME_ON_ALL for vector in state.pop(key, ())]
+    gone = ("worker_start", "owner_start", "encoders")
+    state["exchange"] = {
+        key: {name: value for name, value in fields.items() if name not in gone}
+        for key, fields in state["exchange"].items()
+    }
+    if state["exchange_name"].startswith("pair:"):
+        # The rule `swap` does the work of this route now. It counts its rounds by its steps.
+        state |= {"exchange": {}, "samples": state.get("samples", 0.0)}
+    if rule in ("easgd", "asgd"):
+        # Only worker 0 has rows: for each vector, the server's weights, and their mean squares if
+        # the compensation is adaptive.
+        rows = state.pop("rows", [])
+        state["server"] = [each[0] for each in rows]
+        state.pop("behind", None)
+        if rule == "easgd":
+            state.setdefault("velocities", [])
+        else:
+            state["pulled"] = state.pop("given")
+            state["squares"] = [each[1] for each in rows if len(each) > 1]
+    if "inner" in state:
+        state["inner"] = _rule_of_format_1(state["inner"], "")
+    return state
+
+
+def renamed(weights: Mapping[str, T], names: Collection[str]) -> dict[str, T]:
+    """Return weights under the names that a model gives them now.
+
+    The layers of gpt-nano and gpt-small had other names in format 1. The model's `names` decide,
+    because users' subclasses of these were renamed too, but not their copies of the old code.
+    """
+
+    def today(name: str) -> str:
+        new = _GPT_NAME.sub(lambda match: match[1] + _GPT_LAYERS[match[2]], name)
+        return new if name not in names and new in names and new not in weights else name
+
+    return {today(name): tensor for name, tensor in weights.items()}
+
+
+def count_classes(run_folder: Path) -> int:
+    """Return the number of classes that the checkpoints of a run name, or 0 if none does.
+
+    It reads only the header of a file, so that the launcher needs no torch for it.
+    """
+    for path in sorted(run_folder.glob("checkpoints/step-*/common.safetensors"), reverse=True):
+        try:
+            with open_regular(path) as file:
+                length = min(int.from_bytes(file.read(8), "little"), _MOST_HEADER_BYTES)
+                structure = json.loads(json.loads(file.read(length))["__metadata__"]["structure"])
+            card = dict(dict(structure["dict"])["data"]["dict"])
+            return len(card["classes"]["tuple"])
+        except (OSError, ValueError, KeyError, TypeError, RecursionError):
+            continue
+    return 0

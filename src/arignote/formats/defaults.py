@@ -1,0 +1,68 @@
+"""The defaults with which runs of formats 1 and 2 were trained. These values never change.
+
+Those runs stored only the options that the user wrote. An option or a setting that their release
+did not have is listed with the value that does what the release did.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+Defaults = dict[str, dict[str, dict[str, Any]]]
+"""Values of options, by family (`rule`), name (`diloco`) and key (`period`)."""
+
+_ELASTIC = {"alpha": 0.5, "period": 10, "server_decay": 1.0}
+_DILOCO = {"period": 50, "outer_learning_rate": 0.7, "outer_momentum": 0.9}
+_WORDS = {"vocabulary": 10000, "length": 200}
+_COLUMNS = {"validation": "", "image": "", "text": "", "label": "", "size": 0, **_WORDS}
+
+OPTIONS: Defaults = {
+    "rule": {
+        # The default scheme of format 1 was `gradient`. For every run that could be stored with it,
+        # `auto` chooses the same.
+        "bsp": {"scheme": "auto", "sharded": "auto", "overlap": "auto", "delay": 0},
+        "easgd": {**_ELASTIC, "momentum": 0.0},
+        "easgd-sync": _ELASTIC,
+        "asgd": {
+            "period": 1,
+            "staleness": "ignore",
+            "compensation": "none",
+            "strength": 0.04,
+            "decay": 0.95,
+        },
+        "gosgd": {"p": 0.1},
+        "sgp": {"overlap": 0},
+        "adpsgd": {"period": 1},
+        "local-sgd": {"period": 8},
+        "post-local": {"period": 8, "drop": 0.5},
+        "slowmo": {"period": 8, "alpha": 1.0, "beta": 0.7},
+        "diloco": _DILOCO,
+        "streaming-diloco": {**_DILOCO, "fragments": 4, "delay": 1, "own": 0.5},
+        "swap": {"period": 50},
+    },
+    "codec": {"topk": {"k": 0.01, "momentum": 0.0}, "powersgd": {"rank": 4}},
+    "data": {
+        "imagefolder": {"size": 0, "keep": True, "skip_bad": False},
+        "prepared": {"size": 0},
+        "hf": {"train": "train", **_COLUMNS},
+        "parquet": _COLUMNS,
+        "wds": {"validation": "", "size": 0},
+        "text": {"level": "char", "length": 64, "validation": 0.1},
+        "textfolder": _WORDS,
+        "synthetic": {"train": 10000, "validation": 1000},
+    },
+    "augment": {
+        "resized-crop": {"scale": 0.08},
+        "color-jitter": {"brightness": 0.4, "contrast": 0.4, "saturation": 0.4, "hue": 0.0},
+        "randaugment": {"n": 2, "m": 9},
+    },
+    "mix": {"mixup": {"alpha": 0.2}, "cutmix": {"alpha": 1.0}},
+}
+
+SETTINGS: dict[str, Any] = {
+    "train.mix": "none",
+    "train.channels_last": None,
+    "optimizer.fused": None,
+}
+"""The settings that change the training and may be missing from a stored run, either because its
+release did not have them, or because they were unset, which TOML cannot express."""

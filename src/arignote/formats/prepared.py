@@ -1,0 +1,168 @@
+"""Prepared data of format 1, which is read where it is.
+
+index.json                 the size of the images, classes, mean, deviation, and all files
+train-00000.bin ...        images, uint8 of shape (N, size, size, 3), without a header
+train-labels.npy           int32 indices into the classes, shape (N,)
+validation-00000.bin ...   the same for validation
+validation-labels.npy
+"""
+
+from __future__ import annotations
+
+import resource
+from pathlib import Path
+from typing import Annotated, Any, Literal
+
+import numpy as np
+import numpy.typing as npt
+from pydantic import BaseModel, Field, ValidationError
+
+from arignote.errors import DataError
+from arignote.files import read_bytes
+
+INDEX, PROGRESS = "index.json", "progress.json"
+_CHANNELS = 3
+_OTHER_FILES = 512
+"""How many files a process may need to keep open besides the shards."""
+_MEND = "copy it again, or prepare the data in a new folder"
+
+_Finite = Annotated[float, Field(allow_inf_nan=False)]
+_Positive = Annotated[float, Field(gt=0, allow_inf_nan=False)]
+
+
+class File(BaseModel):
+    """A file of labels, or of `images` images."""
+
+    file: Annotated[str, Field(pattern=r"^\w[\w.-]*$")]
+    images: Annotated[int, Field(ge=0)] = 0
+    sha256: str
+
+
+class SplitIndex(BaseModel):
+    """The files for training or for validation, in the order of their samples."""
+
+    shards: tuple[File, ...]
+    labels: File
+
+
+class Index(BaseModel):
+    """The content of index.json."""
+
+    format: Literal["arignote-shards"]
+    version: Literal[1]
+    size: Annotated[int, Field(ge=1)]
+    classes: Annotated[tuple[str, ...], Field(min_length=1)]
+    mean: tuple[_Finite, _Finite, _Finite]
+    """The mean of each channel over all training pixels, from 0 to 255."""
+    deviation: tuple[_Positive, _Positive, _Positive]
+    train: SplitIndex
+    validation: SplitIndex
+    skipped: tuple[str, ...]
+
+
+def is_format_1(folder: Path) -> bool:
+    """Whether the folder holds prepared data of format 1, or the beginning of it."""
+    has_index = any((folder / name).exists() for name in (INDEX, PROGRESS))
+    return has_index and not (folder / "x_train.npy").exists()
+
+
+def read_index(folder: Path) -> Index:
+    """Read the index of a folder.
+
+    Raises:
+        DataError: the index is missing or damaged.
+    """
+    path = folder / INDEX
+    if not path.exists():
+        raise DataError(
+            f"{folder} is not complete, because an earlier Arignote was interrupted while it "
+            "prepared it: prepare the data in a new folder"
+        )
+    try:
+        return Index.model_validate_json(read_bytes(path, most_bytes=2**28))
+    except OSError as error:
+        raise DataError(f"{path} cannot be read ({error.strerror}): {_MEND}") from None
+    except ValidationError as error:
+        finding = error.errors()[0]
+        where = "".join(f"{part}: " for part in finding["loc"])
+        raise DataError(f"{path} is damaged ({where}{finding['msg']}): {_MEND}") from None
+
+
+class Shards:
+    """The images of a split, which can be indexed like one array of shape (N, size, size, 3)."""
+
+    ndim = 4
+
+    def __init__(self, folder: Path, split: SplitIndex, size: int) -> None:
+        """Map the files; no image is read.
+
+        Raises:
+            DataError: there is no image, or a file is missing or has another size.
+        """
+        shards, image = [s for s in split.shards if s.images], (size, size, _CHANNELS)
+        if not shards:
+            raise DataError(f"{folder / INDEX} names a split without images: {_MEND}")
+        self._arrays = [_map(folder / shard.file, (shard.images, *image)) for shard in shards]
+        self._starts = np.cumsum([0, *map(len, self._arrays)])
+        self.shape = (int(self._starts[-1]), *image)
+
+    def __len__(self) -> int:
+        return self.shape[0]
+
+    def __getitem__(self, index: Any) -> npt.NDArray[np.uint8]:
+        """Return one image without copying it, or a copy of the images at an array of indices."""
+        if np.ndim(index):
+            return np.array([self[one] for one in index], np.uint8).reshape(-1, *self.shape[1:])
+        shard = int(np.searchsorted(self._starts, index, side="right")) - 1
+        image: npt.NDArray[np.uint8] = self._arrays[shard][index - self._starts[shard]]
+        return image
+
+
+def _map(path: Path, shape: tuple[int, int, int, int]) -> npt.NDArray[np.uint8]:
+    expected = shape[0] * shape[1] * shape[2] * shape[3]
+    try:
+        if (size := path.stat().st_size) != expected:
+            raise DataError(f"{path} holds {size:,} bytes, expected {expected:,}: {_MEND}")
+        return np.asarray(np.memmap(path, np.uint8, "r", shape=shape))
+    except OSError as error:
+        raise DataError(f"{path} cannot be read ({error.strerror}): {_MEND}") from None
+
+
+def allow_open_files(folder: Path, index: Index) -> None:
+    """Raise this process's limit of open files if necessary, because each mapped file counts.
+
+    Raises:
+        DataError: the system's limit is too low.
+    """
+    shards = len(index.train.shards) + len(index.validation.shards)
+    needed, (soft, hard) = shards + _OTHER_FILES, resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft == resource.RLIM_INFINITY or soft >= needed:
+        return
+    if hard != resource.RLIM_INFINITY and hard < needed:
+        raise DataError(
+            f"{folder} has {shards} shards, but a process may keep only {hard} files open: allow "
+            f"{needed} (ulimit -Hn, as root)"
+        )
+    resource.setrlimit(resource.RLIMIT_NOFILE, (needed, hard))
+
+
+def read_labels(folder: Path, split: SplitIndex, classes: int) -> npt.NDArray[np.int32]:
+    """Read the labels of a split, shape (N,).
+
+    Raises:
+        DataError: the file is missing or damaged, or does not fit the index.
+    """
+    path, count = folder / split.labels.file, sum(shard.images for shard in split.shards)
+    if not path.is_file():
+        raise DataError(f"{path} is missing: {_MEND}")
+    try:
+        labels = np.array(np.lib.format.open_memmap(path, mode="r"))
+    except (OSError, ValueError, EOFError) as error:
+        reason = str(error).partition("\n")[0]
+        raise DataError(f"{path} is damaged ({reason}): {_MEND}") from None
+    fits = labels.dtype == np.int32 and labels.shape == (count,)
+    if not (fits and ((labels >= 0) & (labels < classes)).all()):
+        raise DataError(
+            f"{path} does not hold {count:,} labels of type int32 from 0 to {classes - 1}: {_MEND}"
+        )
+    return labels

@@ -1,0 +1,125 @@
+"""The settings of a run, as config.toml and each checkpoint store them.
+
+Since format 3 they have a section `format`, with the `version`, the version of the `data_reader`,
+and the `defaults` of all options that the specs leave out.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+from arignote.errors import UserError
+from arignote.formats import FORMAT, require_known
+from arignote.formats.defaults import OPTIONS, SETTINGS, Defaults
+from arignote.formats.spellings import respell
+
+SECTION = "format"
+DATA_READERS: dict[str, int] = {}
+"""The versions of the readers of data sets, by name; 1 for those that are not listed. Raise one
+when its reader makes other samples from the same files and options."""
+_ALWAYS_STORED = ("launch.grace_seconds", "schedule.reference_batch_size", "recorder.verbose")
+"""Settings that every release wrote, and that nobody writes by hand together."""
+
+
+class Stored(NamedTuple):
+    """Stored settings in today's spelling."""
+
+    settings: dict[str, Any]
+    """By section and key."""
+    defaults: Defaults
+    """The options that its specs leave out, as they were when the run was stored."""
+    data_reader: int
+
+
+def data_reader(spec: object) -> int:
+    """Return today's version of the reader of a data spec."""
+    return DATA_READERS.get(str(spec).partition(":")[0], 1)
+
+
+def stamped(settings: Mapping[str, Any], defaults: Defaults) -> dict[str, Any]:
+    """Return settings by section, with the section that states their format in front."""
+    reader = data_reader(settings["run"]["data"])
+    return {SECTION: {"version": FORMAT, "data_reader": reader, "defaults": defaults}, **settings}
+
+
+def is_stored(sections: Mapping[str, Any]) -> bool:
+    """Whether Arignote wrote these settings, and not a person."""
+    return SECTION in sections or _flat(sections).keys() >= set(_ALWAYS_STORED)
+
+
+def version_of(sections: Mapping[str, Any], what: object) -> int:
+    """Return the format of stored settings.
+
+    Raises:
+        UserError: this version cannot read it.
+    """
+    if SECTION not in sections:
+        return 1 if "loading.normalise" in _flat(sections) else 2
+    stamp = sections[SECTION]
+    return require_known(stamp.get("version") if isinstance(stamp, dict) else stamp, what)
+
+
+def upgrade(sections: Mapping[str, Any], what: object, classes: Callable[[], int]) -> Stored:
+    """Return stored settings of any format in today's. What is wrong in them stays wrong.
+
+    Args:
+        what: the file or checkpoint, for messages.
+        classes: returns the number of classes that the run trained on, or 0 if that is unknown.
+
+    Raises:
+        UserError: the format or the data reader is newer than this version, or is damaged.
+    """
+    version = version_of(sections, what)
+    flat = _flat({name: keys for name, keys in sections.items() if name != SECTION})
+    if version == 1:
+        flat = _from_format_1(flat, classes)
+    defaults, reader = _read_stamp(sections[SECTION], what) if version >= 3 else (OPTIONS, 1)
+    if reader > data_reader(flat.get("run.data")):
+        raise UserError(
+            f"{what} was trained with version {reader} of its data reader, but this Arignote has "
+            f"version {data_reader(flat.get('run.data'))}: upgrade Arignote"
+        )
+    # Whatever is not a section is kept, so that the usual checks refuse it.
+    upgraded = {n: v for n, v in sections.items() if n != SECTION and not isinstance(v, dict)}
+    for name, value in (flat | {k: v for k, v in SETTINGS.items() if k not in flat}).items():
+        section, _, key = name.partition(".")
+        if isinstance(upgraded.setdefault(section, {}), dict):
+            upgraded[section][key] = value
+    return Stored(upgraded, defaults, reader)
+
+
+def _from_format_1(flat: dict[str, Any], classes: Callable[[], int]) -> dict[str, Any]:
+    flat = respell(flat)[0]
+    if flat.get("launch.devices") == []:
+        # It meant the CPU, whereas it now means the GPUs if there are any.
+        flat["launch.devices"] = ["cpu"]
+    if flat.get("run.model") == "lsgan-digits" and not str(flat.get("run.rule")).startswith("swap"):
+        # Its generators stayed with their workers under every rule, and now do so only under swap.
+        flat["run.model"] = "arignote.models.gan:LSGANDigitsCritics"
+    data = flat.get("run.data")
+    if isinstance(data, str) and data.startswith(("npy:", "idx:")) and (count := classes()):
+        # Classes without samples were accepted, but are now taken for a mistake unless they are
+        # counted.
+        flat["run.data"] = data if "num_classes=" in data else f"{data},num_classes={count}"
+    return flat
+
+
+def _read_stamp(stamp: Any, what: object) -> tuple[Defaults, int]:
+    try:
+        defaults = {
+            family: {name: dict(options.items()) for name, options in members.items()}
+            for family, members in stamp["defaults"].items()
+        }
+        return defaults, int(stamp["data_reader"])
+    except (AttributeError, KeyError, TypeError, ValueError, OverflowError):
+        raise UserError(f"{what}: the section [{SECTION}] is damaged: restore the file") from None
+
+
+def _flat(sections: Mapping[str, Any]) -> dict[str, Any]:
+    return {
+        f"{section}.{key}": value
+        for section, keys in sections.items()
+        if isinstance(keys, dict)
+        for key, value in keys.items()
+    }
