@@ -5,28 +5,54 @@ BIN    := $(VENV)/bin
 READY  := $(VENV)/.ready
 DOCS   := $(VENV)/.ready-docs
 ALL    := $(VENV)/.ready-all
+LOWEST := .venv-lowest
+NEWEST := .venv-newest
 
-.PHONY: setup train lint test test-all docs clean
+# uv installs several times faster than pip, but pip installs torch: it follows the site's
+# configuration, which may name a build of torch for this machine. Neither compiles the modules:
+# COMPILE does that for the few that are imported.
+PIP := -m pip install --quiet --no-compile
+UV  := -m uv pip install --quiet --no-cache
+COMPILE := tests/helpers/compile_imports.py
+PINNED := --constraint constraints.txt
+
+.PHONY: setup train lint types style imports collect test test-all test-lowest test-newest docs clean
 
 setup: $(READY)
 
 $(READY): pyproject.toml constraints.txt
-	@echo "setting up $(VENV) (a few minutes, 2.5 GB)"
+	@echo "setting up $(VENV) (a minute or more, 2.5 GB)"
 	@test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
-	@$(BIN)/python -m pip install --quiet --constraint constraints.txt --editable '.[dev]'
+	@$(BIN)/python $(PIP) $(PINNED) --no-deps uv torch
+	@$(BIN)/python $(UV) $(PINNED) --editable '.[dev]'
 	@# A second MPI, beside the first, so that the tests can run under both.
-	@$(BIN)/python -m pip install --quiet --no-deps --constraint constraints.txt --prefix $(CURDIR)/$(VENV)/mpich mpich
+	@$(BIN)/python $(UV) $(PINNED) --no-deps --prefix $(CURDIR)/$(VENV)/mpich mpich
+	@$(BIN)/python $(COMPILE)
 	@touch $(READY)
 
 train: setup
 	$(BIN)/arignote train digits-cnn -n 2
 	$(BIN)/arignote plot
 
+# mypy takes longest, so the other checks run beside it.
 lint: setup
+	@$(MAKE) --no-print-directory --jobs 2 types style imports collect
+
+types: setup
+	$(BIN)/mypy
+
+style: setup
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
-	$(BIN)/mypy
+
+imports: setup
 	$(BIN)/lint-imports
+
+# Import every test file, and keep what is compiled for it, for all processes of the tests.
+collect: setup
+	@$(BIN)/python $(COMPILE) tests
+	@PYTHONDONTWRITEBYTECODE= $(BIN)/python -m pytest --collect-only -qq > $(VENV)/collected \
+	  || { cat $(VENV)/collected; exit 1; }
 
 # Two tests at a time; those that start workers run one by one (tests/conftest.py).
 test: lint
@@ -37,20 +63,51 @@ test-all: lint $(ALL)
 	$(BIN)/python -m pytest -n 2
 
 $(ALL): $(DOCS)
-	@$(BIN)/python -m pip install --quiet --constraint constraints.txt --editable '.[wandb,mlflow]' albumentations
+	@$(BIN)/python $(UV) $(PINNED) --editable '.[dev-all]'
 	@# Install torchvision separately: with a CPU build of torch its import fails, which would break Lightning too.
-	@$(BIN)/python -m pip install --quiet --no-deps --constraint constraints.txt --upgrade --target $(VENV)/vision torchvision
+	@$(BIN)/python $(PIP) $(PINNED) --no-deps --upgrade --target $(VENV)/vision torchvision
 	@touch $(ALL)
 
+# The ends of the ranges in pyproject.toml. Each has an environment of its own, without our pins.
+EXTRAS := mpi,demo,onnx,hf,parquet,frameworks,tensorboard,wandb,mlflow,optuna,jax,pytensor
+TESTS  ?= $(shell grep '^tests/' tests/versions/selection.txt)
+# Other versions may warn, so the tests do not treat warnings as errors there.
+check = set -f; PYTHONDONTWRITEBYTECODE= $(1)/bin/python -m pytest -o filterwarnings= $(TESTS)
+
+test-lowest: $(LOWEST)/.ready
+	$(LOWEST)/bin/python tests/versions/lowest.py $(EXTRAS)
+	$(call check,$(LOWEST))
+
+test-newest: $(NEWEST)/.ready
+	@$(NEWEST)/bin/python -m pip list | grep '^torch '
+	$(call check,$(NEWEST))
+
+$(LOWEST)/.ready: pyproject.toml
+	@echo "setting up $(LOWEST) (a few minutes, 9 GB)"
+	@test -x $(LOWEST)/bin/python || $(PYTHON) -m venv $(LOWEST)
+	@$(LOWEST)/bin/python $(PIP) uv
+	@$(LOWEST)/bin/python $(UV) --upgrade --resolution lowest-direct --only-binary :all: \
+	  --no-binary arignote --editable '.[$(EXTRAS),test]'
+	@$(@D)/bin/python $(COMPILE)
+	@touch $@
+
+$(NEWEST)/.ready: pyproject.toml
+	@echo "setting up $(NEWEST) (a few minutes, 8 GB)"
+	@test -x $(NEWEST)/bin/python || $(PYTHON) -m venv $(NEWEST)
+	@$(NEWEST)/bin/python $(PIP) --upgrade uv torch
+	@$(NEWEST)/bin/python $(UV) --editable '.[$(EXTRAS),test]' expecttest
+	@$(@D)/bin/python $(COMPILE)
+	@touch $@
+
 $(DOCS): $(READY)
-	@$(BIN)/python -m pip install --quiet --constraint constraints.txt --editable '.[docs]'
+	@$(BIN)/python $(UV) $(PINNED) --editable '.[docs]'
 	@touch $(DOCS)
 
 # The pages link to each other as they lie in the repository, so the site keeps its folders.
 docs: $(DOCS)
 	@rm -rf build/pages build/site && mkdir -p build/pages
-	@cp -r *.md docs examples benchmarks build/pages
+	@cp -r *.md docs examples build/pages
 	@$(BIN)/zensical build --strict
 
 clean:
-	rm -rf $(VENV) runs build .cache
+	rm -rf $(VENV) $(LOWEST) $(NEWEST) runs build .cache

@@ -1,0 +1,24 @@
+"""Check that this environment has the lower bounds of pyproject.toml: `lowest.py EXTRA,EXTRA`.
+
+If one package needs a later version of another, the installer silently takes that one. The bound
+of the other would then be a claim that nothing tests, so it must be raised.
+"""
+
+import sys
+from importlib.metadata import requires, version
+
+from packaging.requirements import Requirement
+from packaging.version import Version
+
+if __name__ == "__main__":
+    extras = ["", *sys.argv[1].split(",")]
+    found, untested = {"Python": sys.version.split()[0]}, []
+    for requirement in map(Requirement, requires("arignote")):
+        marker = requirement.marker
+        if marker is None or any(marker.evaluate({"extra": extra}) for extra in extras):
+            (bound,) = [Version(s.version) for s in requirement.specifier if s.operator == ">="]
+            installed = found[requirement.name] = Version(version(requirement.name))
+            if (*installed.release, 0)[: len(bound.release)] != bound.release:
+                untested.append(f"{requirement.name} is {installed}, but its bound is {bound}")
+    sys.stdout.write(", ".join(f"{name} {number}" for name, number in found.items()) + "\n")
+    sys.exit("\n".join(untested) or None)
