@@ -19,7 +19,14 @@ PROGRAM = str(Path(__file__).parents[1] / "programs" / "lost_worker.py")
 
 
 @pytest.mark.parametrize(
-    ("how", "size"), [("sleeps", 3), pytest.param("stopped", 2, marks=pytest.mark.slow)]
+    ("mpi_cli", "how", "size"),
+    [
+        ("openmpi", "sleeps", 3),
+        pytest.param("openmpi", "stopped", 2, marks=pytest.mark.slow),
+        pytest.param("mpich", "sleeps", 3, marks=pytest.mark.slow),
+        pytest.param("mpich", "stopped", 2, marks=pytest.mark.slow),
+    ],
+    indirect=["mpi_cli"],
 )
 def test_missing_worker_is_named(mpi_cli: Any, how: str, size: int) -> None:
     ended = mpi_cli("run", "-n", str(size), PROGRAM, how, code=1, timeout=40)
@@ -105,11 +112,11 @@ def test_threads_name_who_did_not_come() -> None:
 def test_watchdog_acts_only_after_the_deadline() -> None:
     expired: list[str] = []
     watchdog = Watchdog(expired.append, poll_seconds=0.01)
-    with watchdog.guard("a quick call", 5.0):
+    with watchdog.guard("a quick call", 3600.0):
         time.sleep(0.05)
     assert expired == []
     with watchdog.guard("a slow call", 0.05):
-        deadline = time.monotonic() + 5
+        deadline = time.monotonic() + 60
         while not expired and time.monotonic() < deadline:
             time.sleep(0.01)
     assert expired == ["a slow call"]

@@ -170,7 +170,15 @@ def test_a_step_of_two_workers_is_one_of_one(
     assert relative_difference(a, b) < 1e-10
 
 
-@pytest.mark.parametrize("trial", TRIALS, indirect=True)
+WIDE = ("alexnet", "alexnet-owt", "googlenet", "wide-resnet-16-4")
+"""Their convolutions have their full width, so twenty steps take seconds."""
+
+
+@pytest.mark.parametrize(
+    "trial",
+    [pytest.param(name, marks=[pytest.mark.slow] if name in WIDE else []) for name in TRIALS],
+    indirect=True,
+)
 def test_twenty_steps_of_two_workers_lower_the_loss(train: Any, trial: dict[str, Any]) -> None:
     # By Adam, for which the small initial weights of AlexNet's time are no plateau.
     adam = {"optimizer.name": "adam", "optimizer.learning_rate": 1e-3}

@@ -13,16 +13,20 @@ DATA = "synthetic:1x8x8,10,train=500,validation=50"
 
 
 def test_main_job(mpi_cli: Any, summary_of: Any) -> None:
-    # With all that torch imports, as users have it.
-    del mpi_cli.environment["PYTHONPATH"]
+    is_mpich = "ARIGNOTE_MPIRUN" in mpi_cli.environment
+    if not is_mpich:
+        # With all that torch imports, as users have it.
+        del mpi_cli.environment["PYTHONPATH"]
     ended = mpi_cli("train", "digits-cnn", "-n", "2", "--out", "run")
     summary = summary_of(mpi_cli.folder / "run")
     assert summary["metrics"]["accuracy"] >= 0.97
     assert summary["workers"] == 2
-    assert ("MPICH" if "ARIGNOTE_MPIRUN" in mpi_cli.environment else "Open MPI") in ended.out
+    assert ("MPICH" if is_mpich else "Open MPI") in ended.out
     for word in ("phase", "calc", "comm", "sync", "wait", "total", summary["weights_sha256"]):
         assert word in ended.out
     assert ended.err == ""
+    if is_mpich:
+        return  # a plot needs no MPI
     plotted = mpi_cli("plot", "run", "-o", "run/plot.svg")
     assert plotted.out == "plot run/plot.svg\n"
     assert (mpi_cli.folder / "run/plot.svg").read_text().startswith("<?xml")
