@@ -1,0 +1,25 @@
+"""The commands still print every key of JSON that a release printed."""
+
+from __future__ import annotations
+
+import public_surface as surface
+import pytest
+
+QUICK = ("summary.json", "evaluate", "infer", "doctor", "bench-exchange")
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    """Shared, so that the runs are trained once."""
+    return tmp_path_factory.mktemp("surface")
+
+
+@pytest.mark.parametrize(
+    "name",
+    [n if n in QUICK else pytest.param(n, marks=pytest.mark.slow) for n in surface.JSON],
+)
+def test_no_key_has_disappeared(name, folder, cli, monkeypatch):
+    monkeypatch.chdir(folder)
+    for variable in ("PYTHONPATH", "ARIGNOTE_TEST"):
+        monkeypatch.setenv(variable, cli.environment[variable])
+    assert surface.broken(surface.promised(f"json {name} "), surface.json_keys(name)) == []
