@@ -39,7 +39,7 @@ _ANSWER_AFTER_SECONDS = 0.2
 LONG_WAIT_SECONDS = 20.0
 """A wait is reported after this time, but not before _LONG_WAIT_STEPS steps would have passed."""
 _LONG_WAIT_STEPS = 10
-_PADDING = (0.0,) * 15
+_PADDING = (0.0,) * 24
 """Pads small allreduces to the same length. If workers call different collectives, the first number
 reveals it; with different lengths, MPI would raise an error that does not help a user."""
 
@@ -151,9 +151,7 @@ class MPICommunicator(Communicator):
     def broadcast_(self, vector: torch.Tensor, what: str) -> None:
         self.allreduce_scalars([], what)
         with self._watchdog.guard(what, self.timeout_seconds):
-            # NumPy has no bfloat16, but here only the bits matter.
-            plain = vector.view(torch.int16) if vector.dtype == torch.bfloat16 else vector
-            self._comm.Bcast(plain.numpy(), root=0)
+            self._comm.Bcast(_bytes(vector.view(-1)), root=0)
 
     def allgather_object(self, item: Any, what: str) -> list[Any]:
         """Exchange the items as JSON: first the lengths, then the bytes."""

@@ -5,12 +5,13 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias
 
 import torch
 
 if TYPE_CHECKING:
+    from arignote.comm.base import Communicator
     from arignote.comm.shared_memory import CommonVector
 
 Allocate: TypeAlias = Callable[[int, torch.dtype, torch.device], torch.Tensor]
@@ -53,13 +54,15 @@ class Replica(ABC):
     gradients: tuple[torch.Tensor, ...] = ()
     """Their gradients, in the same layout; empty if the framework does not expose them."""
     buffers: tuple[torch.Tensor, ...] = ()
-    """Floating-point state other than parameters (batch-norm statistics)."""
+    """Persistent floating-point state other than parameters, such as batch-norm statistics."""
     counters: tuple[torch.Tensor, ...] = ()
     """Integer state, such as `num_batches_tracked`; never averaged."""
     constants: tuple[torch.Tensor, ...] = ()
     """Frozen parameters, which are only synchronized at the start."""
     averaged_in_backward: bool = False
     """Whether `Rule.average_gradients` runs at the end of each backward (`arignote.attach`)."""
+    gradient_comm: Communicator | None = None
+    """The workers whose gradients are averaged before each update, if any; the rule sets it."""
     shapes: tuple[tuple[torch.Size, ...], ...]
     """The shapes of the tensors in each of `parameters` (and `gradients`), in order."""
 
@@ -67,6 +70,24 @@ class Replica(ABC):
     def learning_rate(self) -> float:
         """The learning rate of the next update; NaN if the model does not expose it."""
         return math.nan
+
+    def named_buffers(self) -> dict[str, torch.Tensor]:
+        """The model's own tensors behind `buffers`, in the same order on all workers."""
+        return {str(number): vector for number, vector in enumerate(self.buffers)}
+
+    def buffer_state(self) -> dict[str, torch.Tensor]:
+        """All of this worker's buffers and counters, by name."""
+        return {str(number): one for number, one in enumerate((*self.buffers, *self.counters))}
+
+    def load_buffer_state(self, state: Mapping[str, torch.Tensor] | Sequence[torch.Tensor]) -> None:
+        """Restore all or a part of what `buffer_state` returned; formats 1 and 2 have a list."""
+        own = self.buffer_state()
+        named = state if isinstance(state, Mapping) else dict(zip(own, state, strict=True))
+        for name, saved in named.items():
+            own[name].copy_(saved)
+
+    def fit_buffers(self, tensors: Mapping[str, torch.Tensor]) -> None:
+        """Give buffers that training has resized the shapes that they have in `tensors`."""
 
     def collect_gradients(self) -> None:
         """Update `gradients` from the model."""
@@ -134,17 +155,22 @@ class Place(NamedTuple):
     start: int
 
 
+def real(tensor: torch.Tensor) -> torch.Tensor:
+    """Return `tensor`, or a view of its real and imaginary parts if it is complex."""
+    return torch.view_as_real(tensor.detach()) if tensor.is_complex() else tensor
+
+
 def by_dtype(tensors: Iterable[torch.Tensor]) -> list[list[torch.Tensor]]:
-    """Group the tensors by dtype and device, in order of first appearance."""
+    """Group the tensors by real dtype and device, in order of first appearance."""
     groups: dict[tuple[torch.dtype, torch.device], list[torch.Tensor]] = {}
     for tensor in tensors:
-        groups.setdefault((tensor.dtype, tensor.device), []).append(tensor)
+        groups.setdefault((real(tensor).dtype, tensor.device), []).append(tensor)
     return list(groups.values())
 
 
 def shapes_of(tensors: Iterable[torch.Tensor]) -> tuple[tuple[torch.Size, ...], ...]:
     """`Replica.shapes` for these parameters."""
-    return tuple(tuple(tensor.shape for tensor in group) for group in by_dtype(tensors))
+    return tuple(tuple(real(tensor).shape for tensor in group) for group in by_dtype(tensors))
 
 
 def lay_out(
@@ -157,18 +183,19 @@ def lay_out(
     """
     vectors, places = [], []
     for number, group in enumerate(by_dtype(tensors)):
-        elements = sum(tensor.numel() for tensor in group)
-        vector, start = allocate(elements, group[0].dtype, group[0].device), 0
+        parts = [real(tensor) for tensor in group]
+        elements = sum(part.numel() for part in parts)
+        vector, start = allocate(elements, parts[0].dtype, parts[0].device), 0
         vectors.append(vector)
-        for tensor in group:
-            view = vector[start : start + tensor.numel()]
+        for tensor, part in zip(group, parts, strict=True):
+            view = vector[start : start + part.numel()]
             if keep_strides:
-                strides = torch.empty_like(tensor, device="meta").stride()
-                view = view.as_strided(tensor.shape, strides)
+                strides = real(torch.empty_like(tensor, device="meta")).stride()
+                view = view.as_strided(part.shape, strides)
             else:
-                view = view.view(tensor.shape)
+                view = view.view(part.shape)
             places.append(Place(tensor, view, number, start))
-            start += tensor.numel()
+            start += part.numel()
     return tuple(vectors), places
 
 
@@ -186,7 +213,7 @@ class FlatCopies:
             self._is_current = True
             with torch.no_grad():
                 for place in self._places:
-                    place.view.copy_(place.tensor)
+                    place.view.copy_(real(place.tensor))
         return self._vectors
 
     def collect(self) -> None:
@@ -197,6 +224,12 @@ class FlatCopies:
         """Copy the vectors back into the tensors, if they were read."""
         if self._is_current:
             for place in self._places:
-                # With `.data`, autograd does not complain if it has saved this buffer for a later
-                # backward pass, which does not use its values.
-                place.tensor.data.copy_(place.view)
+                overwrite(real(place.tensor), place.view)
+
+
+def overwrite(tensor: torch.Tensor, values: torch.Tensor) -> None:
+    """Copy `values` into `tensor`, unless it has them already: an expanded tensor is read-only."""
+    if 0 not in tensor.stride() or not torch.equal(tensor, values.to(tensor.device)):
+        # With `.data`, autograd does not complain if it has saved this buffer for a later backward
+        # pass, which does not use its values.
+        tensor.data.copy_(values)

@@ -1,21 +1,22 @@
 """The replica for a user's own training loop, which leaves the module's tensors in place.
 
-Gradients are copied into flat vectors as backward computes them (`FlatGradients`). Weights and
-buffers are copied into flat vectors before an exchange, and back afterwards, but only if the rule
-exchanges them.
+Gradients are copied into flat vectors as backward computes them (`LoopGradients`). Weights are
+copied into flat vectors before an exchange, and back afterwards, but only if the rule exchanges
+them.
 """
 
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence, Set
 from typing import Any
 
 import torch
 from torch import nn
 
-from arignote.frameworks.base import Allocate, FlatCopies, shapes_of
-from arignote.frameworks.torch_replica import BaseModuleReplica, FlatGradients
+from arignote.frameworks.base import Allocate, FlatCopies, GradientListener, shapes_of
+from arignote.frameworks.loop_gradients import LoopGradients
+from arignote.frameworks.torch_replica import BaseModuleReplica
 
 
 def layout_of(module: nn.Module) -> list[list[Any]]:
@@ -27,9 +28,15 @@ def layout_of(module: nn.Module) -> list[list[Any]]:
     ]
 
 
-def fingerprint(module: nn.Module) -> int:
-    """A checksum of the layout, below 2**20 (one collision in a million)."""
-    return zlib.crc32(repr(layout_of(module)).encode()) % (1 << 20)
+def fingerprint(module: nn.Module, others: Iterable[torch.Tensor] = ()) -> int:
+    """A checksum of the layout and of the shapes of `others`, below 2**20."""
+    layout = layout_of(module), [tensor.shape for tensor in others]
+    return zlib.crc32(repr(layout).encode()) % (1 << 20)
+
+
+def identity(tensor: torch.Tensor) -> tuple[object, ...]:
+    """Return what must stay the same for `tensor` to keep its place in the flat vectors."""
+    return id(tensor), tensor.dtype, tensor.device, tensor.shape
 
 
 class ModuleReplica(BaseModuleReplica):
@@ -46,6 +53,8 @@ class ModuleReplica(BaseModuleReplica):
         UserError: nothing to train, or an optimizer updates tensors that are not the module's.
     """
 
+    flat_gradients: LoopGradients | None = None
+
     def __init__(
         self,
         module: nn.Module,
@@ -60,123 +69,93 @@ class ModuleReplica(BaseModuleReplica):
         self.averaged_in_backward = gradients
         self.run_update: Callable[[], None] = lambda: None
         """Runs the optimizer's original step; set before a rule calls `update`."""
-        self.share: float | None = None
-        """Factor for each new gradient before it is accumulated; None means 1."""
+        self.left_to_others: Set[int] = frozenset()
+        """The ids of parameters whose gradients a module averages that was attached later."""
         self._allocate = allocate
-        self._accumulators: dict[Any, Any] = {}
-        """Autograd's accumulation node of each parameter, which has `_scale` as a hook. We keep a
-        reference because torch frees unreferenced nodes."""
-        self._weights = FlatCopies(self.trained, allocate) if weights else None
+        # Complex numbers come first in their vector, where they are aligned.
+        self.trained.sort(key=lambda parameter: not parameter.is_complex())
+        self.flat_weights = FlatCopies(self.trained, allocate) if weights else None
         self._lay_out()
 
     def _lay_out(self) -> None:
-        # Hooks can only be registered on parameters that currently require a gradient.
-        frozen = [parameter for parameter in self.trained if not parameter.requires_grad]
-        for parameter in frozen:
-            parameter.requires_grad_(True)
         if self.averaged_in_backward:
-            self.flat_gradients = FlatGradients(self.trained, self._allocate, keep_strides=True)
-            # Nothing is computed yet, and an optimizer must not see zeros as gradients.
-            self.flat_gradients.zero()
+            self.flat_gradients = LoopGradients(self.trained, self._allocate)
             self.gradients = self.flat_gradients.vectors
-        self._buffers = FlatCopies(self._averaged_buffers(), self._allocate)
         self.shapes = shapes_of(self.trained)
-        self._laid_out = {self._identity(t) for t in (*self.trained, *self._averaged_buffers())}
-        for parameter in self.trained:
-            if self._identity(parameter) not in self._accumulators:
-                # Not a hook on the parameter itself, which torch.autograd.grad would call too.
-                with torch.enable_grad():
-                    view: Any = parameter.view_as(parameter)
-                node = view.grad_fn.next_functions[0][0]
-                node.register_prehook(self._scale)
-                self._accumulators[self._identity(parameter)] = node
-        for parameter in frozen:
-            parameter.requires_grad_(False)
-
-    @staticmethod
-    def _identity(tensor: torch.Tensor) -> tuple[int, torch.dtype, torch.device]:
-        return id(tensor), tensor.dtype, tensor.device
-
-    def _scale(self, gradients: Sequence[torch.Tensor]) -> tuple[torch.Tensor] | None:
-        if self.share is None:
-            return None
-        (gradient,) = gradients
-        # A worker without a batch of its own contributes nothing, not even a NaN.
-        return (gradient * self.share if self.share else torch.zeros_like(gradient),)
+        self._laid_out = set(map(identity, self.trained))
 
     @property
     def parameters(self) -> tuple[torch.Tensor, ...]:  # type: ignore[override]
         """Flat vectors if the rule exchanges weights, else the module's own tensors."""
-        if self._weights is None:
+        if self.flat_weights is None:
             return tuple(parameter.detach() for parameter in self.trained)
-        return self._weights.vectors
-
-    @property
-    def buffers(self) -> tuple[torch.Tensor, ...]:  # type: ignore[override]
-        return self._buffers.vectors
+        return self.flat_weights.vectors
 
     @property
     def learning_rate(self) -> float:
         """The learning rate of the last optimizer's first parameter group."""
-        return float(self.optimizers[-1].param_groups[0]["lr"]) if self.optimizers else float("nan")
+        if not self.optimizers:
+            return float("nan")
+        rate = self.optimizers[-1].param_groups[0].get("lr")
+        return float("nan" if rate is None else rate)
 
-    def has_changed(self) -> bool:
-        """Whether any tensor that is now trained or averaged is missing in the flat vectors.
+    def optimized(self) -> list[nn.Parameter]:
+        """Return the tensors that the optimizers update."""
+        groups = (group for optimizer in self.optimizers for group in optimizer.param_groups)
+        return [parameter for group in groups for parameter in group["params"]]
+
+    def _candidates(self) -> Iterable[nn.Parameter]:
+        found = {id(p): p for p in (*self.module.parameters(), *self.optimized())}
+        return (p for key, p in found.items() if key not in self.left_to_others)
+
+    def missing(self) -> list[nn.Parameter]:
+        """Return the tensors that are trained now, but have no place in the flat vectors.
 
         Frozen parameters keep their places, since they may be trained again in the next step, as
         in GANs.
         """
-        now = [p for p in self.module.parameters() if p.requires_grad]
-        return any(
-            self._identity(t) not in self._laid_out for t in (*now, *self._averaged_buffers())
-        )
+        laid_out = self._laid_out
+        return [p for p in self._candidates() if p.requires_grad and identity(p) not in laid_out]
 
-    def rebuild_layout(self) -> list[nn.Parameter]:
-        """Rebuild the flat vectors after parameters were unfrozen, replaced or moved; collective.
-
-        Returns:
-            The parameters that were not trained before.
-        """
-        assert self.flat_gradients is not None
-        everything = list(self.module.parameters())
+    def to_train(self) -> list[nn.Parameter]:
+        """Return the parameters that `rebuild_layout` would lay out."""
         known = {id(parameter) for parameter in self.trained}
-        kept = {id(parameter): parameter.grad for parameter in everything}
-        arriving = self.flat_gradients.arriving
-        self.flat_gradients.remove_hooks()
-        self.trained = [p for p in everything if p.requires_grad or id(p) in known]
+        found = [p for p in self._candidates() if p.requires_grad or id(p) in known]
+        return sorted(found, key=lambda parameter: not parameter.is_complex())
+
+    def rebuild_layout(self) -> None:
+        """Rebuild the flat vectors after parameters were unfrozen, added or moved; collective."""
+        self.trained = self.to_train()
         self._lay_out()
-        self.flat_gradients.arriving = arriving
-        for parameter in self.trained:
-            parameter.grad = kept[id(parameter)]
-        return [parameter for parameter in self.trained if id(parameter) not in known]
+
+    def collect_gradients(self) -> None:
+        if self.flat_gradients is not None:
+            self.flat_gradients.collect()
+
+    def listen(self, listener: GradientListener) -> None:
+        if self.flat_gradients is not None:
+            self.flat_gradients.listener = listener
 
     def disable_flat_gradients(self) -> None:
-        if self.flat_gradients is not None:
-            self.flat_gradients.remove_hooks()
-            self.flat_gradients.zero()
         self.flat_gradients = None
         self.gradients = ()
 
     def collect_parameters(self) -> None:
         """Call this when weights and buffers have changed, to copy them on the next use."""
-        if self._weights is not None:
-            self._weights.collect()
-        self._buffers.collect()
+        super().collect_parameters()
+        if self.flat_weights is not None:
+            self.flat_weights.collect()
 
     def publish_parameters(self) -> None:
-        if self._weights is not None:
-            self._weights.publish()
-        self._buffers.publish()
+        super().publish_parameters()
+        if self.flat_weights is not None:
+            self.flat_weights.publish()
 
     def reason_not_to_shard(self) -> str:
         return "in your own loop, every worker's optimizer keeps its whole state"
 
     def update(self) -> None:
         self.run_update()
-
-    def load_named_tensors(self, tensors: dict[str, torch.Tensor]) -> None:
-        self.module.load_state_dict(tensors)
-        self.collect_parameters()
 
     def optimizer_state(self) -> dict[str, Any]:
         return {"optimizers": [optimizer.state_dict() for optimizer in self.optimizers]}

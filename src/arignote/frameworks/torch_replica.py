@@ -4,14 +4,14 @@ If `.grad` were a view of the flat vector during backward, it would have to be z
 then read and added to: two extra passes over all gradients. So we set `.grad` to None. A hook then
 copies each new gradient, while it is still in the cache, to its place in the flat vector.
 
-In our own trainer (`TorchReplica`), parameters and buffers are views of flat vectors too, so an
-exchange needs no copies. The module and the optimizer keep their parameter objects.
+In our own trainer (`TorchReplica`), parameters are views of flat vectors too, so an exchange
+needs no copies. The module and the optimizer keep their parameter objects.
 """
 
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -20,9 +20,10 @@ from torch import nn
 from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimizer_pre_hooks
 
 from arignote.errors import CheckpointError, UserError
-from arignote.frameworks import one_pass
+from arignote.frameworks import buffers, one_pass
 from arignote.frameworks.base import (
     Allocate,
+    FlatCopies,
     GradientListener,
     Replica,
     Shards,
@@ -37,20 +38,12 @@ _LARGE = 1 << 16
 
 
 class FlatGradients:
-    """Flat gradient vectors of `parameters`, one per dtype; each `.grad` becomes a view.
+    """Flat gradient vectors of `parameters`, one per dtype; each `.grad` becomes a view."""
 
-    Args:
-        keep_strides: see `lay_out`.
-    """
-
-    def __init__(
-        self, parameters: Sequence[nn.Parameter], allocate: Allocate, *, keep_strides: bool = False
-    ) -> None:
+    def __init__(self, parameters: Sequence[nn.Parameter], allocate: Allocate) -> None:
         self.listener: GradientListener | None = None
-        self.arriving: Callable[[torch.Tensor], None] | None = None
-        """Called with a parameter before its gradient is copied."""
         self._begun = False
-        self.vectors, places = lay_out(parameters, allocate, keep_strides=keep_strides)
+        self.vectors, places = lay_out(parameters, allocate)
         self.places = {id(place.tensor): place for place in places}
         """The place of each parameter, by its id."""
         for place in places:
@@ -71,10 +64,6 @@ class FlatGradients:
 
     def _computed(self, parameter: torch.Tensor) -> None:
         """Backward has computed the gradient of `parameter`: copy it to its place."""
-        if self.arriving is not None:
-            self.arriving(parameter)
-            if not self._hooks:
-                return  # `arriving` has replaced this object.
         place = self.places[id(parameter)]
         _copy_gradient(parameter, place.view)
         if self._begun and self.listener is not None:
@@ -145,7 +134,7 @@ def _check_dense(gradient: torch.Tensor) -> None:
         )
 
 
-def _trained_parameters(
+def trained_parameters(
     module: nn.Module, optimizers: Iterable[torch.optim.Optimizer]
 ) -> list[nn.Parameter]:
     """The parameters of `module` that require a gradient.
@@ -153,18 +142,13 @@ def _trained_parameters(
     Raises:
         UserError: there is nothing to train, or an optimizer has tensors of another module.
     """
+    if any(map(nn.parameter.is_lazy, (*module.parameters(), *module.buffers()))):
+        raise UserError(
+            "a layer is lazy and has no weights yet: run one batch through the module first"
+        )
     trained = [parameter for parameter in module.parameters() if parameter.requires_grad]
     if not trained:
         raise UserError("the module has no parameter with requires_grad: nothing to train")
-    for parameter in trained:
-        if isinstance(parameter, nn.parameter.UninitializedParameter):
-            raise UserError(
-                "a layer is lazy and has no weights yet: run one batch through the module first"
-            )
-        if not parameter.is_floating_point():
-            raise UserError(
-                f"a parameter is {parameter.dtype}: expected a real floating-point dtype"
-            )
     own = {id(parameter) for parameter in module.parameters()}
     for group in (group for optimizer in optimizers for group in optimizer.param_groups):
         for parameter in group["params"]:
@@ -174,6 +158,10 @@ def _trained_parameters(
                     "a parameter of the module: build it from module.parameters()"
                 )
     return trained
+
+
+def _allocate(elements: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
+    return torch.zeros(elements, dtype=dtype, device=device)
 
 
 class BaseModuleReplica(Replica):
@@ -187,31 +175,54 @@ class BaseModuleReplica(Replica):
         UserError: nothing to train, or an optimizer updates tensors that are not the module's.
     """
 
-    flat_gradients: FlatGradients | None = None
-
     def __init__(self, module: nn.Module, optimizers: Iterable[torch.optim.Optimizer]) -> None:
         self.module = module
-        self.trained = _trained_parameters(module, optimizers)
+        self.trained = trained_parameters(module, optimizers)
         self.shapes = shapes_of(self.trained)
-        averaged = {id(buffer) for buffer in self._averaged_buffers()}
-        self.counters = tuple(b for b in module.buffers() if id(b) not in averaged)
         self.constants = tuple(p for p in module.parameters() if not p.requires_grad)
+        self._flat_buffers: FlatCopies | None = None
 
-    def _averaged_buffers(self) -> list[torch.Tensor]:
-        return [b for b in self.module.buffers() if b.is_floating_point() and b.numel()]
+    @property
+    def buffers(self) -> tuple[torch.Tensor, ...]:  # type: ignore[override]
+        """Flat copies of the buffers, which `publish_parameters` copies back."""
+        if self._flat_buffers is None:
+            self._flat_buffers = FlatCopies(self.named_buffers().values(), _allocate)
+        return self._flat_buffers.vectors
 
-    def begin(self, samples: float) -> None:
-        """Call this before the last backward of a step, with the number of samples in the batch."""
-        if self.flat_gradients is not None:
-            self.flat_gradients.begin(samples)
+    @property
+    def counters(self) -> tuple[torch.Tensor, ...]:  # type: ignore[override]
+        """The persistent buffers that are not averaged."""
+        found = buffers.buffers_of(self.module, persistent=True).values()
+        return tuple(buffer for buffer in found if not buffers.is_averaged(buffer))
 
-    def collect_gradients(self) -> None:
-        if self.flat_gradients is not None:
-            self.flat_gradients.collect()
+    def named_buffers(self) -> dict[str, torch.Tensor]:
+        found = buffers.buffers_of(self.module, persistent=True).items()
+        return {name: buffer for name, buffer in found if buffers.is_averaged(buffer)}
 
-    def listen(self, listener: GradientListener) -> None:
-        if self.flat_gradients is not None:
-            self.flat_gradients.listener = listener
+    def buffer_state(self) -> dict[str, torch.Tensor]:
+        return {name: buffer.detach() for name, buffer in buffers.buffers_of(self.module).items()}
+
+    def load_buffer_state(self, state: Mapping[str, torch.Tensor] | Sequence[torch.Tensor]) -> None:
+        named = state if isinstance(state, Mapping) else buffers.from_vectors(self.module, state)
+        buffers.load_buffers(self.module, named)
+        self._flat_buffers = None
+
+    def fit_buffers(self, tensors: Mapping[str, torch.Tensor]) -> None:
+        buffers.fit_buffers(self.module, tensors)
+
+    def collect_parameters(self) -> None:
+        self._flat_buffers = None
+
+    def publish_parameters(self) -> None:
+        flat, self._flat_buffers = self._flat_buffers, None
+        if flat is not None:
+            flat.publish()
+
+    def load_named_tensors(self, tensors: dict[str, torch.Tensor]) -> None:
+        """Copy into the module's tensors, which stay where they are."""
+        self.fit_buffers(tensors)
+        self.module.load_state_dict(tensors)
+        self.collect_parameters()
 
     def named_tensors(self) -> dict[str, torch.Tensor]:
         """The module's state dict."""
@@ -232,8 +243,6 @@ class TorchReplica(BaseModuleReplica):
         UserError: nothing to train, or the optimizer updates tensors that are not the module's.
     """
 
-    flat_gradients: FlatGradients
-
     def __init__(
         self,
         module: nn.Module,
@@ -244,6 +253,12 @@ class TorchReplica(BaseModuleReplica):
         scaler: torch.amp.GradScaler | None = None,
     ) -> None:
         super().__init__(module, [optimizer])
+        for parameter in self.trained:
+            if not parameter.is_floating_point():
+                raise UserError(
+                    f"a parameter is {parameter.dtype}: expected a real floating-point dtype; "
+                    "arignote.attach also trains complex ones"
+                )
         if isinstance(optimizer, torch.optim.LBFGS):
             raise UserError("LBFGS evaluates the loss many times a step: use another optimizer")
         memory = [parameter.data_ptr() for parameter in self.trained if parameter.numel()]
@@ -256,12 +271,6 @@ class TorchReplica(BaseModuleReplica):
         self.scaler = scaler
         self._clip_norm = clip_norm
         self.parameters = flatten(self.trained, allocate)
-        self.buffers = flatten(self._averaged_buffers(), allocate)
-        self._named_buffers = [
-            (owner, name, buffer)
-            for owner in module.modules()
-            for name, buffer in owner.named_buffers(recurse=False)
-        ]
         self.flat_gradients = FlatGradients(self.trained, allocate)
         self.gradients = self.flat_gradients.vectors
         self.direct_gradients = DirectGradients(module, self.flat_gradients.places)
@@ -270,6 +279,16 @@ class TorchReplica(BaseModuleReplica):
     @property
     def learning_rate(self) -> float:
         return float(self.optimizer.param_groups[0]["lr"])
+
+    def begin(self, samples: float) -> None:
+        """Call this before the last backward of a step, with the number of samples in the batch."""
+        self.flat_gradients.begin(samples)
+
+    def collect_gradients(self) -> None:
+        self.flat_gradients.collect()
+
+    def listen(self, listener: GradientListener) -> None:
+        self.flat_gradients.listener = listener
 
     def zero_grad(self) -> None:
         """Set all gradients to None, so that the next backward overwrites them.
@@ -288,19 +307,13 @@ class TorchReplica(BaseModuleReplica):
 
     @torch.no_grad()
     def take_replaced(self) -> None:
-        """Copy tensors that the model has replaced back into the vectors.
-
-        `weight.data = ...` and `self.mean = 0.9 * self.mean + ...` do so.
-        """
+        """Copy parameters back into the vectors that the model has replaced by `.data = ...`."""
+        self.collect_parameters()
         starts = [vector.data_ptr() for vector in self.parameters]
         for tensor, _, vector, start in self.flat_gradients.places.values():
             if tensor.data_ptr() != starts[vector] + start * tensor.element_size():
                 part = self.parameters[vector][start : start + tensor.numel()].view(tensor.shape)
                 tensor.data = part.copy_(tensor)
-        for owner, name, buffer in self._named_buffers:
-            new = getattr(owner, name, None)
-            if new is not buffer and new is not None and new.shape == buffer.shape:
-                setattr(owner, name, buffer.copy_(new))
 
     def disable_flat_gradients(self) -> None:
         self.flat_gradients.remove_hooks()
@@ -355,10 +368,6 @@ class TorchReplica(BaseModuleReplica):
         self._shard = ShardedOptimizer(
             self.optimizer, places, self.parameters, self.gradients, shards
         )
-
-    def load_named_tensors(self, tensors: dict[str, torch.Tensor]) -> None:
-        """Copy into the module's tensors, which remain views of the vectors."""
-        self.module.load_state_dict(tensors)
 
     def optimizer_state(self) -> dict[str, Any]:
         """The state of the optimizer (collective if it is sharded) and of the scaler."""

@@ -15,6 +15,7 @@ from torch import nn
 
 from arignote.config.settings import Settings
 from arignote.data.base import Batch, Dataset, open_data
+from arignote.frameworks.weighted import Term, weigh
 from arignote.models.optimizers import build_optimizer
 from arignote.recorder.phases import Recorder
 
@@ -77,6 +78,9 @@ class Model:
     best_by: ClassVar[str] = "error"
     """The validation metric whose lowest value marks the best checkpoint: `error`, `loss` or one
     of `metrics`."""
+    takes_probabilities: ClassVar[bool] = False
+    """Set this to True if your own `loss` also accepts class probabilities (N, classes) as targets,
+    which `train.mix` produces in training."""
     settings: Settings
     dataset: Dataset
     module: nn.Module
@@ -92,6 +96,25 @@ class Model:
     def loss(self, batch: Batch) -> torch.Tensor:
         """The mean loss of a batch, a scalar; by default the cross entropy of the outputs."""
         return nn.functional.cross_entropy(self.module(batch.inputs), batch.targets)
+
+    def weighted(self, loss: torch.Tensor, count: float | torch.Tensor) -> torch.Tensor:
+        """Weight a loss by what it is the mean over, such as the tokens that are not padding.
+
+        Call it in `loss`, and return the result or add other terms to it. With bsp, the gradient is
+        then that of sum(loss * count) / sum(count) over all workers. A count of 0 adds nothing,
+        even if the loss is NaN.
+
+        Raises:
+            UserError: `loss` or `count` is not a single number, or `count` is negative.
+        """
+        result, term = weigh(loss, count)
+        vars(self).setdefault("_terms", []).append(term)
+        return result
+
+    def _take_terms(self) -> list[Term]:
+        """Return the calls of `weighted` since the last call; the trainer uses this."""
+        terms: list[Term] = vars(self).pop("_terms", [])
+        return terms
 
     def metrics(self, outputs: Any, batch: Batch) -> Mapping[str, float]:
         """Additional validation metrics, by name.

@@ -30,10 +30,14 @@ if TYPE_CHECKING:
 
     from arignote.comm.base import Communicator, ScalarsRequest
     from arignote.config.settings import Settings
+    from arignote.exchange.buffer_mean import BufferMean
     from arignote.exchange.exchange import Exchange
     from arignote.exchange.vector_messages import Array
     from arignote.frameworks.base import Replica
     from arignote.recorder.phases import Recorder
+
+_CHECKS = 12
+"""The places for `StepInput.checks` in the sum of a step, whose length must never vary."""
 
 
 class RuleOptions(Options):
@@ -68,15 +72,16 @@ class StepInput:
     """Mean loss of the batch, checked for NaN; None: unknown."""
     stop: bool = False
     """This worker received a signal to stop."""
-    buffer_weight: float | None = None
-    """The weight of its buffers in their mean; None: all equal. (`arignote.attach` sets this and
-    the fields below. It has already multiplied the gradient by this weight.)"""
     layout: int = 0
     """A fingerprint of the trained parameters, which must match on all workers."""
     incomplete: bool = False
     """Some parameters have no gradient on this worker."""
     probe: int = 0
     """A checksum of the gradient; equal if two workers train on the same batch."""
+    checks: Sequence[float] = ()
+    """A few further numbers, of which the caller wants the sums over the workers."""
+    epoch: int | None = None
+    """The number of completed epochs; None in a user's own loop, where it is not known."""
 
     @property
     def is_nan(self) -> bool:
@@ -108,6 +113,8 @@ class StepResult:
     """Some worker had no gradient for some parameters."""
     same_gradient: bool = False
     """`StepInput.probe` was the same on all workers."""
+    checks: Sequence[float] = ()
+    """The sums of `StepInput.checks`, followed by zeros."""
 
 
 class Rule(ABC):
@@ -160,6 +167,7 @@ class Rule(ABC):
         self.warnings: list[str] = []
         """Found by `start`, shown to the user; one line each."""
         self.steps = 0
+        self._buffer_mean: BufferMean | None = None
 
     def start(self, replica: Replica) -> None:
         """Prepare the exchange, and give all workers the weights of worker 0; collective.
@@ -167,20 +175,25 @@ class Rule(ABC):
         Raises:
             UserError: the workers' parameters differ in shape or order.
         """
+        from arignote.frameworks.base import overwrite
+
         # Vectors of the same length would be averaged without an error.
-        layout = zlib.crc32(repr(replica.shapes).encode())
-        layouts = self.comm.allgather_object(layout, "the comparison of the models")
+        others = [*replica.named_buffers().values(), *replica.counters, *replica.constants]
+        own = [zlib.crc32(repr(s).encode()) for s in (replica.shapes, [t.shape for t in others])]
+        layouts = self.comm.allgather_object(own, "the comparison of the models")
         for rank, other in enumerate(layouts):
             if other != layouts[0]:
+                kind = "parameters" if other[0] != layouts[0][0] else "buffers or frozen parameters"
                 raise UserError(
-                    f"the parameters of worker {rank} differ in shape or order from those of "
-                    "worker 0: all workers must build the same model"
+                    f"the {kind} of worker {rank} differ in shape or order from those of worker 0: "
+                    "all workers must build the same model"
                 )
-        weights = replica.parameters, replica.buffers, replica.counters, replica.constants
-        for vector in chain(*weights):
-            host = vector.cpu().contiguous()
+        for tensor in chain(replica.parameters, others) if self.comm.size > 1 else ():
+            # A copy, because the model's own memory may be unaligned, or must stay resizable.
+            host = tensor.detach().to("cpu", copy=True).contiguous()
             self.comm.broadcast_(host, "the broadcast of the initial weights")
-            vector.copy_(host)
+            if self.comm.rank:
+                overwrite(tensor, host)
         replica.publish_parameters()
         self.exchange.prepare(self.exchanged(replica), replica.shapes)
 
@@ -292,7 +305,7 @@ class Rule(ABC):
             UserError: this rule has a state for every parameter, and cannot.
         """
         raise UserError(
-            "layers were frozen, unfrozen or replaced after arignote.attach, which only "
+            "layers were added, unfrozen or replaced after arignote.attach, which only "
             "rule='bsp' follows: attach when the layers are what they will be, or use bsp"
         )
 
@@ -316,21 +329,28 @@ class Rule(ABC):
         Args:
             weight: of this worker's `weights`, as `average` takes it.
         """
-        if self.comm.size == 1 or not (weights or replica.buffers):
+        from arignote.exchange.buffer_mean import BufferMean
+
+        buffers = replica.named_buffers()
+        if self.comm.size == 1 or not (weights or buffers):
             yield
             return
         what = "the averaging of what is validated and saved"
-        with self._restored(replica, [*weights, *replica.buffers]) as own:
+        own_buffers = {name: buffer.detach().clone() for name, buffer in buffers.items()}
+        with self._restored(replica, weights) as own:
             self.comm.allreduce_scalars([], what)
             exchange = self.exchange.lossless()
             for vector in weights:
                 exchange.mean_(vector, weight=weight, what=what)
-            for vector in replica.buffers:
-                exchange.mean_(vector, what=what)
             if weights:
-                self._note_distance(weights, own[: len(weights)], what)
+                self._note_distance(weights, own, what)
             replica.publish_parameters()
-            yield
+            self._buffer_mean = self._buffer_mean or BufferMean(self.comm)
+            try:
+                self._buffer_mean.average(buffers, what)
+                yield
+            finally:
+                replica.load_buffer_state(own_buffers)
 
     @contextmanager
     def _restored(
@@ -422,6 +442,7 @@ class Rule(ABC):
         loss = step_input.loss * samples if step_input.loss is not None and samples else 0.0
         numbers = [samples, samples**2, known, loss, step_input.stop, step_input.is_nan, leaving]
         numbers += [step_input.incomplete, layout, layout**2, probe, probe**2]
+        numbers += [*step_input.checks, *[0.0] * (_CHECKS - len(step_input.checks))]
         return self.comm.iallreduce_scalars(numbers)
 
     def _end_sync(
@@ -430,7 +451,7 @@ class Rule(ABC):
         """Wait for the other workers, and combine the inputs of all."""
         sums = request.wait("the end of its loop" if leaving else what).tolist()
         samples, squares, known, loss, stop, nan, left, incomplete, *alike = sums
-        layouts, layouts_squared, probes, probes_squared = alike
+        layouts, layouts_squared, probes, probes_squared, *checks = alike
         if 0 < left < self.comm.size:
             raise UserError(
                 f"{left:.0f} of {self.comm.size} workers ended their loop while others are at "
@@ -455,6 +476,7 @@ class Rule(ABC):
             stop=stop > 0,
             incomplete=incomplete > 0,
             same_gradient=0 < probes_squared * self.comm.size == probes**2,
+            checks=checks,
         )
 
 

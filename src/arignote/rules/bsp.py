@@ -146,7 +146,8 @@ class BSP(Rule):
                 f"gradients: use --exchange {self.exchange.route.name}:fp16"
             )
         super().start(replica)
-        self._lossless = self.exchange.lossless()
+        if self.exchanges_gradients and comm.size > 1:
+            replica.gradient_comm = comm
         if options.delay:
             self._start_delay(replica)
             return
@@ -250,19 +251,12 @@ class BSP(Rule):
     def average_gradients(self, replica: Replica, step_input: StepInput) -> StepResult:
         """See `Rule.average_gradients`; with `overlap`, most are averaged when backward ends."""
         replica.collect_gradients()
-        replica.collect_parameters()
-        # A user's loop may save buffers at any time. Copy them now: after the synchronization,
-        # others may read them.
-        buffers = replica.buffers if replica.averaged_in_backward else ()
         result = self._synchronize(step_input)
         if self._overlap is None:
             self._average(replica.gradients, result)
         else:
             self._overlap.start_rest(step_input.samples)
             self.recorder.sent(self._overlap.wait())
-        for vector in buffers:
-            self._lossless.mean_(vector, weight=step_input.buffer_weight, what=self._what())
-        replica.publish_parameters()
         self.recorder.end("comm")
         return result
 

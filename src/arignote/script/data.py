@@ -10,164 +10,46 @@ each gradient is weighted by n_i, the number of samples in its batch:
     g = sum_i n_i g_i / sum_i n_i,          share_i = n_i / mean(n)
 
 A worker without a batch repeats another one with share 0, so that all workers run the same number
-of steps. In validation (module in eval mode, or gradients disabled) nothing is repeated.
+of steps. In a loop that does not train, such as a validation, nothing is repeated.
 """
 
 from __future__ import annotations
 
-import copy
-import zlib
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
-from itertools import count, islice
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sized
+from functools import partial
+from itertools import chain, islice
 from typing import Any
 
-import numpy as np
-import torch
-from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Subset
+from torch.utils.data import (
+    DataLoader,
+    DistributedSampler,
+    IterableDataset,
+    RandomSampler,
+    SequentialSampler,
+    WeightedRandomSampler,
+)
 
 from arignote.comm.base import Communicator
 from arignote.comm.counter import BatchCounter
 from arignote.errors import UserError
-from arignote.frameworks.seeds import load_random_state, random_state
-from arignote.script.process import at_line, broadcast_over
+from arignote.frameworks.weighted import is_padded
+from arignote.script.batches import BatchInfo as BatchInfo
+from arignote.script.batches import Loop, Loops, batch_info
+from arignote.script.process import at_line
+from arignote.script.same_data import (
+    TOLERANCE,
+    CommonRandom,
+    fingerprint,
+    is_divided,
+    leaves_of,
+    samples_in,
+)
+from arignote.script.sampler import ShardedBatchSampler
 
-_CHUNK = 4096
-"""Batches per worker that worker 0 broadcasts at a time, since a sampler may be infinite."""
-_numbers = count(1)
-"""Numbers for the loaders, equal on all workers because all shard them in the same order."""
-
-
-@dataclass(frozen=True)
-class BatchInfo:
-    """This worker's part in a step."""
-
-    samples: float = 1.0
-    """Samples in its batch; 0 for a repeated batch."""
-    share: float | None = None
-    """`samples` divided by the mean over all workers; None if all have the same number."""
-
-
-def batch_info(counts: Sequence[int], rank: int) -> BatchInfo:
-    """The `BatchInfo` of worker `rank` in a step in which the workers have `counts` samples."""
-    if len(set(counts)) == 1:
-        return BatchInfo(counts[rank])
-    return BatchInfo(counts[rank], counts[rank] * len(counts) / sum(counts))
-
-
-class ShardedBatchSampler:
-    """This worker's part of the batches that worker 0's sampler draws.
-
-    Args:
-        sampler: yields batches (lists of indices), or single indices if each item is a batch.
-        counter: hands out batches on demand (asynchronous rules); None: one per worker and step.
-        generator: the sampler's own random generator, if it has one.
-    """
-
-    def __init__(
-        self,
-        sampler: Any,
-        comm: Communicator,
-        counter: BatchCounter | None,
-        *,
-        drop_last: bool,
-        generator: torch.Generator | None = None,
-    ) -> None:
-        self._sampler, self._comm, self._counter = sampler, comm, counter
-        self._drop_last, self._generator = drop_last, generator
-        self._name = f"loader {next(_numbers)}"
-        self.ahead: list[BatchInfo] = []
-        """Infos of the batches that the loader has prefetched but not yet returned."""
-        self._taken = 0
-        """Batches that all workers together have taken in this epoch."""
-        self._drawn_from: dict[str, Any] = {}
-        """The random states from which this epoch's order was drawn."""
-        self._first = 0
-        """The counter's value at the first batch of the next chunk."""
-        self._epoch = (0, 0)
-        """The counter's value when this epoch began, and batches taken before a resume."""
-        self._resume: dict[str, Any] | None = None
-        self._random: dict[str, Any] = {}
-
-    def __len__(self) -> int:
-        batches, workers = len(self._sampler), self._comm.size
-        return batches // workers if self._drop_last else -(-batches // workers)
-
-    def begin_epoch(self) -> None:
-        """Call before `iter(loader)`, which draws a random number of its own."""
-        if self._resume is not None:
-            self._random = random_state()
-
-    def next_batch(self) -> BatchInfo:
-        """Call for every batch that the loader returns."""
-        self._taken += self._comm.size
-        return self.ahead.pop(0)
-
-    def end_epoch(self) -> None:
-        """Forget the position: the next iteration draws a new order."""
-        self._taken = 0
-
-    def state_dict(self) -> dict[str, Any]:
-        """The position in the epoch, and the random states from which its order was drawn."""
-        taken = self._taken
-        if taken and self._counter is not None:
-            begun, before = self._epoch
-            taken = before + self._counter.read()[0] - begun
-        return {"batches": taken, "random": self._drawn_from if taken else None}
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Start the next iteration at that position."""
-        self._resume = state if state["batches"] else None
-
-    def __iter__(self) -> Iterator[Any]:
-        resume, self._resume = self._resume, None
-        if resume is not None:
-            load_random_state(resume["random"]["global"])
-            if self._generator is not None and resume["random"]["own"] is not None:
-                self._generator.set_state(resume["random"]["own"])
-        own = None if self._generator is None else self._generator.get_state()
-        self._drawn_from = {"global": random_state(), "own": own}
-        self._taken = skipped = 0 if resume is None else int(resume["batches"])
-        self._epoch = self._first, skipped
-        self.ahead.clear()
-        # All workers draw, so that their random states stay equal; worker 0's order is used.
-        drawn = iter(self._sampler)
-        length, what = _CHUNK * self._comm.size, at_line("the next epoch")
-        while True:
-            chunk = list(islice(drawn, length))
-            chunk = broadcast_over(self._comm, chunk, 0, what, self._name)
-            if resume is not None:
-                load_random_state(self._random)
-                resume = None
-            rest = chunk[skipped:]
-            skipped = max(0, skipped - length)
-            yield from self._in_step(rest) if self._counter is None else self._on_demand(rest)
-            if len(chunk) < length:
-                return
-
-    def _in_step(self, chunk: list[Any]) -> Iterator[Any]:
-        workers, rank = self._comm.size, self._comm.rank
-        for start in range(0, len(chunk), workers):
-            group = chunk[start : start + workers]
-            missing = workers - len(group)
-            if missing and self._drop_last:
-                return
-            self.ahead.append(batch_info([*map(_length, group), *[0] * missing], rank))
-            yield group[rank] if rank < len(group) else group[0]
-
-    def _on_demand(self, chunk: list[Any]) -> Iterator[Any]:
-        assert self._counter is not None
-        # Advanced now, because the loop may leave this epoch early.
-        first = self._first
-        end = self._first = first + len(chunk)
-        while (number := self._counter.take(end, first)) is not None:
-            batch = chunk[number - first]
-            self.ahead.append(BatchInfo(_length(batch)))
-            yield batch
-
-
-def _length(batch: Any) -> int:
-    return len(batch) if isinstance(batch, Sequence) else 1
+_INSPECTED_BATCHES = 100
+"""So many batches of a loader are searched for padded targets."""
+_UNDIVIDED = (RandomSampler, SequentialSampler, WeightedRandomSampler)
 
 
 class ShardedLoader:
@@ -175,11 +57,14 @@ class ShardedLoader:
 
     Args:
         loader: a DataLoader, or any iterable of batches.
-        training: returns whether a loop that starts now is a training loop.
+        loops: is told of every batch.
+        training: returns whether the module is in training mode, and gradients are enabled.
         stopping: returns whether the run was asked to stop.
-        begin: in training, called with the `BatchInfo` before each batch is returned, and with
-            None at the end.
         counter: see `ShardedBatchSampler`.
+        name: tells the collective calls of two loaders apart; equal on all workers.
+
+    Raises:
+        UserError: `loader` cannot be divided among the workers.
     """
 
     samples: float = 0
@@ -189,11 +74,12 @@ class ShardedLoader:
         self,
         loader: Any,
         comm: Communicator,
+        loops: Loops,
         *,
         training: Callable[[], bool],
         stopping: Callable[[], bool],
-        begin: Callable[[BatchInfo | None], None],
         counter: BatchCounter | None,
+        name: str = "loader",
     ) -> None:
         if isinstance(loader, ShardedLoader):
             raise UserError("this loader is already sharded: call replica.shard on it only once")
@@ -202,102 +88,195 @@ class ShardedLoader:
                 f"shard got a {type(loader).__name__}, expected a DataLoader or an iterable of "
                 "batches"
             )
-        self._comm, self._training, self._begin = comm, training, begin
-        self._stopping, self._synchronous = stopping, counter is None
-        self._in_epoch = False
+        self._comm, self._loops, self._training = comm, loops, training
+        self._stopping, self._synchronous, self._name = stopping, counter is None, name
+        self._in_epoch, self._inspected = False, 0
         self._sampler: ShardedBatchSampler | None = None
         self._given: Any = loader
-        if isinstance(loader, DataLoader) and not isinstance(loader.dataset, IterableDataset):
-            self._loader = self._sharded_copy(loader, counter)
+        is_loader = isinstance(loader, DataLoader)
+        has_indices = is_loader and not isinstance(self._given.dataset, IterableDataset)
+        if has_indices:
+            _refuse_distributed_sampler(self._given)
+        what = at_line("replica.shard")
+        can_compare = comm.size > 1 and (has_indices or isinstance(loader, list | tuple))
+        self._is_divided = can_compare and is_divided(self._given, comm, what)
+        if self._is_divided:
+            self._lengths = comm.allgather_object(_length_of(loader), what)
+        elif has_indices:
+            self._loader = self._sharded_copy(self._given, counter)
 
     def _sharded_copy(
         self, loader: DataLoader[Any], counter: BatchCounter | None
     ) -> DataLoader[Any]:
-        """A copy of the user's loader that loads only this worker's batches."""
-        if isinstance(loader.sampler, DistributedSampler):
-            raise UserError(
-                "the loader's DistributedSampler already divides the data: remove it, since "
-                "replica.shard does the same (or don't call replica.shard)"
-            )
-        if isinstance(loader.dataset, Subset) and self._comm.size > 1:
-            # The batches are indices that worker 0 draws, so they must mean the same samples.
-            own_part = zlib.crc32(np.asarray(loader.dataset.indices, dtype=np.int64).tobytes())
-            if len(set(self._comm.allgather_object(own_part, at_line("replica.shard")))) > 1:
-                raise UserError(
-                    "the workers have split the data differently: call torch.manual_seed(seed) "
-                    "before random_split, with the same seed on all workers"
-                )
-        own = copy.copy(loader)
-        # DataLoader forbids setting these attributes, but before the first iteration it is safe.
-        fields = own.__dict__
-        fields["_iterator"] = None
+        """Return a copy of the user's loader that loads only this worker's batches."""
         name = "sampler" if loader.batch_sampler is None else "batch_sampler"
-        self._sampler = fields[name] = ShardedBatchSampler(
-            fields[name],
+        given = getattr(loader, name)
+        is_plain = type(getattr(given, "sampler", given)) in _UNDIVIDED
+        self._sampler = ShardedBatchSampler(
+            given,
             self._comm,
             counter,
-            drop_last=bool(getattr(fields[name], "drop_last", False)),
+            drop_last=bool(getattr(given, "drop_last", False)),
             generator=getattr(loader.sampler, "generator", None),
+            name=self._name,
+            length=0 if is_plain else _length_of(loader.dataset) or 0,
         )
-        return own
+        return _changed(loader, {name: self._sampler, "in_order": True})
+
+    def outlive(self, comm: Communicator) -> None:
+        """Go on over `comm`, in step, because the replica that made this loader is detached."""
+        self._comm, self._synchronous = comm, True
+        if self._sampler is not None:
+            self._sampler.comm, self._sampler.counter = comm, None
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self.__dict__["_given"], name)
+        if "_given" not in vars(self):
+            raise AttributeError(name)
+        return getattr(self._given, name)
+
+    def _drops_last(self) -> bool:
+        if self._sampler is not None:
+            return self._sampler.drop_last
+        return isinstance(self._given, DataLoader) and self._given.drop_last
 
     def __len__(self) -> int:
-        if self._sampler is not None:
-            return len(self._sampler)
-        return -(-len(self._given) // self._comm.size)
+        batches, workers = len(self._given), self._comm.size
+        if self._is_divided:
+            return int((min if self._drops_last() else max)(self._lengths))
+        return batches // workers if self._drops_last() else -(-batches // workers)
 
     def __iter__(self) -> Iterator[Any]:
-        self._in_epoch, trains = True, self._training()
+        self._in_epoch, loop = True, Loop(self._training)
+        self._loops.before_collective()
+        self._loops.on_epoch_begin()
+        sampler = self._sampler
+        batches = self._streamed(loop) if sampler is None else self._sampled(sampler, loop)
         try:
-            for info, batch in self._batches(self._sampler) if self._sampler else self._streamed():
-                if trains:
-                    self._begin(info)
-                elif not info.samples:
-                    break
+            for info, batch in batches:
+                if 0 in info.counts and not loop.trains:
+                    # Whether this step needs all workers shows only when the others run it.
+                    if info.samples:
+                        loop.tell = self._is_needed
+                    elif not self._is_needed(False):
+                        continue
+                if self._inspected < _INSPECTED_BATCHES and self._comm.size > 1:
+                    self._inspected += 1
+                    loop.is_padded = loop.is_padded or is_padded(leaves_of(batch))
+                self._loops.take(loop, info)
                 self.samples = info.samples
                 yield batch
+                loop.answer(False)
             self._in_epoch = False
         finally:
-            if trains:
-                self._begin(None)
+            loop.answer(self._training())
+            self._loops.end(loop)
             # A loop that stops on request resumes at this position; any other ends the epoch.
             if not self._stopping():
                 self._in_epoch = False
                 if self._sampler is not None:
                     self._sampler.end_epoch()
 
-    def _batches(self, sampler: ShardedBatchSampler) -> Iterator[tuple[BatchInfo, Any]]:
+    def _is_needed(self, needed: bool) -> bool:
+        """Return whether any worker needs the others in this step; collective."""
+        what = f"the last batch of {self._name}"
+        return bool(self._comm.allreduce_scalars([needed], what)[0])
+
+    def _sampled(self, sampler: ShardedBatchSampler, loop: Loop) -> Iterator[tuple[BatchInfo, Any]]:
         sampler.begin_epoch()
-        for batch in self._loader:
-            yield sampler.next_batch(), batch
-
-    def _streamed(self) -> Iterator[tuple[BatchInfo, Any]]:
-        """For data of unknown length: in training, workers compare batch sizes in every step."""
-        batches = islice(self._given, self._comm.rank, None, self._comm.size)
-        last, compares = None, self._synchronous and self._training()
+        batches = iter(self._loader)
         for batch in batches:
-            samples = samples_in(batch) or 1
-            yield self._compare(samples) if compares else BatchInfo(samples), batch
-            last = batch
-        while compares:
-            info = self._compare(0)
-            if info.share is None:
+            if not sampler.has_begun:
+                # This subclass of DataLoader does not draw from the sampler that it has now.
+                self._sampler = None
+                yield from self._streamed(loop, chain([batch], batches))
                 return
-            if last is None:
-                raise UserError(
-                    f"worker {self._comm.rank} did not get a single batch: use fewer workers or "
-                    "smaller batches"
-                )
-            yield info, last
+            if not sampler.ahead:
+                raise self._miscounted("more")
+            yield sampler.next_batch(), batch
+        if sampler.ahead and type(self._loader).__iter__ is not DataLoader.__iter__:
+            raise self._miscounted("fewer")
 
-    def _compare(self, samples: int) -> BatchInfo:
-        counts = [0.0] * self._comm.size
-        counts[self._comm.rank] = samples
-        counts = self._comm.allreduce_scalars(counts, "the next batch").tolist()
-        return batch_info([int(count) for count in counts], self._comm.rank)
+    def _miscounted(self, more: str) -> UserError:
+        return UserError(
+            f"{type(self._given).__name__} yields {more} batches than its sampler draws: in every "
+            "epoch, pass it as a stream instead, with replica.shard(iter(loader))"
+        )
+
+    def _streamed(
+        self, loop: Loop, begun: Iterable[Any] | None = None
+    ) -> Iterator[tuple[BatchInfo, Any]]:
+        """Every worker reads all batches and keeps its own; in each step they compare notes."""
+        comm, batches = self._comm, self._counted(begun)
+        rank, stride = (0, 1) if self._is_divided else (comm.rank, comm.size)
+        repeatable: list[Any] = []
+        compares = comm.size > 1
+        while True:
+            # All workers know the first batch of the step, so they compare that one.
+            group = list(islice(batches, 1))
+            mark = fingerprint(group[0][1]) if group and compares and stride > 1 else -1.0
+            repeatable = [group[0][1]] if group else repeatable
+            own = list(islice(batches, rank - 1, rank)) if rank and group else group
+            samples = own[0][0] if own else 0
+            loop.is_uncounted = loop.is_uncounted or samples < 0
+            info = self._compare(samples, mark, loop) if compares else BatchInfo(abs(samples))
+            if not self._synchronous:
+                info, compares = BatchInfo(info.samples), False
+            if not any(info.counts or [info.samples]) or (0 in info.counts and self._drops_last()):
+                return
+            if not own and not repeatable:
+                raise UserError(
+                    f"worker {comm.rank} did not get a single batch: use fewer workers or smaller "
+                    "batches"
+                )
+            rest = islice(batches, stride - rank - 1)
+            try:
+                yield info, own[0][1] if own else repeatable[0]
+            except GeneratorExit:
+                if isinstance(self._given, Iterator):
+                    # The next loop over this iterator must begin at one place on all workers.
+                    deque(rest, maxlen=0)
+                raise
+            deque(rest, maxlen=0)
+
+    def _counted(self, begun: Iterable[Any] | None) -> Iterator[tuple[int, Any]]:
+        """Yield each batch after its number of samples, which is -1 if it is not known."""
+        source = self._given if begun is None else begun
+        is_plain = isinstance(source, DataLoader) and type(source).__iter__ is DataLoader.__iter__
+        collates = is_plain and source.batch_sampler is not None
+        if collates:
+            if "_loader" not in vars(self):
+                collate = partial(_collate_counted, source.collate_fn)
+                self._loader = _changed(source, {"collate_fn": collate})
+            source = self._loader
+        if self._comm.size > 1 and not (self._is_divided or isinstance(source, list | tuple)):
+            common = CommonRandom(self._comm, at_line("the next epoch"), self._name)
+            source = common.read(source)
+        parts = None
+        for batch in source:
+            if collates:
+                yield batch[0], batch[1]
+                continue
+            # The fields of a batch are always as many, but a list of sequences gets shorter.
+            found = len(batch) if isinstance(batch, list | tuple) else 0
+            parts = found if parts is None else parts
+            yield (samples_in(batch) if found == parts else 0) or -1, batch
+
+    def _compare(self, samples: int, mark: float, loop: Loop) -> BatchInfo:
+        """Tell all workers the size of this batch, and check that they read the same stream."""
+        comm = self._comm
+        own = [0.0] * comm.size
+        own[comm.rank] = samples
+        what = f"the next batch of {self._name}"
+        total, squares, *counts = comm.allreduce_scalars([mark, mark**2, *own], what).tolist()
+        if squares / comm.size - (total / comm.size) ** 2 > TOLERANCE**2:
+            raise UserError(
+                f"the workers read different batches from the stream in step {loop.taken + 1} of "
+                "its epoch: give it the same seed and the same files on all workers; if it is "
+                "divided by rank already, don't call replica.shard"
+            )
+        loop.is_uncounted = loop.is_uncounted or min(counts) < 0
+        sizes = [int(count != 0 if loop.is_uncounted else count) for count in counts]
+        return batch_info(sizes, comm.rank)
 
     def state_dict(self) -> dict[str, Any]:
         """The position in the data, between two steps.
@@ -308,9 +287,8 @@ class ShardedLoader:
         if self._sampler is not None:
             return self._sampler.state_dict()
         if self._in_epoch:
-            raise UserError(
-                "the position in an iterable data set is unknown: save between two epochs"
-            )
+            kind = "data that is divided already" if self._is_divided else "an iterable data set"
+            raise UserError(f"the position in {kind} is unknown: save between two epochs")
         return {"batches": 0, "random": None}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -319,11 +297,31 @@ class ShardedLoader:
             self._sampler.load_state_dict(state)
 
 
-def samples_in(batch: Any) -> int:
-    """The length of the first tensor in a batch, however deeply nested; 0 if there is none."""
-    if isinstance(batch, torch.Tensor):
-        return len(batch) if batch.ndim else 0
-    parts = batch.values() if isinstance(batch, Mapping) else batch
-    if isinstance(parts, (str, bytes)) or not isinstance(parts, Iterable):
-        return 0
-    return next((found for part in parts if (found := samples_in(part))), 0)
+def _refuse_distributed_sampler(loader: DataLoader[Any]) -> None:
+    for sampler in (loader.sampler, getattr(loader.batch_sampler, "sampler", None)):
+        if isinstance(sampler, DistributedSampler):
+            raise UserError(
+                "the loader's DistributedSampler already divides the data: remove it, since "
+                "replica.shard does the same (or don't call replica.shard)"
+            )
+
+
+def _changed(loader: DataLoader[Any], changes: dict[str, Any]) -> DataLoader[Any]:
+    """Return a copy of `loader` with other attributes."""
+    # DataLoader forbids setting them, but before the first iteration it is safe.
+    own = object.__new__(type(loader))
+    vars(own).update(vars(loader), _iterator=None, **changes)
+    return own
+
+
+def _collate_counted(collate: Callable[[list[Any]], Any], samples: list[Any]) -> tuple[int, Any]:
+    batch = collate(samples)
+    # A data set with `__getitems__` may return a whole batch instead of a list.
+    return len(samples) if isinstance(samples, list) else samples_in(batch) or -1, batch
+
+
+def _length_of(data: Any) -> int | None:
+    try:
+        return len(data) if isinstance(data, Sized) else None
+    except TypeError:
+        return None

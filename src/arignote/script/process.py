@@ -24,12 +24,17 @@ from arignote import control, failure, log
 from arignote.comm.base import Communicator
 from arignote.comm.location import found_devices, pick_device
 from arignote.comm.process_groups import ProcessGroups, open_groups
+from arignote.comm.serial import SerialCommunicator
 from arignote.config.devices import DEVICES_VARIABLE
 from arignote.control import die_with_parent
 from arignote.errors import ArignoteError, UserError
+from arignote.recorder.events import OUT_VARIABLE
 from arignote.rules.parameter_server import serve
+from arignote.script import children
+from arignote.script.batches import BatchInfo, Loops
 
 if TYPE_CHECKING:
+    from arignote.script.attachment import Attachment
     from arignote.script.replica import AttachedReplica
 
 T = TypeVar("T")
@@ -46,23 +51,27 @@ class Process:
     Attributes:
         groups: the workers, and the servers if there are any.
         device: this worker's device; None before the first call of `arignote.device`.
-        replicas: the attached modules, in the order of the `attach` calls.
+        attachments: those that are still open, in the order of the `attach` calls.
+        attached, sharded: how many modules were attached so far, and how many loaders sharded.
+        loops: the open loops over sharded loaders.
     """
 
     def __init__(self) -> None:
         self.device: torch.device | None = None
-        self.replicas: list[AttachedReplica] = []
+        self.attachments: list[Attachment] = []
+        self.attached = self.sharded = 0
+        self.loops = Loops()
+        self.pid = os.getpid()
         self._rank = self._size = 0
         self._status: Any = None
         """The argument that the script passed to `sys.exit`."""
         self._excepthook, sys.excepthook = sys.excepthook, self._uncaught
-        if control.CONTROL_VARIABLE in os.environ:
-            die_with_parent()
-            control.note_exits()
-            signal.signal(control.INTERRUPT, lambda *_: signal.raise_signal(signal.SIGINT))
-        self.groups: ProcessGroups = open_groups(_JOIN_SECONDS)
-        everyone = self.groups.whole
+        self.groups = self._join()
+        everyone, workers = self.groups.whole, self.groups.workers
         self._rank, self._size = everyone.rank, everyone.size
+        self.identity = children.Identity(workers.rank, workers.size, workers.local_rank)
+        if self._size > 1:
+            children.announce(self.identity)
         if self._size > 1 and self._rank == 0:
             control.take_terminal()
         if not logging.getLogger().hasHandlers():
@@ -79,8 +88,42 @@ class Process:
             atexit.unregister(self.leave)
             sys.exit(0)
 
+    def _join(self) -> ProcessGroups:
+        if children.is_run_of_its_own():
+            os.environ.pop(control.CONTROL_VARIABLE, None)
+            os.environ.pop(OUT_VARIABLE, None)
+            alone = SerialCommunicator()
+            return ProcessGroups(alone, alone, 0)
+        if control.CONTROL_VARIABLE in os.environ:
+            die_with_parent()
+            control.note_exits()
+            signal.signal(control.INTERRUPT, lambda *_: signal.raise_signal(signal.SIGINT))
+        return open_groups(_JOIN_SECONDS)
+
+    @property
+    def replicas(self) -> list[AttachedReplica]:
+        """The attached modules that the script has not dropped."""
+        return [replica for one in self.attachments if (replica := one.owner()) is not None]
+
+    @property
+    def batch(self) -> BatchInfo:
+        """The batch that the script is working on, for a collective call that depends on it."""
+        self.loops.before_collective()
+        return self.loops.batch
+
+    def close(self, attachment: Attachment) -> None:
+        """End the training of an attached module, which may be gone; collective."""
+        replica = attachment.owner()
+        if replica is not None:
+            replica.close()
+        else:
+            self.attachments.remove(attachment)
+            attachment.close(self.groups.workers)
+
     def leave(self) -> None:
         """Finish training and leave the run; called when the script ends."""
+        if os.getpid() != self.pid:
+            return  # A forked child has inherited the exit handlers.
         if isinstance(self._status, int):
             # Record it now, since workers that still train may report errors first.
             control.mark(f"{control.STATUS}{self._status}")
@@ -88,8 +131,9 @@ class Process:
             report = failure.describe(UserError(str(self._status)), self._rank)
             failure.write_report(report.model_copy(update={"exit_code": 1}))
         try:
-            while self.replicas:
-                self.replicas.pop(0).close()
+            self.loops.before_collective()
+            for attachment in list(self.attachments):
+                self.close(attachment)
             self.groups.whole.close()
         except ArignoteError as error:
             failure.report_and_exit(error, self._rank)
@@ -100,7 +144,7 @@ class Process:
         """Our `sys.excepthook`: our own errors take one line, and an error ends all workers."""
         # The hook of torch.distributed gives this one a buffer, and prints it if we return.
         sys.stderr = sys.__stderr__ or sys.stderr
-        if self._size != 1:
+        if self._size != 1 and os.getpid() == self.pid:
             failure.report_and_exit(error.with_traceback(trace), self._rank)
         if not isinstance(error, ArignoteError):
             self._excepthook(kind, error, trace)
@@ -118,26 +162,42 @@ _process: Process | None = None
 
 
 def process() -> Process:
-    """The `Process` object; the first call joins the run."""
+    """The `Process` object; the first call joins the run.
+
+    Raises:
+        UserError: this process is a worker's child, which cannot communicate.
+    """
     global _process
-    if _process is None:
+    if _process is None and not children.is_helper():
         _process = Process()
+    if _process is None or (_process.pid != os.getpid() and _process.identity.size > 1):
+        raise UserError(
+            "a child process of a worker, such as a loader's, cannot communicate: call only rank, "
+            "size, local_rank, is_main and print there, and put the rest of the script under "
+            "`if __name__ == '__main__':`"
+        )
     return _process
+
+
+def _identity() -> children.Identity:
+    if _process is not None:
+        return _process.identity
+    return children.identity_without_joining() or process().identity
 
 
 def rank() -> int:
     """This worker's rank, 0 <= rank < size."""
-    return process().groups.workers.rank
+    return _identity().rank
 
 
 def size() -> int:
     """Number of workers."""
-    return process().groups.workers.size
+    return _identity().size
 
 
 def local_rank() -> int:
     """This worker's rank among the workers on its host."""
-    return process().groups.workers.local_rank
+    return _identity().local_rank
 
 
 def is_main() -> bool:
@@ -166,7 +226,12 @@ def print(*values: object, **options: Any) -> None:
 
 
 def at_line(name: str) -> str:
-    """`name` with the current line of the user's script: `arignote.save (train.py:12)`."""
+    """Announce a collective call, and return its name with the current line of the user's script.
+
+    An example is `arignote.save (train.py:12)`.
+    """
+    if _process is not None:
+        _process.loops.before_collective()
     frame: FrameType | None = sys._getframe(1)
     while frame is not None and frame.f_code.co_filename.startswith(_LIBRARIES):
         frame = frame.f_back
@@ -221,7 +286,8 @@ def allreduce(value: Any, op: str = "mean") -> Any:
         workers.allreduce_(result.view(-1), what)
         result = result / workers.size if op == "mean" else result
     if is_tensor:
-        return result.to(tensor.device, tensor.dtype)
+        # Always a copy: a tensor that MPI has seen as an array can no longer be resized.
+        return result.to(tensor.device, tensor.dtype, copy=True)
     return int(result) if isinstance(value, int) and op != "mean" else float(result)
 
 
@@ -232,8 +298,12 @@ def allgather_object(item: T) -> list[T]:
         LostWorkerError: a worker did not respond in time.
     """
     what = at_line("arignote.allgather_object")
-    parts = _allgather_bytes(process().groups.workers, pickle.dumps(item), what)
-    return [pickle.loads(part) for part in parts]
+    return allgather_over(process().groups.workers, item, what)
+
+
+def allgather_over(comm: Communicator, item: T, what: str) -> list[T]:
+    """Like `allgather_object`, over `comm`."""
+    return [pickle.loads(part) for part in _allgather_bytes(comm, pickle.dumps(item), what)]
 
 
 def broadcast_object(item: T, source: int = 0) -> T:
@@ -255,7 +325,7 @@ def broadcast_over(comm: Communicator, item: T, source: int, what: str, call: st
 
 
 def _allgather_bytes(comm: Communicator, mine: bytes, what: str, call: str = "") -> list[bytes]:
-    """Every worker's bytes, by rank, as a sum to which each adds zeros for the others."""
+    """Gather bytes from all workers, ordered by rank."""
     lengths = [0.0] * comm.size
     lengths[comm.rank] = len(mine)
     ends = np.cumsum(comm.allreduce_scalars(lengths, what, call).astype(np.int64))

@@ -7,51 +7,55 @@
         loss(model(inputs), targets).backward()     # bsp: .grad is the average when this returns
         optimizer.step()                            # other rules exchange weights here
 
-A hook on every parameter and a callback at the end of `backward` collect the gradients;
-`optimizer.step` is wrapped so that it also runs the rule.
+Hooks on the parameters follow each backward pass (`backward.py`), at whose end the gradients are
+averaged (`averaging.py`). `optimizer.step` is wrapped so that it runs the rule (`stepping.py`).
 """
 
 from __future__ import annotations
 
-import functools
+import gc
 import os
-import types
-import zlib
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+import weakref
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import Any
-from weakref import WeakSet
 
 import torch
 from torch import nn
-from torch.utils.checkpoint import CheckpointFunction
 
-from arignote.comm.base import Communicator
-from arignote.comm.counter import BatchCounter, open_counter
+from arignote.comm.counter import open_counter
 from arignote.comm.process_groups import ProcessGroups
 from arignote.config.exchange_spec import ExchangeSpec, exchange_spec
 from arignote.config.rule_spec import RuleSpec, rule_spec
 from arignote.errors import UserError
 from arignote.exchange.base import Codec
 from arignote.exchange.exchange import open_exchange
-from arignote.frameworks.module_replica import ModuleReplica, fingerprint, layout_of
+from arignote.frameworks.module_replica import ModuleReplica
+from arignote.frameworks.torch_replica import trained_parameters
+from arignote.frameworks.weighted import WeightedSum, is_padded
 from arignote.log import logger
 from arignote.recorder.events import OUT_VARIABLE
-from arignote.rules.base import Rule, StepInput, StepResult
-from arignote.script.data import BatchInfo, ShardedLoader, batch_info
+from arignote.rules.base import Rule
+from arignote.script import checks
+from arignote.script.attachment import Attachment, disown, own
+from arignote.script.averaging import Averaging
+from arignote.script.backward import Backward
+from arignote.script.batches import Loops
+from arignote.script.data import ShardedLoader
+from arignote.script.drift import DriftCheck
 from arignote.script.events import LoopEvents
-from arignote.script.process import at_line, process
+from arignote.script.gather import current_share
+from arignote.script.process import Process, at_line, process
+from arignote.script.stepping import Stepping
 from arignote.trainer.batch_norm import SynchronizedBatchNorm
 from arignote.trainer.device import recorder_for
 from arignote.trainer.loop import StopFlag
 from arignote.trainer.saving import resume_rule
 
-_SAME_GRADIENTS = 3
-"""Warn after this many steps in a row in which all workers computed the same gradient."""
 _EVENT_FIELDS = {"event", "time", "step", "epoch", "elapsed", "sent", "metrics", "samples_done"}
-_PROBED_GRADIENTS = 50
-"""How many gradients are checked for this, from the first step on."""
+_stop = StopFlag()
+"""One flag serves all replicas, because a signal has only one handler."""
 
 
 class AttachedReplica:
@@ -64,6 +68,9 @@ class AttachedReplica:
         rule: Rule,
         rule_name: str,
         out: Path | None = None,
+        *,
+        loops: Loops | None = None,
+        check_drift: bool = True,
     ) -> None:
         self.module, self.optimizers = module, optimizers
         self.recorder = rule.recorder
@@ -71,49 +78,53 @@ class AttachedReplica:
         self.rank, self.size = rule.comm.rank, rule.comm.size
         """This worker's number, 0 <= rank < size, and the number of workers."""
         self._rule, self._name, self._comm = rule, rule_name, rule.comm
-        self._asynchronous = rule.options.asynchronous
-        self._replica = ModuleReplica(
+        self._loops, self._asynchronous = loops or Loops(), rule.options.asynchronous
+        self._replica = replica = ModuleReplica(
             module,
             optimizers,
             allocate=rule.exchange.route.allocate,
             gradients=rule.exchanges_gradients,
             weights=rule.exchanges_weights,
         )
-        self._layout = fingerprint(module)
-        # torch's own SyncBatchNorm needs torch.distributed.
-        self._synced_layers: list[Any] = [
-            layer for layer in module.modules() if isinstance(layer, nn.SyncBatchNorm)
-        ]
-        for layer in self._synced_layers:
-            layer.__class__, layer.comm = SynchronizedBatchNorm, self._comm
-        self._loaders: dict[int, tuple[ShardedLoader, BatchCounter]] = {}
-        """The sharded loader for each of the user's loaders, by `id` (asynchronous rules)."""
-        self._batch = BatchInfo()
-        self._samples = 0.0
-        """Samples since the last step."""
-        self._in_backward = self._in_no_sync = False
-        self._has_gradients = False
-        """Whether a backward pass has run since the last step."""
-        self._has_unsynced = False
-        """Whether the last backward pass ran inside `no_sync`."""
-        self._new_parameters: list[nn.Parameter] = []
-        """Parameters first trained in this step: unfrozen, or part of a new layer."""
-        self._probe: int | None = None
-        """Checksum of one gradient of this backward pass; None if not computed yet."""
-        self._probed = self._same_gradients = 0
-        self._scaled: set[torch.optim.Optimizer] = set()
-        """Optimizers whose gradients we unscale ourselves, instead of the GradScaler."""
-        self._stop = StopFlag()
-        self._handles_signals = self._stopping = False
-        self._events = LoopEvents(out, rule, rule_name, self._replica) if out else None
-        rule.start(self._replica)
+        self._attachment = attachment = Attachment(self, replica, rule)
+        rule.start(attachment.replica)
         for warning in rule.warnings if self.rank == 0 else ():
             logger.warning(warning)
-        if self._replica.flat_gradients is not None and self.size > 1:
-            self._replica.flat_gradients.arriving = self._on_gradient
-            CheckpointFunction.backward = _Segment.backward  # type: ignore[method-assign]
-        for optimizer in optimizers:
-            self._replace_step(optimizer)
+        self._events = LoopEvents(out, rule, rule_name, attachment.replica) if out else None
+        attachment.events = self._events
+        self._averaging = None
+        if replica.flat_gradients is not None and self.size > 1:
+            drift = DriftCheck(module, optimizers) if check_drift else None
+            self._averaging = Averaging(replica, rule, drift, lambda: _stop.is_set)
+        weighted = WeightedSum(self._belongs_to_another)
+        self._backward = Backward(
+            replica, self._averaging, self._loops, weighted, self.size, attachment.hooks
+        )
+        self._stepping = Stepping(
+            replica,
+            rule,
+            self._backward,
+            self._averaging,
+            self._loops,
+            self._events,
+            lambda: _stop.is_set,
+        )
+        # Torch's own SyncBatchNorm needs torch.distributed.
+        self._synced_layers: list[tuple[Any, type]] = [
+            (layer, type(layer))
+            for layer in module.modules()
+            if isinstance(layer, nn.SyncBatchNorm)
+        ]
+        for layer, _ in self._synced_layers:
+            layer.__class__, layer.comm, layer.share = (
+                SynchronizedBatchNorm,
+                self._comm,
+                current_share,
+            )
+        self._loaders: dict[int, ShardedLoader] = {}
+        """The sharded loader for each of the user's loaders, by `id` (asynchronous rules)."""
+        self._handles_signals = False
+        own(self)
         self.recorder.start()
 
     @property
@@ -129,9 +140,11 @@ class AttachedReplica:
         workers after the same step; with an asynchronous rule, each worker stops on its own.
         """
         if not self._handles_signals:
-            self._stop.install()
+            _stop.install()
             self._handles_signals = True
-        return self._stop.is_set if self._asynchronous or self.size == 1 else self._stopping
+        if self._asynchronous or self.size == 1:
+            return _stop.is_set
+        return self._stepping.stopping or (self._averaging is not None and self._averaging.stopping)
 
     def shard(self, data: Any, dim: int = 0) -> Any:
         """This worker's share of `data`; collective.
@@ -144,7 +157,8 @@ class AttachedReplica:
             A loader of about 1/size of the batches, or a part of the tensor.
 
         Raises:
-            UserError: the data is already sharded, or the tensor cannot be split evenly.
+            UserError: the data is already sharded, differs between the workers, or is a tensor that
+                cannot be split evenly.
         """
         if isinstance(data, torch.Tensor):
             length = data.shape[dim]
@@ -153,43 +167,117 @@ class AttachedReplica:
                     f"shard: {length} rows along dimension {dim} cannot be split evenly over "
                     f"{self.size} workers: shorten the tensor to {length - length % self.size}"
                 )
+            if self._averaging is not None and not self._averaging.has_padding:
+                self._averaging.has_padding = torch.is_grad_enabled() and is_padded([data])
             return data.tensor_split(self.size, dim)[self.rank]
+        self._refuse_if_detached("shard")
         if id(data) in self._loaders:
-            return self._loaders[id(data)][0]
+            return self._loaders[id(data)]
+        at_line("replica.shard")
         counter = open_counter(self._comm) if self._asynchronous and self.size > 1 else None
+        self._attachment.counters += [counter] if counter else []
+        # A loader may outlive its model, and must not keep it alive.
+        this, here = weakref.ref(self), process()
+        here.sharded += 1
         loader = ShardedLoader(
             data,
             self._comm,
-            training=lambda: self.module.training and torch.is_grad_enabled(),
-            stopping=lambda: self._handles_signals and self.stopping,
-            begin=_begin_batch,
+            self._loops,
+            training=lambda: _is_training(this()),
+            stopping=lambda: _is_stopping(this()),
             counter=counter,
+            name=f"loader {here.sharded}",
         )
+        self._attachment.loaders.add(loader)
         if counter is not None:
-            self._loaders[id(data)] = loader, counter
+            self._loaders[id(data)] = loader
         return loader
 
-    @contextmanager
-    def no_sync(self) -> Iterator[None]:
+    def no_sync(self) -> AbstractContextManager[None]:
         """Only accumulate gradients in `backward`; run the last backward of a step outside."""
-        before, self._in_no_sync = self._in_no_sync, True
-        try:
-            yield
-        finally:
-            self._in_no_sync = before
+        return self._backward.no_sync()
+
+    def weighted(self, loss: torch.Tensor, count: float | torch.Tensor) -> torch.Tensor:
+        """Weight a loss by what it is the mean over, such as the tokens that are not padding.
+
+        After `replica.weighted(loss, count).backward()`, the gradient is that of
+        sum(loss * count) / sum(count) over all backward passes of this step. With bsp the sums also
+        run over all workers, so all must call it. The result may be added to other terms.
+
+        Args:
+            loss: the mean loss of a batch, a tensor of one element.
+            count: what it is the mean over. A count of 0 adds nothing, even if the loss is NaN.
+
+        Returns:
+            A tensor with the value of `loss`, or 0 if `count` is 0.
+
+        Raises:
+            UserError: `loss` or `count` is not a single number, or `count` is negative.
+        """
+        self._refuse_if_detached("weighted")
+        return self._backward.weigh(loss, count)
+
+    def average_gradients(self) -> None:
+        """Average gradients that you have assigned to `.grad` yourself; collective.
+
+        `optimizer.step()` does that too, so you only need it before you use the mean, for example
+        to clip it. With rules that exchange weights, it does nothing.
+        """
+        self._refuse_if_detached("average_gradients")
+        self._backward.average_by_hand(in_step=False)
 
     @contextmanager
     def consensus(self) -> Iterator[None]:
         """Within the context, the module holds the weights to validate and save; collective."""
+        if self._attachment.is_closed:
+            yield
+            return
+        self._loops.before_collective()
         self._replica.collect_parameters()
         with self._rule.consensus(self._replica):
             yield
 
+    def detach(self) -> None:
+        """End the parallel training of the module, and free its memory and threads; collective.
+
+        The module keeps the weights of `consensus`. It and its optimizers are plain PyTorch objects
+        again, and may be attached anew. Sharded loaders go on working.
+        """
+        if self._attachment.is_closed:
+            return
+        with self.consensus():
+            tensors = self._replica.trained if self._rule.exchanges_weights else ()
+            agreed = [(tensor, tensor.detach().clone()) for tensor in tensors]
+            buffers = {n: b.detach().clone() for n, b in self._replica.named_buffers().items()}
+        self.close()
+        for tensor, values in agreed:
+            tensor.data.copy_(values)
+        self._replica.load_buffer_state(buffers)
+        _divide_parameters(process())
+
+    def _refuse_if_detached(self, method: str) -> None:
+        if self._attachment.is_closed:
+            raise UserError(
+                f"replica.{method}: this replica is detached, or its module was attached again: "
+                "use the one that the last arignote.attach returned"
+            )
+
+    def _belongs_to_another(self, parameter: torch.Tensor) -> bool:
+        others = (replica for replica in process().replicas if replica is not self)
+        return any(parameter is p for replica in others for p in replica._replica.trained)
+
+    def _leave_to_others(self, parameters: set[int]) -> None:
+        """Stop averaging the gradients of these parameters, given by their ids; collective."""
+        if self._replica.averaged_in_backward and parameters != self._replica.left_to_others:
+            self._replica.left_to_others = parameters
+            if self._averaging is not None:
+                self._backward.follow_layout(after_backward=False)
+
     def mean(self, value: Any, samples: float = 1) -> float:
         """The mean of `value` (a number) over the workers, weighted by `samples`; collective."""
-        own = float(value.detach() if isinstance(value, torch.Tensor) else value)
+        number = float(value.detach() if isinstance(value, torch.Tensor) else value)
         total, weight = self._comm.allreduce_scalars(
-            [own * samples if samples else 0.0, samples], at_line("replica.mean")
+            [number * samples if samples else 0.0, samples], at_line("replica.mean")
         ).tolist()
         return float(total / weight) if weight else float("nan")
 
@@ -235,178 +323,53 @@ class AttachedReplica:
         )
 
     def close(self) -> None:
-        """Finish training; called when the script ends."""
-        self._rule.finish(self._replica)
-        for _, counter in self._loaders.values():
-            counter.close()
-
-    def begin_batch(self, batch: BatchInfo | None) -> None:
-        """Called when the loop takes a batch, and with None at the end of its data."""
-        self._batch = batch or BatchInfo()
-        self._samples += 0 if batch is None else batch.samples
-        if self._events is not None and batch is not None:
-            self._events.samples += self.size * self._batch.samples / (self._batch.share or 1)
-        elif self._events is not None and not (self._handles_signals and self.stopping):
-            self._events.epoch()
-        if self._rule.exchanges_gradients:
-            comm = self._rule.gradient_comm
-            if self._batch.share is not None and comm is not self._comm:
-                # With a two-level rule, the mean is that of this host's workers.
-                counts = comm.allgather_object(self._batch.samples, "the next batch")
-                self._batch = batch_info(counts, comm.rank)
-            self._replica.share = self._batch.share if self._batch.samples else 0.0
-        else:
-            # Gradients are not weighted here; only that of a repeated batch is dropped.
-            self._replica.share = None if self._batch.samples else 0.0
-        for layer in self._synced_layers:
-            layer.counts = self._batch.samples != 0
-
-    def _on_gradient(self, parameter: torch.Tensor) -> None:
-        """A hook: backward has computed the gradient of `parameter`."""
-        self._has_gradients = self._has_unsynced = True
-        if self._in_no_sync:
+        """Finish training, and remove all hooks; called by `detach`, and when the script ends."""
+        attachment, here = self._attachment, process()
+        if attachment.is_closed:
             return
-        if not self._in_backward:
-            self._begin_backward()
-        if self._probe is None and parameter.ndim > 1:
-            # Not a bias, whose gradient may be the same for every batch.
-            self._probe = self._checksum(parameter)
+        here.attachments = [other for other in here.attachments if other is not attachment]
+        self._stepping.close()
+        self._backward.close()
+        disown(self)
+        for layer, original in self._synced_layers:
+            if vars(layer).get("comm") is self._comm:
+                layer.__class__ = (
+                    nn.SyncBatchNorm if original is SynchronizedBatchNorm else original
+                )
+                del layer.comm, layer.share
+        self._comm = here.groups.workers
+        attachment.close(self._comm)
+        gradients = self._replica.flat_gradients
+        for parameter in self._replica.trained if gradients is not None else ():
+            if parameter.grad is not None and gradients is not None and gradients.holds(parameter):
+                # Otherwise it would keep the flat vectors of all workers in memory.
+                parameter.grad = parameter.grad.clone()
+        self._replica.disable_flat_gradients()
+        self._replica.flat_weights = None
 
-    def _begin_backward(self) -> None:
-        self._in_backward, self._probe = True, None
-        if not _Segment.running:
-            torch.autograd.Variable._execution_engine.queue_callback(self.end_of_backward)
-        if self._replica.has_changed():
-            self._layout = fingerprint(self.module)
-            self._rule.check_layout(self._layout)
-            self._new_parameters += self._replica.rebuild_layout()
-            self._rule.gradients_moved(self._replica)
-        self._replica.begin(1)
 
-    def _checksum(self, parameter: torch.Tensor) -> int:
-        """Checksum (below 2**20) of a few gradient elements; 0 if all are zero or not checked."""
-        self._probed += 1
-        if self._probed > _PROBED_GRADIENTS or parameter.grad is None:
-            return 0
-        few = parameter.grad.detach().flatten()[:64].double().cpu()
-        return zlib.crc32(few.numpy().tobytes()) % (1 << 20) if few.any() else 0
+def _is_training(replica: AttachedReplica | None) -> bool:
+    """Return whether a loader of `replica` is likely to be read by a training loop now."""
+    in_use = replica is not None and not replica._attachment.is_closed
+    replicas = [replica] if replica is not None and in_use else process().replicas
+    return torch.is_grad_enabled() and any(one.module.training for one in replicas)
 
-    def end_of_backward(self) -> None:
-        """Average the gradients, if any were computed since the last call."""
-        if not self._in_backward:
-            return
-        self._in_backward = self._has_unsynced = False
-        missing = [parameter.grad is None for parameter in self._replica.trained]
-        result = self._rule.average_gradients(
-            self._replica,
-            StepInput(
-                samples=1,
-                stop=self._stop.is_set,
-                buffer_weight=self._batch.share,
-                layout=self._layout,
-                incomplete=any(missing),
-                probe=self._probe or 0,
-            ),
-        )
-        if result.incomplete:
-            comm = self._rule.gradient_comm
-            have = comm.allreduce_scalars([not none for none in missing], "the gradients of a step")
-            for parameter, workers in zip(self._replica.trained, have.tolist(), strict=True):
-                if not workers:  # Optimizers leave parameters without a gradient alone.
-                    parameter.grad = None
-        for parameter in self._new_parameters:
-            # As in `attach`, all workers start from worker 0's weights.
-            host = parameter.detach().cpu().contiguous()
-            self._comm.broadcast_(host, "the weights of a new layer")
-            parameter.data.copy_(host)
-        self._new_parameters.clear()
-        # With a two-level rule, only this host's workers have synchronized; `step` includes all.
-        asked_all = self._rule.gradient_comm is self._comm
-        self._stopping = self._stopping or (asked_all and result.stop)
-        self._warn_of_same_batches(result)
 
-    def _warn_of_same_batches(self, result: StepResult) -> None:
-        # Once it has warned, it only counts on, and so never warns again.
-        warned = self._same_gradients >= _SAME_GRADIENTS
-        self._same_gradients = self._same_gradients + 1 if result.same_gradient or warned else 0
-        if self._same_gradients == _SAME_GRADIENTS and self.rank == 0:
-            logger.warning(
-                f"all {self.size} workers have computed the same gradient {_SAME_GRADIENTS} times: "
-                "they seem to train on the same batches; use replica.shard(loader), or a different "
-                "random seed on each worker (seed + arignote.rank())"
-            )
+def _is_stopping(replica: AttachedReplica | None) -> bool:
+    return replica is not None and replica._handles_signals and replica.stopping
 
-    def _replace_step(self, optimizer: torch.optim.Optimizer) -> None:
-        """Make `optimizer.step()` run the rule too."""
-        original = optimizer.step
 
-        @functools.wraps(original)
-        def step(optimizer: torch.optim.Optimizer, closure: Any = None) -> Any:
-            return self._step(optimizer, original, closure)
+def _end_epoch() -> None:
+    for replica in process().replicas:
+        if replica._events is not None and not _is_stopping(replica):
+            replica._events.epoch()
 
-        optimizer.step = types.MethodType(step, optimizer)  # type: ignore[method-assign]
-        fused = getattr(optimizer, "_step_supports_amp_scaling", False)
-        if self._rule.exchanges_weights and self.size > 1 and not fused:
-            # If a gradient is infinite, a GradScaler skips `step`, and the other workers would wait
-            # for this one. It never skips that of an optimizer that claims to unscale by itself.
-            optimizer._step_supports_amp_scaling = True  # type: ignore[attr-defined]
-            self._scaled.add(optimizer)
 
-    def _step(
-        self, optimizer: torch.optim.Optimizer, original: Callable[..., Any], closure: Any
-    ) -> Any:
-        if self._in_backward:
-            raise UserError(
-                "a backward pass failed on this worker while the others were waiting for its "
-                "gradients: let the error end the run, then resume it"
-            )
-        if self._has_unsynced and closure is None:
-            raise UserError(
-                "optimizer.step() after a backward pass inside replica.no_sync(): run the last "
-                "backward pass of a step outside it"
-            )
-        if self.size > 1 and not self._has_gradients and self._replica.has_changed():
-            raise UserError(
-                "layers were unfrozen or replaced after arignote.attach, and their gradients were "
-                "not averaged: call attach after all changes to the layers"
-            )
-        returned, samples = None, self._samples or self._batch.samples
-
-        def update() -> None:
-            nonlocal returned
-            if optimizer not in self._scaled or _unscale(optimizer):
-                returned = original() if closure is None else original(self._mean_loss(closure))
-
-        if optimizer is not self.optimizers[-1]:
-            if samples or self._rule.exchanges_gradients:
-                update()
-            return returned
-        self._has_gradients, self._samples = False, 0.0
-        self._replica.collect_parameters()
-        self._replica.run_update = update
-        if self._events is not None:
-            self._events.begin()
-        result = self._rule.step(self._replica, StepInput(samples=samples, stop=self._stop.is_set))
-        self._stopping = self._stopping or result.stop
-        self.recorder.steps += 1
-        if self._events is not None:
-            self._events.step()
-        return returned
-
-    def _mean_loss(self, closure: Callable[[], Any]) -> Callable[[], Any]:
-        """Wrap `closure` so that it returns the mean loss over all workers."""
-        if self.size == 1 or not self._rule.exchanges_gradients:
-            return closure
-
-        def mean_loss() -> Any:
-            loss = torch.as_tensor(closure()).detach()
-            share = 1.0 if self._batch.share is None else self._batch.share
-            total = self._comm.allreduce_scalars(
-                [float(loss) * share if share else 0.0], "a closure's loss"
-            )
-            return loss.new_tensor(total[0] / self.size)
-
-        return mean_loss
+def _begin_epoch() -> None:
+    """Follow layers that were added between two epochs, before a forward pass uses them."""
+    for replica in process().replicas:
+        if replica._averaging is not None and replica._replica.missing():
+            replica._backward.follow_layout(after_backward=False)
 
 
 def _scalar(value: Any, name: str) -> Any:
@@ -420,52 +383,6 @@ def _scalar(value: Any, name: str) -> Any:
         raise UserError(f"{name}: got {what}, expected a single number") from None
 
 
-def _begin_batch(batch: BatchInfo | None) -> None:
-    for replica in process().replicas:
-        replica.begin_batch(batch)
-
-
-class _Segment:
-    """The backward pass of a segment of `torch.utils.checkpoint(use_reentrant=True)`.
-
-    Such a segment runs a complete backward pass inside the outer one. Callbacks queued there run
-    when the inner pass ends, which is too early, so we queue ours before the outermost segment.
-    """
-
-    running = False
-    _original: Callable[..., Any] = CheckpointFunction.backward
-
-    @staticmethod
-    def backward(context: Any, *gradients: Any) -> Any:
-        """Replaces `CheckpointFunction.backward`."""
-        outermost, _Segment.running = not _Segment.running, True
-        if outermost:
-            for replica in process().replicas:
-                torch.autograd.Variable._execution_engine.queue_callback(replica.end_of_backward)
-        try:
-            return _Segment._original(context, *gradients)
-        finally:
-            _Segment.running = not outermost
-
-
-def _unscale(optimizer: Any) -> bool:
-    """Divide gradients by the GradScaler's scale; return False to skip the update on overflow."""
-    infinite, scale = getattr(optimizer, "found_inf", None), getattr(optimizer, "grad_scale", None)
-    if infinite is None:
-        return True
-    optimizer.found_inf = optimizer.grad_scale = None
-    if scale is not None:
-        factor = scale.double().reciprocal().float()
-        for parameter in (p for group in optimizer.param_groups for p in group["params"]):
-            if parameter.grad is not None:
-                parameter.grad.mul_(factor)
-    return not infinite
-
-
-_attached: WeakSet[Any] = WeakSet()
-"""All modules and optimizers passed to `attach` so far."""
-
-
 def attach(
     module: nn.Module,
     *optimizers: torch.optim.Optimizer,
@@ -473,11 +390,13 @@ def attach(
     exchange: str | type[Codec] | ExchangeSpec = "auto",
     timeout_seconds: float = 300.0,
     seed: int = 0,
+    check_drift: bool = True,
 ) -> AttachedReplica:
     """Train `module` with all workers of the run; collective.
 
     All workers start from worker 0's weights. With bsp, gradients are averaged when `backward()`
-    returns; with the other rules, weights are exchanged in `optimizer.step()`.
+    returns; with the other rules, weights are exchanged in `optimizer.step()`. The module stays
+    attached until `detach`, until it is attached again, or until the script drops it.
 
     Args:
         optimizers: those that update the module; none if you update it by hand (bsp only).
@@ -487,87 +406,79 @@ def attach(
             pass a route or options, use `exchange_spec(Float8, route="hier")`.
         timeout_seconds: how long to wait for other workers before an error names them.
         seed: for the rule's random choices (partners); the same on all workers.
+        check_drift: with bsp, raise an error if the workers' weights, optimizer settings or steps
+            come to differ.
 
     Raises:
-        UserError: the rule or exchange is unknown, the module cannot be trained or is already
-            attached, an optimizer has other parameters, or the workers have different models.
+        UserError: the rule or exchange is unknown, the module cannot be trained or is wrapped in
+            DDP, an optimizer has other parameters, or the workers have different models.
     """
     spec, here = rule_spec(rule), process()
     name, options = spec.name, spec.options
     how = exchange_spec(exchange)
     how.check_rule(name, options.carries)
     groups = here.groups
-    if groups.servers and (not options.has_servers or here.replicas):
+    if groups.servers and (not options.has_servers or here.attached):
         count = "1 server" if groups.servers == 1 else f"{groups.servers} servers"
         raise UserError(
             f"{count}, but {name} uses no server: use --servers 0, or attach one module with "
             "rule='easgd' or 'asgd'"
         )
     groups.workers.timeout_seconds = timeout_seconds
-    _check_same_model(module, groups.workers)
-    if here.replicas:
-        # Messages of two replicas must not mix.
-        own = groups.workers.split(0)
-        groups = ProcessGroups(own, own, 0)
+    trained = {id(parameter) for parameter in trained_parameters(module, optimizers)}
+    checks.refuse_ddp(module)
+    checks.check_same_model(module, groups.workers)
+    _make_room(here, trained)
+    # Messages of two replicas must not mix.
+    split = groups.workers.split(0) if here.attachments else None
+    groups = groups if split is None else ProcessGroups(split, split, 0)
     comm = groups.workers
     device = next((p.device for p in module.parameters()), torch.device("cpu"))
-    built: Rule = spec.type(
-        options,
-        comm,
-        open_exchange(how, comm, device),
-        recorder_for(device),
-        groups=groups,
-        seed=seed,
-    )
-    _check_optimizers(module, optimizers, built, name)
     out = os.environ.get(OUT_VARIABLE) if comm.rank == 0 else None
     # The first module has the run's folder, and each further one a folder in it.
-    inner = f"module-{len(here.replicas) + 1}" if here.replicas else ""
-    replica = AttachedReplica(module, optimizers, built, name, Path(out, inner) if out else None)
-    here.replicas.append(replica)
-    _attached.update((module, *optimizers))
+    folder = Path(out, f"module-{here.attached + 1}" if here.attached else "") if out else None
+    try:
+        exchanger, recorder = open_exchange(how, comm, device), recorder_for(device)
+        built: Rule = spec.type(options, comm, exchanger, recorder, groups=groups, seed=seed)
+        checks.check_optimizers(optimizers, built, name)
+        checks.share_random_buffers(module, comm)
+        replica = AttachedReplica(
+            module, optimizers, built, name, folder, loops=here.loops, check_drift=check_drift
+        )
+    except UserError:
+        if split is not None:
+            split.close()
+        raise
+    replica._attachment.comm = split
+    here.attachments.append(replica._attachment)
+    here.attached += 1
+    here.loops.on_epoch_begin, here.loops.on_epoch_end = _begin_epoch, _end_epoch
+    _divide_parameters(here)
     return replica
 
 
-def _check_same_model(module: nn.Module, comm: Communicator) -> None:
-    what = at_line("arignote.attach")
-    if len(set(comm.allgather_object(fingerprint(module), what))) == 1:
+def _make_room(here: Process, trained: set[int]) -> None:
+    """Close what the script has dropped, or what is about to be attached again; collective."""
+    if not here.attachments:
         return
-    layouts = comm.allgather_object(layout_of(module), what)
-    for rank, layout in enumerate(layouts):
-        for first, other in zip(layouts[0], layout, strict=False):
-            if first != other:
-                raise UserError(
-                    f"the workers have different models: worker 0 has {_described(first)}, "
-                    f"worker {rank} has {_described(other)}"
-                )
-    counts = ", ".join(str(len(layout)) for layout in layouts)
-    raise UserError(f"the workers have different models, with {counts} trained parameters")
+    gc.collect()
+    earlier = [(attachment, attachment.owner()) for attachment in here.attachments]
+    gone = [replica is None for _, replica in earlier]
+    gone_on = here.groups.workers.allreduce_scalars(gone, "the modules that were attached before")
+    for (attachment, replica), workers in zip(earlier, gone_on, strict=True):
+        if workers:
+            # A worker that still has it, perhaps as its best model, keeps a plain module.
+            here.close(attachment)
+        elif replica is not None:
+            now = [p for p in replica._replica.to_train() if p.requires_grad or id(p) in trained]
+            if now and all(id(parameter) in trained for parameter in now):
+                replica.detach()
 
 
-def _described(parameter: list[Any]) -> str:
-    name, shape, dtype = parameter
-    return f"{name} of shape {tuple(shape)} in {dtype.removeprefix('torch.')}"
-
-
-def _check_optimizers(
-    module: nn.Module, optimizers: tuple[torch.optim.Optimizer, ...], rule: Rule, name: str
-) -> None:
-    for given in (module, *optimizers):
-        if given in _attached:
-            raise UserError(
-                f"this {type(given).__name__} is already attached: attach each module once, with "
-                "all of its optimizers: arignote.attach(model, first, second)"
-            )
-    if not rule.exchanges_weights:
-        return
-    if not optimizers:
-        raise UserError(
-            f"rule={name!r} exchanges weights in optimizer.step(): pass the optimizer to attach, "
-            "or use rule='bsp'"
-        )
-    if any(isinstance(optimizer, torch.optim.LBFGS) for optimizer in optimizers):
-        raise UserError(
-            f"LBFGS needs the same weights on all workers, but with rule={name!r} they differ: "
-            "use rule='bsp'"
-        )
+def _divide_parameters(here: Process) -> None:
+    """Let the module that was attached last average a parameter that several have; collective."""
+    taken: set[int] = set()
+    for replica in reversed(here.replicas):
+        own_parameters = {id(parameter) for parameter in replica.module.parameters()}
+        replica._leave_to_others(taken & own_parameters)
+        taken |= {id(parameter) for parameter in replica._replica.trained}

@@ -23,6 +23,7 @@ from arignote.frameworks.seeds import seed_worker
 from arignote.models.base import Trainable
 from arignote.recorder.phases import Recorder
 from arignote.rules.base import StepInput
+from arignote.trainer.feed import check_mixing
 
 
 class Task(ABC):
@@ -155,6 +156,7 @@ class ContractTask(Task):
     def __init__(
         self, model: Trainable, settings: Settings, comm: Communicator, route: Route
     ) -> None:
+        check_mixing(model, settings)
         if settings.loading.normalize != "loader":
             raise UserError(
                 f"loading.normalize={settings.loading.normalize} is for an arignote.Model, but "

@@ -20,6 +20,7 @@ from arignote.errors import UserError
 from arignote.exchange.base import Route
 from arignote.frameworks.seeds import seed_build, seed_worker
 from arignote.frameworks.torch_replica import TorchReplica
+from arignote.frameworks.weighted import COUNTS, Term, is_padded
 from arignote.loading.pool import SampleRequest, ServerProcess
 from arignote.log import logger
 from arignote.models.base import Model
@@ -27,12 +28,14 @@ from arignote.recorder.phases import Recorder
 from arignote.rules.base import StepInput
 from arignote.trainer.batch_norm import synchronize_batch_norm
 from arignote.trainer.device import with_device_defaults
-from arignote.trainer.feed import open_device_transform, open_feed
+from arignote.trainer.feed import check_mixing, open_device_transform, open_feed
 from arignote.trainer.schedule import learning_rate_factor
 from arignote.trainer.scheduler import Sampler
 from arignote.trainer.task import Task
 
 VALIDATION_BATCH_SIZE = 256
+_INSPECTED_BATCHES = 100
+"""So many batches are searched for padded targets."""
 
 
 class TorchTask(Task):
@@ -59,6 +62,7 @@ class TorchTask(Task):
         self.model, self.comm, self.device = model, comm, device
         self.settings = settings = with_device_defaults(settings, device, comm.size)
         self.n_epochs, self.best_by = settings.train.epochs, model.best_by
+        check_mixing(model, settings)
         model.settings = settings
         model.dataset = self.dataset = self._open_data()
         self.sample_name = self.dataset.sample_name
@@ -87,6 +91,9 @@ class TorchTask(Task):
         self._rates = self._base_rates
         self._outputs: Any = None
         self._bad_input_reported = False
+        self._is_weighted: bool | None = None
+        """Whether the model calls `weighted`; None until the workers have told each other."""
+        self._to_inspect = _INSPECTED_BATCHES
         module.register_forward_hook(self._keep_outputs)
         if settings.train.compile:
             module.compile()
@@ -176,12 +183,44 @@ class TorchTask(Task):
                 f"{type(self.model).__name__}.loss returned {what}: expected a tensor of one "
                 "element that depends on the parameters"
             )
+        terms = self.model._take_terms()
+        self._weigh(terms, len(batch.inputs), is_padded=self._inspect(batch))
         if len(batch.inputs):  # Else `_train_on_nothing` drops the gradients: send none of them.
             self.replica.begin(float(len(batch.inputs)))
         self.replica.direct_gradients.assign(loss)
         scaler = self.replica.scaler
         (loss if scaler is None else scaler.scale(loss)).backward()  # type: ignore[no-untyped-call]
-        return float(loss.detach())
+        # The reported losses are averaged by rows, so the counts must be part of their values.
+        scale = scaler.get_scale() if terms and scaler is not None else 1.0
+        excess = sum(float(term.value * term.slope) * (term.factor - 1) for term in terms)
+        return float(loss.detach()) + excess / scale
+
+    def _inspect(self, batch: Batch) -> bool:
+        """Return whether this is the first batch found to have targets that a loss skips."""
+        self._to_inspect -= 1
+        if self._to_inspect < 0 or not is_padded([batch.targets]):
+            return False
+        self._to_inspect = 0
+        return True
+
+    def _weigh(self, terms: list[Term], samples: int, *, is_padded: bool = False) -> None:
+        """Set the factors that turn the rule's mean by rows into a mean by counts; collective."""
+        comm = self.replica.gradient_comm
+        sums = [sum(term.count for term in terms) if samples else 0.0, samples, len(terms)]
+        if comm is not None and (terms or self._is_weighted is not False):
+            # A worker with an empty batch does not run the loss, but must join this call.
+            sums = comm.allreduce_scalars(sums, COUNTS).tolist()
+            self._is_weighted = sums[2] > 0
+        counts, rows, _ = sums
+        for term in terms:
+            term.count = term.count if samples else 0.0
+            term.factor = term.count / counts * rows / samples if term.count else 0.0
+        if is_padded and not terms and comm is not None and self.comm.rank == 0:
+            logger.warning(
+                "the targets hold -100, so the loss is a mean over a different number of them on "
+                "each worker: for the gradient of one process, let Model.loss return "
+                "self.weighted(loss, (batch.targets != -100).sum())"
+            )
 
     def _report_bad_input(self, loss: float, batch: Batch, request: SampleRequest) -> None:
         """If a loss is not finite because of a bad sample, warn once and name the sample."""
@@ -203,6 +242,8 @@ class TorchTask(Task):
         if self.settings.train.batch_norm == "synchronized" and self.comm.size > 1:
             self._forward_backward(Batch(batch.inputs[:0], batch.targets[:0]))
             self.replica.zero_grad()
+        else:
+            self._weigh([], 0)
         self._outputs = None
         return 0.0
 
@@ -228,6 +269,9 @@ class TorchTask(Task):
 
         Scores are (N, K) for targets (N,), or (N, T, K) for the tokens (N, T).
         """
+        if self.settings.train.mix != "none" and targets.is_floating_point():
+            # The class with the larger share of a mixed sample counts as the right one.
+            targets = targets.argmax(dim=-1)
         outputs = self._outputs
         if not isinstance(outputs, torch.Tensor) or outputs.ndim not in (2, 3):
             return math.nan
@@ -249,20 +293,34 @@ class TorchTask(Task):
             SampleRequest("validation", 0, np.arange(start, min(start + size, own.stop)))
             for start in range(own.start, own.stop, size)
         ]
+        results: list[tuple[int, float, dict[str, float]]] = []
         for number, request in enumerate(requests, 1):
             if stopping():
-                return
+                break
             batch = self.feed.load(request)
             self.feed.prefetch("validation", requests[number:])
-            batch = self._transform(batch)
-            with self._autocast():
-                loss = float(self.model.loss(batch))
-            self._report_bad_input(loss, batch, request)
-            errors = {"error": self._error(batch.targets, 1)}
-            errors["error_top5"] = self._error(batch.targets, 5)
-            extra = self.model.metrics(self._outputs, batch)
-            recorder.validated(len(batch.targets), {"loss": loss, **errors, **extra})
+            results.append(self._validate_batch(self._transform(batch), request))
         self.replica.take_replaced()
+        # The recorder averages by rows, so a weighted loss is scaled by its count for each row.
+        own_sums = [sum(result[0] for result in results), sum(result[1] for result in results)]
+        rows, counts = self.comm.allreduce_scalars(own_sums, "the end of the validation").tolist()
+        for samples, count, metrics in results:
+            metrics["loss"] *= count * rows / (samples * counts) if count else 0.0
+            recorder.validated(samples, metrics)
+
+    def _validate_batch(
+        self, batch: Batch, request: SampleRequest
+    ) -> tuple[int, float, dict[str, float]]:
+        """Return the samples of a batch, what its loss is a mean over, and its metrics."""
+        with self._autocast():
+            loss = float(self.model.loss(batch))
+        terms = self.model._take_terms()
+        self._report_bad_input(loss, batch, request)
+        errors = {"error": self._error(batch.targets, 1)}
+        errors["error_top5"] = self._error(batch.targets, 5)
+        metrics = {"loss": loss, **errors, **self.model.metrics(self._outputs, batch)}
+        samples = len(batch.targets)
+        return samples, sum(term.count for term in terms) if terms else samples, metrics
 
     def epoch_ended(self, epoch: int, metrics: dict[str, float]) -> bool:
         ends = bool(self.model.on_epoch_end(epoch, metrics))

@@ -1,0 +1,127 @@
+"""Average a model's buffers over the workers, and keep the bits of values that are equal.
+
+    x <- sum_i w_i x_i / n      where the x_i differ
+    x <- x                      where they are equal on all workers
+
+A buffer may be a batch-norm statistic, a causal mask with -inf, or a table that grows. Nothing
+tells them apart in advance. So the workers compare a checksum of the buffers that have been equal
+so far, and only exchange those that they have found to differ.
+"""
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import Iterable, Mapping
+from typing import TypeAlias
+
+import xxhash
+
+from arignote.comm.base import Communicator
+from arignote.lazy import torch
+from arignote.log import logger
+
+Buffers: TypeAlias = "Mapping[str, torch.Tensor]"
+_MIXER = 0x61C8864680B583EB
+"""An odd number. Every bit of a factor changes the upper bits of its product with it."""
+
+
+def checksum_of(tensors: Iterable[torch.Tensor]) -> int:
+    """Return a checksum of the bits of dense tensors."""
+    digest = xxhash.xxh3_64()
+    for tensor in tensors:
+        # Not `.numpy()`, after which the storage could never be resized.
+        host = tensor.detach().cpu().contiguous()
+        digest.update(memoryview((ctypes.c_char * host.nbytes).from_address(host.data_ptr())))
+    return digest.intdigest()
+
+
+def all_equal(total: float, squares: float, workers: int) -> bool:
+    """Return whether integers below 2**20 are all equal, from their sum and that of the squares."""
+    return squares * workers == total**2
+
+
+class BufferMean:
+    """Averages the buffers of one model over the workers of `comm`."""
+
+    def __init__(self, comm: Communicator) -> None:
+        self._comm = comm
+        self._differing: set[str] = set()
+        """The buffers that have differed between the workers at least once."""
+        self._local: set[str] = set()
+        """The buffers that have had different shapes, or that some workers did not have."""
+        self._on_device: dict[str, tuple[torch.Tensor, int]] = {}
+        """A copy of each constant buffer on a GPU, with its checksum."""
+
+    def checksum(self, buffers: Buffers) -> int:
+        """Return a number below 2**20 that is equal on all workers unless `survey` is needed."""
+        described = repr(sorted(self._describe(buffers).items())) if buffers else ""
+        return xxhash.xxh3_64_intdigest(described.encode()) % (1 << 20)
+
+    def _describe(self, buffers: Buffers) -> dict[str, list[object]]:
+        return {
+            name: [*buffer.shape, str(buffer.dtype), self._contents(name, buffer)]
+            for name, buffer in buffers.items()
+        }
+
+    def _contents(self, name: str, buffer: torch.Tensor) -> int:
+        if name in self._differing:
+            return 0
+        if buffer.is_cpu:
+            return checksum_of([buffer])
+        # A comparison on the device is much faster than a copy to the host.
+        if name not in self._on_device or not torch.equal(self._on_device[name][0], buffer):
+            self._on_device[name] = buffer.detach().clone(), checksum_of([buffer])
+        return self._on_device[name][1]
+
+    def survey(self, buffers: Buffers, what: str) -> set[str]:
+        """Find the buffers that differ, and return those that cannot be averaged; collective."""
+        everyone = self._comm.allgather_object(self._describe(buffers), what)
+        unfit = set()
+        for name in sorted({name for described in everyone for name in described}):
+            found = [described.get(name, [None, None]) for described in everyone]
+            if any(one[:-1] != found[0][:-1] for one in found):
+                unfit.add(name)
+            elif any(one != found[0] for one in found):
+                self._differing.add(name)
+                self._on_device.pop(name, None)
+        if unfit - self._local and self._comm.peers[self._comm.rank].rank == 0:
+            logger.warning(
+                f"the buffer {min(unfit - self._local)} does not have the same shape on all "
+                "workers, so each keeps its own: register a cache with persistent=False"
+            )
+        self._local |= unfit
+        return unfit
+
+    def average(
+        self, buffers: Buffers, what: str, *, weight: float | None = None, agreed: bool = False
+    ) -> None:
+        """Replace the buffers by their means; collective.
+
+        Args:
+            weight: that of this worker, where the mean over the workers is 1; None means 1.
+            agreed: the caller has just found that `checksum` is equal on all workers.
+        """
+        unfit = set() if agreed else self.survey(buffers, what)
+        chosen = [
+            torch.view_as_real(buffer.data) if buffer.is_complex() else buffer.data
+            for name, buffer in buffers.items()
+            if name in self._differing and name not in unfit and buffer.numel()
+        ]
+        if not chosen:
+            return
+        parts = [buffer.flatten().to(chosen[0].device) for buffer in chosen]
+        means = self._mean(torch.cat(parts).to("cpu", torch.float64), weight, what)
+        for buffer, mean in zip(chosen, means.split([len(p) for p in parts]), strict=True):
+            buffer.copy_(mean.view(buffer.shape))
+
+    def _mean(self, own: torch.Tensor, weight: float | None, what: str) -> torch.Tensor:
+        # A 40-bit hash travels beside each value, and its sum is exact. If that sum is n times the
+        # hash of this worker's value, all workers have that value.
+        bits = own.view(torch.int64)
+        hashes = ((bits ^ bits >> 32) * _MIXER >> 24).double()
+        # A worker with weight 0 contributes nothing, not even a NaN.
+        weighted = own if weight is None else own * weight if weight else torch.zeros_like(own)
+        sums = torch.stack([weighted, hashes])
+        self._comm.allreduce_(sums.view(-1), what)
+        workers = self._comm.size
+        return torch.where(sums[1] == hashes * workers, own, sums[0] / workers)

@@ -1,0 +1,123 @@
+"""How long an attached module stays attached, and what is left of it when the script drops it.
+
+The module owns its replica, so Python frees both together. But the rule's communicators and threads
+can only be closed by all workers at once, and garbage is collected at a different time on each. So
+the process keeps an `Attachment`, which refers to the replica weakly, and closes it at the next
+collective moment: another `attach`, or the end of the script.
+"""
+
+from __future__ import annotations
+
+import weakref
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import nn
+
+from arignote.comm.base import Communicator
+from arignote.comm.counter import BatchCounter
+from arignote.frameworks.base import Replica
+from arignote.frameworks.module_replica import ModuleReplica
+from arignote.rules.base import Rule
+
+if TYPE_CHECKING:
+    from arignote.script.data import ShardedLoader
+    from arignote.script.events import LoopEvents
+    from arignote.script.replica import AttachedReplica
+
+_OWNED = "_arignote_replicas"
+
+
+class _Owned(list[Any]):
+    """The replicas that a module keeps alive. A copy or a pickle of the module has none."""
+
+    def __reduce_ex__(self, protocol: object) -> tuple[Any, ...]:
+        return type(None), ()
+
+
+def own(replica: AttachedReplica) -> None:
+    """Let every layer with parameters keep `replica` alive, since a container may be temporary."""
+    for layer in replica.module.modules():
+        if layer is replica.module or any(p.requires_grad for p in layer.parameters(False)):
+            vars(layer)[_OWNED] = _Owned([*(vars(layer).get(_OWNED) or ()), replica])
+
+
+def disown(replica: AttachedReplica) -> None:
+    """Undo `own`."""
+    for layer in replica.module.modules():
+        others = [other for other in vars(layer).pop(_OWNED, None) or () if other is not replica]
+        if others:
+            vars(layer)[_OWNED] = _Owned(others)
+
+
+class _Remains(Replica):
+    """The flat weights of a model that is gone, which a rule needs in order to finish."""
+
+    def __init__(self, replica: ModuleReplica) -> None:
+        self.parameters = () if replica.flat_weights is None else replica.flat_weights.vectors
+        self.shapes = replica.shapes
+
+    def named_tensors(self) -> dict[str, torch.Tensor]:
+        return {}
+
+    def load_named_tensors(self, tensors: dict[str, torch.Tensor]) -> None:
+        """There is nothing to load into."""
+
+    def optimizer_state(self) -> dict[str, Any]:
+        return {}
+
+    def load_optimizer_state(self, state: dict[str, Any]) -> None:
+        """There is nothing to load into."""
+
+
+class WeakReplica:
+    """Stands for a replica without keeping it alive, for rules that store the one they start on."""
+
+    def __init__(self, replica: ModuleReplica) -> None:
+        self._replica, self._remains = weakref.ref(replica), _Remains(replica)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._replica() or self._remains, name)
+
+
+class Attachment:
+    """What must be closed when a module is no longer trained.
+
+    Attributes:
+        comm: a communicator that belongs to this attachment alone, if it has one.
+        hooks: the handles of its hooks on parameters.
+    """
+
+    def __init__(self, owner: AttachedReplica, replica: ModuleReplica, rule: Rule) -> None:
+        self.owner = weakref.ref(owner)
+        self.rule = rule
+        self.replica: Any = WeakReplica(replica)
+        self.comm: Communicator | None = None
+        self.events: LoopEvents | None = None
+        self.hooks: list[Any] = []
+        self.counters: list[BatchCounter] = []
+        self.loaders: weakref.WeakSet[ShardedLoader] = weakref.WeakSet()
+        self.is_closed = False
+        # Bare tensors have no layer that could keep their replica alive.
+        is_bare = isinstance(replica.module, nn.ParameterList | nn.ParameterDict)
+        self._kept = owner if is_bare and not replica.optimizers else None
+
+    def close(self, workers: Communicator) -> None:
+        """Finish the rule and free what it holds; collective.
+
+        Args:
+            workers: the communicator over which its loaders go on.
+        """
+        self.is_closed, self._kept = True, None
+        while self.hooks:
+            self.hooks.pop().remove()
+        if self.events is not None:
+            self.events.close()
+        self.replica.collect_parameters()
+        self.rule.finish(self.replica)
+        for counter in self.counters:
+            counter.close()
+        for loader in self.loaders:
+            loader.outlive(workers)
+        if self.comm is not None:
+            self.comm.close()

@@ -1,0 +1,206 @@
+"""The exchange at the end of a backward pass of a user's loop, and the checks that travel with it.
+
+The rule averages the gradients. Its one small allreduce also carries the numbers by which the
+workers notice that a script does something that would give a wrong result.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+import torch
+
+from arignote.errors import UserError
+from arignote.exchange.buffer_mean import BufferMean, all_equal, checksum_of
+from arignote.frameworks.module_replica import ModuleReplica, fingerprint
+from arignote.log import logger
+from arignote.rules.base import Rule, StepInput, StepResult
+from arignote.script.batches import BatchInfo, Loop
+from arignote.script.drift import DriftCheck
+
+_SAME_GRADIENTS = 3
+"""Warn after this many steps in a row in which all workers computed the same gradient."""
+_PROBED_GRADIENTS = 50
+"""How many gradients are checked for this, from the first step on."""
+
+
+class Late(NamedTuple):
+    """Gradients that reach `optimizer.step()` without having been averaged."""
+
+    was_changed: bool
+    """Whether the script has changed one in place, as clipping does."""
+    checksum: int
+
+
+class Averaging:
+    """Averages the gradients and the buffers of one attached module.
+
+    Args:
+        drift: None if the workers are not compared.
+        stop: returns whether this worker has received a signal to stop.
+    """
+
+    def __init__(
+        self, replica: ModuleReplica, rule: Rule, drift: DriftCheck | None, stop: Callable[[], bool]
+    ) -> None:
+        self._replica, self._rule, self.drift, self._stop = replica, rule, drift, stop
+        self.comm = rule.gradient_comm
+        self._buffers = BufferMean(self.comm)
+        self._layout = fingerprint(replica.module, replica.trained)
+        self.exchanges = 0
+        self.stopping = False
+        """Whether all workers of the run have learned that one of them is to stop."""
+        self.has_padding = False
+        """Whether a sharded tensor had targets that a loss skips."""
+        self.was_partly_late = False
+        """Whether only some workers joined the last exchange from `optimizer.step()`."""
+        self._probe: int | None = None
+        """A checksum of one gradient of this backward pass; None if there is none yet."""
+        self._same_gradients = 0
+        self._warnings: set[str] = set()
+
+    def begin(self) -> None:
+        """Call this before the first gradient of a pass that ends in `average`."""
+        assert self._replica.flat_gradients is not None
+        self._replica.flat_gradients.begin()
+
+    def arrived(self, parameter: torch.Tensor) -> None:
+        """Backward has accumulated this worker's gradient of `parameter`."""
+        gradient = parameter.grad
+        # Not a bias, whose gradient may be the same for every batch.
+        if self._probe is None and self.exchanges < _PROBED_GRADIENTS and parameter.ndim > 1:
+            is_dense = gradient is not None and not gradient.is_sparse
+            few = gradient.detach().flatten()[:64] if is_dense else torch.zeros(0)  # type: ignore[union-attr]
+            self._probe = checksum_of([few]) % (1 << 20) if few.count_nonzero() else 0
+        assert self._replica.flat_gradients is not None
+        self._replica.flat_gradients.arrived(parameter)
+
+    def average(
+        self, loop: Loop, batch: BatchInfo, *, is_weighted: bool, late: Late | None = None
+    ) -> None:
+        """Replace the gradients and the buffers by their means; collective.
+
+        Raises:
+            UserError: the workers have drifted apart, or have clipped their own gradients.
+        """
+        replica, rule, comm = self._replica, self._rule, self.comm
+        gradients, buffers = replica.flat_gradients, replica.named_buffers()
+        assert gradients is not None
+        contents = self._buffers.checksum(buffers)
+        has_padding = loop.is_padded or self.has_padding
+        checks = [late is not None, late is not None and late.was_changed]
+        numbers = [*checks, has_padding and not is_weighted, contents, contents**2]
+        drift = self.drift.numbers(replica.trained, rule.steps, loop.taken) if self.drift else []
+        step_input = StepInput(
+            samples=1,
+            stop=self._stop(),
+            layout=self._layout,
+            incomplete=gradients.is_incomplete(),
+            probe=(self._probe or 0) if late is None else late.checksum,
+            checks=[*numbers, *drift],
+        )
+        result = rule.average_gradients(replica, step_input)
+        gradients.publish(comm if result.incomplete else None)
+        self.exchanges, self._probe = self.exchanges + 1, None
+        lates, changed, padded, total, squares = result.checks[: len(numbers)]
+        if self.drift is not None:
+            self.drift.check(result.checks[len(numbers) :][: len(drift)], comm)
+        if changed and not result.same_gradient:
+            raise UserError(
+                "gradients that no backward() has averaged were changed in place, for example "
+                "clipped, before optimizer.step(): call replica.average_gradients() right after "
+                "setting .grad"
+            )
+        self.was_partly_late = 0 < lates < comm.size
+        agreed = all_equal(total, squares, comm.size)
+        if buffers or not agreed:
+            what = f"the buffers of step {rule.steps + 1}"
+            self._buffers.average(buffers, what, weight=batch.share, agreed=agreed)
+            rule.recorder.end("comm")
+        # With a two-level rule, only this host's workers have synchronized; `step` includes all.
+        self.stopping = self.stopping or (comm is rule.comm and result.stop)
+        if padded:
+            self._warn(
+                "the targets hold -100, so the loss is a mean over a different number of them on "
+                "each worker: for the gradient of one process, call "
+                "replica.weighted(loss, (targets != -100).sum()).backward()"
+            )
+        if loop.is_uncounted and not is_weighted:
+            self._warn(
+                "the batches of this stream do not tell how many samples they have, so all count "
+                "alike: if their sizes differ, call replica.weighted(loss, samples).backward()"
+            )
+        if not lates:
+            self._warn_of_same_batches(result)
+
+    def describe_late(self, parameters: Sequence[torch.Tensor]) -> Late:
+        """Describe the gradients of `parameters`, before they are weighted."""
+        found = [p.grad for p in parameters if p.grad is not None]
+        dense = [gradient.to_dense().resolve_conj() for gradient in found]
+        # Torch counts the changes in place. Gradients that are equal everywhere need no mean.
+        was_changed = any(
+            g._version and d.count_nonzero() for g, d in zip(found, dense, strict=True)
+        )
+        return Late(was_changed, checksum_of(dense) % ((1 << 20) - 1) + 1)
+
+    def check_same_gradients(self) -> None:
+        """Call this before an update if `was_partly_late`; collective.
+
+        Raises:
+            UserError: the workers that had a backward pass have changed the mean since.
+        """
+        self.was_partly_late = False
+        own = self.describe_late(self._replica.trained).checksum
+        if len(set(self.comm.allgather_object(own, "the gradients of an update"))) > 1:
+            raise UserError(
+                f"in step {self._rule.steps + 1} the loss of some workers did not depend on the "
+                "parameters, and the others have changed the averaged gradients since, for example "
+                "by clipping: use `0 * model(inputs).sum()` instead of a constant loss"
+            )
+
+    def _warn_of_same_batches(self, result: StepResult) -> None:
+        self._same_gradients = self._same_gradients + 1 if result.same_gradient else 0
+        if self._same_gradients == _SAME_GRADIENTS:
+            self._warn(
+                f"all {self.comm.size} workers have computed the same gradient {_SAME_GRADIENTS} "
+                "times: they seem to train on the same batches; use replica.shard(loader), or a "
+                "different random seed on each worker (seed + arignote.rank())"
+            )
+
+    def _warn(self, text: str) -> None:
+        if text not in self._warnings and self._rule.comm.rank == 0:
+            self._warnings.add(text)
+            logger.warning(text)
+
+    def follow_layout(self, *, after_backward: bool) -> None:
+        """Lay out the parameters that are trained now; collective.
+
+        As in `attach`, all workers take the weights of new layers from worker 0.
+
+        Args:
+            after_backward: whether gradients were already computed with each worker's weights.
+
+        Raises:
+            UserError: the workers train different parameters, or the rule cannot follow.
+        """
+        replica, comm = self._replica, self.comm
+        known = {id(parameter) for parameter in replica.trained}
+        self._layout = fingerprint(replica.module, replica.to_train())
+        self._rule.check_layout(self._layout)
+        replica.rebuild_layout()
+        self._rule.gradients_moved(replica)
+        new = [parameter.data for parameter in replica.trained if id(parameter) not in known]
+        what = "the weights of a new layer"
+        if len(set(comm.allgather_object(checksum_of(new), what))) > 1:
+            for weights in new:
+                host = weights.to("cpu", copy=True).contiguous()
+                comm.broadcast_(host, what)
+                weights.copy_(host)
+            if after_backward:
+                self._warn(
+                    "a new layer had other weights on each worker during its first backward pass, "
+                    "and has worker 0's from now on: seed all workers alike before you build it"
+                )
+        if self.drift is not None:
+            self.drift.follow(replica.trained)

@@ -1,0 +1,152 @@
+"""Which batch a backward pass belongs to, and what that batch weighs.
+
+A script may have several loops over sharded loaders open at once: validation inside an epoch, two
+loaders in a `zip`, an iterator that it has only peeked into. Whether a loop trains is not known in
+advance, and `model.training` does not tell: a loop trains if a backward pass follows its batches.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+
+import torch
+
+from arignote.errors import UserError
+
+
+@dataclass(frozen=True)
+class BatchInfo:
+    """This worker's part in a step."""
+
+    samples: float = 1.0
+    """The samples in its batch; 0 for a repeated batch."""
+    share: float | None = None
+    """`samples` divided by the mean over all workers; None if all have the same number."""
+    counts: tuple[int, ...] = field(default=(), compare=False)
+    """The samples of each worker; empty if the workers take their batches independently."""
+
+
+def batch_info(counts: Sequence[int], rank: int) -> BatchInfo:
+    """Return the `BatchInfo` of worker `rank`, in a step whose workers have `counts` samples."""
+    share = None if len(set(counts)) == 1 else counts[rank] * len(counts) / sum(counts)
+    return BatchInfo(counts[rank], share, tuple(counts))
+
+
+@dataclass(eq=False)
+class Loop:
+    """One iteration over a sharded loader."""
+
+    in_training_mode: Callable[[], bool] = lambda: True
+    """It returns whether the module is in training mode, and gradients are enabled."""
+    batch: BatchInfo = field(default_factory=BatchInfo)
+    taken: int = 0
+    """The batches that the script has taken."""
+    unused: list[BatchInfo] = field(default_factory=list)
+    """The batches that it has taken since the last backward pass."""
+    trains: bool = False
+    """Whether a backward pass or an update has followed one of its batches."""
+    is_padded: bool = False
+    """Whether a batch had targets that a loss skips."""
+    is_uncounted: bool = False
+    """Whether the samples of a batch could not be counted."""
+    likelihood: tuple[bool, bool] = (True, True)
+    """Whether gradients were enabled when the last batch was taken, and training was likely."""
+    tell: Callable[[bool], object] | None = None
+    """Set while workers without a batch wait to hear whether this step needs them."""
+
+    def answer(self, needed: bool) -> None:
+        """Tell the workers without a batch, if they are waiting, whether to repeat one."""
+        tell, self.tell = self.tell, None
+        if tell is not None:
+            tell(needed)
+
+
+class Loops:
+    """The open loops of one worker.
+
+    Attributes:
+        samples, all_samples: what this worker, and all workers together, have trained on so far.
+            The second is an estimate if the workers take their batches independently.
+        on_epoch_begin: it is called by all workers when a loop begins.
+        on_epoch_end: it is called when a loop that has trained ends.
+    """
+
+    def __init__(self) -> None:
+        self._open: list[Loop] = []
+        """They are ordered by the time of their last batch."""
+        self._chosen: Loop | None = None
+        self.samples = self.all_samples = 0.0
+        self.on_epoch_begin: Callable[[], None] = lambda: None
+        self.on_epoch_end: Callable[[], None] = lambda: None
+
+    def take(self, loop: Loop, batch: BatchInfo) -> None:
+        """The script takes `batch` from `loop`."""
+        self._open = [*(other for other in self._open if other is not loop), loop]
+        loop.batch, loop.taken = batch, loop.taken + 1
+        loop.likelihood = torch.is_grad_enabled(), loop.trains or loop.in_training_mode()
+        if not loop.likelihood[0]:
+            loop.unused.clear()
+        loop.unused.append(batch)
+
+    def end(self, loop: Loop) -> None:
+        """The script has left `loop`."""
+        self._open = [other for other in self._open if other is not loop]
+        if self._chosen is loop:
+            self._chosen = None
+        if loop.trains:
+            self.on_epoch_end()
+
+    def _candidates(self) -> list[Loop]:
+        """Return the loops whose batches the next backward pass most likely belongs to."""
+        new = [loop for loop in self._open if loop.unused]
+        if self._chosen is not None:
+            # A batch that was taken without gradients does not replace one that is in training.
+            new = [loop for loop in new if loop.likelihood[0] or loop is self._chosen]
+        best = max((loop.likelihood for loop in new), default=None)
+        found = [loop for loop in new if loop.likelihood == best]
+        return found or ([] if self._chosen is None else [self._chosen])
+
+    @property
+    def batch(self) -> BatchInfo:
+        """The batch that the script is working on."""
+        differentiates = torch.is_grad_enabled() or torch._C._current_graph_task_id() >= 0
+        loops = self._candidates() if differentiates else self._open
+        return loops[-1].batch if loops else BatchInfo()
+
+    def before_collective(self) -> None:
+        """Call this before a collective: in training mode, workers without a batch then join it."""
+        for loop in self._open:
+            if loop.tell is not None:
+                loop.answer(loop.in_training_mode())
+
+    def train(self, workers: int) -> Loop:
+        """A backward pass or an update begins; return the loop that it belongs to.
+
+        Raises:
+            UserError: it belongs to the batches of two loaders, which weigh differently.
+        """
+        loops = self._candidates()
+        for loop in self._open:
+            loop.answer(loop in loops)
+        if not loops:
+            return Loop()
+        chosen = self._chosen = loops[-1]
+        for batch in chosen.unused:
+            self.samples += batch.samples
+            self.all_samples += sum(batch.counts) or workers * batch.samples
+        for loop in self._open:
+            loop.unused.clear()
+        for loop in loops:
+            loop.trains = True
+            _check_same_shares(loop.batch.counts, chosen.batch.counts)
+        return chosen
+
+
+def _check_same_shares(some: Sequence[int], other: Sequence[int]) -> None:
+    if any(a * sum(other) != b * sum(some) for a, b in zip(some, other, strict=False)):
+        raise UserError(
+            f"one step uses batches of two sharded loaders, which give the workers {list(some)} "
+            f"and {list(other)} samples, so no weighting is right for both: build the loaders with "
+            "drop_last=True"
+        )

@@ -1,0 +1,123 @@
+"""What `arignote.attach` checks before it changes anything."""
+
+from __future__ import annotations
+
+import functools
+import gc
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import nn
+from torch.nn.modules.module import register_module_module_registration_hook
+from torch.nn.parallel import DistributedDataParallel
+
+from arignote.comm.base import Communicator
+from arignote.errors import UserError
+from arignote.exchange.buffer_mean import checksum_of
+from arignote.frameworks.base import overwrite
+from arignote.frameworks.buffers import buffers_of
+from arignote.frameworks.module_replica import fingerprint, layout_of
+from arignote.log import logger
+from arignote.rules.base import Rule
+from arignote.script.process import at_line, process
+
+_UNDER_DDP = (
+    "the module is both attached and wrapped in DistributedDataParallel, perhaps by a framework, "
+    "which would average its gradients in every step whatever the rule: either remove the wrapper, "
+    'or replace arignote.attach by dist.init_process_group("arignote")'
+)
+
+
+def check_same_model(module: nn.Module, comm: Communicator) -> None:
+    """Raise a UserError that names the first parameter that differs between workers; collective."""
+    what = at_line("arignote.attach")
+    if len(set(comm.allgather_object(fingerprint(module), what))) == 1:
+        return
+    layouts = comm.allgather_object(layout_of(module), what)
+    for rank, layout in enumerate(layouts):
+        for first, other in zip(layouts[0], layout, strict=False):
+            if first != other:
+                raise UserError(
+                    f"the workers have different models: worker 0 has {_described(first)}, "
+                    f"worker {rank} has {_described(other)}"
+                )
+    counts = ", ".join(str(len(layout)) for layout in layouts)
+    raise UserError(f"the workers have different models, with {counts} trained parameters")
+
+
+def _described(parameter: list[Any]) -> str:
+    name, shape, dtype = parameter
+    return f"{name} of shape {tuple(shape)} in {dtype.removeprefix('torch.')}"
+
+
+def check_optimizers(optimizers: Sequence[torch.optim.Optimizer], rule: Rule, name: str) -> None:
+    """Raise a UserError if the rule cannot work with these optimizers."""
+    if not rule.exchanges_weights:
+        return
+    if not optimizers:
+        raise UserError(
+            f"rule={name!r} exchanges weights in optimizer.step(): pass the optimizer to attach, "
+            "or use rule='bsp'"
+        )
+    if any(isinstance(optimizer, torch.optim.LBFGS) for optimizer in optimizers):
+        raise UserError(
+            f"LBFGS needs the same weights on all workers, but with rule={name!r} they differ: "
+            "use rule='bsp'"
+        )
+
+
+def share_random_buffers(module: nn.Module, comm: Communicator) -> None:
+    """If the workers built the module with different seeds, copy worker 0's local buffers too.
+
+    Non-persistent buffers stay local. But a random projection, say, is part of the model just as
+    the weights are, and those are about to become worker 0's. The call is collective.
+    """
+    local, what = buffers_of(module, persistent=False), "the buffers of the model"
+    own = {name: [[*b.shape, str(b.dtype)], checksum_of([b])] for name, b in local.items()}
+    everyone = comm.allgather_object(own, what)
+    differing = [
+        name
+        for name, (kind, contents) in everyone[0].items()
+        if all(name in theirs and theirs[name][0] == kind for theirs in everyone)
+        and any(theirs[name][1] != contents for theirs in everyone)
+    ]
+    if differing and len(set(comm.allgather_object(checksum_of(module.parameters()), what))) > 1:
+        for name in differing:
+            host = local[name].detach().to("cpu", copy=True).contiguous()
+            comm.broadcast_(host, what)
+            overwrite(local[name], host)
+        if comm.rank == 0:
+            logger.warning(
+                f"the workers built different weights, so all take worker 0's, and its buffer "
+                f"{differing[0]} too, although that is not persistent"
+            )
+
+
+def refuse_ddp(module: nn.Module) -> None:
+    """Raise a UserError if `module` is wrapped in DDP, now or at any time while it is attached."""
+    _watch_wrappers()
+    found = list(module.modules())
+    if torch.distributed.is_available() and torch.distributed.is_initialized():
+        # A module does not know what contains it.
+        gc.collect()
+        found += [one for one in gc.get_objects() if issubclass(type(one), DistributedDataParallel)]
+    wrappers = [one for one in found if isinstance(one, DistributedDataParallel)]
+    if any(_shares_parameters(wrapper, module) for wrapper in wrappers):
+        raise UserError(_UNDER_DDP)
+
+
+@functools.cache
+def _watch_wrappers() -> None:
+    def check(parent: nn.Module, name: str, child: nn.Module | None) -> None:
+        if isinstance(parent, DistributedDataParallel) and child is not None:
+            modules = (replica.module for replica in process().replicas)
+            if any(_shares_parameters(child, module) for module in modules):
+                raise UserError(_UNDER_DDP)
+
+    register_module_module_registration_hook(check)
+
+
+def _shares_parameters(some: nn.Module, other: nn.Module) -> bool:
+    trained = {id(parameter) for parameter in some.parameters() if parameter.requires_grad}
+    return any(id(parameter) in trained for parameter in other.parameters())

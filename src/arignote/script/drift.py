@@ -1,0 +1,230 @@
+"""Check that the workers of bsp still have the same weights and the same optimizer settings.
+
+bsp only averages gradients. If a script changes weights, gradients or a learning rate with values
+that only one worker has, the workers drift apart, and each trains another model.
+
+So the small allreduce of every step also carries, for a few numbers f, the sums of f and f^2. These
+give the spread of f over the workers. The numbers are the position (step and batch), a sum over the
+optimizer's settings, and a sum over a window of every parameter. The windows move on from step to
+step. Only if a spread is larger than rounding explains do the workers compare everything.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import torch
+
+from arignote.comm.base import Communicator
+from arignote.errors import UserError
+from arignote.exchange.buffer_mean import all_equal
+from arignote.frameworks.base import real
+
+_WINDOW = 2048
+"""Parameters up to this size are covered in every step."""
+_TURNS = 256
+"""Larger ones are covered once in at most so many steps."""
+_STALE = 16
+"""After so many exchanges without a step of an attached optimizer, backward takes a fingerprint."""
+_SMALLEST = 1e-3
+"""Rounding is judged relative to the weights, but not to weights that are smaller than this."""
+_SETTINGS_TOLERANCE = 1e-5
+_WHAT = "the comparison of the workers' weights"
+_OFF = "; attach(check_drift=False) turns this check off"
+
+
+class DriftCheck:
+    """The fingerprints of one attached module."""
+
+    def __init__(
+        self, module: torch.nn.Module, optimizers: Sequence[torch.optim.Optimizer]
+    ) -> None:
+        self._module, self._optimizers = module, optimizers
+        self._addresses: list[int] = []
+        self._flat: list[torch.Tensor] = []
+        self._small: list[torch.Tensor] = []
+        self._pattern = torch.empty(0)
+        self._turn = self._age = self._step = 0
+        self._cycle, self._rounding, self._several_devices = 1, 0.0, False
+        self._position = [0, 0]
+        self._sums: Any = (0.0, 0.0)
+        self._settings: list[tuple[int, int, str, float]] = []
+        self._parameters: Sequence[torch.Tensor] = ()
+
+    def take(self, parameters: Sequence[torch.Tensor], step: int) -> None:
+        """Take the fingerprints that the next exchange carries; call it after an update.
+
+        During backward the weights may differ on purpose, as in sharpness-aware minimization.
+        """
+        self._parameters, self._step, self._age = parameters, step, 0
+        self._settings = list(self._read_settings())
+        addresses = [parameter.data_ptr() for parameter in parameters]
+        if addresses != self._addresses:
+            self._lay_out(addresses)
+        windows = self._small.copy()
+        for flat in self._flat:
+            length = flat.shape[0]
+            width = max(_WINDOW, -(-length // _TURNS))
+            start = min(self._turn % -(-length // width) * width, length - width)
+            windows.append(flat[start : start + width])
+        self._turn += 1
+        if self._several_devices:
+            windows = [window.to(windows[0].device) for window in windows]
+        sample = torch.cat(windows)
+        if sample.dtype != torch.float32:
+            sample = sample.float()
+        if self._pattern.shape != sample.shape or self._pattern.device != sample.device:
+            self._pattern = _pattern(len(sample)).to(sample.device)
+        # They stay on the device until the next exchange, so that the step need not wait for it.
+        self._sums = sample.dot(self._pattern), sample.dot(sample)
+
+    def follow(self, parameters: Sequence[torch.Tensor]) -> None:
+        """Compare `parameters` from now on."""
+        self._parameters, self._addresses, self._flat, self._small = parameters, [], [], []
+
+    def _lay_out(self, addresses: list[int]) -> None:
+        flat = [_flat(parameter) for parameter in self._parameters]
+        is_view = all(f.data_ptr() == a or not len(f) for f, a in zip(flat, addresses, strict=True))
+        self._addresses = addresses if is_view else []
+        self._small = [one for one in flat if len(one) <= _WINDOW]
+        self._flat = [one for one in flat if len(one) > _WINDOW]
+        self._cycle = min(_TURNS, -(-max(map(len, flat)) // _WINDOW))
+        self._rounding = max(torch.finfo(one.dtype).eps for one in flat)
+        self._several_devices = len({one.device for one in flat}) > 1
+
+    def _read_settings(self) -> Iterator[tuple[int, int, str, float]]:
+        for number, optimizer in enumerate(self._optimizers):
+            for place, group in enumerate(optimizer.param_groups):
+                for key in optimizer.defaults:
+                    value = group.get(key)
+                    for one in value if isinstance(value, tuple | list) else (value,):
+                        is_number = isinstance(one, torch.Tensor) and one.numel() == 1
+                        if is_number or isinstance(one, float | int):
+                            yield number, place, key, float(one)  # type: ignore[arg-type]
+
+    def numbers(self, parameters: Sequence[torch.Tensor], step: int, batch: int) -> list[float]:
+        """Return what this worker adds to the sums of an exchange."""
+        if not self._optimizers or self._age >= _STALE:
+            self.take(parameters, step)
+        self._age += 1
+        self._position = [step, batch]
+        position = (step * 1021 + batch) % (1 << 20)
+        settings = sum(_level(one[-1]) / math.sqrt(n) for n, one in enumerate(self._settings, 1))
+        weights, length = (float(one) for one in self._sums)
+        self._sums = 0.0, 0.0
+        return [position, position**2, settings, settings**2, weights, weights**2, length]
+
+    def check(self, sums: Sequence[float], comm: Communicator) -> None:
+        """Look at the sums of `numbers` over all workers; collective if they show a spread.
+
+        Raises:
+            UserError: the workers have drifted apart.
+        """
+        position, positions, settings, settings_squared, weights, squares, length = sums
+        workers = comm.size
+        if not all_equal(position, positions, workers):
+            self._compare_positions(comm)
+        if not _spread(settings, settings_squared, workers) <= _SETTINGS_TOLERANCE / 8:
+            self._compare_settings(comm)
+        # Written so that a NaN in the weights of only some workers is looked into as well.
+        if not _spread(weights, squares, workers) <= self._tolerance() * (length / workers) ** 0.5:
+            self._compare_weights(comm)
+
+    def _tolerance(self) -> float:
+        """Return the relative difference that kinds of processor can reach by rounding alone."""
+        return max(min(1e-5 + 2.4e-7 * self._step, 1e-3), 2 * self._rounding)
+
+    def _compare_positions(self, comm: Communicator) -> None:
+        everyone = comm.allgather_object(self._position, _WHAT)
+        other = next(rank for rank, position in enumerate(everyone) if position != everyone[0])
+        first, second = (
+            f"worker {comm.peers[rank].rank} is at step {everyone[rank][0] + 1}"
+            + (f" with batch {everyone[rank][1]} of its epoch" if everyone[rank][1] else "")
+            for rank in (0, other)
+        )
+        raise UserError(
+            f"the workers have drifted apart: {first}, but {second}; one of them has skipped a "
+            "backward() or an optimizer.step(), so decide that from a value that all workers "
+            f"share, such as replica.mean(loss){_OFF}"
+        )
+
+    def _compare_settings(self, comm: Communicator) -> None:
+        everyone = comm.allgather_object(self._settings, _WHAT)
+        for rank, theirs in enumerate(everyone):
+            for first, other in zip(everyone[0], theirs, strict=False):
+                if first[:3] != other[:3] or not _is_close(first[3], other[3]):
+                    number, place, key, value = first
+                    raise UserError(
+                        f"the workers have drifted apart since about step {self._step}: {key} of "
+                        f"parameter group {place} of {type(self._optimizers[number]).__name__} is "
+                        f"{value:g} on worker {comm.peers[0].rank}, but {other[3]:g} on worker "
+                        f"{comm.peers[rank].rank}; step every scheduler on all workers, and give "
+                        f"ReduceLROnPlateau replica.mean(loss) instead of a worker's own loss{_OFF}"
+                    )
+
+    def _compare_weights(self, comm: Communicator) -> None:
+        own = [_summary(parameter) for parameter in self._parameters]
+        everyone = comm.allgather_object(own, _WHAT)
+        names = {id(parameter): name for name, parameter in self._module.named_parameters()}
+        for number, parameter in enumerate(self._parameters):
+            scale, *first = everyone[0][number]
+            for rank, theirs in enumerate(everyone):
+                apart = max(abs(a - b) for a, b in zip(first, theirs[number][1:], strict=True))
+                if apart > self._tolerance() * scale:
+                    name = names.get(id(parameter), f"a tensor of shape {tuple(parameter.shape)}")
+                    since = self._step if parameter.numel() <= _WINDOW else self._step - self._cycle
+                    raise UserError(
+                        f"the workers have drifted apart since about step {max(since, 1)}: {name} "
+                        f"differs between worker {comm.peers[0].rank} and worker "
+                        f"{comm.peers[rank].rank}; usually the script changes weights or gradients "
+                        "on one worker only, with a worker's own batch, or with random numbers "
+                        f"that are not seeded alike{_OFF}"
+                    )
+
+
+def _flat(parameter: torch.Tensor) -> torch.Tensor:
+    """Return the elements in the order of their memory; a view unless that memory has gaps."""
+    tensor = real(parameter.detach())
+    return tensor.permute(sorted(range(tensor.ndim), key=tensor.stride, reverse=True)).reshape(-1)
+
+
+def _pattern(length: int) -> torch.Tensor:
+    """Return random signs that are the same on all workers."""
+    generator = torch.Generator().manual_seed(0)
+    signs = torch.randint(2, (length,), generator=generator, dtype=torch.float32, device="cpu")
+    return signs.mul_(2).sub_(1)
+
+
+def _summary(parameter: torch.Tensor) -> list[float]:
+    """Return the norm of the largest window, and two signed sums over each window."""
+    flat = _flat(parameter)
+    if not len(flat):
+        return [1.0, 0.0]
+    width = min(len(flat), max(_WINDOW, -(-len(flat) // _TURNS)))
+    patterns = _pattern(width).double().repeat(2, 1)
+    patterns[1] *= torch.arange(width, device="cpu").sin()
+    norm, sums = _SMALLEST * math.sqrt(width), []
+    for window in flat.split(width):
+        values = window.cpu().double()
+        finite = values.nan_to_num(0, 0, 0)
+        norm = max(norm, float(finite.norm()))
+        sums += (patterns[:, : len(values)] @ values.nan_to_num(1e30, 1e30, 1e30)).tolist()
+    return [norm, *sums]
+
+
+def _level(value: float) -> float:
+    """Return a number that changes as much between 1e-8 and 2e-8 as between 1 and 2."""
+    return math.asinh(value * 1e15) if math.isfinite(value) else 0.0
+
+
+def _is_close(some: float, other: float) -> bool:
+    return abs(_level(some) - _level(other)) <= _SETTINGS_TOLERANCE
+
+
+def _spread(total: float, squares: float, workers: int) -> float:
+    """Return the root of the summed squares of the workers' distances from their mean."""
+    # What is subtracted last is the rounding error of the two sums themselves.
+    variance = squares - total**2 / workers - 1e-15 * squares
+    return math.sqrt(variance) if variance > 0 else 0.0 if variance <= 0 else math.nan

@@ -1,0 +1,236 @@
+"""Check what `replica.shard` relies on: that all workers have the same data in the same order.
+
+If they do not, taking every n-th batch would skip some samples and repeat others, without a sign.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+import zlib
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from itertools import islice
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils.data import DataLoader, Dataset, Subset
+
+from arignote.comm.base import Communicator
+from arignote.errors import UserError
+from arignote.frameworks.seeds import load_random_state, random_state
+from arignote.log import logger
+from arignote.script.process import allgather_over, broadcast_over
+
+TOLERANCE = 1e-5
+"""Fingerprints that are closer than this differ only by the rounding of different processors."""
+_PROBES = 5
+_PATTERN = torch.linspace(0, 1700, 1024, dtype=torch.float64, device="cpu").sin() + 1.5
+_GENERATORS: tuple[tuple[Callable[[], Any], Callable[[Any], object]], ...] = (
+    (torch.get_rng_state, torch.set_rng_state),
+    (np.random.get_state, np.random.set_state),
+    (random.getstate, random.setstate),
+)
+
+
+def leaves_of(item: Any) -> Iterator[Any]:
+    """Yield what a batch or a sample consists of, however deeply it is nested."""
+    if isinstance(item, Mapping | tuple | list):
+        for part in item.values() if isinstance(item, Mapping) else item:
+            yield from leaves_of(part)
+    elif hasattr(item, "__dataclass_fields__"):
+        yield from leaves_of([getattr(item, name, None) for name in item.__dataclass_fields__])
+    else:
+        yield item
+
+
+def _is_numeric(leaf: Any) -> bool:
+    if isinstance(leaf, torch.Tensor):
+        return leaf.layout == torch.strided and not (leaf.is_nested or leaf.is_quantized)
+    return isinstance(leaf, np.ndarray) and leaf.dtype.kind in "biuf"
+
+
+def samples_in(batch: Any) -> int:
+    """Return the rows of the tensors in a batch; 0 if they do not tell how many samples it has."""
+    tensors = [
+        leaf
+        for leaf in leaves_of(batch)
+        if (isinstance(leaf, torch.Tensor) and not leaf.is_nested) or isinstance(leaf, np.ndarray)
+    ]
+    lengths = {tensor.shape[0] for tensor in tensors if tensor.ndim}
+    # A list of many tensors that look alike is a list of sequences rather than of fields.
+    alike = len({(tensor.dtype, tensor.shape) for tensor in tensors}) == 1
+    if len(lengths) != 1 or (isinstance(batch, list) and len(batch) > 2 and alike):
+        return 0
+    return int(lengths.pop())
+
+
+def fingerprint(item: Any) -> float:
+    """Return a number that differs between most batches, and that rounding hardly changes."""
+    leaves = list(islice(leaves_of(item), 64))
+    total = 0.0
+    for place, leaf in enumerate(filter(_is_numeric, leaves), 1):
+        flat = leaf.reshape(-1)
+        few = flat[:: len(flat) // len(_PATTERN) + 1]
+        few = few.detach().cpu() if isinstance(few, torch.Tensor) else torch.tensor(few * 1.0)
+        values = (few.abs() if few.is_complex() else few).double().nan_to_num(0.5, 1, -1)
+        total += math.sqrt(place) * float((values + 2 * values.abs()) @ _PATTERN[: len(values)])
+    if total:
+        return math.log(total)
+    plain = [leaf for leaf in leaves if isinstance(leaf, str | bytes | int | np.integer)]
+    plain += [f"{leaf:.4g}" for leaf in leaves if isinstance(leaf, float | np.floating)]
+    return zlib.crc32(repr(plain).encode()) / 2**28
+
+
+class CommonRandom:
+    """Worker 0's global random generators, for all workers while they read a stream; collective."""
+
+    def __init__(self, comm: Communicator, what: str, call: str) -> None:
+        self._states = broadcast_over(comm, [get() for get, _ in _GENERATORS], 0, what, call)
+
+    @contextmanager
+    def installed(self) -> Iterator[None]:
+        """Within the context, the global generators are the common ones."""
+        own = [get() for get, _ in _GENERATORS]
+        # As long as a worker's generator is in the common state, it follows, as in one process.
+        apart = [n for n, state in enumerate(self._states) if not _is_same(own[n], state)]
+        for number in apart:
+            _GENERATORS[number][1](self._states[number])
+        try:
+            yield
+        finally:
+            self._states = [get() for get, _ in _GENERATORS]
+            for number in apart:
+                _GENERATORS[number][1](own[number])
+
+    def read(self, source: Iterable[Any]) -> Iterator[Any]:
+        """Iterate over `source` with the common generators."""
+        with self.installed():
+            items = iter(source)
+        while True:
+            with self.installed():
+                following = list(islice(items, 1))
+            if not following:
+                return
+            yield following.pop()
+
+
+def _is_same(some: Any, other: Any) -> bool:
+    if isinstance(some, torch.Tensor):
+        return torch.equal(some, other)
+    if isinstance(some[1], np.ndarray):
+        return bool((some[1] == other[1]).all()) and some[2:] == other[2:]
+    return bool(some == other)
+
+
+class _Fingerprints(Dataset[float]):
+    """The fingerprints of a data set's samples, with random augmentation made equal."""
+
+    def __init__(self, dataset: Any) -> None:
+        self._dataset = dataset
+
+    def __getitem__(self, index: int) -> float:
+        torch.default_generator.manual_seed(0)
+        np.random.seed(0)
+        random.seed(0)
+        return fingerprint(self._dataset[index])
+
+
+def _read_samples(loader: DataLoader[Any], indices: Sequence[int]) -> list[float]:
+    """Return the fingerprints of some samples; none if the data set has other kinds of index."""
+    # A data set that opens its files on first use must not do so before the loader forks.
+    processes = {"num_workers": 1, "multiprocessing_context": loader.multiprocessing_context}
+    options: Any = processes | {"worker_init_fn": loader.worker_init_fn}
+    probe = DataLoader(
+        _Fingerprints(loader.dataset),
+        None,
+        sampler=indices,
+        **options if loader.num_workers else {},
+    )
+    state, found = random_state(), []
+    # The script's own loop reports errors of the data set, with the right traceback.
+    with suppress(Exception):
+        found = list(probe)
+    load_random_state(state)
+    return found
+
+
+def _read_rows(batches: Sequence[Any], indices: Sequence[int]) -> list[float]:
+    """Return the fingerprints of all samples of some batches, which may be shuffled among them."""
+    found = []
+    for batch in (batches[index] for index in indices):
+        tensors = [leaf for leaf in leaves_of(batch) if _is_numeric(leaf) and leaf.ndim]
+        rows = [[tensor[row] for tensor in tensors] for row in range(samples_in(batch))]
+        found += map(fingerprint, rows or leaves_of(batch))
+    return found
+
+
+def is_divided(data: DataLoader[Any] | Sequence[Any], comm: Communicator, what: str) -> bool:
+    """Return whether each worker has samples of its own, instead of all the same; collective.
+
+    Args:
+        data: a loader of a map-style data set, or a list of batches.
+
+    Raises:
+        UserError: the workers have common samples, but in different places.
+    """
+    items: Any = data.dataset if isinstance(data, DataLoader) else data
+    if not hasattr(items, "__len__"):
+        return False
+
+    def read(indices: Sequence[int]) -> list[list[float]]:
+        if isinstance(data, DataLoader):
+            return allgather_over(comm, _read_samples(data, indices), what)
+        return allgather_over(comm, _read_rows(data, indices), what)
+
+    is_subset = isinstance(items, Subset)
+    part = zlib.crc32(np.asarray(items.indices, dtype=np.int64).tobytes()) if is_subset else 0
+    lengths, parts = zip(*allgather_over(comm, (len(items), part), what), strict=True)
+    if len(set(lengths)) == len(set(parts)) == 1:
+        probes = range(0, len(items), len(items) // _PROBES + 1)
+        first = read(probes)
+        # A data set with a random generator of its own differs from one reading to the next.
+        if all(_mostly_equal(first[0], other) for other in first) or read(probes) != first:
+            return False
+    if len(set(parts)) > 1:
+        found = allgather_over(comm, [int(i) for i in items.indices] if is_subset else [], what)
+    else:
+        # If two workers have the same N samples, about 16 are among the 4 sqrt(N) of each.
+        count = min(len(items), 4 * math.isqrt(len(items)) + 4)
+        found = read(random.Random(comm.rank).sample(range(len(items)), count))
+    if any(set(found[0]) & set(other) for other in found[1:]):
+        raise UserError(
+            "the workers have ordered or split the data differently: call torch.manual_seed(seed) "
+            "before random_split, seed every other shuffle alike on all workers, and sort lists of "
+            "files"
+        )
+    if comm.rank == 0:
+        logger.warning(
+            f"{what}: the workers have different data, so it counts as divided already, and each "
+            "trains on all of its own; if they should have the same, seed all workers alike"
+        )
+    return True
+
+
+def _mostly_equal(some: Sequence[float], other: Sequence[float]) -> bool:
+    equal = sum(abs(a - b) < TOLERANCE for a, b in zip(some, other, strict=False))
+    return 2 * equal >= min(len(some), len(other))
+
+
+def check_indices(own: set[int], first: set[int], length: int, comm: Communicator) -> None:
+    """Raise a UserError if the samplers avoid each other's indices; collective.
+
+    Args:
+        own, first: the indices that this worker's sampler has drawn, and those of worker 0's.
+        length: that of the data set.
+    """
+    common, by_chance = len(own & first), len(own) * len(first) / max(length, 1)
+    avoids = common <= by_chance / 4
+    avoiding, drawn = comm.allreduce_scalars([avoids, len(own)], "the comparison of the samplers")
+    is_partition = avoiding == comm.size - 1 and length <= drawn < length + comm.size
+    if is_partition or (avoiding and len(first) ** 2 >= 16 * length):
+        raise UserError(
+            "the loader's sampler already divides the data among the workers: give all of them the "
+            "same sampler, since replica.shard does that (or don't call replica.shard)"
+        )

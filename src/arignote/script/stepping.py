@@ -1,0 +1,191 @@
+"""`optimizer.step()` of a user's loop: it runs the rule around the optimizer's own step."""
+
+from __future__ import annotations
+
+import functools
+import types
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch.optim import Optimizer
+
+from arignote.errors import UserError
+from arignote.frameworks.module_replica import ModuleReplica
+from arignote.rules.base import Rule, StepInput
+from arignote.script.averaging import Averaging
+from arignote.script.backward import Backward
+from arignote.script.batches import Loops
+from arignote.script.events import LoopEvents
+
+
+class Stepping:
+    """Replaces the method `step` of the replica's optimizers, until `close`.
+
+    Args:
+        averaging: None if this worker's gradients are not exchanged.
+        stop: returns whether this worker has received a signal to stop.
+    """
+
+    def __init__(
+        self,
+        replica: ModuleReplica,
+        rule: Rule,
+        backward: Backward,
+        averaging: Averaging | None,
+        loops: Loops,
+        events: LoopEvents | None,
+        stop: Callable[[], bool],
+    ) -> None:
+        self._replica, self._rule, self._backward = replica, rule, backward
+        self._averaging, self._loops, self._events, self._stop = averaging, loops, events, stop
+        self.stopping = False
+        """Whether all workers have learned in a step that one of them is to stop."""
+        self.given_samples: float | None = None
+        """The samples of the next step, if the script tells them."""
+        self._samples, self._all_samples = loops.samples, loops.all_samples
+        self._exchanges = dict.fromkeys((None, *replica.optimizers), 0)
+        """The number of exchanges at the last step of each optimizer, and of any (None)."""
+        self._scaled: set[Optimizer] = set()
+        """Optimizers whose gradients we unscale ourselves, instead of the GradScaler."""
+        self._restore: list[Callable[[], None]] = []
+        for optimizer in replica.optimizers:
+            self._replace_step(optimizer)
+
+    def _replace_step(self, optimizer: Optimizer) -> None:
+        original, had_own = optimizer.step, "step" in vars(optimizer)
+        active = [self]
+
+        @functools.wraps(original)
+        def step(optimizer: Optimizer, *arguments: Any, **options: Any) -> Any:
+            if not active:  # A scheduler has wrapped this function, so it could not be removed.
+                return original(*arguments, **options)
+            return active[0]._step(optimizer, original, arguments, options)
+
+        def restore() -> None:
+            active.clear()
+            if optimizer in self._scaled:
+                del vars(optimizer)["_step_supports_amp_scaling"]
+            if getattr(optimizer.step, "__func__", None) is step:
+                del vars(optimizer)["step"]
+                vars(optimizer).update({"step": original} if had_own else {})
+
+        vars(optimizer)["step"] = types.MethodType(step, optimizer)
+        self._restore.append(restore)
+        fused = getattr(optimizer, "_step_supports_amp_scaling", False)
+        if self._rule.exchanges_weights and self._rule.comm.size > 1 and not fused:
+            # If a gradient is infinite, a GradScaler skips `step`, and the other workers would wait
+            # for this one. It never skips that of an optimizer that claims to unscale by itself.
+            vars(optimizer)["_step_supports_amp_scaling"] = True
+            self._scaled.add(optimizer)
+
+    def close(self) -> None:
+        """Give the optimizers their own `step` back."""
+        while self._restore:
+            self._restore.pop()()
+
+    def _step(
+        self,
+        optimizer: Optimizer,
+        original: Callable[..., Any],
+        arguments: tuple[Any, ...],
+        options: dict[str, Any],
+    ) -> Any:
+        rule, replica, loops = self._rule, self._replica, self._loops
+        self._backward.refuse_after_failure()
+        if arguments and callable(arguments[0]):
+            arguments = self._with_mean_loss(optimizer, arguments[0]), *arguments[1:]
+        elif callable(options.get("closure")):
+            options = options | {"closure": self._with_mean_loss(optimizer, options["closure"])}
+        else:
+            self._complete_gradients(optimizer)
+        batch = loops.train(rule.comm.size).batch
+        samples = loops.samples - self._samples or batch.samples
+        samples = samples if self.given_samples is None else self.given_samples
+        returned = None
+
+        def update() -> None:
+            nonlocal returned
+            if optimizer not in self._scaled or _unscale(optimizer):
+                returned = original(*arguments, **options)
+
+        if optimizer is not replica.optimizers[-1]:
+            if samples or rule.exchanges_gradients:
+                update()
+        else:
+            self._run_rule(update, samples)
+        self._backward.weighted.reset()
+        if self._averaging is not None:
+            self._exchanges[None] = self._exchanges[optimizer] = self._averaging.exchanges
+            if self._averaging.drift is not None:
+                self._averaging.drift.take(replica.trained, rule.steps)
+        return returned
+
+    def _run_rule(self, update: Callable[[], None], samples: float) -> None:
+        rule, replica, loops = self._rule, self._replica, self._loops
+        replica.collect_parameters()
+        replica.run_update = update
+        if self._events is not None:
+            self._events.begin()
+            self._events.samples += loops.all_samples - self._all_samples
+        self._samples, self._all_samples = loops.samples, loops.all_samples
+        self.given_samples = None
+        result = rule.step(replica, StepInput(samples=samples, stop=self._stop()))
+        self.stopping = self.stopping or result.stop
+        rule.recorder.steps += 1
+        if self._events is not None:
+            self._events.step()
+
+    def _complete_gradients(self, optimizer: Optimizer) -> None:
+        """Make sure that the gradients which `optimizer` is about to use have been averaged."""
+        averaging, gradients = self._averaging, self._replica.flat_gradients
+        if averaging is None or gradients is None:
+            if self._rule.comm.size > 1 and self._replica.missing():
+                self._rule.gradients_moved(self._replica)  # It refuses.
+            return
+        if self._backward.has_unsynced:
+            raise UserError(
+                "optimizer.step() after a backward pass inside replica.no_sync(): run the last "
+                "backward pass of a step outside it"
+            )
+        own = (parameter for group in optimizer.param_groups for parameter in group["params"])
+        # Several optimizers may follow one backward pass, but not one setting of `.grad` each.
+        if averaging.exchanges == self._exchanges[optimizer] or (
+            averaging.exchanges == self._exchanges[None] and not all(map(gradients.holds, own))
+        ):
+            self._backward.average_by_hand(in_step=True)
+        if averaging.was_partly_late:
+            averaging.check_same_gradients()
+
+    def _with_mean_loss(self, optimizer: Optimizer, closure: Callable[..., Any]) -> Any:
+        """Wrap `closure` so that it returns the mean loss over all workers."""
+        averaging, backward = self._averaging, self._backward
+
+        def mean_loss(*arguments: Any, **options: Any) -> Any:
+            backward.weighted.reset()
+            returned = closure(*arguments, **options)
+            if torch.is_grad_enabled():
+                self._complete_gradients(optimizer)
+            if averaging is None or returned is None:
+                return returned
+            self._exchanges[None] = self._exchanges[optimizer] = averaging.exchanges
+            loss, comm = torch.as_tensor(returned).detach(), averaging.comm
+            share = backward.batch_of(self._loops.train(self._rule.comm.size))[1]
+            own = backward.weighted.part_of(float(loss), 1.0 if share is None else share)
+            return loss.new_tensor(comm.allreduce_scalars([own], "a closure's loss")[0] / comm.size)
+
+        return mean_loss
+
+
+def _unscale(optimizer: Any) -> bool:
+    """Divide gradients by the GradScaler's scale; return False to skip the update on overflow."""
+    infinite, scale = getattr(optimizer, "found_inf", None), getattr(optimizer, "grad_scale", None)
+    if infinite is None:
+        return True
+    optimizer.found_inf = optimizer.grad_scale = None
+    if scale is not None:
+        factor = scale.double().reciprocal().float()
+        for parameter in (p for group in optimizer.param_groups for p in group["params"]):
+            if parameter.grad is not None:
+                parameter.grad.mul_(factor)
+    return not infinite
