@@ -1,44 +1,127 @@
-"""Train a small model over the backend "arignote" without and with codecs as hooks of DDP."""
+"""Codecs as hooks of DDP: they train, leave backward running, and resume with the same bits."""
+
+import copy
+import io
+import pickle
+import warnings
 
 import torch
 import torch.distributed as dist
+from feature_runner import RANK, SIZE, error_of, main
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+import arignote
 from arignote.hooks import CodecState, codec_hook
 
-STEPS = 30
+INPUTS = torch.randn(64, 2000, generator=torch.Generator().manual_seed(RANK))
 
 
-def train(codec: str | None) -> tuple[torch.Tensor, float]:
-    """The final weights and loss."""
+def build(state: CodecState | None, weights: dict | None = None) -> DistributedDataParallel:
+    """Return a model that has one bucket in its first step, and several afterward."""
     torch.manual_seed(0)
-    model = DistributedDataParallel(nn.Linear(2000, 1))
-    if codec:
-        model.register_comm_hook(CodecState(codec), codec_hook)
-    optimizer = torch.optim.SGD(model.parameters(), 1e-4)
-    random = torch.Generator().manual_seed(dist.get_rank())
-    inputs = torch.randn(64, 2000, generator=random)
-    for _ in range(STEPS):
+    layers = nn.Sequential(nn.Linear(2000, 8), nn.Linear(8, 300), nn.Linear(300, 1))
+    model = DistributedDataParallel(layers, bucket_cap_mb=0.005)
+    if weights:
+        model.load_state_dict(weights)
+    if state:
+        model.register_comm_hook(state, codec_hook)
+    return model
+
+
+def train(model: nn.Module, steps: int) -> tuple[torch.Tensor, float]:
+    """Return the final weights and loss."""
+    optimizer = torch.optim.SGD(model.parameters(), 3e-3)
+    for _ in range(steps):
         optimizer.zero_grad()
-        loss = (model(inputs) - inputs[:, :1]).square().mean()
+        loss = (model(INPUTS) - INPUTS[:, :1]).square().mean()
         loss.backward()
         optimizer.step()
     return torch.cat([p.detach().view(-1) for p in model.parameters()]), loss.item()
 
 
-dist.init_process_group("arignote")
-try:
-    CodecState("int8" if dist.get_rank() else "fp16")
-except RuntimeError as error:
-    assert "worker 0: CodecState(fp16); worker 1: CodecState(int8)" in str(error), error
-else:
-    raise AssertionError("no error")
-plain, first = train(None)
-same, _ = train("fp32")
-assert torch.allclose(plain, same, atol=1e-6), (plain - same).abs().max()
-for name in ("int8", "onebit", "topk"):
-    weights, loss = train(name)
-    assert not torch.equal(weights, plain), name
-    assert loss < 1.2 * first + 0.1, (name, loss, first)
-dist.destroy_process_group()
+def check_a_lossless_codec_changes_nothing_and_lossy_ones_train():
+    start = train(build(None), 1)[1]
+    plain, same = (train(build(state), 20)[0] for state in (None, CodecState("fp32")))
+    torch.testing.assert_close(same, plain)
+    for name in ("int8", "onebit", "topk"):
+        weights, loss = train(build(CodecState(name)), 20)
+        assert not torch.equal(weights, plain), name
+        assert loss < 0.9 * start, (name, loss, start)
+
+
+def check_backward_goes_on_while_a_bucket_travels():
+    """The others only start their pass when worker 0 has reached the first layer."""
+    model = build(CodecState("int8", timeout_seconds=20))
+    train(model, 2)
+    loss = model(INPUTS).sum()
+    if RANK:
+        arignote.barrier()
+    else:
+        model.module[0].weight.register_hook(lambda _: arignote.barrier())
+    loss.backward()
+
+
+def check_resume_changes_no_bit():
+    for name in ("onebit", "topk", "int8"):
+        model = build(state := CodecState(name))
+        train(model, 3)
+        torch.save([model.state_dict(), state.state_dict()], file := io.BytesIO())
+        pickled = pickle.dumps(state)
+        expected, _ = train(model, 3)
+        file.seek(0)
+        weights, saved = torch.load(file, weights_only=True)
+        assert len(saved["buckets"]) > 1
+        (loaded := CodecState(name)).load_state_dict(saved)
+        for resumed in (copy.deepcopy(loaded), loaded, pickle.loads(pickled)):
+            assert torch.equal(train(build(resumed, weights), 3)[0], expected), name
+        assert not torch.equal(train(build(CodecState(name), weights), 3)[0], expected), name
+        # A running model goes back to the saved step.
+        model.load_state_dict(weights)
+        state.load_state_dict(saved)
+        assert torch.equal(train(model, 3)[0], expected), name
+
+
+def check_foreign_states_are_refused():
+    train(build(state := CodecState("onebit")), 2)
+    saved, load = state.state_dict(), state.load_state_dict
+    assert "not what CodecState.state_dict" in error_of(load, {})
+    assert "the codec 'int8', not 'onebit'" in error_of(load, {**saved, "codec": "int8"})
+    assert "must save and load its own" in error_of(load, {**saved, "rank": SIZE})
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        load({**saved, "size": SIZE + 1})
+    assert "starts from zero" in str(caught[0].message)
+    assert state.state_dict()["buckets"] == []
+    other = DistributedDataParallel(nn.Linear(2000, 1))
+    other.register_comm_hook(state := CodecState("onebit"), codec_hook)
+    state.load_state_dict(saved)
+    assert "saved with other parameters" in error_of(train, other, 1)
+
+
+def check_what_cannot_work_is_refused():
+    error = error_of(CodecState, "int8" if RANK else "fp16")
+    assert "worker 0: CodecState(fp16); worker 1: CodecState(int8)" in error, error
+    assert "use powerSGD_hook" in error_of(CodecState, "powersgd")
+    assert "has gloo" in error_of(CodecState, "int8", dist.new_group(backend="gloo"))
+    model = DistributedDataParallel(nn.Embedding(4, 2, sparse=True))
+    model.register_comm_hook(CodecState("int8"), codec_hook)
+    assert "got a sparse gradient" in error_of(model(torch.tensor([0])).sum().backward)
+
+
+def check_a_missing_worker_is_named():
+    model = build(CodecState("int8", timeout_seconds=0.5))
+    if RANK == 0:
+        assert "the timeout_seconds of CodecState" in error_of(train, model, 1)
+    arignote.barrier()
+
+
+def check_one_member():
+    alone, _ = dist.new_subgroups(1)
+    model = DistributedDataParallel(nn.Linear(2, 1), process_group=alone)
+    model.register_comm_hook(CodecState("onebit", alone), codec_hook)
+    model(torch.tensor([1.0, 3.0])).backward()
+    assert model.module.weight.grad.tolist() == [[1, 3]]
+
+
+main(globals())

@@ -10,8 +10,9 @@ import pytest
 PROGRAMS = Path(__file__).parents[1] / "programs"
 
 
-def test_a_lossless_hook_changes_nothing_and_lossy_ones_train(cli: Any) -> None:
-    cli("run", "-n", "2", str(PROGRAMS / "hooks.py"))
+@pytest.mark.parametrize("size", ["2", pytest.param("3", marks=pytest.mark.slow)])
+def test_codecs_train_overlap_and_resume(cli: Any, size: str) -> None:
+    assert "holds" in cli("run", "-n", size, str(PROGRAMS / "hooks.py"), "arignote").out
 
 
 @pytest.mark.parametrize("size", [pytest.param("2", marks=pytest.mark.slow), "3"])

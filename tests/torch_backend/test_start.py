@@ -8,12 +8,12 @@ import threading
 from datetime import timedelta
 
 import pytest
+import torch
 import torch.distributed as dist
 
-from arignote.comm.base import Peer
 from arignote.launch.ranks import tasks_here, variables
 from arignote.torch_backend.group import Group
-from arignote.torch_backend.start import _announce
+from arignote.torch_backend.meeting import announce
 
 MASTER = ("a", "1", "4")
 
@@ -39,20 +39,13 @@ def test_a_master_of_the_user_stays():
     assert (found["MASTER_ADDR"], found["MASTER_PORT"], found["WORLD_SIZE"]) == ("mine", "1", "4")
 
 
-@pytest.mark.parametrize(
-    ("options", "message"),
-    [
-        ("world_size=1, pg_options=object()", "has no options, but got object: leave out pg_opt"),
-        ("world_size=2", "group of 2, but MPI started this as worker 0 of 1: start it with"),
-    ],
-)
-def test_refused_in_one_line(options, message):
+def test_more_workers_than_mpi_has_started_are_refused_in_one_line():
     script = (
         "import torch.distributed as dist\n"
-        f"dist.init_process_group('arignote', store=dist.HashStore(), rank=0, {options})"
+        "dist.init_process_group('arignote', store=dist.HashStore(), rank=0, world_size=2)"
     )
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
-    assert message in done.stderr
+    assert "group of 2, but MPI started this as worker 0 of 1: start it with" in done.stderr
     assert done.stderr.count("\n") == 1
 
 
@@ -69,8 +62,6 @@ def test_an_error_of_the_script_is_printed():
 
 
 def test_one_worker_alone():
-    import torch
-
     store = dist.HashStore()
     dist.init_process_group(
         "arignote", store=store, rank=0, world_size=1, timeout=timedelta(seconds=5)
@@ -87,13 +78,30 @@ def test_one_worker_alone():
 
 def test_groups_in_another_order_are_refused():
     store = dist.HashStore()
-    store.set("member 1", "[1, 2]")
+    store.set("member 1", '[[1, 2], ""]')
     with pytest.raises(RuntimeError, match=r"workers \[0, 1\], but worker 1 one of \[1, 2\]"):
-        _announce(store, [0, 1], 0, 5, "1")
+        announce(store, [0, 1], 0, "", 5, "1")
+
+
+def test_a_member_that_does_not_create_the_group_is_named():
+    with pytest.raises(RuntimeError, match="workers 1, 2 did not create the group '1' of"):
+        announce(dist.HashStore(), [0, 1, 2], 0, "", 0.1, "1")
+
+
+def test_options_of_another_backend_are_ignored_as_gloo_does():
+    with pytest.warns(UserWarning, match="has no options, and ignores object"):
+        dist.init_process_group(
+            "arignote", store=dist.HashStore(), rank=0, world_size=1, pg_options=object()
+        )
+    try:
+        with pytest.raises(RuntimeError, match="the only member of the group"):
+            dist.irecv(torch.ones(1))
+    finally:
+        dist.destroy_process_group()
 
 
 def test_a_callback_cannot_wait_for_a_later_operation():
-    group, hold = Group(None, "", Peer(0, "here", 1)), threading.Event()
+    group, hold = Group(None, [0], 0, "", 5), threading.Event()
     try:
         first = group._queue.run(hold.wait, [])
         following = first.get_future().then(lambda _: later.wait())

@@ -155,9 +155,8 @@ class Message:
             except mpi.Exception as error:
                 too_long = error.Get_error_class() == mpi.ERR_TRUNCATE
                 self.error = self._wrong_size("more") if too_long else error
-                self._requests = []
                 # It stays in `pending`, since MPI may still use the memory of its other pieces.
-                self.awaited = True
+                self._requests = []
             else:
                 mailbox.pending.discard(self)
         return True

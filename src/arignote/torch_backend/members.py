@@ -56,9 +56,9 @@ class Members(Named):
         self._comm: GroupCommunicator | None = None
         if size > 1:
             self._comm = connect(store, ranks, rank, name, seconds)
-            # As with gloo, a group stays usable after `destroy_process_group` until it is dropped.
-            weakref.finalize(self, self._comm.close).atexit = False
         self._queue = WorkQueue(self._comm, seconds)
+        # As with gloo, a group stays usable after `destroy_process_group` until it is dropped.
+        weakref.finalize(self, self._queue.release).atexit = False
         self._collectives = Collectives(self._comm)
         self._started = self._splits = 0
         self.dispatching, self.has_hooks = Named(rank, size, name), False

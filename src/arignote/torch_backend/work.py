@@ -239,6 +239,12 @@ class WorkQueue:
         if self._comm is not None:
             self._comm.aborted = True
 
+    def release(self, seconds: float | None = None) -> None:
+        """Close the queue, and then give up its communicator."""
+        self.close(seconds)
+        if self._comm is not None:
+            self._comm.close()
+
     def close(self, seconds: float | None = None) -> None:
         """Wait for the last operation, and end the thread; the next operation starts another.
 
