@@ -6,10 +6,12 @@ import runpy
 import sys
 import time
 import warnings
+from functools import partial
 from pathlib import Path
 
 import torch
 from torch import nn
+from torch.optim import SGD
 
 import arignote.horovod as hvd
 
@@ -96,7 +98,7 @@ def test_alltoall_and_reducescatter() -> None:
     equal(hvd.reducescatter(x), x.tensor_split(size)[rank])
     equal(hvd.reducescatter(x, op=hvd.Sum), size * x.tensor_split(size)[rank])
     equal(hvd.grouped_reducescatter([x])[0], x.tensor_split(size)[rank])
-    raises(ValueError, "splits", hvd.alltoall, x, [1])
+    raises(ValueError, "splits", hvd.alltoall, x, [1] * (size + 1))
 
 
 def test_gradients() -> None:
@@ -161,6 +163,84 @@ def test_errors() -> None:
         )
     coordinator._fail_seconds = before
     hvd.barrier()
+
+
+def test_wrong_arguments_leave_later_operations_alone() -> None:
+    x, rows = torch.ones(2), torch.ones(2 * size)
+    for kind, text, call in (
+        (TypeError, "got float, expected a tensor", lambda: hvd.allreduce(1.0)),
+        (TypeError, "got list, expected a tensor", lambda: hvd.broadcast([1], 0)),
+        (TypeError, "got the name 3", lambda: hvd.allgather(x, name=3)),
+        (TypeError, "scale factor '2'", lambda: hvd.allreduce(x, prescale_factor="2")),
+        (TypeError, "integer", lambda: hvd.broadcast(x, 0.0)),
+        (ValueError, "is not supported", lambda: hvd.allreduce(x.to_sparse())),
+        (ValueError, "is not supported", lambda: hvd.allreduce(x.bool())),
+        (ValueError, "is not supported", lambda: hvd.allreduce(x * 1j, op=hvd.Max)),
+        (ValueError, "expects a sparse tensor", lambda: hvd.sparse_allreduce_async(x, "", hvd.Sum)),
+        (RuntimeError, "Average or Sum", lambda: hvd.sparse_allreduce_async(x.to_sparse(), "", 4)),
+        (hvd.HorovodInternalError, "rank-zero tensor", lambda: hvd.reducescatter(x[0])),
+        (ValueError, "rank-zero tensor", lambda: hvd.allgather(x[0])),
+        (ValueError, "root rank -1", lambda: hvd.broadcast(x, -1)),
+        (ValueError, "vector of integers", lambda: hvd.alltoall(rows, torch.ones(size) * 2)),
+        (ValueError, "vector of integers", lambda: hvd.alltoall(rows, [[2] * size])),
+        (ValueError, "a sum of at most", lambda: hvd.alltoall(rows, [3] * size)),
+        (ValueError, "handle of an asynchronous", lambda: hvd.poll(7)),
+        (ValueError, "invalid params", lambda: hvd.broadcast_parameters(nn.Linear(1, 1), 0)),
+        (ValueError, "list of ranks", lambda: hvd.ProcessSet(["0"])),
+        (ValueError, "duplicate process set", lambda: hvd.add_process_set(everyone)),
+        (ValueError, "dynamic", lambda: hvd.init(process_sets="static")),
+    ):
+        raises(kind, text, call)
+    weight = nn.Parameter(x)
+    for text, options in {
+        "non-negative integer": {"num_groups": -1},
+        "consist of torch.Tensor": {"groups": [["weight"]]},
+        "only appear once": {"groups": [[weight], [weight]]},
+        "not a valid": {"op": 17},
+    }.items():
+        raises(ValueError, text, partial(hvd.DistributedOptimizer, **options), SGD([weight]))
+    unregistered = hvd.ProcessSet(iter([0]))
+    assert (unregistered.size(), unregistered.rank()) == (None, None)
+    assert unregistered.included() == (rank == 0)
+    assert hvd.synchronize(7) is None and hvd.is_homogeneous()
+    equal(hvd.allreduce(x, op=hvd.Sum), size)
+
+
+def test_rows_that_go_to_nobody() -> None:
+    x = torch.ones(size + 1, requires_grad=True)
+    result, _ = hvd.alltoall(x, [1] * size)
+    result.sum().backward()
+    equal(x.grad, [1] * size + [0])
+
+
+def test_inference_mode() -> None:
+    with torch.inference_mode():
+        equal(hvd.allreduce(torch.ones(2), op=hvd.Sum), size)
+        equal(hvd.broadcast_(torch.full((2,), rank), size - 1), size - 1)
+
+
+def test_a_new_optimizer_gets_zero_gradients_and_makes_no_step() -> None:
+    model = nn.Sequential(nn.Embedding(3, 2, sparse=True), nn.Linear(2, 1))
+    model[1].bias.requires_grad = False
+    before = model[1].weight.detach().clone()
+    hvd.broadcast_optimizer_state(SGD(model.parameters(), weight_decay=0.5), 0, model)
+    assert model[0].weight.grad.is_sparse and model[1].bias.grad is None
+    equal(model[1].weight.grad, 0)
+    equal(model[1].weight.detach(), before)
+    model(torch.tensor([1])).sum().backward()
+    assert model[0].weight.grad.is_sparse
+
+
+def test_loading_a_state_and_adding_parameters() -> None:
+    first, added = nn.Parameter(torch.zeros(1)), nn.Parameter(torch.zeros(1))
+    optimizer = hvd.DistributedOptimizer(SGD([first], 1.0), [("first", first)])
+    first.sum().backward()
+    optimizer.load_state_dict(optimizer.state_dict())
+    optimizer.zero_grad()
+    optimizer.add_param_group({"params": [added]})
+    ((first + added) * (rank + 1)).sum().backward()
+    optimizer.step()
+    equal(torch.cat([first, added]).detach(), -total / size)
 
 
 def test_join() -> None:

@@ -30,6 +30,7 @@ from arignote.comm.group import GroupCommunicator
 from arignote.errors import ArignoteError
 from arignote.frameworks.base import by_dtype
 from arignote.horovod.collectives import ReduceOp, allgather, allreduce_, alltoall
+from arignote.torch_backend.modes import below_autograd
 
 Ranks: TypeAlias = tuple[int, ...]
 Key: TypeAlias = tuple[Ranks, str]
@@ -164,7 +165,9 @@ class Coordinator:
             if self._comm is not None:
                 self._comm.yield_when_idle = not self._awaited.is_set()
             try:
-                progress = self._round()
+                # The script may have made its tensors in inference mode; this thread is not in it.
+                with below_autograd():
+                    progress = self._round()
             except BaseException as error:
                 self._stop(f"{type(error).__name__}: {error}")
 

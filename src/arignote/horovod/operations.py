@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from arignote import accelerator
+from arignote.horovod import checks
 from arignote.horovod.collectives import ReduceOp
 from arignote.horovod.coordinator import Operation
 from arignote.horovod.workers import ProcessSet, global_process_set, rank, running
@@ -35,10 +36,13 @@ def _submit(
     """Start an operation; see `Operation` for the other arguments."""
     ranks = process_set.members()
     if rank() not in ranks:
-        raise ValueError(f"{kind}: worker {rank()} is not in the process set {list(ranks)}")
+        raise checks.InvalidOperationError(
+            f"{kind}: worker {rank()} is not in the process set {list(ranks)}"
+        )
+    if not isinstance(name, str | None):
+        raise TypeError(f"{kind}: got the name {name!r}, expected a string or None")
+    checks.dense(kind, tensors)
     for tensor in tensors:
-        if tensor.dim() == 0 and kind in ("allgather", "alltoall", "reducescatter"):
-            raise ValueError(f"{kind}: got a tensor without dimensions, expected at least one")
         if not tensor.is_cpu:  # never run
             accelerator.settle(tensor.device)
     arguments["dtypes"] = [one.dtype for one in tensors]
@@ -49,15 +53,19 @@ def _submit(
 
 def poll(handle: Operation) -> bool:
     """Whether `synchronize` would return at once."""
+    if not isinstance(handle, Operation):
+        raise ValueError(f"poll: got {handle!r}, expected the handle of an asynchronous operation")
     return handle.future.done()
 
 
 def synchronize(handle: Operation) -> Any:
-    """Wait for an operation, and return its result.
+    """Wait for an operation, and return its result; as in Horovod, None if it is no handle.
 
     Raises:
         HorovodInternalError: it failed, for instance because the workers passed different shapes.
     """
+    if not isinstance(handle, Operation):
+        return None
     result = handle.future.result() if poll(handle) else running().wait(handle)
     return result[0] if handle.single else result
 
@@ -110,6 +118,7 @@ def _compressed(
     start: Callable[..., Operation], tensors: Sequence[Tensor], compression: Any, *arguments: Any
 ) -> list[Tensor]:
     """Compress tensors, wait for `start(tensors, *arguments)`, and decompress the results."""
+    checks.dense(start.__name__.split("_")[1], tensors)
     packed = [compression.compress(one) for one in tensors]
     inputs = [one for one, _ in packed]
     results = zip(_wait(start(inputs, *arguments), inputs), packed, strict=True)
@@ -140,7 +149,7 @@ def _reduction(average: bool | None, op: int | None, process_set: ProcessSet) ->
     if average is not None and op is not None:
         raise ValueError("The op parameter supersedes average. Please provide only one of them.")
     chosen = (Sum if average is False else Average) if op is None else ReduceOp(op)
-    members = process_set.size()
+    members = len(process_set.members())
     if chosen == Adasum and members & (members - 1):
         raise NotImplementedError(f"Adasum needs 2, 4, 8, ... workers, but there are {members}")
     return chosen
@@ -166,6 +175,7 @@ def grouped_allreduce_async_(
         postscale_factor: multiplies the result.
     """
     chosen, factors = _reduction(average, op, process_set), (prescale_factor, postscale_factor)
+    checks.reduction("allreduce", tensors, chosen, factors)
 
     def gradient(gradients: list[Tensor]) -> list[Tensor]:
         if chosen not in (Average, Sum):
@@ -181,7 +191,7 @@ def grouped_allreduce_async_(
 @wraps(grouped_allreduce_async_, assigned=())
 def grouped_allreduce_async(tensors: Sequence[Tensor], *args: Any, **options: Any) -> Operation:
     """Like `grouped_allreduce_async_`, but the tensors stay as they are."""
-    return grouped_allreduce_async_([one.clone() for one in tensors], *args, **options)
+    return grouped_allreduce_async_(checks.copies("allreduce", tensors), *args, **options)
 
 
 @wraps(grouped_allreduce_async_, assigned=())
@@ -216,7 +226,8 @@ def grouped_allgather_async(
     tensors: Sequence[Tensor], name: str | None = None, process_set: ProcessSet = global_process_set
 ) -> Operation:
     """Start to concatenate all workers' tensors, which may differ in the first dimension."""
-    lengths = [len(one) if one.dim() else 0 for one in tensors]
+    copies = checks.copies("allgather", tensors)
+    lengths = [len(one) for one in copies]
 
     def gradient(gradients: list[Tensor]) -> list[Tensor]:
         means = grouped_allreduce(gradients, process_set=process_set)
@@ -225,8 +236,6 @@ def grouped_allgather_async(
         rows = zip(means, starts, lengths, strict=True)
         return [mean.narrow(0, start, length) for mean, start, length in rows]
 
-    # The user may change them before they are sent.
-    copies = [one.clone() for one in tensors]
     return _submit("allgather", copies, name, process_set, gradient, lengths)
 
 
@@ -244,13 +253,17 @@ def sparse_allreduce_async(
     tensor: Tensor, name: str | None, op: int, process_set: ProcessSet = global_process_set
 ) -> Callable[[], Tensor]:
     """Start to add sparse tensors; call the result to wait for their sum, or mean."""
+    if not (isinstance(tensor, Tensor) and tensor.is_sparse):
+        raise ValueError("sparse_allreduce_async expects a sparse tensor: use allreduce_async")
+    if op not in (Average, Sum):
+        raise NotImplementedError(f"sparse_allreduce_async: got op={op}, expected Average or Sum")
     elements = tensor.coalesce()
     parts = [elements.indices().T, elements.values()]
     handle = grouped_allgather_async(parts, name, process_set)
 
     def wait() -> Tensor:
         indices, values = synchronize(handle)
-        values = values / process_set.size() if op == Average else values
+        values = values / len(process_set.members()) if op == Average else values
         options: Any = {"check_invariants": False}
         return torch.sparse_coo_tensor(indices.T, values, tensor.shape, **options).coalesce()
 
@@ -264,8 +277,7 @@ def broadcast_async_(
     process_set: ProcessSet = global_process_set,
 ) -> Operation:
     """Start to replace a tensor by that of worker `root_rank`."""
-    if root_rank not in process_set.members():
-        raise ValueError(f"broadcast: root rank {root_rank} is not in the process set")
+    root_rank = checks.root("broadcast", root_rank, process_set.members())
 
     def gradient(gradients: list[Tensor]) -> list[Tensor]:
         mean = allreduce(gradients[0], process_set=process_set)
@@ -279,7 +291,7 @@ def broadcast_async_(
 @wraps(broadcast_async_, assigned=())
 def broadcast_async(tensor: Tensor, *args: Any, **options: Any) -> Operation:
     """Like `broadcast_async_`, but the tensor stays as it is."""
-    return broadcast_async_(tensor.clone(), *args, **options)
+    return broadcast_async_(*checks.copies("broadcast", [tensor]), *args, **options)
 
 
 @wraps(broadcast_async_, assigned=())
@@ -305,18 +317,16 @@ def alltoall_async(
 
     The result is a tensor, and how many of its rows came from each worker.
     """
-    members, rows = process_set.size(), len(tensor) if tensor.dim() else 0
-    if splits is None and rows % members:
-        raise ValueError(f"alltoall: {rows} rows cannot be split equally among {members} workers")
-    parts = [rows // members] * members if splits is None else [int(part) for part in splits]
-    if len(parts) != members or sum(parts) != rows or min(parts) < 0:
-        raise ValueError(f"alltoall: got splits {parts}, expected {members} with the sum {rows}")
+    (copy,) = checks.copies("alltoall", [tensor])
+    parts = checks.splits(splits, len(copy), len(process_set.members()))
+    unsent = len(copy) - sum(parts)
 
     def gradient(gradients: list[Tensor]) -> list[Tensor]:
         received = alltoall(torch.tensor(parts), process_set=process_set)
-        return [alltoall(gradients[0], received, process_set=process_set)[0]]
+        sent = alltoall(gradients[0], received, process_set=process_set)[0]
+        return [torch.cat([sent, sent.new_zeros(unsent, *sent.shape[1:])]) if unsent else sent]
 
-    return _submit("alltoall", [tensor.clone()], name, process_set, gradient, [parts])
+    return _submit("alltoall", [copy[: sum(parts)]], name, process_set, gradient, [parts])
 
 
 @wraps(alltoall_async, assigned=())
@@ -344,13 +354,16 @@ def grouped_reducescatter_async(
     chosen, factors = ReduceOp(op), (prescale_factor, postscale_factor)
     if chosen not in (Average, Sum):
         raise NotImplementedError(f"reducescatter: got {chosen.name}, expected Average or Sum")
+    checks.reduction("reducescatter", tensors, chosen, factors)
 
     def gradient(gradients: list[Tensor]) -> list[Tensor]:
         # Horovod scales the gradient of a sum by the number of workers.
-        scale = prescale_factor * postscale_factor * (process_set.size() if op == Sum else 1)
+        scale = (
+            prescale_factor * postscale_factor * (len(process_set.members()) if op == Sum else 1)
+        )
         return grouped_allgather([one * scale for one in gradients], process_set=process_set)
 
-    copies = [one.clone() for one in tensors]
+    copies = checks.copies("reducescatter", tensors)
     return _submit(
         "reducescatter", copies, name, process_set, gradient, op=chosen, scale_factors=factors
     )

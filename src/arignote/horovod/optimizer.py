@@ -13,7 +13,9 @@ from typing import Any, NoReturn
 import torch
 from torch import Tensor
 
+from arignote.horovod import checks
 from arignote.horovod import operations as hvd
+from arignote.horovod.collectives import ReduceOp
 from arignote.horovod.workers import ProcessSet, global_process_set
 
 
@@ -114,6 +116,16 @@ class _Distributed:
         self._synchronized = False
         return result
 
+    def load_state_dict(self, *args: Any, **options: Any) -> None:
+        """Load a state; as in Horovod, the backward passes since the last step no longer count."""
+        # Their names stay in use until they are complete.
+        for wait in self._waits.values():
+            wait()
+        self._waits.clear()
+        self._counts.clear()
+        self._synchronized = False
+        super().load_state_dict(*args, **options)  # type: ignore[misc]
+
     def zero_grad(self, *args: Any, **options: Any) -> None:
         """Clear the gradients."""
         if self._counts:
@@ -202,19 +214,23 @@ def DistributedOptimizer(  # noqa: N802 (Horovod's name)
             from zero.
 
     Raises:
-        ValueError: the names are not unique, or do not cover all parameters.
+        ValueError: the names are not unique or do not cover all parameters, or another argument
+            is not valid.
     """
     if backward_passes_per_step <= 0:
         raise ValueError("backward_passes_per_step must be > 0")
     if gradient_predivide_factor != 1 and op != hvd.Average:
         raise ValueError("gradient_predivide_factor not supported with op != Average")
+    op = ReduceOp(op)
+    checks.groups(num_groups or None if groups is None else groups)
     names = _names([p for g in optimizer.param_groups for p in g["params"]], named_parameters)
     factors = 1 / gradient_predivide_factor, gradient_predivide_factor
 
     def allreduce_async(parameter: Tensor) -> Callable[[], Tensor]:
         # Other workers may have used this parameter.
         gradient = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
-        name = names[parameter]
+        # A parameter of a group that was added later has no name yet.
+        name = names.setdefault(parameter, f"allreduce.added.{len(names)}")
         if gradient.is_sparse and not sparse_as_dense:
             return hvd.sparse_allreduce_async(gradient, name, op, process_set)
         packed, context = compression.compress(gradient.to_dense())
@@ -226,7 +242,7 @@ def DistributedOptimizer(  # noqa: N802 (Horovod's name)
 
         return wait
 
-    kind, distributed = type(optimizer), process_set.included() and process_set.size() > 1
+    kind, distributed = type(optimizer), len(process_set.members()) > 1 and process_set.included()
     base: Any = _Distributed
     reduce: Any = allreduce_async if distributed else None
     if distributed and op == hvd.Adasum:
@@ -234,4 +250,6 @@ def DistributedOptimizer(  # noqa: N802 (Horovod's name)
         reduce = partial(
             hvd.grouped_allreduce, compression=compression, op=op, process_set=process_set
         )
-    return type(kind.__name__, (base, kind), {})(optimizer, backward_passes_per_step, reduce)
+    wrapped = type(kind.__name__, (base, kind), {})(optimizer, backward_passes_per_step, reduce)
+    wrapped._parameter_names, wrapped.op, wrapped.process_set = names, op, process_set
+    return wrapped

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import atexit
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from numbers import Integral
 from typing import Any
 
 import torch.distributed as dist
@@ -22,11 +23,19 @@ class ProcessSet:
         ranks_or_comm: their ranks; communicators of mpi4py are not supported.
     """
 
-    def __init__(self, ranks_or_comm: Sequence[int]) -> None:
-        if not isinstance(ranks_or_comm, Sequence):
+    mpi_comm = None
+
+    def __init__(self, ranks_or_comm: Iterable[int]) -> None:
+        ranks: list[Any] = [*ranks_or_comm] if isinstance(ranks_or_comm, Iterable) else [None]
+        if not all(isinstance(one, Integral) for one in ranks):
             raise ValueError(f"ProcessSet: got {ranks_or_comm!r}, expected a list of ranks")
-        self.ranks = sorted(ranks_or_comm)
+        self.ranks = sorted(map(int, ranks))
         self.process_set_id: int | None = None
+
+    def __str__(self) -> str:
+        return (
+            f"ProcessSet(process_set_id={self.process_set_id}, ranks={self.ranks}, mpi_comm=None)"
+        )
 
     def members(self) -> tuple[int, ...]:
         """The ranks of a registered set."""
@@ -35,17 +44,21 @@ class ProcessSet:
         running()
         return tuple(self.ranks)
 
-    def size(self) -> int:
-        """Number of members."""
-        return len(self.members())
+    def size(self) -> Any:
+        """Return the number of members, or None if the set is not registered."""
+        return None if self.process_set_id is None else len(self.members())
 
-    def rank(self) -> int:
-        """This worker's rank in the set."""
-        return self.members().index(rank())
+    def rank(self) -> Any:
+        """Return this worker's rank in the set, or None if the set is not registered."""
+        if self.process_set_id is None:
+            return None
+        if not self.included():
+            raise ValueError(f"Process is not part of provided process set {self.ranks}")
+        return self.ranks.index(rank())
 
     def included(self) -> bool:
-        """Whether this worker is a member."""
-        return rank() in self.members()
+        """Return whether this worker is a member."""
+        return rank() in self.ranks
 
 
 global_process_set = ProcessSet([])
@@ -53,17 +66,22 @@ global_process_set.process_set_id = 0
 _sets: dict[int, ProcessSet] = {}
 
 
-def init(comm: None = None, process_sets: Any = None) -> None:
+def init(comm: Any = None, process_sets: Any = None) -> None:
     """Join the other workers; a second call does nothing.
 
     Args:
-        comm: not supported.
+        comm: only None and an empty list are supported, which both mean all workers.
         process_sets: a list, passed to `add_process_set`, which is also possible later.
     """
     global _coordinator
-    if comm is not None:
+    if comm not in (None, []):
         raise ValueError(
             "hvd.init(comm=...) is not supported: leave it out, and use hvd.add_process_set(ranks)"
+        )
+    if isinstance(process_sets, str) and process_sets.lower() != "dynamic":
+        raise ValueError(
+            f'hvd.init: got process_sets={process_sets!r}, expected "dynamic" or a list of '
+            "ProcessSet"
         )
     if _coordinator is not None:
         return
@@ -77,8 +95,13 @@ def init(comm: None = None, process_sets: Any = None) -> None:
     global_process_set.ranks = list(range(size()))
     _sets.clear()
     _sets[0] = global_process_set
-    if process_sets != "dynamic":
-        for process_set in process_sets or ():
+    for given in () if isinstance(process_sets, str) else process_sets or ():
+        process_set = given if isinstance(given, ProcessSet) else ProcessSet(given)
+        if any(process_set.ranks == other.ranks for other in _sets.values()):
+            # Horovod leaves a duplicate unregistered here, and refuses it later.
+            if process_set not in _sets.values():
+                process_set.process_set_id = None
+        else:
             add_process_set(process_set)
 
 
@@ -133,6 +156,12 @@ def local_rank() -> int:
     return _workers().local_rank
 
 
+def is_homogeneous() -> bool:
+    """Return whether all hosts have the same number of workers."""
+    hosts = [peer.host for peer in _workers().peers]
+    return len({hosts.count(host) for host in hosts}) == 1
+
+
 def _across() -> list[int]:
     """The workers with this `local_rank`, one on each host that has so many."""
     hosts = [peer.host for peer in _workers().peers]
@@ -157,7 +186,7 @@ def add_process_set(process_set: ProcessSet | Sequence[int]) -> ProcessSet:
     if not ranks or len(set(ranks)) < len(ranks) or not set(ranks) <= set(range(size())):
         raise ValueError(f"process set: got ranks {ranks}, expected some of 0 to {size() - 1}")
     if any(ranks == other.ranks for other in _sets.values()):
-        raise ValueError(f"a process set with ranks {ranks} exists already")
+        raise ValueError(f"duplicate process set: one with the ranks {ranks} exists already")
     process_set.process_set_id = max(_sets) + 1
     _sets[process_set.process_set_id] = process_set
     running().add_group(tuple(ranks))
