@@ -8,8 +8,11 @@ own share of them.
 
 from __future__ import annotations
 
+import os
+import signal
 import sys
 from collections.abc import Callable, Iterable
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -20,6 +23,7 @@ from torch.utils.data import DataLoader, TensorDataset
 SAMPLES = 24
 STEPS = 4
 FOLDER = sys.argv[1]
+KILLED = Path("killed")
 
 
 def build() -> tuple[nn.Module, torch.optim.Optimizer]:
@@ -65,6 +69,24 @@ def check(state: dict[str, Tensor], steps: int = STEPS) -> None:
     model, optimizer = build()
     fit(model, optimizer, [everything()[:]] * steps)
     torch.testing.assert_close(dict(state), model.state_dict())
+
+
+def kill_once() -> None:
+    """Let worker 1 die at the start of step 2 of the next training, in the first attempt only."""
+    KILLED.with_suffix(".wanted").touch()
+
+
+def step_begins(step: int) -> None:
+    if not KILLED.with_suffix(".wanted").exists():
+        return
+    # Worker 0 has written the checkpoint of the last step.
+    dist.barrier()
+    if dist.get_rank() == 1:
+        with KILLED.with_suffix(".steps").open("a") as steps:
+            steps.write(str(step))
+        if step == 2 and not KILLED.exists():
+            KILLED.touch()
+            os.kill(os.getpid(), signal.SIGKILL)
 
 
 def ddp() -> None:
@@ -134,6 +156,7 @@ def lightning() -> None:
             self.model, _ = build()
 
         def training_step(self, batch: Any, _: int) -> Tensor:
+            step_begins(self.global_step)
             return nn.functional.mse_loss(self.model(batch[0]), batch[1])
 
         def configure_optimizers(self) -> torch.optim.Optimizer:
@@ -147,12 +170,12 @@ def lightning() -> None:
         plugins=[MPIEnvironment()],
         max_epochs=STEPS,
         logger=False,
-        enable_checkpointing=False,
+        callbacks=[L.pytorch.callbacks.ModelCheckpoint(FOLDER, save_last=True)],
         enable_progress_bar=False,
         enable_model_summary=False,
     )
     module = Module()
-    trainer.fit(module, DataLoader(everything(), SAMPLES // size, shuffle=True))
+    trainer.fit(module, DataLoader(everything(), SAMPLES // size, shuffle=True), ckpt_path="last")
     check(module.model.state_dict())
 
 
@@ -170,7 +193,12 @@ def accelerate() -> None:
 
 
 def transformers() -> None:
-    from transformers import Trainer, TrainingArguments
+    from transformers import Trainer, TrainerCallback, TrainingArguments
+    from transformers.trainer_utils import get_last_checkpoint
+
+    class Kill(TrainerCallback):
+        def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+            step_begins(state.global_step)
 
     class Model(nn.Module):
         def __init__(self) -> None:
@@ -188,13 +216,16 @@ def transformers() -> None:
         num_train_epochs=STEPS,
         max_grad_norm=0,
         lr_scheduler_type="constant",
-        save_strategy="no",
+        save_strategy="epoch",
         report_to="none",
         disable_tqdm=True,
     )
     samples = [dict(zip(("inputs", "targets"), sample, strict=True)) for sample in everything()]
     optimizers = (optimizer_of(model), None)
-    Trainer(model, arguments, train_dataset=samples, optimizers=optimizers).train()
+    trainer = Trainer(
+        model, arguments, train_dataset=samples, optimizers=optimizers, callbacks=[Kill()]
+    )
+    trainer.train(get_last_checkpoint(FOLDER) if Path(FOLDER).exists() else None)
     check(model.model.state_dict())
 
 

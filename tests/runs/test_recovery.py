@@ -72,10 +72,10 @@ def test_a_script_starts_again_and_loads(cli: Any) -> None:
 
 
 @pytest.mark.slow
-def test_a_script_that_cannot_load_does_not_start_again(cli: Any) -> None:
+def test_a_script_without_our_load_starts_again_and_is_told_what_that_means(cli: Any) -> None:
     (cli.folder / "mine.py").write_text(SCRIPT.format(load="if False else 0"))
-    killed = cli("run", "-n", "2", "--restarts", "1", "mine.py", "kill", code=1)
-    assert "--restarts needs a script that calls arignote.load" in killed.err
+    killed = cli("run", "-n", "2", "--restarts", "1", "mine.py", "kill")
+    assert "starts again from its first line, and must load its own checkpoint" in killed.err
 
 
 def test_a_single_worker_starts_again_too(cli: Any) -> None:

@@ -21,6 +21,17 @@ def test_a_checkpoint_of_two_workers_is_loaded_by_three(cli: Any) -> None:
     cli("run", "-n", "3", PROGRAM, "saved", "load")
 
 
+@pytest.mark.slow
 def test_hugging_face_trainer(cli: Any) -> None:
     pytest.importorskip("transformers")
-    cli("run", "-n", "2", PROGRAM, "out", "transformers")
+    cli("run", "-n", "3", PROGRAM, "out", "transformers")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("framework", ["transformers", "lightning"])
+def test_a_framework_goes_on_from_its_own_checkpoint(cli: Any, framework: str) -> None:
+    """The program compares the final weights with those of one process that was not killed."""
+    pytest.importorskip(framework)
+    ended = cli("run", "-n", "2", "--restarts", "1", PROGRAM, "out", "kill_once", framework)
+    assert "the script starts again" in ended.err
+    assert (cli.folder / "killed.steps").read_text() == "01223"

@@ -92,20 +92,16 @@ def run_script(
         ArignoteError: a worker failed.
     """
     check_hosts(settings, launched.forwarded)
-    screen, loads = _Plain(), False
+    screen = _Plain()
     for left in range(settings.restarts or 0, -1, -1):
         outcome = Supervisor(launched, settings, screen, script=True, asked=asked).run()
         lost = outcome.report.may_pass if outcome.report else outcome.death is not None
         if not left or outcome.asked_to_stop or not lost:
             break
         why = reason(outcome, None, settings)
-        loads = loads or outcome.loaded
-        # Calls on other hosts are not seen here. Before all have joined, none can have called it.
-        if launched.here and outcome.joined and not loads:
-            raise failed(
-                f"{why}; --restarts needs a script that calls arignote.load before it trains"
-            )
-        screen.line(f"arignote: {why}; the script starts again", error=True)
+        # We cannot see whether a script loads checkpoints of its own, as those of frameworks do.
+        how = "" if outcome.loaded else " from its first line, and must load its own checkpoint"
+        screen.line(f"arignote: {why}; the script starts again{how}", error=True)
         if folder is not None:
             append_event(folder, "restart", reason=why, ended_at=outcome.ended_at)
     if outcome.asked_to_stop:
@@ -120,7 +116,7 @@ def run_script(
             f"{outcome.missing or 'one'} exited or hangs before it calls arignote.attach"
         )
     if outcome.death is not None:
-        # Without arignote.load, the script would only begin anew.
+        # A script that does not call arignote.load may only begin anew.
         can_go_on = outcome.loaded and not settings.restarts
         hint = "; --restarts N starts the script again" if can_go_on else ""
         raise failed(
