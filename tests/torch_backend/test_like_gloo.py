@@ -1,0 +1,62 @@
+"""Whatever passes over gloo passes over our backend: our own checks, and those of torch."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections import Counter
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+PROGRAMS = Path(__file__).parents[1] / "programs"
+
+
+def hold(cli: Any, program: str, size: int, backends: str, pattern: str = "") -> None:
+    """Run the checks of a program whose names match, and see that none was left out."""
+    path = PROGRAMS / program
+    names = re.findall(r"^def (check_\w+)", path.read_text(), re.MULTILINE)
+    out = cli("run", "-n", str(size), str(path), backends, pattern, timeout=400).out
+    expected = [name for name in names if re.search(pattern, name)]
+    assert re.findall(r"holds over arignote: (\w+)", out) == expected != []
+
+
+def test_what_scripts_expect_of_a_group(cli: Any) -> None:
+    hold(cli, "group_habits.py", 2, "arignote")
+
+
+def test_the_features_of_torch_that_need_more_than_collectives(cli: Any) -> None:
+    hold(
+        cli, "torch_features.py", 2, "arignote", "join|compiled_ddp|fsdp1|checkpoints|rank_0|batch"
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(420)
+@pytest.mark.parametrize("program", ["group_habits.py", "torch_features.py"])
+def test_all_checks_hold_over_both_backends(cli: Any, program: str) -> None:
+    hold(cli, program, 3, "arignote,gloo")
+
+
+@pytest.mark.slow
+def test_what_scripts_expect_of_a_group_under_each_mpi(mpi_cli: Any) -> None:
+    hold(mpi_cli, "group_habits.py", 2, "arignote", "message|group|abort")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(960)
+def test_the_suite_of_torch(cli: Any, capsys: pytest.CaptureFixture[str]) -> None:
+    pytest.importorskip("expecttest")
+    cli("run", "-n", "3", str(PROGRAMS / "torch_suite.py"), ".", "gloo,arignote", timeout=900)
+    gloo, ours = (
+        json.loads((cli.folder / f"{backend}.json").read_text()) for backend in ("gloo", "arignote")
+    )
+    with capsys.disabled():
+        for backend, outcomes in (("gloo", gloo), ("arignote", ours)):
+            words = (one if one in ("passed", "skipped") else "failed" for one in outcomes.values())
+            print(f"\ndistributed_test.py over {backend}: {dict(Counter(words))}")  # noqa: T201
+    passing = [name for name, outcome in gloo.items() if outcome == "passed"]
+    # A runner that broke all tests alike would otherwise pass.
+    assert len(passing) > 100
+    assert {name: ours[name] for name in passing if ours[name] != "passed"} == {}
