@@ -8,9 +8,10 @@ from contextlib import nullcontext
 
 import pytest
 
-from arignote.config.load import NEXT_CONFIG_FILE, read_config, read_file, resolve, to_toml
+from arignote.config.load import NEXT_CONFIG_FILE, read_config, read_file, resolve, to_stored_toml
 from arignote.config.settings import Settings
 from arignote.errors import UserError
+from arignote.formats import FORMAT
 from arignote.launch.run_folder import (
     has_launcher,
     make_run_folder,
@@ -18,6 +19,7 @@ from arignote.launch.run_folder import (
     refuse_foreign_code,
     restored_unless_begun,
 )
+from arignote.recorder.events import append_event, read_events
 
 
 def settings(**sections):
@@ -64,6 +66,17 @@ def test_a_start_that_never_began_to_train_leaves_no_trace(tmp_path, killed):
     assert {path.name: path.read_bytes() for path in tmp_path.iterdir()} == before
 
 
+@pytest.mark.parametrize("before", [None, START + BEGIN + START, START + BEGIN + '{"event": "st'])
+def test_a_failed_resume_leaves_earlier_events_and_no_lock(tmp_path, before):
+    if before is not None:
+        (tmp_path / "events.jsonl").write_text(before)
+    with only_launcher(tmp_path), restored_unless_begun(tmp_path):
+        make_run_folder(tmp_path, Settings(), resume=True)
+        append_event(tmp_path, "start")
+        assert read_events(tmp_path)[-1]["format"] == FORMAT
+    assert [path.read_text() for path in tmp_path.iterdir()] == ([before] if before else [])
+
+
 def test_workers_that_began_keep_their_events(tmp_path):
     with restored_unless_begun(tmp_path):
         make_run_folder(tmp_path, Settings(), resume=True)
@@ -75,7 +88,7 @@ def test_workers_that_began_keep_their_events(tmp_path):
 
 def test_a_truncated_config_is_refused(tmp_path):
     made = settings(run={"model": "digits-mlp"}, train={"epochs": 12}, recorder={"verbose": True})
-    text = to_toml(made)
+    text = to_stored_toml(made)
     for length in range(len(text)):
         (tmp_path / "config.toml").write_text(text[:length])
         try:

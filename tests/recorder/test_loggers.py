@@ -68,6 +68,6 @@ def test_a_logger_that_fails_does_not_end_the_run(tmp_path, capsys, monkeypatch)
 
 def test_a_missing_package(monkeypatch):
     monkeypatch.setattr(loggers, "find_spec", lambda name: None)
-    with pytest.raises(UserError, match=r'needs another package: pip install "arignote\[mlflow\]"'):
+    with pytest.raises(UserError, match=r"needs another package: pip install mlflow"):
         require_package("mlflow")
     require_package("none")

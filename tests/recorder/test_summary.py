@@ -40,7 +40,7 @@ def test_what_is_written_is_read(tmp_path):
     (tmp_path / SUMMARY_FILE).write_text(json.dumps(VALUES))
     summary = read_summary(tmp_path)
     assert summary == Summary(**VALUES)
-    assert summary.model_dump() == VALUES
+    assert summary.model_dump() == {"format": 3, **VALUES}
 
 
 def test_rows():

@@ -73,11 +73,14 @@ def restored_unless_begun(run_folder: Path, *, resume: bool = True) -> Iterator[
     # An earlier launcher may have been killed before it could do so.
     _restore(run_folder, None)
     events = run_folder / EVENTS_FILE
-    size = events.stat().st_size if resume and events.exists() else None
+    existed = events.exists()
+    size = events.stat().st_size if existed else 0
     try:
         yield
     finally:
-        _restore(run_folder, size)
+        _restore(run_folder, size if resume else None)
+        if resume and not existed and events.exists() and not events.stat().st_size:
+            events.unlink()
 
 
 def _restore(run_folder: Path, events_bytes: int | None) -> None:

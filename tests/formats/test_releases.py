@@ -1,0 +1,203 @@
+"""What the releases have stored opens whole; scripts/write-fixtures wrote it."""
+
+import json
+import platform
+from pathlib import Path
+
+import numpy as np
+import pytest
+import stored
+import torch
+from safetensors.torch import load_file
+
+from arignote.checkpoint import load_state
+from arignote.config.load import read_config, read_file, resolve
+from arignote.data.base import open_data
+from arignote.formats import FORMAT
+from arignote.inference.load import load_trained
+from arignote.recorder.events import read_events
+from arignote.recorder.history import read_histories
+from arignote.recorder.summary import read_summary
+
+ALL = [(version, name) for version in (1, 2) for name in stored.cases(version) if name != "pair"]
+VERSIONS = pytest.mark.parametrize("version", [1, 2])
+
+
+def resume(run, hosts="", **launch):
+    settings = resolve([("", read_config(run)), ("", {"launch": launch})])
+    stored.train(settings, run, hosts=hosts, resume=True)
+    (event,) = [event for event in read_events(run) if event["event"] == "resume"]
+    machine = ("processor:", "torch:")
+    return event["step"], [text for text in event["changes"] if not text.startswith(machine)]
+
+
+@pytest.mark.parametrize(("version", "name"), ALL)
+def test_a_stopped_run_resumes_to_the_undisturbed_weights(release, version, name):
+    run = Path("stopped", name)
+    release(version, str(run))
+    assert resume(run, stored.cases(version)[name].get("hosts", "")) == (stored.STOP, [])
+    stored.assert_close(stored.final_weights(run), expected(name, version))
+    if version == 2:
+        # The same run shows that today's format still has all its keys.
+        assert stored.pinned_keys(name)
+        assert stored.pinned_keys(name) - stored.stored_keys(run) == set(), "see docs/formats.md"
+
+
+def expected(name, version):
+    weights = load_file(f"expected/{name}.safetensors")
+    if (name, version) != ("gpt", 1):
+        return weights
+    for old, new in (
+        *(("attention_norm", "norm1"), ("attention.queries_keys_values", "attn.qkv")),
+        *(("attention.out", "attn.proj"), ("mlp_norm", "norm2")),
+        *(("mlp.0", "mlp.fc1"), ("mlp.2", "mlp.fc2")),
+    ):
+        weights = {key.replace(old, new): value for key, value in weights.items()}
+    return weights
+
+
+def test_weights_that_traveled_over_the_route_pair_now_travel_by_the_rule_swap(release):
+    """The workers train as before, but a checkpoint now has worker 0's weights, not their mean."""
+    run = Path("stopped/pair")
+    release(1, str(run))
+    assert resume(run) == (stored.STOP, [])
+    files = stored.newest_checkpoint(run).glob("worker-*")
+    mean = torch.stack([load_state(file)["parameters"][0] for file in files]).mean(0)
+    then = expected("pair", 1)
+    names = ("1.weight", "2.weight", "2.bias", "4.weight", "4.bias")
+    stored.assert_close({"": mean}, {"": torch.cat([then[name].flatten() for name in names])})
+
+
+@VERSIONS
+@pytest.mark.parametrize("name", ["bsp", "local-sgd", "diloco"])
+def test_the_stored_settings_train_to_the_weights_of_the_release(release, version, name):
+    """As `arignote train -c RUN/config.toml` does."""
+    release(version, f"stopped/{name}")
+    stored.train(resolve([("", read_file(Path("stopped", name, "config.toml")))]), Path("new"))
+    stored.assert_close(stored.final_weights(Path("new")), expected(name, version))
+
+
+@pytest.mark.parametrize("name", ["onebit", "streaming-diloco", "easgd-sync", "dc-asgd", "sgp"])
+def test_a_run_of_format_1_resumes_with_more_workers(release, name):
+    run = Path("stopped", name)
+    release(1, str(run))
+    before = read_config(run)["launch"]["workers"]
+    step, changes = resume(run, workers=4)
+    assert (step, changes[0]) == (stored.STOP, f"4 workers instead of {before}")
+    summary = read_summary(run)
+    assert (summary.status, summary.samples) == ("finished", 3 * 44)
+
+
+@VERSIONS
+def test_finished_runs_are_evaluated_used_exported_and_shown(release, call, version):
+    release(version, *(f"finished/{name}" for name in stored.FINISHED))
+    before = stored.contents(Path("finished"))
+
+    def output(*arguments):
+        code, out, err = call(*arguments)
+        assert code == 0, err
+        return out
+
+    for name in stored.FINISHED:
+        run = f"finished/{name}"
+        then = json.loads(Path(run, "summary.json").read_text())["metrics"]
+        now = json.loads(output("evaluate", run, "--json"))["metrics"]
+        for metric in ("loss", "accuracy"):
+            assert now[metric] == pytest.approx(then[metric], 1e-4)
+        assert read_summary(Path(run)).metrics == then
+        output("export", run, f"{name}.safetensors")
+        torch.testing.assert_close(
+            load_file(f"{name}.safetensors"), expected(name, version), rtol=0, atol=0
+        )
+        assert ": finished" in output("watch", run)
+    np.save("sample.npy", np.zeros((3, 4, 4), np.float32))
+    (file,) = json.loads(output("infer", "finished/prepared", "sample.npy", "--json"))["files"]
+    assert {best["class"] for best in file["best"]} == {"ant", "bee", "cat"}
+    text = output("infer", "finished/gpt", "--prompt", "the ", "--length", "9").removesuffix("\n")
+    assert len(text) == 13 and set(text) <= set(Path("text.txt").read_text())
+    output("report", "finished/bsp", "finished/gpt", "-o", "report.html")
+    assert "Validation accuracy" in Path("report.html").read_text()
+    output("plot", "finished/bsp", "-o", "plot.png")
+    assert Path("plot.png").read_bytes().startswith(b"\x89PNG")
+    assert stored.contents(Path("finished")) == before
+
+
+@VERSIONS
+def test_a_resumed_run_holds_two_formats_and_opens(release, call, version):
+    run = Path("stopped/onebit")
+    release(version, str(run))
+    old = load_trained(str(run), "last").checkpoint.weights
+    settings = resolve([("", read_config(run)), ("", {"checkpoint": {"keep_last": 9}})])
+    stored.train(settings, run, resume=True)
+    manifests = sorted(run.glob("checkpoints/*/manifest.json"))
+    assert [json.loads(m.read_text()).get("format") for m in manifests] == [None, FORMAT, FORMAT]
+    assert [e.get("format") for e in read_events(run) if e["event"] == "start"] == [None, FORMAT]
+    torch.testing.assert_close(load_trained(str(run), "step-00000008").checkpoint.weights, old)
+    (history,) = read_histories([run])
+    assert [(e["step"], e["samples"]) for e in history.epochs] == [(6, 44), (12, 44), (18, 44)]
+    assert all("accuracy" in event["metrics"] for event in history.validations)
+    sent = history.epochs[0]["sent"]
+    assert sent > 0
+    assert [event["sent"] for event in history.epochs] == [sent, 2 * sent, 3 * sent]
+    assert call("report", str(run), "-o", "report.html")[0] == 0
+    # If the new checkpoints are lost, the old one still serves under the new config.toml.
+    for manifest in manifests[1:]:
+        manifest.unlink()
+    stored.train(resolve([("", read_config(run))]), run, resume=True)
+    stored.assert_close(stored.final_weights(run), expected("onebit", version))
+
+
+def test_a_run_of_format_1_without_step_events_claims_no_bytes(release, call):
+    release(1, "finished/bsp")
+    events = Path("finished/bsp/events.jsonl")
+    lines = events.read_text().splitlines(keepends=True)
+    events.write_text("".join(line for line in lines if '"event": "step"' not in line))
+    assert call("report", "finished/bsp", "-o", "report.html")[0] == 0
+    assert "<dt>Sent by worker 0</dt><dd>–</dd>" in Path("report.html").read_text()
+
+
+def test_the_events_of_an_own_loop_are_reported(release, call):
+    release(2)
+    assert call("report", "script", "-o", "report.html")[0] == 0
+    (history,) = read_histories([Path("script")])
+    assert [(e["step"], e["samples"]) for e in history.epochs] == [(6, 44), (12, 44), (18, 44)]
+
+
+def test_a_run_of_format_1_stays_on_the_cpu(release):
+    release(1, "stopped/bsp")
+    assert read_config(Path("stopped/bsp"))["launch"]["devices"] == ["cpu"]
+
+
+def test_weights_of_format_1_start_a_new_gpt(release):
+    release(1)
+    case = stored.CASES["gpt"] | {"train.weights": "expected/gpt.safetensors"}
+    stored.train(stored.settings_of(case), Path("new"), stop=1)
+    (event,) = [event for event in read_events(Path("new")) if event["event"] == "weights"]
+    assert (event["missing"], event["unknown"]) == ([], [])
+
+
+@VERSIONS
+def test_prepared_data_gives_the_batches_of_the_release(release, version):
+    release(version)
+    before, batches = stored.contents(Path("prepared")), load_file("batches.safetensors")
+    assert len(batches) == 24
+    for key, then in batches.items():
+        options, augment, split, part = key.split(" ")
+        data = open_data(f"prepared:prepared{options}", augment)
+        if split == "train":
+            batch = data.train_batch(np.arange(43, 0, -6), seed=1, epoch=2)
+        else:
+            batch = data.validation_batch(np.arange(8, 12))
+        # Another Pillow may round a resized pixel differently, which is about 0.014 here.
+        atol = 0.02 if "resized" in augment else 1e-6
+        torch.testing.assert_close(getattr(batch, part), then, rtol=0, atol=atol, msg=key)
+    assert data.classes == ("ant", "bee", "cat")
+    assert stored.contents(Path("prepared")) == before
+
+
+@VERSIONS
+def test_the_fixtures_name_no_machine(unpacked, version):
+    words = [b"/tmp/", b"/home/", b"/root/", str(stored.FORMATS.parents[1]).encode() + b"/"]
+    words += [f'"{platform.node()}"'.encode()]
+    for path, content in stored.contents(unpacked[version]).items():
+        assert not [word for word in words if word in (content or b"")], path

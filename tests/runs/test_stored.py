@@ -1,0 +1,65 @@
+"""What the releases have stored, with real processes; tests/formats has the rest."""
+
+import json
+import shutil
+
+import pytest
+import stored
+from safetensors.torch import load_file
+
+from arignote.formats import FORMAT
+
+ONE_THREAD = ("--set", "launch.threads=1")
+BOTH_LOOPS = """
+import runpy, sys, warnings, os
+warnings.simplefilter("ignore", DeprecationWarning)
+sys.argv[1:] = ["whole", "resume"]
+runpy.run_path("loop.py")
+os.chdir("first")
+sys.argv[1:] = {rules}
+runpy.run_path("first_loop.py")
+"""
+
+
+def test_own_loops_train_and_resume_to_the_weights_of_the_releases(cli):
+    stored.unpack(2, cli.folder)
+    first = stored.unpack(1, cli.folder / "first")
+    for folder in (cli.folder, first):
+        (folder / "whole").rename(folder / "then")
+    (cli.folder / "both.py").write_text(BOTH_LOOPS.format(rules=list(stored.FIRST_RULES)))
+    cli("run", "-n", "2", *ONE_THREAD, "both.py")
+    compared = []
+    for folder, mode in ((cli.folder, "whole"), (cli.folder, "resume"), (first, "whole")):
+        for then in sorted((folder / "then").iterdir()):
+            stored.assert_close(load_file(folder / mode / then.name), load_file(then))
+            compared.append(then.stem)
+    assert (len(compared), set(compared)) == (11, {"bsp", "local-sgd", "diloco", "onebit"})
+    saved = cli.folder / "saved/diloco"
+    manifests = sorted(saved.glob("checkpoints/*/manifest.json"))
+    assert [json.loads(path.read_text()).get("format") for path in manifests] == [None, FORMAT]
+    assert stored.pinned_keys("loop") - stored.stored_keys(saved) == set()
+
+
+def test_a_resume_that_fails_in_the_workers_leaves_every_byte(cli):
+    run = stored.unpack(1, cli.folder) / "stopped/prepared"
+    # As a crash leaves them: a start that never began to train, and a line that is cut short.
+    with (run / "events.jsonl").open("a") as events:
+        events.write('{"event": "start", "time": 0}\n{"event": "plac')
+    before = stored.contents(run)
+    other = ("--set", "optimizer.name=rmsprop")
+    ended = cli("train", "--resume", "stopped/prepared", *ONE_THREAD, *other, code=2)
+    assert "the checkpoint's optimizer is SGD" in ended.err
+    assert stored.contents(run) == before
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("version", [1, 2])
+def test_the_command_line_resumes_and_repeats_a_stored_run(cli, version):
+    stored.unpack(version, cli.folder)
+    expected = load_file(cli.folder / "expected/prepared.safetensors")
+    shutil.copytree(cli.folder / "stopped/prepared", cli.folder / "old")
+    ended = cli("train", "--resume", "old", "--loaders", "1", *ONE_THREAD)
+    assert "on prepared:prepared,size=4 · 2 workers · bsp · " in ended.out
+    stored.assert_close(stored.final_weights(cli.folder / "old"), expected)
+    cli("train", "-c", "stopped/prepared/config.toml", "--out", "new", *ONE_THREAD)
+    stored.assert_close(stored.final_weights(cli.folder / "new"), expected)
