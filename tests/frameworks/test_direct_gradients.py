@@ -68,13 +68,18 @@ USES = {
 
 
 @pytest.mark.parametrize("use", USES)
-def test_gradients_are_those_of_torch(use: str) -> None:
+def test_gradients_are_those_of_torch(use: str, monkeypatch: Any) -> None:
     torch.manual_seed(0)
     net = nn.Sequential(nn.Linear(1024, 1040), nn.Tanh(), nn.Linear(1040, 1024, bias=False))
     plain, optimizer = copy.deepcopy(net), torch.optim.SGD(net.parameters())
     replica = TorchReplica(net, optimizer, allocate=lambda n, dtype, _: torch.zeros(n, dtype=dtype))
     addresses = []
-    replica.flat_gradients.arriving = lambda parameter: addresses.append(parameter.grad.data_ptr())
+    computed = replica.flat_gradients._computed
+    monkeypatch.setattr(
+        replica.flat_gradients,
+        "_computed",
+        lambda parameter: addresses.append(parameter.grad.data_ptr()) or computed(parameter),
+    )
     for x in torch.randn(2, 6, 1024):
         x = x.detach().requires_grad_()
         plain.zero_grad()

@@ -70,7 +70,7 @@ def test_training_is_bit_for_bit_that_of_the_plain_module() -> None:
         assert torch.equal(ours, theirs), name
 
 
-def test_parameters_gradients_and_buffers_are_views_of_one_vector_each() -> None:
+def test_parameters_gradients_and_buffers_have_one_vector_each() -> None:
     module = Tied()
     replica = replica_of(module)
     (vector,) = replica.parameters
@@ -82,6 +82,7 @@ def test_parameters_gradients_and_buffers_are_views_of_one_vector_each() -> None
     vector.zero_()
     gradient.fill_(3.0)
     buffer.fill_(5.0)
+    replica.publish_parameters()
     assert all(not p.any() for p in trained)
     assert all(bool((p.grad == 3).all()) for p in trained if p.grad is not None)
     assert bool((module.norm.running_var == 5).all())

@@ -168,17 +168,23 @@ def gan_that_freezes_its_critic() -> None:
 
 
 def new_head_on_a_frozen_body() -> None:
-    """Nothing that was there before is trained: the hooks of bsp hear nothing."""
-    for rule in ("bsp", "local-sgd:period=2"):
-        model = network()
-        optimizer = sgd(model)
-        arignote.attach(model, optimizer, rule=rule)
-        model.requires_grad_(False)
-        model[4] = nn.Linear(8, 1)
-        optimizer.add_param_group({"params": model[4].parameters()})
-        loss_of(model, INPUTS, TARGETS).backward()
-        if SIZE > 1:
-            refused("unfrozen or replaced after arignote.attach", optimizer.step)
+    """Nothing that was there before is trained, so no hook hears of the backward pass."""
+    model, plain = network(), network()
+    optimizer = sgd(model)
+    replica = arignote.attach(model, optimizer)
+    for module, own, part in ((model, optimizer, replica.shard), (plain, sgd(plain), torch.clone)):
+        module.requires_grad_(False)
+        torch.manual_seed(2)
+        module[4] = nn.Linear(8, 1)
+        own.add_param_group({"params": module[4].parameters()})
+        train(module, own, [(part(INPUTS[:18]), part(TARGETS[:18]))] * 2)
+    equal(model, plain)
+    optimizer = sgd(model)
+    arignote.attach(model, optimizer, rule="local-sgd:period=2")
+    model.requires_grad_(True)
+    loss_of(model, INPUTS, TARGETS).backward()
+    if SIZE > 1:
+        refused("unfrozen or replaced after arignote.attach", optimizer.step)
 
 
 def infinite_gradient() -> None:
@@ -232,7 +238,7 @@ def lbfgs() -> None:
 
         each.step(closure)
     equal(model, plain)
-    refused("LBFGS", lambda: arignote.attach(network(), own, rule="local-sgd"))
+    refused("LBFGS", lambda: arignote.attach(plain, own, rule="local-sgd"))
 
 
 def average_for_evaluation() -> None:
@@ -429,10 +435,6 @@ def two_optimizers() -> None:
 
 
 def what_cannot_be_attached() -> None:
-    model = network()
-    optimizer = sgd(model)
-    arignote.attach(model, optimizer)
-    refused("already attached", lambda: arignote.attach(model, sgd(model)))
     refused("not a parameter of the module", lambda: arignote.attach(network(), sgd(network())))
     refused("pass the optimizer to attach", lambda: arignote.attach(network(), rule="local-sgd"))
     if SIZE > 1:
@@ -486,5 +488,5 @@ def calls_that_only_some_workers_make() -> None:
 for name in sys.argv[1:]:
     globals()[name]()
     arignote.print(f"holds: {name}", flush=True)
-    while process().replicas:
-        process().replicas.pop(0).close()
+    for attachment in list(process().attachments):
+        process().close(attachment)

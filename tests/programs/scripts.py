@@ -139,10 +139,12 @@ def with_ddp() -> None:
             return self.call(*inputs)
 
     class Wrapped(replica.AttachedReplica):
-        def __init__(self, module: nn.Module, *others: Any) -> None:
-            super().__init__(module, *others)
-            self._replica.disable_flat_gradients()
+        def __init__(self, module: nn.Module, *others: Any, **options: Any) -> None:
             self._ddp = nn.parallel.DistributedDataParallel(Inner(module))
+            super().__init__(module, *others, **options)
+            self._backward._averaging = self._stepping._averaging = None
+            self._backward.batch_of = lambda loop: (loop.batch, loop.batch.share)
+            self._backward.hook_anew()
             module.forward = self._ddp.__call__
 
     replica.AttachedReplica = Wrapped  # type: ignore[misc]

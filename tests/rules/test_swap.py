@@ -26,9 +26,9 @@ def test_batch_norm_statistics_travel_with_their_weights() -> None:
         replica = TorchReplica(module, optimizer, allocate=exchange.route.allocate)
         rule.start(replica)
         nn.init.constant_(module.weight, comm.rank)
-        replica.buffers[0].fill_(comm.rank)
+        module.running_mean.fill_(comm.rank)
         rule.step(replica, StepInput(samples=0))
-        return float(module.weight.detach()[0]), float(replica.buffers[0][0])
+        return float(module.weight.detach()[0]), float(module.running_mean[0])
 
     assert run_threads(thread_comms(2), work) == [(1.0, 1.0), (0.0, 0.0)]
 

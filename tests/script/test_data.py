@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from itertools import chain
+from itertools import chain, islice
 from typing import Any
 
 import pytest
@@ -21,13 +21,10 @@ from arignote.comm.base import Communicator
 from arignote.comm.counter import open_counter
 from arignote.comm.serial import SerialCommunicator
 from arignote.errors import UserError
-from arignote.script.data import (
-    BatchInfo,
-    ShardedBatchSampler,
-    ShardedLoader,
-    batch_info,
-    samples_in,
-)
+from arignote.script.batches import BatchInfo, Loops, batch_info
+from arignote.script.data import ShardedLoader
+from arignote.script.same_data import samples_in
+from arignote.script.sampler import ShardedBatchSampler
 
 
 def run(size: int, work: Any, hosts: Any = ()) -> list[Any]:
@@ -95,7 +92,7 @@ def test_whole_steps_only() -> None:
 
 
 def test_an_endless_sampler(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("arignote.script.data._CHUNK", 3)
+    monkeypatch.setattr("arignote.script.sampler._CHUNK", 3)
 
     def endless() -> Any:
         number = 0
@@ -116,17 +113,13 @@ def test_shares() -> None:
     assert batch_info([4, 2, 0], 2) == BatchInfo(0, 0.0)
 
 
-def sharded(
-    loader: Any,
-    infos: list[BatchInfo | None] | None = None,
-    comm: Communicator | None = None,
-) -> ShardedLoader:
+def sharded(loader: Any, comm: Communicator | None = None, loops: Any = None) -> ShardedLoader:
     return ShardedLoader(
         loader,
         comm or SerialCommunicator(),
+        loops or Loops(),
         training=lambda: True,
         stopping=lambda: False,
-        begin=(infos if infos is not None else []).append,
         counter=None,
     )
 
@@ -142,9 +135,132 @@ def test_it_looks_like_the_loader() -> None:
 
 
 def test_what_a_batch_weighs() -> None:
-    infos: list[BatchInfo | None] = []
-    list(sharded(DataLoader(TensorDataset(torch.arange(10)), batch_size=4), infos))
-    assert infos == [BatchInfo(4), BatchInfo(4), BatchInfo(2), None]
+    loops = Loops()
+    loader = sharded(DataLoader(TensorDataset(torch.arange(10)), batch_size=4), loops=loops)
+    assert [loops.batch for _ in loader] == [BatchInfo(4), BatchInfo(4), BatchInfo(2)]
+    assert loops.batch == BatchInfo()
+
+
+def epoch(loader: Any, comm: Communicator, *, trains: bool = True) -> list[tuple[float, Any]]:
+    """The samples and the contents of this worker's batches."""
+    loops, found = Loops(), []
+    own = sharded(loader, comm, loops)
+    for batch in own:
+        if trains:
+            loops.train(comm.size)
+        found.append((own.samples, batch.tolist() if torch.is_tensor(batch) else batch))
+    return found
+
+
+@pytest.mark.parametrize("length", [2, 6])
+def test_a_batch_is_repeated_only_in_a_loop_that_trains(length: int) -> None:
+    loader = DataLoader(range(length), 2)
+    for trains in (True, False):
+        first, second = run(2, lambda comm, t=trains: epoch(loader, comm, trains=t))
+        assert first[-1] == (2, [length - 2, length - 1])
+        assert second[length // 4 :] == ([(0, first[-1][1])] if trains else [])
+
+
+def test_a_validation_within_a_step_does_not_replace_its_batch() -> None:
+    loops = Loops()
+    for _ in sharded(DataLoader(range(3), 3), loops=loops):
+        with torch.no_grad():
+            kept = iter(sharded(DataLoader(range(9), 2), loops=loops))
+            next(kept)
+            assert loops.batch.samples == 2
+        assert loops.train(1).batch.samples == 3
+
+
+def test_two_loaders_that_weigh_differently_are_refused() -> None:
+    def work(comm: Communicator) -> None:
+        loops = Loops()
+        both = [sharded(DataLoader(range(length), 2), comm, loops) for length in (8, 7)]
+        for _ in zip(*both, strict=True):
+            loops.train(2)
+
+    with pytest.raises(UserError, match=r"two sharded loaders, .* \[2, 2\] and \[2, 1\] samples"):
+        run(2, work)
+
+
+@pytest.mark.parametrize("wrap", [lambda data: DataLoader(data, 2), lambda data: [*data.split(2)]])
+def test_data_that_differs_between_workers(wrap: Any, caplog: pytest.LogCaptureFixture) -> None:
+    values = torch.arange(1, 12)
+    found = run(2, lambda comm: epoch(wrap(values[comm.rank :: 2]), comm))
+    assert sorted(v for own in found for _, batch in own for v in batch) == values.tolist()
+    assert [samples for samples, _ in found[1]] == [2, 2, 1]
+    assert caplog.text.count("counts as divided already") == 1
+    with pytest.raises(UserError, match="ordered or split the data differently"):
+        run(2, lambda comm: epoch(wrap(values.roll(3 * comm.rank)), comm))
+
+
+def test_augmentation_by_a_generator_of_the_data_set_is_no_difference() -> None:
+    class Noisy:
+        def __init__(self, seed: int) -> None:
+            self.random = torch.Generator().manual_seed(seed)
+
+        def __len__(self) -> int:
+            return 8
+
+        def __getitem__(self, index: int) -> torch.Tensor:
+            return index + torch.rand((), generator=self.random) / 2
+
+    found = run(2, lambda comm: epoch(DataLoader(Noisy(comm.rank), 2), comm))
+    assert sorted(int(v) for own in found for _, batch in own for v in batch) == [*range(8)]
+
+
+def test_a_sampler_that_is_divided_by_rank_is_refused() -> None:
+    def work(comm: Communicator) -> Any:
+        return epoch(DataLoader(range(90), 2, sampler=range(comm.rank, 80, 2)), comm)
+
+    with pytest.raises(UserError, match="sampler already divides the data"):
+        run(2, work)
+
+
+class Started(DataLoader):
+    """It makes its iterator in advance, as loaders do that keep their processes."""
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self.iterator = super().__iter__()
+
+    def __iter__(self) -> Any:
+        yield from self.iterator
+
+
+class Skipping(DataLoader):
+    def __iter__(self) -> Any:
+        return islice(super().__iter__(), 1, None)
+
+
+class Echoing(DataLoader):
+    def __iter__(self) -> Any:
+        return (batch for batch in super().__iter__() for _ in range(2))
+
+
+def test_subclasses_of_the_loader() -> None:
+    found = run(2, lambda comm: epoch(Started(range(7), 2), comm))
+    assert found == [[(2, [0, 1]), (2, [4, 5])], [(2, [2, 3]), (1, [6])]]
+    for kind, word in ((Skipping, "fewer"), (Echoing, "more")):
+        with pytest.raises(UserError, match=f"yields {word} batches than its sampler draws"):
+            list(sharded(kind(range(7), 2)))
+
+
+def test_a_stream_that_is_left_early_goes_on_in_step() -> None:
+    def work(comm: Communicator) -> list[int]:
+        own = sharded(iter(torch.arange(1, 100)[:, None]), comm)
+        return [int(batch) for _ in range(2) for batch in islice(own, 2)]
+
+    assert run(2, work) == [[1, 3, 5, 7], [2, 4, 6, 8]]
+
+
+def test_streams_that_differ_are_refused() -> None:
+    with pytest.raises(UserError, match="different batches from the stream in step 1"):
+        run(2, lambda comm: epoch(iter(torch.arange(8)[comm.rank :: 2, None]), comm))
+
+
+def test_a_worker_whose_own_data_is_empty_is_named() -> None:
+    with pytest.raises(UserError, match="worker 1 did not get a single batch"):
+        run(2, lambda comm: epoch([torch.ones(2)] * (1 - comm.rank), comm))
 
 
 def test_what_is_shared_out_already() -> None:
@@ -173,4 +289,5 @@ def test_samples_in_a_batch() -> None:
     rows = torch.zeros(5, 2)
     for batch in (rows, [rows, rows], {"names": ["a"] * 5, "x": rows}, (["a"], {"x": [rows]})):
         assert samples_in(batch) == 5
-    assert samples_in(["a", 3]) == 0
+    for untold in (["a", 3], [rows, rows[:3]], [rows] * 4):
+        assert samples_in(untold) == 0

@@ -17,18 +17,84 @@ from arignote.exchange.exchange import open_exchange
 from arignote.recorder.curves import chart_data
 from arignote.recorder.history import read_histories
 from arignote.recorder.phases import Recorder
-from arignote.script.data import batch_info
+from arignote.script.batches import Loop, Loops, batch_info
 from arignote.script.replica import AttachedReplica
 
 
+def attached(comm: Any, module: nn.Module, rule: str = "bsp", **options: Any) -> Any:
+    spec = RuleSpec(rule)
+    built = spec.type(spec.options, comm, open_exchange("asa", comm), Recorder())
+    return AttachedReplica(module, (torch.optim.SGD(module.parameters()),), built, "", **options)
+
+
 def test_equal_gradients_are_reported_once(caplog: pytest.LogCaptureFixture) -> None:
-    replica: Any = SimpleNamespace(_same_gradients=0, rank=0, size=2)
-    counts = []
-    for same in (True, True, False, *[True] * 3, False, *[True] * 3):
-        result: Any = SimpleNamespace(same_gradient=same)
-        AttachedReplica._warn_of_same_batches(replica, result)
-        counts.append(len(caplog.records))
-    assert counts == [0] * 5 + [1] * 5
+    def work(comm: Any) -> list[int]:
+        module, counts = nn.Linear(1, 1), []
+        attached(comm, module)
+        for same in (True, True, False, *[True] * 3, False, *[True] * 3):
+            module.zero_grad()
+            module(torch.tensor([1.0 if same else 2.0 + comm.rank])).backward()
+            counts.append(len(caplog.records))
+        return counts
+
+    assert run_threads(thread_comms(2), work)[0] == [0] * 5 + [1] * 5
+
+
+@pytest.mark.parametrize("keep", [lambda g: g, torch.detach, lambda g: g[0]])
+def test_a_gradient_that_the_script_keeps_is_not_overwritten(keep: Any) -> None:
+    def work(comm: Any) -> None:
+        module, kept = nn.Linear(1, 1), []
+        attached(comm, module)
+        for step in range(4):
+            module.zero_grad()
+            module(torch.tensor([step + 2.0 * comm.rank])).backward()
+            assert float(module.weight.grad) == step + 1
+            kept += [keep(module.weight.grad)] if comm.rank == 0 else []
+        assert list(map(float, kept)) == ([] if comm.rank else [1, 2, 3, 4])
+
+    run_threads(thread_comms(2), work)
+
+
+@pytest.mark.parametrize(
+    ("loss", "count", "message"),
+    [
+        (torch.ones(3), 1, r"loss of shape \(3,\), expected a tensor of one element"),
+        (0.5, 1, "loss of float, expected a tensor"),
+        (torch.ones(()), torch.ones(2), r"count of shape \(2,\), expected one number"),
+        (torch.ones(()), -1, "count of -1, expected one number of at least 0"),
+    ],
+)
+def test_what_cannot_be_weighted(loss: Any, count: Any, message: str) -> None:
+    with pytest.raises(UserError, match=message):
+        attached(SerialCommunicator(), nn.Linear(1, 1)).weighted(loss, count)
+
+
+@pytest.mark.parametrize("set_to_none", [True, False])
+def test_a_weighted_step_ends_when_the_gradients_are_cleared(set_to_none: bool) -> None:
+    """A penalty counts once for each pass that adds it, whatever the counts are."""
+    module = nn.Linear(1, 1, bias=False)
+    replica = attached(SerialCommunicator(), module)
+    for _ in range(6):
+        module.zero_grad(set_to_none)
+        module.weight.sum().backward()
+        for value, count in ((2.0, 1), (float("nan"), 0), (6.0, 3)):
+            loss = replica.weighted(module(torch.tensor([value])), count)
+            (loss + 10 * module.weight.sum()).backward()
+        assert float(module.weight.grad) == pytest.approx(1 + (2 * 1 + 6 * 3) / 4 + 30)
+
+
+def test_an_unexpected_pass_after_a_penalty_is_refused() -> None:
+    module = nn.Linear(1, 1)
+    replica = attached(SerialCommunicator(), module)
+
+    def backward() -> None:
+        (replica.weighted(module(torch.ones(1)), 1) + module.weight.sum()).backward()
+
+    for _ in range(5):
+        module.zero_grad()
+        backward()
+    with pytest.raises(UserError, match=r"all passes of a step but the last inside replica.no_s"):
+        backward()
 
 
 def test_two_levels_weigh_batches_within_a_host() -> None:
@@ -36,11 +102,9 @@ def test_two_levels_weigh_batches_within_a_host() -> None:
     samples = [4, 2, 2, 0, 0]
 
     def work(comm: Any) -> tuple[float, float]:
-        spec, own = RuleSpec("bsp/local-sgd:period=9"), float(comm.rank + 1)
-        rule = spec.type(spec.options, comm, open_exchange("asa", comm), Recorder())
-        module = nn.BatchNorm1d(1)
-        replica = AttachedReplica(module, (torch.optim.SGD(module.parameters()),), rule, "")
-        replica.begin_batch(batch_info(samples, comm.rank))
+        module, loops, own = nn.BatchNorm1d(1), Loops(), float(comm.rank + 1)
+        attached(comm, module, "bsp/local-sgd:period=9", loops=loops)
+        loops.take(Loop(), batch_info(samples, comm.rank))
         module.running_mean.fill_(own)
         (module.bias * own).sum().backward()
         assert module.bias.grad is not None
@@ -78,7 +142,9 @@ def test_a_loop_without_a_loader_records_steps(tmp_path: Any, monkeypatch: Any) 
     rule = spec.type(spec.options, comm, open_exchange("asa", comm), Recorder())
     optimizer = torch.optim.SGD(module.parameters())
     replica = AttachedReplica(module, (optimizer,), rule, "bsp", tmp_path)
-    monkeypatch.setattr("arignote.script.events.atexit", SimpleNamespace(register=at_exit.append))
+    monkeypatch.setattr(
+        "arignote.script.events.atexit", SimpleNamespace(register=at_exit.append, unregister=id)
+    )
     monkeypatch.setattr("arignote.script.events._EVERY_SECONDS", 1e9)
     for loss in (float("nan"), 2, torch.tensor([4.0], requires_grad=True)):
         module(torch.ones(1)).backward()

@@ -111,7 +111,7 @@ class BufferMean:
             return
         parts = [buffer.flatten().to(chosen[0].device) for buffer in chosen]
         means = self._mean(torch.cat(parts).to("cpu", torch.float64), weight, what)
-        for buffer, mean in zip(chosen, means.split([len(p) for p in parts]), strict=True):
+        for buffer, mean in zip(chosen, torch.split(means, list(map(len, parts))), strict=True):
             buffer.copy_(mean.view(buffer.shape))
 
     def _mean(self, own: torch.Tensor, weight: float | None, what: str) -> torch.Tensor:

@@ -69,6 +69,6 @@ def from_vectors(module: nn.Module, saved: Sequence[torch.Tensor]) -> dict[str, 
         names[id(buffer)]: part.view(buffer.shape)
         for group, vector in zip([*floats, *others], saved, strict=True)
         for buffer, part in zip(
-            group, vector.flatten().split([b.numel() for b in group]), strict=True
+            group, torch.split(vector.flatten(), [b.numel() for b in group]), strict=True
         )
     }

@@ -15,11 +15,12 @@ only the weighted part of `.grad` must shrink. With P for the sum of the p so fa
 
 from __future__ import annotations
 
+import functools
 import math
+import weakref
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
-from weakref import WeakSet
 
 import torch
 
@@ -44,8 +45,16 @@ class Term:
     """What backward multiplies the gradient by; it is set once all counts are known."""
     slope: torch.Tensor | float = 0.0
     """The derivative of the whole loss by this term, from the last backward pass."""
+    has_others: bool = True
+    """Whether its backward pass may have terms that are not weighted."""
+    node: Callable[[], Any] = lambda: None
+    """A weak reference to its node in the graph."""
     on_backward: Callable[[Term, torch.Tensor], None] | None = None
     """It is called with the term and its loss, before `factor` is read."""
+
+
+_waiting: weakref.WeakSet[Term] = weakref.WeakSet()
+"""The terms of users' loops that a backward pass may still run."""
 
 
 class _Weigh(torch.autograd.Function):
@@ -53,7 +62,7 @@ class _Weigh(torch.autograd.Function):
 
     @staticmethod
     def forward(context: Any, loss: torch.Tensor, term: Term) -> torch.Tensor:
-        context.term = term
+        context.term, term.node = term, weakref.ref(context)
         context.save_for_backward(loss)
         return term.value.clone()
 
@@ -105,33 +114,57 @@ def is_padded(tensors: Iterable[Any]) -> bool:
     )
 
 
-def _survey() -> tuple[list[Term], bool, list[torch.Tensor]]:
-    """Return the terms of the running backward pass, whether it has others, and its leaves."""
-    with torch.autograd.set_multithreading_enabled(False):
-        nodes: list[Any] = torch._C._current_graph_task_execution_order()  # type: ignore[attr-defined]
-    following = {node: [n for n, _ in node.next_functions if n is not None] for node in nodes}
-    weighted = [node for node in nodes if getattr(node, "_forward_cls", None) is _Weigh]
-    # From the roots on, follow all paths that do not pass through a weighted loss.
-    reached = set(nodes).difference(*following.values())
-    for node in nodes:
-        if node in reached and node not in weighted:
-            reached.update(following[node])
-    is_mixed = any(hasattr(node, "variable") for node in reached)
-    leaves = [node.variable for node in nodes if hasattr(node, "variable")]
-    return [node.term for node in weighted], is_mixed, leaves
+def _survey(roots: Any) -> None:
+    """Tell each term below `roots` whether the backward pass from them has other terms."""
+    roots = roots if isinstance(roots, Sequence) else [roots]
+    waiting = [getattr(root, "grad_fn", None) or root for root in roots]
+    seen, terms, has_others = set(), [], False
+    while waiting:
+        node = waiting.pop()
+        if getattr(node, "_forward_cls", None) is _Weigh:
+            terms.append(node.term)
+        elif hasattr(node, "variable") or not hasattr(node, "next_functions"):
+            has_others = True
+        elif node not in seen:
+            seen.add(node)
+            waiting += (following for following, _ in node.next_functions if following is not None)
+    for term in terms:
+        term.has_others = has_others
+
+
+@functools.cache
+def _watch_backward() -> None:
+    """Wrap `torch.autograd.backward`, because the nodes of a graph cannot see its roots."""
+    original = torch.autograd.backward
+
+    @functools.wraps(original)
+    def backward(tensors: Any, *arguments: Any, **options: Any) -> None:
+        if _waiting:
+            _survey(tensors)
+        original(tensors, *arguments, **options)
+
+    torch.autograd.backward = backward
+
+
+def will_run(node: Any) -> bool:
+    """Return whether `node` is part of the running backward pass."""
+    try:
+        return node is not None and torch._C._will_engine_execute_node(node)  # type: ignore[attr-defined]
+    except RuntimeError:
+        return True  # It is one of the inputs of `torch.autograd.grad`.
 
 
 class WeightedSum:
     """The weighted losses of one step of a user's loop, over all of its backward passes.
 
     Args:
-        is_foreign: returns whether a parameter belongs to another attached module.
+        reaches_others: returns whether the running pass reaches another attached module.
     """
 
-    def __init__(self, is_foreign: Callable[[torch.Tensor], bool] = lambda _: False) -> None:
-        self._is_foreign = is_foreign
-        self._alive: WeakSet[Term] = WeakSet()
-        self._counted: WeakSet[Term] = WeakSet()
+    def __init__(self, reaches_others: Callable[[], bool]) -> None:
+        self._reaches_others = reaches_others
+        self._alive: weakref.WeakSet[Term] = weakref.WeakSet()
+        self._counted: weakref.WeakSet[Term] = weakref.WeakSet()
         self._steps = self._most_passes = self._passes = 0
         self._parameters: Sequence[torch.Tensor] = ()
         self._share = 1.0
@@ -154,7 +187,9 @@ class WeightedSum:
 
     def add(self, term: Term) -> None:
         """Note a term that a later backward pass may run."""
+        _watch_backward()
         self._alive.add(term)
+        _waiting.add(term)
 
     def begin_pass(
         self,
@@ -176,12 +211,13 @@ class WeightedSum:
         """
         if self._passes and self._were_cleared():
             self.reset()
-        self.terms, is_mixed, leaves = _survey() if self._alive else ([], True, [])
+        self.terms = [term for term in self._alive if will_run(term.node())]
+        is_mixed = not self.terms or any(term.has_others for term in self.terms)
         self._parameters, self._share = parameters, 1.0 if share is None else share
         new = [term for term in self.terms if term not in self._counted]
         if new:
-            self._count_pass(new, leaves)
-        self.agree(comm, sum(term.count for term in new))
+            self._count_pass(new)
+        self.agree(comm, math.fsum(term.count for term in new))
         for term in self.terms:
             term.factor = term.count / self._divisor / self._share if term.count else 0.0
         # Telling the terms of a pass apart costs a second backward pass. The last needs none.
@@ -201,11 +237,11 @@ class WeightedSum:
             self._rescale(self._divisor / divisor)
         self._divisor = divisor
 
-    def _count_pass(self, terms: list[Term], leaves: list[torch.Tensor]) -> None:
+    def _count_pass(self, terms: list[Term]) -> None:
         if not self._passes:
             found = ((p, p.grad) for p in self._parameters if p.grad is not None)
             self._others = {p: g.detach().clone() for p, g in found if _is_nonzero(g)}
-        elif any(map(self._is_foreign, leaves)):
+        elif self._reaches_others():
             raise UserError(
                 "weighted losses are accumulated over two modules that were attached separately: "
                 "attach them as one, with arignote.attach(nn.ModuleList([first, second]), ...)"

@@ -18,7 +18,7 @@ from torch.utils.checkpoint import CheckpointFunction
 
 from arignote.errors import UserError
 from arignote.frameworks.module_replica import ModuleReplica, identity
-from arignote.frameworks.weighted import Term, WeightedSum, weigh
+from arignote.frameworks.weighted import Term, WeightedSum, weigh, will_run
 from arignote.log import logger
 from arignote.script.averaging import Averaging
 from arignote.script.batches import BatchInfo, Loop, Loops, batch_info
@@ -224,6 +224,10 @@ class Backward:
                 parameter.grad = _scaled(parameter.grad, share)  # type: ignore[arg-type]
         self.has_unsynced = False
         averaging.average(loop, batch, is_weighted=True, late=late)
+
+    def is_reached(self) -> bool:
+        """Return whether the running backward pass reaches one of the parameters."""
+        return any(map(will_run, self._nodes.values()))
 
     def refuse_after_failure(self) -> None:
         """Raise a UserError if a pass has begun an exchange, and has not ended it."""

@@ -81,6 +81,7 @@ class ShardedLoader:
         counter: BatchCounter | None,
         name: str = "loader",
     ) -> None:
+        self._given: Any = loader
         if isinstance(loader, ShardedLoader):
             raise UserError("this loader is already sharded: call replica.shard on it only once")
         if not isinstance(loader, Iterable):
@@ -92,7 +93,6 @@ class ShardedLoader:
         self._stopping, self._synchronous, self._name = stopping, counter is None, name
         self._in_epoch, self._inspected = False, 0
         self._sampler: ShardedBatchSampler | None = None
-        self._given: Any = loader
         is_loader = isinstance(loader, DataLoader)
         has_indices = is_loader and not isinstance(self._given.dataset, IterableDataset)
         if has_indices:
@@ -223,10 +223,10 @@ class ShardedLoader:
                 info, compares = BatchInfo(info.samples), False
             if not any(info.counts or [info.samples]) or (0 in info.counts and self._drops_last()):
                 return
-            if not own and not repeatable:
+            if self._is_divided and not loop.taken and 0 in info.counts:
                 raise UserError(
-                    f"worker {comm.rank} did not get a single batch: use fewer workers or smaller "
-                    "batches"
+                    f"worker {info.counts.index(0)} did not get a single batch: use fewer workers "
+                    "or smaller batches"
                 )
             rest = islice(batches, stride - rank - 1)
             try:
@@ -240,7 +240,7 @@ class ShardedLoader:
 
     def _counted(self, begun: Iterable[Any] | None) -> Iterator[tuple[int, Any]]:
         """Yield each batch after its number of samples, which is -1 if it is not known."""
-        source = self._given if begun is None else begun
+        source: Any = self._given if begun is None else begun
         is_plain = isinstance(source, DataLoader) and type(source).__iter__ is DataLoader.__iter__
         collates = is_plain and source.batch_sampler is not None
         if collates:

@@ -102,7 +102,7 @@ class DriftCheck:
                     for one in value if isinstance(value, tuple | list) else (value,):
                         is_number = isinstance(one, torch.Tensor) and one.numel() == 1
                         if is_number or isinstance(one, float | int):
-                            yield number, place, key, float(one)  # type: ignore[arg-type]
+                            yield number, place, key, float(one)
 
     def numbers(self, parameters: Sequence[torch.Tensor], step: int, batch: int) -> list[float]:
         """Return what this worker adds to the sums of an exchange."""
@@ -206,7 +206,7 @@ def _summary(parameter: torch.Tensor) -> list[float]:
     patterns = _pattern(width).double().repeat(2, 1)
     patterns[1] *= torch.arange(width, device="cpu").sin()
     norm, sums = _SMALLEST * math.sqrt(width), []
-    for window in flat.split(width):
+    for window in torch.split(flat, width):
         values = window.cpu().double()
         finite = values.nan_to_num(0, 0, 0)
         norm = max(norm, float(finite.norm()))

@@ -96,7 +96,7 @@ class AttachedReplica:
         if replica.flat_gradients is not None and self.size > 1:
             drift = DriftCheck(module, optimizers) if check_drift else None
             self._averaging = Averaging(replica, rule, drift, lambda: _stop.is_set)
-        weighted = WeightedSum(self._belongs_to_another)
+        weighted = WeightedSum(self._reaches_others)
         self._backward = Backward(
             replica, self._averaging, self._loops, weighted, self.size, attachment.hooks
         )
@@ -262,9 +262,8 @@ class AttachedReplica:
                 "use the one that the last arignote.attach returned"
             )
 
-    def _belongs_to_another(self, parameter: torch.Tensor) -> bool:
-        others = (replica for replica in process().replicas if replica is not self)
-        return any(parameter is p for replica in others for p in replica._replica.trained)
+    def _reaches_others(self) -> bool:
+        return any(one._backward.is_reached() for one in process().replicas if one is not self)
 
     def _leave_to_others(self, parameters: set[int]) -> None:
         """Stop averaging the gradients of these parameters, given by their ids; collective."""

@@ -148,7 +148,8 @@ def _read_samples(loader: DataLoader[Any], indices: Sequence[int]) -> list[float
         sampler=indices,
         **options if loader.num_workers else {},
     )
-    state, found = random_state(), []
+    state = random_state()
+    found: list[float] = []
     # The script's own loop reports errors of the data set, with the right traceback.
     with suppress(Exception):
         found = list(probe)
@@ -193,6 +194,7 @@ def is_divided(data: DataLoader[Any] | Sequence[Any], comm: Communicator, what: 
         # A data set with a random generator of its own differs from one reading to the next.
         if all(_mostly_equal(first[0], other) for other in first) or read(probes) != first:
             return False
+    found: list[Any]
     if len(set(parts)) > 1:
         found = allgather_over(comm, [int(i) for i in items.indices] if is_subset else [], what)
     else:

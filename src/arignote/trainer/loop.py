@@ -149,7 +149,8 @@ class Trainer:
         ahead = self.scheduler.next_part()
         next_part = None if ahead is None else (task.after(position.consumed, ahead[0]), ahead[1])
         step_input = task.train(position.epoch, consumed, part, recorder, next_part)
-        result = self.rule.step(task.replica, replace(step_input, stop=self.stop.is_set))
+        step_input = replace(step_input, stop=self.stop.is_set, epoch=position.epoch)
+        result = self.rule.step(task.replica, step_input)
         recorder.steps += 1
         recorder.samples += round(step_input.samples)
         total = position.epoch * task.train_size + task.after(consumed, 1)
