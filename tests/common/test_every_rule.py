@@ -58,6 +58,7 @@ ASYNCHRONOUS = [
     "easgd:period=3,momentum=0.3,alpha=0.3",
     "asgd",
     "asgd:period=2,staleness=divide",
+    "asgd:compensation=adaptive",
     "gosgd:p=0.5",
     "adpsgd:period=2",
 ]

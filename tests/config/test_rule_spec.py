@@ -82,7 +82,7 @@ def test_options(text, values):
         # With these nothing would ever be exchanged.
         ("easgd:alpha=0", r"got '0', input should be greater than 0$"),
         ("gosgd:p=0", r"got '0', input should be greater than 0$"),
-        ("streaming-diloco:own=1", r"got '1', input should be less than 1$"),
+        ("streaming-diloco:own=2", r"got '2', input should be less than or equal to 1$"),
         ("two-level", r"two-level is written INNER/OUTER, such as bsp/diloco:period=50"),
         ("easgd/diloco", r"^rule easgd/diloco: easgd cannot be the rule within hosts: use one of"),
         ("bsp/bsp", r"^rule bsp/bsp: bsp cannot be the rule across hosts: use one of"),

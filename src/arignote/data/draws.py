@@ -82,8 +82,8 @@ def _finalize(state: _State) -> _State:
     mixed: Any = state
     mixed = (mixed ^ (mixed >> 30)) * 0xBF58476D1CE4E5B9 & _ALL_BITS
     mixed = (mixed ^ (mixed >> 27)) * 0x94D049BB133111EB & _ALL_BITS
-    state = mixed ^ (mixed >> 31)
-    return state
+    result: _State = mixed ^ (mixed >> 31)
+    return result
 
 
 @contextmanager

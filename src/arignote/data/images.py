@@ -161,8 +161,8 @@ class EncodedImages:
             return decode(self._files.read(index), self._files.name(index), self._size, part)
         except BadImageError as error:
             raise DataError(
-                f"{error}: replace it, or leave out such files with arignote prepare --skip-bad, or "
-                "with the option skip_bad=true of imagefolder"
+                f"{error}: replace it, or leave out such files with arignote prepare --skip-bad, "
+                "or with the option skip_bad=true of imagefolder"
             ) from None
 
 

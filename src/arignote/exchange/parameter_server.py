@@ -7,6 +7,8 @@
 servers, the weights are in shared memory, and each worker updates them itself
 (`SharedParameterServer`). Otherwise they are on servers (`exchange.remote_server`). Both give the
 same bits.
+
+A server's row 0 is the weights. A rule may keep further rows of the same length there: its state.
 """
 
 from __future__ import annotations
@@ -39,10 +41,14 @@ class ServerSide(Protocol):
     loops: Sequence[Any]
     """Compiled loops that `push_pull` uses, on workers and servers."""
 
+    def state_rows(self, workers: int) -> int:
+        """The number of rows that the rule keeps beside the weights; they start as zeros."""
+
     def server_update(
         self,
         payload: Array,
         weights: Array,
+        state: Array,
         numbers: Sequence[float],
         staleness: int,
         round_trip: Callable[[], None] | None,
@@ -50,6 +56,7 @@ class ServerSide(Protocol):
         """Update `weights` in place, and overwrite `payload` with the reply.
 
         Args:
+            state: the same slice of the rule's further rows, (state_rows, len(weights)).
             numbers: scalars sent by the worker, such as step sizes.
             staleness: number of updates by other workers since this worker's last one.
             round_trip: encodes and decodes `payload` in place; None with a lossless codec.
@@ -93,12 +100,12 @@ class ParameterServer(ABC):
         """
 
     @abstractmethod
-    def read(self) -> torch.Tensor:
-        """A copy of the weights; no worker may push meanwhile."""
+    def read(self, row: int = 0) -> torch.Tensor:
+        """A copy of the weights, or of another row; no worker may push meanwhile."""
 
     @abstractmethod
-    def write(self, values: torch.Tensor) -> None:
-        """Replace the weights; no other worker may use the server meanwhile."""
+    def write(self, values: torch.Tensor, row: int = 0) -> None:
+        """Replace the weights, or another row; no other worker may use that row meanwhile."""
 
     @abstractmethod
     def close(self) -> None:
@@ -120,7 +127,9 @@ class SharedParameterServer(ParameterServer):
         regions = list(enumerate(cut(elements, max(1, elements // _REGION_ELEMENTS))))
         first = comm.rank % len(regions)
         self._regions = regions[first:] + regions[:first]
-        self._memory = SharedRows(comm, elements, dtype, rows=1, locks=len(regions))
+        rows = 1 + rule.state_rows(comm.size)
+        self._memory = SharedRows(comm, elements, dtype, rows=rows, locks=len(regions))
+        self._state: Any = self._memory.rows[1:]
         self._weights = self._memory.row(0)
         self._updates = SharedRows(comm, 1, torch.int64, rows=1, locks=1)
         """Number of updates so far."""
@@ -149,15 +158,16 @@ class SharedParameterServer(ParameterServer):
                     place = slice(start, min(start + _BLOCK_ELEMENTS, region.stop))
                     block = self._block[: place.stop - place.start]
                     block[:] = push(place)
-                    self._rule.server_update(block, weights[place], numbers, staleness, None)
+                    state = self._state[:, place]
+                    self._rule.server_update(block, weights[place], state, numbers, staleness, None)
                     pull(place, block)
         return PushPull(staleness)
 
-    def read(self) -> torch.Tensor:
-        return self._weights.clone()
+    def read(self, row: int = 0) -> torch.Tensor:
+        return self._memory.row(row).clone()
 
-    def write(self, values: torch.Tensor) -> None:
-        self._weights.copy_(values)
+    def write(self, values: torch.Tensor, row: int = 0) -> None:
+        self._memory.row(row).copy_(values)
 
     def close(self) -> None:
         self._memory.close()

@@ -48,10 +48,13 @@ def chunks(part: slice) -> list[slice]:
 class Shard:
     """A server's slice of one vector."""
 
-    def __init__(self, elements: int, dtype: torch.dtype, rule: ServerSide, codec: Codec) -> None:
+    def __init__(
+        self, elements: int, dtype: torch.dtype, rule: ServerSide, codec: Codec, workers: int
+    ) -> None:
         self._rule = rule
         self._format = WireFormat(codec, min(elements, CHUNK_ELEMENTS), dtype)
-        self._chunks = torch.split(torch.zeros(elements, dtype=dtype), CHUNK_ELEMENTS)
+        rows = torch.zeros(1 + rule.state_rows(workers), elements, dtype=dtype)
+        self._chunks = torch.split(rows, CHUNK_ELEMENTS, dim=1)
         self._updates = 0
         self._seen: dict[int, int] = {}
         """For each worker, the value of `_updates` at its last update."""
@@ -61,29 +64,31 @@ class Shard:
     def payload_bytes(self, operation: int, chunk: int) -> int:
         """Size of the payload of a request."""
         if operation == _PUSH_PULL:
-            return self._format.size(len(self._chunks[chunk]))
-        return self._chunks[chunk].nbytes if operation == _WRITE else 0
+            return self._format.size(len(self._chunks[chunk][0]))
+        return self._chunks[chunk][0].nbytes if operation == _WRITE else 0
 
     def handle(self, source: int, numbers: Sequence[float], wire: torch.Tensor | None) -> Reply:
         """Answer a request.
 
         Args:
-            numbers: the operation and the chunk, then the numbers of the rule.
+            numbers: the operation and the chunk, then the numbers of the rule, or the row to
+                read or write.
             wire: the payload, which the reply overwrites.
         """
         operation, chunk = map(int, numbers[:2])
-        weights = self._chunks[chunk]
+        rows = self._chunks[chunk]
         if operation == _READ:
-            return [], weights.view(torch.uint8)
+            return [], rows[int(numbers[2])].view(torch.uint8)
         assert wire is not None
         if operation == _WRITE:
-            weights.view(torch.uint8).copy_(wire)
+            rows[int(numbers[2])].view(torch.uint8).copy_(wire)
             return [], None
         if chunk == 0:
             self._staleness[source] = self._updates - self._seen.get(source, 0)
             self._updates += 1
             self._seen[source] = self._updates
-        payload = self._format.decode(wire, len(weights))
+        arrays = rows.numpy()
+        payload = self._format.decode(wire, arrays.shape[1])
 
         def round_trip() -> None:
             self._format.encode(payload, wire)
@@ -92,7 +97,8 @@ class Shard:
         staleness = self._staleness[source]
         self._rule.server_update(
             payload,
-            weights.numpy(),
+            arrays[0],
+            arrays[1:],
             numbers[2:],
             staleness,
             None if self._format.lossless else round_trip,
@@ -154,13 +160,13 @@ class RemoteParameterServer(ParameterServer):
         load = max(reply[0] for reply in replies.values())
         return PushPull(int(replies[0][1]), wire_bytes, load)
 
-    def read(self) -> torch.Tensor:
+    def read(self, row: int = 0) -> torch.Tensor:
         out = torch.empty(self._elements, dtype=self._dtype)
-        self._transfer(_READ, [], WHAT, lambda place: (None, out[place].view(torch.uint8)))
+        self._transfer(_READ, [row], WHAT, lambda place: (None, out[place].view(torch.uint8)))
         return out
 
-    def write(self, values: torch.Tensor) -> None:
-        self._transfer(_WRITE, [], WHAT, lambda place: (values[place].view(torch.uint8), None))
+    def write(self, values: torch.Tensor, row: int = 0) -> None:
+        self._transfer(_WRITE, [row], WHAT, lambda place: (values[place].view(torch.uint8), None))
 
     def close(self) -> None:
         if self._number == 0:
@@ -239,7 +245,7 @@ def open_parameter_servers(
     comm = _connect(groups, sizes)
     ranks, local = list(range(groups.workers.size, comm.size)) or [0], None
     if not groups.servers and comm.rank == 0:
-        local = _server(comm, 0, 1, sizes, rule, codec)
+        local = _server(comm, 0, 1, comm.size, sizes, rule, codec)
         local.start()
     client = Client(Mailbox(comm), ranks, local)
     return [
@@ -262,7 +268,9 @@ def serve(groups: ProcessGroups, find: Callable[[Any, str], tuple[ServerSide, Co
     load(rule.loops, [np.dtype(name) for _, name in setup["sizes"]])
     comm = _connect(groups, setup["sizes"])
     own = comm.rank - (comm.size - groups.servers)
-    _server(comm, own, groups.servers, setup["sizes"], rule, codec).run()
+    _server(
+        comm, own, groups.servers, comm.size - groups.servers, setup["sizes"], rule, codec
+    ).run()
 
 
 def _connect(groups: ProcessGroups, sizes: _Sizes) -> Communicator:
@@ -279,13 +287,19 @@ def _connect(groups: ProcessGroups, sizes: _Sizes) -> Communicator:
 
 
 def _server(
-    comm: Communicator, own: int, servers: int, sizes: _Sizes, rule: ServerSide, codec: Codec
+    comm: Communicator,
+    own: int,
+    servers: int,
+    workers: int,
+    sizes: _Sizes,
+    rule: ServerSide,
+    codec: Codec,
 ) -> RequestServer:
     """Create server number `own`, with its slice of every vector."""
     shards = []
     for elements, dtype in sizes:
         part = cut(elements, servers)[own]
-        shards.append(Shard(part.stop - part.start, getattr(torch, dtype), rule, codec))
+        shards.append(Shard(part.stop - part.start, getattr(torch, dtype), rule, codec, workers))
 
     def payload_bytes(source: int, numbers: Sequence[float]) -> int:
         number, operation, chunk = map(int, numbers[:3])

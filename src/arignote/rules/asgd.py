@@ -14,18 +14,34 @@ Downpour SGD (Dean et al., NIPS 2012): D is the sum of the worker's own updates,
 momentum stays local. Staleness-aware: Zhang et al., arXiv 1511.05950, whose factor 1/staleness
 counts from 1 as ours does; a resumed run counts anew.
 
+`compensation` is DC-ASGD (Zheng et al., arXiv 1609.08326, equation 10 and section 4). It corrects
+an update for how far the server has moved meanwhile, with g = -D / eta as the gradient:
+
+    c <- c + s D - eta lambda g*g*(c - b_i)
+    adaptive: lambda / sqrt(MS + 1e-7) replaces lambda, where MS <- m MS + (1 - m) g*g
+
+    eta     the worker's learning rate                         replica.learning_rate
+    lambda  the strength of the correction                     options.strength
+    m       the decay of the mean square MS                    options.decay
+
+For this, the server also holds MS and a copy of every worker's b_i.
+
 In Theano-MPI a worker adds its own D to the weights that it pulls; here the server sends the sum.
 Theano-MPI multiplied the learning rate by the number of workers; here `schedule.scaling` does.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Literal
 
-from arignote.config.spec import Period
+import numpy as np
+
+from arignote.config.spec import Fraction, NonNegative, Period
+from arignote.errors import UserError
 from arignote.jit import jit
-from arignote.rules.base import RuleOptions, host_of
+from arignote.rules.base import RuleOptions, StepInput, host_of
 from arignote.rules.parameter_server import ParameterServerRule
 
 if TYPE_CHECKING:
@@ -46,6 +62,13 @@ class ASGDOptions(RuleOptions):
     """Steps of a worker between its rounds."""
     staleness: Literal["ignore", "divide"] = "ignore"
     """divide: divide an update by 1 + the number of updates by others since this worker's last."""
+    compensation: Literal["none", "constant", "adaptive"] = "none"
+    """Correct late updates as DC-ASGD does; adaptive: divide `strength` by the root mean square of
+    the gradient."""
+    strength: NonNegative = 0.04
+    """The strength of the compensation (the paper's lambda)."""
+    decay: Fraction = 0.95
+    """The decay of the mean square in adaptive compensation (the paper's m)."""
 
 
 @jit
@@ -57,22 +80,49 @@ def push_(payload: Array, weights: Array, share: float) -> None:
 
 
 class Push:
-    """The server's part."""
+    """The server's part. With compensation, its state is MS (if adaptive) and then each b_i."""
 
     loops: Sequence[Any] = (push_,)
 
     def __init__(self, options: ASGDOptions) -> None:
-        self._divide = options.staleness == "divide"
+        self._options = options
+
+    def state_rows(self, workers: int) -> int:
+        return {"none": 0, "constant": workers, "adaptive": 1 + workers}[self._options.compensation]
 
     def server_update(
         self,
         payload: Array,
         weights: Array,
+        state: Array,
         numbers: Sequence[float],
         staleness: int,
         round_trip: Callable[[], None] | None,
     ) -> None:
-        push_(payload, weights, weights.dtype.type(1 / (1 + staleness) if self._divide else 1))
+        """`numbers`: with compensation, the learning rate and the row of `state` that is b_i."""
+        number = weights.dtype.type
+        share = number(1 / (1 + staleness) if self._options.staleness == "divide" else 1)
+        if self._options.compensation == "none":
+            push_(payload, weights, share)
+            return
+        rate, pulled = numbers[0], state[int(numbers[1])]
+        move = share * payload
+        if rate > 0:
+            # With g = -D / eta, eta lambda g*g is (lambda / eta) D*D.
+            factor = number(self._options.strength / rate)
+            if self._options.compensation == "adaptive":
+                squares, decay = state[0], number(self._options.decay)
+                squares *= decay
+                squares += (number(1) - decay) * (payload / number(rate)) ** 2
+                factor = factor / np.sqrt(squares + number(1e-7))
+            move -= factor * payload * payload * (weights - pulled)
+        weights += move
+        payload[:] = weights
+        if round_trip is not None:
+            # The worker receives rounded weights.
+            round_trip()
+        pulled[:] = payload
+        payload[:] = weights
 
 
 class ASGD(ParameterServerRule):
@@ -86,9 +136,37 @@ class ASGD(ParameterServerRule):
     def server_side(options: Any) -> ServerSide:
         return Push(options)
 
+    def start(self, replica: Replica) -> None:
+        """See `Rule.start`.
+
+        Raises:
+            UserError: the compensation needs a learning rate that the model does not show.
+        """
+        if self.options.compensation != "none" and math.isnan(replica.learning_rate):
+            raise UserError(
+                "asgd:compensation needs the learning rate, which this model does not show: use "
+                "compensation=none"
+            )
+        self._adaptive = self.options.compensation == "adaptive"
+        self._row = self._adaptive + self.comm.rank
+        """The row of the server's state that holds this worker's b_i."""
+        super().start(replica)
+
     def adopt(self, replica: Replica) -> None:
-        super().adopt(replica)
         self._pulled = [host_of(vector).clone() for vector in replica.parameters]
+        self._write_pulled()
+        super().adopt(replica)
+
+    def _write_pulled(self) -> None:
+        if self.options.compensation != "none":
+            for server, pulled in zip(self._servers, self._pulled, strict=False):
+                server.write(pulled, 1 + self._row)
+
+    def update(self, replica: Replica, step_input: StepInput) -> None:
+        self._numbers = []
+        if self.options.compensation != "none":
+            self._numbers = [replica.learning_rate, self._row]
+        super().update(replica, step_input)
 
     def exchange_with_server(self, number: int, vector: torch.Tensor) -> None:
         own, pulled = vector.numpy(), self._pulled[number].numpy()
@@ -102,12 +180,24 @@ class ASGD(ParameterServerRule):
             own[place] = weights
             pulled[place] = weights
 
-        self.push_pull(number, [], push, pull)
+        self.push_pull(number, self._numbers, push, pull)
 
     def state_dict(self) -> dict[str, Any]:
-        return {**super().state_dict(), "pulled": self._pulled}
+        squares = self._read(everywhere=False, row=1) if self._adaptive else []
+        return {**super().state_dict(), "pulled": self._pulled, "squares": squares}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        super().load_state_dict(state)
         for pulled, saved in zip(self._pulled, state["pulled"], strict=True):
             pulled.copy_(saved)
+        self._write_pulled()
+        self._write_squares(state)
+        super().load_state_dict(state)
+
+    def merge_state_dicts(self, states: Sequence[dict[str, Any]]) -> None:
+        self._write_squares(states[0])
+        super().merge_state_dicts(states)
+
+    def _write_squares(self, state: dict[str, Any]) -> None:
+        # A run that was saved with another compensation has none.
+        if self._adaptive:
+            self._write(state.get("squares", ()), row=1)

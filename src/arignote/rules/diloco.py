@@ -79,7 +79,7 @@ class StreamingDiLoCoOptions(DiLoCoOptions):
     """Parts of the model, each with rounds of its own."""
     delay: Annotated[int, Field(ge=0, le=10**6)] = 1
     """Steps between the start of a fragment's round and its merge (the paper's tau)."""
-    own: Fraction = 0.5
+    own: Annotated[float, Field(ge=0, le=1)] = 0.5
     """Part of the worker's own weights in the merge (the paper's alpha); 0: the new ones alone."""
 
     @model_validator(mode="after")
@@ -232,6 +232,11 @@ class StreamingDiLoCo(DiLoCo):
             raise UserError(
                 f"streaming-diloco:fragments={options.fragments} is more than the model has "
                 f"parameters: use fragments={elements} or fewer"
+            )
+        if options.own == 1 and self.comm.size > 1:
+            self.warnings.append(
+                "streaming-diloco:own=1 merges nothing into a worker's weights, so each worker "
+                "trains on its own"
             )
         super().start(replica)
         self._since = [0.0] * options.fragments

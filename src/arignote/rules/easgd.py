@@ -14,6 +14,8 @@
     alpha  how far the worker moves                            options.alpha
     beta   how far the center moves for each worker            options.server_alpha
 
+After every epoch, beta is multiplied by `options.server_decay`.
+
 Zhang, Choromanska, LeCun, arXiv 1412.6651: algorithm 1, and equations 3 and 5. In `easgd` a
 parameter server holds c, and with alpha = beta (the default) the sum x_i + c is preserved. In
 `easgd-sync` every worker has a copy of c, and all x_j are averaged by any exchange that carries
@@ -36,10 +38,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 import numpy as np
 from pydantic import Field
 
-from arignote.config.spec import Fraction, Period
+from arignote.config.spec import Fraction, Period, Probability
 from arignote.errors import UserError
 from arignote.jit import jit, jit_measure
-from arignote.rules.base import RuleOptions, StepInput
+from arignote.rules.base import RuleOptions, StepInput, StepResult
 from arignote.rules.parameter_server import ParameterServerRule
 from arignote.rules.periodic import Periodic
 
@@ -117,10 +119,14 @@ class Elastic:
 
     loops: Sequence[Any] = (pull_center_, square, pull_worker_, exchange_)
 
+    def state_rows(self, workers: int) -> int:
+        return 0
+
     def server_update(
         self,
         payload: Array,
         weights: Array,
+        state: Array,
         numbers: Sequence[float],
         staleness: int,
         round_trip: Callable[[], None] | None,
@@ -143,6 +149,21 @@ class EASGDSyncOptions(RuleOptions):
     """Steps of a worker between its rounds (the paper's tau)."""
     server_alpha: Rate | None = None
     """How far the center variable moves to each worker; unset: alpha (easgd), 1/n (easgd-sync)."""
+    server_decay: Probability = 1.0
+    """The factor by which server_alpha is multiplied after every epoch."""
+
+    def server_rate(self, default: float, epoch: int | None) -> float:
+        """Return beta after `epoch` completed epochs; `default` replaces an unset server_alpha.
+
+        Raises:
+            UserError: beta is to decay, but the epoch is not known.
+        """
+        if epoch is None and self.server_decay != 1:
+            raise UserError(
+                f"server_decay={self.server_decay:g} counts the epochs of `arignote train`, which "
+                "a loop of your own does not have: leave it out"
+            )
+        return (self.server_alpha or default) * self.server_decay ** (epoch or 0)
 
 
 class EASGDOptions(EASGDSyncOptions):
@@ -184,6 +205,7 @@ class EASGD(ParameterServerRule):
             self._velocities = [vector.new_zeros(vector.shape) for vector in replica.parameters]
 
     def update(self, replica: Replica, step_input: StepInput) -> None:
+        self._beta = self.options.server_rate(self.options.alpha, step_input.epoch)
         before = [vector.clone() for vector in replica.parameters] if self._velocities else ()
         self.local_step(replica, step_input)
         if step_input.samples:
@@ -197,7 +219,7 @@ class EASGD(ParameterServerRule):
         lead = self._velocities[number].cpu() if self._velocities else None
         momentum = self.options.momentum
         alpha = own.dtype.type(-self.options.alpha)
-        beta = self.options.server_alpha or self.options.alpha
+        beta = self._beta
         room = np.empty(_CHUNK_ELEMENTS, dtype=own.dtype)
         squares = np.zeros(2)
 
@@ -239,8 +261,11 @@ class EASGDSync(Periodic):
         self.adopt(replica)
         allocate = self.exchange.route.allocate
         self._means = [allocate(v.numel(), v.dtype, v.device) for v in replica.parameters]
+
+    def step(self, replica: Replica, step_input: StepInput) -> StepResult:
         n = self.comm.size
-        self._rate = n * (self.options.server_alpha or 1 / n)
+        self._rate = n * self.options.server_rate(1 / n, step_input.epoch)
+        return super().step(replica, step_input)
 
     def adopt(self, replica: Replica) -> None:
         self._center = [vector.clone() for vector in replica.parameters]

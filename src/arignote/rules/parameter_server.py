@@ -79,11 +79,11 @@ class ParameterServerRule(Rule):
     def adopt(self, replica: Replica) -> None:
         self._write([host_of(vector) for vector in replica.parameters])
 
-    def _write(self, vectors: Sequence[torch.Tensor]) -> None:
-        """Worker 0 writes the server's weights; collective."""
+    def _write(self, vectors: Sequence[torch.Tensor], row: int = 0) -> None:
+        """Worker 0 writes the server's weights, or another `row`; collective."""
         if self.comm.rank == 0:
             for server, vector in zip(self._servers, vectors, strict=False):
-                server.write(vector)
+                server.write(vector, row)
         self.comm.allreduce_scalars([], _WHAT)
 
     def step(self, replica: Replica, step_input: StepInput) -> StepResult:
@@ -130,11 +130,11 @@ class ParameterServerRule(Rule):
             vector.copy_(weights)
         replica.publish_parameters()
 
-    def _read(self, *, everywhere: bool) -> list[torch.Tensor]:
-        """The server's weights (on worker 0, or `everywhere`), which nobody updates; collective."""
+    def _read(self, *, everywhere: bool, row: int = 0) -> list[torch.Tensor]:
+        """Read the server's weights, or another `row`, on worker 0 or `everywhere`; collective."""
         self.comm.allreduce_scalars([], _WHAT)
         reads = everywhere or self.comm.rank == 0
-        weights = [server.read() for server in self._servers if reads]
+        weights = [server.read(row) for server in self._servers if reads]
         self.comm.allreduce_scalars([], _WHAT)
         return weights
 
