@@ -187,6 +187,48 @@ def new_head_on_a_frozen_body() -> None:
         refused("unfrozen or replaced after arignote.attach", optimizer.step)
 
 
+def updates_that_no_hook_sees() -> None:
+    def descend(model: nn.Module, replica: Any, *, averaged: bool) -> None:
+        for inputs, targets in replica.shard(loader(2)):
+            gradients = torch.autograd.grad(loss_of(model, inputs, targets), model.parameters())
+            for parameter, gradient in zip(model.parameters(), gradients, strict=True):
+                parameter.grad = gradient
+            if averaged:
+                replica.average_gradients()
+            for parameter in model.parameters():
+                parameter.data -= 0.1 * parameter.grad
+
+    model, plain = network(), network()
+    replica = arignote.attach(model)
+    descend(model, replica, averaged=True)
+    train(plain, torch.optim.SGD(plain.parameters(), lr=0.1), loader(2 * SIZE))
+    equal(model, plain)
+    if SIZE == 2:
+        refused("call replica.average_gradients()", lambda: descend(model, replica, averaged=False))
+        batches = arignote.attach(model, sgd(model), rule="local-sgd").shard(loader(2))
+        refused("no attached optimizer makes a step", lambda: train(model, sgd(model), batches))
+
+
+def a_layer_that_two_attached_modules_share() -> None:
+    """A pretrained body goes into a new model, while the old one still exists."""
+    results = []
+    for attached in (True, False):
+        first = network()
+        second = nn.Sequential(first[0], nn.Linear(8, 1))
+        for module in (first, second):
+            batches = loader(BATCH)
+            if attached:
+                replica = arignote.attach(module)
+                batches = replica.shard(loader(BATCH // SIZE))
+            train(module, sgd(module), batches)
+        train(first, sgd(first), batches)
+        if attached:
+            replica.detach()
+        train(first, sgd(first), batches)
+        results.append(nn.ModuleList([first, second]))
+    equal(*results)
+
+
 def infinite_gradient() -> None:
     """One worker's gradient is infinite: no worker updates, whatever the rule."""
     for rule in ("bsp", "local-sgd:period=1"):

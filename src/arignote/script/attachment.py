@@ -9,6 +9,7 @@ collective moment: another `attach`, or the end of the script.
 from __future__ import annotations
 
 import weakref
+from collections import OrderedDict
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -32,7 +33,7 @@ class _Owned(list[Any]):
     """The replicas that a module keeps alive. A copy or a pickle of the module has none."""
 
     def __reduce_ex__(self, protocol: object) -> tuple[Any, ...]:
-        return type(None), ()
+        return OrderedDict, ()  # It is empty, and `torch.load` accepts it with weights_only=True.
 
 
 def own(replica: AttachedReplica) -> None:

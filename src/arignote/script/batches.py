@@ -39,6 +39,8 @@ class Loop:
 
     in_training_mode: Callable[[], bool] = lambda: True
     """It returns whether the module is in training mode, and gradients are enabled."""
+    in_step: bool = True
+    """Whether all workers take their batches together."""
     batch: BatchInfo = field(default_factory=BatchInfo)
     taken: int = 0
     """The batches that the script has taken."""
@@ -68,7 +70,7 @@ class Loops:
     Attributes:
         samples, all_samples: what this worker, and all workers together, have trained on so far.
             The second is an estimate if the workers take their batches independently.
-        on_epoch_begin: it is called by all workers when a loop begins.
+        on_batch: all workers call it with a loop that is about to yield a batch to each of them.
         on_epoch_end: it is called when a loop that has trained ends.
     """
 
@@ -77,7 +79,7 @@ class Loops:
         """They are ordered by the time of their last batch."""
         self._chosen: Loop | None = None
         self.samples = self.all_samples = 0.0
-        self.on_epoch_begin: Callable[[], None] = lambda: None
+        self.on_batch: Callable[[Loop], None] = lambda loop: None
         self.on_epoch_end: Callable[[], None] = lambda: None
 
     def take(self, loop: Loop, batch: BatchInfo) -> None:

@@ -146,14 +146,15 @@ class ShardedLoader:
         return batches // workers if self._drops_last() else -(-batches // workers)
 
     def __iter__(self) -> Iterator[Any]:
-        self._in_epoch, loop = True, Loop(self._training)
+        self._in_epoch, loop = True, Loop(self._training, self._synchronous)
         self._loops.before_collective()
-        self._loops.on_epoch_begin()
         sampler = self._sampler
         batches = self._streamed(loop) if sampler is None else self._sampled(sampler, loop)
         try:
             for info, batch in batches:
-                if 0 in info.counts and not loop.trains:
+                if 0 not in info.counts:
+                    self._loops.on_batch(loop)
+                elif not loop.trains:
                     # Whether this step needs all workers shows only when the others run it.
                     if info.samples:
                         loop.tell = self._is_needed

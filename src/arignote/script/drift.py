@@ -32,6 +32,10 @@ _SMALLEST = 1e-3
 """Rounding is judged relative to the weights, but not to weights that are smaller than this."""
 _SETTINGS_TOLERANCE = 1e-5
 _WHAT = "the comparison of the workers' weights"
+_USUAL_CAUSES = (
+    "usually the script changes weights or gradients on one worker only, with a worker's own "
+    "batch, or with random numbers that are not seeded alike"
+)
 _OFF = "; attach(check_drift=False) turns this check off"
 
 
@@ -164,7 +168,12 @@ class DriftCheck:
                         f"ReduceLROnPlateau replica.mean(loss) instead of a worker's own loss{_OFF}"
                     )
 
-    def _compare_weights(self, comm: Communicator) -> None:
+    def compare_now(self, parameters: Sequence[torch.Tensor], comm: Communicator, why: str) -> None:
+        """Compare all weights, and name `why` as the cause if they differ; collective."""
+        self.take(parameters, self._step)
+        self._compare_weights(comm, why)
+
+    def _compare_weights(self, comm: Communicator, why: str = _USUAL_CAUSES) -> None:
         own = [_summary(parameter) for parameter in self._parameters]
         everyone = comm.allgather_object(own, _WHAT)
         names = {id(parameter): name for name, parameter in self._module.named_parameters()}
@@ -178,9 +187,7 @@ class DriftCheck:
                     raise UserError(
                         f"the workers have drifted apart since about step {max(since, 1)}: {name} "
                         f"differs between worker {comm.peers[0].rank} and worker "
-                        f"{comm.peers[rank].rank}; usually the script changes weights or gradients "
-                        "on one worker only, with a worker's own batch, or with random numbers "
-                        f"that are not seeded alike{_OFF}"
+                        f"{comm.peers[rank].rank}; {why}{_OFF}"
                     )
 
 

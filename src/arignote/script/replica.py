@@ -41,13 +41,14 @@ from arignote.script import checks
 from arignote.script.attachment import Attachment, disown, own
 from arignote.script.averaging import Averaging
 from arignote.script.backward import Backward
-from arignote.script.batches import Loops
+from arignote.script.batches import Loop, Loops
 from arignote.script.data import ShardedLoader
 from arignote.script.drift import DriftCheck
 from arignote.script.events import LoopEvents
 from arignote.script.gather import current_share
 from arignote.script.process import Process, at_line, process
 from arignote.script.stepping import Stepping
+from arignote.script.unseen import UnseenUpdates
 from arignote.trainer.batch_norm import SynchronizedBatchNorm
 from arignote.trainer.device import recorder_for
 from arignote.trainer.loop import StopFlag
@@ -109,6 +110,7 @@ class AttachedReplica:
             self._events,
             lambda: _stop.is_set,
         )
+        self._unseen = UnseenUpdates(replica, rule, self._averaging)
         # Torch's own SyncBatchNorm needs torch.distributed.
         self._synced_layers: list[tuple[Any, type]] = [
             (layer, type(layer))
@@ -364,10 +366,13 @@ def _end_epoch() -> None:
             replica._events.epoch()
 
 
-def _begin_epoch() -> None:
-    """Follow layers that were added between two epochs, before a forward pass uses them."""
+def _before_batch(loop: Loop) -> None:
     for replica in process().replicas:
-        if replica._averaging is not None and replica._replica.missing():
+        if replica.size > 1 and (replica._asynchronous or loop.in_step):
+            replica._unseen.before_batch(loop, replica._stepping.steps)
+        # Follow layers that were added between two epochs, before a forward pass uses them.
+        is_first = loop.in_step and not loop.taken
+        if is_first and replica._averaging is not None and replica._replica.missing():
             replica._backward.follow_layout(after_backward=False)
 
 
@@ -451,7 +456,7 @@ def attach(
     replica._attachment.comm = split
     here.attachments.append(replica._attachment)
     here.attached += 1
-    here.loops.on_epoch_begin, here.loops.on_epoch_end = _begin_epoch, _end_epoch
+    here.loops.on_batch, here.loops.on_epoch_end = _before_batch, _end_epoch
     _divide_parameters(here)
     return replica
 

@@ -41,6 +41,8 @@ class Stepping:
         self._averaging, self._loops, self._events, self._stop = averaging, loops, events, stop
         self.stopping = False
         """Whether all workers have learned in a step that one of them is to stop."""
+        self.steps = 0
+        """The steps of all optimizers together."""
         self.given_samples: float | None = None
         """The samples of the next step, if the script tells them."""
         self._samples, self._all_samples = loops.samples, loops.all_samples
@@ -114,6 +116,7 @@ class Stepping:
                 update()
         else:
             self._run_rule(update, samples)
+        self.steps += 1
         self._backward.weighted.reset()
         if self._averaging is not None:
             self._exchanges[None] = self._exchanges[optimizer] = self._averaging.exchanges
