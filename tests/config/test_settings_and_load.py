@@ -61,7 +61,7 @@ def test_settings_do_not_change():
         ({"train": {"precision": "fp8"}}, r"got 'fp8', input should be 'auto', 'fp32', 'bf16', "),
         (
             {"train": {"augment": "flip"}},
-            r"here: train\.augment: got 'flip', unknown augmentation 'flip': known: color-jitter, crop",
+            r"here: train\.augment: got 'flip', unknown augmentation 'flip': known: color-jitter",
         ),
         ({"run": {"seed": 2**63}}, r"here: run\.seed: got 9223372036854775808, "),
         ({"launch": {"devices": [1]}}, r"launch\.devices: got 1, input should be a valid string"),

@@ -145,7 +145,7 @@ def test_a_folder_that_is_not_writable(trained: Any) -> None:
         ("folder/", "folder/ is a folder: name a file"),
         ("digits.pth", "expected a file name that ends in .safetensors, .pt2, .onnx"),
         ("none/digits.pt2", "no folder 'none' for digits.pt2"),
-        ("digits.onnx", r'pip install "arignote\[onnx\]"'),
+        ("digits.onnx", "pip install onnx onnxscript"),
     ],
 )
 def test_files_that_cannot_be_exported_to(
