@@ -43,7 +43,7 @@ def measure(
     optimizer = torch.optim.SGD(module.parameters(), lr=1e-4)
     replica = arignote.attach(module, optimizer, rule=rule)
     pace = step_seconds * (slow if replica.rank == replica.size - 1 else 1)
-    inputs = torch.ones(1, elements)
+    inputs = torch.full((1, elements), 1.0 + replica.rank)
 
     def step(pause: float) -> None:
         optimizer.zero_grad()
