@@ -58,7 +58,7 @@ def all_reduce(groups: dict[str, Any], seconds: float) -> list[Row]:
         ]
         if elements in LARGE:
             cases.append(Case("read and write", partial(read_and_write, tensor)))
-        title = f"{times} x {4 * elements} bytes" if times > 1 else f"{elements / 1e6:g} M elements"
+        title = f"{times} calls of {4 * elements} bytes" if times > 1 else f"{elements:,} elements"
         found += measure(title, cases, comm, seconds)
     return found
 
