@@ -109,8 +109,10 @@ def test_session_file():
     assert parse_session(text, "s.cfg") == {
         "run": {"rule": "easgd", "model": "my.py:Net", "exchange": "asa16"},
         "launch": {
-            "servers": 1, "workers": 3,
-            "hosts": ["b:2", "a:2"], "devices": ["cuda:0", "cpu", "cuda:1"],
+            "servers": 1,
+            "workers": 3,
+            "hosts": ["b:2", "a:2"],
+            "devices": ["cuda:0", "cpu", "cuda:1"],
         },
     }
     assert parse_session("BSP_SYNC_TYPE=swap\nDEVICES=cuda:0,cuda:1", "") == {

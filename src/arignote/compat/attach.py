@@ -3,8 +3,8 @@
     loss.backward()                 # the gradient stays this worker's own
     replica.step(samples=n)         # average, weighted by n; then update
 
-Such a loop runs inside `no_sync`. `step` passes the local gradients through one more backward pass,
-outside of it and `weighted` by the samples, and then calls `optimizer.step()`.
+Such a loop runs inside `no_sync`. `step` weights the local gradients by the samples, averages them,
+and then calls `optimizer.step()`.
 """
 
 from __future__ import annotations
@@ -19,14 +19,15 @@ import sys
 import warnings
 from collections.abc import Iterator
 from contextlib import ExitStack
+from dataclasses import dataclass, field
 from types import FrameType
 from typing import Any
 
 import torch
 from torch import nn
 
+from arignote.comm.base import Communicator
 from arignote.comm.counter import BatchCounter, open_counter
-from arignote.config.rule_spec import RuleSpec, rule_spec
 from arignote.data.sharding import epoch_order, never_empty_batches
 from arignote.errors import NotANumberError, UserError
 from arignote.formats.spellings import respell
@@ -83,52 +84,42 @@ class Batches:
         self.epoch += 1
 
 
+@dataclass
 class _OldLoop:
     """What a replica must remember for the methods of the first release."""
 
-    def __init__(self, rule: RuleSpec) -> None:
-        options = rule.options
-        inner = getattr(options, "inner", rule).options
-        self.averages_gradients = inner.carries == "gradients"
-        self.asynchronous, self.every_step = options.asynchronous, rule.name == "bsp"
-        self.local: ExitStack | None = None
-        """Holds `no_sync` between two steps; None as long as the loop may be one of today."""
-        self.noticed_late = False
-        """Whether a backward pass of this step was averaged before we knew of the old loop."""
-        self.counters: list[BatchCounter] = []
-        self.warned = self.closed = False
-
-
-class _Gradients(torch.autograd.Function):
-    """A loss of zero whose gradients are the given ones."""
-
-    @staticmethod
-    def forward(context: Any, gradients: list[torch.Tensor], *parameters: torch.Tensor) -> Any:
-        context.gradients = gradients
-        return parameters[0].new_zeros((), dtype=torch.float64)
-
-    @staticmethod
-    def backward(context: Any, *outer: torch.Tensor) -> Any:
-        return None, *(gradient * outer[0].to(gradient.device) for gradient in context.gradients)
+    local: ExitStack = field(default_factory=ExitStack)
+    """Holds `no_sync`."""
+    noticed_late: bool = False
+    """Whether a backward pass was averaged before we knew that the loop is an old one."""
+    warned: bool = False
 
 
 class Attached(today.AttachedReplica):
     """What `attach` returns: today's replica, with the methods of the first release too."""
 
-    _old: _OldLoop
+    _old: _OldLoop | None = None
+    """None as long as the loop may be one of today."""
 
-    def _keep_gradients_local(self) -> None:
-        old = self._old
-        if old.local is None:
-            old.noticed_late = any(p.grad is not None for p in self.module.parameters())
-            old.local = ExitStack()
-            old.local.enter_context(self.no_sync())
+    def _keep_gradients_local(self) -> _OldLoop:
+        if self._old is None:
+            self._old = _OldLoop(noticed_late=bool(self._averaging and self._averaging.exchanges))
+            self._old.local.enter_context(self.no_sync())
+            self._fill_gradients()
+        return self._old
 
-    def _enter_old_loop(self, method: str) -> None:
-        self._keep_gradients_local()
-        if not self._old.warned:
-            self._old.warned = True
+    def _fill_gradients(self) -> None:
+        """The first release counted a missing gradient as zero, so weight decay still applied."""
+        for parameter in self.module.parameters():
+            if parameter.requires_grad and parameter.grad is None:
+                parameter.grad = torch.zeros_like(parameter)
+
+    def _enter_old_loop(self, method: str) -> _OldLoop:
+        old = self._keep_gradients_local()
+        if not old.warned:
+            old.warned = True
             _deprecated(f"replica.{method}", _NEW_LOOP, stacklevel=4)
+        return old
 
     @property
     def local_rank(self) -> int:
@@ -154,10 +145,9 @@ class Attached(today.AttachedReplica):
             )
         if batch_size < 1:
             raise UserError(f"got batch_size {batch_size}, expected at least 1")
-        if not self._old.asynchronous or self.size == 1:
-            return Batches(samples, batch_size, seed, None)
-        self._old.counters.append(open_counter(process().groups.workers))
-        return Batches(samples, batch_size, seed, self._old.counters[-1])
+        counter = open_counter(self._comm) if self._asynchronous and self.size > 1 else None
+        self._attachment.counters += [counter] if counter else []
+        return Batches(samples, batch_size, seed, counter)
 
     def zero_grad(self) -> None:
         """Deprecated: use `optimizer.zero_grad()`."""
@@ -179,74 +169,54 @@ class Attached(today.AttachedReplica):
             NotANumberError: a worker's loss is not finite.
             UserError: the gradients of the first step were averaged with the wrong weights.
         """
-        self._enter_old_loop("step")
-        old = self._old
-        assert old.local is not None
-        self._check(samples, loss)
-        old.local.close()
-        try:
-            if self.size > 1:
-                self._backward_again(samples)
-            for optimizer in self.optimizers:
-                optimizer.step()
-        finally:
-            old.local.enter_context(self.no_sync())
+        old = self._enter_old_loop("step")
+        self._refuse_if_detached("step")
+        self._check_loss(loss if samples else None)
+        if not (self._name == "bsp" and self._rule.exchanges_weights):
+            self._fill_gradients()
+        if self._averaging is not None:
+            self._average(self._averaging.comm, float(samples), old)
+        self._stepping.given_samples = samples
+        for optimizer in self.optimizers:
+            optimizer.step()
 
-    def _check(self, samples: float, loss: float | None) -> None:
-        old = self._old
-        value = float(loss.detach() if isinstance(loss, torch.Tensor) else loss or 0)
-        bad = bool(samples) and not math.isfinite(value)
+    def _check_loss(self, loss: float | torch.Tensor | None) -> None:
+        value = loss.detach() if isinstance(loss, torch.Tensor) else loss or 0
+        bad = not math.isfinite(value)
         # With bsp all workers raise the error, so a script can catch it. Other rules must not wait.
-        if self.mean(bad) if old.every_step else bad:
-            worker = allgather_object(bad).index(True) if old.every_step else self.rank
+        together = self._name == "bsp"
+        if self.mean(bad) if together else bad:
+            worker = allgather_object(bad).index(True) if together else self.rank
             raise NotANumberError(
                 f"the loss of worker {worker} is not finite in step {self.steps + 1}: lower the "
                 "learning rate, or check the data"
             )
-        late, old.noticed_late = old.noticed_late, False
-        if old.averages_gradients and not self.steps:
-            told = allgather_object((late, float(samples)))
-            if any(late for late, _ in told) and len({count for _, count in told}) > 1:
-                raise UserError(
-                    "replica.step got different numbers of samples, but backward has already "
-                    "averaged the gradients equally: call replica.zero_grad() after attach"
-                )
 
-    def _backward_again(self, samples: float) -> None:
-        """Let the rule see the local gradients, with the weight `samples`."""
-        trained = [p for p in self.module.parameters() if p.requires_grad or p.grad is not None]
-        if not self._old.averages_gradients:
-            self._weigh_locally(samples)
-            return
-        trained = [parameter for parameter in trained if parameter.requires_grad]
-        # The first release counted a missing gradient as zero, and kept buffers local.
-        gradients = [torch.zeros_like(p) if p.grad is None else p.grad.clone() for p in trained]
+    def _average(self, comm: Communicator, samples: float, old: _OldLoop) -> None:
+        """Replace the gradients by their mean over `comm`, weighted by the workers' samples."""
+        own = [0.0] * (comm.size + 1)
+        own[comm.rank], own[-1], old.noticed_late = samples, old.noticed_late, False
+        *counts, late = comm.allreduce_scalars(own, f"step {self.steps + 1}").tolist()
+        is_even = len(set(counts)) == 1
+        if late and not is_even:
+            raise UserError(
+                "replica.step got different numbers of samples, but backward has already "
+                "averaged the gradients equally: call replica.zero_grad() after attach"
+            )
+        for gradient in (p.grad.detach() for p in self.module.parameters() if p.grad is not None):
+            if not samples:
+                gradient.zero_()  # It may hold NaNs.
+            elif not is_even:
+                gradient.mul_(samples * comm.size / sum(counts))
+        # The first release kept buffers local.
         buffers = [(buffer, buffer.clone()) for buffer in self.module.buffers()]
-        self.module.zero_grad()
-        with ExitStack() as stack, torch.enable_grad():
-            for hooks in filter(None, (parameter._backward_hooks for parameter in trained)):
-                # The script's own hooks have seen these gradients already.
-                stack.callback(hooks.update, dict(hooks))
-                hooks.clear()
-            loss = _Gradients.apply(gradients, *trained)  # type: ignore[no-untyped-call]
-            self.weighted(loss, samples).backward()
-        for buffer, own in buffers:
-            buffer.data.copy_(own)
-
-    def _weigh_locally(self, samples: float) -> None:
-        self.weighted(torch.zeros((), requires_grad=True), samples)
-
-    def close(self) -> None:
-        """Finish training; called when the script ends."""
-        if not self._old.closed:
-            self._old.closed = True
-            super().close()
-            for counter in self._old.counters:
-                counter.close()
+        self.average_gradients()
+        for buffer, values in buffers:
+            buffer.data.copy_(values)
 
 
 def _calls_replica_step(caller: FrameType) -> bool:
-    """Whether the file that calls `attach` calls `step` on the result, and not on the optimizer.
+    """Whether the code that calls `attach` calls `step` on the result, and not on the optimizer.
 
     Both kinds of loop begin with the same calls, but their first backward pass must already differ.
     If this misses an old loop, `Attached.step` notices it, and stops if the difference matters.
@@ -254,28 +224,31 @@ def _calls_replica_step(caller: FrameType) -> bool:
     source = "".join(linecache.getlines(caller.f_code.co_filename, caller.f_globals))
     try:
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore")
-            nodes = list(ast.walk(ast.parse(source)))
-    except (SyntaxError, ValueError, RecursionError):
+            warnings.simplefilter("ignore")  # Python has warned of this source before.
+            tree = ast.parse(source)
+    except (SyntaxError, ValueError, RecursionError, MemoryError):
         return False
 
     def name(node: ast.AST) -> str:
-        return ast.unparse(node).rpartition(".")[2]
+        return str(getattr(node, "attr", None) or getattr(node, "id", "?"))
 
-    replicas, optimizers, stepped = set[str](), set[str](), set[str]()
-    for node in nodes:
+    replicas, optimizers = {""}, set[str]()
+    steps: list[tuple[int, str]] = []
+    for node in ast.walk(tree):
         if isinstance(node, ast.Assign | ast.AnnAssign) and isinstance(node.value, ast.Call):
             if node.lineno <= caller.f_lineno <= (node.end_lineno or 0):
                 replicas.add(name(node.targets[0] if isinstance(node, ast.Assign) else node.target))
-                optimizers.update(map(name, node.value.args[1:]))
-                optimizers.update(
-                    name(k.value) for k in node.value.keywords if k.arg == "optimizer"
-                )
-        elif isinstance(node, ast.Call) and getattr(node.func, "attr", "") == "step":
-            assert isinstance(node.func, ast.Attribute)
-            has_samples = any(keyword.arg == "samples" for keyword in node.keywords)
-            stepped.add("" if has_samples else name(node.func.value))
-    return bool(stepped & {*replicas, ""}) and not stepped & optimizers
+                by_name = [word.value for word in node.value.keywords if word.arg == "optimizer"]
+                optimizers.update(map(name, [*node.value.args[1:], *by_name]))
+        elif isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute):
+            has_samples = any(word.arg == "samples" for word in node.keywords)
+            if node.func.attr == "step":
+                steps.append((node.lineno, "" if has_samples else name(node.func.value)))
+    # The calling function decides, since another may hold a plain loop; else the whole file does.
+    own_lines = {line for _, _, line in caller.f_code.co_lines()}
+    stepped = {who for line, who in steps if line in own_lines} & (replicas | optimizers)
+    stepped = stepped or {who for _, who in steps}
+    return bool(stepped & replicas) and not stepped & optimizers
 
 
 @functools.wraps(today.attach, assigned=("__doc__",))
@@ -302,7 +275,6 @@ def attach(
         options["rule"] = re.sub(r"^(bsp:.*sharded=)on", r"\1auto", options["rule"])
 
     replica: Any = today.attach(module, *optimizers, **options)
-    replica._old = _OldLoop(rule_spec(options.get("rule", "bsp")))
     replica.__class__ = Attached
     assert isinstance(replica, Attached)
     if clip_norm:

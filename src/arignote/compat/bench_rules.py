@@ -70,11 +70,17 @@ def straggler(options: dict[str, Any]) -> Rows:
         found: dict[str, Any] = training.run(
             pause, (lambda _, spent: spent < seconds) if free else lambda n, _: n < in_step
         )
-        training.replica.detach()
+        training.replica.close()
         found["seconds"] = max(found["seconds"])
         yield {
-            "kind": "pace", "name": rule, "elements": options["elements"], "workers": comm.size,
-            "asynchronous": free, "slow": slow, "alone": alone, **found,
+            "kind": "pace",
+            "name": rule,
+            "elements": options["elements"],
+            "workers": comm.size,
+            "asynchronous": free,
+            "slow": slow,
+            "alone": alone,
+            **found,
             "kept": sum(found["steps"]) / found["seconds"] / sum(alone),
             "bound": None if free else comm.size * min(alone) / sum(alone),
         }
@@ -107,12 +113,13 @@ def centre(options: dict[str, Any]) -> Rows:
         visits = sum(n / spent for n, spent in zip(found["steps"], found["comm"], strict=True))
         most = max(most, visits * visit_bytes)
         yield {
-            "kind": "stream", "workers": workers, "elements": elements,
-            "visits_per_second": visits, "copies_per_second": 1 / copy.median_seconds,
-
-                "bytes_per_second": visits * visit_bytes,
-                "of_copy": 2 * visits * copy.median_seconds
-            ,
+            "kind": "stream",
+            "workers": workers,
+            "elements": elements,
+            "visits_per_second": visits,
+            "copies_per_second": 1 / copy.median_seconds,
+            "bytes_per_second": visits * visit_bytes,
+            "of_copy": 2 * visits * copy.median_seconds,
         }
     full_at = period * step_seconds * most / visit_bytes
     for workers in range(1, comm.size + 1) if process().groups.servers else [comm.size]:
@@ -121,7 +128,9 @@ def centre(options: dict[str, Any]) -> Rows:
         cost = {"workers": workers, "comm_seconds": sum(found["comm"]) / steps}
         if process().groups.servers:
             yield {
-                "kind": "load", **cost, "step_seconds": step_seconds,
+                "kind": "load",
+                **cost,
+                "step_seconds": step_seconds,
                 "model_load": workers / full_at,
                 "reached_load": sum(found["steps"]) * visit_bytes / max(found["seconds"]) / most,
                 "kept": 1 - sum(found["comm"]) / sum(found["seconds"]),

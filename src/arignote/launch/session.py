@@ -18,7 +18,7 @@ from typing import Any
 
 from arignote import control
 from arignote.config.devices import ACCELERATOR, CPU, parse_device
-from arignote.config.load import nest, resolve, to_toml
+from arignote.config.load import nest, resolve, to_stored_toml
 from arignote.config.model_source import find_model
 from arignote.config.rule_spec import RuleSpec
 from arignote.errors import ArignoteError, UserError, unknown
@@ -132,7 +132,7 @@ class _Session:
         resolved = resolve([("", defaults), ("settings", given), ("", own)])
         check(resolved)
         with tempfile.NamedTemporaryFile("w", suffix=".toml", delete=False) as file:
-            file.write(to_toml(resolved))
+            file.write(to_stored_toml(resolved))
         self._config = Path(file.name)
         command = [sys.executable, "-m", "arignote", "train", "-c", file.name]
         self._process = subprocess.Popen([*command, "--out", out] if out else command)
