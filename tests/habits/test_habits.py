@@ -1,0 +1,128 @@
+"""Scripts that are composed from habits equal one process, or are refused with the cause.
+
+ARIGNOTE_HABIT_EXAMPLES sets the number of random examples, and ARIGNOTE_HABIT_SEED their seed.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections import Counter
+from itertools import product
+
+import pytest
+from composed.habit import AXES, Example, example
+from composed.verdict import judge
+from composed.workers import Workers
+from hypothesis import HealthCheck, assume, given, seed, settings
+from hypothesis import strategies as st
+
+EXAMPLES = int(os.environ.get("ARIGNOTE_HABIT_EXAMPLES", "50"))
+SEED = int(os.environ.get("ARIGNOTE_HABIT_SEED", "0"))
+PARTS = {1: 0.1, 2: 0.45, 3: 0.45}
+"""The part of the random examples for each number of workers."""
+SHRINK_SECONDS = 60
+MAX_FAULTS = 5
+
+FOUND = []
+"""Examples that once failed."""
+
+
+def fixed_examples():
+    """Every habit once, and the pairs that belong together.
+
+    In the last step of an epoch, one worker has a full batch, one a smaller one, and one has none.
+    """
+    singles = [{axis: name} for axis, habits in AXES.items() for name in list(habits)[1:]]
+    pairs = [
+        *product(
+            ["loss"],
+            ["weighted_with_count_zero", "weighted_with_weight_penalty"],
+            ["loop"],
+            [
+                "accumulated",
+                "accumulated_without_sync",
+                "scaled",
+                "scaled_accumulated_and_clipped",
+                "closure",
+            ],
+        ),
+        *product(
+            ["loss"],
+            ["gradient_penalty", "weighted_with_output_penalty"],
+            ["layer"],
+            ["SyncBatchNorm"],
+        ),
+        *product(["rule"], ["local-sgd:period=2"], ["buffer"], ["CausalMask", "OtherOrder"]),
+        ("rule", "diloco:period=2", "loss", "weighted"),
+        ("rule", "post-local:period=3", "aside", "schedule"),
+    ]
+    named = singles + [{a: first, b: second} for a, first, b, second in pairs]
+    return [example(3, 15, **names) for names in named]
+
+
+@st.composite
+def examples(draw, workers):
+    chosen = {}
+    for axis, habits in AXES.items():
+        fitting = [habit for habit in habits.values() if habit.fits(chosen.values())]
+        assume(fitting)
+        chosen[axis] = draw(st.sampled_from([h for h in fitting for _ in range(h.often)]))
+    return Example(
+        workers,
+        samples=draw(st.sampled_from(range(1, 20))),
+        batch_size=draw(st.integers(1, 4)),
+        epochs=draw(st.sampled_from([1, 2, 2, 3])),
+        seed=draw(st.integers(0, 9)),
+        names={axis: habit.name for axis, habit in chosen.items()},
+    )
+
+
+def check_fixed(workers, chosen):
+    faults = []
+    for one in chosen:
+        try:
+            judge(one, workers.run(one))
+        except AssertionError as error:
+            faults.append(f"{one}: {error}")
+        if len(faults) == MAX_FAULTS:
+            break
+    assert not faults, "\n\n".join(faults)
+
+
+def check_random(workers, number):
+    """Returns how often each outcome occurred."""
+    tally, faults, shrink_until = Counter(), {}, float("inf")
+
+    @seed(SEED)
+    @settings(
+        max_examples=number,
+        deadline=None,
+        database=None,
+        report_multiple_bugs=False,
+        suppress_health_check=list(HealthCheck),
+    )
+    @given(examples(workers.size))
+    def holds(one):
+        nonlocal shrink_until
+        # A fault may cost a timeout and a new start, so no example fails twice, and shrinking ends.
+        if repr(one) not in faults and time.monotonic() < shrink_until:
+            try:
+                tally[judge(one, workers.run(one))] += 1
+            except AssertionError as error:
+                faults[repr(one)] = str(error)
+                shrink_until = min(shrink_until, time.monotonic() + SHRINK_SECONDS)
+        assert repr(one) not in faults, f"{one}: {faults[repr(one)]}"
+
+    holds()
+    return tally
+
+
+@pytest.mark.timeout(600 + EXAMPLES)
+@pytest.mark.parametrize("size", PARTS)
+def test_scripts_equal_one_process_or_are_refused(cli, size, record_property) -> None:
+    with Workers(size, cli) as workers:
+        check_fixed(workers, [one for one in (*FOUND, *fixed_examples()) if one.workers == size])
+        tally = check_random(workers, max(1, round(EXAMPLES * PARTS[size])))
+    record_property("outcomes", dict(tally))
+    assert tally["equal"] >= tally["refused"], "most examples were refused, and so tested little"
