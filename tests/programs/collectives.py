@@ -23,6 +23,16 @@ import torch.distributed as dist
 import torch.distributed._functional_collectives as funcol
 from torch.distributed import ReduceOp
 
+# Older versions of torch have other names.
+for module, new, old in (
+    (dist, "all_gather_single", "all_gather_into_tensor"),
+    (dist, "reduce_scatter_single", "reduce_scatter_tensor"),
+    (funcol, "all_gather_single", "all_gather_tensor"),
+    (funcol, "reduce_scatter_single", "reduce_scatter_tensor"),
+):
+    if not hasattr(module, new):
+        setattr(module, new, getattr(module, old))
+
 FLOATS = (torch.float32, torch.float64, torch.float16, torch.bfloat16)
 INTEGERS = (torch.int8, torch.uint8, torch.int32, torch.int64)
 COMPLEX = (torch.complex64, torch.complex128)
@@ -305,6 +315,8 @@ def functional_collectives(at: Members) -> None:
 
 @behavior()
 def differentiable_collectives(at: Members) -> None:
+    if torch.__version__ < (2, 13):
+        return  # Torch has no gradient for it yet.
     tensor = of(at.rank).requires_grad_()
     (funcol.all_reduce(tensor, "sum", at.group) * (at.rank + 1)).sum().backward()
     equal(tensor.grad, torch.full((2, 3), float(sum(at) + at.size)))

@@ -156,6 +156,15 @@ def check_operators_called_directly():
     equal(out, torch.cat([own(rank=rank) for rank in EVERYONE]))
 
 
+@only_ours
+def check_operators_of_c10d_called_directly():
+    if torch.__version__ >= (2, 13):
+        tensor, group = own(), dist.group.WORLD.boxed()
+        _, work = torch.ops.c10d.broadcast_([tensor], group, SIZE - 1, 0)
+        work.wait()
+        equal(tensor, SIZE)
+
+
 def check_wait_tensor_waits_for_an_eager_collective():
     with funcol.allow_inflight_collective_as_graph_input_ctx():
         time.sleep(0.1 * RANK)
@@ -416,7 +425,10 @@ def check_hooks_of_a_group():
         dist.group.WORLD.unregister_pre_hook(1)
         dist.group.WORLD.unregister_post_hook(2)
         dist.all_reduce(tensor)
-        assert len(calls) == 2
+        before, after = calls
+        assert before.name == after.name == c10d.HookOpName.ALLREDUCE
+        assert before.op_id == after.op_id and not before.async_op
+        assert before.input_tensors[0].data_ptr() == tensor.data_ptr()
         equal(tensor, SIZE * TOTAL)
 
 

@@ -84,6 +84,7 @@ def run(backend: str, name: str) -> str:
     case = Case(name)
     case.folder = FOLDER / backend / name
     case.folder.mkdir(parents=True, exist_ok=True)
+    suite.INIT_METHOD = f"{case.init_method}-again"
     common_utils.set_rng_seed(1234)
     timeout = timedelta(seconds=min(suite.CUSTOM_PG_TIMEOUT.get(name, 30), 30))
     environment = dict(os.environ)

@@ -12,8 +12,9 @@ from typing import Any
 import torch
 import torch.distributed
 
-from arignote.torch_backend.dispatch import c10d, register_kernel
+from arignote.torch_backend.dispatch import register_kernel
 from arignote.torch_backend.group import Group
+from arignote.torch_backend.modes import c10d
 from arignote.torch_backend.work import Completed
 
 dist: Any = torch.distributed

@@ -1,7 +1,7 @@
 """The two ways from torch to a collective: directly, or through torch's dispatcher.
 
 Gloo's collectives are operators of the dispatcher. That gives them overloads such as
-`group.broadcast(tensor, 0)`, tensor subclasses, meta tensors, dispatch modes and hooks. A process
+`group.broadcast(tensor, 0)`, tensor subclasses, meta tensors and dispatch modes. A process
 group in Python is called before all that, which is faster. So we take the usual call directly,
 and hand every other one to a plain process group of torch. It calls the operator, for which we
 register a kernel that leads back to our method.
@@ -18,13 +18,13 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch.autograd import profiler
 
-from arignote.torch_backend.modes import below_autograd, not_compiled
-from arignote.torch_backend.work import Completed, Queued
+from arignote.errors import UserError
+from arignote.torch_backend import watchers
+from arignote.torch_backend.modes import c10d, not_compiled
+from arignote.torch_backend.work import Completed
 
 _C: Any = torch._C
-c10d = _C._distributed_c10d
 _PLAIN = (Tensor, torch.nn.Parameter)
 _OPTIONS = {"root_rank": "rootRank", "root_tensor": "rootTensor", "async_op": "asyncOp"}
 """Arguments of operators, and their names in options such as `BroadcastOptions`."""
@@ -34,7 +34,7 @@ _methods: dict[str, tuple[Callable[..., Completed], Any]] = {}
 """For each operator, the method that implements it and the class of its options."""
 _library = torch.library.Library("c10d", "IMPL")  # type: ignore[no-untyped-call]
 _thread = threading.local()
-"""Its attribute `work` is what the last kernel in this thread has started."""
+"""During a call through the dispatcher: its arguments (`given`), and the kernel's `work`."""
 
 
 class Named(c10d.ProcessGroup):  # type: ignore[misc]
@@ -76,29 +76,27 @@ def collective(
     def decorate(method: Callable[..., Completed]) -> Callable[..., Completed]:
         name = method.__name__ if hasattr(Named, method.__name__) else older_name
         count, last = method.__code__.co_argcount - 1, options or int
-        start = partial(_start, method, f"arignote:{_EVENTS.get(operator, method.__name__)}")
+        start = partial(watchers.start, method, watchers.kind_of(operator))
         _methods[operator] = start, options
 
         @wraps(method)
         def call(group: Any, *arguments: Any, **named: Any) -> Completed:
             given = (*arguments, named["opts"]) if "opts" in named else arguments
             usual = len(given) == count and type(given[-1]) is last and _plain(given)
-            if usual and not (group.has_hooks or _C._len_torch_dispatch_stack()):
+            if usual and not _C._len_torch_dispatch_stack():
                 return start(group, *given)
             register_kernel(operator)
-            _thread.work = None
-            work: Completed = getattr(group.dispatching, name)(*arguments, **named)
-            # With fake tensors, the call does not reach the kernel.
-            work, _thread.work = _thread.work or work, None
-            return work
+            _thread.work, _thread.given = None, (*arguments, *named.values())
+            try:
+                work: Completed = getattr(group.dispatching, name)(*arguments, **named)
+                # With fake tensors, the call does not reach the kernel.
+                return _thread.work or work
+            finally:
+                _thread.work = _thread.given = None
 
         return not_compiled(call)
 
     return decorate
-
-
-_EVENTS = {"allreduce_": "all_reduce", "allgather_": "all_gather", "alltoall_base_": "all_to_all"}
-"""Gloo's names of events in a profile, where they differ from those of the methods."""
 
 
 def _plain(values: Any) -> bool:
@@ -116,21 +114,30 @@ def _plain(values: Any) -> bool:
     return True
 
 
-def _start(method: Callable[..., Completed], event: str, *arguments: Any) -> Completed:
-    """Call a method, and tell the parts of torch that watch collectives."""
-    if not profiler._is_profiler_enabled:
-        with below_autograd():
-            work = method(*arguments)
-    else:
-        with profiler.record_function(event) as record:
-            with below_autograd():
-                work = method(*arguments)
-            if isinstance(work, Queued):
-                record._call_end_callbacks_on_future(work.get_future())
-    if type(work) is not Completed and c10d._allow_inflight_collective_as_graph_input():
-        for tensor in work.tensors:
-            c10d._register_work(tensor, work)
-    return work
+def placeholder(rank: int, size: int) -> Any:
+    """Return a backend for torch's C++ code, which asks for its properties but must not use it.
+
+    Its collectives raise an error. Old versions of torch have no such class, and need none.
+    """
+    if torch.__version__ >= (2, 14):
+        # Torch asks the Python class for these properties, and recurses if it lacks one.
+        lacks = {name: False for name in dir(c10d.Backend) if name.startswith("supports_")}
+        return type("Placeholder", (c10d.Backend,), lacks)(rank, size)
+    if not hasattr(c10d.FakeProcessGroup.Options, "error_on_collective"):
+        return None
+    options = c10d.FakeProcessGroup.Options()
+    options.error_on_collective = True
+    # It would drop messages without an error.
+    for operator in ("send", "recv_", "recv_any_source_"):
+        register_kernel(operator)
+    return c10d.FakeProcessGroup._create_internal(rank, size, options)
+
+
+def register_kernels() -> None:
+    """Lead all operators that this version of torch has to our groups."""
+    for operator in _methods:
+        if hasattr(torch.ops.c10d, operator):
+            register_kernel(operator)
 
 
 @cache
@@ -152,17 +159,32 @@ def _kernel(operator: str, keys: Any, *values: Any) -> Any:
         if name in _OPTIONS:
             setattr(options, _OPTIONS[name], value)
         elif name == "reduce_op":
-            options.reduceOp = dist.ReduceOp(dist.ReduceOp.RedOpType(value.op()))
+            options.reduceOp = _reduce_op(value)
         elif name == "timeout":
             options.timeout = timedelta(milliseconds=value)
         elif name not in _IGNORED and operator != "barrier":
             arguments.append(value)
     with _C.DisableTorchFunction():
         work = start(group.owner(), *arguments, *([options] if kind else []))
-    if group is not group.owner():
+    if getattr(_thread, "given", None) is not None:
         _thread.work = work
     boxed = _held_by_torch(work, needed=group is group.owner()).boxed()
     return (values[0], boxed) if len(overload._schema.returns) == 2 else boxed
+
+
+def _reduce_op(boxed: Any) -> Any:
+    """Return the `ReduceOp` that the dispatcher has boxed."""
+    if hasattr(boxed, "op"):
+        return dist.ReduceOp(dist.ReduceOp.RedOpType(boxed.op()))
+    # Old versions of torch do not let Python look inside, so we look at the method's arguments.
+    if getattr(_thread, "given", None) is None:
+        raise UserError(
+            f"with torch {torch.__version__}, the backend cannot serve a direct call of a reducing "
+            "operator in torch.ops.c10d: call torch.distributed instead, or upgrade torch"
+        )
+    options = [getattr(value, "reduceOp", value) for value in _thread.given]
+    kinds = (c10d.ReduceOp, c10d.ReduceOp.RedOpType)
+    return next((one for one in options if type(one) in kinds), dist.ReduceOp.SUM)
 
 
 def _held_by_torch(work: Completed, needed: bool) -> Any:

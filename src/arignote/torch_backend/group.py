@@ -16,9 +16,9 @@ from arignote.comm.group import GroupCommunicator
 from arignote.errors import UserError
 from arignote.torch_backend import checks
 from arignote.torch_backend.collectives import flat, put
-from arignote.torch_backend.dispatch import c10d, collective
+from arignote.torch_backend.dispatch import collective
 from arignote.torch_backend.members import Members
-from arignote.torch_backend.modes import below_autograd
+from arignote.torch_backend.modes import below_autograd, c10d
 from arignote.torch_backend.reduction import combine
 from arignote.torch_backend.work import Completed, Transfer
 

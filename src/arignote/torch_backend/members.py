@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import atexit
+import itertools
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from datetime import timedelta
 from types import SimpleNamespace
 from typing import Any
@@ -15,7 +16,7 @@ import torch.distributed as dist
 from arignote.comm.group import GroupCommunicator
 from arignote.errors import UserError
 from arignote.torch_backend.collectives import Collectives
-from arignote.torch_backend.dispatch import Named
+from arignote.torch_backend.dispatch import Named, placeholder, register_kernels
 from arignote.torch_backend.meeting import connect
 from arignote.torch_backend.modes import not_compiled
 from arignote.torch_backend.monitor import monitored_barrier
@@ -43,7 +44,6 @@ class Members(Named):
 
     Attributes:
         dispatching: a process group that passes calls to this one through torch's dispatcher.
-        has_hooks: whether all calls must take that way.
     """
 
     supports_splitting = supports_coalescing = False
@@ -61,12 +61,15 @@ class Members(Named):
         weakref.finalize(self, self._queue.release).atexit = False
         self._collectives = Collectives(self._comm)
         self._started = self._splits = 0
-        self.dispatching, self.has_hooks = Named(rank, size, name), False
+        self.pre_hooks: dict[int, Callable[[Any], None]] = {}
+        self.post_hooks: dict[int, Callable[[Any], None]] = {}
+        self.hooked_calls = itertools.count(1)
+        self.dispatching = Named(rank, size, name)
         self.owner = self.dispatching.owner = weakref.ref(self)
-        self._set_default_backend(self.BackendType.CUSTOM)
+        self._placeholder = placeholder(rank, size)
         for device in dist.Backend.backend_capability["arignote"]:
-            # Without a backend, torch's C++ code raises an error if it ever bypasses our methods.
-            self._register_backend(torch.device(device), self.BackendType.CUSTOM)
+            self._register_backend(torch.device(device), self.BackendType.CUSTOM, self._placeholder)
+        self._set_default_backend(self.BackendType.CUSTOM)
         _living.add(self)
         # Again, so that it runs before the handlers of everything that was started earlier.
         atexit.unregister(_stop_all)
@@ -85,24 +88,27 @@ class Members(Named):
 
     get_backend = _get_backend
 
+    def boxed(self) -> Any:
+        """Return this group as an argument for the operators in `torch.ops.c10d`."""
+        register_kernels()
+        return super().boxed()
+
     def _has_hooks(self) -> bool:
         return False
 
-    def register_pre_hook(self, *arguments: Any, **named: Any) -> None:
+    def register_pre_hook(self, hook_id: int, hook: Callable[[Any], None]) -> None:
         """Call a function before each collective; torch has this from version 2.14 on."""
-        self.dispatching.register_pre_hook(*arguments, **named)
-        self.has_hooks = True
+        self.pre_hooks[hook_id] = hook
 
-    def register_post_hook(self, *arguments: Any, **named: Any) -> None:
+    def register_post_hook(self, hook_id: int, hook: Callable[[Any], None]) -> None:
         """Call a function after each collective has been started."""
-        self.dispatching.register_post_hook(*arguments, **named)
-        self.has_hooks = True
+        self.post_hooks[hook_id] = hook
 
     def unregister_pre_hook(self, hook_id: int) -> None:
-        self.dispatching.unregister_pre_hook(hook_id)
+        self.pre_hooks.pop(hook_id, None)
 
     def unregister_post_hook(self, hook_id: int) -> None:
-        self.dispatching.unregister_post_hook(hook_id)
+        self.post_hooks.pop(hook_id, None)
 
     def _set_sequence_number_for_group(self) -> None:
         """Do nothing, because all members count from 0."""

@@ -9,6 +9,7 @@ import torch
 
 T = TypeVar("T")
 _C: Any = torch._C
+c10d = _C._distributed_c10d
 
 below_autograd = _C._AutoDispatchBelowADInplaceOrView
 """A context in which operations record no graph and do not count as changes of their tensors.
