@@ -69,8 +69,9 @@ def test_what_cannot_be_weighted(loss: Any, count: Any, message: str) -> None:
         attached(SerialCommunicator(), nn.Linear(1, 1)).weighted(loss, count)
 
 
+@pytest.mark.parametrize("penalty", [0, 10])
 @pytest.mark.parametrize("set_to_none", [True, False])
-def test_a_weighted_step_ends_when_the_gradients_are_cleared(set_to_none: bool) -> None:
+def test_a_weighted_step_ends_when_the_gradients_are_cleared(set_to_none: bool, penalty: int) -> None:
     """A penalty counts once for each pass that adds it, whatever the counts are."""
     module = nn.Linear(1, 1, bias=False)
     replica = attached(SerialCommunicator(), module)
@@ -79,8 +80,8 @@ def test_a_weighted_step_ends_when_the_gradients_are_cleared(set_to_none: bool) 
         module.weight.sum().backward()
         for value, count in ((2.0, 1), (float("nan"), 0), (6.0, 3)):
             loss = replica.weighted(module(torch.tensor([value])), count)
-            (loss + 10 * module.weight.sum()).backward()
-        assert float(module.weight.grad) == pytest.approx(1 + (2 * 1 + 6 * 3) / 4 + 30)
+            (loss + penalty * module.weight.sum() if penalty else loss).backward()
+        assert float(module.weight.grad) == pytest.approx(1 + (2 * 1 + 6 * 3) / 4 + 3 * penalty)
 
 
 def test_an_unexpected_pass_after_a_penalty_is_refused() -> None:

@@ -99,7 +99,8 @@ def weigh(loss: Any, count: Any) -> tuple[torch.Tensor, Term]:
             "of at least 0, such as (targets != -100).sum()"
         )
     term = Term(number, loss.detach() if number else torch.zeros_like(loss))
-    return _Weigh.apply(loss, term), term  # type: ignore[no-untyped-call]
+    # The clone keeps our node from being the root of a backward pass, which `will_run` misses.
+    return _Weigh.apply(loss, term).clone(), term  # type: ignore[no-untyped-call]
 
 
 def is_padded(tensors: Iterable[Any]) -> bool:

@@ -122,3 +122,7 @@ class Attachment:
             loader.outlive(workers)
         if self.comm is not None:
             self.comm.close()
+        # The script may keep its replica. The rule's vectors, and those of its route, must go.
+        self.replica, self.events = None, None
+        for name in vars(self.rule).keys() - {"options", "recorder", "steps"}:
+            delattr(self.rule, name)
