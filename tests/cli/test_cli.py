@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 from types import SimpleNamespace
 
+import click
 import pytest
 
 import arignote
@@ -51,7 +52,8 @@ def test_help_of_all(call):
     assert (code, err) == (0, "")
     assert all(f"\n  {verb} " in out for verb in VERBS)
     code, out, err = call()
-    assert code == 2
+    # Before 8.2, click prints the help itself and exits with 0.
+    assert code == (2 if hasattr(click.exceptions, "NoArgsIsHelpError") else 0)
     assert "Usage: arignote" in out + err
 
 

@@ -1,6 +1,7 @@
 """The commands and examples in the README and the docs of each release still work.
 
-The pages come from git. What today's pages hold word for word is left to test_documents.py.
+The pages come from git. What today's pages hold word for word is left to test_documents.py,
+unless that leaves it to a cluster.
 """
 
 from __future__ import annotations
@@ -81,7 +82,7 @@ def archive(release: str) -> tarfile.TarFile:
 def texts(release: str) -> dict[str, str]:
     """The pages and examples of a release, or today's if `release` is empty, by path."""
     if not release:
-        paths = [*ROOT.glob("*.md"), *ROOT.glob("docs/*.md"), *ROOT.glob("examples/*.py")]
+        paths = [ROOT / "README.md", *ROOT.glob("docs/*.md"), *ROOT.glob("examples/*.py")]
         return {str(path.relative_to(ROOT)): path.read_text() for path in paths}
     with archive(release) as tar:
         names = [name for name in tar.getnames() if name.endswith((".md", ".py"))]
@@ -132,7 +133,7 @@ def released_commands() -> list[tuple[str, str]]:
     today = commands("")
     for release in RELEASES:
         for key, line in commands(release).items():
-            if key not in seen and (key not in today or why_not(line)):
+            if key not in seen and (key not in today or why_not(line) or " submit " in line):
                 found.append((release, line))
             seen.add(key)
     return found

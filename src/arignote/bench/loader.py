@@ -75,7 +75,7 @@ def _measure(options: dict[str, Any], loaders: int, groups: ProcessGroups) -> It
         cases.append(_torch_case(torch_folder, loaders, batches))
     for case in cases:
         case.samples = batch_size * 4 * loaders
-    group = f"{loaders} loaders, {size} x {size} pixels"
+    group = f"{loaders} loader{'s' * (loaders != 1)}, {size} x {size} pixels"
     yield from measure(group, cases, groups.workers, options["seconds"])
     for feed in feeds:
         feed.close()
