@@ -55,7 +55,8 @@ def in_blocks(values: Any, size: int) -> list[Any]:
 def fp16_reference(values: Any, seed: int) -> Any:
     def block(x: Any) -> Any:
         scale = 2.0 ** (14 - np.floor(np.log2(np.abs(x).max()))) if x.any() else 1.0
-        return ((x * np.float32(scale)).astype(np.float16) / scale).astype(np.float32)
+        halves = (x * np.float32(scale)).astype(np.float16)
+        return (halves.astype(np.float64) / scale).astype(np.float32)
 
     return np.concatenate([block(x) for x in in_blocks(values, 1024)])
 

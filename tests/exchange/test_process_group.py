@@ -208,9 +208,12 @@ def test_nccl_without_cuda(monkeypatch: pytest.MonkeyPatch) -> None:
 
         run(hosts, work)
 
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
+    # The reason depends on the build of torch and on the machine's driver.
+    monkeypatch.setattr("arignote.accelerator.why_no_gpu", lambda reason: "the reason")
     needs = r"nccl needs every worker on a GPU, and worker 0 \(host a, pid \d+\) has none: "
-    refused(needs + r"its torch .* is built without CUDA and ROCm: .*; on CPUs use shm:fp32", "aa")
-    refused(needs + r"its torch .* is built without CUDA and ROCm: .*; on CPUs use asa:fp32", "ab")
+    refused(needs + "the reason; on CPUs use shm:fp32", "aa")
+    refused(needs + "the reason; on CPUs use asa:fp32", "ab")
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(dist, "is_nccl_available", lambda: False)
     refused(r"the torch of worker 0 .* is built without NCCL: use allreduce:fp32", "aa")
