@@ -77,6 +77,7 @@ def test_page(cli: Any, page: Path) -> None:
 
 SETUP = """\
 import torch
+import torch.nn.functional as F
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import clip_grad_norm_
@@ -90,9 +91,16 @@ optimizer, optimizerG, optimizerD = (torch.optim.SGD(m.parameters(), 0.1) for m 
 scheduler = torch.optim.lr_scheduler.ConstantLR(optimizer)
 real, labels = torch.randn(24, 4), torch.zeros(24, dtype=torch.long)
 loader, loss_fn = DataLoader(TensorDataset(real, labels), 4), nn.CrossEntropyLoss()
-writer, epoch, epochs, accuracy, loss = SummaryWriter("log"), 0, 2, 0.5, torch.tensor(1.0)
+writer, epoch, epochs, accuracy = SummaryWriter("log"), 0, 2, 0.5
+parameters = list(model.parameters())
 """
 """What the readers of our fragments have."""
+FORWARD = """\
+optimizer.zero_grad()
+images = texts = models[0](real + arignote.rank())
+logits, targets, loss = images.view(4, 6, 2), labels.view(4, 6), loss_fn(images, labels)
+"""
+"""A forward pass before each fragment, since the one before it may have used up the graph."""
 
 
 @pytest.mark.slow
@@ -103,7 +111,8 @@ def test_fragments(cli: Any, page: str) -> None:
     text = (ROOT / f"{page}.md").read_text()
     fragments = re.findall(r"(?<!-->\n)```(python|diff)\n(.*?)```", text, re.DOTALL)
     code = "".join(
-        re.sub(r"^(-.*\n|[+ ])", "", c, flags=re.M) if d == "diff" else c for d, c in fragments
+        re.sub(r"^(-.*\n|[+ ])", "", c, flags=re.M) if d == "diff" else FORWARD + c
+        for d, c in fragments
     )
     (cli.folder / "fragments.py").write_text(f"{SETUP}{code}\narignote.print('done')\n")
     assert cli("run", "-n", "2", "fragments.py").out.endswith("done\n")
@@ -208,7 +217,8 @@ def parsed(words: list[str]) -> click.Context:
 
 def test_commands_in_the_pages_parse(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Many of them need a cluster, or run for long."""
-    (tmp_path / "photos").mkdir()
+    for folder in ("photos", "OUT"):
+        (tmp_path / folder).mkdir()
     monkeypatch.chdir(tmp_path)
     for page in PAGES:
         for line in command_lines(page):
