@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 import numpy as np
 import pytest
 from click.testing import CliRunner
@@ -50,6 +52,12 @@ def decoded(source, split):
 
 def contents(folder):
     return {path.name: path.read_bytes() for path in folder.iterdir()}
+
+
+def test_the_format_is_stated(source, tmp_path):
+    run(source, tmp_path / "out")
+    record = json.loads((tmp_path / "out/prepare.json").read_text())
+    assert (record["format"], set(record)) == (3, {"format", "source", "train", "val"})
 
 
 def test_what_is_stored(source, tmp_path):

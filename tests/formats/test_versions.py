@@ -229,3 +229,31 @@ def test_a_model_that_has_the_old_names_keeps_them():
     assert renamed(weights, weights) == weights
     today = {"blocks.0.mlp.fc1.weight": 1, "blocks.0.norm2.bias": 2, "mlp.0.weight": 3}
     assert renamed(weights, today) == today
+
+
+@pytest.mark.parametrize(
+    ("rule", "model"),
+    [("swap:period=9", "lsgan-digits"), ("local-sgd", "arignote.models.gan:LSGANDigitsCritics")],
+)
+def test_lsgan_digits_of_format_1_goes_on_exchanging_only_its_critic(rule, model):
+    then = {"run": {"model": "lsgan-digits", "rule": rule}, "loading": {"normalise": "loader"}}
+    assert stored_settings.upgrade(then, "here", lambda: 0).settings["run"]["model"] == model
+
+
+def test_more_shards_than_open_files(release, monkeypatch):
+    release(1)
+    raised = []
+    monkeypatch.setattr("resource.setrlimit", lambda _, limits: raised.append(limits))
+    monkeypatch.setattr("resource.getrlimit", lambda _: (100, 1000))
+    open_data("prepared:prepared", "none")
+    assert raised == [(519, 1000)]
+    monkeypatch.setattr("resource.getrlimit", lambda _: (100, 200))
+    with pytest.raises(DataError, match="has 7 shards, but a process may keep only 200 files"):
+        open_data("prepared:prepared", "none")
+
+
+def test_a_damaged_record_of_prepared_data(release):
+    release(2)
+    Path("prepared/prepare.json").write_text("{")
+    with pytest.raises(DataError, match=r"prepare\.json cannot be read: copy it again"):
+        open_data("prepared:prepared", "none")

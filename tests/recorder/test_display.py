@@ -219,7 +219,8 @@ def test_lines_of_workers(display, capsys):
         display.line("[bold]plain[/bold] " + "x" * 200, error=False)
         display.line("bad [red]news", error=True)
     out, err = capsys.readouterr()
-    assert out == "[bold]plain[/bold] " + "x" * 200 + "\n"
+    # Older versions of rich end a display with an empty line.
+    assert out.rstrip("\n") == "[bold]plain[/bold] " + "x" * 200
     assert err == "bad [red]news\n"
 
 
