@@ -229,6 +229,67 @@ def a_layer_that_two_attached_modules_share() -> None:
     equal(*results)
 
 
+def moved_and_unfrozen_between_epochs() -> None:
+    """With accumulated weighted losses, and a validation in inference mode before each epoch."""
+    model, plain = network(), network()
+    model[0].requires_grad_(False)
+    optimizer, own = sgd(model), sgd(plain)
+    replica = arignote.attach(model, optimizer)
+    shares = replica.shard(loader(BATCH // SIZE))
+    model.requires_grad_(True)
+    with torch.inference_mode():
+        assert len(list(replica.shard([INPUTS] * SIZE))) == 1
+    for inputs, targets in shares:
+        replica.weighted(loss_of(model, inputs, targets), len(inputs)).backward()
+    optimizer.step()
+    model.float().double()
+    train(model, optimizer, shares)
+    batches = loader(BATCH)
+    train(plain, own, [[torch.cat(parts) for parts in zip(*batches, strict=True)]])
+    train(plain.float().double(), own, batches)
+    equal(model, plain)
+
+
+def sharpness_aware_steps() -> None:
+    """Each worker perturbs the weights by its own gradient, and the attached step never runs."""
+    model = network()
+    replica, base = arignote.attach(model, sgd(model)), sgd(model)
+    for _ in range(20):
+        inputs, targets = INPUTS[RANK::SIZE], TARGETS[RANK::SIZE]
+        kept = copy.deepcopy(model.state_dict())
+        with replica.no_sync():
+            loss_of(model, inputs, targets).backward()
+        for parameter in model.parameters():
+            parameter.data += 0.1 * parameter.grad
+        train(model, base, [(inputs, targets)], lambda k=kept: model.load_state_dict(k))
+    same_weights(model)
+
+
+def a_kept_gradient_and_two_optimizers() -> None:
+    model, kept = network(), []
+    both = sgd(model[:2]), sgd(model[2:])
+    arignote.attach(model, *both)
+    for _ in range(3):
+        model.zero_grad()
+        loss_of(model, INPUTS[RANK:], TARGETS[RANK:]).backward()
+        kept += [] if RANK else [model[2].weight.grad]
+        for optimizer in both:
+            optimizer.step()
+    same_weights(model)
+
+
+def a_random_stream_and_noise() -> None:
+    """Workers that are seeded alike draw what one process draws, and stay alike."""
+    replica = arignote.attach(network())
+    torch.manual_seed(3)
+    wanted = [([torch.randn(2) for _ in range(SIZE)][RANK], torch.randn(2)) for _ in range(3)]
+    after = torch.rand(1)
+    torch.manual_seed(3)
+    batches = replica.shard(torch.randn(2) for _ in range(3 * SIZE))
+    torch.testing.assert_close([(batch, torch.randn(2)) for batch in batches], wanted)
+    assert torch.rand(1) == after
+
+
 def infinite_gradient() -> None:
     """One worker's gradient is infinite: no worker updates, whatever the rule."""
     for rule in ("bsp", "local-sgd:period=1"):

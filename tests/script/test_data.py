@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import time
-from itertools import chain, islice
+from contextlib import nullcontext
+from itertools import chain, islice, pairwise
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import torch
+from PIL import Image
 from thread_communicator import run_threads, thread_comms
 from torch.utils.data import (
     BatchSampler,
@@ -23,7 +26,7 @@ from arignote.comm.serial import SerialCommunicator
 from arignote.errors import UserError
 from arignote.script.batches import BatchInfo, Loops, batch_info
 from arignote.script.data import ShardedLoader
-from arignote.script.same_data import samples_in
+from arignote.script.same_data import fingerprint, samples_in
 from arignote.script.sampler import ShardedBatchSampler
 
 
@@ -176,7 +179,7 @@ def test_two_loaders_that_weigh_differently_are_refused() -> None:
         loops = Loops()
         both = [sharded(DataLoader(range(length), 2), comm, loops) for length in (8, 7)]
         for _ in zip(*both, strict=True):
-            loops.train(2)
+            loops.train(2, weighs=True)
 
     with pytest.raises(UserError, match=r"two sharded loaders, .* \[2, 2\] and \[2, 1\] samples"):
         run(2, work)
@@ -251,6 +254,52 @@ def test_a_stream_that_is_left_early_goes_on_in_step() -> None:
         return [int(batch) for _ in range(2) for batch in islice(own, 2)]
 
     assert run(2, work) == [[1, 3, 5, 7], [2, 4, 6, 8]]
+
+
+def test_a_stream_may_reuse_its_memory() -> None:
+    def stream() -> Any:
+        memory = torch.zeros(1)
+        return ({"x": memory.fill_(value)} for value in range(1, 5))
+
+    found = run(2, lambda comm: [float(batch["x"]) for batch in sharded(stream(), comm)])
+    assert found == [[1, 3], [2, 4]]
+
+
+def look_ahead(batches: Any) -> Any:
+    return (batch for batch, _ in pairwise(chain(batches, [None])))
+
+
+@pytest.mark.parametrize(
+    ("take", "is_refused"),
+    [
+        (look_ahead, True),
+        (list, True),
+        (lambda batches: islice(batches, 1, None, 2), True),
+        (lambda batches: (b for number, b in enumerate(batches) if number != 2), False),
+    ],
+)
+def test_uneven_batches_must_be_finished_one_by_one(take: Any, is_refused: bool) -> None:
+    def work(comm: Communicator, samples: int) -> None:
+        loops = Loops()
+        for _ in take(sharded(DataLoader(range(samples), 2), comm, loops)):
+            loops.train(2, weighs=True)
+
+    run(2, lambda comm: work(comm, 16))
+    message = "takes further batches before it calls backward"
+    with pytest.raises(UserError, match=message) if is_refused else nullcontext():
+        run(2, lambda comm: work(comm, 15))
+
+
+@pytest.mark.parametrize(
+    "sample",
+    [
+        lambda n: (f"text {n}", torch.tensor(1)),
+        lambda n: SimpleNamespace(x=torch.tensor(n)),
+        lambda n: Image.new("L", (2, 2), n),
+    ],
+)
+def test_samples_of_many_kinds_are_told_apart(sample: Any) -> None:
+    assert fingerprint(sample(1)) == fingerprint(sample(1)) != fingerprint(sample(2))
 
 
 def test_streams_that_differ_are_refused() -> None:

@@ -71,7 +71,9 @@ def test_what_cannot_be_weighted(loss: Any, count: Any, message: str) -> None:
 
 @pytest.mark.parametrize("penalty", [0, 10])
 @pytest.mark.parametrize("set_to_none", [True, False])
-def test_a_weighted_step_ends_when_the_gradients_are_cleared(set_to_none: bool, penalty: int) -> None:
+def test_a_weighted_step_ends_when_the_gradients_are_cleared(
+    set_to_none: bool, penalty: int
+) -> None:
     """A penalty counts once for each pass that adds it, whatever the counts are."""
     module = nn.Linear(1, 1, bias=False)
     replica = attached(SerialCommunicator(), module)

@@ -18,6 +18,7 @@ import torch
 from torch import nn
 
 from arignote.comm.base import Communicator
+from arignote.errors import UserError
 from arignote.frameworks.base import Allocate, GradientListener, Place, lay_out
 
 _LARGE = 1 << 16
@@ -40,6 +41,8 @@ class _Slot:
         self._kept: torch.Tensor | None = None
         """The earlier gradient, which is put back after the exchange."""
         self.is_filled = self.is_shown = False
+        self.published: torch.Tensor | None = None
+        """The last mean, if it has memory of its own."""
 
     def _users(self) -> int:
         return torch._C._storage_Use_Count(self._storage._cdata)
@@ -55,7 +58,7 @@ class _Slot:
     def fill(self) -> None:
         """Copy the parameter's gradient here; a missing gradient counts as zero."""
         gradient, view = self.parameter.grad, self.view
-        self.is_filled = True
+        self.is_filled, self.published = True, None
         self.is_shown = gradient is not None and self.holds(gradient)
         if self.is_shown:
             return
@@ -100,6 +103,7 @@ class _Slot:
         else:
             mean = view.detach() if self._kept is None else view.clone()
         self.parameter.grad = mean
+        self.published = None if mean is None or self.holds(mean) else mean
         if self._kept is not None:
             view.data.copy_(self._kept)
             self._kept = None
@@ -116,7 +120,9 @@ class LoopGradients:
     def holds(self, parameter: torch.Tensor) -> bool:
         """Return whether the parameter's `.grad` is one that `publish` has set, or None."""
         slot, gradient = self._slots.get(id(parameter)), parameter.grad
-        return slot is None or gradient is None or slot.holds(gradient)
+        return (
+            slot is None or gradient is None or gradient is slot.published or slot.holds(gradient)
+        )
 
     def begin(self) -> None:
         """Call this before the first gradient of a backward pass that ends in an exchange."""
@@ -127,6 +133,12 @@ class LoopGradients:
         """Copy a gradient that backward has just computed."""
         slot = self._slots.get(id(parameter))
         if slot is not None:
+            if slot.is_filled and self.listener is not None:
+                raise UserError(
+                    "one backward pass gives a parameter a second gradient, but its first is being "
+                    "exchanged already: use checkpoint(..., use_reentrant=False), or attach with "
+                    "rule='bsp:overlap=off'"
+                )
             slot.fill()
             if self.listener is not None:
                 self.listener.ready(slot.vector, slot.start)

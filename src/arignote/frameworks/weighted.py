@@ -170,6 +170,7 @@ class WeightedSum:
         self._parameters: Sequence[torch.Tensor] = ()
         self._share = 1.0
         self._splits = self._notes_others = False
+        self.is_used = False
         self.terms: list[Term] = []
         """The terms of the running backward pass."""
         self.reset()
@@ -189,6 +190,7 @@ class WeightedSum:
     def add(self, term: Term) -> None:
         """Note a term that a later backward pass may run."""
         _watch_backward()
+        self.is_used = True
         self._alive.add(term)
         _waiting.add(term)
 
@@ -273,17 +275,21 @@ class WeightedSum:
         if not self._splits or self._others is None:
             return
         trained = [parameter for parameter in self._parameters if parameter.requires_grad]
-        slope = torch.as_tensor(term.slope * term.factor * self._share)
+        # It must equal the running pass, also where that sums over the workers (batch norm): the
+        # share is applied afterwards, and a count of 0 sends no NaN to the others.
+        with torch.enable_grad():
+            alone = _Weigh.apply(loss, Term(term.count, term.value, term.factor))  # type: ignore[no-untyped-call]
+        slope = torch.as_tensor(term.slope)
         try:
-            found = torch.autograd.grad(loss, trained, slope, retain_graph=True, allow_unused=True)
+            found = torch.autograd.grad(alone, trained, slope, retain_graph=True, allow_unused=True)
         except RuntimeError:
             # Compiled graphs and reentrant checkpoints cannot run twice. That only matters if
             # another pass follows, and `_rescale` reports it then.
             self._others = None
             return
         for parameter, gradient in zip(trained, found, strict=True):
-            if gradient is not None:
-                self.note(parameter, -(gradient if term.count else gradient.nan_to_num(0, 0, 0)))
+            if gradient is not None and self._share:
+                self.note(parameter, gradient * -self._share)
 
     def note(self, parameter: torch.Tensor, gradient: torch.Tensor) -> None:
         """Backward is about to add `gradient` to the parameter's."""

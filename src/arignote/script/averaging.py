@@ -60,6 +60,11 @@ class Averaging:
         self._same_gradients = 0
         self._warnings: set[str] = set()
 
+    def before_first_pass(self) -> None:
+        """Call this when the first backward pass after an exchange begins."""
+        if self.drift is not None:
+            self.drift.take_if_stale(self._replica.trained, self.exchanges)
+
     def begin(self) -> None:
         """Call this before the first gradient of a pass that ends in `average`."""
         assert self._replica.flat_gradients is not None
@@ -91,7 +96,7 @@ class Averaging:
         has_padding = loop.is_padded or self.has_padding
         checks = [late is not None, late is not None and late.was_changed]
         numbers = [*checks, has_padding and not is_weighted, contents, contents**2]
-        drift = self.drift.numbers(replica.trained, rule.steps, loop.taken) if self.drift else []
+        drift = self.drift.numbers(rule.steps, loop.taken) if self.drift else []
         step_input = StepInput(
             samples=1,
             stop=self._stop(),
@@ -108,9 +113,9 @@ class Averaging:
             self.drift.check(result.checks[len(numbers) :][: len(drift)], comm)
         if changed and not result.same_gradient:
             raise UserError(
-                "gradients that no backward() has averaged were changed in place, for example "
-                "clipped, before optimizer.step(): call replica.average_gradients() right after "
-                "setting .grad"
+                "gradients that no backward() has averaged may have been clipped before "
+                "optimizer.step(), since they were changed in place: call "
+                "replica.average_gradients() right after setting .grad"
             )
         self.was_partly_late = 0 < lates < comm.size
         agreed = all_equal(total, squares, comm.size)

@@ -17,7 +17,7 @@ import torch
 from torch.utils.checkpoint import CheckpointFunction
 
 from arignote.errors import UserError
-from arignote.frameworks.module_replica import ModuleReplica, identity
+from arignote.frameworks.module_replica import ModuleReplica
 from arignote.frameworks.weighted import Term, WeightedSum, weigh, will_run
 from arignote.log import logger
 from arignote.script.averaging import Averaging
@@ -31,6 +31,8 @@ class _Pass:
         self.loop, self.batch, self.share, self.syncs = loop, batch, share, syncs
         self.accumulates = False
         """Whether it has reached a parameter, which `torch.autograd.grad` never does."""
+        self.scaled: set[int] = set()
+        """The ids of the parameters whose gradient it has multiplied by the share."""
 
 
 class Backward:
@@ -52,7 +54,7 @@ class Backward:
     ) -> None:
         self._replica, self._averaging, self._loops = replica, averaging, loops
         self.weighted, self._workers, self._handles = weighted, workers, handles
-        self._nodes: dict[object, Any] = {}
+        self._nodes: dict[int, Any] = {}
         """Autograd's accumulation node of each parameter. Torch frees nodes that nobody holds."""
         self._running: Callable[[], _Pass | None] = lambda: None
         self.in_no_sync = False
@@ -80,13 +82,14 @@ class Backward:
             with torch.enable_grad():
                 view: Any = parameter.requires_grad_(True).view_as(parameter)
             # Not a hook on the parameter itself, which torch.autograd.grad would call too.
-            node = self._nodes[identity(parameter)] = view.grad_fn.next_functions[0][0]
-            self._handles.append(
-                node.register_prehook(partial(_before, this, weakref.ref(parameter)))
-            )
-            if self._averaging is not None:
+            node, old = view.grad_fn.next_functions[0][0], self._nodes.get(id(parameter))
+            self._nodes[id(parameter)] = node
+            if node is not old:
+                hook = partial(_before, this, weakref.ref(parameter))
+                self._handles.append(node.register_prehook(hook))
+            if old is None:
                 register: Any = parameter.register_post_accumulate_grad_hook
-                self._handles.append(register(partial(_after, this)))
+                self._handles.append(register(partial(_after, this, self._averaging is not None)))
             parameter.requires_grad_(required)
 
     @contextmanager
@@ -124,12 +127,15 @@ class Backward:
         if running is not None:
             return running
         self.refuse_after_failure()
-        loop, averaging = self._loops.train(self._workers), self._averaging
+        averaging = self._averaging
+        loop = self._loops.train(self._workers, weighs=averaging is not None)
+        if averaging is not None and not self.has_unsynced:
+            averaging.before_first_pass()
         syncs = averaging is not None and not self.in_no_sync
         running = _Pass(loop, *self.batch_of(loop), syncs=syncs)
         self._running = weakref.ref(running)
         _Segment.at_end_of_backward(partial(self._end, running))
-        self._hook_new(running.share)
+        self._hook_new(running)
         self.weighted.begin_pass(
             self._replica.to_train() if self._has_new else self._replica.trained,
             averaging.comm if averaging is not None and syncs else None,
@@ -145,16 +151,20 @@ class Backward:
                 )
         return running
 
-    def _hook_new(self, share: float | None) -> None:
+    def _hook_new(self, running: _Pass) -> None:
         """Hook the parameters that were unfrozen or added since the last pass."""
-        missing = self._replica.missing() if self._averaging is not None else []
+        needs_them = self._averaging is not None or self.weighted.is_used
+        missing = self._replica.missing() if needs_them else []
         self._has_new = bool(missing)
-        unhooked = [parameter for parameter in missing if identity(parameter) not in self._nodes]
+        unhooked = [parameter for parameter in missing if id(parameter) not in self._nodes]
         for parameter in unhooked:
-            if parameter.grad is not None and share is not None:
-                # This pass has reached it before any parameter that had a hook.
-                parameter.grad = _scaled(parameter.grad, share)
+            # This pass may have reached it before any parameter that had a hook.
+            self._scale_late(parameter, running)
         self._hook(unhooked)
+
+    def _scale_late(self, parameter: torch.Tensor, running: _Pass) -> None:
+        if parameter.grad is not None and running.share is not None:
+            parameter.grad = _scaled(parameter.grad, running.share)
 
     def _on_term(self, term: Term, loss: torch.Tensor) -> None:
         if self._nodes:
@@ -164,6 +174,7 @@ class Backward:
     def before(self, parameter: torch.Tensor, gradient: torch.Tensor | None) -> torch.Tensor | None:
         """Return what backward is to accumulate in place of `gradient`."""
         running = self._accumulating()
+        running.scaled.add(id(parameter))
         if gradient is None:
             return None
         if running.share is not None:
@@ -173,7 +184,12 @@ class Backward:
 
     def after(self, parameter: torch.Tensor) -> None:
         """Backward has accumulated the gradient of `parameter`."""
-        if self._accumulating().syncs and not self._has_new and self._averaging is not None:
+        running = self._accumulating()
+        if id(parameter) not in running.scaled:
+            # Torch replaces the nodes of parameters that move to another device or dtype.
+            self._scale_late(parameter, running)
+            self._hook(self._replica.trained)
+        if running.syncs and not self._has_new and self._averaging is not None:
             self._averaging.arrived(parameter)
 
     def _accumulating(self) -> _Pass:
@@ -195,7 +211,8 @@ class Backward:
             if self._has_new:
                 self.follow_layout(after_backward=True)
             self._averaging.average(running.loop, running.batch, is_weighted=is_weighted)
-        self.weighted.end_pass(self._replica.optimized() or self._replica.trained)
+        if self.weighted.is_used:
+            self.weighted.end_pass(self._replica.optimized() or self._replica.trained)
 
     def follow_layout(self, *, after_backward: bool) -> None:
         """Lay the parameters out anew; collective."""
@@ -209,12 +226,14 @@ class Backward:
         Args:
             in_step: the script has not asked for it, and may have clipped its own gradients.
         """
-        loop, averaging = self._loops.train(self._workers), self._averaging
+        averaging = self._averaging
+        loop = self._loops.train(self._workers, weighs=averaging is not None)
         if averaging is None:
             return
         batch, share = self.batch_of(loop)
         if self._replica.missing():
             self.follow_layout(after_backward=True)
+        averaging.before_first_pass()
         found = [p for p in self._replica.trained if p.grad is not None]
         late = averaging.describe_late(found) if in_step else None
         if self.has_unsynced:
@@ -260,14 +279,15 @@ def _before(
     return None if changed is None or changed is gradients[0] else (changed,)
 
 
-def _after(this: weakref.ref[Backward], parameter: torch.Tensor) -> None:
+def _after(this: weakref.ref[Backward], averages: bool, parameter: torch.Tensor) -> None:
     owner = this()
-    if owner is None:
+    if owner is not None:
+        owner.after(parameter)
+    elif averages:
         raise UserError(
             "a parameter is trained although the module that was attached with it is gone: keep "
             "the module, or what arignote.attach returns, in a variable"
         )
-    owner.after(parameter)
 
 
 class _Segment:

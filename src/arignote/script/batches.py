@@ -48,6 +48,10 @@ class Loop:
     """The batches that it has taken since the last backward pass."""
     trains: bool = False
     """Whether a backward pass or an update has followed one of its batches."""
+    covered: int = 0
+    """How many batches the last backward pass followed; 0 before the first."""
+    lags: bool = False
+    """Whether any backward pass has followed more than one batch."""
     is_padded: bool = False
     """Whether a batch had targets that a loss skips."""
     is_uncounted: bool = False
@@ -78,6 +82,8 @@ class Loops:
         self._open: list[Loop] = []
         """They are ordered by the time of their last batch."""
         self._chosen: Loop | None = None
+        self._unfinished = False
+        """Whether the last loop has ended with an uneven batch that may yet be trained on."""
         self.samples = self.all_samples = 0.0
         self.on_batch: Callable[[Loop], None] = lambda loop: None
         self.on_epoch_end: Callable[[], None] = lambda: None
@@ -85,7 +91,7 @@ class Loops:
     def take(self, loop: Loop, batch: BatchInfo) -> None:
         """The script takes `batch` from `loop`."""
         self._open = [*(other for other in self._open if other is not loop), loop]
-        loop.batch, loop.taken = batch, loop.taken + 1
+        loop.batch, loop.taken, self._unfinished = batch, loop.taken + 1, False
         loop.likelihood = torch.is_grad_enabled(), loop.trains or loop.in_training_mode()
         if not loop.likelihood[0]:
             loop.unused.clear()
@@ -96,6 +102,8 @@ class Loops:
         self._open = [other for other in self._open if other is not loop]
         if self._chosen is loop:
             self._chosen = None
+        last = loop.unused or ([loop.batch] if loop.lags else [])
+        self._unfinished = all(loop.likelihood) and any(one.share is not None for one in last)
         if loop.trains:
             self.on_epoch_end()
 
@@ -122,33 +130,55 @@ class Loops:
             if loop.tell is not None:
                 loop.answer(loop.in_training_mode())
 
-    def train(self, workers: int) -> Loop:
+    def train(self, workers: int, *, weighs: bool = False) -> Loop:
         """A backward pass or an update begins; return the loop that it belongs to.
 
+        Args:
+            weighs: whether the caller multiplies new gradients by the share of that loop's batch.
+
         Raises:
-            UserError: it belongs to the batches of two loaders, which weigh differently.
+            UserError: no single share is right for these gradients.
         """
         loops = self._candidates()
         for loop in self._open:
             loop.answer(loop in loops)
+        if weighs:
+            self._check_shares(loops)
         if not loops:
             return Loop()
         chosen = self._chosen = loops[-1]
         for batch in chosen.unused:
             self.samples += batch.samples
             self.all_samples += sum(batch.counts) or workers * batch.samples
+        for loop in loops:
+            loop.trains, loop.covered = True, len(loop.unused) or loop.covered
+            loop.lags = loop.lags or loop.covered > 1
         for loop in self._open:
             loop.unused.clear()
-        for loop in loops:
-            loop.trains = True
-            _check_same_shares(loop.batch.counts, chosen.batch.counts)
         return chosen
 
-
-def _check_same_shares(some: Sequence[int], other: Sequence[int]) -> None:
-    if any(a * sum(other) != b * sum(some) for a, b in zip(some, other, strict=False)):
-        raise UserError(
-            f"one step uses batches of two sharded loaders, which give the workers {list(some)} "
-            f"and {list(other)} samples, so no weighting is right for both: build the loaders with "
-            "drop_last=True"
+    def _check_shares(self, loops: list[Loop]) -> None:
+        for loop in loops:
+            some, other = loop.batch.counts, loops[-1].batch.counts
+            if not _weigh_alike(some, other):
+                raise UserError(
+                    "one step uses batches of two sharded loaders, which give the workers "
+                    f"{list(some)} and {list(other)} samples, so no weighting is right for both: "
+                    "build the loaders with drop_last=True"
+                )
+        # If the pass before had a single batch, the script has only skipped one.
+        mixes = any(
+            loop.covered != 1 and not _weigh_alike(batch.counts, loop.batch.counts)
+            for loop in loops
+            for batch in loop.unused
         )
+        if mixes or (self._unfinished and not loops):
+            raise UserError(
+                "the loop takes further batches before it calls backward() for one, so the uneven "
+                "last batches of an epoch cannot be weighted: call backward() for each batch "
+                "before you take the next, or build the loader with drop_last=True"
+            )
+
+
+def _weigh_alike(some: Sequence[int], other: Sequence[int]) -> bool:
+    return all(a * sum(other) == b * sum(some) for a, b in zip(some, other, strict=False))

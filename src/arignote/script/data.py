@@ -15,12 +15,15 @@ of steps. In a loop that does not train, such as a validation, nothing is repeat
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sized
+from contextlib import nullcontext
 from functools import partial
 from itertools import chain, islice
 from typing import Any
 
+import numpy as np
+import torch
+from torch.utils._pytree import tree_map
 from torch.utils.data import (
     DataLoader,
     DistributedSampler,
@@ -209,14 +212,22 @@ class ShardedLoader:
         """Every worker reads all batches and keeps its own; in each step they compare notes."""
         comm, batches = self._comm, self._counted(begun)
         rank, stride = (0, 1) if self._is_divided else (comm.rank, comm.size)
+        is_stream = stride > 1 and not isinstance(self._given, list | tuple)
+        common = CommonRandom(comm, self._name, in_step=self._synchronous)
+        may_reuse = is_stream and not isinstance(self._given, DataLoader)
         repeatable: list[Any] = []
         compares = comm.size > 1
         while True:
-            # All workers know the first batch of the step, so they compare that one.
-            group = list(islice(batches, 1))
-            mark = fingerprint(group[0][1]) if group and compares and stride > 1 else -1.0
-            repeatable = [group[0][1]] if group else repeatable
-            own = list(islice(batches, rank - 1, rank)) if rank and group else group
+            own, mark = [], -1.0
+            with common.installed() if is_stream else nullcontext():
+                for number, (samples, batch) in enumerate(islice(batches, stride)):
+                    # All workers know the first batch of the step, so they compare that one.
+                    if number == 0:
+                        mark = fingerprint(batch) if compares and stride > 1 else mark
+                        repeatable = [batch]
+                    if number == rank:
+                        keeps = may_reuse and number < stride - 1
+                        own = [(samples, _copied(batch) if keeps else batch)]
             samples = own[0][0] if own else 0
             loop.is_uncounted = loop.is_uncounted or samples < 0
             info = self._compare(samples, mark, loop) if compares else BatchInfo(abs(samples))
@@ -229,15 +240,7 @@ class ShardedLoader:
                     f"worker {info.counts.index(0)} did not get a single batch: use fewer workers "
                     "or smaller batches"
                 )
-            rest = islice(batches, stride - rank - 1)
-            try:
-                yield info, own[0][1] if own else repeatable[0]
-            except GeneratorExit:
-                if isinstance(self._given, Iterator):
-                    # The next loop over this iterator must begin at one place on all workers.
-                    deque(rest, maxlen=0)
-                raise
-            deque(rest, maxlen=0)
+            yield info, own[0][1] if own else repeatable[0]
 
     def _counted(self, begun: Iterable[Any] | None) -> Iterator[tuple[int, Any]]:
         """Yield each batch after its number of samples, which is -1 if it is not known."""
@@ -249,9 +252,6 @@ class ShardedLoader:
                 collate = partial(_collate_counted, source.collate_fn)
                 self._loader = _changed(source, {"collate_fn": collate})
             source = self._loader
-        if self._comm.size > 1 and not (self._is_divided or isinstance(source, list | tuple)):
-            common = CommonRandom(self._comm, at_line("the next epoch"), self._name)
-            source = common.read(source)
         parts = None
         for batch in source:
             if collates:
@@ -313,6 +313,17 @@ def _changed(loader: DataLoader[Any], changes: dict[str, Any]) -> DataLoader[Any
     own = object.__new__(type(loader))
     vars(own).update(vars(loader), _iterator=None, **changes)
     return own
+
+
+def _copied(batch: Any) -> Any:
+    """Return a copy of the tensors of `batch`, since a stream may reuse them for its next one."""
+
+    def copy(leaf: Any) -> Any:
+        if isinstance(leaf, torch.Tensor) and not leaf.requires_grad:
+            return leaf.clone()
+        return leaf.copy() if isinstance(leaf, np.ndarray) else leaf
+
+    return tree_map(copy, batch)
 
 
 def _collate_counted(collate: Callable[[list[Any]], Any], samples: list[Any]) -> tuple[int, Any]:

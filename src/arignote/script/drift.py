@@ -34,7 +34,8 @@ _SETTINGS_TOLERANCE = 1e-5
 _WHAT = "the comparison of the workers' weights"
 _USUAL_CAUSES = (
     "usually the script changes weights or gradients on one worker only, with a worker's own "
-    "batch, or with random numbers that are not seeded alike"
+    "batch (after setting .grad, call replica.average_gradients()), or with random numbers that "
+    "are not seeded alike"
 )
 _OFF = "; attach(check_drift=False) turns this check off"
 
@@ -95,7 +96,7 @@ class DriftCheck:
         self._small = [one for one in flat if len(one) <= _WINDOW]
         self._flat = [one for one in flat if len(one) > _WINDOW]
         self._cycle = min(_TURNS, -(-max(map(len, flat)) // _WINDOW))
-        self._rounding = max(torch.finfo(one.dtype).eps for one in flat)
+        self._rounding = min(torch.finfo(one.dtype).eps for one in flat)
         self._several_devices = len({one.device for one in flat}) > 1
 
     def _read_settings(self) -> Iterator[tuple[int, int, str, float]]:
@@ -108,10 +109,15 @@ class DriftCheck:
                         if is_number or isinstance(one, float | int):
                             yield number, place, key, float(one)
 
-    def numbers(self, parameters: Sequence[torch.Tensor], step: int, batch: int) -> list[float]:
+    def take_if_stale(self, parameters: Sequence[torch.Tensor], exchanges: int) -> None:
+        """Like `take`, for a loop whose updates are not the steps of an attached optimizer."""
+        age = self._age
+        if not self._optimizers or age >= _STALE:
+            self.take(parameters, exchanges)
+            self._age = age
+
+    def numbers(self, step: int, batch: int) -> list[float]:
         """Return what this worker adds to the sums of an exchange."""
-        if not self._optimizers or self._age >= _STALE:
-            self.take(parameters, step)
         self._age += 1
         self._position = [step, batch]
         position = (step * 1021 + batch) % (1 << 20)
@@ -133,12 +139,15 @@ class DriftCheck:
         if not _spread(settings, settings_squared, workers) <= _SETTINGS_TOLERANCE / 8:
             self._compare_settings(comm)
         # Written so that a NaN in the weights of only some workers is looked into as well.
-        if not _spread(weights, squares, workers) <= self._tolerance() * (length / workers) ** 0.5:
+        if (
+            not _spread(weights, squares, workers)
+            <= self._tolerance(self._rounding) * (length / workers) ** 0.5
+        ):
             self._compare_weights(comm)
 
-    def _tolerance(self) -> float:
+    def _tolerance(self, rounding: float) -> float:
         """Return the relative difference that kinds of processor can reach by rounding alone."""
-        return max(min(1e-5 + 2.4e-7 * self._step, 1e-3), 2 * self._rounding)
+        return max(min(1e-5 + 2.4e-7 * self._step, 1e-3), 2 * rounding)
 
     def _compare_positions(self, comm: Communicator) -> None:
         everyone = comm.allgather_object(self._position, _WHAT)
@@ -181,7 +190,7 @@ class DriftCheck:
             scale, *first = everyone[0][number]
             for rank, theirs in enumerate(everyone):
                 apart = max(abs(a - b) for a, b in zip(first, theirs[number][1:], strict=True))
-                if apart > self._tolerance() * scale:
+                if apart > self._tolerance(torch.finfo(parameter.dtype).eps) * scale:
                     name = names.get(id(parameter), f"a tensor of shape {tuple(parameter.shape)}")
                     since = self._step if parameter.numel() <= _WINDOW else self._step - self._cycle
                     raise UserError(

@@ -309,6 +309,7 @@ class AttachedReplica:
 
     def rule_state(self) -> dict[str, Any]:
         """The state that the rule needs to resume; collective."""
+        self._refuse_if_detached("rule_state")
         if self._events is not None:
             # A resumed run reads from this event how far it is.
             self._events.step(now=True)
@@ -371,7 +372,7 @@ def _before_batch(loop: Loop) -> None:
         if replica.size > 1 and (replica._asynchronous or loop.in_step):
             replica._unseen.before_batch(loop, replica._stepping.steps)
         # Follow layers that were added between two epochs, before a forward pass uses them.
-        is_first = loop.in_step and not loop.taken
+        is_first = loop.in_step and not loop.taken and torch.is_grad_enabled()
         if is_first and replica._averaging is not None and replica._replica.missing():
             replica._backward.follow_layout(after_backward=False)
 

@@ -15,6 +15,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from PIL.Image import Image
 from torch.utils.data import DataLoader, Dataset, Subset
 
 from arignote.comm.base import Communicator
@@ -35,14 +36,23 @@ _GENERATORS: tuple[tuple[Callable[[], Any], Callable[[Any], object]], ...] = (
 
 
 def leaves_of(item: Any) -> Iterator[Any]:
-    """Yield what a batch or a sample consists of, however deeply it is nested."""
+    """Yield what a batch or a sample consists of, within limits: it may refer to anything."""
+    return islice(_leaves(item, 6), 4096)
+
+
+def _leaves(item: Any, depth: int) -> Iterator[Any]:
+    parts: Iterable[Any] | None = None
     if isinstance(item, Mapping | tuple | list):
-        for part in item.values() if isinstance(item, Mapping) else item:
-            yield from leaves_of(part)
+        parts = item.values() if isinstance(item, Mapping) else item
     elif hasattr(item, "__dataclass_fields__"):
-        yield from leaves_of([getattr(item, name, None) for name in item.__dataclass_fields__])
-    else:
+        parts = [getattr(item, name, None) for name in item.__dataclass_fields__]
+    elif not (isinstance(item, torch.Tensor) or hasattr(item, "tobytes") or callable(item)):
+        parts = vars(item).values() if hasattr(item, "__dict__") else None
+    if parts is None or not depth:
         yield item
+        return
+    for part in parts:
+        yield from _leaves(part, depth - 1)
 
 
 def _is_numeric(leaf: Any) -> bool:
@@ -69,34 +79,57 @@ def samples_in(batch: Any) -> int:
 def fingerprint(item: Any) -> float:
     """Return a number that differs between most batches, and that rounding hardly changes."""
     leaves = list(islice(leaves_of(item), 64))
-    total = 0.0
+    total, size = 0.0, 0
     for place, leaf in enumerate(filter(_is_numeric, leaves), 1):
         flat = leaf.reshape(-1)
         few = flat[:: len(flat) // len(_PATTERN) + 1]
         few = few.detach().cpu() if isinstance(few, torch.Tensor) else torch.tensor(few * 1.0)
         values = (few.abs() if few.is_complex() else few).double().nan_to_num(0.5, 1, -1)
+        size += len(values)
         total += math.sqrt(place) * float((values + 2 * values.abs()) @ _PATTERN[: len(values)])
-    if total:
+    if total and size > 16:
+        # That tells enough. Other parts, such as the path of a file, may differ between hosts.
         return math.log(total)
     plain = [leaf for leaf in leaves if isinstance(leaf, str | bytes | int | np.integer)]
     plain += [f"{leaf:.4g}" for leaf in leaves if isinstance(leaf, float | np.floating)]
-    return zlib.crc32(repr(plain).encode()) / 2**28
+    plain += [zlib.crc32(leaf.tobytes()) for leaf in leaves if isinstance(leaf, Image)]
+    return zlib.crc32(repr(plain).encode()) / 2**28 + math.log(total or 1)
 
 
 class CommonRandom:
-    """Worker 0's global random generators, for all workers while they read a stream; collective."""
+    """Worker 0's global random generators, for all workers while they read a stream.
 
-    def __init__(self, comm: Communicator, what: str, call: str) -> None:
-        self._states = broadcast_over(comm, [get() for get, _ in _GENERATORS], 0, what, call)
+    Args:
+        in_step: whether all workers read together. If not, the stream gets a seed of its own.
+    """
+
+    def __init__(self, comm: Communicator, name: str, *, in_step: bool) -> None:
+        self._comm, self._name, self._in_step = comm, name, in_step
+        self._states: list[Any] = []
 
     @contextmanager
     def installed(self) -> Iterator[None]:
-        """Within the context, the global generators are the common ones."""
+        """Within the context, the global generators are the common ones; collective `in_step`."""
+        is_first = not self._states
+        seed = int(torch.randint(1 << 32, ())) if is_first and not self._in_step else None
         own = [get() for get, _ in _GENERATORS]
-        # As long as a worker's generator is in the common state, it follows, as in one process.
-        apart = [n for n, state in enumerate(self._states) if not _is_same(own[n], state)]
+        if self._in_step or is_first:
+            # Worker 0 tells the others only of the generators that its script has used since.
+            news = dict(enumerate(own))
+            news = {n: s for n, s in news.items() if is_first or not _is_same(s, self._states[n])}
+            what = f"the next batch of {self._name}"
+            news, seed = broadcast_over(self._comm, (news, seed), 0, what)
+            self._states = [news[n] if n in news else self._states[n] for n in range(len(own))]
+        # A generator that is in the common state follows the stream, as in one process.
+        apart = [
+            number
+            for number, state in enumerate(self._states)
+            if not (self._in_step and _is_same(own[number], state))
+        ]
         for number in apart:
             _GENERATORS[number][1](self._states[number])
+        if seed is not None:
+            _seed(seed)
         try:
             yield
         finally:
@@ -104,16 +137,12 @@ class CommonRandom:
             for number in apart:
                 _GENERATORS[number][1](own[number])
 
-    def read(self, source: Iterable[Any]) -> Iterator[Any]:
-        """Iterate over `source` with the common generators."""
-        with self.installed():
-            items = iter(source)
-        while True:
-            with self.installed():
-                following = list(islice(items, 1))
-            if not following:
-                return
-            yield following.pop()
+
+def _seed(seed: int) -> None:
+    """Seed the generators in `_GENERATORS`, but not those of GPUs."""
+    torch.default_generator.manual_seed(seed)
+    np.random.seed(seed)
+    random.seed(seed)
 
 
 def _is_same(some: Any, other: Any) -> bool:
@@ -131,9 +160,7 @@ class _Fingerprints(Dataset[float]):
         self._dataset = dataset
 
     def __getitem__(self, index: int) -> float:
-        torch.default_generator.manual_seed(0)
-        np.random.seed(0)
-        random.seed(0)
+        _seed(0)
         return fingerprint(self._dataset[index])
 
 

@@ -45,7 +45,10 @@ class UnseenUpdates:
         """
         averaging = None if self._rule.exchanges_weights else self._averaging
         progress = steps if averaging is None else averaging.exchanges
-        is_watched = 0 < loop.taken < _WATCHED_BATCHES and torch.is_grad_enabled()
+        # Short epochs only show it across their ends. There, a script may also load checkpoints,
+        # which the comparison of bsp tells apart from drift.
+        first = 0 if averaging is not None else 1
+        is_watched = first <= loop.taken < _WATCHED_BATCHES and torch.is_grad_enabled()
         if progress != self._progress or not is_watched:
             self._progress, self._checksum, self._changes = progress, None, 0
             return
