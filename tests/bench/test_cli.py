@@ -43,9 +43,9 @@ def test_centre(cli: Any) -> None:
     options = ("--servers", "1", "--elements", "100", "--step-seconds", "0.001", "--seconds", "0.1")
     found = json.loads(cli("bench", "centre", *options, "--json").out)["rows"]
     assert [row["kind"] for row in found] == [
-        *("stream", "stream", "load", "load", "model", "comm", "comm")
+        *("time", "time", "stream", "stream", "load", "load", "model", "comm", "comm")
     ]
-    assert found[4]["bytes_per_second"] == max(row["bytes_per_second"] for row in found[:2])
+    assert found[6]["bytes_per_second"] == max(row["bytes_per_second"] for row in found[2:4])
 
 
 @pytest.mark.slow

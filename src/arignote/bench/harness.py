@@ -62,6 +62,8 @@ class Case:
     """Called before each run, outside the measured time."""
     seconds: list[float] = field(default_factory=list)
     sent_bytes: int = 0
+    chosen: str | None = None
+    """The exchange that `auto` has chosen."""
 
 
 @dataclass(frozen=True)
@@ -81,6 +83,8 @@ class Row:
     """Samples per second of all workers; None if the case processes no samples."""
     ratios: dict[str, float]
     """Peer -> median over all rounds of (this case's time / the peer's time)."""
+    chosen: str | None = None
+    """The exchange that `auto` has chosen."""
 
 
 def measure(
@@ -159,7 +163,8 @@ def _rows(group: str, cases: Sequence[Case], comm: Communicator) -> list[Row]:
             for peer, others in peers.items()
         }
         rate = workers * case.samples / middle if case.samples else None
-        rows.append(Row(group, case.name, workers, middle, (low, high), sent_bytes, rate, ratios))
+        times = middle, (low, high)
+        rows.append(Row(group, case.name, workers, *times, sent_bytes, rate, ratios, case.chosen))
     return rows
 
 

@@ -87,7 +87,8 @@ def _measure(options: dict[str, Any], settings: Settings, groups: ProcessGroups)
         return recorder.wire_bytes - before
 
     alone = with_device_defaults(settings, _CPU, workers=1)
-    cases = [Case("arignote", train_step)]
+    chosen = exchange.name if settings.run.exchange.is_auto else None
+    cases = [Case("arignote", train_step, chosen=chosen)]
     if "ddp" in options["vs"]:
         sent = least_sent_bytes(sum(p.numel() for p in task.replica.parameters), comm.size)
         step = _plain_step(model_class, alone, task, batch, _ddp)

@@ -25,6 +25,10 @@ if TYPE_CHECKING:
     from arignote.config.settings import Settings
 
 _RULES = "bsp,local-sgd,sgp,easgd,asgd,gosgd:p=0.1,adpsgd"
+_ONLY_IN_JSON = {
+    *("kind", "alone", "calc", "comm", "sync", "wait", "exchanges", "group", "quartiles", "spread"),
+    *("sent_bytes", "wire_bytes", "samples_per_second", "ratios", "chosen"),
+}
 
 
 @click.command(hidden=True, context_settings={"show_default": True})
@@ -92,7 +96,7 @@ def _run(name: str, settings: Settings, given: dict[str, Any]) -> int:
         return 0
     for _, members in groupby(report["rows"], lambda row: row["kind"]):
         rows = list(members)
-        keys = [key for key in rows[0] if key == "steps" or not isinstance(rows[0][key], list)][1:]
+        keys = [key for key in rows[0] if key not in _ONLY_IN_JSON]
         table = Table(*keys, box=None, pad_edge=False)
         for row in rows:
             cells = [row.get(key) for key in keys]

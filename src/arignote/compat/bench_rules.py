@@ -9,6 +9,7 @@ import json
 import sys
 import time
 from collections.abc import Callable, Iterator
+from dataclasses import asdict
 from functools import partial
 from typing import Any
 
@@ -102,6 +103,7 @@ def centre(options: dict[str, Any]) -> Rows:
     ]
     copy, allreduce = measure(f"{elements:,} elements", cases, comm, seconds)
     exchange.close()
+    yield from ({"kind": "time", **asdict(row)} for row in (copy, allreduce))
 
     def run(workers: int, pause: float) -> dict[str, list[Any]]:
         found = training.run(pause, lambda n, t: comm.rank < workers and (t < seconds or not n))

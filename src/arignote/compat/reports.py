@@ -5,7 +5,8 @@ Where both releases have a key with different meanings, today's is kept.
 
 from __future__ import annotations
 
-import re
+import platform
+from pathlib import Path
 from typing import Any
 
 _STEP_NAMES = {"forward + backward": "forward_backward", "one worker": "one_worker"}
@@ -15,6 +16,8 @@ def bench_keys(report: dict[str, Any], name: str, given: dict[str, Any]) -> dict
     """The report of `arignote bench NAME` with the options `given`."""
     machine = report["machine"]
     machine |= {"load_before": given["load"], "threads_per_worker": machine["threads"]}
+    ours = next((row["ratios"] for row in report["rows"] if row.get("name") == "arignote"), {})
+    loaded = _loaded(given, machine) if name == "loader" else {}
     for row in report["rows"]:
         if "group" not in row:
             continue
@@ -24,16 +27,40 @@ def bench_keys(report: dict[str, Any], name: str, given: dict[str, Any]) -> dict
         if name == "loader":
             row |= {"kind": "loader", "loaders": number, "batch_size": given["batch_size"]}
             row["images_per_second"] = row["samples_per_second"]
+            row |= loaded
         else:
             row["elements"] = number
-        if chosen := re.fullmatch(r"auto \((.*)\)", row["name"]):
-            row["chosen"] = chosen[1]
         ratios = row["ratios"]
+        if row["name"] in ours:
+            ratios["arignote"] = 1 / ours[row["name"]]
         ratios |= {old: ratios[new] for new, old in _STEP_NAMES.items() if new in ratios}
         if given.get("steps"):
             # Only the first release had --steps, so this caller expects the names of that one.
             row["name"] = _STEP_NAMES.get(row["name"], row["name"])
     return {**report, "commit": machine["arignote"]}
+
+
+def _loaded(given: dict[str, Any], machine: dict[str, Any]) -> dict[str, Any]:
+    """What `bench loader` has loaded; adds the decoder's versions to `machine`."""
+    import PIL.features
+
+    turbo = PIL.features.version("libjpeg_turbo")
+    jpeg = f"libjpeg-turbo {turbo}" if turbo else f"libjpeg {PIL.features.version('jpg')}"
+    machine |= {"pillow": PIL.__version__, "jpeg": jpeg}
+    sizes = [path.stat().st_size for path in Path(given["images"]).glob("train/*/*")]
+    return {
+        "images": len(sizes), "made": given["data"] is None, "size": given["size"],
+        "file_bytes": sum(sizes),
+        "shard_bytes": Path(given["prepared"], "x_train.npy").stat().st_size,
+    }
+
+
+def _topology() -> dict[str, str]:
+    from arignote.topology import allowed_cpus, cores_per_node, count_cores, format_ranges
+
+    nodes, cpus = cores_per_node(), format_ranges(allowed_cpus())
+    facts = {f"node {number}": f"cores: {cores}" for number, cores in enumerate(nodes)}
+    return {"topology": f"NUMA nodes: {len(nodes)}, cores: {count_cores()} (CPUs {cpus})", **facts}
 
 
 def inference_keys(result: dict[str, Any]) -> dict[str, Any]:
@@ -61,6 +88,8 @@ def doctor_keys(report: dict[str, Any]) -> dict[str, Any]:
             "torch": packages.get("torch", ""),
             "devices": ", ".join(gpu["name"] for gpu in host["gpus"]) or "cpu",
         }
+    if facts.get("host") == platform.node():
+        facts |= _topology()
     facts |= {key: mpi[key] for key in ("launcher", "ULFM", "binding") if key in mpi}
     if "thread level" in mpi:
         facts |= {"thread level": mpi["thread level"].lower(), "CUDA-aware MPI": mpi["CUDA-aware"]}

@@ -25,7 +25,7 @@ def plot_exchanges(rows: Sequence[dict[str, Any]], target: Path) -> None:
     curves: dict[str, list[tuple[float, ...]]] = {}
     for row in rows:
         point = (row["elements"], row["median_seconds"], *row["quartiles"])
-        curves.setdefault("auto" if "chosen" in row else row["name"], []).append(point)
+        curves.setdefault("auto" if row["chosen"] else row["name"], []).append(point)
     figure = Figure(figsize=(8, 5), layout="constrained")
     axes = figure.subplots()
     for name, points in curves.items():
