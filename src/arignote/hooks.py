@@ -241,7 +241,7 @@ def _mean(exchange: Exchange, vector: torch.Tensor) -> None:
 def _means_of_copies(rounds: Sequence[tuple[Exchange, torch.Tensor, list[torch.Tensor]]]) -> None:
     for exchange, vector, parts in rounds:
         _mean(exchange, vector)
-        for part, mean in zip(parts, vector.split([len(part) for part in parts]), strict=True):
+        for part, mean in zip(parts, torch.split(vector, [len(one) for one in parts]), strict=True):
             part.copy_(mean)
 
 

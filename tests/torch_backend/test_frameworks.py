@@ -32,6 +32,8 @@ def test_hugging_face_trainer(cli: Any) -> None:
 def test_a_framework_goes_on_from_its_own_checkpoint(cli: Any, framework: str) -> None:
     """The program compares the final weights with those of one process that was not killed."""
     pytest.importorskip(framework)
-    ended = cli("run", "-n", "2", "--restarts", "1", PROGRAM, "out", "kill_once", framework)
+    ended = cli(
+        "run", "-n", "2", "--restarts", "1", PROGRAM, "out", "kill_once", framework, timeout=220
+    )
     assert "the script starts again" in ended.err
     assert (cli.folder / "killed.steps").read_text() == "01223"

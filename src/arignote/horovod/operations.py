@@ -58,7 +58,7 @@ def poll(handle: Operation) -> bool:
     return handle.future.done()
 
 
-def synchronize(handle: Operation) -> Any:
+def synchronize(handle: object) -> Any:
     """Wait for an operation, and return its result; as in Horovod, None if it is no handle.
 
     Raises:
@@ -291,7 +291,7 @@ def broadcast_async_(
 @wraps(broadcast_async_, assigned=())
 def broadcast_async(tensor: Tensor, *args: Any, **options: Any) -> Operation:
     """Like `broadcast_async_`, but the tensor stays as it is."""
-    return broadcast_async_(*checks.copies("broadcast", [tensor]), *args, **options)
+    return broadcast_async_(checks.copies("broadcast", [tensor])[0], *args, **options)
 
 
 @wraps(broadcast_async_, assigned=())

@@ -24,7 +24,7 @@ dist: Any = torch.distributed
 def adapt_torch() -> None:
     """Adapt torch, once."""
     _keep_the_work_of_join()
-    if torch.__version__ < (2, 14):
+    if torch.__version__ < "2.14":
         _allow_what_only_gloo_may()
         # For these two, torch's C++ code does not look for a method in Python.
         register_kernel("_allgather_base_")

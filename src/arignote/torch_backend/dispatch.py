@@ -32,7 +32,7 @@ _IGNORED = ("process_group", "sparse_indices", "device_ids")
 
 _methods: dict[str, tuple[Callable[..., Completed], Any]] = {}
 """For each operator, the method that implements it and the class of its options."""
-_library = torch.library.Library("c10d", "IMPL")  # type: ignore[no-untyped-call]
+_library: Any = torch.library.Library("c10d", "IMPL")  # type: ignore[no-untyped-call]
 _thread = threading.local()
 """During a call through the dispatcher: its arguments (`given`), and the kernel's `work`."""
 
@@ -119,7 +119,7 @@ def placeholder(rank: int, size: int) -> Any:
 
     Its collectives raise an error. Old versions of torch have no such class, and need none.
     """
-    if torch.__version__ >= (2, 14):
+    if torch.__version__ >= "2.14":
         # Torch asks the Python class for these properties, and recurses if it lacks one.
         lacks = {name: False for name in dir(c10d.Backend) if name.startswith("supports_")}
         return type("Placeholder", (c10d.Backend,), lacks)(rank, size)

@@ -18,7 +18,7 @@ from arignote.errors import UserError
 from arignote.torch_backend.collectives import Collectives
 from arignote.torch_backend.dispatch import Named, placeholder, register_kernels
 from arignote.torch_backend.meeting import connect
-from arignote.torch_backend.modes import not_compiled
+from arignote.torch_backend.modes import c10d, not_compiled
 from arignote.torch_backend.monitor import monitored_barrier
 from arignote.torch_backend.work import WorkQueue
 
@@ -157,7 +157,7 @@ class Members(Named):
         if self._rank not in ranks:
             return None
         name = group_name or f"{self._name}:split:{list(ranks)}"
-        store = dist.PrefixStore(f"{name}/{list(ranks)}/", self._store)
+        store = c10d.PrefixStore(f"{name}/{list(ranks)}/", self._store)
         seconds = timeout.total_seconds() if timeout else self._queue.seconds
         group = type(self)(store, list(ranks), list(ranks).index(self._rank), name, seconds)
         group._set_group_desc(group_desc or f"{self.group_desc}:split:{self._splits - 1}")
