@@ -24,7 +24,11 @@ PARTS = {1: 0.1, 2: 0.45, 3: 0.45}
 SHRINK_SECONDS = 60
 MAX_FAULTS = 5
 
-FOUND = []
+FOUND = [
+    example(3, 15, loss="weighted_with_weight_penalty", layer="SyncBatchNorm", loop="accumulated"),
+    example(3, 15, loss="contrastive_beside_weighted", loop="accumulated_without_sync"),
+    example(2, 2, loop="neither_backward_nor_optimizer"),
+]
 """Examples that once failed."""
 
 

@@ -84,6 +84,14 @@ def train(example, door):
     return record
 
 
+def check_health():
+    """An error that came at different places may have left the workers unable to go on."""
+    model = torch.nn.Linear(1, 1)
+    replica = arignote.attach(model, timeout_seconds=TIMEOUT_SECONDS)
+    list(replica.shard([torch.ones(1)] * replica.size))
+    replica.detach()
+
+
 def serve(address):
     """Answer each example twice: with its outcome, and with whether this worker can go on."""
     torch.set_num_threads(1)
@@ -101,6 +109,8 @@ def serve(address):
             test.send_bytes(pickle.dumps(outcome))
             try:
                 door.detach()
+                if outcome[0] != "trained":
+                    check_health()
                 arignote.barrier()
                 test.send("")
             except Exception:

@@ -96,7 +96,7 @@ def with_replacement(data, size, rank, workers):
     return DataLoader(data, size, sampler=WeightedRandomSampler(range(1, len(data) + 1), len(data)))
 
 
-@loader()
+@loader(traits=["part of the data"])
 def random_part(data, size, rank, workers):
     return DataLoader(random_split(data, [len(data) - len(data) // 4, len(data) // 4])[0], size)
 

@@ -36,22 +36,22 @@ def sgd(net):
     return [optim.SGD(net.parameters(), 0.1)]
 
 
-@optimizer(traits=["dense"])
+@optimizer(traits=["dense", "notices 0"])
 def momentum(net):
     return [optim.SGD(net.parameters(), 0.05, momentum=0.9, weight_decay=0.05, nesterov=True)]
 
 
-@optimizer(traits=["dense"])
+@optimizer(traits=["dense", "notices 0"])
 def adam(net):
     return [optim.Adam(net.parameters(), 0.02, eps=1e-3, foreach=True)]
 
 
-@optimizer(traits=["dense"], excludes=["complex", "strided", "autograd.grad"])
+@optimizer(traits=["dense", "notices 0"], excludes=["complex", "strided", "autograd.grad"])
 def fused_adam(net):
     return [optim.Adam(net.parameters(), 0.02, eps=1e-3, fused=True)]
 
 
-@optimizer(traits=["dense"])
+@optimizer(traits=["dense", "notices 0"])
 def adamw_with_groups(net):
     groups = [
         {"params": [p for name, p in net.named_parameters() if "bias" in name], "lr": 0.05},
@@ -60,7 +60,7 @@ def adamw_with_groups(net):
     return [optim.AdamW(groups, 0.02, eps=1e-3, weight_decay=0.1)]
 
 
-@optimizer(traits=["two optimizers"], excludes=["closure"])
+@optimizer(traits=["notices 0"], excludes=["closure"])
 def two_optimizers(net):
     rest = [p for name, p in net.named_parameters() if not name.startswith("head")]
     return [optim.Adam(net.head.parameters(), 0.02, eps=1e-3), optim.SGD(rest, 0.1)]
@@ -79,7 +79,7 @@ def step_with_arguments(net):
 
 
 @optimizer(
-    traits=["dense", "one group"],
+    traits=["dense", "one group", "notices 0"],
     excludes=["no closure", "strided", "may be zero", "feeds back"],
     refusals=[NEEDS_BSP],
 )
@@ -231,16 +231,29 @@ def set_gradients(run, batch):
 NOT_AVERAGED = "average_gradients"
 
 
-@step(
-    traits=["autograd.grad"],
-    refusals=[Refusal(NOT_AVERAGED, when=lambda example: example.has("no optimizer"))],
-)
+@step(traits=["autograd.grad"], excludes=["no optimizer"])
 def gradients_set_by_hand(run, batch):
     set_gradients(run, batch)
     return run.step()
 
 
-@step(traits=["autograd.grad", "dense"], refusals=[Refusal(NOT_AVERAGED)], often=1)
+@step(
+    traits=["autograd.grad", "drifts"],
+    excludes=["exchanges weights", "drifts", "may be zero", "part of the data", "attaches again"],
+    refusals=[Refusal(NOT_AVERAGED, required=True)],
+)
+def neither_backward_nor_optimizer(run, batch):
+    set_gradients(run, batch)
+    descend(run.net.parameters(), 0.1)
+    return True
+
+
+@step(
+    traits=["autograd.grad", "dense"],
+    excludes=["no optimizer"],
+    refusals=[Refusal(NOT_AVERAGED)],
+    often=1,
+)
 def gradients_set_by_hand_and_clipped(run, batch):
     set_gradients(run, batch)
     nn.utils.clip_grad_norm_(run.net.parameters(), 0.2)
@@ -255,7 +268,7 @@ def gradients_set_by_hand_and_averaged(run, batch):
     return run.step()
 
 
-@step()
+@step(traits=["notices 0"])
 def gradients_replaced_after_backward(run, batch):
     run.zero_grad()
     run.loss(batch).backward()
@@ -265,7 +278,7 @@ def gradients_replaced_after_backward(run, batch):
     return run.step()
 
 
-@step()
+@step(traits=["notices 0"])
 def gradient_kept_for_the_next_step(run, batch):
     run.zero_grad()
     run.loss(batch).backward()
@@ -325,7 +338,7 @@ def validate(run):
     return run.results[-2]
 
 
-VALIDATES = {"excludes": ["local", "no_sync", "asynchronous"]}
+VALIDATES = {"excludes": ["local", "no_sync", "drifts"]}
 
 
 @aside(**VALIDATES)
@@ -363,7 +376,7 @@ def trained_in_eval_mode(run, moment):
     run.net.eval()
 
 
-@aside(traits=["frozen stem"], excludes=["one group"], refusals=[FOLLOWED_BY_BSP])
+@aside(traits=["frozen stem"], excludes=["one group", "asynchronous"], refusals=[FOLLOWED_BY_BSP])
 def unfrozen_later(run, moment):
     if moment == "start":
         run.net.stem.weight.requires_grad_(False)
@@ -423,7 +436,7 @@ def storage_freed_and_refilled(run, moment):
             storage.resize_(values.nbytes()).copy_(values)
 
 
-AGAIN = {"excludes": ["exchanges weights", "accumulates"]}
+AGAIN = {"traits": ["attaches again"], "excludes": ["exchanges weights", "accumulates"]}
 
 
 @aside(**AGAIN)

@@ -129,8 +129,10 @@ def _zero(loss):
         if (node := waiting.pop()) not in seen:
             seen.add(node)
             waiting += [earlier for earlier, _ in node.next_functions]
-            if hasattr(node, "variable"):
-                total = total + 0 * node.variable.sum().real
+            # A reentrant checkpoint hides the parameters of its module from the graph.
+            hidden = node.run_function.parameters() if hasattr(node, "run_function") else ()
+            for leaf in [node.variable] if hasattr(node, "variable") else hidden:
+                total = total + 0 * leaf.sum().real
     return total
 
 

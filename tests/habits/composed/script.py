@@ -95,9 +95,23 @@ class Run:
         return self.memory[name]
 
     def loss(self, batch):
+        options = self.example["loss"].options
+
         def of(samples):
             inputs, targets, _ = self.data[samples]
-            return self.example["loss"].code(self, inputs, targets, self.passes)
+            loss = self.example["loss"].code(self, inputs, targets, self.passes)
+            if (
+                options.get("shortest") == 0
+                and "count" in options
+                and self.example.has("notices 0")
+            ):
+                # If all counts of a step are 0, a gradient may be None or 0. This makes it 0.
+                dense = not self.example.has("sparse")
+                named = self.net.named_parameters()
+                loss = loss + sum(
+                    0 * p.sum().real for name, p in named if "table" not in name or dense
+                )
+            return loss
 
         return self.door.loss(of, batch)
 

@@ -12,8 +12,10 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 SERVE = Path(__file__).parents[1] / "serve.py"
+RUN = sys.executable, "-m", "arignote", "run", "--set", "launch.bind=false"
+"""Unbound, because a worker that shares its core with another test would hold up all others."""
 START_SECONDS, ANSWER_SECONDS = 120, 60
-GRACE_SECONDS = 3
+GRACE_SECONDS = 5
 """How long the others may take once a worker has failed; in a real run, it would end them."""
 
 
@@ -71,7 +73,7 @@ class Workers:
             server.listen()
             with self.log.open("w") as log:
                 self.process = subprocess.Popen(
-                    [sys.executable, "-m", "arignote", "run", "-n", str(self.size), SERVE, address],
+                    [*RUN, "-n", str(self.size), SERVE, address],
                     cwd=self.cli.folder,
                     env=self.cli.environment,
                     stdin=subprocess.DEVNULL,
