@@ -552,6 +552,7 @@ def what_cannot_be_attached() -> None:
 def collectives() -> None:
     assert arignote.allreduce(RANK, "sum") == sum(range(SIZE))
     assert arignote.allreduce(float(RANK)) == (SIZE - 1) / 2
+    assert arignote.allreduce(0 if RANK else 4.5, "sum") == 4.5
     assert arignote.allreduce(0.1, "max") == 0.1
     assert arignote.allreduce(torch.tensor([RANK]).bfloat16()).dtype == torch.bfloat16
     assert arignote.allreduce(torch.tensor([RANK, -RANK]), "max").tolist() == [SIZE - 1, 0]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from contextlib import nullcontext
-from itertools import chain, islice, pairwise
+from itertools import chain, cycle, islice, pairwise
 from types import SimpleNamespace
 from typing import Any
 
@@ -288,6 +288,17 @@ def test_uneven_batches_must_be_finished_one_by_one(take: Any, is_refused: bool)
     message = "takes further batches before it calls backward"
     with pytest.raises(UserError, match=message) if is_refused else nullcontext():
         run(2, lambda comm: work(comm, 15))
+
+
+def test_a_cycle_of_uneven_batches_is_refused() -> None:
+    def work(comm: Communicator, samples: int) -> None:
+        loops = Loops()
+        for _ in islice(cycle(sharded(DataLoader(range(samples), 2), comm, loops)), 5):
+            loops.train(2, weighs=True)
+
+    run(2, lambda comm: work(comm, 8))
+    with pytest.raises(UserError, match="cycle would replay the uneven last batches"):
+        run(2, lambda comm: work(comm, 7))
 
 
 @pytest.mark.parametrize(

@@ -295,7 +295,8 @@ class MPICommunicator(Communicator):
         """The error for workers that have called different collectives."""
         return UserError(
             f"{self._places(self._here(what))}: all workers must make the same calls in the same "
-            "order; look for a call that only some of them make, such as under `if rank == 0`"
+            "order; look for a call that only some of them make, such as under `if rank == 0`, "
+            "or in a loop that is longer on some workers"
         )
 
     def _name_missing(self, what: str) -> NoReturn:

@@ -155,7 +155,8 @@ def trained_parameters(
             if id(parameter) not in own:
                 raise UserError(
                     f"the optimizer updates a tensor of shape {tuple(parameter.shape)} that is not "
-                    "a parameter of the module: build it from module.parameters()"
+                    "a parameter of the module: register the tensor in the module, or build "
+                    "the optimizer from module.parameters()"
                 )
     return trained
 

@@ -15,10 +15,12 @@ of steps. In a loop that does not train, such as a validation, nothing is repeat
 
 from __future__ import annotations
 
+import gc
+import weakref
 from collections.abc import Callable, Iterable, Iterator, Sized
 from contextlib import nullcontext
 from functools import partial
-from itertools import chain, islice
+from itertools import chain, cycle, islice
 from typing import Any
 
 import numpy as np
@@ -94,7 +96,7 @@ class ShardedLoader:
             )
         self._comm, self._loops, self._training = comm, loops, training
         self._stopping, self._synchronous, self._name = stopping, counter is None, name
-        self._in_epoch, self._inspected = False, 0
+        self._in_epoch, self._inspected, self._may_be_cycled = False, 0, True
         self._sampler: ShardedBatchSampler | None = None
         is_loader = isinstance(loader, DataLoader)
         has_indices = is_loader and not isinstance(self._given.dataset, IterableDataset)
@@ -149,6 +151,11 @@ class ShardedLoader:
         return batches // workers if self._drops_last() else -(-batches // workers)
 
     def __iter__(self) -> Iterator[Any]:
+        iterator = self._iterate(lambda: reference())
+        reference = weakref.ref(iterator)
+        return iterator
+
+    def _iterate(self, this: Callable[[], object]) -> Iterator[Any]:
         self._in_epoch, loop = True, Loop(self._training, self._synchronous)
         self._loops.before_collective()
         sampler = self._sampler
@@ -171,6 +178,9 @@ class ShardedLoader:
                 yield batch
                 loop.answer(False)
             self._in_epoch = False
+            if loop.trains and loop.batch.share is not None and self._may_be_cycled:
+                self._may_be_cycled = False
+                _refuse_cycle(this())
         finally:
             loop.answer(self._training())
             self._loops.end(loop)
@@ -305,6 +315,14 @@ def _refuse_distributed_sampler(loader: DataLoader[Any]) -> None:
                 "the loader's DistributedSampler already divides the data: remove it, since "
                 "replica.shard does the same (or don't call replica.shard)"
             )
+
+
+def _refuse_cycle(iterator: object) -> None:
+    if any(type(user) is cycle for user in gc.get_referrers(iterator)):
+        raise UserError(
+            "itertools.cycle would replay the uneven last batches of this epoch without their "
+            "weights: use `while True: yield from loader`, or build the loader with drop_last=True"
+        )
 
 
 def _changed(loader: DataLoader[Any], changes: dict[str, Any]) -> DataLoader[Any]:

@@ -273,9 +273,10 @@ def allreduce(value: Any, op: str = "mean") -> Any:
     if op == "mean" and not tensor.is_floating_point():
         raise UserError(f"allreduce: cannot average {tensor.dtype}: use op='sum' or tensor.float()")
     workers, what = process().groups.workers, at_line("arignote.allreduce")
-    kinds = workers.allgather_object([list(tensor.shape), str(tensor.dtype)], what)
+    own = [list(tensor.shape), str(tensor.dtype)], isinstance(value, int)
+    kinds, integers = zip(*workers.allgather_object(own, what), strict=True)
     if any(kind != kinds[0] for kind in kinds):
-        raise UserError(f"allreduce: the workers passed different tensors: {kinds}")
+        raise UserError(f"allreduce: the workers passed different tensors: {list(kinds)}")
     if op in ("min", "max"):
         stacked = torch.stack(allgather_object(tensor.cpu()))
         result = stacked.amin(0) if op == "min" else stacked.amax(0)
@@ -288,7 +289,8 @@ def allreduce(value: Any, op: str = "mean") -> Any:
     if is_tensor:
         # Always a copy: a tensor that MPI has seen as an array can no longer be resized.
         return result.to(tensor.device, tensor.dtype, copy=True)
-    return int(result) if isinstance(value, int) and op != "mean" else float(result)
+    # A worker that had no batch may pass the integer 0 where the others pass floats.
+    return int(result) if all(integers) and op != "mean" else float(result)
 
 
 def allgather_object(item: T) -> list[T]:
