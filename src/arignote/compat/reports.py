@@ -16,7 +16,8 @@ def bench_keys(report: dict[str, Any], name: str, given: dict[str, Any]) -> dict
     """The report of `arignote bench NAME` with the options `given`."""
     machine = report["machine"]
     machine |= {"load_before": given["load"], "threads_per_worker": machine["threads"]}
-    ours = next((row["ratios"] for row in report["rows"] if row.get("name") == "arignote"), {})
+    ratios_of = {row.get("name"): row.get("ratios") for row in report["rows"]}
+    ours: dict[str, float] = ratios_of.get("arignote") or {}
     loaded = _loaded(given, machine) if name == "loader" else {}
     for row in report["rows"]:
         if "group" not in row:
@@ -49,7 +50,9 @@ def _loaded(given: dict[str, Any], machine: dict[str, Any]) -> dict[str, Any]:
     machine |= {"pillow": PIL.__version__, "jpeg": jpeg}
     sizes = [path.stat().st_size for path in Path(given["images"]).glob("train/*/*")]
     return {
-        "images": len(sizes), "made": given["data"] is None, "size": given["size"],
+        "images": len(sizes),
+        "made": given["data"] is None,
+        "size": given["size"],
         "file_bytes": sum(sizes),
         "shard_bytes": Path(given["prepared"], "x_train.npy").stat().st_size,
     }
