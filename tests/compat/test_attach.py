@@ -21,6 +21,7 @@ from arignote.compat.attach import _calls_replica_step
         ("r = attach(model, opt)", "r.step() if old else opt.step()", "", False),
         ("r = attach(model, opt)", "scaler.step(opt)  # r.step(samples=3)", "", False),
         ("attach(model, opt)", "environment.step()", "", False),
+        ("t = dict(r=attach(model, opt))", "t.step(3)", "", False),
     ],
 )
 def test_kind_of_loop(tmp_path, call, loop, elsewhere, is_old):

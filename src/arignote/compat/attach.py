@@ -236,7 +236,8 @@ def _calls_replica_step(caller: FrameType) -> bool:
     steps: list[tuple[int, str]] = []
     for node in ast.walk(tree):
         if isinstance(node, ast.Assign | ast.AnnAssign) and isinstance(node.value, ast.Call):
-            if node.lineno <= caller.f_lineno <= (node.end_lineno or 0):
+            is_here = node.lineno <= caller.f_lineno <= (node.end_lineno or 0)
+            if is_here and name(node.value.func) == "attach":
                 replicas.add(name(node.targets[0] if isinstance(node, ast.Assign) else node.target))
                 by_name = [word.value for word in node.value.keywords if word.arg == "optimizer"]
                 optimizers.update(map(name, [*node.value.args[1:], *by_name]))
