@@ -28,6 +28,7 @@ FOUND = [
     example(3, 15, loss="weighted_with_weight_penalty", layer="SyncBatchNorm", loop="accumulated"),
     example(3, 15, loss="contrastive_beside_weighted", loop="accumulated_without_sync"),
     example(2, 2, loop="neither_backward_nor_optimizer"),
+    example(3, 7, 1, rule="bsp:scheme=weights", optimizer="adam"),
 ]
 """Examples that once failed."""
 
