@@ -82,7 +82,7 @@ def collective(
         @wraps(method)
         def call(group: Any, *arguments: Any, **named: Any) -> Completed:
             given = (*arguments, named["opts"]) if "opts" in named else arguments
-            usual = len(given) == count and type(given[-1]) is last and _plain(given)
+            usual = len(given) == count and type(given[-1]) is last and _plain(given[:-1])
             if usual and not _C._len_torch_dispatch_stack():
                 return start(group, *given)
             register_kernel(operator)

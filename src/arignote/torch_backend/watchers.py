@@ -10,7 +10,7 @@ from torch import Tensor
 from torch.autograd import profiler
 from torch.utils._pytree import tree_leaves
 
-from arignote.torch_backend.modes import below_autograd, c10d
+from arignote.torch_backend.modes import c10d
 from arignote.torch_backend.work import Completed, Queued
 
 _KINDS = {
@@ -36,13 +36,11 @@ def kind_of(operator: str) -> str:
 def start(method: Callable[..., Completed], kind: str, group: Any, *arguments: Any) -> Completed:
     """Call a method of a group."""
     if not (profiler._is_profiler_enabled or group.pre_hooks or group.post_hooks):
-        with below_autograd():
-            work = method(group, *arguments)
+        work = method(group, *arguments)
     else:
         call = _announce(group, kind, arguments)
         with profiler.record_function(f"arignote:{kind}") as record:
-            with below_autograd():
-                work = method(group, *arguments)
+            work = method(group, *arguments)
             if isinstance(work, Queued):
                 record._call_end_callbacks_on_future(work.get_future())
         for hook in list(group.post_hooks.values()):

@@ -35,7 +35,7 @@ class Completed(_Work):
     """
 
     def __init__(self, result: Sequence[Tensor] = ()) -> None:
-        super().__init__()
+        _Work.__init__(self)
         self.tensors = result
 
     def wait(self, timeout: timedelta | None = None) -> bool:
@@ -66,6 +66,9 @@ class Completed(_Work):
         future: Any = torch.futures.Future()
         future.set_result(self.result())
         return future
+
+
+_DONE = Completed()
 
 
 @not_compiled
@@ -188,7 +191,7 @@ class WorkQueue:
             seconds, waits = own if own > 0 else seconds, not getattr(options, "asyncOp", True)
         if (waits and self._queued == self._finished) or threading.current_thread() is self._thread:
             self._execute(job, seconds)
-            return Completed(result)
+            return Completed(result) if result else _DONE
         future: Future[None] = Future()
         with self._queueing:
             if self._thread is None:
