@@ -146,7 +146,7 @@ def test_npy_class_names(npy):
     names.write_text("fox\nwolf\n")
     refused(f"npy:{npy}", r"y_train.npy, sample 2: got label 2, expected 0\.\.1, the classes of c")
     names.write_text("fox\nwolf\nfox\n")
-    refused(f"npy:{npy}", r"classes.txt holds no names or one twice, or has an empty line")
+    refused(f"npy:{npy}", r"classes.txt holds no names or one twice")
 
 
 @pytest.mark.parametrize(

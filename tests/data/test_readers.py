@@ -14,6 +14,7 @@ from arignote.data.decode import decode
 from arignote.data.patterns import split_files
 from arignote.data.sources import open_source
 from arignote.errors import DataError, UserError
+from arignote.log import logger
 
 SAMPLE = ("a.png", png(1)), ("a.cls", b"0")
 
@@ -52,7 +53,7 @@ def test_patterns():
             split_files(pattern, "")
 
 
-def test_wds():
+def test_wds(monkeypatch):
     first = tar(
         *(("d/b.PNG", png(5)), ("d/._b.png", b"x"), ("d/b.cls", b"\xef\xbb\xbf2\r\n")),
         *(("__meta__/x.json", b""), ("d/a.json", b'{"label": 0}'), ("d/a.png", png(7))),
@@ -61,14 +62,14 @@ def test_wds():
     assert samples("wds:train-*.tar") == (("0", "1", "2"), [(5, 2), (7, 0), (1, 0)])
     put({"classes.txt": "\ufeffcat \r\ndog\r\ncafé\r\n\r\n".encode()})
     assert samples("wds:train-{0..1}.tar", "validation") == (("cat", "dog", "café"), [(1, 0)])
-    for content, message in [
-        (b"cat\n\ndog", "has an empty line"),
-        (b"caf\xe9", "is not UTF-8: byte 0xe9"),
-        ("cat\ndog".encode("utf-16-le"), "is full of NUL bytes"),
-    ]:
-        put({"classes.txt": content})
-        with pytest.raises(DataError, match=message):
-            samples("wds:train-*.tar")
+    warned = []
+    monkeypatch.setattr(logger, "warning", lambda text, *values: warned.append(text % values))
+    put({"classes.txt": b"cat\n\ncaf\xe9"})
+    assert samples("wds:train-*.tar")[0] == ("cat", "", "caf\ufffd")
+    assert "an empty line, which counts as class 1" in warned[0] and "not UTF-8" in warned[1]
+    put({"classes.txt": "cat\ndog".encode("utf-16-le")})
+    with pytest.raises(DataError, match="is full of NUL bytes"):
+        samples("wds:train-*.tar")
 
 
 @pytest.mark.parametrize(

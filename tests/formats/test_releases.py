@@ -2,6 +2,7 @@
 
 import json
 import platform
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -13,6 +14,7 @@ from safetensors.torch import load_file
 from arignote.checkpoint import load_state
 from arignote.config.load import read_config, read_file, resolve
 from arignote.data.base import open_data
+from arignote.data.card import DataCard
 from arignote.formats import FORMAT
 from arignote.inference.load import load_trained
 from arignote.recorder.events import read_events
@@ -120,6 +122,25 @@ def test_finished_runs_are_evaluated_used_exported_and_shown(release, call, vers
     output("plot", "finished/bsp", "-o", "plot.png")
     assert Path("plot.png").read_bytes().startswith(b"\x89PNG")
     assert stored.contents(Path("finished")) == before
+
+
+@pytest.mark.parametrize(
+    "content",
+    [b"\xef\xbb\xbfant\nbee\ncat\n", b"ant \nbee\t\ncat\n\n", b"ant\n\ncat", b"ant\nb\xe9e\ncat"],
+    ids=["byte order mark", "spaces", "empty line", "Latin-1"],
+)
+def test_a_run_is_evaluated_with_the_class_names_that_its_release_read(
+    release, call, monkeypatch, content
+):
+    release(2, "finished/prepared")
+    Path("prepared/classes.txt").write_bytes(content)
+    then = tuple(content.decode(errors="replace").strip().splitlines())
+    load = DataCard.load
+    monkeypatch.setattr(DataCard, "load", lambda state: replace(load(state), classes=then))
+    code, _, err = call("evaluate", "finished/prepared")
+    assert code == 0, err
+    Path("prepared/classes.txt").write_text("cat\nbee\nant\n")
+    assert "use data with the same classes" in call("evaluate", "finished/prepared")[2]
 
 
 @VERSIONS

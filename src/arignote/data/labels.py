@@ -14,6 +14,7 @@ from arignote.config.spec import Options
 from arignote.data.base import Split
 from arignote.data.text import read_document
 from arignote.errors import DataError, UserError
+from arignote.log import logger
 
 _MOST_CLASSES = 10**6
 """More are a mistake, such as labels that are no class numbers at all."""
@@ -72,16 +73,20 @@ def read_class_names(folder: Path) -> tuple[str, ...]:
     """Read the names of the classes from the lines of classes.txt; empty if there is no such file.
 
     Raises:
-        DataError: it is not UTF-8, or a name is missing or comes twice.
+        DataError: it is UTF-16, or holds no names or one twice.
     """
     path = folder / "classes.txt"
     if not path.is_file():
         return ()
-    names = tuple(line.strip() for line in read_document(path).strip().splitlines())
-    if not names or not all(names) or len(set(names)) < len(names):
-        raise DataError(
-            f"{path} holds no names or one twice, or has an empty line: write one class name a line"
-        )
+    lines = read_document(path, strict=False).strip().splitlines()
+    if not lines or len(set(lines)) < len(lines):
+        raise DataError(f"{path} holds no names or one twice: write one class name a line")
+    names = tuple(line.strip() for line in lines)
+    # These are only warnings, because stored runs were trained with such files.
+    if "" in names:
+        logger.warning("%s has an empty line, which counts as class %d", path, names.index(""))
+    if any("\ufffd" in name for name in names):
+        logger.warning("%s is not UTF-8, so some names are garbled: save it as UTF-8", path)
     return names
 
 

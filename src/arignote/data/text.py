@@ -101,13 +101,19 @@ def read_utf8(path: Path, advice: str) -> str:
         ) from None
 
 
-def read_document(path: Path) -> str:
+def read_document(path: Path, *, strict: bool = True) -> str:
     """Read a UTF-8 file that an editor may have saved, without its byte order mark.
+
+    Args:
+        strict: if False, bytes that are not UTF-8 become U+FFFD.
 
     Raises:
         DataError: it cannot be read, or is not UTF-8.
     """
-    text = read_utf8(path, "save it as UTF-8")
+    if strict:
+        text = read_utf8(path, "save it as UTF-8")
+    else:
+        text = _read_bytes(path).decode(errors="replace")
     # Plain letters in UTF-16 are valid UTF-8 too, with a NUL beside each.
     if text.count("\0") > len(text) // 4:
         raise DataError(f"{path} is full of NUL bytes, as UTF-16 is: save it as UTF-8")

@@ -77,7 +77,7 @@ def _refuse_other_data(data: str, card: DataCard, trained: DataCard) -> None:
             f"{trained.sample_shape}: use data of that shape"
         )
     for name, got, expected in (
-        ("classes", card.classes, trained.classes),
+        ("classes", _bare(card.classes), _bare(trained.classes)),
         ("words", card.vocabulary, trained.vocabulary),
     ):
         if got != expected:
@@ -86,6 +86,11 @@ def _refuse_other_data(data: str, card: DataCard, trained: DataCard) -> None:
                 f"{len(expected)} {reprlib.repr(expected)}: use data with the same {name} in the "
                 "same order"
             )
+
+
+def _bare(names: Sequence[str]) -> tuple[str, ...]:
+    """Formats 1 and 2 kept the byte order mark and the spaces of classes.txt in the names."""
+    return tuple(name.removeprefix("\ufeff").strip() for name in names)
 
 
 def classify(run: str, checkpoint: str, files: Sequence[str], top: int) -> dict[str, Any]:
