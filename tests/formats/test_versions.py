@@ -205,6 +205,32 @@ def test_the_defaults_of_an_own_rule_are_kept_without_running_its_file(tmp_path)
     assert read_config(tmp_path)["run"]["rule"] == f"{rule}:Own:period=8"
 
 
+OWN_OPTIONS = """
+from typing import Literal
+from pydantic import Field
+from arignote.rules.local_sgd import LocalSGD
+class Options(LocalSGD.options_type):
+    needed: int
+    order: Literal[1, 2] = 1
+    limit: float = Field(0, gt=0)
+    warmup: int | str = 3
+    separator: str = " "
+    name: str = ""
+class Own(LocalSGD):
+    options_type = Options
+"""
+
+
+def test_defaults_of_an_own_rule_that_a_spec_cannot_express_stay_out_of_it(tmp_path):
+    rule = tmp_path / "strange.py"
+    rule.write_text(OWN_OPTIONS)
+    settings = resolve([("", {"run": {"rule": f"{rule}:Own:needed=2"}})])
+    (tmp_path / "config.toml").write_text(to_stored_toml(settings))
+    resumed = resolve([("", read_config(tmp_path))]).run.rule
+    assert resumed.options.model_dump() == settings.run.rule.options.model_dump()
+    assert "period=8" in resumed.text
+
+
 def test_the_frozen_defaults_name_every_option_and_setting(unpacked):
     """One that is missing there would follow its default in old runs."""
     members = {"rule": RULES, "codec": CODECS, "data": DATA}

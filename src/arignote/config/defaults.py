@@ -14,7 +14,7 @@ from typing import Any
 from arignote.config.augment_options import MIXES, STEPS
 from arignote.config.exchange_spec import ExchangeSpec
 from arignote.config.rule_spec import TWO_LEVEL, RuleSpec
-from arignote.config.spec import Options, Spec, parse_spec
+from arignote.config.spec import Options, Spec, parse_options, parse_spec
 from arignote.errors import UserError
 from arignote.formats.defaults import Defaults
 from arignote.registry import CODECS, DATA, RULES
@@ -42,8 +42,12 @@ def defaults_of(settings: Mapping[str, Any]) -> Defaults:
             with suppress(UserError):
                 spec = _parse(family, part)
                 # Only the workers import a user's own data set.
-                today = todays_defaults(family, spec.name, imports_own=family != "data")
-                left_out = {k: v for k, v in today.items() if k not in spec.options}
+                options = _options_type(family, spec.name, imports_own=family != "data")
+                left_out = {
+                    key: value
+                    for key, value in _plain_defaults(options).items()
+                    if key not in spec.options and _can_write(options, spec, key, value)
+                }
                 if left_out:
                     found.setdefault(family, {}).setdefault(spec.name, {}).update(left_out)
     return found
@@ -72,21 +76,40 @@ def exchange_name_today(name: str, stored: Defaults) -> str:
     return name
 
 
-def todays_defaults(family: str, name: str, *, imports_own: bool = False) -> dict[str, Any]:
-    """Return those defaults of a rule, a codec, a data set or a step that a spec can express.
+def todays_defaults(family: str, name: str) -> dict[str, Any]:
+    """Return the defaults of one of Arignote's rules, codecs, data sets or steps."""
+    return _plain_defaults(_options_type(family, name, imports_own=False))
 
-    Raises:
-        UserError: `imports_own` is set, and there is no such class.
-    """
-    options = Options
+
+def _options_type(family: str, name: str, *, imports_own: bool) -> type[Options]:
     if family in _TABLES:
-        options = _TABLES[family].get(name, Options)
-    elif name in _REGISTRIES[family] or imports_own:
-        options = _REGISTRIES[family].load(name).options_type
+        return _TABLES[family].get(name, Options)
+    if name in _REGISTRIES[family] or imports_own:
+        options: type[Options] = _REGISTRIES[family].load(name).options_type
+        return options
+    return Options
+
+
+def _plain_defaults(options: type[Options]) -> dict[str, Any]:
     values = {key: field.default for key, field in options.model_fields.items()}
-    return {
-        k: v for k, v in values.items() if type(v) in (bool, int, float, str) and "," not in str(v)
-    }
+    return {key: value for key, value in values.items() if type(value) in (bool, int, float, str)}
+
+
+def _can_write(options: type[Options], spec: Spec, key: str, value: Any) -> bool:
+    """Whether a default keeps its value when it is written into a spec and parsed again.
+
+    A user's class may have one that does not, such as `limit: float = Field(0, gt=0)`.
+    """
+    try:
+        written = parse_spec(f"name:{_option(key, value)}")
+        whole = Spec(spec.name, written.arguments, spec.options | written.options)
+        return bool(getattr(parse_options(options, whole, spec.name), key) == value)
+    except UserError:
+        return False
+
+
+def _option(key: str, value: Any) -> str:
+    return f"{key}={str(value).lower() if isinstance(value, bool) else value}"
 
 
 def _keep(family: str, part: str, stored: Defaults) -> str:
@@ -99,7 +122,7 @@ def _keep(family: str, part: str, stored: Defaults) -> str:
     then = stored.get(family, {}).get(spec.name, {})
     today = todays_defaults(family, spec.name) if then else {}
     added = [
-        f"{key}={str(value).lower() if isinstance(value, bool) else value}"
+        _option(key, value)
         for key, value in then.items()
         if key not in spec.options and today.get(key) != value
     ]
