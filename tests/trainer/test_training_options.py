@@ -59,8 +59,9 @@ def test_server_decay_follows_the_epochs(train, rule):
     assert train(2, moving, folder="moving", resume=True).sha != first.sha
 
 
-def test_server_decay_needs_epochs():
+def test_server_decay_warns_that_it_needs_epochs():
     rule, replica = make("easgd:server_decay=0.5", SerialCommunicator())
     assert rule.options.server_rate(0.25, 3) == 0.25 / 8
-    with pytest.raises(UserError, match=r"server_decay=0.5 counts the epochs of `arignote train`"):
+    with pytest.warns(UserWarning, match=r"server_decay=0.5 has no effect in a loop of your own"):
         train_rule(rule, replica, range(1))
+        assert rule.options.server_rate(0.25, None) == 0.25

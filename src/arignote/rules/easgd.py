@@ -31,6 +31,7 @@ Theano-MPI's alpha = 0.5 and tau = 10 are the defaults; the paper's alpha is 0.9
 from __future__ import annotations
 
 import math
+import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Annotated, Any
@@ -153,15 +154,13 @@ class EASGDSyncOptions(RuleOptions):
     """The factor by which server_alpha is multiplied after every epoch."""
 
     def server_rate(self, default: float, epoch: int | None) -> float:
-        """Return beta after `epoch` completed epochs; `default` replaces an unset server_alpha.
-
-        Raises:
-            UserError: beta is to decay, but the epoch is not known.
-        """
+        """Return beta after `epoch` completed epochs; `default` replaces an unset server_alpha."""
         if epoch is None and self.server_decay != 1:
-            raise UserError(
-                f"server_decay={self.server_decay:g} counts the epochs of `arignote train`, which "
-                "a loop of your own does not have: leave it out"
+            # This is not an error, because the first release accepted it.
+            warnings.warn(
+                f"server_decay={self.server_decay:g} has no effect in a loop of your own, because "
+                "it counts the epochs of `arignote train`: leave it out",
+                stacklevel=1,
             )
         return (self.server_alpha or default) * self.server_decay ** (epoch or 0)
 
