@@ -89,6 +89,6 @@ def _becomes_part_of_the_loss(node: Any) -> bool:
 def _is_wanted(leaf: Any) -> bool:
     """Whether the running backward pass computes the gradient of the node of a leaf tensor."""
     try:
-        return bool(torch._C._will_engine_execute_node(leaf))  # type: ignore[attr-defined]
+        return bool(torch._C._will_engine_execute_node(leaf))
     except RuntimeError:
         return True  # Torch refuses to answer for the inputs of `autograd.grad`, and only for them.
