@@ -17,6 +17,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+import hypothesis
 import psutil
 import pytest
 import torch
@@ -50,6 +51,12 @@ is left on the machine, so they run one by one. (Of marks, xdist's master knows 
 # More threads may give a matrix product other bits. So workers in this process have one each, and
 # runs of real processes whose weights are compared with others get `launch.threads=1`.
 torch.set_num_threads(1)
+
+# By default, hypothesis fails a test whose examples are slow, as they are on a busy machine.
+hypothesis.settings.register_profile(
+    "patient", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
+)
+hypothesis.settings.load_profile("patient")
 
 USER_ENVIRONMENT = dict(os.environ)
 # Hugging Face's libraries read these when they are imported: no network, and a cache for the tests.

@@ -20,7 +20,8 @@ class Checked(DigitsMLP):
     def cleanup(self):
         arrays = [getattr(param, "get_value", lambda: param)() for param in self.params]
         content = b"".join(numpy.asarray(array).tobytes() for array in arrays)
-        print("weights", hashlib.sha256(content).hexdigest(), flush=True)
+        # In one write, so that the lines of the workers do not mix.
+        print(f"weights {{hashlib.sha256(content).hexdigest()}}\\n", end="", flush=True)
 """
 
 
