@@ -216,6 +216,22 @@ def test_prepared_data_gives_the_batches_of_the_release(release, version):
     assert stored.contents(Path("prepared")) == before
 
 
+def test_the_command_that_prepared_data_of_format_1_can_be_repeated(release, call):
+    release(1)
+    for split, count in (("train", 44), ("val", 12)):
+        for number in range(count):
+            path = Path("images", split, ("ant", "bee", "cat")[number % 3], f"{number}.png")
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.touch()
+    before, command = stored.contents(Path("prepared")), ("prepare", "images", "prepared", "--size")
+    code, out, _ = call(*command, "6")
+    assert code == 0 and "stays as an earlier Arignote prepared it" in out
+    assert "another SRC or with another --size" in call(*command, "8")[2]
+    path.unlink()
+    assert "another SRC or with another --size" in call(*command, "6")[2]
+    assert stored.contents(Path("prepared")) == before
+
+
 @VERSIONS
 def test_the_fixtures_name_no_machine(unpacked, version):
     words = [b"/tmp/", b"/home/", b"/root/", str(stored.FORMATS.parents[1]).encode() + b"/"]

@@ -76,12 +76,19 @@ def prepare(
     SRC is a folder with train/CLASS/*.jpg and val/CLASS/*.jpg, a tar of such a folder, or a folder
     with ImageNet's archives. After an interruption the same command continues.
     """
+    from arignote.data.prepared import is_done_in_format_1
     from arignote.data.prepared import prepare as run
     from arignote.data.prepared_folder import remove_prepared, write_checksums
 
     source = source_of(Path(src), class_from_name, val_share)
     if force:
         remove_prepared(Path(out))
+    if is_done_in_format_1(source, Path(out), size):
+        click.echo(
+            f"{out} stays as an earlier Arignote prepared it, because it has the same size, "
+            "classes and number of images: if SRC holds other images, add --force"
+        )
+        return
     images = sum(map(len, source.files.values()))
     with click.progressbar(length=images, label=f"decoding {images:,} images") as bar:
         skipped = run(

@@ -26,6 +26,7 @@ from arignote.data.decode import BadImageError, Images, decode
 from arignote.data.imagefolder import EncodedSplits
 from arignote.data.images import ArrayImages, ImageDataset, ImageFiles
 from arignote.data.npy import open_arrays
+from arignote.data.prepared_folder import is_prepared
 from arignote.errors import DataError
 from arignote.files import flush, read_bytes
 from arignote.formats import FORMAT, require_known
@@ -93,6 +94,25 @@ def _open_format_1(folder: Path, *, augment: str, size: int) -> ImageDataset:
     # These were computed from all training images, and not from a sample of them.
     dataset.statistics = index.mean, index.deviation
     return dataset
+
+
+def is_done_in_format_1(source: EncodedSplits, out: Path, size: int) -> bool:
+    """Whether `out` holds whole data of format 1 with the size, classes and count of `source`.
+
+    Raises:
+        DataError: it holds other data of that format, or damaged or incomplete data.
+    """
+    if not (format_1.is_format_1(out) and is_prepared(out)):
+        return False
+    stored, index = _open_format_1(out, augment="none", size=0), format_1.read_index(out)
+    then = stored.train_size + stored.validation_size + len(index.skipped)
+    now = sum(map(len, source.files.values()))
+    if (index.size, index.classes, then) != (size, source.classes, now):
+        raise DataError(
+            f"{out} was written from another SRC or with another --size: name another folder, or "
+            "add --force"
+        )
+    return True
 
 
 def prepare(
