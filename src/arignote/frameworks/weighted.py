@@ -150,7 +150,7 @@ def _watch_backward() -> None:
 def will_run(node: Any) -> bool:
     """Return whether `node` is part of the running backward pass."""
     try:
-        return node is not None and torch._C._will_engine_execute_node(node)  # type: ignore[attr-defined]
+        return node is not None and torch._C._will_engine_execute_node(node)
     except RuntimeError:
         return True  # It is one of the inputs of `torch.autograd.grad`.
 

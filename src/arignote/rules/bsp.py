@@ -14,7 +14,8 @@ sums velocities, and divides in the update at the start of the *next* iteration;
 are averaged and the update follows at once, so validation includes the last step of an epoch. No
 parameter is excluded by its name. In `weights`, momentum stays local. Both schemes follow the same
 trajectory if all n_i are equal, gradients are not clipped, and the optimizer is linear in the
-gradient, such as SGD with momentum.
+gradient, such as SGD with momentum. A worker with an empty batch steps its optimizer with a zero
+gradient, and has weight 0 in the mean.
 
 Each worker keeps its own batch-norm statistics while training; their means over the workers are
 validated and saved. With `arignote.attach`, they are averaged in every step.

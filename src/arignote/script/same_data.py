@@ -186,7 +186,7 @@ def _read_samples(loader: DataLoader[Any], indices: Sequence[int]) -> list[float
 
 def _read_rows(batches: Sequence[Any], indices: Sequence[int]) -> list[float]:
     """Return the fingerprints of all samples of some batches, which may be shuffled among them."""
-    found = []
+    found: list[float] = []
     for batch in (batches[index] for index in indices):
         tensors = [leaf for leaf in leaves_of(batch) if _is_numeric(leaf) and leaf.ndim]
         rows = [[tensor[row] for tensor in tensors] for row in range(samples_in(batch))]
