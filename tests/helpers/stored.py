@@ -102,7 +102,7 @@ FIRST_RULES = ("bsp", "local-sgd:period=3", "diloco:period=3")
 
 def cases(version: int) -> dict[str, dict[str, Any]]:
     """The cases that the release of this format has stored."""
-    return CASES | CASES_OF_FORMAT[version]
+    return CASES | CASES_OF_FORMAT[min(version, 2)]
 
 
 def unpack(version: int, folder: Path) -> Path:
