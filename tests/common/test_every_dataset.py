@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import numpy as np
 import pytest
 import torch
@@ -237,18 +239,19 @@ def test_a_batch_holds_the_samples_in_the_order_asked_for(data):
 
 
 @pytest.mark.parametrize("name", NUMBERED)
-def test_one_wrong_label_is_an_error_that_names_its_sample(name, tmp_path):
+def test_one_wrong_label_gives_a_warning_that_names_its_sample(name, tmp_path, caplog):
     spec = MAKERS[name](tmp_path)
     classes = len(open_data(spec, "none").classes)
     spoil, place = NUMBERED[name]
     spoil(tmp_path)
-    message = (
-        rf"{place}: got label 200, but no sample has label {classes}, and there are {classes + 1} "
-        r"classes: correct the labels, or add num_classes=201 if"
-    )
-    with pytest.raises(DataError, match=message):
-        open_data(spec, "none")
+    assert len(open_data(spec, "none").classes) == 201
     assert len(open_data(f"{spec},num_classes=300", "none").classes) == 300
+    [warning] = caplog.messages
+    assert re.search(
+        rf"{place}: got label 200, but no sample has label {classes}, so only {classes + 1} of 201 "
+        r"classes have samples: correct the labels, or add num_classes=201 if",
+        warning,
+    )
     with pytest.raises(DataError, match=rf"{place}: got label 200, expected 0\.\.199, the"):
         open_data(f"{spec},num_classes=200", "none")
 

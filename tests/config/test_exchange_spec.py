@@ -65,8 +65,7 @@ def test_aliases():
         ("my.py:Mine", r"names a codec but no route: write asa:my\.py:Mine"),
         ("asa:fp23", r"unknown codec 'fp23': did you mean 'fp32'\?"),
         ("auto:fp16", r"auto takes no codec, got 'auto:fp16': .* such as asa:fp16"),
-        ("shm:", r"'shm:' names no codec: complete it, or remove the ':'"),
-        ("asa:fp32,", r"'fp32:' has an empty part"),
+        ("asa:,k=1", r"'asa:,k=1' names no codec: complete it, or remove the ':'"),
         ("asa:fp32,k=1", r"codec fp32: unknown key 'k'"),
         ("asa:fp32,k", r"codec fp32: got 'k', expected key=value; keys: none"),
         ("asa:topk,k=1,k=2", r"gives 'k' twice: keep one"),
@@ -155,3 +154,8 @@ def test_the_default_is_checked_without_torch():
         "assert 'torch' not in sys.modules"
     )
     subprocess.run([sys.executable, "-c", code], check=True)
+
+
+@pytest.mark.parametrize("text", ["asa:", "asa:fp32,"])
+def test_an_empty_part_is_ignored(text):
+    assert ExchangeSpec(text).name == "asa:fp32"

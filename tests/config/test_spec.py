@@ -41,8 +41,15 @@ def test_a_spec_needs_a_name(text):
     assert repr(text) in str(caught.value)
 
 
-@pytest.mark.parametrize("text", ["bsp:", "a:b,", "a:,b", "a:b,,c=d", "a: "])
-def test_an_empty_part_is_refused(text):
+@pytest.mark.parametrize(
+    ("text", "meant"), [("bsp:", "bsp"), ("a:b,", "a:b"), ("a:,b", "a:b"), ("a:b,,c=d", "a:b,c=d")]
+)
+def test_an_empty_part_is_ignored(text, meant):
+    assert parse_spec(text) == parse_spec(meant)
+
+
+def test_a_part_of_spaces_is_refused():
+    text = "a: "
     with pytest.raises(UserError, match=f"'{text}' has an empty part: complete it, or remove the"):
         parse_spec(text)
 

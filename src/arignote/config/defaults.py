@@ -129,7 +129,7 @@ def _keep(family: str, part: str, stored: Defaults) -> str:
     if not added:
         return part
     is_bare = family != "codec" and not (spec.arguments or spec.options)
-    return f"{part}{':' if is_bare else ','}{','.join(added)}"
+    return f"{part.rstrip(':,') if is_bare else part}{':' if is_bare else ','}{','.join(added)}"
 
 
 def _split(family: str, text: str) -> list[str]:

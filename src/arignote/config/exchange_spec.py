@@ -59,7 +59,7 @@ class ExchangeSpec(TextSpec):
             known = [AUTO, *ALIASES, *(entry.name for entry in ROUTES)]
             raise UserError(unknown("exchange", self.text, known))
         name, comma, options = rest.partition(",")
-        if colon and not name.strip():
+        if rest and not name.strip():
             raise UserError(f"{self.text!r} names no codec: complete it, or remove the ':'")
         return route, parse_spec(f"{name}:{options}" if comma else name or "fp32")
 

@@ -85,7 +85,7 @@ def parse_spec(text: str) -> Spec:
     Spec(name='my_rule.py:PairMean', arguments=(), options={'period': '4'})
 
     Raises:
-        UserError: the name or a part is empty, or an option is given twice.
+        UserError: the name is empty, a part is only spaces, or an option is given twice.
     """
     name, colon, rest = text.partition(":")
     if not name.strip():
@@ -97,7 +97,7 @@ def parse_spec(text: str) -> Spec:
         name = f"{name}:{class_name}"
     arguments: list[str] = []
     options: dict[str, str] = {}
-    for part in rest.split(",") if colon else ():
+    for part in filter(None, rest.split(",")):
         if not part.strip():
             raise UserError(
                 f"{text!r} has an empty part: complete it, or remove the extra ':' or ','"

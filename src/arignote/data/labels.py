@@ -14,7 +14,7 @@ from arignote.config.spec import Options
 from arignote.data.base import Split
 from arignote.data.text import read_document
 from arignote.errors import DataError, UserError
-from arignote.log import logger
+from arignote.log import ONCE, logger
 
 _MOST_CLASSES = 10**6
 """More are a mistake, such as labels that are no class numbers at all."""
@@ -51,20 +51,21 @@ class LocatedLabels(NamedTuple):
             )
 
     def count_classes(self, *, allow_gaps: bool) -> int:
-        """One more than the largest label.
+        """One more than the largest label; warns of a gap below it, unless `allow_gaps` is set.
 
         Raises:
-            DataError: a label is negative or far too large, or a smaller one has no samples.
+            DataError: a label is negative or far too large.
         """
         self.check(_MOST_CLASSES, ": number the classes from 0")
         counts = np.bincount(self.values.astype(np.int64, copy=False))
         missing = np.flatnonzero(counts == 0)
         if len(missing) and not allow_gaps:
             first = int(np.argmax(self.values > missing[0]))
-            raise DataError(
+            logger.warning(
                 f"{self.place} {first}: got label {self.values[first]}, but no sample has label "
-                f"{missing[0]}, and there are {len(counts) - len(missing)} classes: correct the "
-                f"labels, or add num_classes={len(counts)} if classes may have no samples"
+                f"{missing[0]}, so only {len(counts) - len(missing)} of {len(counts)} classes have "
+                f"samples: correct the labels, or add num_classes={len(counts)} if that is right",
+                extra=ONCE,
             )
         return len(counts)
 
@@ -102,12 +103,12 @@ def check_labels(
 
     Args:
         num_classes: how many there are; if None and without `names`, it follows from the training
-            labels, which must have no gaps unless `allow_gaps` is set.
+            labels, where a gap gives a warning unless `allow_gaps` is set.
         names: as `source` lists them; if empty, the classes are called "0", "1", ...
 
     Raises:
         UserError: the number of `names` is not `num_classes`.
-        DataError: a label is out of range, or there is a gap.
+        DataError: a label is out of range.
     """
     if names and num_classes not in (None, len(names)):
         raise UserError(

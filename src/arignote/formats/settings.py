@@ -99,8 +99,7 @@ def _from_format_1(flat: dict[str, Any], classes: Callable[[], int]) -> dict[str
         flat["run.model"] = "arignote.models.gan:LSGANDigitsCritics"
     data = flat.get("run.data")
     if isinstance(data, str) and data.startswith(("npy:", "idx:")) and (count := classes()):
-        # Classes without samples were accepted, but are now taken for a mistake unless they are
-        # counted.
+        # Classes without samples now give a warning unless they are counted.
         flat["run.data"] = data if "num_classes=" in data else f"{data},num_classes={count}"
     return flat
 

@@ -60,7 +60,7 @@ def main(file: int) -> None:
         with suppress(OSError):
             send(channel, _failure(error))
         return
-    log.set_up(given["worker"])
+    log.set_up(given["worker"], loader=True)
     processes: dict[int, int] = {}
     while (received := receive(channel)) is not None:
         message, files = received
