@@ -18,6 +18,8 @@ from typing import Any
 from arignote.config.devices import VISIBLE, VISIBLE_OF_AMD
 
 _SYSTEM = Path("/sys/devices/system")
+_PCI = Path("/sys/bus/pci/devices")
+_GPU_MAKERS = {"0x10de": "NVIDIA", "0x1002": "AMD", "0x8086": "Intel"}
 _GET_TORCH = "https://pytorch.org/get-started/locally"
 
 
@@ -44,6 +46,43 @@ def cores_per_node() -> list[int]:
         for node in sorted(_SYSTEM.glob("node/node[0-9]*"))
     ]
     return [count_cores(node) for node in nodes if node] or [count_cores(allowed)]
+
+
+def describe_topology() -> dict[str, str]:
+    """The sockets of this machine, and the cores, memory and GPUs of each NUMA node, in words."""
+    allowed = allowed_cpus()
+    sockets = {_read(_SYSTEM / f"cpu/cpu{cpu}/topology/physical_package_id") for cpu in allowed}
+    nodes = sorted(_SYSTEM.glob("node/node[0-9]*"), key=lambda node: int(node.name[4:]))
+    # The bus also shows the GPUs that torch does not see.
+    gpus = [
+        (_read(device / "numa_node"), f"{maker} GPU {device.name}")
+        for device in sorted(_PCI.glob("*"))
+        if _read(device / "class").startswith(("0x03", "0x12"))
+        and (maker := _GPU_MAKERS.get(_read(device / "vendor")))
+    ]
+
+    def cores(cpus: frozenset[int]) -> str:
+        return f"cores: {count_cores(cpus)} (CPUs {format_ranges(cpus) or 'none'})"
+
+    rows = {"topology": f"sockets: {len(sockets)}, NUMA nodes: {len(nodes) or 1}, {cores(allowed)}"}
+    if not nodes:  # a kernel without NUMA
+        rows["node 0"] = cores(allowed)
+    for node in nodes:
+        parts = [cores(allowed & {int(cpu.name[3:]) for cpu in node.glob("cpu[0-9]*")})]
+        if kib := re.findall(r"Mem(?:Total|Free): +(\d+)", _read(node / "meminfo")):
+            parts.append(f"{int(kib[-1]) / 2**20:.1f} of {int(kib[0]) / 2**20:.1f} GiB free")
+        parts += [gpu for home, gpu in gpus if home == node.name[4:] or len(nodes) == 1]
+        rows[f"node {node.name[4:]}"] = "; ".join(parts)
+    if len(nodes) != 1 and (rest := [gpu for home, gpu in gpus if not home.isdecimal()]):
+        rows["near no known node"] = ", ".join(rest)
+    return rows
+
+
+def _read(path: Path) -> str:
+    """The text of a file in /sys; empty if a container hides it."""
+    with suppress(OSError):
+        return path.read_text().strip()
+    return ""
 
 
 def processor_name() -> str:

@@ -6,10 +6,12 @@ from types import SimpleNamespace
 
 import pytest
 
+from arignote import topology
 from arignote.config.settings import Launch
 from arignote.errors import UserError
 from arignote.launch import doctor
 from arignote.launch.command import NO_MPI
+from arignote.launch.network_check import interface_to, slow_links
 
 JOB = (
     '{"processes": 2, "thread level": "MULTIPLE", "ULFM": "no", "CUDA-aware": "no", "binding": ""}'
@@ -20,6 +22,9 @@ def test_this_machine():
     found = doctor.examine(Launch(), timeout_seconds=120)
     assert (found.mpi["processes"], found.mpi["thread level"]) == (2, "MULTIPLE")
     assert {"launcher", "ULFM", "CUDA-aware", "binding"} <= set(found.mpi)
+    [host] = found.hosts.values()
+    assert host.memory_gib >= host.free_memory_gib > 0
+    assert interface_to("127.0.0.1", host.addresses) == "lo"
 
 
 @pytest.fixture
@@ -94,12 +99,78 @@ def test_links_between_hosts(fake):
     found = doctor.examine(Launch(hosts=["a", "b", "c"], workers=3), timeout_seconds=1)
     assert [(link.first, link.second, link.back_mbit) for link in found.links] == [("a", "c", 8)]
     assert (found.links_left_out, "links" in found.mpi) == (2, False)
+    assert found.advice[0].startswith("the link a - c has 8 Mbit/s, less than 500: use a faster")
+
+
+@pytest.mark.parametrize(
+    ("ab", "ac", "bc", "lines"),
+    [
+        (900, 1000, 950, []),
+        (9000, 100, 100, ["c reaches at most 100 Mbit/s, the other hosts 9000"]),
+        (
+            9000,
+            1000,
+            9000,
+            ["the link a - c has 1000 Mbit/s, but both hosts reach 9000 with others"],
+        ),
+        (90, 80, 90, ["the link a - c has 80 Mbit/s, less than 500 (as do 2 more)"]),
+    ],
+)
+def test_slow_links(ab, ac, bc, lines):
+    found = slow_links({("a", "b"): ab, ("a", "c"): ac, ("b", "c"): bc})
+    assert [line.partition(":")[0] for line in found] == lines
+
+
+def test_clocks_routes_gpus_and_threads(fake, facts):
+    fake.job = JOB.replace('"no", "binding"', '"yes", "clocks": [0, -2.5], "binding"')
+    fake.hosts["b"] = facts(ways={"a": "lo"}, gpus=[{"name": "H100"}], cores=2)
+    assert [line.partition(":")[0] for line in advice(hosts=["a", "b"], workers=2, threads=4)] == [
+        "the clock of b is 2.5 s behind that of a",
+        "on b, the name a leads back to the host itself",
+        "b has H100, but a has no GPU",
+        "b",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("value", "missing"), [("ib0,eth0", 0), ("10.0.0.0/24", 0), ("eth", 1), ("10.0.1.0/24", 1)]
+)
+def test_a_named_interface(fake, facts, value, missing):
+    fake.hosts["a"] = facts(addresses={"eth0": ["10.0.0.7"]})
+    lines = advice(
+        hosts=["a:2"], workers=2, mpirun_arguments=["--mca", "btl_tcp_if_include", value]
+    )
+    assert [line.partition(", which")[0] for line in lines] == missing * [
+        f"a has no interface {value}"
+    ]
+
+
+def test_sockets_nodes_and_their_gpus(tmp_path, monkeypatch):
+    files = {"pci/3b/class": "0x030200", "pci/3b/vendor": "0x10de", "pci/3b/numa_node": "1"}
+    for n in "01":
+        files[f"cpu/cpu{n}/topology/physical_package_id"] = files[f"node/node{n}/cpu{n}"] = n
+        files[f"node/node{n}/meminfo"] = "MemTotal:  2097152 kB\nMemFree:  1048576 kB"
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    monkeypatch.setattr(topology, "_SYSTEM", tmp_path)
+    monkeypatch.setattr(topology, "_PCI", tmp_path / "pci")
+    monkeypatch.setattr(topology, "allowed_cpus", lambda: frozenset({0, 1}))
+    assert topology.describe_topology() == {
+        "topology": "sockets: 2, NUMA nodes: 2, cores: 2 (CPUs 0-1)",
+        "node 0": "cores: 1 (CPUs 0); 1.0 of 2.0 GiB free",
+        "node 1": "cores: 1 (CPUs 1); 1.0 of 2.0 GiB free; NVIDIA GPU 3b",
+    }
 
 
 def test_every_pair_is_measured_unless_the_time_is_over(cli):
     (cli.folder / "links.py").write_text(
         "from mpi4py.MPI import COMM_WORLD as comm\n"
-        "from arignote.comm.links import measure_links\n"
+        "import time\n"
+        "from arignote.comm.links import measure_clocks, measure_links\n"
+        "real, time.time = time.time, lambda: real() + 1000 * comm.rank\n"
+        "assert [round(ahead, -3) for ahead in measure_clocks(comm)] == [0, 1000, 2000]\n"
+        "time.time = real\n"
         "assert measure_links(comm, 0) == []\n"
         "links = measure_links(comm, 600)\n"
         "assert [(x.pop('first'), x.pop('second')) for x in links] == [(0, 1), (1, 2), (0, 2)]\n"

@@ -100,11 +100,17 @@ def doctor(timeout: float, seconds: float, as_json: bool, **given: Any) -> int:
             gpus = [f"{g['name']} ({g['free_gib']} of {g['gib']} GiB free)" for g in facts.gpus]
             rows = facts.software | {
                 "cores": facts.cores,
-                "free memory": f"{facts.free_memory_gib} GiB",
+                **facts.topology,
+                "free memory": f"{facts.free_memory_gib} of {facts.memory_gib} GiB",
                 "free /dev/shm": f"{facts.free_shared_memory_gib} GiB",
-                "interfaces": ", ".join(facts.interfaces),
+                "interfaces": ", ".join(" ".join([n, *a]) for n, a in facts.addresses.items()),
                 "GPUs": ", ".join(gpus) or f"none ({facts.gpu_problem})",
             }
+            if facts.ways:
+                ways = (f"{way or 'none'} to {other}" for other, way in facts.ways.items())
+                rows["routes"] = ", ".join(ways)
+            if facts.clock_seconds is not None:
+                rows["clock"] = f"{facts.clock_seconds * 1e3:+.1f} ms"
             _echo_rows(rows)
     if found.mpi:
         click.echo("MPI job")

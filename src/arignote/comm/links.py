@@ -1,4 +1,4 @@
-"""Rate and latency of the links between ranks, for `arignote doctor`; needs no torch."""
+"""The links between ranks and their clocks, for `arignote doctor`; needs no torch."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from itertools import combinations
 from statistics import median
 from typing import Any
 
-_PINGS = 20
+_PINGS, _CLOCK_PINGS = 20, 3
 _LEAST_BYTES, _MOST_BYTES = 256 * 1024, 8 * 1024 * 1024
 _ENOUGH_SECONDS = 0.25
 _NAP_SECONDS = 0.005
@@ -36,6 +36,24 @@ def measure_links(comm: Any, seconds: float) -> list[dict[str, float]]:
             time.sleep(_NAP_SECONDS)
         links.append(comm.bcast(link, root=first))
     return links
+
+
+def measure_clocks(comm: Any) -> list[float]:
+    """The seconds by which each rank's clock is ahead of rank 0's; collective."""
+    ahead = [0.0]
+    for rank in range(1, comm.size):
+        trips = []
+        for _ in range(_CLOCK_PINGS):
+            if comm.rank == 0:
+                begun = time.time()
+                theirs = comm.sendrecv(None, rank, source=rank)
+                trips.append((time.time() - begun, theirs - (begun + time.time()) / 2))
+            elif comm.rank == rank:
+                comm.recv(source=0)
+                comm.send(time.time(), 0)
+        # The shortest round trip has the smallest error.
+        ahead.append(min(trips)[1] if trips else 0.0)
+    return list(comm.bcast(ahead))
 
 
 def _rate(comm: Any, source: int, target: int) -> float:

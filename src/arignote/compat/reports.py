@@ -5,7 +5,6 @@ Where both releases have a key with different meanings, today's is kept.
 
 from __future__ import annotations
 
-import platform
 from pathlib import Path
 from typing import Any
 
@@ -28,7 +27,11 @@ def bench_keys(report: dict[str, Any], name: str, given: dict[str, Any]) -> dict
         if name == "loader":
             row |= {"kind": "loader", "loaders": number, "batch_size": given["batch_size"]}
             row["images_per_second"] = row["samples_per_second"]
-            row |= loaded
+            row |= loaded | row.pop("details", {})
+            if row["kind"] == "index":
+                del row["loaders"]
+            elif row["kind"] != "loader" and row["name"] == "prepared":
+                row["name"] = "shards"
         else:
             row["elements"] = number
         ratios = row["ratios"]
@@ -58,14 +61,6 @@ def _loaded(given: dict[str, Any], machine: dict[str, Any]) -> dict[str, Any]:
     }
 
 
-def _topology() -> dict[str, str]:
-    from arignote.topology import allowed_cpus, cores_per_node, count_cores, format_ranges
-
-    nodes, cpus = cores_per_node(), format_ranges(allowed_cpus())
-    facts = {f"node {number}": f"cores: {cores}" for number, cores in enumerate(nodes)}
-    return {"topology": f"NUMA nodes: {len(nodes)}, cores: {count_cores()} (CPUs {cpus})", **facts}
-
-
 def inference_keys(result: dict[str, Any]) -> dict[str, Any]:
     """The result of `arignote evaluate` or `infer`."""
     return {**result, "remarks": result["warnings"]}
@@ -80,19 +75,19 @@ def doctor_keys(report: dict[str, Any]) -> dict[str, Any]:
         packages["arignote"], _, code = packages.get("arignote", "").partition(" (code ")
         host |= {"python": python, "packages": packages, "code": code.rstrip(")")}
         host |= {"mpi": library, "devices": host["gpus"]}
+        host["mpi_problem"] = library if library.startswith("unusable") else ""
         host["cuda_aware"] = {"yes": True, "no": False}.get(mpi.get("CUDA-aware"))
         facts = {
             "python": python,
             "host": host["node"],
             "cores": str(host["cores"]),
-            "memory": f"{host['free_memory_gib']} GiB free",
+            "memory": f"{host['free_memory_gib']} of {host['memory_gib']} GiB free",
             "shared memory": f"{host['free_shared_memory_gib']} GiB free",
             "MPI": library,
             "torch": packages.get("torch", ""),
             "devices": ", ".join(gpu["name"] for gpu in host["gpus"]) or "cpu",
+            **host["topology"],
         }
-    if facts.get("host") == platform.node():
-        facts |= _topology()
     facts |= {key: mpi[key] for key in ("launcher", "ULFM", "binding") if key in mpi}
     if "thread level" in mpi:
         facts |= {"thread level": mpi["thread level"].lower(), "CUDA-aware MPI": mpi["CUDA-aware"]}

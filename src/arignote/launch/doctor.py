@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import platform
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -16,13 +16,14 @@ from arignote.errors import UserError
 from arignote.launch.command import find_launcher, prepare
 from arignote.launch.hostcheck import HostFacts, ask_hosts, differences, run_child, shortages
 from arignote.launch.hosts import find_allocation
+from arignote.launch.network_check import missing_interfaces, slow_links
 from arignote.launch.placement import place
 
 _JOB = """
 import ctypes, json, platform, sys
 from mpi4py import MPI
 from arignote.comm.cuda_aware import cuda_aware
-from arignote.comm.links import measure_links
+from arignote.comm.links import measure_clocks, measure_links
 from arignote.topology import allowed_cpus, format_ranges
 comm, levels = MPI.COMM_WORLD, ["SINGLE", "FUNNELED", "SERIALIZED", "MULTIPLE"]
 level = [getattr(MPI, f"THREAD_{name}") for name in levels].index(MPI.Query_thread())
@@ -35,6 +36,7 @@ facts = {
     "ULFM": "yes" if ulfm else "no",
     "CUDA-aware": "yes" if cuda_aware() else "no",
     "binding": "; ".join(cpus or []),
+    "clocks": measure_clocks(comm),
     "links": measure_links(comm, float(sys.argv[1])),
 }
 if comm.rank == 0:
@@ -101,6 +103,13 @@ def examine(settings: Launch, *, timeout_seconds: float, link_seconds: float = 0
         Link(first=names[link.pop("first")], second=names[link.pop("second")], **link)
         for link in mpi.pop("links", [])
     ]
+    clocks = mpi.pop("clocks", [])
+    for name, ahead in zip(names, clocks, strict=False) if len(names) > 1 else ():
+        facts[name].clock_seconds = ahead
+    advice += _mismatches(facts, slots, settings.threads or 1)
+    addresses = {name: one.addresses for name, one in facts.items()}
+    advice += missing_interfaces(addresses, settings.mpirun_arguments)
+    advice += slow_links({(x.first, x.second): min(x.there_mbit, x.back_mbit) for x in links})
     return Diagnosis(
         hosts={name: facts.get(name) for name in slots},
         mpi=mpi,
@@ -108,6 +117,33 @@ def examine(settings: Launch, *, timeout_seconds: float, link_seconds: float = 0
         links=links,
         links_left_out=len(names) * (len(names) - 1) // 2 - len(links),
     )
+
+
+def _mismatches(
+    hosts: Mapping[str, HostFacts], slots: Mapping[str, int], threads: int
+) -> Iterator[str]:
+    """A line for each clock, route, set of GPUs or number of threads that does not fit."""
+    first = next(iter(hosts), "")
+    gpus = {
+        host: ", ".join(sorted(gpu["name"] for gpu in facts.gpus)) or "no GPU"
+        for host, facts in hosts.items()
+    }
+    for host, facts in hosts.items():
+        if abs(ahead := facts.clock_seconds or 0) > 1:
+            off = f"{abs(ahead):.1f} s {'ahead of' if ahead > 0 else 'behind'}"
+            yield f"the clock of {host} is {off} that of {first}: set both by NTP"
+        if back := [other for other, interface in facts.ways.items() if interface == "lo"]:
+            yield (
+                f"on {host}, the name {back[0]} leads back to the host itself: correct its "
+                "/etc/hosts, or name each machine only once"
+            )
+        if gpus[host] != gpus[first]:
+            yield f"{host} has {gpus[host]}, but {first} has {gpus[first]}: use equal hosts"
+        if slots[host] <= facts.cores < slots[host] * threads:
+            yield (
+                f"{host}: {slots[host]} x {threads} threads share {facts.cores} cores: use "
+                f"--set launch.threads={facts.cores // slots[host]}"
+            )
 
 
 def _run_job(

@@ -29,8 +29,9 @@ import arignote
 from arignote.config.settings import Launch
 from arignote.errors import UserError
 from arignote.launch.hosts import find_allocation
+from arignote.launch.network_check import interface_to
 from arignote.launch.placement import WORKER_GIB, named_hosts
-from arignote.topology import count_cores, nvidia_gpus
+from arignote.topology import count_cores, describe_topology, nvidia_gpus
 
 _PACKAGES = ("torch", "numpy", "mpi4py", "numba", "pydantic", "psutil", "safetensors")
 _REMOTE_SHELLS = (
@@ -76,10 +77,29 @@ class HostFacts(BaseModel):
     """NVIDIA's: `name`, `free_gib`, `gib`."""
     gpu_problem: str = ""
     """Why torch cannot use a GPU; empty if it can, or was not asked."""
+    executable: str = ""
+    memory_gib: float = 0.0
+    addresses: dict[str, list[str]] = {}
+    """The IP addresses of each interface."""
+    ways: dict[str, str | None] = {}
+    """The interface that leads to each other host; None if its name or route is unknown."""
+    topology: dict[str, str] = {}
+    clock_seconds: float | None = None
+    """How far its clock is ahead of the first host's; None if that was not measured."""
 
 
-def collect_facts(*, with_torch: bool = False) -> HostFacts:
-    """The facts of this host; `with_torch`: import torch too, which takes seconds."""
+def collect_facts(*, with_torch: bool = False, others: Sequence[str] = ()) -> HostFacts:
+    """The facts of this host.
+
+    Args:
+        with_torch: import torch too, which takes seconds.
+        others: the hosts whose routes to look up.
+    """
+    families = socket.AF_INET, socket.AF_INET6
+    addresses = {
+        name: [one.address.partition("%")[0] for one in its if one.family in families]
+        for name, its in psutil.net_if_addrs().items()
+    }
     shared = Path("/dev/shm")
     shared_gib = round(shutil.disk_usage(shared).free / 2**30, 1) if shared.is_dir() else 0.0
     return HostFacts(
@@ -90,7 +110,12 @@ def collect_facts(*, with_torch: bool = False) -> HostFacts:
             **{name: _version(name) for name in _PACKAGES},
             "MPI": run_child([sys.executable, "-c", _MPI]),
         },
-        interfaces=list(psutil.net_if_addrs()),
+        interfaces=list(addresses),
+        addresses=addresses,
+        ways={host: interface_to(host, addresses) for host in others},
+        executable=sys.executable,
+        topology=describe_topology(),
+        memory_gib=round(psutil.virtual_memory().total / 2**30, 1),
         cores=count_cores(),
         free_memory_gib=round(psutil.virtual_memory().available / 2**30, 1),
         free_shared_memory_gib=shared_gib,
@@ -165,15 +190,17 @@ def ask_hosts(
 
     Args:
         environment: the variables that workers there will have.
+        with_torch: also ask torch, and look up the routes to the other hosts.
     """
-    program = _START.format(
-        # In the program, since other users can read a command line.
-        environment=dict(environment),
-        folder=str(Path.cwd()),
-        options=["--with-torch"] if with_torch else [],
-    )
 
     def ask(host: str) -> HostFacts | str:
+        others = [other for other in hosts if other != host]
+        program = _START.format(
+            # In the program, since other users can read a command line.
+            environment=dict(environment),
+            folder=str(Path.cwd()),
+            options=["--with-torch", *others] if with_torch else [],
+        )
         command = remote_python(host)
         try_it = f"try `{shlex.join([*command[:-1], '-V'])}`"
         try:
@@ -310,5 +337,5 @@ def _hosts_to_ask(settings: Launch) -> list[str]:
 
 
 if __name__ == "__main__":
-    facts = collect_facts(with_torch="--with-torch" in sys.argv)
+    facts = collect_facts(with_torch="--with-torch" in sys.argv, others=sys.argv[2:])
     sys.stdout.write(f"\n{facts.model_dump_json()}\n")

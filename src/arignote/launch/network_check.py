@@ -1,0 +1,95 @@
+"""The routes of a host, and what `arignote doctor` advises about routes, interfaces and links."""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from ipaddress import ip_address, ip_network
+from statistics import median
+
+Addresses = Mapping[str, Sequence[str]]
+"""The IP addresses of each interface of a host."""
+
+_INTERFACE_VARIABLES = (
+    *("OMPI_MCA_btl_tcp_if_include", "OMPI_MCA_oob_tcp_if_include", "PRTE_MCA_prte_if_include"),
+    *("HYDRA_IFACE", "I_MPI_HYDRA_IFACE", "FI_TCP_IFACE"),
+    *("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"),
+)
+_LEAST_MBIT = 500
+"""Half of gigabit Ethernet."""
+
+
+def interface_to(host: str, addresses: Addresses) -> str | None:
+    """The interface through which packets leave for `host`; None if no route is known."""
+    with suppress(OSError, UnicodeError):
+        for family, kind, _, _, target in socket.getaddrinfo(host, 9, type=socket.SOCK_DGRAM):
+            with suppress(OSError), socket.socket(family, kind) as probe:
+                # Connecting a datagram socket sends nothing; it only asks the routing table.
+                probe.connect(target)
+                own = probe.getsockname()[0].partition("%")[0]
+                return next((name for name, its in addresses.items() if own in its), None)
+    return None
+
+
+def missing_interfaces(hosts: Mapping[str, Addresses], arguments: Sequence[str]) -> Iterator[str]:
+    """A line for each host that has none of the interfaces that a setting names.
+
+    Args:
+        arguments: those of mpirun, where `--mca NAME VALUE` overrides a variable.
+    """
+    for variable in _INTERFACE_VARIABLES:
+        setting, value = variable, os.environ.get(variable, "")
+        if (name := variable.partition("_MCA_")[2]) and name in arguments[:-1]:
+            setting, value = name, arguments[arguments.index(name) + 1]
+        # NCCL's ^docker names the interfaces to avoid.
+        for host, addresses in hosts.items() if value and value[0] != "^" else ():
+            if not any(_has(addresses, part.strip(), setting) for part in value.split(",")):
+                yield (
+                    f"{host} has no interface {value}, which {setting} names: name one of "
+                    f"{', '.join(addresses)}, or leave the setting out"
+                )
+
+
+def _has(addresses: Addresses, name: str, setting: str) -> bool:
+    if "/" in name:
+        with suppress(ValueError):
+            network = ip_network(name, strict=False)
+            return any(ip_address(one) in network for its in addresses.values() for one in its)
+    if setting.startswith("NCCL") and not name.startswith("="):
+        return any(interface.startswith(name) for interface in addresses)
+    return name.removeprefix("=") in addresses
+
+
+def slow_links(rates: Mapping[tuple[str, str], float]) -> Iterator[str]:
+    """A line for each slow host or link; `rates` has the Mbit/s of each link's slower direction."""
+    # Hosts are judged by their best links, as one slow host of three slows two links of three.
+    best: dict[str, float] = {}
+    for pair, rate in rates.items():
+        best |= {host: max(best.get(host, 0), rate) for host in pair}
+    slow = set()
+    for host, rate in best.items() if len(best) > 2 else ():
+        usual = median(other for name, other in best.items() if name != host)
+        if rate < usual / 2:
+            slow.add(host)
+            yield (
+                f"{host} reaches at most {rate:.0f} Mbit/s, the other hosts {usual:.0f}: check its "
+                "cable, switch port and interface, and look for other traffic"
+            )
+    rest = {pair: rate for pair, rate in rates.items() if slow.isdisjoint(pair)}
+    for (first, second), rate in rest.items():
+        usual = min(best[first], best[second])
+        if _LEAST_MBIT <= rate < usual / 2:
+            yield (
+                f"the link {first} - {second} has {rate:.0f} Mbit/s, but both hosts reach "
+                f"{usual:.0f} with others: check the switches between them"
+            )
+    if below := sorted((rate, pair) for pair, rate in rest.items() if rate < _LEAST_MBIT):
+        rate, (first, second) = below[0]
+        more = f" (as do {len(below) - 1} more)" if below[1:] else ""
+        yield (
+            f"the link {first} - {second} has {rate:.0f} Mbit/s, less than {_LEAST_MBIT}{more}: "
+            "use a faster network (name its interface, for example in "
+            "OMPI_MCA_btl_tcp_if_include), or a rule or codec that sends less"
+        )
