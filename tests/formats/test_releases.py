@@ -22,7 +22,9 @@ from arignote.recorder.history import read_histories
 from arignote.recorder.summary import read_summary
 
 ALL = [(version, name) for version in (1, 2) for name in stored.cases(version) if name != "pair"]
-VERSIONS = pytest.mark.parametrize("version", [1, 2])
+# Other tests resume today's format all the time, so only the heavy checks open its archive.
+ALL += [pytest.param(3, name, marks=pytest.mark.slow) for name in stored.cases(3)]
+VERSIONS = pytest.mark.parametrize("version", [1, 2, pytest.param(3, marks=pytest.mark.slow)])
 
 
 def resume(run, hosts="", **launch):
