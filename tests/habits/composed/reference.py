@@ -137,11 +137,11 @@ def _zero(loss):
 
 
 class OneWorker(OneProcess):
-    """The door of one worker under a local rule. Without a batch, it changes no weight."""
+    """The door of one worker under a local rule. Without a batch, its gradient is 0."""
 
     def attach(self, run):
         super().attach(run)
-        for optimizer in run.optimizers:
+        for optimizer in run.optimizers[: -1 if run.example.has("always steps") else None]:
             self._skip_without_samples(optimizer)
 
     def _skip_without_samples(self, optimizer):

@@ -6,6 +6,7 @@ An asynchronous rule has no formula, but an invariant. Traits:
 
     exchanges weights   every rule but bsp
     local               each worker follows its own gradient
+    always steps        a worker without a batch steps its last optimizer too, with zeros
 """
 
 from __future__ import annotations
@@ -177,7 +178,7 @@ def gosgd(start, updates, weights, consensus):
 
 rule.add("bsp", Formula, often=60)
 rule.add("bsp:overlap=on", Formula, often=12)
-rule.add("bsp:scheme=weights", EveryStep, traits=LOCAL)
+rule.add("bsp:scheme=weights", EveryStep, traits=[*LOCAL, "always steps"])
 rule.add("local-sgd:period=2", LocalSGD, traits=LOCAL)
 rule.add("post-local:period=3", PostLocal, traits=LOCAL)
 rule.add("slowmo:period=2,alpha=0.8,beta=0.5", SlowMo, traits=LOCAL)

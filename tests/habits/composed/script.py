@@ -96,16 +96,15 @@ class Run:
 
     def loss(self, batch):
         options = self.example["loss"].options
+        may_count_nothing = self.example.has("always steps") or (
+            options.get("shortest") == 0 and "count" in options
+        )
 
         def of(samples):
             inputs, targets, _ = self.data[samples]
             loss = self.example["loss"].code(self, inputs, targets, self.passes)
-            if (
-                options.get("shortest") == 0
-                and "count" in options
-                and self.example.has("notices 0")
-            ):
-                # If all counts of a step are 0, a gradient may be None or 0. This makes it 0.
+            if may_count_nothing and self.example.has("notices 0"):
+                # Where nothing counts, a gradient may be None or 0. This makes it 0.
                 dense = not self.example.has("sparse")
                 named = self.net.named_parameters()
                 loss = loss + sum(

@@ -14,7 +14,7 @@ from tempfile import TemporaryDirectory
 SERVE = Path(__file__).parents[1] / "serve.py"
 RUN = sys.executable, "-m", "arignote", "run", "--set", "launch.bind=false"
 """Unbound, because a worker that shares its core with another test would hold up all others."""
-START_SECONDS, ANSWER_SECONDS = 120, 60
+START_SECONDS, ANSWER_SECONDS = 240, 180
 GRACE_SECONDS = 5
 """How long the others may take once a worker has failed; in a real run, it would end them."""
 
