@@ -87,6 +87,14 @@ class Row:
     """The exchange that `auto` has chosen."""
 
 
+@dataclass(frozen=True)
+class DetailedRow(Row):
+    """The result of a case that has measured more than its time."""
+
+    details: dict[str, Any] = field(default_factory=dict)
+    """The table shows those whose names end in `_bytes`."""
+
+
 def measure(
     group: str, cases: Sequence[Case], comm: Communicator, seconds: float, *, rounds: int = 0
 ) -> list[Row]:
@@ -156,7 +164,7 @@ def _rows(group: str, cases: Sequence[Case], comm: Communicator) -> list[Row]:
     peers = {case.name: slowest[i] for i, case in enumerate(cases) if case.peer}
     rows = []
     for case, seconds, sent_bytes in zip(cases, slowest, sent, strict=True):
-        low, middle, high = _quartiles(seconds)
+        low, middle, high = quartiles(seconds)
         workers = 1 if case.alone else comm.size
         ratios = {
             peer: median(own / other for own, other in zip(seconds, others, strict=True))
@@ -168,7 +176,8 @@ def _rows(group: str, cases: Sequence[Case], comm: Communicator) -> list[Row]:
     return rows
 
 
-def _quartiles(values: list[float]) -> list[float]:
+def quartiles(values: list[float]) -> list[float]:
+    """The lower quartile, the median and the upper quartile."""
     return quantiles(values, n=4, method="inclusive") if len(values) > 1 else values * 3
 
 
@@ -215,8 +224,13 @@ def report(rows: Iterable[Row], comm: Communicator, *, as_json: bool = False) ->
     console = Console(highlight=False, markup=False, width=_TABLE_WIDTH)
     with console.capture() as captured:
         console.print(table)
+    text = captured.get()
+    for row in rows:
+        details = row.details.items() if isinstance(row, DetailedRow) else ()
+        if sizes := [f"{k[:-6]} {v / 1e6:,.1f} MB" for k, v in details if k.endswith("_bytes")]:
+            text += f"{row.group}, {row.name}: {', '.join(sizes)}\n"
     facts = ", ".join(f"{key} {value}" for key, value in machine.items())
-    return f"{captured.get()}\n/ PEER: time over the peer's time; below 1 is faster\n{facts}"
+    return f"{text}\n/ PEER: time over the peer's time; below 1 is faster\n{facts}"
 
 
 def _duration(seconds: float) -> str:
