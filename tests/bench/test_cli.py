@@ -43,9 +43,15 @@ def test_centre(cli: Any) -> None:
     options = ("--servers", "1", "--elements", "100", "--step-seconds", "0.001", "--seconds", "0.1")
     found = json.loads(cli("bench", "centre", *options, "--json").out)["rows"]
     assert [row["kind"] for row in found] == [
-        *("time", "time", "stream", "stream", "load", "load", "model", "comm", "comm")
+        *["time"] * 5,
+        *("stream", "stream", "load", "load", "model", "comm", "comm"),
     ]
-    assert found[6]["bytes_per_second"] == max(row["bytes_per_second"] for row in found[2:4])
+    visits = [(row["workers"], row["wire_bytes"]) for row in found[:5] if row["name"] == "easgd"]
+    assert visits == [(1, 800), (2, 800)]
+    assert all(0 <= row["busy"] <= 1 for row in found[7:9])
+    model = found[9]
+    assert model["bytes_per_second"] == max(row["bytes_per_second"] for row in found[5:7])
+    assert ("measured_at" in model) == (model["full_at"] <= 2)
 
 
 @pytest.mark.slow
@@ -72,8 +78,19 @@ def test_step_of_a_model_whose_loss_reads_attributes_of_its_module(cli: Any) -> 
 @pytest.mark.slow
 def test_loader(cli: Any) -> None:
     options = ("--images", "8", "--size", "16", "--batch-size", "4", "--loaders", "1")
-    found = rows(cli("bench", "loader", *options, "--seconds", "0.05", "--json").out)
-    assert set(found) == {"prepared", "imagefolder", "torch"}
+    printed = cli("bench", "loader", *options, "--seconds", "0.05", "--json").out
+    assert all(
+        rows(printed)[name]["kind"] == "loader" for name in ("prepared", "imagefolder", "torch")
+    )
+    found = {(row["kind"], row["name"]): row for row in json.loads(printed)["rows"]}
+    for name in ("shards", "imagefolder", "torch"):
+        assert found["first", name]["loaders"] == 1
+        memory = found["memory", name]
+        assert 0 < memory["each_bytes"] <= memory["all_bytes"]
+        assert memory["ahead_bytes"] >= 2 * 4 * 3 * 16 * 16 * 4
+    assert ("first", "imagefolder, own mean") in found
+    assert found["index", "prepared"]["images"] == 1_331_167
+    assert found["index", "prepared"]["resident_bytes"] > 0
 
 
 def test_options_of_a_codec_belong_to_its_name() -> None:

@@ -18,6 +18,8 @@ import torch
 from arignote.bench.harness import Case, describe_machine, measure
 from arignote.config.rule_spec import RuleSpec
 from arignote.exchange.exchange import open_exchange
+from arignote.rules.base import host_of
+from arignote.rules.parameter_server import ParameterServerRule
 from arignote.script.process import allgather_object, barrier, process
 from arignote.script.replica import attach
 
@@ -32,6 +34,7 @@ class _Training:
         self._module = torch.nn.Linear(elements, 1, bias=False)
         self._optimizer = torch.optim.SGD(self._module.parameters(), lr=1e-4)
         self.replica = attach(self._module, self._optimizer, **options)
+        self._begun = time.perf_counter()
         self._inputs = torch.full((1, elements), 1.0 + self.replica.rank)
 
     def step(self, pause: float) -> None:
@@ -40,6 +43,22 @@ class _Training:
         time.sleep(pause)
         loss.backward()
         self._optimizer.step()
+
+    def visit(self) -> int:
+        """Exchange with the parameter server without a step; return the bytes sent and received."""
+        rule, before = self.replica._rule, self.replica.recorder.wire_bytes
+        assert isinstance(rule, ParameterServerRule)
+        rule.exchange_with_server(0, host_of(self.replica._attachment.replica.parameters[0]))
+        return self.replica.recorder.wire_bytes - before
+
+    def busy_seconds(self) -> float:
+        """For how long the busiest server has been busy so far; 0 without servers. Collective."""
+        notes, seconds = self.replica.recorder.notes, 0.0
+        if self.replica.rank == 0 and process().groups.servers:
+            # Every reply has the fraction of its time that the server was busy.
+            self.visit()
+            seconds = notes["server_load"].last * (time.perf_counter() - self._begun)
+        return float(allgather_object(seconds)[0])
 
     def run(self, pause: float, goes_on: Callable[[int, float], bool]) -> dict[str, list[Any]]:
         """Step while `goes_on(steps, seconds)`; return each worker's counts, by name."""
@@ -97,13 +116,16 @@ def centre(options: dict[str, Any]) -> Rows:
     source, target = torch.ones(elements), torch.ones(elements)
     exchange = open_exchange(_PEER, comm)
     exchange.prepare([source], [[source.shape]])
-    cases = [
-        Case("copy", lambda: 0 * len(target.copy_(source)), alone=True),
-        Case(_PEER, partial(exchange.mean_, source, what="the benchmark")),
-    ]
-    copy, allreduce = measure(f"{elements:,} elements", cases, comm, seconds)
+    timed = {
+        options["rule"].partition(":")[0]: training.visit,
+        "copy": lambda: 0 * len(target.copy_(source)),
+    }
+    cases = [Case(name, run, alone=alone) for alone in (True, False) for name, run in timed.items()]
+    cases.append(Case(_PEER, partial(exchange.mean_, source, what="the benchmark")))
+    rows = measure(f"{elements:,} elements", cases, comm, seconds)
+    copy, allreduce = rows[1], rows[-1]
     exchange.close()
-    yield from ({"kind": "time", **asdict(row)} for row in (copy, allreduce))
+    yield from ({"kind": "time", **asdict(row)} for row in rows)
 
     def run(workers: int, pause: float) -> dict[str, list[Any]]:
         found = training.run(pause, lambda n, t: comm.rank < workers and (t < seconds or not n))
@@ -124,8 +146,12 @@ def centre(options: dict[str, Any]) -> Rows:
             "of_copy": 2 * visits * copy.median_seconds,
         }
     full_at = period * step_seconds * most / visit_bytes
+    reached = []
     for workers in range(1, comm.size + 1) if process().groups.servers else [comm.size]:
+        before = training.busy_seconds()
         found = run(workers, period * step_seconds)
+        busy = (training.busy_seconds() - before) / max(found["seconds"])
+        reached.append(sum(found["steps"]) * visit_bytes / max(found["seconds"]) / most)
         steps = period * sum(found["steps"])
         cost = {"workers": workers, "comm_seconds": sum(found["comm"]) / steps}
         if process().groups.servers:
@@ -134,11 +160,15 @@ def centre(options: dict[str, Any]) -> Rows:
                 **cost,
                 "step_seconds": step_seconds,
                 "model_load": workers / full_at,
-                "reached_load": sum(found["steps"]) * visit_bytes / max(found["seconds"]) / most,
+                "reached_load": reached[-1],
+                "busy": min(max(busy, 0.0), 1.0),
                 "kept": 1 - sum(found["comm"]) / sum(found["seconds"]),
             }
     if process().groups.servers:
         model = {"period": period, "step_seconds": step_seconds, "bytes_per_second": most}
+        if full_at <= comm.size:
+            # Otherwise the servers were never full, and more workers would have reached more.
+            model["measured_at"] = max(reached) / reached[0]
         yield {"kind": "model", **model, "full_at": full_at}
     row = {"kind": "comm", "name": options["rule"], "elements": elements, **cost}
     yield {**row, "sync_seconds": sum(found["sync"]) / steps}
