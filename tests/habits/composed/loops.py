@@ -231,7 +231,8 @@ def set_gradients(run, batch):
 NOT_AVERAGED = "average_gradients"
 
 
-@step(traits=["autograd.grad"], excludes=["no optimizer"])
+# Autograd sums the gradients of a weight that is used several times in place, as clipping would.
+@step(traits=["autograd.grad"], excludes=["no optimizer"], refusals=[Refusal(NOT_AVERAGED)])
 def gradients_set_by_hand(run, batch):
     set_gradients(run, batch)
     return run.step()
