@@ -73,8 +73,8 @@ WHAT = {
 @pytest.mark.parametrize(
     ("mpi_cli", "size"),
     [
-        ("openmpi", 3),
-        pytest.param("openmpi", 2, marks=pytest.mark.slow),
+        ("openmpi", 2),
+        pytest.param("openmpi", 3, marks=pytest.mark.slow),
         pytest.param("mpich", 3, marks=pytest.mark.slow),
         pytest.param("mpich", 4, marks=pytest.mark.slow),
     ],

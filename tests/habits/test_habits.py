@@ -123,11 +123,25 @@ def check_random(workers, number):
     return tally
 
 
+def is_central(one):
+    """Whether the quick form runs this fixed example: those about buffers and weighted losses."""
+    is_plain = one.names["buffer"] == next(iter(AXES["buffer"]))
+    return not is_plain or one.names["loss"].startswith("weighted")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_every_other_habit_once(cli) -> None:
+    with Workers(3, cli) as workers:
+        check_fixed(workers, [one for one in fixed_examples() if not is_central(one)])
+
+
 @pytest.mark.timeout(600 + EXAMPLES)
 @pytest.mark.parametrize("size", PARTS)
 def test_scripts_equal_one_process_or_are_refused(cli, size, record_property) -> None:
     with Workers(size, cli) as workers:
-        check_fixed(workers, [one for one in (*FOUND, *fixed_examples()) if one.workers == size])
+        fixed = [one for one in fixed_examples() if is_central(one) or EXAMPLES > 50]
+        check_fixed(workers, [one for one in (*FOUND, *fixed) if one.workers == size])
         tally = check_random(workers, max(1, round(EXAMPLES * PARTS[size])))
     record_property("outcomes", dict(tally))
     assert tally["equal"] >= tally["refused"], "most examples were refused, and so tested little"

@@ -55,6 +55,7 @@ def training(pictures: str, steps: int) -> tuple[str, ...]:
     )
 
 
+@pytest.mark.slow
 def test_a_killed_loader_changes_nothing(
     cli: Any, pictures: str, wait_until: Any, reached: Any, worker_processes: Any, summary_of: Any
 ) -> None:

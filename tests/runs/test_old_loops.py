@@ -27,6 +27,7 @@ def test_results_are_those_of_the_first_release(cli):
     assert "compat/attach.py" not in ended.err
 
 
+@pytest.mark.slow
 def test_a_loop_that_attach_cannot_see_and_a_loss_that_is_no_number(cli):
     (cli.folder / "hidden.py").write_text("""
 import torch, arignote

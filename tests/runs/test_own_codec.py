@@ -6,6 +6,7 @@ import re
 from pathlib import Path
 from typing import Any
 
+import pytest
 import torch
 
 from arignote.registry import CODECS
@@ -24,6 +25,7 @@ def test_errors_are_small() -> None:
     assert ((decoded - values).abs()[large] <= 2.0**-4 * values.abs()[large]).all()
 
 
+@pytest.mark.slow
 def test_workers_learn_with_it(cli: Any) -> None:
     out = cli("train", "digits-cnn", "-n", "2", "--epochs", "3", "--exchange", f"asa:{FLOAT8}").out
     assert "asa:float8" in out

@@ -62,6 +62,7 @@ def test_slow_kinds(cli: Any, worker_processes: Any, kind: str) -> None:
     assert worker_processes() == []
 
 
+@pytest.mark.slow
 def test_a_script_starts_again_and_loads(cli: Any) -> None:
     (cli.folder / "mine.py").write_text(SCRIPT.format(load=""))
     undisturbed = cli("run", "-n", "2", "mine.py")

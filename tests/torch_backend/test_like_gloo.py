@@ -26,6 +26,7 @@ def test_what_scripts_expect_of_a_group(cli: Any) -> None:
     hold(cli, "group_habits.py", 2, "arignote")
 
 
+@pytest.mark.slow
 def test_the_features_of_torch_that_need_more_than_collectives(cli: Any) -> None:
     hold(
         cli, "torch_features.py", 2, "arignote", "join|compiled_ddp|fsdp1|checkpoints|rank_0|batch"

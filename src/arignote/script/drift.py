@@ -23,9 +23,11 @@ from arignote.exchange.buffer_mean import all_equal
 from arignote.frameworks.base import real
 
 _WINDOW = 2048
-"""Parameters up to this size are covered in every step."""
-_TURNS = 256
-"""Larger ones are covered once in at most so many steps."""
+"""Every fingerprint covers parameters up to this size completely."""
+_TURNS = 64
+"""So many fingerprints cover a larger one."""
+_PERIOD = 4
+"""After the first turns, only one step in so many takes a new one: it costs a small model 2 %."""
 _STALE = 16
 """After so many exchanges without a step of an attached optimizer, backward takes a fingerprint."""
 _SMALLEST = 1e-3
@@ -51,7 +53,8 @@ class DriftCheck:
         self._flat: list[torch.Tensor] = []
         self._small: list[torch.Tensor] = []
         self._pattern = torch.empty(0)
-        self._turn = self._age = self._step = 0
+        self._turn = self._age = self._step = self._updates = 0
+        self._level = 0.0
         self._cycle, self._rounding, self._several_devices = 1, 0.0, False
         self._position = [0, 0]
         self._sums: Any = (0.0, 0.0)
@@ -64,7 +67,11 @@ class DriftCheck:
         During backward the weights may differ on purpose, as in sharpness-aware minimization.
         """
         self._parameters, self._step, self._age = parameters, step, 0
+        self._updates += 1
+        if self._updates > _TURNS and self._updates % _PERIOD:
+            return
         self._settings = list(self._read_settings())
+        self._level = sum(_level(one[-1]) / math.sqrt(n) for n, one in enumerate(self._settings, 1))
         addresses = [parameter.data_ptr() for parameter in parameters]
         if addresses != self._addresses:
             self._lay_out(addresses)
@@ -121,8 +128,7 @@ class DriftCheck:
         self._age += 1
         self._position = [step, batch]
         position = (step * 1021 + batch) % (1 << 20)
-        settings = sum(_level(one[-1]) / math.sqrt(n) for n, one in enumerate(self._settings, 1))
-        weights, length = (float(one) for one in self._sums)
+        settings, (weights, length) = self._level, map(float, self._sums)
         self._sums = 0.0, 0.0
         return [position, position**2, settings, settings**2, weights, weights**2, length]
 
@@ -192,7 +198,8 @@ class DriftCheck:
                 apart = max(abs(a - b) for a, b in zip(first, theirs[number][1:], strict=True))
                 if apart > self._tolerance(torch.finfo(parameter.dtype).eps) * scale:
                     name = names.get(id(parameter), f"a tensor of shape {tuple(parameter.shape)}")
-                    since = self._step if parameter.numel() <= _WINDOW else self._step - self._cycle
+                    turns = 1 if parameter.numel() <= _WINDOW else self._cycle
+                    since = self._step + 1 - turns * (_PERIOD if self._updates > _TURNS else 1)
                     raise UserError(
                         f"the workers have drifted apart since about step {max(since, 1)}: {name} "
                         f"differs between worker {comm.peers[0].rank} and worker "
