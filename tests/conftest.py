@@ -58,7 +58,10 @@ hypothesis.settings.register_profile(
 )
 hypothesis.settings.load_profile("patient")
 
-USER_ENVIRONMENT = dict(os.environ)
+# The processes of xdist inherit what is set below, so the first process keeps the user's values.
+_OWN = {name: os.environ.get(name) for name in ("HF_HUB_OFFLINE", "HF_HOME")}
+_OWN = json.loads(os.environ.setdefault("TESTS_USER_VARIABLES", json.dumps(_OWN)))
+USER_ENVIRONMENT = {name: value for name, value in (os.environ | _OWN).items() if value is not None}
 # Hugging Face's libraries read these when they are imported: no network, and a cache for the tests.
 HF_CACHE = TemporaryDirectory(prefix="arignote-hf-")
 os.environ |= {"HF_HUB_OFFLINE": "1", "HF_HOME": HF_CACHE.name}

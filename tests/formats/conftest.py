@@ -11,7 +11,7 @@ from arignote.cli import main
 @pytest.fixture(scope="session")
 def unpacked(tmp_path_factory):
     """The folder of each release by its format; do not change them."""
-    return {n: stored.unpack(n, tmp_path_factory.mktemp(f"format-{n}")) for n in (1, 2)}
+    return {n: stored.unpack(n, tmp_path_factory.mktemp(f"format-{n}")) for n in (1, 2, 3)}
 
 
 @pytest.fixture

@@ -145,7 +145,7 @@ def test_a_run_is_evaluated_with_the_class_names_that_its_release_read(
     assert "use data with the same classes" in call("evaluate", "finished/prepared")[2]
 
 
-@VERSIONS
+@pytest.mark.parametrize("version", [1, 2])
 def test_a_resumed_run_holds_two_formats_and_opens(release, call, version):
     run = Path("stopped/onebit")
     release(version, str(run))
