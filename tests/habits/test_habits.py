@@ -29,6 +29,9 @@ FOUND = [
     example(3, 15, loss="contrastive_beside_weighted", loop="accumulated_without_sync"),
     example(2, 2, loop="neither_backward_nor_optimizer"),
     example(3, 7, 1, rule="bsp:scheme=weights", optimizer="adam"),
+    example(
+        2, 3, 1, 2, rule="bsp:scheme=weights", optimizer="momentum", loop="gradients_set_by_hand"
+    ),
 ]
 """Examples that once failed."""
 

@@ -104,6 +104,9 @@ class Stepping:
         batch = loops.train(rule.comm.size).batch
         samples = loops.samples - self._samples or batch.samples
         samples = samples if self.given_samples is None else self.given_samples
+        if not samples and self._averaging is None:
+            # No hook has dropped the gradients of a repeated batch if the script has set them.
+            _drop_gradients(optimizer)
         returned = None
 
         def update() -> None:
@@ -178,6 +181,12 @@ class Stepping:
             return loss.new_tensor(comm.allreduce_scalars([own], "a closure's loss")[0] / comm.size)
 
         return mean_loss
+
+
+def _drop_gradients(optimizer: Optimizer) -> None:
+    for parameter in (p for group in optimizer.param_groups for p in group["params"]):
+        if parameter.grad is not None:
+            parameter.grad = torch.zeros_like(parameter.grad)
 
 
 def _unscale(optimizer: Any) -> bool:

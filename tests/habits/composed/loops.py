@@ -225,7 +225,10 @@ def set_gradients(run, batch):
     trained = [p for p in run.net.parameters() if p.requires_grad]
     gradients = torch.autograd.grad(run.loss(batch), trained, allow_unused=True)
     for parameter, gradient in zip(trained, gradients, strict=True):
-        parameter.grad = gradient
+        # Torch cannot clip a gradient that autograd has expanded from one element.
+        parameter.grad = (
+            gradient.contiguous() if gradient is not None and not gradient.is_sparse else gradient
+        )
 
 
 NOT_AVERAGED = "average_gradients"
