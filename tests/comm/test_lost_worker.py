@@ -82,7 +82,8 @@ def test_call_that_only_one_worker_makes_is_named(cli: Any, how: str, place: str
     assert line == (
         f"arignote: error: workers 0, 2 are at step 17, worker 1 is at {place}: all workers must "
         "make the same calls in the same order; look for a call that only some of them make, such "
-        "as under `if rank == 0`, or in a loop that is longer on some workers"
+        "as under `if rank == 0`, in a loop that is longer on some workers, or a backward() of a "
+        "constant loss"
     )
 
 

@@ -28,6 +28,7 @@ FOUND = [
     example(3, 15, loss="weighted_with_weight_penalty", layer="SyncBatchNorm", loop="accumulated"),
     example(3, 15, loss="contrastive_beside_weighted", loop="accumulated_without_sync"),
     example(2, 2, loop="neither_backward_nor_optimizer"),
+    example(2, 2, 1, 1, loss="constant_without_targets", loop="two_backward_passes"),
     example(3, 7, 1, rule="bsp:scheme=weights", optimizer="adam"),
     example(
         2, 3, 1, 2, rule="bsp:scheme=weights", optimizer="momentum", loop="gradients_set_by_hand"

@@ -296,7 +296,7 @@ class MPICommunicator(Communicator):
         return UserError(
             f"{self._places(self._here(what))}: all workers must make the same calls in the same "
             "order; look for a call that only some of them make, such as under `if rank == 0`, "
-            "or in a loop that is longer on some workers"
+            "in a loop that is longer on some workers, or a backward() of a constant loss"
         )
 
     def _name_missing(self, what: str) -> NoReturn:

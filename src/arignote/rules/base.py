@@ -456,6 +456,7 @@ class Rule(ABC):
             raise UserError(
                 f"{left:.0f} of {self.comm.size} workers ended their loop while others are at "
                 f"{what}: give every worker the same number of batches (replica.shard(loader) does)"
+                ", and no constant loss"
             )
         if nan and self.stop_on_nan:
             flags = self.comm.allgather_object(step_input.is_nan, what)

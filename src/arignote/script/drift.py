@@ -165,8 +165,8 @@ class DriftCheck:
         )
         raise UserError(
             f"the workers have drifted apart: {first}, but {second}; one of them has skipped a "
-            "backward() or an optimizer.step(), so decide that from a value that all workers "
-            f"share, such as replica.mean(loss){_OFF}"
+            "backward() (as a constant loss does) or an optimizer.step(), so decide that from a "
+            f"value that all workers share, such as replica.mean(loss){_OFF}"
         )
 
     def _compare_settings(self, comm: Communicator) -> None:
