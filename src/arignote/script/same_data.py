@@ -100,7 +100,7 @@ class CommonRandom:
     """Worker 0's global random generators, for all workers while they read a stream.
 
     Args:
-        in_step: whether all workers read together. If not, the stream gets a seed of its own.
+        in_step: whether all workers read together. If not, they only agree before the first batch.
     """
 
     def __init__(self, comm: Communicator, name: str, *, in_step: bool) -> None:
@@ -111,25 +111,18 @@ class CommonRandom:
     def installed(self) -> Iterator[None]:
         """Within the context, the global generators are the common ones; collective `in_step`."""
         is_first = not self._states
-        seed = int(torch.randint(1 << 32, ())) if is_first and not self._in_step else None
         own = [get() for get, _ in _GENERATORS]
         if self._in_step or is_first:
             # Worker 0 tells the others only of the generators that its script has used since.
             news = dict(enumerate(own))
             news = {n: s for n, s in news.items() if is_first or not _is_same(s, self._states[n])}
             what = f"the next batch of {self._name}"
-            news, seed = broadcast_over(self._comm, (news, seed), 0, what)
+            news = broadcast_over(self._comm, news, 0, what)
             self._states = [news[n] if n in news else self._states[n] for n in range(len(own))]
         # A generator that is in the common state follows the stream, as in one process.
-        apart = [
-            number
-            for number, state in enumerate(self._states)
-            if not (self._in_step and _is_same(own[number], state))
-        ]
+        apart = [n for n, state in enumerate(self._states) if not _is_same(own[n], state)]
         for number in apart:
             _GENERATORS[number][1](self._states[number])
-        if seed is not None:
-            _seed(seed)
         try:
             yield
         finally:
@@ -255,9 +248,11 @@ def check_indices(own: set[int], first: set[int], length: int, comm: Communicato
         length: that of the data set.
     """
     common, by_chance = len(own & first), len(own) * len(first) / max(length, 1)
-    avoids = common <= by_chance / 4
-    avoiding, drawn = comm.allreduce_scalars([avoids, len(own)], "the comparison of the samplers")
-    is_partition = avoiding == comm.size - 1 and length <= drawn < length + comm.size
+    own_sums = [common <= by_chance / 4, len(own), common if comm.rank else 0]
+    avoiding, drawn, shared = comm.allreduce_scalars(own_sums, "the comparison of the samplers")
+    # A sampler that divides the data may drop a remainder, or pad it with repeated indices.
+    is_whole = min(length - comm.size, 0.75 * length) < drawn < length + comm.size
+    is_partition = is_whole and shared <= max(0, drawn - length) and shared < drawn - len(first)
     if is_partition or (avoiding and len(first) ** 2 >= 16 * length):
         raise UserError(
             "the loader's sampler already divides the data among the workers: give all of them the "
