@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -31,7 +32,9 @@ def test_hugging_face_trainer(cli: Any) -> None:
 @pytest.mark.parametrize("framework", ["transformers", "lightning"])
 def test_a_framework_goes_on_from_its_own_checkpoint(cli: Any, framework: str) -> None:
     """The program compares the final weights with those of one process that was not killed."""
-    pytest.importorskip(framework)
+    # Importing Lightning here would set an environment variable.
+    if not find_spec(framework):
+        pytest.skip(f"needs {framework}")
     ended = cli(
         "run", "-n", "2", "--restarts", "1", PROGRAM, "out", "kill_once", framework, timeout=220
     )
