@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import sys
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -97,6 +98,17 @@ def test_a_killed_worker_is_replaced_from_memory(
     # There is no checkpoint yet.
     assert re.search(r"killed by SIGKILL; the run went on from step [1-4] after", said), said
     assert user.summary("run")["weights_sha256"] == undisturbed(2, STEPS)
+
+
+@pytest.mark.parametrize("by", [(), BY_MPIRUN])
+def test_a_script_goes_on_from_memory(user: Any, by: tuple[str, ...]) -> None:
+    script = str(Path(__file__).parents[1] / "programs" / "snapshots.py")
+    user.arignote("run", "--out", "undisturbed", *by, script, within=TWO)
+    user.environment["KILL"] = "15 45"
+    said = user.arignote("run", "--restarts=2", "--out", "run", *by, script, within=TWO)
+    first, second, third = map(int, re.findall(r"from step (\d+)", said))
+    assert 0 == first < second <= third, said
+    assert user.summary("run")["weights_sha256"] == user.summary("undisturbed")["weights_sha256"]
 
 
 def test_one_worker_runs_on_the_node_not_on_the_login_host(user: Any) -> None:

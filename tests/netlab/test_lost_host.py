@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import sys
 from pathlib import Path
 from typing import Any
@@ -69,3 +70,40 @@ def workers(run: Path) -> int:
     summary = json.loads((run / "summary.json").read_text())
     assert summary["status"] == "finished"
     return int(summary["workers"])
+
+
+# The last worker takes the lab's way to its host with it, if it is to be lost.
+LOSES_ITS_HOST = """
+import os, pathlib, runpy, sys
+
+def kill(pid, number, kill=os.kill):
+    lab = pathlib.Path(os.environ["LAB"])
+    (lab / f"{os.uname().nodename}.pid").unlink()
+    kill(os.getppid(), number)
+    kill(pid, number)
+
+os.kill = kill
+runpy.run_path(sys.argv.pop(1), run_name="__main__")
+"""
+
+
+@pytest.mark.slow
+def test_a_script_goes_on_from_the_memory_of_its_hosts(netlab: Any) -> None:
+    script = str(Path(__file__).parents[1] / "programs" / "snapshots.py")
+    (netlab.folder / "loses.py").write_text(LOSES_ITS_HOST)
+
+    def run(out: str, kill: str, *words: str) -> tuple[list[int], str]:
+        command = f'{sys.executable} -m arignote run --restarts=2 -n 2 --out {out} "$@"'
+        before = f'export KILL="{kill}" LAB=$(dirname "${{PATH%%:*}}");'
+        options = "--hosts=h0:1,h1:1,h2:1", '--set=launch.environment=["KILL", "LAB"]'
+        done = netlab("3", "1gbit", "--", "sh", "-c", f"{before} {command}", "sh", *options, *words)
+        summary = json.loads((netlab.folder / out / "summary.json").read_text())
+        return [*map(int, re.findall(r"from step (\d+)", done.out))], summary["weights_sha256"]
+
+    _, undisturbed = run("undisturbed", "", script)
+    (first, second, third), weights = run("killed", "15 45", script)
+    assert (0 == first < second <= third, weights) == (True, undisturbed)
+    assert not (netlab.folder / "saved").exists()
+    (first, second), weights = run("lost", "30", "loses.py", script)
+    assert (0 == first < second, weights) == (True, undisturbed)
+    assert (netlab.folder / "saved" / "checkpoints").exists()

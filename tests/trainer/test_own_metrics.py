@@ -63,3 +63,43 @@ def test_a_model_adds_metrics_and_ends_the_run(train: Any, workers: int) -> None
     assert [event["mean_target"] for event in validations] == [MEAN, MEAN]
     assert result.summary["metrics"]["mean_target"] == MEAN
     assert (result.summary["epochs"], result.summary["status"]) == (2, "finished")
+
+
+class Prunes(Regression):
+    def build(self):
+        module = nn.Sequential(nn.Linear(1, 8), nn.Tanh(), nn.Linear(8, 1))
+        module.register_buffer("heat", torch.ones(()))
+        return module
+
+    def loss(self, batch):
+        return super().loss(batch) * self.module.heat
+
+    @torch.no_grad()
+    def on_epoch_end(self, epoch, metrics):
+        self.module.heat.mul_(0.5)
+        self.module[0].weight[epoch] *= 0.1
+        return epoch == 3
+
+
+@pytest.mark.parametrize(
+    ("workers", "more"),
+    [
+        (1, {}),
+        (2, {}),
+        (3, {"run.rule": "local-sgd:period=3"}),
+        (2, {"train.logical_workers": 3}),
+        (2, {"checkpoint.every_epochs": 0}),
+        (2, {"checkpoint.every_steps": 1}),
+    ],
+)
+def test_a_resume_keeps_what_the_callback_does(train, workers, more):
+    settings = {"run.model": f"{__file__}:Prunes", "train.epochs": 5, "train.batch_size": 4} | more
+    settings["optimizer.learning_rate"] = 1e-4
+    straight = train(workers, settings, folder="straight")
+    steps = straight.summary["steps"] // 3
+    train(workers, settings | {"train.steps": steps})
+    train(workers, settings | {"train.steps": 2 * steps + 1}, resume=True)
+    assert train(workers, settings, resume=True).sha == straight.sha
+    if "checkpoint.every_epochs" not in more:
+        # A worker may die after the last checkpoint, and the run must still end there.
+        assert train(workers, settings, resume=True).sha == straight.sha

@@ -57,7 +57,7 @@ class Trainer:
             event_log.warn(warning)
         event_log.begin(
             position.epoch * task.train_size + position.consumed,
-            **asdict(position),
+            **{key: value for key, value in asdict(position).items() if key != "callback_is_due"},
             epochs=task.n_epochs,
             train_size=task.train_size,
             can_change_workers=task.can_change_workers,
@@ -71,6 +71,8 @@ class Trainer:
         if self._is_done() and not self.position.validation:
             # The run was stopped between its last checkpoint and the validation after it.
             self._validate_at_end()
+        if position.callback_is_due:
+            self._call_back()
         stopped = False
         while not stopped and not self._is_done():
             stopped = self._epoch()
@@ -190,21 +192,18 @@ class Trainer:
         self.event_log.gather_epoch(epoch=epoch, step=position.steps, learning_rate=rate)
         if seconds is not None:
             position.validation = self.event_log.validation(seconds, position.steps)
-        # A resume does not repeat the callback, so logical workers save what it has changed.
-        if self.engine.logical is not None:
-            self._call_back()
+        position.callback_is_due = True
         every = self.settings.checkpoint.every_epochs
         if last or (every and epoch % every == 0):
             self._save()
             if seconds is not None:
                 self.saver.note_best(position.steps, position.validation)
-        if self.engine.logical is None:
-            self._call_back()
+        self._call_back()
         return False
 
     def _call_back(self) -> None:
         ends = self.task.epoch_ended(self.position.epoch, self.position.validation)
-        self._ended_by_model = self._any(ends)
+        self._ended_by_model, self.position.callback_is_due = self._any(ends), False
 
     def _validate_at_end(self) -> None:
         """Validate at the end of a run that stops in the middle of an epoch."""

@@ -36,6 +36,8 @@ class Position:
     """Completed steps since the start of the run."""
     validation: dict[str, float] = field(default_factory=dict)
     """Metrics of the last validation."""
+    callback_is_due: bool = False
+    """Whether `on_epoch_end` has yet to run for the last epoch; a checkpoint comes before it."""
 
 
 def settings_in(common: dict[str, Any], name: str) -> stored_settings.Stored:
