@@ -1,6 +1,7 @@
 """Codecs as hooks of DDP: they train, leave backward running, and resume with the same bits."""
 
 import copy
+import gc
 import io
 import pickle
 import warnings
@@ -97,6 +98,29 @@ def check_foreign_states_are_refused():
     other.register_comm_hook(state := CodecState("onebit"), codec_hook)
     state.load_state_dict(saved)
     assert "saved with other parameters" in error_of(train, other, 1)
+
+
+def check_a_state_that_serves_several_models():
+    def small(state, layer=None):
+        torch.manual_seed(0)
+        model = DistributedDataParallel(layer or nn.Linear(2000, 1, bias=False))
+        model.register_comm_hook(state, codec_hook)
+        return model
+
+    expected, state = train(small(CodecState("onebit")), 3)[0], CodecState("onebit")
+    for _ in range(12):
+        # Python reuses the addresses of dropped parameters.
+        assert torch.equal(train(small(state), 3)[0], expected)
+        gc.collect()
+    state.load_state_dict(state.state_dict())
+    assert "for several models" in error_of(train, small(state), 1)
+    shared, state = nn.Linear(2000, 4), CodecState("onebit")
+    models = [small(state, nn.Sequential(shared, nn.Linear(4, 1))) for _ in range(2)]
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        for model in models * 12:
+            train(model, 1)
+    assert "create a CodecState for each model" in str(caught[0].message)
 
 
 def check_what_cannot_work_is_refused():

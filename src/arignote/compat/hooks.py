@@ -9,12 +9,14 @@ model.register_comm_hook(CodecState("onebit"), codec_hook)
 import copy
 import warnings
 import weakref
+from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
 import torch
 import torch.distributed as dist
+from torch.utils.weak import WeakIdKeyDictionary
 
 from arignote.base.errors import CheckpointError, UserError
 from arignote.comm.group import GroupCommunicator
@@ -27,6 +29,8 @@ from arignote.exchange.exchange import Exchange, open_exchange
 
 _FORMAT = 1
 """The version of what `CodecState.state_dict` returns."""
+_MOST_OPENINGS = 10
+"""If the exchange of one bucket is opened so often, two models take turns with its parameters."""
 
 Layout = tuple[int, ...]
 """The numbers of the parameters in a bucket."""
@@ -70,8 +74,10 @@ class CodecState:
         self._spec.check()
         self._queue: WorkQueue | None = None
         self._comm: GroupCommunicator | None = None
-        self._parameter_numbers: dict[int, int] = {}
-        """Maps the id of each parameter to its position in the first backward pass."""
+        self._parameter_numbers = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]
+        """Maps each parameter to its position in the first backward pass. A plain id would pass the
+        error feedback of a dropped model on to a new one."""
+        self._openings = Counter[Layout]()
         self._shapes: list[list[int]] = []
         self._exchanges: dict[Layout, Exchange] = {}
         self._prepared_addresses: dict[Layout, int] = {}
@@ -158,10 +164,10 @@ class CodecState:
     def _layout(self, bucket: Any) -> Layout:
         parameters = bucket.parameters()
         for parameter in parameters:
-            if id(parameter) not in self._parameter_numbers:
-                self._parameter_numbers[id(parameter)] = len(self._shapes)
+            if parameter not in self._parameter_numbers:
+                self._parameter_numbers[parameter] = len(self._shapes)
                 self._shapes.append(list(parameter.shape))
-        return tuple(self._parameter_numbers[id(parameter)] for parameter in parameters)
+        return tuple(self._parameter_numbers[parameter] for parameter in parameters)
 
     def _prepared_exchange(self, layout: Layout, vector: torch.Tensor) -> Exchange:
         if layout not in self._exchanges:
@@ -170,6 +176,13 @@ class CodecState:
                 del self._exchanges[old]
             self._exchanges[layout] = open_exchange(self._spec, self._comm or SerialCommunicator())
             self._prepared_addresses[layout] = 0
+            self._openings[layout] += 1
+            if self._openings[layout] == _MOST_OPENINGS:
+                warnings.warn(
+                    "the buckets of this CodecState keep changing, and each change drops its error "
+                    "feedback: if models share parameters, create a CodecState for each model",
+                    stacklevel=1,
+                )
         if self._prepared_addresses[layout] != vector.data_ptr():
             self._prepared_addresses[layout] = vector.data_ptr()
             self._exchanges[layout].prepare([vector], [])
@@ -209,14 +222,16 @@ class CodecState:
         """Start to average the gradients of all held buckets in the buckets that were saved."""
         loaded, held, self._held_buckets = self._loaded, self._held_buckets, []
         assert loaded is not None
-        if loaded["shapes"] != self._shapes:
-            raise CheckpointError(
-                "the state of the codec was saved with other parameters, or with other options of "
-                "DistributedDataParallel: build the model as before, or start without the state"
-            )
         gradients = {
             n: one for layout, parts, _ in held for n, one in zip(layout, parts, strict=True)
         }
+        saved = {number for layout, _ in loaded["buckets"] for number in layout}
+        if loaded["shapes"] != self._shapes or not saved <= gradients.keys():
+            raise CheckpointError(
+                "the state of the codec was saved with other parameters, for several models, or "
+                "with other options of DistributedDataParallel: build the model as before, with a "
+                "CodecState of its own, or start without the state"
+            )
         self._loaded, self._exchanges, rounds = None, {}, []
         for layout, state in loaded["buckets"]:
             parts = [gradients[number] for number in layout]
