@@ -16,11 +16,13 @@ from torch.utils.data import (
     BatchSampler,
     DataLoader,
     DistributedSampler,
+    RandomSampler,
     TensorDataset,
     random_split,
 )
 
 from arignote.base.errors import UserError
+from arignote.base.seeds import load_random_state, random_state
 from arignote.comm.base import Communicator
 from arignote.comm.counter import open_counter
 from arignote.comm.serial import SerialCommunicator
@@ -351,3 +353,64 @@ def test_samples_in_a_batch() -> None:
         assert samples_in(batch) == 5
     for untold in (["a", 3], [rows, rows[:3]], [rows] * 4):
         assert samples_in(untold) == 0
+
+
+def own(seed=1):
+    return torch.Generator().manual_seed(seed)
+
+
+SHUFFLED = {
+    "global": lambda data: DataLoader(data, 4, shuffle=True),
+    "loader": lambda data: DataLoader(data, 4, shuffle=True, generator=own()),
+    "sampler": lambda data: DataLoader(data, 4, sampler=RandomSampler(data, generator=own())),
+    "batches": lambda data: DataLoader(
+        data, batch_sampler=BatchSampler(RandomSampler(data, generator=own()), 4, False)
+    ),
+    "persistent": lambda data: DataLoader(
+        data, 4, shuffle=True, num_workers=1, persistent_workers=True
+    ),
+    "both": lambda data: DataLoader(
+        data, 4, shuffle=True, num_workers=1, persistent_workers=True, generator=own()
+    ),
+}
+
+
+def rest_of_three_epochs(build, stop_at=None, saved=None):
+    """Return the batches and a random number after each, or the state after `stop_at` of them."""
+    torch.manual_seed(0)
+    loader, seen, first = sharded(build(range(12))), [], 0
+    if saved is not None:
+        first, seen, state, random = saved
+        loader.load_state_dict(state)
+        load_random_state(random)
+    for number in range(first, 3):
+        if stop_at == (number, 0):
+            return number, seen, loader.state_dict(), random_state()
+        for step, batch in enumerate(loader, 1):
+            seen.append((batch.tolist(), torch.rand(()).item()))
+            if stop_at == (number, step):
+                return number, seen, loader.state_dict(), random_state()
+    return seen
+
+
+@pytest.mark.filterwarnings("ignore:.*fork")
+@pytest.mark.parametrize("kind", SHUFFLED)
+def test_a_resume_within_or_between_epochs_keeps_the_order(kind, caplog):
+    straight = rest_of_three_epochs(SHUFFLED[kind])
+    for stop_at in [(0, 0), (1, 0), (1, 2), (1, 3)]:
+        saved = rest_of_three_epochs(SHUFFLED[kind], stop_at)
+        assert rest_of_three_epochs(SHUFFLED[kind], saved=saved) == straight, stop_at
+    assert not caplog.text
+
+
+def test_a_sampler_with_a_state_of_its_own_is_noticed(caplog):
+    class Rotates(list):
+        def __iter__(self):
+            self.extend([self.pop(0) for _ in range(5)])
+            return super().__iter__()
+
+    def build(data):
+        return DataLoader(data, 4, sampler=Rotates(data))
+
+    rest_of_three_epochs(build, saved=rest_of_three_epochs(build, (1, 1)))
+    assert "draws another order than before the resume" in caplog.text

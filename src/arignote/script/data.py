@@ -122,7 +122,8 @@ class ShardedLoader:
             self._comm,
             counter,
             drop_last=bool(getattr(given, "drop_last", False)),
-            generator=getattr(loader.sampler, "generator", None),
+            generators=_generators(loader),
+            is_persistent=loader.persistent_workers,
             name=self._name,
             length=0 if is_plain else _length_of(loader.dataset) or 0,
         )
@@ -317,6 +318,14 @@ class ShardedLoader:
         """Start the next iteration at that position."""
         if self._sampler is not None:
             self._sampler.load_state_dict(state)
+
+
+def _generators(loader: DataLoader[Any]) -> list[torch.Generator]:
+    """Return the random generators that the loader and its samplers have of their own."""
+    batches = loader.batch_sampler
+    owners = loader.sampler, loader, batches, getattr(batches, "sampler", None)
+    found = (getattr(owner, "generator", None) for owner in owners)
+    return list(dict.fromkeys(one for one in found if isinstance(one, torch.Generator)))
 
 
 def _refuse_distributed_sampler(loader: DataLoader[Any]) -> None:
