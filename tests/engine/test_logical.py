@@ -5,7 +5,7 @@ from safetensors.torch import load_file
 
 from arignote.base.errors import UserError
 from arignote.cli import main
-from arignote.config.load import nest, resolve
+from arignote.config.load import nest, resolve, to_toml
 from arignote.engine import logical
 from arignote.engine.logical import LogicalWorkers, balanced
 from arignote.launch.train import check, prepare_run
@@ -196,3 +196,10 @@ def test_a_validation_does_not_advance_the_random_states(train, settings, tmp_pa
     train(1, settings | {"train.steps": 2})
     assert train(1, settings, resume=True).sha == straight
     assert train(1, settings | {"train.validate_every_epochs": 2}, folder="seldom").sha == straight
+
+
+def test_a_run_that_may_lose_hosts_is_replayed_on_one_worker(tmp_path):
+    cluster = {"train.logical_workers": 8, "launch.workers": 8, "launch.min_workers": 4}
+    (tmp_path / "config.toml").write_text(to_toml(resolved(**cluster)))
+    with pytest.raises(SystemExit, match="0"):
+        main(["train", "-c", str(tmp_path / "config.toml"), "-n", "1", "--dry-run"])

@@ -108,10 +108,6 @@ class Launch(Section):
     def _fits(self) -> Launch:
         if self.hosts and self.hostfile:
             raise ValueError("hosts and hostfile both name hosts: set hosts=[] or hostfile=''")
-        if self.min_workers > self.workers:
-            raise ValueError(
-                f"min_workers={self.min_workers} is more than workers={self.workers}: use fewer"
-            )
         return self
 
 

@@ -93,6 +93,11 @@ def launch_layer(options: Mapping[str, Any]) -> dict[str, Any]:
     slots = sum(host.slots for host in named) - layer.get("servers", 0)
     if named:
         layer.setdefault("workers", max(1, slots - spares))
+    # That of a stored run may be larger, since the run can go on with fewer workers.
+    if "workers" in layer and layer.get("min_workers", 0) > layer["workers"]:
+        raise UserError(
+            f"min_workers={layer['min_workers']} is more than workers={layer['workers']}: use fewer"
+        )
     if spares:
         if len(named) < 2:
             raise UserError("--spares replace a lost host: name several with --hosts or --hostfile")

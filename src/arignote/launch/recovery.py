@@ -101,7 +101,7 @@ def without_lost_hosts(settings: Launch) -> Launch:
     left = [host for host in named_hosts(settings) if host.name not in silent]
     slots = sum(host.slots for host in left) - (settings.servers or 0)
     workers = min(settings.workers, slots)
-    needed = settings.min_workers or settings.workers
+    needed = min(settings.min_workers, settings.workers) or settings.workers
     if workers < needed:
         raise failed(
             f"{'; '.join(silent.values())}; the other hosts have room for {max(0, slots)} of "
