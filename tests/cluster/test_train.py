@@ -100,11 +100,12 @@ def test_a_killed_worker_is_replaced_from_memory(
     assert user.summary("run")["weights_sha256"] == undisturbed(2, STEPS)
 
 
-@pytest.mark.parametrize("by", [(), BY_MPIRUN])
-def test_a_script_goes_on_from_memory(user: Any, by: tuple[str, ...]) -> None:
+@pytest.mark.parametrize(("by", "death"), [((), "SIGSEGV"), (BY_MPIRUN, "SIGKILL")])
+def test_a_script_goes_on_from_memory(user: Any, by: tuple[str, ...], death: str) -> None:
     script = str(Path(__file__).parents[1] / "programs" / "snapshots.py")
     user.arignote("run", "--out", "undisturbed", *by, script, within=TWO)
-    user.environment["KILL"] = "15 45"
+    # Each host has its own /dev/shm, so the nodes do not see the launcher's temporary folder.
+    user.environment |= {"KILL": "15 45", "DEATH": death, "TMPDIR": "/dev/shm"}
     said = user.arignote("run", "--restarts=2", "--out", "run", *by, script, within=TWO)
     first, second, third = map(int, re.findall(r"from step (\d+)", said))
     assert 0 == first < second <= third, said

@@ -335,6 +335,40 @@ def test_srun_names_the_first_of_several_tasks():
     assert Slurm("pmi2").death("srun: error: n1: tasks 2-3: Killed") == Death(9, rank=2)
 
 
+LOST_DAEMON = f"""{RULE}
+{{}} has lost communication with a remote daemon.
+
+  HNP daemon   : [a-34@0,0] on node h0
+  Remote daemon: [a-34@0,1] on node h1
+{RULE}"""
+
+
+@pytest.mark.parametrize(
+    ("flavor", "text", "death"),
+    [
+        (Slurm("pmix"), "srun: error: n: task 1: Segmentation fault (core dumped)", Death(11, 1)),
+        (Slurm("pmix"), "srun: error: n: task 1: Out Of Memory", Death(9, 1)),
+        (Slurm("pmix"), "srun: error: Node failure on n2", Death(None, host="n2")),
+        (Slurm("pmix"), "srun: error: n: task 1: Exited with exit code 3", None),
+        (OpenMPI(), "[h0:00000] *** An error occurred in Socket closed", Death(None)),
+        (OpenMPI(), LOST_DAEMON.format("PRTE"), Death(None, host="h1")),
+        (OpenMPI(), LOST_DAEMON.format("ORTE"), Death(None, host="h1")),
+    ],
+)
+def test_other_ways_to_lose_a_worker(flavor, text, death):
+    shown, noise = sift(flavor, text)
+    assert (shown, flavor.death("\n".join(noise))) == ([], death)
+    assert flavor.has_failed(noise) == isinstance(flavor, Slurm)
+
+
+def test_a_script_on_another_host_names_its_marks(tmp_path):
+    screen = Kept()
+    lines = ["", "arignote-mark: joined", "50%arignote-mark: loaded", "arignote-mark: ../up"]
+    Output(OpenMPI(), screen).read([f"{line}\n".encode() for line in lines], True, tmp_path)
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["joined", "loaded"]
+    assert screen.lines == ["50%", "arignote-mark: ../up"]
+
+
 @pytest.mark.parametrize(
     ("variables", "unbinds"),
     [

@@ -72,38 +72,43 @@ def workers(run: Path) -> int:
     return int(summary["workers"])
 
 
-# The last worker takes the lab's way to its host with it, if it is to be lost.
-LOSES_ITS_HOST = """
-import os, pathlib, runpy, sys
-
-def kill(pid, number, kill=os.kill):
-    lab = pathlib.Path(os.environ["LAB"])
-    (lab / f"{os.uname().nodename}.pid").unlink()
-    kill(os.getppid(), number)
-    kill(pid, number)
-
-os.kill = kill
-runpy.run_path(sys.argv.pop(1), run_name="__main__")
-"""
+def run_script(netlab, out, hosts, kill="", death="SIGKILL", code=0):
+    """Return from which steps the script has started, and how it has ended."""
+    script = Path(__file__).parents[1] / "programs" / "snapshots.py"
+    variables = f'KILL="{kill}" DEATH={death} LAB=$(dirname "${{PATH%%:*}}")'
+    command = f"{sys.executable} -m arignote run --restarts=2 -n 2 --hosts {hosts} --out {out}"
+    passed = """--set 'launch.environment=["KILL", "DEATH", "LAB"]'"""
+    line = f"{variables} {command} {passed} {script}"
+    done = netlab("4", "1gbit", "--", "sh", "-c", line, code=code, timeout=200)
+    assert "arignote-mark" not in done.err
+    return [*map(int, re.findall(r"from step (\d+)", done.out))], done.err
 
 
 @pytest.mark.slow
-def test_a_script_goes_on_from_the_memory_of_its_hosts(netlab: Any) -> None:
-    script = str(Path(__file__).parents[1] / "programs" / "snapshots.py")
-    (netlab.folder / "loses.py").write_text(LOSES_ITS_HOST)
+@pytest.mark.timeout(500)
+@pytest.mark.parametrize(
+    ("hosts", "death"),
+    [
+        ("h0:1,h1:1", "SIGKILL"),
+        ("h0:1,h1:1,h2:1", "link"),
+        # The launcher runs on h0, where these have no worker.
+        ("h1:1,h2:1,h3:1", "host"),
+        ("h1:1,h2:1", "SIGSTOP"),
+    ],
+)
+def test_a_script_goes_on_from_the_memory_of_its_hosts(netlab, hosts, death):
+    run_script(netlab, "undisturbed", hosts)
+    (first, second), _ = run_script(netlab, "run", hosts, "30", death)
+    assert 0 == first < second
+    summaries = [(netlab.folder / run / "summary.json") for run in ("run", "undisturbed")]
+    assert len({json.loads(one.read_text())["weights_sha256"] for one in summaries}) == 1
+    assert (netlab.folder / "saved").exists() == (death in ("host", "link"))
+    if death == "host":
+        assert "saved in saved after a failure" in run_script(netlab, "again", "h1:1,h2:1")[1]
 
-    def run(out: str, kill: str, *words: str) -> tuple[list[int], str]:
-        command = f'{sys.executable} -m arignote run --restarts=2 -n 2 --out {out} "$@"'
-        before = f'export KILL="{kill}" LAB=$(dirname "${{PATH%%:*}}");'
-        options = "--hosts=h0:1,h1:1,h2:1", '--set=launch.environment=["KILL", "LAB"]'
-        done = netlab("3", "1gbit", "--", "sh", "-c", f"{before} {command}", "sh", *options, *words)
-        summary = json.loads((netlab.folder / out / "summary.json").read_text())
-        return [*map(int, re.findall(r"from step (\d+)", done.out))], summary["weights_sha256"]
 
-    _, undisturbed = run("undisturbed", "", script)
-    (first, second, third), weights = run("killed", "15 45", script)
-    assert (0 == first < second <= third, weights) == (True, undisturbed)
-    assert not (netlab.folder / "saved").exists()
-    (first, second), weights = run("lost", "30", "loses.py", script)
-    assert (0 == first < second, weights) == (True, undisturbed)
-    assert (netlab.folder / "saved" / "checkpoints").exists()
+@pytest.mark.slow
+def test_an_error_of_a_script_on_another_host_is_not_repeated(netlab):
+    steps, said = run_script(netlab, "run", "h0:1,h1:1", "5", "error", code=1)
+    assert steps == [0]
+    assert said.count("ValueError: the script's own mistake") == 1

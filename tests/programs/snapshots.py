@@ -17,15 +17,28 @@ import arignote  # noqa: E402
 from arignote.engine import memory  # noqa: E402
 
 
+def die(how):
+    if how == "error":
+        raise ValueError("the script's own mistake")
+    if how in ("host", "link"):
+        # The ssh of scripts/netlab finds a host by the file with its process id.
+        Path(os.environ["LAB"], f"{os.uname().nodename}.pid").unlink()
+        if how == "link":
+            os.system("ip link set eth0 down")
+            return
+        os.kill(os.getppid(), signal.SIGKILL)
+    os.kill(os.getpid(), getattr(signal, how, signal.SIGKILL))
+
+
 def main():
     memory._SHARE = 0.3  # So short a run would otherwise have only its first two copies.
     torch.manual_seed(0)
     data = torch.utils.data.TensorDataset(torch.randn(203, 8), torch.randint(3, (203,)))
     model = nn.Sequential(nn.Linear(8, 16), nn.BatchNorm1d(16), nn.Dropout(), nn.Linear(16, 3))
     optimizer = torch.optim.Adam(model.parameters())
-    replica = arignote.attach(
-        model, optimizer, rule="diloco:period=4" if WAY == "diloco" else "bsp"
-    )
+    rule = "diloco:period=4" if WAY == "diloco" else "bsp"
+    seconds = 10 if os.environ.get("DEATH") in ("link", "SIGSTOP") else 300
+    replica = arignote.attach(model, optimizer, rule=rule, timeout_seconds=seconds)
     loader = replica.shard(torch.utils.data.DataLoader(data, 4, shuffle=True))
     torch.manual_seed(arignote.rank())
     things = {"model": model, "optimizer": optimizer, "loader": loader}
@@ -47,7 +60,7 @@ def main():
             is_due = str(passes) in os.environ.get("KILL", "").split() and not mark.exists()
             if is_due and arignote.rank() == arignote.size() - 1:
                 mark.touch()
-                os.kill(os.getpid(), signal.SIGKILL)
+                die(os.environ.get("DEATH", "SIGKILL"))
         if WAY == "saves":
             arignote.save("saved", **things, epoch=epoch + 1, passes=passes)
     replica.detach()

@@ -89,6 +89,9 @@ for inputs in ahead(iter(loader)):
     model(inputs).sum().backward()
     optimizer.step()
     arignote.snapshot("a", model=model, loader=loader)
+for fold in range(2):
+    arignote.load("folds", model=model)
+    arignote.snapshot("folds", model=model)
 arignote.snapshot("b", model=model)
 arignote.snapshot("a", model=model)
 """
@@ -104,6 +107,7 @@ def test_it_says_when_a_limit_applies(cli):
         "no sharded loader",
         "within steps",
         "read ahead",
+        "its own folder",
         "in turns",
     ):
         assert said.count(text) == 1, said

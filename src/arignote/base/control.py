@@ -1,7 +1,7 @@
 """What workers tell the launcher by files, and how processes end with their parent.
 
 Workers on the launcher's host leave files for it in the control folder. Those on other hosts do not
-see the folder; for them the launcher relies on the run's events.
+see the folder. There, our trainer has the run's events, and a script names the files on stderr.
 """
 
 from __future__ import annotations
@@ -36,6 +36,11 @@ STATUS = "status-"
 """File: a worker of a user's script has called sys.exit with the exit code after the dash."""
 DIED = "died-"
 """File: a worker died; the name ends with its rank and the signal, as in `1-9`; 0: `os._exit`."""
+FAILED, LOST = "failed", "lost"
+"""Files: a script has printed an error of its own, or one that may pass, on another host."""
+RELAY_VARIABLE = "ARIGNOTE_RELAY"
+"""It is set if the launcher creates the file that a line on stderr names after `RELAYED`."""
+RELAYED = "arignote-mark: "
 _STREAMS = {"stdout": 1, "stderr": 2}
 _PR_SET_PDEATHSIG = 1
 _RANKS = ("OMPI_COMM_WORLD_RANK", "PMIX_RANK", "PMI_RANK", "SLURM_PROCID")
@@ -67,7 +72,7 @@ def joining(rank: int | str) -> str:
 
 def without_variables(environment: Mapping[str, str]) -> dict[str, str]:
     """`environment` without what a launcher has added."""
-    ours = {CONTROL_VARIABLE, RESTARTED_VARIABLE, RUN_VARIABLE}
+    ours = {CONTROL_VARIABLE, RELAY_VARIABLE, RESTARTED_VARIABLE, RUN_VARIABLE}
     if CONTROL_VARIABLE in environment:
         ours |= {n for n in _OPEN_MPI if environment.get(n) == environment[CONTROL_VARIABLE]}
     return {name: value for name, value in environment.items() if name not in ours}
@@ -80,10 +85,12 @@ def own_rank() -> str:
 
 def mark(name: str) -> None:
     """Leave an empty file for the launcher."""
-    here = folder()
-    if here is not None:
-        with suppress(OSError):
+    with suppress(OSError):
+        if (here := folder()) is not None:
             (here / name).touch()
+        elif RELAY_VARIABLE in os.environ:
+            # A progress bar may have left a line unfinished.
+            os.write(2, f"\n{RELAYED}{name}\n".encode())
 
 
 def note_exits() -> None:

@@ -71,6 +71,8 @@ def write_report(report: Report) -> None:
     folder = control.folder()
     if folder is None:
         sys.stderr.write(report.text() + "\n")
+        sys.stderr.flush()
+        control.mark(control.LOST if report.may_pass else control.FAILED)
         return
     own = folder / f"failure-{report.rank}.tmp"
     try:

@@ -24,6 +24,7 @@ from torch.utils._pytree import tree_leaves
 
 from arignote.base.errors import CheckpointError
 from arignote.base.files import memory_file
+from arignote.base.log import logger
 from arignote.engine.checkpoints import (
     COMMON,
     WEIGHTS,
@@ -260,7 +261,13 @@ class MemoryStore:
             for name, state in held.get(newest, {}).items()
             if holders[newest][name] == self._comm.rank and name in needed
         }
-        return not store.save_files(number, files, workers=workers)
+        problem = store.save_files(number, files, workers=workers)
+        if problem and self._comm.rank == 0:
+            logger.warning(
+                f"the state in memory is lost, because the hosts that are left cannot save it in "
+                f"{store.folder} ({problem}): all hosts must see that folder, and it needs room"
+            )
+        return not problem
 
 
 def _free_bytes() -> int:

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
 from typing import Protocol
 
+from arignote.base.control import RELAYED
 from arignote.base.failure import ERROR_PREFIX
 from arignote.launch.flavors.base import Flavor
 
@@ -35,13 +39,19 @@ class Output:
         self.errors: list[str] = []
         """Errors printed by workers on other hosts, which do not see the control folder."""
 
-    def read(self, stream: Iterable[bytes], error: bool) -> None:
-        """Read stdout, or with `error` stderr, to its end."""
+    def read(self, stream: Iterable[bytes], error: bool, folder: Path | None = None) -> None:
+        """Read stdout, or with `error` stderr, to its end; `folder` is the control folder."""
         held: list[str] = []
         sifted = error or self._flavor.noise_on_stdout
         for raw in stream:
             # Open MPI ends the message of an aborting worker with a zero byte.
             text = raw.decode(errors="replace").rstrip("\n").strip("\0")
+            if folder is not None and (mark := re.search(RELAYED + r"([\w-]+)$", text)):
+                with suppress(OSError):
+                    (folder / mark[1]).touch()
+                text = text[: mark.start()]
+                if not text:
+                    continue
             if sifted and (held or self._flavor.starts_noise(text)):
                 held.append(text)
                 while held and self._flavor.ends_noise(held):

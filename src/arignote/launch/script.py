@@ -11,7 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from arignote.base.control import RESTARTED_VARIABLE, RUN_VARIABLE
+from arignote.base.control import RELAY_VARIABLE, RESTARTED_VARIABLE, RUN_VARIABLE
 from arignote.base.errors import UserError
 from arignote.config.load import CONFIG_FILE
 from arignote.config.settings import Launch, Settings
@@ -20,6 +20,7 @@ from arignote.launch.command import Launched, prepare
 from arignote.launch.ending import failed, raise_report, who
 from arignote.launch.forkserver.stub import REPLACEABLE, SCRIPT
 from arignote.launch.hostcheck import check_hosts
+from arignote.launch.hosts import is_here
 from arignote.launch.placement import STUB, Placement, place
 from arignote.launch.recovery import Recovery
 from arignote.launch.run_folder import only_launcher
@@ -70,6 +71,8 @@ def prepare_script(
     placement = place(settings)
     stub = ["-m", STUB, variables[RUN_VARIABLE], REPLACEABLE, SCRIPT] if forked else []
     command = with_ranks([sys.executable, *stub, *words], placement)
+    if not all(is_here(host.name) for host in placement.hosts):
+        variables = {**variables, RELAY_VARIABLE: "1"}
     if variables:
         command = ["env", *(f"{name}={value}" for name, value in variables.items()), *command]
     launched = prepare(settings, command, placement)

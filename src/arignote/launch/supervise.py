@@ -56,9 +56,9 @@ class Outcome:
     cut_short: bool = False
     """Whether the launcher killed the workers because it was asked to stop."""
     loaded: bool = False
-    """Whether a worker on this host has called `arignote.load`."""
+    """Whether a worker has called `arignote.load`."""
     copied: bool = False
-    """Whether a worker on this host has left a copy with `arignote.snapshot`."""
+    """Whether a worker has left a copy with `arignote.snapshot`."""
     joined: bool = False
     """Whether all workers had joined; then the run's events name them."""
     ended_at: float = 0.0
@@ -153,7 +153,7 @@ class Supervisor:
             preexec_fn=lambda: control.die_with_parent(signal.SIGTERM),
         )
         pumps = [
-            threading.Thread(target=self._pump, args=(stream, error), daemon=True)
+            threading.Thread(target=self._pump, args=(stream, error, folder), daemon=True)
             for stream, error in ((process.stdout, False), (process.stderr, True))
         ]
         for pump in pumps:
@@ -184,9 +184,9 @@ class Supervisor:
         # In another session it cannot read from the terminal.
         return subprocess.PIPE if sys.stdin.isatty() else None
 
-    def _pump(self, stream: IO[bytes], error: bool) -> None:
+    def _pump(self, stream: IO[bytes], error: bool, folder: Path) -> None:
         with stream:
-            self._output.read(stream, error)
+            self._output.read(stream, error, folder)
 
     def _watch(self, process: subprocess.Popen[bytes], folder: Path) -> str:
         """Wait until the process ends, or return why it must be ended."""
@@ -225,15 +225,18 @@ class Supervisor:
         here = self._launched.local_processes > 0
         to_clean_up = _AFTER_FAILURE_HERE_SECONDS if here else _AFTER_FAILURE_SECONDS
         joining = not joined and (not self._script or any(folder.glob(control.joining("*"))))
+        flavor, noise = self._launched.flavor, self._output.noise
+        reports = failure.FAILURE_FILE, control.FAILED, control.LOST
         can_save = joined or (self._recovers and len(self._asked) == 1)
         reasons = {
             "a worker died": (any(folder.glob(f"{control.DIED}*")), 0.0),
-            "MPI launcher reports it": (self._launched.flavor.has_failed(self._output.noise), 0.0),
+            "MPI launcher reports it": (flavor.has_failed(noise), 0.0),
             _ASKED: (bool(self._asked), self._settings.grace_seconds if can_save else 0.0),
             _ASKED_AGAIN: (asked_again, 0.0),
             # The MPI launcher's own clean-up hangs if a process is stopped (SIGSTOP).
-            "a worker failed": ((folder / failure.FAILURE_FILE).exists(), to_clean_up),
+            "a worker failed": (any((folder / name).exists() for name in reports), to_clean_up),
             # If the link to another host is cut, mpirun ends those here, and then hangs.
+            "a worker is gone": (bool(flavor.death("\n".join(noise))), _AFTER_FAILURE_SECONDS),
             "no worker is left here": (joined and not self._workers_left, _AFTER_FAILURE_SECONDS),
             # A thread of the user may keep a worker alive.
             "the run has ended": (self._screen.ended, _AFTER_END_SECONDS),
@@ -298,12 +301,17 @@ class Supervisor:
             death = Death(signal.SIGKILL)
         if death is None and not (self._workers_left or by_itself or self._screen.ended):
             death = Death(None)
+        # A script's error on another host breaks connections too, but a restart would repeat it.
+        if has_printed := (folder / control.FAILED).exists():
+            death, returncode = None, returncode if returncode > 0 else 1
+        elif (folder / control.LOST).exists():
+            death = death or Death(None)
         asked = self._asked[0] if self._asked else 0
         # Several workers may report the same error.
         for line in dict.fromkeys(output.errors):
             if report is None or line != report.text():
                 self._screen.line(line, error=True)
-        if returncode and not (asked or report or death or overdue):
+        if returncode and not (asked or report or death or overdue or has_printed):
             # An unknown message is better than none.
             for line in output.noise:
                 self._screen.line(line, error=True)

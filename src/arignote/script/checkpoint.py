@@ -16,6 +16,7 @@ completely or not at all. `weights.safetensors` contains the final model.
 
 from __future__ import annotations
 
+import os
 import time
 from contextlib import ExitStack
 from copy import deepcopy
@@ -180,6 +181,8 @@ def load(folder: str | Path, **things: Any) -> dict[str, Any]:
     copied_after = -1 if copy is None else copy.common["checkpoint"][1] - 1
     saved = newest_state(store, copy, copied_after, warn_once)
     if saved is None:
+        if copies is not None:
+            copies.begins_anew(str(folder))
         return {}
     states = {**saved.common["things"], **saved.own["things"]}
     if saved.name == MEMORY:
@@ -214,6 +217,8 @@ def load(folder: str | Path, **things: Any) -> dict[str, Any]:
     if saved.name == MEMORY:
         steps = "".join(f" of step {replica.steps:,}" for replica in list(replicas.values())[:1])
         warn_once(f"the script goes on from the copy{steps} in memory")
+    elif "checkpoint" in saved.common and control.RESTARTED_VARIABLE not in os.environ:
+        warn_once(f"the script goes on from the copy that a run saved in {folder} after a failure")
     if not saved.same_workers:
         before, now = saved.common["workers"], store.comm.size
         warn_once(f"{folder} was saved by {before} workers, now there are {now}")

@@ -90,11 +90,12 @@ class Process:
 
     def _join(self) -> ProcessGroups:
         if children.is_run_of_its_own():
-            for name in (control.CONTROL_VARIABLE, OUT_VARIABLE, RUN_VARIABLE, faults.VARIABLE):
+            launchers = control.CONTROL_VARIABLE, control.RELAY_VARIABLE, RUN_VARIABLE
+            for name in (*launchers, OUT_VARIABLE, faults.VARIABLE):
                 os.environ.pop(name, None)
             alone = SerialCommunicator()
             return ProcessGroups(alone, alone, 0)
-        if control.CONTROL_VARIABLE in os.environ:
+        if os.environ.keys() & {control.CONTROL_VARIABLE, control.RELAY_VARIABLE}:
             die_with_parent()
             control.note_exits()
             signal.signal(control.INTERRUPT, lambda *_: signal.raise_signal(signal.SIGINT))

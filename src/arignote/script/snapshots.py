@@ -57,6 +57,7 @@ class Copies:
         self._new_files: Sequence[int] = ()
         self._calls = self._incomplete = 0
         self._folders: list[str] = []
+        self._reused: set[str] = set()
 
     def _open(self, store: CheckpointStore) -> MemoryStore:
         """Find what earlier workers have left, and give this one its files; collective."""
@@ -75,8 +76,19 @@ class Copies:
         folder = str(store.folder.parent.resolve())
         return found if found is not None and found.common["checkpoint"][0] == folder else None
 
+    def begins_anew(self, folder: str) -> None:
+        """Note that `load` found nothing in `folder`, which an earlier training may have used."""
+        if folder in self._folders:
+            self._reused.add(folder)
+
     def is_due(self, folder: str) -> bool:
         """Count a call, and return whether it is time for a copy; all workers answer alike."""
+        if folder in self._reused:
+            warn_once(
+                f"arignote.snapshot no longer copies, because a restart would give the state of "
+                f"this training to the first one that used {folder}: give each its own folder"
+            )
+            return False
         if self._folders[-1:] != [folder]:
             if folder in self._folders:
                 raise UserError(

@@ -16,6 +16,7 @@ _SPEAKERS = (
     "Open MPI",
     "PMIx",
     "PRTE",
+    "ORTE has",
     "Primary job",
     "An MPI communication peer process",
 )
@@ -87,7 +88,7 @@ class OpenMPI(Flavor):
 
         If worker 1 on host b is killed, worker 0 on host a may notice the broken connection and
         abort before mpirun hears of worker 1. Then mpirun blames worker 0, but worker 0's MPI names
-        the right host: `Peer host: b`.
+        the right host: `Peer host: b`. That message is lost if the worker aborts too quickly.
         """
         one = r"process rank (\d+) (?:(?!process rank).)*? exited on signal (\d+)"
         match = search(noise, one)
@@ -97,7 +98,10 @@ class OpenMPI(Flavor):
         if match is not None:
             return Death(0, rank=int(match.group(1)))
         match = search(noise, r"peer process has unexpectedly .*? Peer host: +(\S+)")
-        return Death(None, host=match.group(1)) if match else None
+        match = match or search(noise, r"lost communication .*? Remote daemon: \S+ on node (\S+)")
+        if match is not None:
+            return Death(None, host=match.group(1))
+        return Death(None) if "An error occurred in Socket closed" in noise else None
 
 
 def parameters(job: Job, *, by_mpirun: bool) -> dict[str, str]:

@@ -17,7 +17,16 @@ from arignote.launch.forkserver.stub import asks_gpus_per_task
 _USE_MPIRUN = "use --set launch.launcher=mpirun"
 _SECONDS = 20
 _STEP_SECONDS = 60
-_FAILED = re.compile(r"srun: error: \S+: tasks? [\d,-]+: ")
+_FAILED = re.compile(r"srun: error: (\S+: tasks? [\d,-]+: |Node failure)")
+_SIGNALS = {
+    **dict.fromkeys(("Killed", "Out Of Memory"), signal.SIGKILL),
+    "Segmentation fault": signal.SIGSEGV,
+    "Aborted": signal.SIGABRT,
+    "Bus error": signal.SIGBUS,
+    "Illegal instruction": signal.SIGILL,
+    "Floating point exception": signal.SIGFPE,
+}
+"""How srun says that a task has crashed, or was killed."""
 _NOISE = (
     "srun: error:",
     "srun: Job step",
@@ -86,8 +95,10 @@ class Slurm(Flavor):
 
     def death(self, noise: str) -> Death | None:
         """`srun: error: node1: task 1: Killed`, also `tasks 0-1`: then the first of them."""
-        match = search(noise, r"srun: error: \S+: tasks? (\d+)[\d,-]*: Killed")
-        return Death(9, rank=int(match.group(1))) if match else None
+        if match := search(noise, r"srun: error: Node failure on (\S+)"):
+            return Death(None, host=match[1])
+        match = search(noise, rf"srun: error: \S+: tasks? (\d+)[\d,-]*: ({'|'.join(_SIGNALS)})")
+        return Death(_SIGNALS[match[2]], rank=int(match[1])) if match else None
 
 
 def wanted_pmi(version: str, environment: Mapping[str, str]) -> str:
