@@ -132,16 +132,31 @@ class Communicator(ABC):
         return len(self.peers)
 
     @property
+    def host_count(self) -> int:
+        """The number of hosts that the workers are on."""
+        return len({peer.host for peer in self.peers})
+
+    @property
+    def neighbors(self) -> list[int]:
+        """The ranks on this worker's host, in order, including its own."""
+        host = self.peers[self.rank].host
+        return [rank for rank, peer in enumerate(self.peers) if peer.host == host]
+
+    @property
+    def others(self) -> list[int]:
+        """The other ranks, starting at the next one, so that not all send to the same first."""
+        rank, size = self.rank, self.size
+        return [(rank + step) % size for step in range(1, size)]
+
+    @property
     def oversubscribed(self) -> bool:
         """Whether this host has fewer cores than ranks, so that busy waiting slows others down."""
-        host = self.peers[self.rank].host
-        return sum(peer.host == host for peer in self.peers) > (os.cpu_count() or 1)
+        return len(self.neighbors) > (os.cpu_count() or 1)
 
     @property
     def local_rank(self) -> int:
         """This worker's rank among the workers on its host."""
-        host = self.peers[self.rank].host
-        return sum(peer.host == host for peer in self.peers[: self.rank])
+        return self.neighbors.index(self.rank)
 
     def allreduce_scalars(
         self, values: Sequence[float], what: str, call: str = ""

@@ -206,5 +206,4 @@ def open_counter(comm: Communicator, *, prefetch: bool = False) -> BatchCounter:
     Args:
         prefetch: see `BatchCounter`.
     """
-    one_host = len({peer.host for peer in comm.peers}) == 1
-    return (SharedCounter if one_host else RemoteCounter)(comm, prefetch=prefetch)
+    return (SharedCounter if comm.host_count == 1 else RemoteCounter)(comm, prefetch=prefetch)

@@ -36,7 +36,7 @@ def find_link_rate(comm: Communicator) -> LinkRate:
     Raises:
         UserError: the environment variable that sets it is not a number.
     """
-    if len({peer.host for peer in comm.peers}) == 1:
+    if comm.host_count == 1:
         return LinkRate()
     if comm.link_rate is None:
         text = comm.allgather_object(os.environ.get(LINK_VARIABLE, ""), _WHAT)[0] or "0"

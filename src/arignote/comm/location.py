@@ -52,12 +52,6 @@ class Location:
     torch_version: str
 
 
-def neighbors(comm: Communicator, rank: int) -> list[int]:
-    """The ranks on the host of `rank`, in order."""
-    host = comm.peers[rank].host
-    return [other for other, peer in enumerate(comm.peers) if peer.host == host]
-
-
 def pick_device(devices: Sequence[str], comm: Communicator) -> torch.device:
     """This worker's device.
 
@@ -70,7 +64,7 @@ def pick_device(devices: Sequence[str], comm: Communicator) -> torch.device:
     problem, count = accelerator.why_none(), accelerator.count()
     if problem:
         raise UserError(f"{comm.peers[rank]} cannot use device {wanted}: {problem}")
-    number = number_of(devices, rank, neighbors=neighbors(comm, rank), visible=count)
+    number = number_of(devices, rank, neighbors=comm.neighbors, visible=count)
     if number >= count:
         has = "one GPU" if count == 1 else f"{count} GPUs"
         raise UserError(

@@ -42,7 +42,7 @@ class ProcessGroups:
     @property
     def one_host(self) -> bool:
         """Whether all ranks are on one host."""
-        return len({peer.host for peer in self.whole.peers}) == 1
+        return self.whole.host_count == 1
 
 
 def form_groups(whole: Communicator, servers: int) -> ProcessGroups:

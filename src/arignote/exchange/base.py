@@ -182,7 +182,7 @@ class Route(ABC):
     def __init__(self, comm: Communicator) -> None:
         self.comm = comm
         self.link = LinkRate()
-        self.check_hosts(len({peer.host for peer in comm.peers}))
+        self.check_hosts(comm.host_count)
 
     @classmethod
     def check_hosts(cls, hosts: int) -> None:
@@ -278,12 +278,11 @@ class Route(ABC):
             UserError: on all workers, if any of them has a problem.
         """
         problems = self.comm.allgather_object(problem, f"the start of {self.name}")
-        hosts = len({peer.host for peer in self.comm.peers})
         for peer, text in zip(self.comm.peers, problems, strict=True):
             if text:
                 raise UserError(
                     f"{self.name} needs every worker on a GPU, and {peer} has none: {text}; on "
-                    f"CPUs use {'asa' if hosts > 1 else 'shm'}:fp32"
+                    f"CPUs use {'asa' if self.comm.host_count > 1 else 'shm'}:fp32"
                 )
 
     def for_thread(self, comm: Communicator) -> Route:

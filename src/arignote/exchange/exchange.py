@@ -57,8 +57,7 @@ def open_exchange(
             exchange.route.connect(device)
     exchange.is_on_gpus = accelerator.is_gpu(device)
     # GPUs may have a network of their own, of which MPI's messages between CPUs say nothing.
-    needs_rate = exchange.route.follows_link and len({peer.host for peer in comm.peers}) > 1
-    if needs_rate and device.type == "cpu":
+    if exchange.route.follows_link and device.type == "cpu":
         exchange.route.link = find_link_rate(comm)
     return exchange
 
@@ -84,14 +83,13 @@ def _open_mixed(spec: ExchangeSpec, comm: Communicator) -> Exchange:
 
 
 def candidates(comm: Communicator, device: torch.device) -> list[str]:
-    """The routes that `auto` tries, best first; the last one always works."""
-    hosts = [peer.host for peer in comm.peers]
+    """Return the routes that `auto` tries, best first; the last one always works."""
     if device.type != "cpu":
         return ["nccl", "ipc", "allreduce", "asa"]
-    if len(set(hosts)) == 1:
+    if comm.host_count == 1:
         return ["shm", "asa"]
     # With several workers per host, hier sends less between hosts.
-    return ["hier", "ring"] if len(set(hosts)) < len(hosts) else ["ring"]
+    return ["hier", "ring"] if comm.host_count < comm.size else ["ring"]
 
 
 def _open_auto(comm: Communicator, device: torch.device) -> Exchange:
@@ -154,8 +152,7 @@ class Exchange:
         if self._has_announced:
             return {}
         self._has_announced = True
-        hosts = len({peer.host for peer in self.route.comm.peers})
-        parts = [str(self.link)] if hosts > 1 and self.link.source else []
+        parts = [str(self.link)] if self.route.comm.host_count > 1 and self.link.source else []
         facts: dict[str, Any] = {"link_mbit": self.link.mbit}
         if self.traffic is not None:
             layers, sent = facts["factor_layers"], facts["step_bytes"] = self.traffic

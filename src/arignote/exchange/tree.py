@@ -11,7 +11,7 @@ memory; otherwise they are sent.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import cache
 
 from arignote.base.lazy import torch
@@ -98,12 +98,11 @@ class TreeSum:
         for number, vector in enumerate(self._gradients):
             slices = cut(vector.numel(), self._comm.size, ALIGN)
             own = slices[self._comm.rank]
-            parts = {
-                node: sum_[own]
-                for node, sum_ in self._partial_sums(self._comm.rank, number).items()
-            }
-            outgoing, incoming = [], []
-            for rank in self._others():
+            own_sums = self._partial_sums(self._comm.rank, number)
+            parts = {node: sum_[own] for node, sum_ in own_sums.items()}
+            outgoing: list[tuple[int, torch.Tensor]] = []
+            incoming = []
+            for rank in self._comm.others:
                 for node, sum_ in self._partial_sums(rank, number).items():
                     if self._is_shared(vector):
                         parts[node] = torch.from_numpy(self._route.rows(sum_)[rank, own])
@@ -112,10 +111,8 @@ class TreeSum:
                         self._received[number, node] = torch.empty_like(vector[own], device="cpu")
                     parts[node] = self._received[number, node]
                     incoming.append((rank, parts[node]))
-                for sum_ in self._partial_sums(self._comm.rank, number).values():
-                    outgoing += (
-                        [] if self._is_shared(vector) else [(rank, sum_[slices[rank]].cpu())]
-                    )
+                if not self._is_shared(vector):
+                    outgoing += [(rank, sum_[slices[rank]].cpu()) for sum_ in own_sums.values()]
             sent += self._transfer(outgoing, incoming, what)
             parts = {node: part.to(vector.device) for node, part in parts.items()}
             mean, size = vector[own], _BLOCK if vector.is_cpu else vector.numel()
@@ -133,16 +130,12 @@ class TreeSum:
                 continue
             host = vector.cpu()
             parts = [host[part] for part in cut(len(host), self._comm.size, ALIGN)]
-            outgoing = [(rank, parts[self._comm.rank]) for rank in self._others()]
-            sent += self._transfer(outgoing, [(rank, parts[rank]) for rank in self._others()], what)
+            outgoing = [(rank, parts[self._comm.rank]) for rank in self._comm.others]
+            incoming = [(rank, parts[rank]) for rank in self._comm.others]
+            sent += self._transfer(outgoing, incoming, what)
             if host is not vector:
                 vector.copy_(host)
         return sent
-
-    def _others(self) -> Iterator[int]:
-        """Yield the other ranks from the next one on, so that not all send to the same first."""
-        rank, size = self._comm.rank, self._comm.size
-        return ((rank + step) % size for step in range(1, size))
 
     def _transfer(
         self,

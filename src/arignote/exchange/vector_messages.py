@@ -89,12 +89,11 @@ class VectorMailbox(Mailbox):
             end = self.size + codec_of.size(vector.numel())
             self._parts.append((codec_of, slice(self.size, end), vector.numel()))
             self.size = -(-end // _ALIGN) * _ALIGN
-        several_hosts = len({peer.host for peer in comm.peers}) > 1
         super().__init__(
             comm.split(0),
             lambda source, numbers: self.size,
             most_arriving=_MOST_ARRIVING,
-            background=several_hosts and comm.thread_multiple,
+            background=comm.host_count > 1 and comm.thread_multiple,
         )
 
     @property

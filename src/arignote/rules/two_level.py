@@ -110,17 +110,15 @@ class TwoLevel(Rule):
     """Among all workers."""
 
     def start(self, replica: Replica) -> None:
-        inner, outer_rule = self.options.inner, self.options.outer
-        outer: Periodic = self._open(outer_rule, outer_rule.options, self.comm, self.exchange)
-        hosts = [peer.host for peer in self.comm.peers]
-        self._host = self.comm.split(hosts.index(hosts[self.comm.rank]))
+        inner, outer = self.options.inner, self.options.outer
+        self.outer = self._open(outer, outer.options, self.comm, self.exchange)
+        self._host = self.comm.split(self.comm.neighbors[0])
         options = inner.options
         if inner.name == "bsp":
             options = options.model_copy(update={"sharded": "off"})
         self.inner = self._open(inner, options, self._host, self._exchange_inside(replica))
-        self.outer = outer
-        outer.step_with(self.inner)
-        outer.start(replica)
+        self.outer.step_with(self.inner)
+        self.outer.start(replica)
         self.inner.start(replica)
 
     def adopt(self, replica: Replica) -> None:

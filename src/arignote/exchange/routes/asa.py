@@ -103,9 +103,7 @@ class _Round:
         self.vector, self.what = vector, what
         self.codec, self.state = codec, state
         self.slices = route.slices(vector.numel(), codec)
-        # Each worker starts with its neighbor, so that they don't all send to worker 0 first.
-        rank, size = self.comm.rank, self.comm.size
-        self.others = [(rank + step) % size for step in range(1, size)]
+        self.others = self.comm.others
         self.sent: dict[int, list[Request]] = {}
         self.scattered: dict[int, list[Request]] = {}
         self.gathered: dict[int, list[Request]] = {}

@@ -32,7 +32,7 @@ class RoundOnDevice:
         self._comm, self._codec, self._what = comm, codec, what
         self._parts = [vector[part] for part in slices]
         self._own = self._parts[comm.rank]
-        self._others = [(comm.rank + step) % comm.size for step in range(1, comm.size)]
+        self._others = comm.others
 
     def run(self, *, scatter: bool = True, gather: bool = True) -> int:
         """Return the number of bytes that this worker sent."""

@@ -40,14 +40,12 @@ class Hierarchical(Route):
 
     def __init__(self, comm: Communicator) -> None:
         super().__init__(comm)
-        workers = Counter(peer.host for peer in comm.peers)
-        hosts = list(workers)
-        self._hosts = len(hosts)
-        self._columns = min(workers.values())
+        self._hosts = comm.host_count
+        self._columns = min(Counter(peer.host for peer in comm.peers).values())
         """Number of workers per host that exchange with other hosts (l above)."""
         self._column = comm.local_rank
         self._sums = self._column < self._columns
-        self._inside = comm.split(hosts.index(comm.peers[comm.rank].host))
+        self._inside = comm.split(comm.neighbors[0])
         self._between = comm.split(min(self._column, self._columns))
         self._memory = HostMemory(self._inside)
         self._shm = SharedMemory(self._inside, self._memory)

@@ -34,9 +34,10 @@ def open_store(comm: Communicator, name: str) -> tuple[Any, str]:
     """
     what = f"the start of {name}"
     timeout = timedelta(seconds=comm.timeout_seconds)
-    alone = len({peer.host for peer in comm.peers}) == 1
     # Only worker 0 listens.
-    listeners = _listen([_LOOPBACK] if alone else addresses()) if comm.rank == 0 else {}
+    listeners = (
+        _listen([_LOOPBACK] if comm.host_count == 1 else addresses()) if comm.rank == 0 else {}
+    )
     candidates = comm.allgather_object(
         [place.getsockname()[:2] for place in listeners.values()], what
     )[0]

@@ -124,7 +124,7 @@ class BSP(Rule):
             return AverageWeights(self, replica)
         if self.comm.size == 1:
             return Replicated(self, replica, options)
-        one_host = len({peer.host for peer in self.comm.peers}) == 1
+        one_host = self.comm.host_count == 1
         vectors = [*replica.gradients, *replica.parameters]
         why_not = self.exchange.reason_not_to_shard(vectors) or replica.reason_not_to_shard()
         # A GPU updates all weights quickly, so there it is better to overlap the exchange.

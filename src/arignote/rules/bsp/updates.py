@@ -133,7 +133,7 @@ class Replicated(Update):
         if comm.size == 1:
             replica.disable_flat_gradients()
             return
-        self._across_hosts = len({peer.host for peer in comm.peers}) > 1
+        self._across_hosts = comm.host_count > 1
         self._one_thread = (
             "" if comm.thread_multiple else f"{comm.library} only supports one thread"
         )
