@@ -27,7 +27,7 @@ from arignote.base.lazy import torch
 from arignote.comm.base import Communicator
 from arignote.exchange.base import ALIGN, Codec, Route, State, cut
 from arignote.exchange.routes.ring import RingOrASA
-from arignote.exchange.routes.shm import HostMemory, SharedMemory, mean_of_rows
+from arignote.exchange.routes.shm import SharedMemory, mean_of_rows
 
 
 class Hierarchical(Route):
@@ -47,8 +47,7 @@ class Hierarchical(Route):
         self._sums = self._column < self._columns
         self._inside = comm.split(comm.neighbors[0])
         self._between = comm.split(min(self._column, self._columns))
-        self._memory = HostMemory(self._inside)
-        self._shm = SharedMemory(self._inside, self._memory)
+        self._memory = SharedMemory(self._inside)
         self._across = RingOrASA(self._between)
 
     def allocate(self, elements: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
@@ -69,7 +68,7 @@ class Hierarchical(Route):
 
     def mean_(self, vector: torch.Tensor, codec: Codec, state: State, what: str) -> int:
         if self._hosts == 1:
-            return self._shm.mean_(vector, codec, state, what)
+            return self._memory.mean_(vector, codec, state, what)
         scale = self._hosts / self.comm.size
         if self._inside.size == 1:
             if scale != 1:
@@ -103,7 +102,6 @@ class Hierarchical(Route):
     def for_thread(self, comm: Communicator) -> Route:
         other = Hierarchical(comm)
         other._memory = self._memory.for_thread(other._inside)
-        other._shm = SharedMemory(other._inside, other._memory)
         return other
 
     def close(self) -> None:

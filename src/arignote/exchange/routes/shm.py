@@ -52,16 +52,23 @@ def mean_of_rows(rows: Any, start: int, stop: int, scale: Any, to: int) -> None:
                     row[i] = t[i]
 
 
-class HostMemory:
-    """The vectors of one host's workers, in shared memory."""
+class SharedMemory(Route):
+    """In-place averaging in shared memory."""
+
+    name = "shm"
+    why_not = "within a host nothing is sent, so a codec would save nothing"
+    splittable = True
+    shards = True
+    shares_memory = True
+    between_hosts = "hier:fp32 (shm inside each host), or asa:fp32"
 
     def __init__(self, comm: Communicator, blocks: list[SharedRows] | None = None) -> None:
-        self.comm = comm
+        super().__init__(comm)
         self._blocks: list[SharedRows] = [] if blocks is None else blocks
         self._staging: dict[tuple[int, torch.dtype], SharedRows] = {}
 
     def allocate(self, elements: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
-        """This worker's row of shared memory, or plain memory on a GPU or with a single worker."""
+        """Return this worker's row of shared memory, or plain memory on a GPU or if it is alone."""
         if device.type != "cpu" or self.comm.size == 1:
             return torch.zeros(elements, dtype=dtype, device=device)
         self._blocks.append(SharedRows(self.comm, elements, dtype))
@@ -72,7 +79,7 @@ class HostMemory:
         return self._blocks[-1].own
 
     def find(self, vector: torch.Tensor) -> tuple[SharedRows, int] | None:
-        """The shared block that contains `vector`, and its offset there; None if there is none."""
+        """Return the shared block that contains `vector` and its offset there, or else None."""
         for block in self._blocks:
             offset = block.offset(vector)
             if offset is not None:
@@ -80,7 +87,7 @@ class HostMemory:
         return None
 
     def make_common(self, vector: torch.Tensor) -> CommonVector:
-        """One copy of `vector` for all workers, in place of its block."""
+        """Replace the block of `vector` by one copy for all workers."""
         found = self.find(vector)
         assert found is not None
         self._blocks.remove(found[0])
@@ -88,7 +95,7 @@ class HostMemory:
 
     @contextmanager
     def place(self, vector: torch.Tensor, what: str) -> Iterator[tuple[SharedRows, int]]:
-        """Like `find`, but collective for vectors elsewhere, which are copied there and back."""
+        """Yield what `find` returns. Other vectors are copied there and back, collectively."""
         found = self.find(vector)
         if found:
             yield found
@@ -110,54 +117,26 @@ class HostMemory:
                 for rank in set(range(self.comm.size)) - {self.comm.rank}:
                     rows[rank] = rows[self.comm.rank]
 
-    def for_thread(self, comm: Communicator) -> HostMemory:
-        """The same memory for another thread, with its own buffers for other vectors."""
-        return HostMemory(comm, self._blocks)
-
-
-class SharedMemory(Route):
-    """In-place averaging in shared memory."""
-
-    name = "shm"
-    why_not = "within a host nothing is sent, so a codec would save nothing"
-    splittable = True
-    shards = True
-    shares_memory = True
-    between_hosts = "hier:fp32 (shm inside each host), or asa:fp32"
-
-    def __init__(self, comm: Communicator, memory: HostMemory | None = None) -> None:
-        super().__init__(comm)
-        self._memory = memory or HostMemory(comm)
-
-    def allocate(self, elements: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
-        return self._memory.allocate(elements, dtype, device)
-
-    def make_common(self, vector: torch.Tensor) -> CommonVector:
-        return self._memory.make_common(vector)
-
     def rows(self, vector: torch.Tensor) -> Any:
-        found = self._memory.find(vector)
+        found = self.find(vector)
         assert found is not None
         return found[0].rows
 
-    def spread(self, part: torch.Tensor) -> None:
-        self._memory.spread(part)
-
     def mean_(self, vector: torch.Tensor, codec: Codec, state: State, what: str) -> int:
         """Average this worker's slice of all vectors, into all of them."""
-        if found := self._memory.find(vector):
+        if found := self.find(vector):
             self._reduce(*found, vector.numel(), to=-1)
             self.comm.barrier(what)
             return 0
         # `place` could do both, but a context manager is slow beside a short vector's exchange.
-        with self._memory.place(vector, what) as staged:
+        with self.place(vector, what) as staged:
             self._reduce(*staged, vector.numel(), to=-1)
             self.comm.barrier(what)
         return 0
 
     def reduce_scatter_(self, vector: torch.Tensor, what: str) -> int:
         """Average this worker's slice of all vectors, into its own."""
-        found = self._memory.find(vector)
+        found = self.find(vector)
         assert found is not None
         self._reduce(*found, vector.numel(), to=self.comm.rank)
         return 0
@@ -178,5 +157,6 @@ class SharedMemory(Route):
         scale = rows.dtype.type(1 / self.comm.size)
         mean_of_rows(rows, offset + part.start, offset + part.stop, scale, to)
 
-    def for_thread(self, comm: Communicator) -> Route:
-        return SharedMemory(comm, self._memory.for_thread(comm))
+    def for_thread(self, comm: Communicator) -> SharedMemory:
+        """Share the allocated vectors with another thread, but not the buffers for others."""
+        return SharedMemory(comm, self._blocks)
