@@ -170,7 +170,7 @@ class RemoteCounter(BatchCounter):
         self._client = Client(box, [0], self._server)
 
     def _begin(self, *numbers: int) -> PeerMessage:
-        return self._client.request(0, [*numbers, *([0] * (3 - len(numbers)))])
+        return self._client.request(0, numbers)
 
     def _finish(self, request: PeerMessage) -> Sequence[float]:
         return self._client.finish(request, _WHAT)[1:]

@@ -328,18 +328,16 @@ class RequestServer:
         while len(self._box.gone) < self._clients or self._box.busy:
             begun = time.perf_counter()
             message = self._box.next()
-            if message is not None:
-                numbers, payload = self.handle(message.source, message.numbers, message.payload)
-                own = payload is message.payload
-                if not own:
-                    self._box.recycle(message.payload)
-                self._box.send(message.source, numbers, payload, recycle=own)
-            now = time.perf_counter()
-            if message is not None:
-                self._busy_seconds += now - begun
-                self._last_active = now
-            else:
-                time.sleep(self._nap_seconds(now))
+            if message is None:
+                time.sleep(self._nap_seconds())
+                continue
+            numbers, payload = self.handle(message.source, message.numbers, message.payload)
+            own = payload is message.payload
+            if not own:
+                self._box.recycle(message.payload)
+            self._box.send(message.source, numbers, payload, recycle=own)
+            self._last_active = time.perf_counter()
+            self._busy_seconds += self._last_active - begun
 
     def start(self) -> None:
         """Serve in a background thread."""
@@ -380,14 +378,14 @@ class RequestServer:
                 f"check that worker, or raise {comm.timeout_name}"
             )
 
-    def _nap_seconds(self, now: float) -> float:
-        """How long to sleep if there was nothing to do.
+    def _nap_seconds(self) -> float:
+        """Return how long to sleep if there was nothing to do.
 
         A dedicated server that was just active expects the next chunk immediately. A thread takes
         the GIL and a core from training, so the longer it has been idle, the longer it sleeps.
         Over TCP, messages only make progress while MPI is called.
         """
-        silent = now - self._last_active
+        silent = time.perf_counter() - self._last_active
         if self._thread is None and silent < _YIELD_SECONDS:
             return _SHORT_NAP_SECONDS if self._box.comm.yield_when_idle else 0.0
         if self._box.busy:

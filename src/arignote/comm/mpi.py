@@ -168,11 +168,8 @@ class MPICommunicator(Communicator):
         everything = np.empty(int(lengths.sum()), dtype=np.uint8)
         with self._watchdog.guard(what, self.timeout_seconds):
             self._comm.Allgatherv(mine, [everything, lengths])
-        ends = np.cumsum(lengths)
-        return [
-            json.loads(everything[end - length : end].tobytes())
-            for end, length in zip(ends, lengths, strict=True)
-        ]
+        parts = np.split(everything, np.cumsum(lengths)[:-1])
+        return [json.loads(part.tobytes()) for part in parts]
 
     def send(self, buffer: torch.Tensor, to: int, tag: int) -> Request:
         requests = [self._comm.Isend(one, to, tag) for one in self._buffers(buffer)]
@@ -218,10 +215,8 @@ class MPICommunicator(Communicator):
             communicator = MPICommunicator(comm, self.timeout_seconds)
             # Errors name workers by their ranks in the run.
             communicator.peers = tuple(self.peers[rank] for rank in comm.allgather(self.rank))
-            communicator.step_seconds, communicator.timeout_name = (
-                self.step_seconds,
-                self.timeout_name,
-            )
+            communicator.step_seconds = self.step_seconds
+            communicator.timeout_name = self.timeout_name
             communicator.link_rate = self.link_rate
             comm.Free()
         return communicator

@@ -78,10 +78,10 @@ class Codec(ABC):
         return self.lossless or self.name in ("fp16", "bf16")
 
     def __str__(self) -> str:
-        """Its name, and the options that differ from their defaults."""
+        """Return its name, and the options that differ from their defaults."""
         given = self.options.model_dump(exclude_defaults=True).items()
-        texts = (f"{v:g}" if isinstance(v, float) else str(v) for _, v in given)
-        return "".join([self.name, *(f",{k}={v}" for (k, _), v in zip(given, texts, strict=True))])
+        texts = [f"{k}={v:g}" if isinstance(v, float) else f"{k}={v!s}" for k, v in given]
+        return ",".join([self.name, *texts])
 
     def check(self, elements: int) -> None:  # noqa: B027 (most codecs fit any size)
         """Raise a UserError if the options do not fit a vector of `elements`."""

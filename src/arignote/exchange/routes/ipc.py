@@ -64,7 +64,7 @@ class IPC(Route):
 
     def connect(self, device: torch.device) -> None:
         """Check that the workers can open each other's memory."""
-        self._check_device(device)
+        self.require_gpus("" if device.type in self.devices else f"its vector is on {device}")
         self.allocate(1, torch.float32, device)
 
     def allocate(self, elements: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
@@ -135,9 +135,6 @@ class IPC(Route):
 
     def _check(self) -> None:
         self.require_gpus(accelerator.why_none())
-
-    def _check_device(self, device: torch.device) -> None:
-        self.require_gpus("" if device.type in self.devices else f"its vector is on {device}")
 
     def _settle(self, device: torch.device) -> None:
         accelerator.wait_for_stream(device)

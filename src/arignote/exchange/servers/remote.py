@@ -246,7 +246,7 @@ def open_parameter_servers(
     comm = _connect(groups, sizes)
     ranks, local = list(range(groups.workers.size, comm.size)) or [0], None
     if not groups.servers and comm.rank == 0:
-        local = _server(comm, 0, 1, comm.size, sizes, rule, codec)
+        local = _server(groups, comm, sizes, rule, codec)
         local.start()
     client = Client(Mailbox(comm), ranks, local)
     return [
@@ -268,10 +268,7 @@ def serve(groups: ProcessGroups, find: Callable[[Any, str], tuple[ServerSide, Co
     rule, codec = find(setup["rule"], setup["codec"])
     load(rule.loops, [np.dtype(name) for _, name in setup["sizes"]])
     comm = _connect(groups, setup["sizes"])
-    own = comm.rank - (comm.size - groups.servers)
-    _server(
-        comm, own, groups.servers, comm.size - groups.servers, setup["sizes"], rule, codec
-    ).run()
+    _server(groups, comm, setup["sizes"], rule, codec).run()
 
 
 def _connect(groups: ProcessGroups, sizes: _Sizes) -> Communicator:
@@ -288,15 +285,12 @@ def _connect(groups: ProcessGroups, sizes: _Sizes) -> Communicator:
 
 
 def _server(
-    comm: Communicator,
-    own: int,
-    servers: int,
-    workers: int,
-    sizes: _Sizes,
-    rule: ServerSide,
-    codec: Codec,
+    groups: ProcessGroups, comm: Communicator, sizes: _Sizes, rule: ServerSide, codec: Codec
 ) -> RequestServer:
-    """Create server number `own`, with its slice of every vector."""
+    """Create this rank's server, with its slice of every vector."""
+    workers = comm.size - groups.servers
+    # Without dedicated servers, worker 0 is the only one.
+    own, servers = (comm.rank - workers, groups.servers) if groups.servers else (0, 1)
     shards = []
     for elements, dtype in sizes:
         part = cut(elements, servers)[own]
