@@ -80,7 +80,7 @@ class ADPSGD(Gossip):
         if not skipped:
             self.asked = to
             with on_host(self._replica.parameters) as mine:
-                self.send(box, to, [_REQUEST, self.steps], list(mine))
+                self.send(box, to, [_REQUEST, self.steps], mine)
 
     def receive(
         self, box: VectorMailbox, message: PeerMessage, theirs: list[Array], mine: list[Array]
@@ -100,8 +100,8 @@ class ADPSGD(Gossip):
             self.asked = None
         for other, own in zip(theirs, mine, strict=True):
             half_difference_(other, own, own.dtype.type(0.5))
-        self.send(box, message.source, [_ANSWER, steps], theirs)
-        for own, change in zip(mine, theirs, strict=True):
+        changes = self.send(box, message.source, [_ANSWER, steps], theirs)
+        for own, change in zip(mine, changes, strict=True):
             own += change
 
     def load_state_dict(self, state: dict[str, Any]) -> None:

@@ -94,9 +94,8 @@ class GOSGD(Gossip):
     def push(self, box: VectorMailbox, to: int) -> None:
         """Send half of what this worker holds."""
         with on_host(self._replica.parameters) as mine:
-            half, arrives = self.weight / 2, list(mine)
-            self.send(box, to, [half, self.steps], arrives)
-            self.weight = half
+            arrives = self.send(box, to, [self.weight / 2, self.steps], mine)
+            self.weight /= 2
             if not box.lossless:
                 keep_rest(mine, arrives)
         self.recorder.exchanges += 1
@@ -106,8 +105,7 @@ class GOSGD(Gossip):
         return float(self.weight * self.comm.size / total)
 
     def state_dict(self) -> dict[str, Any]:
-        state = super().state_dict()
-        return {**state, "weight": self.weight}
+        return {**super().state_dict(), "weight": self.weight}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         super().load_state_dict(state)

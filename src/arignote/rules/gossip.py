@@ -94,7 +94,6 @@ class Gossip(Rule):
 
     name: ClassVar[str]
     """For warnings."""
-    optimizer_is_local = True
     weights_are_local = True
     averages = False
     answered: ClassVar[bool] = False
@@ -141,12 +140,11 @@ class Gossip(Rule):
 
     def send(
         self, box: VectorMailbox, to: int, numbers: Sequence[float], vectors: list[Array]
-    ) -> None:
-        """Send a message; `vectors` become what arrives of them where that differs."""
+    ) -> list[Array]:
+        """Send a message, and return what arrives of `vectors`; see `send_vectors`."""
         arrives = box.send_vectors(to, numbers, vectors)
         self.recorder.sent(box.size)
-        if not box.lossless:
-            vectors[:] = arrives
+        return arrives
 
     def pick(self, box: VectorMailbox) -> int | None:
         """Another worker that still trains, each as likely; None: there is none."""

@@ -27,7 +27,6 @@ class ParameterServerRule(Rule):
 
     name: ClassVar[str]
     """In the registry: servers load the rule by it."""
-    optimizer_is_local = True
     weights_are_local = True
     averages = False
 

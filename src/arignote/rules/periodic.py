@@ -39,7 +39,6 @@ class PeriodicOptions(RuleOptions):
 class Lockstep(Rule):
     """A rule that does not wait for all workers in every step, but stops them at the same one."""
 
-    optimizer_is_local = True
     weights_are_local = True
 
     _samples = 0.0

@@ -87,7 +87,6 @@ class TwoLevel(Rule):
 
     options_type = TwoLevelOptions
     options: TwoLevelOptions
-    optimizer_is_local = True
     weights_are_local = True
 
     @property
