@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from arignote.base.errors import UserError
-from arignote.cli.options import F, given_layers, placement_options
+from arignote.cli.options import F, combined, given_layers, placement_options
 from arignote.cli.prepare import class_from_name_option, prepare, source_of
 from arignote.compat.reports import bench_keys
 from arignote.compat.settings import model_defaults, without_pair
@@ -56,13 +56,11 @@ class NameList(_ParamType):
 
 def report_options(seconds: float) -> Callable[[F], F]:
     """Add --json, and --seconds with this default."""
-
-    def add(command: F) -> F:
-        command = click.option("--json", "as_json", is_flag=True, help="Print JSON.")(command)
-        help_text = "How long to measure each group of rows."
-        return click.option("--seconds", type=POSITIVE, default=seconds, help=help_text)(command)
-
-    return add
+    help_text = "How long to measure each group of rows."
+    return combined(
+        click.option("--seconds", type=POSITIVE, default=seconds, help=help_text),
+        click.option("--json", "as_json", is_flag=True, help="Print JSON."),
+    )
 
 
 @click.group(short_help="Time exchanges, steps and loaders against others.")

@@ -14,11 +14,29 @@ from arignote.compat.settings import read_settings, respelled_layer
 
 F = TypeVar("F", bound=Callable[..., Any])
 
+
+def combined(*options: Callable[[Any], Any]) -> Callable[[F], F]:
+    """Return one decorator that adds all these options, in this order."""
+
+    def add(command: F) -> F:
+        for option in reversed(options):
+            command = option(command)
+        return command
+
+    return add
+
+
+devices_option = click.option(
+    "--devices",
+    metavar="D,D",
+    help=f"{ACCELERATOR} for the GPUs of each host in turn, or one per worker: {EXAMPLE}.",
+)
+
 trust_option = click.option(
     "--trust", is_flag=True, help="Trust the code and programs that the run's folder names."
 )
 
-_WHERE = (
+where_options = combined(
     click.option("-n", "-np", "--workers", type=int, help="Number of workers."),
     click.option("--nproc-per-node", "per_node", type=int, help="Number of workers on each host."),
     click.option(
@@ -28,7 +46,7 @@ _WHERE = (
     click.option("--hostfile", metavar="FILE", help="The same in a file."),
 )
 
-_SETTINGS = (
+set_options = combined(
     click.option(
         "--set",
         "assignments",
@@ -39,9 +57,9 @@ _SETTINGS = (
     click.option("-c", "--config", metavar="FILE", help="Settings from a TOML file."),
 )
 
-_PLACEMENT = (
-    *_WHERE,
-    *_SETTINGS,
+placement_options = combined(
+    where_options,
+    set_options,
     click.option(
         "--restarts", type=int, metavar="N", help="How often to go on after a worker has died."
     ),
@@ -53,33 +71,6 @@ _PLACEMENT = (
     ),
     click.option("--dry-run", is_flag=True, help="Print the command that would start the workers."),
 )
-
-
-def devices_option(command: F) -> F:
-    """Add --devices."""
-    help_text = f"{ACCELERATOR} for the GPUs of each host in turn, or one per worker: {EXAMPLE}."
-    return click.option("--devices", metavar="D,D", help=help_text)(command)
-
-
-def where_options(command: F) -> F:
-    """Add the options for the number of workers and their hosts."""
-    for option in reversed(_WHERE):
-        command = option(command)
-    return command
-
-
-def set_options(command: F) -> F:
-    """Add --set and --config."""
-    for option in reversed(_SETTINGS):
-        command = option(command)
-    return command
-
-
-def placement_options(command: F) -> F:
-    """Add the options of `where_options` and `set_options`, those of recovery, and --dry-run."""
-    for option in reversed(_PLACEMENT):
-        command = option(command)
-    return command
 
 
 def given_layers(given: Mapping[str, Any], named: Mapping[str, Any]) -> list[tuple[str, Any]]:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import click
 
 from arignote.base.files import for_shell
-from arignote.cli.options import F
+from arignote.cli.options import combined
 
 if TYPE_CHECKING:
     from arignote.data.encoded import EncodedSplits
@@ -21,16 +21,16 @@ class_from_name_option = click.option(
     "--class-from-name", is_flag=True, help="There are no class folders: names are CLASS_*.jpg."
 )
 
-
-def naming_options(command: F) -> F:
-    """Add the options for images without class folders."""
-    share = click.option(
+naming_options = combined(
+    class_from_name_option,
+    click.option(
         "--val-share",
         type=click.FloatRange(0, 1, min_open=True, max_open=True),
         help="Set this fraction aside for validation, chosen by a hash of the names.  "
         f"[default with --class-from-name: {_VAL_SHARE}]",
-    )
-    return class_from_name_option(share(command))
+    ),
+)
+"""These options are for images without class folders."""
 
 
 def source_of(

@@ -14,6 +14,7 @@ from arignote.compat import submit as old
 
 _DECIDED_BY_SLURM = ("spares", "hosts", "hostfile", "resume", "auto_resume", "dry_run")
 """Options of `train` that Slurm or the script decides on."""
+_SHARED: list[Any] = [option for option in train.params if option.name not in _DECIDED_BY_SLURM]
 _WRITTEN_OTHERWISE = ("model", "workers", "out")
 """Options of `train` that the script contains in another form."""
 _SPARE_SECONDS = 5
@@ -89,7 +90,7 @@ def submit(nodes: int | None, limit: str | None, save_before: int, **given: Any)
 def _train_options(given: dict[str, Any]) -> list[str]:
     """The options of `train` that were given, as typed; the job's tasks decide on the workers."""
     words = [given["model"]] if given["model"] else []
-    for option in _shared():
+    for option in _SHARED:
         value = given[str(option.name)]
         if option.name in _WRITTEN_OTHERWISE or value is None:
             continue
@@ -102,8 +103,4 @@ def _train_options(given: dict[str, Any]) -> list[str]:
     return words
 
 
-def _shared() -> list[Any]:
-    return [option for option in train.params if option.name not in _DECIDED_BY_SLURM]
-
-
-submit.params = [*_shared(), *submit.params, *old.OPTIONS]
+submit.params = [*_SHARED, *submit.params, *old.OPTIONS]

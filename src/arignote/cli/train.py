@@ -8,6 +8,7 @@ from typing import Any
 
 import click
 
+from arignote.base.errors import UserError
 from arignote.cli.options import (
     devices_option,
     given_layers,
@@ -104,7 +105,6 @@ def run_name(settings: Any) -> str:
 
 def _run_folder(given: dict[str, Any]) -> tuple[Path | None, bool]:
     """(the run's folder if it is given, whether to resume)."""
-    from arignote.base.errors import UserError
     from arignote.launch.run_folder import newest_step
 
     asked, out = given["resume"], given["out"]
@@ -127,7 +127,6 @@ def newest_run(*, scripts: bool = False) -> Path:
     Raises:
         UserError: there is none.
     """
-    from arignote.base.errors import UserError
     from arignote.config.load import CONFIG_FILE
     from arignote.recorder.events import EVENTS_FILE
 
@@ -149,7 +148,6 @@ def settings_of(given: dict[str, Any], resumed: Path | None, *, here: bool = Tru
     Raises:
         UserError: a mistake in the settings.
     """
-    from arignote.base.errors import UserError
     from arignote.config.data_spec import read_like
     from arignote.config.load import CONFIG_FILE, nest, read_config, resolve
     from arignote.config.logical import at_most_logical, refuse_other_count
@@ -244,7 +242,6 @@ def resize(run: str | None, timeout_seconds: float, **given: Any) -> None:
     RUN is a run's folder (default: the newest in runs/). Its workers finish a step and save, and
     the run continues from there with the new ones.
     """
-    from arignote.base.errors import UserError
     from arignote.config.load import read_config
     from arignote.launch.placement import launch_layer
     from arignote.launch.resize import ask
