@@ -77,6 +77,11 @@ def require_linux() -> None:
         raise UserError(f"Arignote needs Linux, and this is {name}: run it in {way}")
 
 
+def quantity(number: int, noun: str) -> str:
+    """Return a number with its noun for a message, such as `1 worker` or `2 workers`."""
+    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
+
+
 def unknown(kind: str, got: str, known: Iterable[str], meant: str = "") -> str:
     """Return the message for an unknown name, which suggests the nearest and lists all known ones.
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from arignote.base.devices import count_workers
-from arignote.base.errors import UserError
+from arignote.base.errors import UserError, quantity
 from arignote.base.files import read_text
 from arignote.launch.hostfile import Host as Host
 from arignote.launch.hostfile import merge_hosts as merge_hosts
@@ -53,23 +53,29 @@ class Allocation:
                 replace(host, slots=max(host.slots, cores))
                 for host, cores in zip(hosts, self.cores, strict=False)
             )
-        slots, used, left = sum(host.slots for host in hosts), [], processes
+        slots = sum(host.slots for host in hosts)
         if processes > slots:
-            also = f" and {servers} server{'s' if servers > 1 else ''}" if servers else ""
+            also = f" and {quantity(servers, 'server')}" if servers else ""
             raise UserError(
                 f"{workers} workers{also} but {self.scheduler} job {self.job} has {slots} slots: "
                 f"use -n {max(1, slots - servers)}, or ask {self.scheduler} for more tasks"
             )
-        for host in hosts:
-            if left:
-                used.append(replace(host, slots=min(left, host.slots)))
-                left -= used[-1].slots
-        return tuple(used)
+        return fill(hosts, processes)
 
     def cores_per_process(self, hosts: Sequence[Host]) -> int | None:
         """On the host with the fewest; 0 if processes share a core; None if unknown."""
         each = [cores // host.slots for host, cores in zip(hosts, self.cores, strict=False)]
         return min(each) if each else None
+
+
+def fill(hosts: Sequence[Host], processes: int) -> tuple[Host, ...]:
+    """Fill the hosts one after the other, and return those in use with the slots that are taken."""
+    used = []
+    for host in hosts:
+        if taken := min(processes, host.slots):
+            used.append(Host(host.name, taken))
+            processes -= taken
+    return tuple(used)
 
 
 def find_allocation(environment: Mapping[str, str] = os.environ) -> Allocation | None:

@@ -19,7 +19,7 @@ from arignote.base.devices import (
     parse_device,
     same_for_all,
 )
-from arignote.base.errors import UserError
+from arignote.base.errors import UserError, quantity
 from arignote.base.files import user_path
 from arignote.base.topology import cores_per_node, count_cores, count_gpus, why_no_gpu
 from arignote.config.settings import Launch
@@ -104,8 +104,8 @@ def launch_layer(options: Mapping[str, Any]) -> dict[str, Any]:
         free = max(0, slots - layer["workers"])
         if free < spares:
             raise UserError(
-                f"--spares {spares}, but beside {_count(layer['workers'], 'worker')} the hosts "
-                f"have {_count(free, 'free slot')}: add hosts, or use fewer workers or spares"
+                f"--spares {spares}, but beside {quantity(layer['workers'], 'worker')} the hosts "
+                f"have {quantity(free, 'free slot')}: add hosts, or use fewer workers or spares"
             )
         largest = max(host.slots for host in merge_hosts(named))
         if spares < largest and "min_workers" not in layer:
@@ -149,7 +149,7 @@ def place(settings: Launch, *, has_servers: bool | None = None) -> Placement:
     devices, workers = settings.devices, settings.workers
     if devices and not same_for_all(devices) and len(devices) != workers:
         raise UserError(
-            f"{_count(len(devices), 'device')} for {_count(workers, 'worker')}: name one device "
+            f"{quantity(len(devices), 'device')} for {quantity(workers, 'worker')}: name one device "
             f"per worker, or only {ACCELERATOR}, which shares out the GPUs of each host"
         )
     hosts = tuple(named_hosts(settings))
@@ -162,7 +162,7 @@ def place(settings: Launch, *, has_servers: bool | None = None) -> Placement:
         hosts = allocation.hosts_for(workers, servers)
         cores = allocation.cores_per_process(hosts)
     elif hosts and slots < workers + servers:
-        also = f" and {_count(servers, 'server')}" if servers else ""
+        also = f" and {quantity(servers, 'server')}" if servers else ""
         raise UserError(
             f"{workers} workers{also} but only {slots} slots on {len(hosts)} hosts: use "
             f"-n {max(1, slots - servers)}, or give the hosts more, as in node1:4"
@@ -193,18 +193,14 @@ def _servers(settings: Launch, has_servers: bool | None, *, spare: bool) -> int:
         return int(spare) if has_servers else 0
     if settings.servers and has_servers is False:
         raise UserError(
-            f"{_count(settings.servers, 'server')} for a rule without a parameter server: use "
+            f"{quantity(settings.servers, 'server')} for a rule without a parameter server: use "
             "--servers 0, or --rule easgd or asgd"
         )
     if settings.servers and settings.workers == 1:
         raise UserError(
-            f"{_count(settings.servers, 'server')} for one worker: use --servers 0, or -n 2"
+            f"{quantity(settings.servers, 'server')} for one worker: use --servers 0, or -n 2"
         )
     return settings.servers
-
-
-def _count(number: int, noun: str) -> str:
-    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
 def _check_memory(processes: int, servers: int) -> None:
@@ -231,7 +227,7 @@ def _check_gpus(devices: Sequence[str]) -> None:
                 "use --devices cpu"
             )
         raise UserError(
-            f"device {device} does not exist: torch sees {_count(found, 'GPU')} here (see "
+            f"device {device} does not exist: torch sees {quantity(found, 'GPU')} here (see "
             f"{VISIBLE}); use --devices {ACCELERATOR}, which shares them out"
         )
 

@@ -22,7 +22,7 @@ from typing import Any, Literal, TypeVar
 from pydantic import BaseModel, ConfigDict, ValidationError
 
 from arignote.base.control import RESIZE_REQUEST
-from arignote.base.errors import UserError
+from arignote.base.errors import UserError, quantity
 from arignote.base.files import for_shell, read_bytes
 from arignote.config.load import resolve
 from arignote.config.settings import Launch, Settings
@@ -317,4 +317,4 @@ class Resizer:
 
 
 def _workers(launch: Launch) -> str:
-    return f"{launch.workers} worker" if launch.workers == 1 else f"{launch.workers} workers"
+    return quantity(launch.workers, "worker")

@@ -15,6 +15,7 @@ from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 from rich.table import Table
 
+from arignote.base.errors import quantity
 from arignote.base.topology import format_ranges
 from arignote.formats.events import metrics_of
 from arignote.recorder.events import EventTail
@@ -146,8 +147,7 @@ class Display:
             self.line(text, error=True)
             self._restart = None
         self._sample_name = event.get("sample_name", self._sample_name)
-        count = event["workers"]
-        workers = f"{count} worker" if count == 1 else f"{count} workers"
+        workers = quantity(event["workers"], "worker")
         if event.get("logical_workers"):
             workers += f" as {event['logical_workers']} logical ones"
         data = event["data"] or "its own data"

@@ -7,6 +7,7 @@ import signal
 from types import MappingProxyType
 
 from arignote.launch.flavors.base import LOOPBACK, Death, Flavor, Job, search
+from arignote.launch.hosts import fill
 
 _RULE = "=" * 60
 _TITLE = "BAD TERMINATION"
@@ -92,20 +93,15 @@ class IntelMPI(MPICH):
     stays_on_host = False
 
     def argv(self, job: Job) -> list[str]:
-        """The whole command line, with one `-host` section per host: their slots may differ."""
+        """Return the command line, with one `-host` section per host: their slots may differ."""
         place = job.placement
         argv = [job.program, *self._binding(job), *job.extra]
         if not place.hosts:
             return [*argv, "-n", str(place.processes), *job.command]
         for name, value in job.environment.items():
             argv += ["-genv", name, value]
-        left, sections = place.processes, []
-        for host in place.hosts:
-            count = min(left, host.slots)
-            left -= count
-            if count:
-                sections.append(["-host", host.name, "-n", str(count), *job.command])
-        for index, section in enumerate(sections):
+        for index, host in enumerate(fill(place.hosts, place.processes)):
+            section = ["-host", host.name, "-n", str(host.slots), *job.command]
             argv += [":", *section] if index else section
         return argv
 

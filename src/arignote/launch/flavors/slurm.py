@@ -13,6 +13,7 @@ from arignote.base.errors import UserError
 from arignote.launch.flavors.base import Death, Flavor, Job, search
 from arignote.launch.flavors.openmpi import parameters
 from arignote.launch.forkserver.stub import asks_gpus_per_task
+from arignote.launch.hosts import fill
 
 _USE_MPIRUN = "use --set launch.launcher=mpirun"
 _SECONDS = 20
@@ -71,18 +72,15 @@ class Slurm(Flavor):
         return [*argv, *self._where(job), *job.extra, *job.command]
 
     def _where(self, job: Job) -> list[str]:
-        """How many workers each host takes; by default srun fills the first ones."""
+        """Tell srun how many workers each host takes; by default it fills the first ones."""
         hosts = job.placement.hosts
         if not hosts:
             return []
-        names, left = [], job.placement.processes
-        for host in hosts:
-            names.append([host.name] * min(left, host.slots))
-            left -= len(names[-1])
-        if len({len(one) for one in names}) == 1:
+        used = fill(hosts, job.placement.processes)
+        if len(used) == len(hosts) and len({host.slots for host in used}) == 1:
             nodes = ",".join(host.name for host in hosts)
-            return [f"--nodelist={nodes}", f"--ntasks-per-node={len(names[0])}"]
-        every = ",".join(name for one in names for name in one)
+            return [f"--nodelist={nodes}", f"--ntasks-per-node={used[0].slots}"]
+        every = ",".join(host.name for host in used for _ in range(host.slots))
         return ["--distribution=arbitrary", f"--nodelist={every}"]
 
     def starts_noise(self, line: str) -> bool:
