@@ -83,14 +83,14 @@ def given_layers(given: Mapping[str, Any], named: Mapping[str, Any]) -> list[tup
     Raises:
         UserError: a mistake in one of them.
     """
-    from arignote.config.load import nest, parse_set
+    from arignote.config.load import nest, parse_set, section_of
     from arignote.launch.placement import launch_layer
 
     config = given["config"]
     options = nest({key: value for key, value in named.items() if value is not None}, "")
     lower: list[tuple[str, Any]] = [] if config is None else [(config, read_settings(Path(config)))]
     lower.append(("--set", parse_set(given["assignments"])))
-    sections = [layer["launch"] for _, layer in lower if isinstance(layer.get("launch"), dict)]
+    sections = [section_of(layer, "launch") for _, layer in lower]
     if given.get("spares") and any({"workers", "servers"} & each.keys() for each in sections):
         raise UserError("with --spares, give launch.workers and launch.servers as -n and --servers")
     options["launch"] = launch_layer(given)

@@ -206,13 +206,12 @@ def settings_of(given: dict[str, Any], resumed: Path | None, *, here: bool = Tru
 def _without_programs(
     saved: dict[str, Any], asked: list[dict[str, Any]], resumed: Path
 ) -> dict[str, Any]:
-    """The settings of a resumed run without programs; warns about those not given again."""
+    """Return a resumed run's settings without programs, and warn about those not given again."""
+    from arignote.config.load import section_of
     from arignote.launch.run_folder import without_programs
 
     saved, left_out = without_programs(saved)
-    again = {
-        key for layer in asked if isinstance(layer.get("launch"), dict) for key in layer["launch"]
-    }
+    again = {key for layer in asked for key in section_of(layer, "launch")}
     lost = [f"launch.{key}={value!r}" for key, value in left_out.items() if key not in again]
     if lost:
         click.echo(

@@ -30,6 +30,8 @@ Layer = dict[str, Any]
 CONFIG_FILE, NEXT_CONFIG_FILE = "config.toml", ".config-next.toml"
 """In a run's folder: the settings of the last training, and those of workers that are starting. The
 second replaces the first when all workers are ready to train (`EventLog.begin`)."""
+_KEYS = {name: type(section).model_fields for name, section in Settings()}
+"""This table has the keys of each section."""
 _LAST_KEY = "recorder", "verbose"
 """The last key that `to_toml` writes: if it is missing, the file is incomplete."""
 
@@ -46,22 +48,17 @@ def resolve(layers: Iterable[tuple[str, Layer]]) -> Settings:
     merged: Layer = {}
     for origin, layer in layers:
         _check_names(layer, origin)
-        merged = _merge(merged, layer)
-        problem = _problem(merged)
-        if problem is not None and _is_about(problem, layer):
-            raise UserError(one_line(problem, Settings, prefix=origin and f"{origin}: "))
-    problem = _problem(merged)
-    if problem is not None:
-        raise UserError(one_line(problem, Settings))
-    return Settings.model_validate(merged)
-
-
-def _problem(merged: Layer) -> ValidationError | None:
+        for section, keys in layer.items():
+            merged.setdefault(section, {}).update(keys)
+        try:
+            Settings.model_validate(merged)
+        except ValidationError as problem:
+            if _is_about(problem, layer):
+                raise UserError(one_line(problem, Settings, origin and f"{origin}: ")) from None
     try:
-        Settings.model_validate(merged)
-    except ValidationError as error:
-        return error
-    return None
+        return Settings.model_validate(merged)
+    except ValidationError as problem:
+        raise UserError(one_line(problem, Settings)) from None
 
 
 def _is_about(problem: ValidationError, layer: Layer) -> bool:
@@ -73,33 +70,31 @@ def _is_about(problem: ValidationError, layer: Layer) -> bool:
 def _check_names(layer: Layer, origin: str) -> None:
     prefix = f"{origin}: " if origin else ""
     for section, keys in layer.items():
-        if section not in Settings.model_fields:
-            raise UserError(prefix + unknown("section", section, Settings.model_fields))
+        if section not in _KEYS:
+            raise UserError(prefix + unknown("section", section, _KEYS))
         if not isinstance(keys, dict):
             raise UserError(f"{prefix}[{section}] is a section: write {section}.KEY = VALUE")
-        known = type(getattr(Settings(), section)).model_fields
         for key in keys:
-            if key not in known:
+            if key not in _KEYS[section]:
                 meant = _elsewhere(key)
-                raise UserError(prefix + unknown(f"key in [{section}]", key, known, meant))
+                raise UserError(prefix + unknown(f"key in [{section}]", key, _KEYS[section], meant))
 
 
 def _elsewhere(key: str) -> str:
-    """The only `section.key` with this name or these initials (`lr`); else empty."""
+    """Return the only `section.key` with this name or these initials (`lr`), or an empty string."""
     found = [
         f"{section}.{name}"
-        for section in Settings.model_fields
-        for name in type(getattr(Settings(), section)).model_fields
+        for section, names in _KEYS.items()
+        for name in names
         if key in (name, "".join(word[0] for word in name.split("_")))
     ]
     return found[0] if len(found) == 1 else ""
 
 
-def _merge(low: Layer, high: Layer) -> Layer:
-    merged = {section: dict(keys) for section, keys in low.items()}
-    for section, keys in high.items():
-        merged.setdefault(section, {}).update(keys)
-    return merged
+def section_of(layer: Layer, name: str) -> dict[str, Any]:
+    """Return a section of an unchecked layer; it is empty if it is missing or is not a table."""
+    section = layer.get(name)
+    return section if isinstance(section, dict) else {}
 
 
 def nest(dotted: Mapping[str, Any], origin: str) -> Layer:
@@ -206,7 +201,7 @@ def read_config(run_folder: Path) -> Layer:
         # First, because a newer format may end with another setting.
         stored_settings.version_of(layer, path)
     section, key = _LAST_KEY
-    if not isinstance(layer.get(section), dict) or key not in layer[section]:
+    if key not in section_of(layer, section):
         raise UserError(
             f"{path} is cut short: its last setting, {section}.{key}, is missing: restore the "
             "file, or write the missing settings into it"

@@ -14,6 +14,7 @@ from typing import Any
 from arignote.base.devices import count_workers
 from arignote.base.errors import UserError, quantity
 from arignote.base.files import read_text
+from arignote.config.load import section_of
 from arignote.launch.hostfile import Host as Host
 from arignote.launch.hostfile import merge_hosts as merge_hosts
 from arignote.launch.hostfile import parse_host as parse_host
@@ -121,8 +122,8 @@ def allocation_layer(asked: Sequence[dict[str, Any]], before: dict[str, Any]) ->
     if allocation is None:
         return {}
     servers = 0
-    for launch in (layer.get("launch") for layer in (before, *asked)):
-        count = launch.get("servers") if isinstance(launch, dict) else None
+    for layer in (before, *asked):
+        count = section_of(layer, "launch").get("servers")
         # Other types are refused when the layers are merged.
         servers = count if isinstance(count, int) else servers
     if servers >= allocation.slots:
@@ -135,9 +136,7 @@ def allocation_layer(asked: Sequence[dict[str, Any]], before: dict[str, Any]) ->
 
 
 def _sets(layer: dict[str, Any], keys: Sequence[str]) -> bool:
-    launch = layer.get("launch")
-    if not isinstance(launch, dict):
-        return False
+    launch = section_of(layer, "launch")
     return any(launch.get(key) for key in keys) or count_workers(launch.get("devices"))
 
 

@@ -14,7 +14,7 @@ from arignote.base.files import for_shell
 from arignote.config.augment_options import NONE, parse_augment
 from arignote.config.data_spec import parse_data_spec
 from arignote.config.exchange_spec import ExchangeSpec
-from arignote.config.load import CONFIG_FILE, NEXT_CONFIG_FILE, Layer, to_stored_toml
+from arignote.config.load import CONFIG_FILE, NEXT_CONFIG_FILE, Layer, section_of, to_stored_toml
 from arignote.config.plugins import ClassSource, find_code
 from arignote.config.registry import CODECS, DATA, MODELS, RULES
 from arignote.config.rule_spec import RuleSpec
@@ -175,11 +175,11 @@ def without_programs(layer: Layer) -> tuple[Layer, dict[str, Any]]:
 
 
 def text_setting(name: str, *layers: Layer) -> str:
-    """The setting `section.key` in the last layer that has it; empty if none has it, or no text."""
+    """Return `section.key` from the last layer in which it is text, or else an empty string."""
     section, _, key = name.partition(".")
     found = ""
-    for settings in (layer.get(section) for layer in layers):
-        value = settings.get(key) if isinstance(settings, dict) else None
+    for layer in layers:
+        value = section_of(layer, section).get(key)
         found = value if isinstance(value, str) else found
     return found
 
