@@ -89,7 +89,7 @@ def prepare(settings: Launch, command: list[str], placement: Placement | None = 
         command=tuple(command),
         environment=forwarded_environment(settings, placement, environment),
         extra=tuple(settings.mpirun_arguments),
-        as_root=hasattr(os, "geteuid") and os.geteuid() == 0,
+        as_root=os.geteuid() == 0,
         tune_ethernet=settings.ethernet_tuning,
         on_one_host=on_one_host,
         launcher_environment=environment,

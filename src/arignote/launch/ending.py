@@ -19,7 +19,7 @@ from arignote.recorder.summary import Summary, read_summary
 
 
 def conclude(outcome: Outcome, run_folder: Path, settings: Launch) -> int:
-    """Report how a training run ended; returns the exit code."""
+    """Report how a training run ended, and return the exit code."""
     report = outcome.report
     # After a stop signal, a lost worker is to be expected, but no other error.
     lost = report is not None and report.expected and report.exit_code == 1
@@ -30,12 +30,12 @@ def conclude(outcome: Outcome, run_folder: Path, settings: Launch) -> int:
     resume = _resume_hint(run_folder)
     if summary is not None and summary.status == "finished" and summary.not_saved:
         raise failed(f"finished, but {_not_saved(summary, run_folder)}")
-    if outcome.asked_to_stop and summary is not None and summary.status == "finished":
-        name = signal.Signals(outcome.asked_to_stop).name
-        sys.stderr.write(f"arignote: the run had finished before {name}\n")
-        return 0
+    finished = summary is not None and summary.status == "finished"
     if outcome.asked_to_stop:
         name = signal.Signals(outcome.asked_to_stop).name
+        if finished:
+            sys.stderr.write(f"arignote: the run had finished before {name}\n")
+            return 0
         what = _stopped_where(summary, run_folder)
         sys.stderr.write(f"arignote: stopped by {name}{what}; {resume}\n")
         return 128 + outcome.asked_to_stop
@@ -44,7 +44,7 @@ def conclude(outcome: Outcome, run_folder: Path, settings: Launch) -> int:
         raise failed(why)
     if outcome.death is not None:
         raise failed(f"{why}; all other processes were ended; {resume}")
-    if summary is not None and summary.status == "finished":
+    if finished:
         if outcome.exit_code:
             sys.stderr.write("arignote: the run is finished; remaining processes were ended\n")
         return 0
@@ -73,22 +73,19 @@ def _not_saved(summary: Summary, run_folder: Path) -> str:
 
 
 def reason(outcome: Outcome, run_folder: Path | None, settings: Launch) -> str:
-    """Why the processes ended early, in one line."""
+    """Return one line that says why the processes ended early."""
     if outcome.report is not None:
         return outcome.report.message.rstrip().rpartition("\n")[2]
     if outcome.overdue:
         within = f"within {settings.start_timeout_seconds:g} s (launch.start_timeout_seconds)"
+        late = f"the {settings.workers} workers did not all start {within}"
         if outcome.missing:
-            late = f"{outcome.missing} did not begin to join MPI"
-            return f"the {settings.workers} workers did not all start {within}: {late}"
-        silent = "; ".join(silent_hosts(settings).values())
-        if silent:
-            return f"{silent}; the {settings.workers} workers did not all start {within}"
+            return f"{late}: {outcome.missing} did not begin to join MPI"
+        if silent := silent_hosts(settings):
+            return f"{'; '.join(silent.values())}; {late}"
         if settings.hosts:
-            doctor = f"`arignote doctor --hosts {','.join(settings.hosts)}`"
-        else:
-            doctor = "`arignote doctor`, and look at this machine's load"
-        return f"the {settings.workers} workers did not all start {within}: run {doctor}"
+            return f"{late}: run `arignote doctor --hosts {','.join(settings.hosts)}`"
+        return f"{late}: run `arignote doctor`, and look at this machine's load"
     if outcome.death is not None:
         # Until they have joined, the run's events name their predecessors.
         return who(outcome.death, run_folder if outcome.joined else None, settings.workers)
@@ -106,12 +103,10 @@ def _resume_hint(run_folder: Path) -> str:
 
 def raise_report(outcome: Outcome) -> None:
     """Raise the error of the worker that failed first."""
-    assert outcome.report is not None
-    if outcome.report.expected:
-        error = ArignoteError(outcome.report.message)
-    else:
-        error = WorkerError(outcome.report.text())
-    error.exit_code = outcome.report.exit_code
+    report = outcome.report
+    assert report is not None
+    error = ArignoteError(report.message) if report.expected else WorkerError(report.text())
+    error.exit_code = report.exit_code
     raise error
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import platform
-import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -233,10 +232,9 @@ def _check_gpus(devices: Sequence[str]) -> None:
 
 
 def worker_module(settings: Launch) -> str:
-    """The module that runs as a worker.
+    """Return the module that runs as a worker.
 
     Workers are forked from a process that has imported torch, so that others can replace
     them within a second, and many on a host do not wait for one another's imports.
     """
-    can_fork = sys.platform == "linux"
-    return STUB if can_fork and settings.fork_workers else "arignote.trainer.worker"
+    return STUB if settings.fork_workers else "arignote.trainer.worker"

@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from types import FrameType
 from typing import IO
 
 import psutil
@@ -71,11 +70,7 @@ def stop_signals(asked: list[int]) -> Iterator[None]:
     numbers: tuple[int, ...] = ()
     if threading.current_thread() is threading.main_thread():
         numbers = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGHUP)
-
-    def ask(number: int, frame: FrameType | None) -> None:
-        asked.append(number)
-
-    handlers = {number: signal.signal(number, ask) for number in numbers}
+    handlers = {n: signal.signal(n, lambda number, _: asked.append(number)) for n in numbers}
     try:
         yield
     finally:
