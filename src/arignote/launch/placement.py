@@ -148,8 +148,8 @@ def place(settings: Launch, *, has_servers: bool | None = None) -> Placement:
     devices, workers = settings.devices, settings.workers
     if devices and not same_for_all(devices) and len(devices) != workers:
         raise UserError(
-            f"{quantity(len(devices), 'device')} for {quantity(workers, 'worker')}: name one device "
-            f"per worker, or only {ACCELERATOR}, which shares out the GPUs of each host"
+            f"{quantity(len(devices), 'device')} for {quantity(workers, 'worker')}: name one "
+            f"device per worker, or only {ACCELERATOR}, which shares out the GPUs of each host"
         )
     hosts = tuple(named_hosts(settings))
     allocation = None if hosts else find_allocation()
