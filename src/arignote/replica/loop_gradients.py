@@ -126,8 +126,9 @@ class LoopGradients:
         self.listener: GradientListener | None = None
         self.factors: MutableMapping[int, DenseFactors] = weakref.WeakValueDictionary()
         """The objects that record the factors of gradients, by the id of the parameter."""
-        self.vectors, self.places = lay_out(parameters, allocate, keep_strides=True)
-        self._slots = {id(place.tensor): _Slot(place) for place in self.places}
+        self.vectors, places = lay_out(parameters, allocate, keep_strides=True)
+        self.places = {id(place.tensor): place for place in places}
+        self._slots = {key: _Slot(place) for key, place in self.places.items()}
 
     def holds(self, parameter: torch.Tensor) -> bool:
         """Return whether the parameter's `.grad` is one that `publish` has set, or None."""

@@ -7,7 +7,6 @@ them.
 
 from __future__ import annotations
 
-import weakref
 import zlib
 from collections.abc import Callable, Iterable, Sequence, Set
 from typing import Any
@@ -15,8 +14,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from arignote.replica.base import Allocate, FlatCopies, GradientListener, Place, shapes_of
-from arignote.replica.factors import DenseFactors, Passes, layers_of
+from arignote.replica.base import Allocate, FlatCopies, shapes_of
 from arignote.replica.loop_gradients import LoopGradients
 from arignote.replica.torch_replica import BaseModuleReplica
 
@@ -73,8 +71,6 @@ class ModuleReplica(BaseModuleReplica):
         """Runs the optimizer's original step; set before a rule calls `update`."""
         self.left_to_others: Set[int] = frozenset()
         """The ids of parameters whose gradients a module averages that was attached later."""
-        self.passes: Callable[[], Passes | None] = lambda: None
-        """A weak reference to what follows the backward passes."""
         self._allocate = allocate
         # Complex numbers come first in their vector, where they are aligned.
         self.trained.sort(key=lambda parameter: not parameter.is_complex())
@@ -132,39 +128,9 @@ class ModuleReplica(BaseModuleReplica):
         self.trained = self.to_train()
         self._lay_out()
 
-    def collect_gradients(self) -> None:
-        if self.flat_gradients is not None:
-            self.flat_gradients.collect()
-
-    def listen(self, listener: GradientListener | None) -> None:
-        if self.flat_gradients is not None:
-            self.flat_gradients.listener = listener
-
-    def layer_places(self) -> tuple[list[Place], list[Place]]:
-        return layers_of(self.module, self.flat_gradients.places if self.flat_gradients else ())
-
-    def record_factors(self, weight: torch.Tensor, most_rows: float) -> DenseFactors:
-        assert self.flat_gradients is not None
-        # The rule outlives a model that the script drops, and must not keep all of it alive.
-        this = weakref.ref(self)
-        factors = DenseFactors(weight, most_rows, lambda: one.passes() if (one := this()) else None)
-        self.flat_gradients.factors[id(weight)] = factors
-        return factors
-
     def disable_flat_gradients(self) -> None:
         self.flat_gradients = None
         self.gradients = ()
-
-    def collect_parameters(self) -> None:
-        """Call this when weights and buffers have changed, to copy them on the next use."""
-        super().collect_parameters()
-        if self.flat_weights is not None:
-            self.flat_weights.collect()
-
-    def publish_parameters(self) -> None:
-        super().publish_parameters()
-        if self.flat_weights is not None:
-            self.flat_weights.publish()
 
     def reason_not_to_shard(self) -> str:
         return "in your own loop, every worker's optimizer keeps its whole state"

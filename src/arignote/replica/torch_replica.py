@@ -11,7 +11,7 @@ needs no copies. The module and the optimizer keep their parameter objects.
 from __future__ import annotations
 
 import weakref
-from collections.abc import Iterable, Mapping, MutableMapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, MutableMapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -32,7 +32,8 @@ from arignote.replica.base import (
     shapes_of,
 )
 from arignote.replica.direct_gradients import DirectGradients
-from arignote.replica.factors import DenseFactors, layers_of
+from arignote.replica.factors import DenseFactors, Passes, layers_of
+from arignote.replica.loop_gradients import LoopGradients
 from arignote.replica.update import one_pass
 from arignote.replica.update.sharded import ELEMENTWISE, ShardedOptimizer, is_elementwise
 
@@ -198,12 +199,18 @@ class BaseModuleReplica(Replica):
         UserError: nothing to train, or an optimizer updates tensors that are not the module's.
     """
 
+    flat_weights: FlatCopies | None = None
+    """Copies of the weights, if rules need vectors of which the parameters are not views."""
+    flat_gradients: FlatGradients | LoopGradients | None = None
+
     def __init__(self, module: nn.Module, optimizers: Iterable[torch.optim.Optimizer]) -> None:
         self.module = module
         self.trained = trained_parameters(module, optimizers)
         self.shapes = shapes_of(self.trained)
         self.constants = tuple(p for p in module.parameters() if not p.requires_grad)
         self._flat_buffers: FlatCopies | None = None
+        self.passes: Callable[[], Passes | None] = lambda: None
+        """A weak reference to what follows the backward passes."""
 
     @property
     def buffers(self) -> tuple[torch.Tensor, ...]:  # type: ignore[override]
@@ -237,13 +244,38 @@ class BaseModuleReplica(Replica):
     def fit_buffers(self, tensors: Mapping[str, torch.Tensor]) -> None:
         buffers.fit_buffers(self.module, tensors)
 
+    def collect_gradients(self) -> None:
+        if self.flat_gradients is not None:
+            self.flat_gradients.collect()
+
+    def listen(self, listener: GradientListener | None) -> None:
+        if self.flat_gradients is not None:
+            self.flat_gradients.listener = listener
+
+    def layer_places(self) -> tuple[list[Place], list[Place]]:
+        places = self.flat_gradients.places if self.flat_gradients else {}
+        return layers_of(self.module, places.values())
+
+    def record_factors(self, weight: torch.Tensor, most_rows: float) -> DenseFactors:
+        assert self.flat_gradients is not None
+        # The rule outlives a model that the script drops, and must not keep all of it alive.
+        this = weakref.ref(self)
+        factors = DenseFactors(weight, most_rows, lambda: one.passes() if (one := this()) else None)
+        self.flat_gradients.factors[id(weight)] = factors
+        return factors
+
     def collect_parameters(self) -> None:
+        """Call this when weights and buffers have changed, to copy them on the next use."""
         self._flat_buffers = None
+        if self.flat_weights is not None:
+            self.flat_weights.collect()
 
     def publish_parameters(self) -> None:
         flat, self._flat_buffers = self._flat_buffers, None
         if flat is not None:
             flat.publish()
+        if self.flat_weights is not None:
+            self.flat_weights.publish()
 
     def load_named_tensors(self, tensors: dict[str, torch.Tensor]) -> None:
         """Copy into the module's tensors, which stay where they are."""
@@ -269,6 +301,8 @@ class TorchReplica(BaseModuleReplica):
     Raises:
         UserError: nothing to train, or the optimizer updates tensors that are not the module's.
     """
+
+    flat_gradients: FlatGradients
 
     def __init__(
         self,
@@ -300,27 +334,18 @@ class TorchReplica(BaseModuleReplica):
         # cuDNN needs the weights of a recurrent layer in a block of memory with its own layout.
         is_recurrent = any(isinstance(layer, nn.RNNBase) for layer in module.modules())
         stay = is_recurrent and not all(parameter.is_cpu for parameter in self.trained)
-        self._copies = FlatCopies(self.trained, allocate) if stay else None
+        self.flat_weights = FlatCopies(self.trained, allocate) if stay else None
         self._vectors = () if stay else flatten(self.trained, allocate)
         self.flat_gradients = FlatGradients(self.trained, allocate)
         self.gradients = self.flat_gradients.vectors
+        self.passes = weakref.ref(self.flat_gradients)
         self.direct_gradients = DirectGradients(module, self.flat_gradients.places)
         self._shard: ShardedOptimizer | None = None
 
     @property
     def parameters(self) -> tuple[torch.Tensor, ...]:  # type: ignore[override]
         """The vectors of which the parameters are views; copies for recurrent models on a GPU."""
-        return self._vectors if self._copies is None else self._copies.vectors
-
-    def collect_parameters(self) -> None:
-        super().collect_parameters()
-        if self._copies is not None:
-            self._copies.collect()
-
-    def publish_parameters(self) -> None:
-        super().publish_parameters()
-        if self._copies is not None:
-            self._copies.publish()
+        return self._vectors if self.flat_weights is None else self.flat_weights.vectors
 
     @property
     def learning_rate(self) -> float:
@@ -329,20 +354,6 @@ class TorchReplica(BaseModuleReplica):
     def begin(self, samples: float) -> None:
         """Call this before the last backward of a step, with the number of samples in the batch."""
         self.flat_gradients.begin(samples)
-
-    def collect_gradients(self) -> None:
-        self.flat_gradients.collect()
-
-    def listen(self, listener: GradientListener | None) -> None:
-        self.flat_gradients.listener = listener
-
-    def layer_places(self) -> tuple[list[Place], list[Place]]:
-        return layers_of(self.module, self.flat_gradients.places.values())
-
-    def record_factors(self, weight: torch.Tensor, most_rows: float) -> DenseFactors:
-        factors = DenseFactors(weight, most_rows, weakref.ref(self.flat_gradients))
-        self.flat_gradients.factors[id(weight)] = factors
-        return factors
 
     def zero_grad(self) -> None:
         """Set all gradients to None, so that the next backward overwrites them.
@@ -365,7 +376,7 @@ class TorchReplica(BaseModuleReplica):
         self.collect_parameters()
         # This also refreshes copies, into which a rule may write after a validation.
         starts = [vector.data_ptr() for vector in self.parameters]
-        if self._copies is not None:
+        if self.flat_weights is not None:
             return
         for tensor, _, vector, start in self.flat_gradients.places.values():
             if tensor.data_ptr() != starts[vector] + start * tensor.element_size():
@@ -393,8 +404,8 @@ class TorchReplica(BaseModuleReplica):
             self.optimizer.step()
         else:
             one_pass.step(self.optimizer)
-        if self._copies is not None:
-            self._copies.collect()
+        if self.flat_weights is not None:
+            self.flat_weights.collect()
 
     @property
     def update_averages(self) -> bool:
@@ -408,7 +419,7 @@ class TorchReplica(BaseModuleReplica):
     def reason_not_to_shard(self) -> str:
         if self.scaler is not None:
             return "fp16 must check the whole gradient for infinities"
-        if self._copies is not None:
+        if self.flat_weights is not None:
             return "cuDNN keeps the weights of recurrent layers in memory of its own"
         if self._has_step_hooks():
             return "the optimizer has step hooks, which expect to see all parameters"
