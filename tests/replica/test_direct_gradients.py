@@ -74,10 +74,10 @@ def test_gradients_are_those_of_torch(use: str, monkeypatch: Any) -> None:
     plain, optimizer = copy.deepcopy(net), torch.optim.SGD(net.parameters())
     replica = TorchReplica(net, optimizer, allocate=lambda n, dtype, _: torch.zeros(n, dtype=dtype))
     addresses = []
-    computed = replica.flat_gradients._computed
+    computed = replica.flat_gradients.accumulated
     monkeypatch.setattr(
         replica.flat_gradients,
-        "_computed",
+        "accumulated",
         lambda parameter: addresses.append(parameter.grad.data_ptr()) or computed(parameter),
     )
     for x in torch.randn(2, 6, 1024):

@@ -35,8 +35,8 @@ class Passes(Protocol):
     def running_pass(self) -> tuple[float | None, bool]:
         """Return the factor on this pass's gradients, and whether they are exchanged next."""
 
-    def left_as_factors(self, weight: Tensor) -> None:
-        """Handle a gradient that stays in factors, in place of torch's post-accumulate hook."""
+    def accumulated(self, parameter: Tensor) -> None:
+        """Run the post-accumulate hook, which torch skips for a gradient that stays in factors."""
 
 
 class Offer(NamedTuple):
@@ -209,7 +209,7 @@ class DenseFactors:
     def _after(self) -> None:
         passes = self._passes()
         if self.deferred is not None and passes is not None:
-            passes.left_as_factors(self.weight)
+            passes.accumulated(self.weight)
         elif self._held and self._held_checksum is None and self.weight.grad is not None:
             self._held_checksum = checksum_of([self.weight.grad])
 

@@ -63,15 +63,15 @@ class FlatGradients:
         def computed(parameter: torch.Tensor) -> None:
             owner = this()
             if owner is not None:
-                owner._computed(parameter)
+                owner.accumulated(parameter)
 
         self._hooks = [
             parameter.register_post_accumulate_grad_hook(computed)  # type: ignore[no-untyped-call]
             for parameter in parameters
         ]
 
-    def _computed(self, parameter: torch.Tensor) -> None:
-        """Backward has computed the gradient of `parameter`: copy it to its place."""
+    def accumulated(self, parameter: torch.Tensor) -> None:
+        """Copy the gradient that backward has computed for `parameter` to its place."""
         place = self.places[id(parameter)]
         # A later hook of the user's may still change the gradient.
         is_final = self._begun and len(parameter._post_accumulate_grad_hooks or ()) == 1
@@ -85,10 +85,6 @@ class FlatGradients:
     def running_pass(self) -> tuple[float | None, bool]:
         """See `factors.Passes`."""
         return None, self._begun
-
-    def left_as_factors(self, weight: torch.Tensor) -> None:
-        """See `factors.Passes`."""
-        self._computed(weight)
 
     def begin(self, samples: float) -> None:
         """Call this before the last backward of a step."""

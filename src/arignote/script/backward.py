@@ -196,8 +196,8 @@ class Backward:
         self.weighted.note(parameter, gradient)
         return gradient
 
-    def after(self, parameter: torch.Tensor) -> None:
-        """Backward has accumulated the gradient of `parameter`."""
+    def accumulated(self, parameter: torch.Tensor) -> None:
+        """Hand the gradient that backward has accumulated for `parameter` to the exchange."""
         running = self._accumulating()
         if id(parameter) not in running.scaled:
             # Torch replaces the nodes of parameters that move to another device or dtype.
@@ -210,10 +210,6 @@ class Backward:
         """See `factors.Passes`."""
         running = self._accumulating()
         return running.share, running.syncs and not (self._has_new or self.weighted.notes_others)
-
-    def left_as_factors(self, weight: torch.Tensor) -> None:
-        """See `factors.Passes`."""
-        self.after(weight)
 
     def _accumulating(self) -> _Pass:
         running = self._running() or self._begin()
@@ -305,7 +301,7 @@ def _before(
 def _after(this: weakref.ref[Backward], averages: bool, parameter: torch.Tensor) -> None:
     owner = this()
     if owner is not None:
-        owner.after(parameter)
+        owner.accumulated(parameter)
     elif averages:
         raise UserError(
             "a parameter is trained although the module that was attached with it is gone: keep "
