@@ -61,8 +61,8 @@ class DirectGradients:
 
     def assign(self, loss: torch.Tensor) -> None:
         """Tell the layers in the graph of `loss` where to write; call it just before backward."""
-        nodes = _graph(loss) if self._views else set()
-        custom = [node for node in _custom_nodes(nodes) if node._forward_cls is not factors._Linear]
+        nodes = _custom_nodes(loss) if self._views else []
+        custom = [node for node in nodes if node._forward_cls is not factors._Linear]
         # Other functions may run a backward of their own, as reentrant checkpoints do, which would
         # overwrite a gradient that autograd has not accumulated yet.
         if any(node._forward_cls is not _Linear for node in custom):
@@ -78,22 +78,18 @@ class DirectGradients:
 
 def has_inner_backward(loss: torch.Tensor) -> bool:
     """Return whether backward runs a reentrant checkpoint, which may add a second gradient."""
-    return any(node._forward_cls is CheckpointFunction for node in _custom_nodes(_graph(loss)))
+    return any(node._forward_cls is CheckpointFunction for node in _custom_nodes(loss))
 
 
-def _custom_nodes(nodes: set[Any]) -> list[Any]:
-    return [node for node in nodes if isinstance(node, BackwardCFunction)]
-
-
-def _graph(loss: torch.Tensor) -> set[Any]:
-    """Return all autograd nodes that backward will run."""
+def _custom_nodes(loss: torch.Tensor) -> list[Any]:
+    """Return the nodes of custom autograd functions that backward will run."""
     nodes, waiting = set(), [loss.grad_fn]
     while waiting:
         node = waiting.pop()
         if node is not None and node not in nodes:
             nodes.add(node)
             waiting += (following for following, _ in node.next_functions)
-    return nodes
+    return [node for node in nodes if isinstance(node, BackwardCFunction)]
 
 
 def _can_write_directly(view: torch.Tensor) -> bool:

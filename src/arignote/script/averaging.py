@@ -65,11 +65,6 @@ class Averaging:
         if self.drift is not None:
             self.drift.take_if_stale(self._replica.trained, self.exchanges)
 
-    def begin(self) -> None:
-        """Call this before the first gradient of a pass that ends in `average`."""
-        assert self._replica.flat_gradients is not None
-        self._replica.flat_gradients.begin()
-
     def arrived(self, parameter: torch.Tensor) -> None:
         """Backward has accumulated this worker's gradient of `parameter`."""
         gradients = self._replica.flat_gradients

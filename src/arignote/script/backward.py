@@ -218,8 +218,8 @@ class Backward:
             self.has_unsynced = self._averaging is not None and not running.syncs
             if self._averaging is not None and running.syncs:
                 self.is_exchanging = True
-                if not self._has_new:
-                    self._averaging.begin()
+                if not self._has_new and self._replica.flat_gradients is not None:
+                    self._replica.flat_gradients.begin()
         return running
 
     def _end(self, running: _Pass) -> None:

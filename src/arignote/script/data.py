@@ -39,8 +39,7 @@ from arignote.base.errors import UserError
 from arignote.comm.base import Communicator
 from arignote.comm.counter import BatchCounter
 from arignote.replica.weighted import is_padded
-from arignote.script.batches import BatchInfo as BatchInfo
-from arignote.script.batches import Loop, Loops, batch_info
+from arignote.script.batches import BatchInfo, Loop, Loops, batch_info
 from arignote.script.process import at_line
 from arignote.script.same_data import (
     TOLERANCE,

@@ -131,13 +131,6 @@ class CommonRandom:
                 _GENERATORS[number][1](own[number])
 
 
-def _seed(seed: int) -> None:
-    """Seed the generators in `_GENERATORS`, but not those of GPUs."""
-    torch.default_generator.manual_seed(seed)
-    np.random.seed(seed)
-    random.seed(seed)
-
-
 def _is_same(some: Any, other: Any) -> bool:
     if isinstance(some, torch.Tensor):
         return torch.equal(some, other)
@@ -153,7 +146,10 @@ class _Fingerprints(Dataset[float]):
         self._dataset = dataset
 
     def __getitem__(self, index: int) -> float:
-        _seed(0)
+        # Seed the generators in `_GENERATORS`, but not those of GPUs.
+        torch.default_generator.manual_seed(0)
+        np.random.seed(0)
+        random.seed(0)
         return fingerprint(self._dataset[index])
 
 
