@@ -19,7 +19,6 @@ import sys
 import warnings
 from collections.abc import Iterator
 from contextlib import ExitStack
-from dataclasses import dataclass, field
 from types import FrameType
 from typing import Any
 
@@ -85,29 +84,21 @@ class Batches:
         self.epoch += 1
 
 
-@dataclass
-class _OldLoop:
-    """What a replica must remember for the methods of the first release."""
-
-    local: ExitStack = field(default_factory=ExitStack)
-    """Holds `no_sync`."""
-    noticed_late: bool = False
-    """Whether a backward pass was averaged before we knew that the loop is an old one."""
-    warned: bool = False
-
-
 class Attached(today.AttachedReplica):
     """What `attach` returns: today's replica, with the methods of the first release too."""
 
-    _old: _OldLoop | None = None
-    """None as long as the loop may be one of today."""
+    _local: ExitStack | None = None
+    """It holds `no_sync`, and is None as long as the loop may be one of today."""
+    _noticed_late = False
+    """Whether a backward pass was averaged before we knew that the loop is an old one."""
+    _has_warned = False
 
-    def _keep_gradients_local(self) -> _OldLoop:
-        if self._old is None:
-            self._old = _OldLoop(noticed_late=bool(self._averaging and self._averaging.exchanges))
-            self._old.local.enter_context(self.no_sync())
+    def _keep_gradients_local(self) -> None:
+        if self._local is None:
+            self._noticed_late = bool(self._averaging and self._averaging.exchanges)
+            self._local = ExitStack()
+            self._local.enter_context(self.no_sync())
             self._fill_gradients()
-        return self._old
 
     def _fill_gradients(self) -> None:
         """The first release counted a missing gradient as zero, so weight decay still applied."""
@@ -115,12 +106,11 @@ class Attached(today.AttachedReplica):
             if parameter.requires_grad and parameter.grad is None:
                 parameter.grad = torch.zeros_like(parameter)
 
-    def _enter_old_loop(self, method: str) -> _OldLoop:
-        old = self._keep_gradients_local()
-        if not old.warned:
-            old.warned = True
+    def _enter_old_loop(self, method: str) -> None:
+        self._keep_gradients_local()
+        if not self._has_warned:
+            self._has_warned = True
             _deprecated(f"replica.{method}", _NEW_LOOP, stacklevel=4)
-        return old
 
     @property
     def local_rank(self) -> int:
@@ -170,13 +160,13 @@ class Attached(today.AttachedReplica):
             NotANumberError: a worker's loss is not finite.
             UserError: the gradients of the first step were averaged with the wrong weights.
         """
-        old = self._enter_old_loop("step")
+        self._enter_old_loop("step")
         self._refuse_if_detached("step")
         self._check_loss(loss if samples else None)
         if not (self._name == "bsp" and self._rule.exchanges_weights):
             self._fill_gradients()
         if self._averaging is not None:
-            self._average(self._averaging.comm, float(samples), old)
+            self._average(self._averaging.comm, float(samples))
         self._stepping.given_samples = samples
         for optimizer in self.optimizers:
             optimizer.step()
@@ -193,10 +183,10 @@ class Attached(today.AttachedReplica):
                 "learning rate, or check the data"
             )
 
-    def _average(self, comm: Communicator, samples: float, old: _OldLoop) -> None:
+    def _average(self, comm: Communicator, samples: float) -> None:
         """Replace the gradients by their mean over `comm`, weighted by the workers' samples."""
         own = [0.0] * (comm.size + 1)
-        own[comm.rank], own[-1], old.noticed_late = samples, old.noticed_late, False
+        own[comm.rank], own[-1], self._noticed_late = samples, self._noticed_late, False
         *counts, late = comm.allreduce_scalars(own, f"step {self.steps + 1}").tolist()
         is_even = len(set(counts)) == 1
         if late and not is_even:
