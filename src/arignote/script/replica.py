@@ -118,11 +118,8 @@ class AttachedReplica:
             if isinstance(layer, nn.SyncBatchNorm)
         ]
         for layer, _ in self._synced_layers:
-            layer.__class__, layer.comm, layer.share = (
-                SynchronizedBatchNorm,
-                self._comm,
-                current_share,
-            )
+            layer.__class__ = SynchronizedBatchNorm
+            layer.comm, layer.share = self._comm, current_share
         sum_with(module, rule)
         self._loaders: dict[int, ShardedLoader] = {}
         """The sharded loader for each of the user's loaders, by `id` (asynchronous rules)."""

@@ -37,12 +37,8 @@ class Stepping:
         events: LoopEvents | None,
     ) -> None:
         self._replica, self._engine, self._backward = replica, engine, backward
-        self._rule, self._averaging, self._loops, self._events = (
-            engine.rule,
-            averaging,
-            loops,
-            events,
-        )
+        self._rule, self._averaging = engine.rule, averaging
+        self._loops, self._events = loops, events
         self.steps = 0
         """The steps of all optimizers together."""
         self.given_samples: float | None = None
