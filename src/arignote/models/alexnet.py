@@ -189,8 +189,7 @@ class Cifar10AlexNet(AlexNet):
         hidden = [nn.Linear(96 * rows * columns, self.dense), nn.Linear(self.dense, self.dense)]
         for layer in hidden:
             gaussian(layer, (2 / layer.in_features) ** 0.5)
-        last = nn.Linear(self.dense, len(self.dataset.classes))
-        gaussian(last, 0.01)
+        last = gaussian(nn.Linear(self.dense, len(self.dataset.classes)), 0.01)
         he(features)
         classifier = nn.Sequential(
             *(hidden[0], nn.ReLU(), nn.Dropout(0.5)),

@@ -99,10 +99,8 @@ class Cifar10Toy(Model):
         convolutions = [nn.Conv2d(*size) for size in sizes]
         for convolution in convolutions:
             gaussian(convolution, 0.05)
-        hidden = nn.Linear(64 * left[0] * left[1], 256)
-        gaussian(hidden, 0.001)
-        last = nn.Linear(256, len(self.dataset.classes))
-        gaussian(last, 0.005)
+        hidden = gaussian(nn.Linear(64 * left[0] * left[1], 256), 0.001)
+        last = gaussian(nn.Linear(256, len(self.dataset.classes)), 0.005)
         return nn.Sequential(
             CenterCrop(rows, columns),
             *(convolutions[0], nn.ReLU(), nn.MaxPool2d(2)),

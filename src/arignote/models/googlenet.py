@@ -108,8 +108,7 @@ class GoogLeNetModule(nn.Module):
             Inception(832, 256, 160, 320, 32, 128, 128),
             Inception(832, 384, 192, 384, 48, 128, 128),
         )
-        classifier = nn.Linear(1024, classes)
-        gaussian(classifier, 0.01)
+        classifier = gaussian(nn.Linear(1024, classes), 0.01)
         self.classifier = nn.Sequential(
             nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Dropout(0.4), classifier
         )
@@ -165,8 +164,7 @@ def _convolution(
     inputs: int, outputs: int, kernel: int, deviation: float, stride: int = 1
 ) -> nn.Sequential:
     layer = nn.Conv2d(inputs, outputs, kernel, stride=stride, padding=kernel // 2)
-    gaussian(layer, deviation, bias=0.2)
-    return nn.Sequential(layer, nn.ReLU())
+    return nn.Sequential(gaussian(layer, deviation, bias=0.2), nn.ReLU())
 
 
 def _head(inputs: int, classes: int, sides: tuple[int, int]) -> nn.Sequential:

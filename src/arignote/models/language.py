@@ -27,7 +27,7 @@ from arignote.base.errors import UserError
 from arignote.data.base import Batch, Dataset
 from arignote.data.words import PADDING
 from arignote.models.base import Model
-from arignote.models.layers import TransformerBlock
+from arignote.models.layers import TransformerBlock, gaussian
 
 
 class LanguageModel(Model):
@@ -230,8 +230,7 @@ class LSTMModule(nn.Module):
             else:
                 for gate in parameter.chunk(4):
                     nn.init.orthogonal_(gate)
-        nn.init.normal_(self.out.weight, std=0.01)
-        nn.init.zeros_(self.out.bias)
+        gaussian(self.out, 0.01)
 
     def forward(self, words: torch.Tensor) -> torch.Tensor:
         """Scores computed from the mean state over all words, excluding padding."""

@@ -65,11 +65,12 @@ def torchvision_layout(
     )
 
 
-def gaussian(layer: nn.Conv2d | nn.Linear, deviation: float, bias: float = 0.0) -> None:
-    """Initialize weights from N(0, deviation^2), biases to a constant."""
+def gaussian(layer: nn.Conv2d | nn.Linear, deviation: float, bias: float = 0.0) -> nn.Module:
+    """Initialize weights from N(0, deviation^2) and biases to a constant, and return the layer."""
     nn.init.normal_(layer.weight, std=deviation)
     if layer.bias is not None:
         nn.init.constant_(layer.bias, bias)
+    return layer
 
 
 def he(layers: Iterable[nn.Module]) -> None:
