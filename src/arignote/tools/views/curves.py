@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from itertools import accumulate
-from operator import itemgetter
 from typing import Any
 
 from arignote.formats.events import metric_field
@@ -41,14 +40,9 @@ def chart_data(histories: Sequence[History]) -> dict[str, Any]:
         positions = {name: _positions(history, events) for name, events in tables.items()}
         runs.append({"name": history.name, "tables": positions, "phases": _phases(history.epochs)})
         for chart, table, label, style, values in _series(history, kept, tables):
-            made = charts.setdefault(
-                chart,
-                {
-                    "title": f"Validation {chart.replace('_', ' ')}",
-                    "format": "percent" if chart == "accuracy" else "number",
-                    "series": [],
-                },
-            )
+            title = f"Validation {chart.replace('_', ' ')}"
+            form = "percent" if chart == "accuracy" else "number"
+            made = charts.setdefault(chart, {"title": title, "format": form, "series": []})
             short = [None if value is None else float(f"{value:.6g}") for value in values]
             if any(value is not None for value in short):
                 made["series"].append(
@@ -63,32 +57,24 @@ def _series(
     history: History, kept: Sequence[int], tables: dict[str, list[Event]]
 ) -> Iterable[tuple[str, str, str, str, Iterable[float | None]]]:
     """Yield (chart, table, label, style, values) for each curve."""
-    steps, epochs, validations = tables["steps"], tables["epochs"], tables["validations"]
-    if len(history.steps) < _ENOUGH_STEPS and epochs:
-        yield "loss", "epochs", "training", "solid", map(itemgetter("loss"), epochs)
+
+    def column(table: str, field: str) -> list[float | None]:
+        return [event[field] for event in tables[table]]
+
+    if len(history.steps) < _ENOUGH_STEPS and history.epochs:
+        yield "loss", "epochs", "training", "solid", column("epochs", "loss")
     else:
-        yield "loss", "steps", "single steps", "faint", map(itemgetter("loss"), steps)
+        yield "loss", "steps", "single steps", "faint", column("steps", "loss")
         yield "loss", "steps", "training", "solid", running_means(history.steps, kept)
-    yield (
-        "learning_rate",
-        "steps",
-        "learning rate",
-        "solid",
-        map(itemgetter("learning_rate"), steps),
-    )
-    for name in dict.fromkeys(name for event in validations for name in event["metrics"]):
-        values = [event.get(metric_field(name)) for event in validations]
+    yield "learning_rate", "steps", "learning rate", "solid", column("steps", "learning_rate")
+    for name in dict.fromkeys(name for event in history.validations for name in event["metrics"]):
+        values = [event.get(metric_field(name)) for event in history.validations]
         if name == "loss":
             yield "loss", "validations", "validation", "dashed", values
         elif name not in _LEFT_OUT:
             # A metric called learning_rate gets a chart of its own.
-            yield (
-                f"{name} " if name == "learning_rate" else name,
-                "validations",
-                name,
-                "solid",
-                values,
-            )
+            chart = f"{name} " if name == "learning_rate" else name
+            yield chart, "validations", name, "solid", values
 
 
 def thinned(events: Sequence[Event], names: Sequence[str], limit: int) -> list[int]:

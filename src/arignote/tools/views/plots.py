@@ -88,8 +88,10 @@ def _figure(histories: Sequence[History], against: str) -> Figure:
     FigureCanvasAgg(figure)
     loss, *others, phases = figure.subplots(1, 3 if has_accuracy else 2)
     unit = _unit(histories, against)
+    lines = []
     for index, history in enumerate(histories):
-        style = {"color": _COLORS[index % 7], "marker": _MARKERS[index % 7]}
+        style: dict[str, Any] = {"color": _COLORS[index % 7], "marker": _MARKERS[index % 7]}
+        lines.append(Line2D([], [], label=_label(history), **style))
         _curve(loss, _training(history), "loss", against, unit[0], style)
         _curve(loss, history.validations, "loss", against, unit[0], {**style, "ls": "--"})
         for accuracy in others:
@@ -107,7 +109,7 @@ def _figure(histories: Sequence[History], against: str) -> Figure:
         loss.tick_params(which="minor", labelleft=False)
     validated = any(event.get("loss") is not None for h in histories for event in h.validations)
     kinds = {"training": "-", "validation": "--"} if validated else {"training": "-"}
-    loss.legend([Line2D([], [], color="#55637a", ls=style) for style in kinds.values()], kinds)
+    loss.legend([Line2D([], [], color="#55637a", ls=dashes) for dashes in kinds.values()], kinds)
     for accuracy in others:
         accuracy.set(xlabel=unit[1], ylabel="validation accuracy")
         accuracy.yaxis.set_major_formatter(lambda value, _: f"{round(100 * value, 6):g}%")
@@ -115,10 +117,6 @@ def _figure(histories: Sequence[History], against: str) -> Figure:
         axes.locator_params(axis="x", steps=(1, 2, 5, 10))
     _phases(phases, histories)
     if len(histories) > 1:
-        lines = [
-            Line2D([], [], color=_COLORS[i % 7], marker=_MARKERS[i % 7], label=_label(history))
-            for i, history in enumerate(histories)
-        ]
         figure.legend(handles=lines, loc="outside upper center", ncols=min(4, len(lines)))
     return figure
 
