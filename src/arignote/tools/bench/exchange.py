@@ -44,7 +44,7 @@ def bench(options: dict[str, Any], settings: Settings, groups: ProcessGroups) ->
                 _exchange(name, exchange, source)
                 for name, exchange in zip(options["exchanges"], exchanges, strict=True)
             ]
-            cases += [_PEERS[peer](source.clone(), comm) for peer in options["vs"]]
+            cases += [_peer(peer, source.clone(), comm) for peer in options["vs"]]
             cases.append(_copy(source))
             yield from measure(f"{elements:,} elements", cases, comm, options["seconds"])
             for exchange in exchanges:
@@ -67,23 +67,21 @@ def _exchange(name: str, exchange: Exchange, source: torch.Tensor) -> Case:
     )
 
 
-def _mpi(vector: torch.Tensor, comm: Communicator) -> Case:
-    mean = RawMean(vector)
+def _peer(name: str, vector: torch.Tensor, comm: Communicator) -> Case:
+    """Return the case that averages `vector` with `mpi` or with `gloo`."""
+
+    def gloo_mean() -> None:
+        dist.all_reduce(vector)
+        vector.mul_(1 / comm.size)
+
+    mean = RawMean(vector) if name == "mpi" else gloo_mean
+    sent = least_sent_bytes(vector.numel(), comm.size)
 
     def run() -> int:
         mean()
-        return least_sent_bytes(vector.numel(), comm.size)
+        return sent
 
-    return Case("mpi", run, peer=True)
-
-
-def _gloo(vector: torch.Tensor, comm: Communicator) -> Case:
-    def run() -> int:
-        dist.all_reduce(vector)
-        vector.mul_(1 / comm.size)
-        return least_sent_bytes(vector.numel(), comm.size)
-
-    return Case("gloo", run, peer=True)
+    return Case(name, run, peer=True)
 
 
 def _copy(source: torch.Tensor) -> Case:
@@ -93,9 +91,6 @@ def _copy(source: torch.Tensor) -> Case:
         target.copy_(source)
 
     return Case("copy", run, peer=True)
-
-
-_PEERS = {"mpi": _mpi, "gloo": _gloo}
 
 
 if __name__ == "__main__":

@@ -89,16 +89,16 @@ def _measure(options: dict[str, Any], settings: Settings, groups: ProcessGroups)
     alone = with_device_defaults(settings, _CPU, workers=1)
     chosen = exchange.name if settings.run.exchange.is_auto else None
     cases = [Case("arignote", train_step, chosen=chosen)]
+    parameters = sum(p.numel() for p in task.replica.parameters)
     if "ddp" in options["vs"]:
-        sent = least_sent_bytes(sum(p.numel() for p in task.replica.parameters), comm.size)
-        step = _plain_step(model_class, alone, task, batch, _ddp)
+        sent = least_sent_bytes(parameters, comm.size)
+        step = _plain_step(model_class, alone, task, batch, ddp=True)
         cases.append(Case("ddp", lambda: step() or sent, peer=True))
-    plain = _plain_step(model_class, alone, task, batch, lambda module: module)
+    plain = _plain_step(model_class, alone, task, batch, ddp=False)
     cases.append(Case("forward + backward", partial(plain, update=False), peer=True))
     cases.append(Case("one worker", plain, peer=True, alone=True))
     for case in cases:
         case.samples = batch_size
-    parameters = sum(p.numel() for p in task.replica.parameters)
     group, rounds = f"{parameters:,} parameters", options.get("steps") or 0
     rows = measure(group, cases, comm, options["seconds"], rounds=rounds)
     rule.finish(task.replica)
@@ -120,22 +120,15 @@ def _load_once(task: TorchTask) -> Callable[[], Batch]:
     return lambda: batches[0]
 
 
-def _ddp(module: nn.Module) -> nn.Module:
-    """Let `forward` run through DDP; a wrapper would hide attributes that a model's loss uses."""
-    wrapped = nn.Module()
-    wrapped.module, wrapped.forward = module, module.forward
-    module.forward = DistributedDataParallel(wrapped, gradient_as_bucket_view=True).forward
-    return module
-
-
 def _plain_step(
     model_class: type[Model],
     settings: Settings,
     task: TorchTask,
     batch: Callable[[], Batch],
-    wrap: Callable[[nn.Module], nn.Module],
+    *,
+    ddp: bool,
 ) -> Callable[..., None]:
-    """A hand-written training step, with its own copy of the model."""
+    """Return a hand-written training step, with its own copy of the model."""
     seed_build(settings.run.seed)
     model = model_class()
     model.settings, model.dataset = settings, task.dataset
@@ -144,7 +137,12 @@ def _plain_step(
         model.module.forward = torch.compile(model.module.forward)
     transform = open_device_transform(settings, task.dataset, model.module, _CPU)
     optimizer = model.optimizer(p for p in model.module.parameters() if p.requires_grad)
-    model.module = wrap(model.module)
+    if ddp:
+        # Only `forward` runs through DDP. A wrapper would hide attributes that a model's loss uses.
+        wrapped = nn.Module()
+        wrapped.module, wrapped.forward = model.module, model.module.forward
+        parallel = DistributedDataParallel(wrapped, gradient_as_bucket_view=True)
+        model.module.forward = parallel.forward
 
     def step(*, update: bool = True) -> None:
         optimizer.zero_grad()
