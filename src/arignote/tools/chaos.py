@@ -214,7 +214,7 @@ def miscount(events: Sequence[dict[str, Any]], steps: int, samples: Sequence[int
 def _show(
     plan: Sequence[Fault], times: dict[int, float], events: Sequence[dict[str, Any]]
 ) -> list[float]:
-    """Print what happened, and when the run went on; returns the pauses in seconds."""
+    """Print what happened and when the run went on, and return the pauses in seconds."""
     first = min(times.values(), default=0.0)  # for a run that failed before it began
     begun = next((event["time"] for event in events if event["event"] == "begin"), first)
     lines = [(times[fault.id], str(fault)) for fault in plan if fault.id in times]
@@ -225,10 +225,9 @@ def _show(
             # Without a fault before it, something else has ended a worker.
             since = max(before, default=event["time"])
             lines.append((event["time"], f"  {event.get('reason') or 'resized'}"))
-        elif event["event"] == "begin" and event["workers"] != workers:
-            lines += (
-                [(event["time"], f"  {workers} -> {event['workers']} workers")] if workers else []
-            )
+        elif event["event"] == "begin":
+            if workers and event["workers"] != workers:
+                lines.append((event["time"], f"  {workers} -> {event['workers']} workers"))
             workers = event["workers"]
         elif event["event"] == "step" and since:
             pauses.append(event["time"] - since)

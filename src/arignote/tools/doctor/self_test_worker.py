@@ -127,10 +127,8 @@ def main(folder: Path, launch: Launch) -> None:
             alone = weights_of(trainer_for(one, form_groups(SerialCommunicator(), 0), folder / "1"))
         for route in ROUTES:
             say(route=route)
-            say(
-                route=route,
-                **_check(given | {"run.exchange": route}, groups, folder / route, alone),
-            )
+            found = _check(given | {"run.exchange": route}, groups, folder / route, alone)
+            say(route=route, **found)
         groups.whole.close()
     except BaseException as error:
         failure.report_and_exit(error, rank)
