@@ -165,12 +165,12 @@ def test_a_common_vector_is_one_until_a_worker_writes_to_its_own(
             vector.publish(part)
             vector.common[part] += 1
             comm.synchronize("the step")
-            seen.append([float(vector.own[0]), float(vector.own[-1])])
+            seen.append([float(vector.private_view[0]), float(vector.private_view[-1])])
 
         step()
         if comm.rank == 0:
-            vector.own.mul_(10)
-        seen.append([float(vector.own[0]), float(vector.own[-1])])
+            vector.private_view.mul_(10)
+        seen.append([float(vector.private_view[0]), float(vector.private_view[-1])])
         step()
         step()
         return seen

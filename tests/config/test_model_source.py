@@ -144,3 +144,9 @@ def test_mistakes(name, message, folder):
     with pytest.raises(UserError, match=message) as caught:
         find_model(name)
     assert "\n" not in str(caught.value)
+
+
+def test_a_name_that_is_used_twice(folder):
+    lines = "class A: pass", 'class B(A): defaults = {"train.epochs": 3}', "class A(B): pass"
+    (folder / "twice.py").write_text("\n".join(lines))
+    assert find_model("twice.py:A").defaults == {"train.epochs": 3}

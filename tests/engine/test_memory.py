@@ -56,7 +56,7 @@ def test_states_of_two_attempts_are_not_mixed(files: Any, tmp_path: Path) -> Non
         def work(comm: Any) -> Any:
             store = CheckpointStore(tmp_path, comm, keep_last=1)
             found = MemoryStore(store, replaceable=True, recover=True).found
-            return found and [found.weights, found.own]
+            return found and [found.weights, found.own_part]
 
         return run_threads(thread_comms(workers), work)
 

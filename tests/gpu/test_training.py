@@ -50,7 +50,7 @@ SLOW = {
     "muon": {"optimizer.name": "muon", "optimizer.learning_rate": 1e-3},
     "bf16": {"train.precision": "auto", "machine": {"capability": [8, 0]}},
     "fp16": {"train.precision": "fp16"},
-    "logical workers": {"run.model": "Normalized", "train.logical_workers": 3},
+    "logical workers": {"run.model": "Normalized", "train.logical_workers": 5},
     "recurrent, bsp": {"run.model": "Recurrent"},
     "recurrent, late": {"run.model": "Recurrent", "run.rule": "bsp:delay=1"},
     "synchronized, with a thread": {**SYNCHRONIZED, "run.rule": "bsp:overlap=on"},
@@ -160,6 +160,7 @@ def test_if_nccl_fails_auto_goes_on_and_says_why(simulated):
 def test_the_simulation_notices_missing_waits(simulated, name):
     case = {name: QUICK[name] | {"train.on_nan": "continue"}}
     found = simulated.job(2, "training.py", json.dumps(case), ARIGNOTE_SIMULATED_GPU_SKIP_WAITS="1")
+    assert found[name]["exchange"] == {"default": "nccl:fp32", "asa": "asa:fp32"}[name]
     assert not found[name]["difference"] < 1e-3
 
 

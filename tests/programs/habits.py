@@ -554,6 +554,7 @@ def collectives() -> None:
     assert arignote.allreduce(float(RANK)) == (SIZE - 1) / 2
     assert arignote.allreduce(0 if RANK else 4.5, "sum") == 4.5
     assert arignote.allreduce(0.1, "max") == 0.1
+    assert arignote.allreduce(torch.tensor([RANK == 0, False]), "sum").tolist() == [True, False]
     assert arignote.allreduce(torch.tensor([RANK]).bfloat16()).dtype == torch.bfloat16
     assert arignote.allreduce(torch.tensor([RANK, -RANK]), "max").tolist() == [SIZE - 1, 0]
     assert arignote.allreduce(torch.tensor([1.0, RANK]), "min").tolist() == [1, 0]

@@ -17,6 +17,7 @@ class JobThread(threading.Thread):
         self._ends_after_error = ends_after_error
         self._jobs = queue.SimpleQueue[tuple[Callable[[], Any], Future[Any]] | None]()
         self._submitted = self._finished = 0
+        self.is_stopped = False
         self.start()
 
     def submit(self, job: Callable[[], Any], future: Future[Any]) -> None:
@@ -30,6 +31,7 @@ class JobThread(threading.Thread):
 
     def stop(self) -> None:
         """Let the thread end after its last job. This does not wait."""
+        self.is_stopped = True
         self._jobs.put(None)
 
     def _serve(self) -> None:

@@ -139,9 +139,9 @@ class SharedRows:
             os.close(opened)
         flat = torch.frombuffer(shared, dtype=dtype, count=size // dtype.itemsize)
         self._rows = flat.view(count, -1)
-        self.own = self._rows[comm.rank % count, :elements]
+        self.own_row = self._rows[comm.rank % count, :elements]
         """This worker's row, shape (elements,)."""
-        self._address, self._dtype = self.own.data_ptr(), dtype
+        self._address, self._dtype = self.own_row.data_ptr(), dtype
 
     @cached_property
     def rows(self) -> npt.NDArray[np.generic]:
@@ -166,8 +166,9 @@ class SharedRows:
 class CommonVector:
     """One copy of a vector for all workers, which each of them may still change for itself.
 
-    All workers see what one of them writes to `common`. `own` shows the same memory, copy-on-write:
-    when a worker writes there, the kernel copies the page for it, and the others see no change.
+    All workers see what one of them writes to `common`. `private_view` shows the same memory,
+    copy-on-write: when a worker writes there, the kernel copies the page for it, and the others see
+    no change.
 
     Args:
         vector: its initial values, which are equal on all workers.
@@ -178,24 +179,25 @@ class CommonVector:
         self._private = mmap.mmap(opened, vector.nbytes, flags=mmap.MAP_PRIVATE)
         os.close(opened)
         self.common = torch.frombuffer(shared, dtype=vector.dtype)
-        self.own = torch.frombuffer(self._private, dtype=vector.dtype)
+        self.private_view = torch.frombuffer(self._private, dtype=vector.dtype)
         if comm.rank == 0:
             self.common.copy_(vector)
         comm.synchronize(_WHAT)
 
     def publish(self, part: slice) -> None:
-        """Copy what this worker has written to `part` of `own` to all, and undo its other writes.
+        """Copy this worker's writes to `part` of `private_view` to all, and undo its other writes.
 
         Each worker publishes its part; then all must synchronize.
         """
         if self._was_written():
-            self.common[part] = self.own[part]
-            # Drop the copied pages: `own` shows the common memory again.
+            self.common[part] = self.private_view[part]
+            # Drop the copied pages: `private_view` shows the common memory again.
             self._private.madvise(mmap.MADV_DONTNEED)
 
     def _was_written(self) -> bool:
-        """Whether this worker has written to `own`, and so has copies of pages."""
-        first, pages = self.own.data_ptr() // mmap.PAGESIZE, -(-len(self._private) // mmap.PAGESIZE)
+        """Whether this worker has written to `private_view`, and so has copies of pages."""
+        first = self.private_view.data_ptr() // mmap.PAGESIZE
+        pages = -(-len(self._private) // mmap.PAGESIZE)
         try:
             opened = os.open(_PAGEMAP, os.O_RDONLY)
         except OSError:

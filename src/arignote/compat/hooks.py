@@ -74,7 +74,7 @@ class CodecState:
         self._spec.check()
         self._queue: WorkQueue | None = None
         self._comm: GroupCommunicator | None = None
-        self._parameter_numbers = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]
+        self._parameter_numbers = WeakIdKeyDictionary()
         """Maps each parameter to its position in the first backward pass. A plain id would pass the
         error feedback of a dropped model on to a new one."""
         self._openings = Counter[Layout]()

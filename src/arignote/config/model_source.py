@@ -45,9 +45,11 @@ def _defaults(class_name: str, classes: dict[str, ast.ClassDef], path: Path) -> 
     if node is None:
         return {}
     merged: dict[str, Any] = {}
+    # A file may reuse a name, so that a class seems to derive from itself.
+    others = {name: other for name, other in classes.items() if name != class_name}
     for base in reversed(node.bases):
-        if isinstance(base, ast.Name) and base.id != class_name:
-            merged |= _defaults(base.id, classes, path)
+        if isinstance(base, ast.Name):
+            merged |= _defaults(base.id, others, path)
     for statement in node.body:
         if isinstance(statement, ast.AnnAssign):
             target: ast.expr = statement.target

@@ -73,7 +73,7 @@ class CheckpointStore:
             return []
         return sorted(path.name for path in self.folder.iterdir() if path.name.startswith("step-"))
 
-    def save(self, step: int, *, weights: dict[str, torch.Tensor], common: Any, own: Any) -> str:
+    def save(self, step: int, weights: dict[str, torch.Tensor], common: Any, own: Any) -> str:
         """Save a checkpoint; collective. Returns what went wrong; empty if nothing did.
 
         `weights` and `common` are taken from worker 0, `own` from each worker. A failure leaves

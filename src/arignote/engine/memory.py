@@ -78,8 +78,8 @@ class State(NamedTuple):
     weights: Any
     common: Any
     """What else is equal on all workers."""
-    own: Any
-    """This worker's own part."""
+    own_part: Any
+    """What differs between the workers."""
 
 
 class _Copy(NamedTuple):
@@ -145,8 +145,8 @@ class MemoryStore:
             Why this was the last one; empty if more will follow.
         """
         if self.first != self._comm.rank:
-            state = State(None, None, state.own)
-        backups = self._exchange_own(state.own) if self._keeper is not None else {}
+            state = State(None, None, state.own_part)
+        backups = self._exchange_own(state.own_part) if self._keeper is not None else {}
         problem, new, old = "", self._files[self._turn], self._files[1 - self._turn]
         # Measured before any worker writes; the old states stay until the new ones are complete.
         free = _free_bytes()
@@ -215,7 +215,7 @@ class MemoryStore:
         self.found_at = step = max(complete)
         turn, copy = own[step]
         self._turn = 1 - turn
-        return first[step][1].state._replace(own=copy.state.own)
+        return first[step][1].state._replace(own_part=copy.state.own_part)
 
     def _save_together(self, store: CheckpointStore) -> bool:
         """Write a checkpoint of the newest state of which the hosts together hold all parts.
@@ -229,7 +229,7 @@ class MemoryStore:
         for rank in _files if self.first == self._comm.rank else ():
             for step, (_, copy) in _copies(rank).items():
                 files = held.setdefault(step, {})
-                files[worker_file(rank)] = copy.state.own
+                files[worker_file(rank)] = copy.state.own_part
                 files |= {worker_file(r): it.numpy().tobytes() for r, it in copy.backups.items()}
                 if common := copy.state.common:
                     # The copy of a script names the checkpoint that it would be.

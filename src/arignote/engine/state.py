@@ -29,14 +29,14 @@ class Saved:
     same_workers: bool
 
     @property
-    def own(self) -> Any:
+    def own_part(self) -> Any:
         """The part from which this worker continues."""
         return self.states[self.rank % len(self.states)]
 
     def restore_random(self, new_seed: int) -> None:
         """Restore the random generators, or seed them anew if the number of workers has changed."""
         if self.same_workers:
-            load_random_state(self.own["random"])
+            load_random_state(self.own_part["random"])
         else:
             seed_worker(new_seed, self.rank)
 
@@ -69,4 +69,6 @@ def newest_state(
 
 def in_memory(copy: State, rank: int) -> Saved:
     """Return a copy in memory as a `Saved`."""
-    return Saved(MEMORY, lambda: copy.weights, copy.common, [copy.own], rank, same_workers=True)
+    return Saved(
+        MEMORY, lambda: copy.weights, copy.common, [copy.own_part], rank, same_workers=True
+    )

@@ -83,7 +83,7 @@ def has_inner_backward(loss: torch.Tensor) -> bool:
 
 def _custom_nodes(loss: torch.Tensor) -> list[Any]:
     """Return the nodes of custom autograd functions that backward will run."""
-    nodes, waiting = set(), [loss.grad_fn]
+    nodes, waiting = set[Any](), [loss.grad_fn]
     while waiting:
         node = waiting.pop()
         if node is not None and node not in nodes:

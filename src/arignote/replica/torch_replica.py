@@ -429,7 +429,7 @@ class TorchReplica(BaseModuleReplica):
     def shard(self, shards: Shards) -> None:
         places = self.flat_gradients.places
         if shards.common:
-            self._vectors = tuple(one.own for one in shards.common)
+            self._vectors = tuple(one.private_view for one in shards.common)
             for tensor, view, vector, start in places.values():
                 part = self.parameters[vector][start : start + tensor.numel()]
                 tensor.data = part.view(view.shape)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import zlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import cached_property
 from itertools import chain
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -77,7 +78,11 @@ class Lifecycle:
         self.warnings: list[str] = []
         """`start` may add lines that the user is shown."""
         self.steps = 0
-        self._worker_means = Consensus(comm, exchange, recorder)
+
+    @cached_property
+    def _worker_means(self) -> Consensus:
+        """It is built at its first use, because a subclass may replace its exchange before."""
+        return Consensus(self.comm, self.exchange, self.recorder)
 
     def start(self, replica: Replica) -> None:
         """Prepare the exchange, and give all workers the weights of worker 0; collective.

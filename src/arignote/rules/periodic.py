@@ -133,6 +133,7 @@ class Periodic(Lockstep):
     def _after_update(self, replica: Replica, step_input: StepInput) -> StepResult:
         if not self.is_due(replica):
             return super()._after_update(replica, step_input)
+        replica.prepare_parameters()
         # The last contribution of a worker that has ended its loop went into this sum.
         signals = self._read_signals()
         stop = step_input.stop or (signals is not None and signals.stop)

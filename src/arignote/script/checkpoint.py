@@ -98,7 +98,7 @@ def save(folder: str | Path, **things: Any) -> None:
     if store.comm.rank == 0:
         store.folder.parent.mkdir(parents=True, exist_ok=True)
     state = _state(things, "arignote.save")
-    problem = store.save(_next_number(store), **state._asdict())
+    problem = store.save(_next_number(store), *state)
     if problem:
         raise CheckpointError(f"{folder}: not saved ({problem}); older checkpoints are untouched")
 
@@ -184,7 +184,7 @@ def load(folder: str | Path, **things: Any) -> dict[str, Any]:
         if copies is not None:
             copies.begins_anew(str(folder))
         return {}
-    states = {**saved.common["things"], **saved.own["things"]}
+    states = {**saved.common["things"], **saved.own_part["things"]}
     if saved.name == MEMORY:
         # An optimizer takes the tensors that it is given, and the script may load them again.
         states = deepcopy(states)

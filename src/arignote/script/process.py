@@ -278,7 +278,8 @@ def allreduce(value: Any, op: str = "mean") -> Any:
     kinds, integers = zip(*workers.allgather_object(own, what), strict=True)
     if any(kind != kinds[0] for kind in kinds):
         raise UserError(f"allreduce: the workers passed different tensors: {list(kinds)}")
-    if op in ("min", "max"):
+    # MPI cannot add booleans. Their sum in torch is their maximum.
+    if op in ("min", "max") or tensor.dtype == torch.bool:
         stacked = torch.stack(allgather_object(tensor.cpu()))
         result = stacked.amin(0) if op == "min" else stacked.amax(0)
     else:

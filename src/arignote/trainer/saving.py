@@ -72,7 +72,7 @@ class Saver:
         """
         begun, step = time.perf_counter(), position.steps
         state = self._state(position, with_weights=self.store.comm.rank == 0)
-        self.problem = self.store.save(step, **state._asdict())
+        self.problem = self.store.save(step, *state)
         if not self.problem:
             self.saved_at = step
             if self.store.comm.rank == 0:
@@ -197,7 +197,7 @@ class Saver:
     def _load_own(self, saved: Saved) -> list[str]:
         """Load this worker's state; return descriptions of what has changed."""
         engine, replica = self.engine, self.task.replica
-        common, states, name, own = saved.common, saved.states, saved.name, saved.own
+        common, states, name, own = saved.common, saved.states, saved.name, saved.own_part
         before, same_workers = int(common["workers"]), saved.same_workers
         if not (same_workers or self.task.can_change_workers) and common["position"]["consumed"]:
             raise CheckpointError(

@@ -145,7 +145,7 @@ def build_trainer(
     if settings.launch.link_mbit:
         comm.link_rate = LinkRate(settings.launch.link_mbit, "set")
     run, logical = settings.run, None
-    how = exchange_for(settings, len({peer.host for peer in comm.peers}), on_cpus=on_cpus)
+    how = exchange_for(settings, comm.host_count, on_cpus=on_cpus)
     stops = settings.train.on_nan == "stop"
     rule = open_rule(run.rule, how, groups, device, stop_on_nan=stops, seed=run.seed)
     if settings.train.logical_workers:

@@ -126,12 +126,15 @@ results = {
 }
 dist.init_process_group("arignote")
 results |= {"collectives": collectives(DEVICE), "ddp": ddp()}
+# The imitation of NCCL reads its data from worker 0's store, which must outlive those reads.
+arignote.barrier()
 dist.destroy_process_group()
 if simulation:
     results["left"] = simulation.machine.nccl_groups, sorted(simulation.machine.contexts)
 dist.init_process_group("arignote", init_method="mpi://")
 accelerator.use(torch.device("cuda", 0))
 results["collectives on one GPU"] = collectives(torch.device("cuda", 0))
+arignote.barrier()
 dist.destroy_process_group()
 # A script need not make its model's GPU the current one.
 with machine_with(is_cuda_aware=True):

@@ -18,7 +18,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
-from simulated_gpu.streams import Event, Stream, current_stream, machine, plain
+from simulated_gpu.streams import SKIP_WAITS, Event, Stream, current_stream, machine, plain
 from simulated_gpu.tensors import HOST, place, put
 
 _PIECE = 1 << 22
@@ -82,6 +82,9 @@ class ProcessGroupNCCL:
 
         self._stream.add(finish)
         work = Work(self._stream, targets)
+        if SKIP_WAITS and not call:
+            # Otherwise the route finds its first sum wrong, and `auto` takes another.
+            self._stream.run()
         if options is None or options.asyncOp:
             return work
         current_stream(place(source)).follow(self._stream)

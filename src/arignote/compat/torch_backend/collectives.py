@@ -39,7 +39,7 @@ class Collectives:
         self._comm = comm
         self._rank, self._size = (comm.rank, comm.size) if comm else (0, 1)
         self._shared: SharedReduction | None = None
-        if comm is not None and len({peer.host for peer in comm.peers}) == 1:
+        if comm is not None and comm.host_count == 1:
             self._shared = SharedReduction(comm)
 
     def match(self, *call: Any) -> None:

@@ -198,6 +198,10 @@ class WorkQueue:
             return Completed(result) if result else _DONE
         future: Future[None] = Future()
         with self._submit_lock:
+            if self._thread is not None and self._thread.is_stopped:
+                # Another thread may be closing the queue, and the jobs before that come first.
+                self._thread.join()
+                self._thread = None
             thread = self._thread = self._thread or JobThread("arignote")
             thread.submit(partial(self._execute, job, seconds, in_thread=True), future)
         return Queued(future, result, thread)
@@ -242,10 +246,10 @@ class WorkQueue:
         thread = self._thread
         if thread is None:
             return
-        thread.stop()
+        with self._submit_lock:
+            thread.stop()
         if thread is not threading.current_thread():
             thread.join(seconds)
             if thread.is_alive() and not thread.is_idle():
                 self.abort()
             thread.join()
-        self._thread = None

@@ -81,8 +81,8 @@ class Hierarchical(Route):
                 start, stop = offset + part.start, offset + part.stop
                 rows = block.rows
                 mean_of_rows(rows, start, stop, rows.dtype.type(scale), self._inside.rank)
-                sent = self._exchange(block.own[start:stop], codec, state, what)
-                self._memory.spread(block.own[start:stop])
+                sent = self._exchange(block.own_row[start:stop], codec, state, what)
+                self._memory.spread(block.own_row[start:stop])
             self._inside.synchronize(what)
         return sent
 

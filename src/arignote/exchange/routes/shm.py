@@ -76,7 +76,7 @@ class SharedMemory(Route):
             # Compile now, not in the first step.
             rows = self._blocks[-1].rows
             mean_of_rows(rows, 0, 0, rows.dtype.type(1), -1)
-        return self._blocks[-1].own
+        return self._blocks[-1].own_row
 
     def find(self, vector: torch.Tensor) -> tuple[SharedRows, int] | None:
         """Return the shared block that contains `vector` and its offset there, or else None."""
@@ -104,10 +104,10 @@ class SharedMemory(Route):
         if key not in self._staging:
             self._staging[key] = SharedRows(self.comm, *key)
         block = self._staging[key]
-        block.own.copy_(vector)
+        block.own_row.copy_(vector)
         self.comm.synchronize(what)
         yield block, 0
-        vector.copy_(block.own)
+        vector.copy_(block.own_row)
 
     def spread(self, part: torch.Tensor) -> None:
         """Copy a part of this worker's row into all other rows, if it is in shared memory."""

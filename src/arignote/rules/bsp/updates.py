@@ -371,8 +371,12 @@ class AverageWeights(Update):
         result = self.synchronize(step_input)
         replica.update()
         replica.collect_parameters()
-        vectors = replica.parameters
+        replica.prepare_parameters()
         self.recorder.end("calc")
-        self.average(vectors, result)
+        if self.exchange.route.needs_sync:
+            # The exchange would wait too, but a slow update must not look like a slow network.
+            self.comm.synchronize(self.what())
+            self.recorder.end("sync")
+        self.average(replica.parameters, result, synchronized=True)
         replica.publish_parameters()
         return result

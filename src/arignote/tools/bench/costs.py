@@ -133,7 +133,7 @@ def _whole_batch(times: dict[int, float], batch_size: int) -> float:
 def bench(options: dict[str, Any], settings: Settings, groups: ProcessGroups) -> Iterable[Row]:
     """Write the fields of `tools.predict.formulas.Costs` to the file `options["out"]`, as JSON."""
     comm = groups.workers
-    if len({peer.host for peer in comm.peers}) > 1:
+    if comm.host_count > 1:
         raise UserError(
             "predict measures with two workers on one host, but this job puts them on two: use "
             "a job with -N 1 -n 2"

@@ -205,7 +205,7 @@ def describe_machine(comm: Communicator) -> dict[str, Any]:
         "system": f"{platform.system()} {platform.release()}",
         "python": platform.python_version(),
         "workers": comm.size,
-        "hosts": len({peer.host for peer in comm.peers}),
+        "hosts": comm.host_count,
         "threads": torch.get_num_threads(),
         "load": round(os.getloadavg()[0], 2),
         "mpi": comm.library,
