@@ -361,10 +361,11 @@ def test_other_ways_to_lose_a_worker(flavor, text, death):
     assert flavor.has_failed(noise) == isinstance(flavor, Slurm)
 
 
-def test_a_script_on_another_host_names_its_marks(tmp_path):
+@pytest.mark.parametrize("flavor", [OpenMPI(), MPICH()])
+def test_a_script_on_another_host_names_its_marks(tmp_path, flavor):
     screen = Kept()
     lines = ["", "arignote-mark: joined", "50%arignote-mark: loaded", "arignote-mark: ../up"]
-    Output(OpenMPI(), screen).read([f"{line}\n".encode() for line in lines], True, tmp_path)
+    Output(flavor, screen).read([f"{line}\n".encode() for line in lines], True, tmp_path)
     assert sorted(path.name for path in tmp_path.iterdir()) == ["joined", "loaded"]
     assert screen.lines == ["50%", "arignote-mark: ../up"]
 

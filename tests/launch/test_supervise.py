@@ -18,6 +18,7 @@ from arignote.config.settings import Launch
 from arignote.launch.command import Launched
 from arignote.launch.flavors.base import Death, Direct
 from arignote.launch.flavors.openmpi import OpenMPI
+from arignote.launch.flavors.slurm import Slurm
 from arignote.launch.supervise import Supervisor, stop_signals
 
 
@@ -357,3 +358,29 @@ def test_processes_left_after_the_end_are_killed_and_not_reported(screen, monkey
     stays = "import signal, time; signal.signal(signal.SIGTERM, signal.SIG_IGN); time.sleep(60)"
     outcome = run(screen, stays)
     assert (outcome.exit_code, outcome.death, outcome.report) == (-signal.SIGKILL, None, None)
+
+
+RELAYS = """
+import sys, time
+for line in sys.argv[1:]:
+    print(line if ":" in line else f"arignote-mark: {line}", file=sys.stderr, flush=True)
+    time.sleep(0.02)
+sys.exit(2)
+"""
+KILLED = "srun: error: n: task 1: Killed"
+
+
+@pytest.mark.parametrize(
+    ("lines", "death", "code"),
+    [
+        (["failed", KILLED], None, 2),
+        (["status-3", "died-0-15", "failed"], None, 3),
+        ([KILLED, "failed"], Death(9, rank=1), 2),
+        (["died-1-11", "failed"], Death(11, rank=1), 2),
+        (["lost", "failed"], Death(None), 2),
+    ],
+)
+def test_the_first_failure_on_other_hosts_counts(screen, monkeypatch, lines, death, code):
+    monkeypatch.setattr(Supervisor, "_reasons_to_end", lambda *_: {})
+    outcome = run(screen, RELAYS, *lines, flavor=Slurm("pmix"))
+    assert (outcome.death, outcome.exit_code, screen.err) == (death, code, [])

@@ -3,6 +3,7 @@
 import os
 import signal
 import sys
+import time
 from pathlib import Path
 
 WAY = sys.argv[1] if sys.argv[1:] else ""
@@ -10,6 +11,7 @@ print("warm" if "torch" in sys.modules else "cold", flush=True)
 if WAY == "variables":
     os.environ["OMP_WAIT_POLICY"] = "passive"
 
+import psutil  # noqa: E402
 import torch  # noqa: E402
 from torch import nn  # noqa: E402
 
@@ -20,6 +22,11 @@ from arignote.engine import memory  # noqa: E402
 def die(how):
     if how == "error":
         raise ValueError("the script's own mistake")
+    if how == "request":
+        launcher = next(one for one in psutil.Process().parents() if "run" in one.cmdline())
+        launcher.send_signal(signal.SIGUSR1)
+        time.sleep(2)
+        return
     if how in ("host", "link"):
         # The ssh of scripts/netlab finds a host by the file with its process id.
         Path(os.environ["LAB"], f"{os.uname().nodename}.pid").unlink()
@@ -39,7 +46,8 @@ def main():
     rule = "diloco:period=4" if WAY == "diloco" else "bsp"
     seconds = 10 if os.environ.get("DEATH") in ("link", "SIGSTOP") else 300
     replica = arignote.attach(model, optimizer, rule=rule, timeout_seconds=seconds)
-    loader = replica.shard(torch.utils.data.DataLoader(data, 4, shuffle=True))
+    more = {"num_workers": 1, "persistent_workers": True} if WAY == "processes" else {}
+    loader = replica.shard(torch.utils.data.DataLoader(data, 4, shuffle=True, **more))
     torch.manual_seed(arignote.rank())
     things = {"model": model, "optimizer": optimizer, "loader": loader}
     arignote.load("saved", model=model)  # Loading twice finds the same state.
@@ -56,6 +64,9 @@ def main():
                 optimizer.step()
                 optimizer.zero_grad()
             arignote.snapshot("saved", **things, epoch=epoch, passes=passes)
+            if WAY == "processes" and replica.stopping:
+                arignote.save("saved", **things, epoch=epoch, passes=passes)
+                return
             mark = Path(f"killed-{passes}")
             is_due = str(passes) in os.environ.get("KILL", "").split() and not mark.exists()
             if is_due and arignote.rank() == arignote.size() - 1:

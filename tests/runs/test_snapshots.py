@@ -22,7 +22,10 @@ def run(cli, out, workers, way, kill=""):
     ("workers", "way"),
     [
         (2, "accumulates"),
-        *(pytest.param(*case, marks=slow) for case in [(1, ""), (3, "diloco"), (2, "variables")]),
+        *(
+            pytest.param(*case, marks=slow)
+            for case in [(1, ""), (3, "diloco"), (2, "variables"), (2, "processes")]
+        ),
     ],
 )
 def test_it_is_killed_within_two_epochs(cli, workers, way):
@@ -47,6 +50,15 @@ def test_the_newer_of_a_checkpoint_and_a_copy_counts(cli):
     steps = [int(step) for step in re.findall(r"from step (\d+)", done.out)]
     # The first epoch ends with step 26, and is saved after it.
     assert 0 < steps[1] <= 26 <= steps[2]
+
+
+@slow
+def test_a_loader_with_processes_survives_a_request_to_stop(mpi_cli):
+    _, undisturbed = run(mpi_cli, "undisturbed", 2, "processes")
+    mpi_cli.environment["DEATH"] = "request"
+    _, stopped = run(mpi_cli, "run", 2, "processes", kill="30")
+    assert (stopped["status"], stopped["steps"]) == ("stopped", 31)
+    assert run(mpi_cli, "run", 2, "processes")[1]["weights_sha256"] == undisturbed["weights_sha256"]
 
 
 @slow

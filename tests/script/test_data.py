@@ -414,3 +414,18 @@ def test_a_sampler_with_a_state_of_its_own_is_noticed(caplog):
 
     rest_of_three_epochs(build, saved=rest_of_three_epochs(build, (1, 1)))
     assert "draws another order than before the resume" in caplog.text
+
+
+def test_a_loader_that_has_not_run_since_a_resume_saves_the_present_generator():
+    shared = own()
+    loader = sharded(DataLoader(range(4), generator=shared, num_workers=1, persistent_workers=True))
+    loader.load_state_dict(loader.state_dict() | {"has_begun": True})
+    torch.rand(1, generator=shared)
+    state = loader.state_dict()
+    assert state["has_begun"]
+    assert torch.equal(state["own"][0], shared.get_state())
+
+
+def test_a_sampler_may_yield_pairs_of_indices():
+    loader = sharded(DataLoader(torch.arange(9), 2, sampler=torch.arange(8).view(4, 2)))
+    assert [batch.tolist() for batch in loader] == torch.arange(8).view(2, 2, 2).tolist()

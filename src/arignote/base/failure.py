@@ -12,6 +12,7 @@ from __future__ import annotations
 import json
 import os
 import platform
+import re
 import sys
 import traceback
 from os import _exit
@@ -25,6 +26,11 @@ from arignote.base.errors import ArignoteError, ForeignError, LoaderError, LostW
 FAILURE_FILE = "failure.json"
 ERROR_PREFIX = "arignote: error: "
 """The beginning of every error message for users."""
+_LOST_PROCESS = re.compile(
+    r"DataLoader worker \(pid.*(killed by signal|exited unexpectedly)"
+    r"|gloo.*Connection (closed|reset)"
+)
+"""What torch says if another process is gone. After a death, mpirun ends all loaders' processes."""
 
 
 class Report(BaseModel):
@@ -41,6 +47,11 @@ class Report(BaseModel):
     """Whether the error is an `ArignoteError`."""
     may_pass: bool = False
     """Whether the same step may succeed if it is repeated."""
+
+    @property
+    def follows_death(self) -> bool:
+        """Whether torch has only noticed that another process is gone."""
+        return self.may_pass and not self.expected
 
     def text(self) -> str:
         """Return the message for the user."""
@@ -62,7 +73,8 @@ def describe(error: BaseException, rank: int) -> Report:
         exit_code=code,
         message=message,
         expected=expected,
-        may_pass=isinstance(error, (LostWorkerError, LoaderError)),
+        may_pass=isinstance(error, (LostWorkerError, LoaderError))
+        or (isinstance(error, RuntimeError) and bool(_LOST_PROCESS.search(str(error)))),
     )
 
 

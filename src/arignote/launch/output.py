@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Protocol
 
-from arignote.base.control import RELAYED
+from arignote.base.control import FAILED, LOST, RELAYED
 from arignote.base.failure import ERROR_PREFIX
 from arignote.launch.flavors.base import Flavor
 
@@ -47,9 +47,9 @@ class Output:
             # Open MPI ends the message of an aborting worker with a zero byte.
             text = raw.decode(errors="replace").rstrip("\n").strip("\0")
             if folder is not None and (mark := re.search(RELAYED + r"([\w-]+)$", text)):
-                with suppress(OSError):
-                    (folder / mark[1]).touch()
-                text = text[: mark.start()]
+                self._mark(folder, mark[1])
+                # The empty line before a mark may look like the start of a launcher's message.
+                text, held = text[: mark.start()], held if any(held) else []
                 if not text:
                     continue
             if sifted and (held or self._flavor.starts_noise(text)):
@@ -62,6 +62,13 @@ class Output:
                 self._screen.line(text, error=error)
         while held:
             held = self._release(held, error)
+
+    def _mark(self, folder: Path, name: str) -> None:
+        """Leave the file that a worker on another host has named, with the time of the first."""
+        death = self._flavor.death("\n".join(self.noise))
+        follows_death = name == FAILED and death is not None and death.signal
+        with suppress(OSError):
+            (folder / (LOST if follows_death else name)).touch(exist_ok=False)
 
     def _release(self, lines: list[str], error: bool) -> list[str]:
         """Keep a launcher's message, or show the lines if they are the user's.

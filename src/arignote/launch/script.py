@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import signal
 import socket
 import sys
 from collections.abc import Mapping
@@ -184,6 +185,10 @@ def run_script(
     script = Script(settings, folder, asked, words)
     outcome, settings = script.run(launched, name), script.settings
     if outcome.asked_to_stop:
+        report = outcome.report
+        if report is not None and not report.expected and outcome.asked_to_stop != signal.SIGINT:
+            # It may be the reason why nothing was saved.
+            sys.stderr.write(report.text() + "\n")
         # 0: the script noticed the request and stopped by itself.
         return 128 + outcome.asked_to_stop if outcome.exit_code else 0
     if outcome.report is not None:

@@ -217,8 +217,10 @@ class Supervisor:
 
     def _reasons_to_end(self, folder: Path, joined: bool, asked_again: bool) -> dict[str, float]:
         """Why the processes must end; for each reason, how many seconds they have left."""
-        here = self._launched.local_processes > 0
-        to_clean_up = _AFTER_FAILURE_HERE_SECONDS if here else _AFTER_FAILURE_SECONDS
+        report = failure.read(folder)
+        # After a death, the MPI launcher needs a moment to name the process.
+        is_clear = self._launched.local_processes and not (report and report.follows_death)
+        to_clean_up = _AFTER_FAILURE_HERE_SECONDS if is_clear else _AFTER_FAILURE_SECONDS
         joining = not joined and (not self._script or any(folder.glob(control.joining("*"))))
         flavor, noise = self._launched.flavor, self._output.noise
         reports = failure.FAILURE_FILE, control.FAILED, control.LOST
@@ -296,17 +298,21 @@ class Supervisor:
             death = Death(signal.SIGKILL)
         if death is None and not (self._workers_left or by_itself or self._screen.ended):
             death = Death(None)
-        # A script's error on another host breaks connections too, but a restart would repeat it.
-        if has_printed := (folder / control.FAILED).exists():
-            death, returncode = None, returncode if returncode > 0 else 1
-        elif (folder / control.LOST).exists():
+        # A script's own error or exit ends other workers too, but a restart would repeat it.
+        first = _first_mark(folder, control.FAILED, control.LOST, control.STATUS, control.DIED)
+        if ended_itself := first.startswith((control.FAILED, control.STATUS)):
+            status = _first_mark(folder, control.STATUS).removeprefix(control.STATUS)
+            death, returncode = None, returncode and int(status or max(returncode, 1))
+        elif first == control.LOST:
             death = death or Death(None)
+        if report is not None and report.follows_death and death is not None:
+            report = None
         asked = self._asked[0] if self._asked else 0
         # Several workers may report the same error.
         for line in dict.fromkeys(output.errors):
             if report is None or line != report.text():
                 self._screen.line(line, error=True)
-        if returncode and not (asked or report or death or overdue or has_printed):
+        if returncode and not (asked or report or death or overdue or ended_itself):
             # An unknown message is better than none.
             for line in output.noise:
                 self._screen.line(line, error=True)
@@ -322,12 +328,17 @@ def _is_alive(process: psutil.Process) -> bool:
     return False
 
 
+def _first_mark(folder: Path, *prefixes: str) -> str:
+    """Return the name of the oldest file with one of these prefixes, or an empty string."""
+    marks = [path for path in folder.iterdir() if path.name.startswith(prefixes)]
+    return min(marks, key=lambda path: path.stat().st_mtime_ns).name if marks else ""
+
+
 def _died(folder: Path) -> Death | None:
-    """The worker of this host that died first, if it was forked."""
-    marks = sorted(folder.glob(f"{control.DIED}*"), key=lambda path: path.stat().st_mtime_ns)
-    if not marks:
+    """Return the worker that died first, if it was forked."""
+    if not (mark := _first_mark(folder, control.DIED)):
         return None
-    rank, number = marks[0].name.removeprefix(control.DIED).split("-")
+    rank, number = mark.removeprefix(control.DIED).split("-")
     return Death(int(number), rank=int(rank))
 
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import multiprocessing
 import os
+import signal
 import zlib
 from typing import NamedTuple
 
@@ -37,6 +38,15 @@ def _job() -> int:
 def announce(identity: Identity) -> None:
     """Let the children of this process know that it is the worker."""
     os.environ[_JOINED] = " ".join(map(str, (os.getpid(), _job(), *identity)))
+
+
+def ignore_stop_request() -> None:
+    """Let a forked child, such as a loader's, outlive the SIGUSR1 that asks its worker to save.
+
+    MPI's launchers signal all processes of a worker, and torch raises an error if a loader's ends.
+    """
+    if signal.getsignal(signal.SIGUSR1) == signal.SIG_DFL:
+        signal.signal(signal.SIGUSR1, signal.SIG_IGN)
 
 
 def _joined_parent() -> Identity | None:

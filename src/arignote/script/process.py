@@ -62,6 +62,7 @@ class Process:
         self._status: Any = None
         """The argument that the script passed to `sys.exit`."""
         self._excepthook, sys.excepthook = sys.excepthook, self._uncaught
+        os.register_at_fork(after_in_child=children.ignore_stop_request)
         self.groups = self._join()
         everyone, workers = self.groups.whole, self.groups.workers
         self._rank, self._size = everyone.rank, everyone.size

@@ -101,7 +101,7 @@ class ShardedBatchSampler:
 
     def state_dict(self) -> dict[str, Any]:
         """The position in the epoch, and the random states from which its order was drawn."""
-        if self._resume is not None:
+        if self._resume is not None and self._resume["batches"]:
             return self._resume
         taken = self._taken
         if taken and self.counter is not None:
@@ -109,8 +109,8 @@ class ShardedBatchSampler:
             taken = before + self.counter.read()[0] - begun
         if taken:
             return {"batches": taken, "random": self._drawn_from, "first": self._first_batch}
-        own = self._random_states()["own"]
-        return {"batches": 0, "random": None, "own": own, "has_begun": self.has_begun}
+        own, has_begun = self._random_states()["own"], self.has_begun or self._resume is not None
+        return {"batches": 0, "random": None, "own": own, "has_begun": has_begun}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Start the next iteration at that position."""
@@ -190,4 +190,5 @@ def _indices(chunk: list[Any]) -> set[int]:
     """Return the integer indices in `chunk`."""
     batches = (batch.tolist() if hasattr(batch, "tolist") else batch for batch in chunk)
     flat = (one for batch in batches for one in (batch if isinstance(batch, Iterable) else [batch]))
-    return {int(one) for one in flat if isinstance(one, int | Integral | torch.Tensor)}
+    plain = (one.tolist() if isinstance(one, torch.Tensor) else one for one in flat)
+    return {int(one) for one in plain if isinstance(one, int | Integral)}
