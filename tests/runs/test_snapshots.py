@@ -62,6 +62,14 @@ def test_a_loader_with_processes_survives_a_request_to_stop(mpi_cli):
 
 
 @slow
+def test_a_dead_worker_is_named_although_the_others_lose_their_loaders(cli):
+    cli.environment["KILL"] = "5"
+    said = cli("run", "-n2", SCRIPT, "processes", code=1).err
+    assert "worker 1 was killed by SIGKILL" in said
+    assert "Traceback" not in said
+
+
+@slow
 def test_chaos_takes_a_script(cli):
     done = cli("chaos", "--kills=2", "--kind=kill", "-n2", SCRIPT, "saves", timeout=200)
     assert "weights equal: yes" in done.out

@@ -12,8 +12,11 @@ from __future__ import annotations
 import multiprocessing
 import os
 import signal
+import threading
 import zlib
 from typing import NamedTuple
+
+from arignote.base.control import die_with_parent
 
 _JOINED = "ARIGNOTE_JOINED"
 """Set by a worker when it joins: its process id, its job, and its `Identity`."""
@@ -40,13 +43,22 @@ def announce(identity: Identity) -> None:
     os.environ[_JOINED] = " ".join(map(str, (os.getpid(), _job(), *identity)))
 
 
-def ignore_stop_request() -> None:
-    """Let a forked child, such as a loader's, outlive the SIGUSR1 that asks its worker to save.
+def prepare_forks(*, has_launcher: bool) -> None:
+    """Let the children that this worker forks, such as a loader's, outlive SIGUSR1 but not itself.
 
-    MPI's launchers signal all processes of a worker, and torch raises an error if a loader's ends.
+    MPI's launchers send the request to save to all processes of a worker, and torch raises an error
+    if a loader's process ends. They report a dead worker only when its children have ended too.
     """
-    if signal.getsignal(signal.SIGUSR1) == signal.SIG_DFL:
-        signal.signal(signal.SIGUSR1, signal.SIG_IGN)
+    worker, main = os.getpid(), threading.main_thread().ident
+
+    def in_child() -> None:
+        if signal.getsignal(signal.SIGUSR1) == signal.SIG_DFL:
+            signal.signal(signal.SIGUSR1, signal.SIG_IGN)
+        # The kernel would also end the child with any other thread that has forked it.
+        if has_launcher and os.getppid() == worker and threading.get_ident() == main:
+            die_with_parent(parent=worker)
+
+    os.register_at_fork(after_in_child=in_child)
 
 
 def _joined_parent() -> Identity | None:

@@ -62,7 +62,6 @@ class Process:
         self._status: Any = None
         """The argument that the script passed to `sys.exit`."""
         self._excepthook, sys.excepthook = sys.excepthook, self._uncaught
-        os.register_at_fork(after_in_child=children.ignore_stop_request)
         self.groups = self._join()
         everyone, workers = self.groups.whole, self.groups.workers
         self._rank, self._size = everyone.rank, everyone.size
@@ -96,7 +95,9 @@ class Process:
                 os.environ.pop(name, None)
             alone = SerialCommunicator()
             return ProcessGroups(alone, alone, 0)
-        if os.environ.keys() & {control.CONTROL_VARIABLE, control.RELAY_VARIABLE}:
+        has_launcher = bool(os.environ.keys() & {control.CONTROL_VARIABLE, control.RELAY_VARIABLE})
+        children.prepare_forks(has_launcher=has_launcher)
+        if has_launcher:
             die_with_parent()
             control.note_exits()
             signal.signal(control.INTERRUPT, lambda *_: signal.raise_signal(signal.SIGINT))
