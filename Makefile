@@ -86,8 +86,9 @@ $(LOWEST)/.ready: pyproject.toml
 	@echo "setting up $(LOWEST) (a few minutes, 9 GB)"
 	@test -x $(LOWEST)/bin/python || $(PYTHON) -m venv $(LOWEST)
 	@$(LOWEST)/bin/python $(PIP) uv
+	@# Without the pin, uv prefers the newest huggingface_hub, which needs a later click.
 	@$(LOWEST)/bin/python $(UV) --upgrade --resolution lowest-direct --only-binary :all: \
-	  --no-binary arignote --editable '.[$(EXTRAS),test]'
+	  --no-binary arignote --editable '.[$(EXTRAS),test]' 'click==8.1.*'
 	@$(@D)/bin/python $(COMPILE)
 	@touch $@
 

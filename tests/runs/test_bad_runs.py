@@ -49,7 +49,7 @@ def test_damaged_and_foreign_checkpoints(cli: Any) -> None:
     for path in (cli.folder / "run/checkpoints").glob("step-*/weights.safetensors"):
         path.write_bytes(b"nonsense")
     line = one_line(cli("train", "--resume", "run", "--epochs", "3", code=2))
-    assert "has no checkpoint to resume from" in line
+    assert "has no undamaged checkpoint to resume from" in line
     assert "weights.safetensors has another SHA-256" in line
 
 
