@@ -70,6 +70,8 @@ $(ALL): $(DOCS)
 
 # The ends of the ranges in pyproject.toml. Each has an environment of its own, without our pins.
 EXTRAS := mpi,demo,onnx,hf,parquet,frameworks,tensorboard,wandb,mlflow,optuna,jax,pytensor
+# The newest huggingface_hub needs a later click than our lowest, and the newest pyarrow a later NumPy.
+OLD_ENOUGH := 'click==8.1.*' 'pyarrow<21'
 TESTS  ?= $(shell grep '^tests/' tests/versions/selection.txt)
 # Other versions may warn, so the tests do not treat warnings as errors there.
 check = set -f; PYTHONDONTWRITEBYTECODE= $(1)/bin/python -m pytest -o filterwarnings= $(TESTS)
@@ -86,9 +88,8 @@ $(LOWEST)/.ready: pyproject.toml
 	@echo "setting up $(LOWEST) (a few minutes, 9 GB)"
 	@test -x $(LOWEST)/bin/python || $(PYTHON) -m venv $(LOWEST)
 	@$(LOWEST)/bin/python $(PIP) uv
-	@# Without the pin, uv prefers the newest huggingface_hub, which needs a later click.
 	@$(LOWEST)/bin/python $(UV) --upgrade --resolution lowest-direct --only-binary :all: \
-	  --no-binary arignote --editable '.[$(EXTRAS),test]' 'click==8.1.*'
+	  --no-binary arignote --editable '.[$(EXTRAS),test]' $(OLD_ENOUGH)
 	@$(@D)/bin/python $(COMPILE)
 	@touch $@
 
