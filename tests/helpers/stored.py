@@ -198,9 +198,11 @@ def final_weights(folder: Path) -> dict[str, torch.Tensor]:
     return dict(load_state(newest_checkpoint(folder) / "weights.safetensors"))
 
 
-def assert_close(found: dict[str, torch.Tensor], expected: dict[str, torch.Tensor]) -> None:
+def assert_close(
+    found: dict[str, torch.Tensor], expected: dict[str, torch.Tensor], atol: float = 2e-5
+) -> None:
     """Compare weights, allowing for the rounding of another processor."""
-    torch.testing.assert_close(found, expected, rtol=1e-4, atol=2e-5)
+    torch.testing.assert_close(found, expected, rtol=1e-4, atol=atol)
 
 
 def stored_keys(folder: Path) -> set[str]:

@@ -10,6 +10,8 @@ from safetensors.torch import load_file
 from arignote.formats import FORMAT
 
 ONE_THREAD = ("--set", "launch.threads=1")
+FROM_THE_START = 5e-4
+"""On an AMD processor, the releases' own runs end up to 1.5e-4 away from those on an Intel one."""
 BOTH_LOOPS = """
 import runpy, sys, warnings, os
 warnings.simplefilter("ignore", DeprecationWarning)
@@ -31,7 +33,8 @@ def test_own_loops_train_and_resume_to_the_weights_of_the_releases(cli):
     compared = []
     for folder, mode in ((cli.folder, "whole"), (cli.folder, "resume"), (first, "whole")):
         for then in sorted((folder / "then").iterdir()):
-            stored.assert_close(load_file(folder / mode / then.name), load_file(then))
+            atol = FROM_THE_START if folder == first else 2e-5
+            stored.assert_close(load_file(folder / mode / then.name), load_file(then), atol)
             compared.append(then.stem)
     assert (len(compared), set(compared)) == (11, {"bsp", "local-sgd", "diloco", "onebit"})
     saved = cli.folder / "saved/diloco"
@@ -62,4 +65,4 @@ def test_the_command_line_resumes_and_repeats_a_stored_run(cli, version):
     assert "on prepared:prepared,size=4 · 2 workers · bsp · " in ended.out
     stored.assert_close(stored.final_weights(cli.folder / "old"), expected)
     cli("train", "-c", "stopped/prepared/config.toml", "--out", "new", *ONE_THREAD)
-    stored.assert_close(stored.final_weights(cli.folder / "new"), expected)
+    stored.assert_close(stored.final_weights(cli.folder / "new"), expected, FROM_THE_START)
