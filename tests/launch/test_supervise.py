@@ -384,3 +384,24 @@ def test_the_first_failure_on_other_hosts_counts(screen, monkeypatch, lines, dea
     monkeypatch.setattr(Supervisor, "_reasons_to_end", lambda *_: {})
     outcome = run(screen, RELAYS, *lines, flavor=Slurm("pmix"))
     assert (outcome.death, outcome.exit_code, screen.err) == (death, code, [])
+
+
+def test_an_exit_that_answers_the_cleanup_of_mpirun_hides_no_death(screen):
+    rule, said = "-" * 70, "prterun noticed that process rank 1 on node a exited on signal 9"
+    code = RELAYS.replace('":" in line', '"status" not in line')
+    assert run(screen, code, "status-143", rule, said, rule, flavor=OpenMPI()).death == Death(9, 1)
+
+
+NOTICES = """
+from arignote.base import failure
+error = RuntimeError("DataLoader worker (pid 7) is killed by signal: Bus error.")
+failure.write_report(failure.describe(error, 0))
+"""
+
+
+@pytest.mark.parametrize(
+    ("mark", "is_reported"), [("died-1-15", True), ("died-1-9", False), ("status-3", False)]
+)
+def test_an_error_of_torch_counts_unless_it_has_a_cause(screen, monkeypatch, mark, is_reported):
+    monkeypatch.setattr(Supervisor, "_reasons_to_end", lambda *_: {})
+    assert (run(screen, NOTICES + RELAYS, mark).report is not None) == is_reported

@@ -14,7 +14,8 @@ slow = pytest.mark.slow
 
 def run(cli, out, workers, way, kill=""):
     cli.environment["KILL"] = kill
-    done = cli("run", "-n", str(workers), "--restarts=2", "--out", out, SCRIPT, way)
+    options = "--restarts=2", "--set=launch.grace_seconds=60"
+    done = cli("run", "-n", str(workers), *options, "--out", out, SCRIPT, way)
     return done, json.loads((cli.folder / out / "summary.json").read_text())
 
 

@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Protocol
 
-from arignote.base.control import FAILED, LOST, RELAYED
+from arignote.base.control import LOST, RELAYED
 from arignote.base.failure import ERROR_PREFIX
 from arignote.launch.flavors.base import Flavor
 
@@ -47,7 +47,7 @@ class Output:
             # Open MPI ends the message of an aborting worker with a zero byte.
             text = raw.decode(errors="replace").rstrip("\n").strip("\0")
             if folder is not None and (mark := re.search(RELAYED + r"([\w-]+)$", text)):
-                self._mark(folder, mark[1])
+                _touch(folder / mark[1])
                 # The empty line before a mark may look like the start of a launcher's message.
                 text, held = text[: mark.start()], held if any(held) else []
                 if not text:
@@ -56,19 +56,15 @@ class Output:
                 held.append(text)
                 while held and self._flavor.ends_noise(held):
                     held = self._release(held, error)
+                    death = self._flavor.death("\n".join(self.noise))
+                    if folder is not None and death is not None and death.signal:
+                        _touch(folder / LOST)
             elif error and text.startswith(ERROR_PREFIX):
                 self.errors.append(text)
             elif text.strip() or not error:
                 self._screen.line(text, error=error)
         while held:
             held = self._release(held, error)
-
-    def _mark(self, folder: Path, name: str) -> None:
-        """Leave the file that a worker on another host has named, with the time of the first."""
-        death = self._flavor.death("\n".join(self.noise))
-        follows_death = name == FAILED and death is not None and death.signal
-        with suppress(OSError):
-            (folder / (LOST if follows_death else name)).touch(exist_ok=False)
 
     def _release(self, lines: list[str], error: bool) -> list[str]:
         """Keep a launcher's message, or show the lines if they are the user's.
@@ -82,3 +78,9 @@ class Output:
         for line in lines[: len(lines) - len(again)]:
             self._screen.line(line, error=error)
         return again
+
+
+def _touch(mark: Path) -> None:
+    """Leave a file in the control folder. Its first time stays, to tell cause from effect."""
+    with suppress(OSError):
+        mark.touch(exist_ok=False)

@@ -287,7 +287,8 @@ class Supervisor:
     def _outcome(self, returncode: int, folder: Path, *, overdue: bool, by_itself: bool) -> Outcome:
         """How the processes ended. Also prints their errors that the outcome does not contain."""
         flavor, output, report = self._launched.flavor, self._output, failure.read(folder)
-        death = _died(folder) or flavor.death("\n".join(output.noise))
+        named = flavor.death("\n".join(output.noise))
+        death = _died(folder) or named
         # Unless we killed it because it stayed after the end of the run.
         if death is None and returncode < 0 and by_itself and not self._asked:
             death = Death(-returncode, launcher=flavor.has_launcher)
@@ -300,12 +301,16 @@ class Supervisor:
             death = Death(None)
         # A script's own error or exit ends other workers too, but a restart would repeat it.
         first = _first_mark(folder, control.FAILED, control.LOST, control.STATUS, control.DIED)
+        if flavor.names_first_failure and named is not None and named.signal:
+            first = control.LOST
         if ended_itself := first.startswith((control.FAILED, control.STATUS)):
             status = _first_mark(folder, control.STATUS).removeprefix(control.STATUS)
             death, returncode = None, returncode and int(status or max(returncode, 1))
         elif first == control.LOST:
             death = death or Death(None)
-        if report is not None and report.follows_death and death is not None:
+        # SIGTERM is how the MPI launcher ends the others after a report.
+        has_cause = ended_itself or (death is not None and death.signal != signal.SIGTERM)
+        if report is not None and report.follows_death and has_cause:
             report = None
         asked = self._asked[0] if self._asked else 0
         # Several workers may report the same error.

@@ -14,6 +14,7 @@ import os
 import signal
 import threading
 import zlib
+from multiprocessing.util import register_after_fork
 from typing import NamedTuple
 
 from arignote.base.control import die_with_parent
@@ -44,21 +45,22 @@ def announce(identity: Identity) -> None:
 
 
 def prepare_forks(*, has_launcher: bool) -> None:
-    """Let the children that this worker forks, such as a loader's, outlive SIGUSR1 but not itself.
+    """Let what `multiprocessing` forks, such as a loader, outlive SIGUSR1 but not this worker.
 
     MPI's launchers send the request to save to all processes of a worker, and torch raises an error
     if a loader's process ends. They report a dead worker only when its children have ended too.
     """
     worker, main = os.getpid(), threading.main_thread().ident
 
-    def in_child() -> None:
+    def in_child(_: object) -> None:
         if signal.getsignal(signal.SIGUSR1) == signal.SIG_DFL:
             signal.signal(signal.SIGUSR1, signal.SIG_IGN)
         # The kernel would also end the child with any other thread that has forked it.
         if has_launcher and os.getppid() == worker and threading.get_ident() == main:
             die_with_parent(parent=worker)
 
-    os.register_at_fork(after_in_child=in_child)
+    # Other children may be meant to go on after the script's end.
+    register_after_fork(prepare_forks, in_child)
 
 
 def _joined_parent() -> Identity | None:

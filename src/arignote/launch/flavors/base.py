@@ -68,6 +68,8 @@ class Flavor(ABC):
     """File names of the MPI library that belongs to it."""
     stays_on_host: bool = False
     """Whether it needs only the loopback interface if all workers run on its host."""
+    names_first_failure: bool = False
+    """Whether `death` never names a process that it has killed itself after another one failed."""
     noise_on_stdout: bool = False
     """Whether it may print its messages on stdout too."""
     interrupt: signal.Signals = control.INTERRUPT

@@ -46,7 +46,7 @@ class OpenMPI(Flavor):
     """`mpirun` of Open MPI."""
 
     libraries = ("libmpi.so.40",)
-    stays_on_host = True
+    stays_on_host = names_first_failure = True
 
     def argv(self, job: Job) -> list[str]:
         place = job.placement
