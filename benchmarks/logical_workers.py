@@ -70,7 +70,7 @@ def accumulated(name: str, task: Any, pieces: int, *, is_slow: bool = False) -> 
     forward, indices = wrapper if name == "ddp" else module, task.sampler.order(0)[:BATCH]
 
     def piece() -> None:
-        inputs, targets = task._transform(task.dataset.train_batch(indices, seed=0, epoch=0))
+        inputs, targets = task.transform(task.dataset.train_batch(indices, seed=0, epoch=0))
         torch.autograd.backward(torch.nn.functional.cross_entropy(forward(inputs), targets))
 
     def step() -> None:

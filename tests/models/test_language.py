@@ -10,11 +10,9 @@ import pytest
 import torch
 
 from arignote.base.errors import UserError
-from arignote.config.settings import Settings
 from arignote.data.base import Batch
 from arignote.models.language import CharLSTM, CharLSTMModule, Decoder, GPTNano
 from arignote.models.layers import Attention
-from arignote.trainer.torch_task import TorchTask
 
 K, CONTEXT = 7, 12
 TEXT = "To be, or not to be, that is the question: " * 12
@@ -131,17 +129,6 @@ def test_tokens_are_sampled_by_their_probabilities() -> None:
     drawn = model.generate(tokens(1, 1), 4000, 0.5, torch.Generator().manual_seed(0))
     counts = torch.bincount(drawn[0], minlength=4) / 4000
     torch.testing.assert_close(counts, torch.softmax(scores / 0.5, dim=0), atol=0.03, rtol=0)
-
-
-def test_tokens_count_in_the_error() -> None:
-    task = object.__new__(TorchTask)
-    task.settings = Settings()
-    scores = torch.eye(4)[torch.tensor([[0, 1, 2], [3, 3, 3]])]
-    task._outputs = scores
-    assert task._error(torch.tensor([[0, 1, 1], [3, 0, 0]]), 1) == pytest.approx(0.5)
-    assert math.isnan(task._error(torch.tensor([[0, 1, 1], [3, 0, 0]]), 4))
-    for targets in (torch.zeros(2, dtype=torch.int64), torch.zeros(2, 3)):
-        assert math.isnan(task._error(targets, 1))
 
 
 @pytest.mark.usefixtures("narrow")

@@ -288,7 +288,7 @@ class Checkpoint(Section):
     keep_last: Annotated[int, Field(ge=1, le=10**12)] = 2
     """How many of the latest checkpoints to keep."""
     keep_best: bool = True
-    """Also keep the one with the best validation: lowest error, or loss for language models."""
+    """Also keep the one with the best validation, by the model's `best_by`."""
 
 
 class Recorder(Section):

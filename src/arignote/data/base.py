@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import time
 from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, NamedTuple, TypeAlias
 
@@ -47,10 +48,60 @@ class Batch(NamedTuple):
     """What a model's `loss` gets: N samples, the first axis of both tensors."""
 
     inputs: torch.Tensor
-    """(N, *sample_shape): float32 numbers, or int64 tokens where there is a `vocabulary`."""
+    """(N, *sample_shape): float32 numbers, or int64 tokens where there is a `vocabulary`. If the
+    samples are dicts, it is a dict of such tensors, and `**batch` also has the `labels`."""
     targets: torch.Tensor
     """int64 indices into `classes`: (N,), or (N, T) where each of T tokens has a target. With
     `train.mix`, training targets are float32 class probabilities (N, classes)."""
+
+
+class DictBatch(Batch):
+    """A batch of dicts, as Hugging Face models take it: `module(**batch)`."""
+
+    inputs: Any
+
+    def keys(self) -> list[str]:
+        """The names of the inputs, and "labels" if there are any."""
+        return [*self.inputs, *["labels"] * (self.targets.shape[1:] != (0,))]
+
+    def items(self) -> list[tuple[str, torch.Tensor]]:
+        """The tensors with their names."""
+        return [(key, self[key]) for key in self.keys()]
+
+    def __getitem__(self, key: Any) -> Any:
+        if not isinstance(key, str):
+            return super().__getitem__(key)
+        return self.targets if key == "labels" else self.inputs[key]
+
+
+def as_batch(batch: Any) -> Batch:
+    """Return what a data set has returned as a `Batch`; a dict without labels has empty targets."""
+    if not isinstance(batch, Mapping):
+        inputs, targets = batch
+        is_dict = isinstance(inputs, Mapping)
+        return DictBatch(dict(inputs), targets) if is_dict else Batch(inputs, targets)  # type: ignore[arg-type]
+    inputs = dict(batch)
+    name = "labels" if "labels" in inputs else "label"
+    first = next(iter(inputs.values()))
+    return DictBatch(inputs, inputs.pop(name, first.new_empty(len(first), 0)))  # type: ignore[arg-type]
+
+
+def tensors_in(inputs: Any) -> list[torch.Tensor]:
+    """Return the tensors in nested dicts, lists and tuples."""
+    if isinstance(inputs, Mapping | list | tuple):
+        parts = inputs.values() if isinstance(inputs, Mapping) else inputs
+        return [tensor for part in parts for tensor in tensors_in(part)]
+    return [inputs] if hasattr(inputs, "requires_grad") else []
+
+
+def map_batch(function: Callable[..., torch.Tensor], *batches: Batch) -> Batch:
+    """Return the batch of `function` of the corresponding tensors of `batches`."""
+    inputs: list[Any] = [batch.inputs for batch in batches]
+    targets = function(*(batch.targets for batch in batches))
+    if isinstance(batches[0], DictBatch):
+        named: Any = {key: function(*(each[key] for each in inputs)) for key in inputs[0]}
+        return DictBatch(named, targets)
+    return Batch(function(*inputs), targets)
 
 
 class Dataset(ABC):

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from arignote.data.base import Batch, Dataset
+from arignote.data.base import Batch, Dataset, as_batch, tensors_in
 from arignote.data.sharding import Indices
 
 
@@ -35,7 +35,8 @@ class DataCard:
 
         What a user's own data set does not have (classes of a regression, say) is empty.
         """
-        sample = dataset.train_batch(np.zeros(1, np.int64), seed=0, epoch=0).inputs
+        batch = as_batch(dataset.train_batch(np.zeros(1, np.int64), seed=0, epoch=0))
+        sample = tensors_in(batch.inputs)[0]
         return cls(
             classes=tuple(map(str, getattr(dataset, "classes", ()))),
             sample_shape=tuple(sample.shape[1:]),

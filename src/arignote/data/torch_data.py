@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import numpy as np
@@ -10,7 +10,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset, default_collate
 
 from arignote.base.errors import DataError, UserError
-from arignote.data.base import Batch, Dataset, Split
+from arignote.data.base import Batch, Dataset, DictBatch, Split, as_batch, tensors_in
 from arignote.data.draws import (
     global_generators_restored,
     sample_bits,
@@ -30,6 +30,9 @@ class TorchData(Dataset):
     of inputs, become float32, other whole numbers int64. The global generators of torch (on the
     CPU), NumPy and `random` are seeded for each item by (seed, epoch, index), in validation by
     index alone, and restored afterwards. Of a `DataLoader` only its data set is used.
+
+    An input may also be a dict of these, and an item a dict whose target is `labels` or `label`.
+    Lists in a dict become tensors, its booleans stay booleans, and its texts are left out.
     """
 
     sample_name = "samples"
@@ -51,12 +54,12 @@ class TorchData(Dataset):
         names = names or getattr(self._splits["train"], "classes", ())
         self.classes = tuple(map(str, names))
         first = self.train_batch(np.zeros(1, np.int64), seed=0, epoch=0)
-        if not (self.classes or first.targets.is_floating_point()):
+        if not (self.classes or first.targets.is_floating_point() or isinstance(first, DictBatch)):
             raise UserError(
                 f"TorchData: got classes={classes!r}, expected a name for each class, such as "
                 'classes=["cat", "dog"] or classes=range(10)'
             )
-        self.sample_shape = tuple(first.inputs.shape[1:])
+        self.sample_shape = tuple(tensors_in(first.inputs)[0].shape[1:])
 
     def train_batch(self, indices: Indices, *, seed: int, epoch: int) -> Batch:
         return self._batch("train", indices, seed=seed, epoch=epoch)
@@ -75,22 +78,21 @@ class TorchData(Dataset):
             for index, own_bits in zip(indices.tolist(), bits.tolist(), strict=True):
                 seed_global_generators(own_bits)
                 item = self._splits[split][index]
-                if not isinstance(item, (tuple, list)) or len(item) != 2:
+                is_pair = isinstance(item, (tuple, list)) and len(item) == 2
+                if not (is_pair or isinstance(item, Mapping)):
                     raise DataError(
                         f"item {index} of the {split} set is a {type(item).__name__}, expected a "
-                        "pair (input, target)"
+                        "pair (input, target) or a dict"
                     )
                 items.append(item)
         try:
-            inputs, targets = (default_collate(list(part)) for part in zip(*items, strict=True))
-            # Pixels and flags are numbers to compute with; other whole numbers are tokens.
-            is_number = inputs.is_floating_point() or inputs.dtype in (torch.uint8, torch.bool)
-            inputs = inputs.to(torch.float32 if is_number else torch.int64)
-            targets = targets.float() if targets.is_floating_point() else targets.long()
-        except (TypeError, ValueError, RuntimeError, AttributeError) as error:
+            batch = as_batch(_collated(items))
+            targets = _as_numbers(batch.targets, bytes_are_numbers=False)
+        except (TypeError, ValueError, RuntimeError, AttributeError, KeyError) as error:
+            reason = str(error).partition("\n")[0]
             raise DataError(
                 f"items of the {split} set are not tensors, arrays or numbers of one shape (for "
-                f"images, add ToTensor() to the transform): {error}".partition("\n")[0]
+                f"images, add ToTensor() to the transform; pad texts to one length): {reason}"
             ) from None
         if self.classes and targets.ndim == 1 and not targets.is_floating_point():
             wrong = ((targets < 0) | (targets >= len(self.classes))) & (targets != _IGNORED)
@@ -100,7 +102,34 @@ class TorchData(Dataset):
                     f"item {indices[place]} of the {split} set has target {targets[place]}, "
                     f"expected 0..{len(self.classes) - 1}: name all classes in classes=..."
                 )
-        return Batch(inputs, targets)
+        return batch._replace(targets=targets)
+
+
+def _as_numbers(tensor: torch.Tensor, *, bytes_are_numbers: bool = True) -> torch.Tensor:
+    """Pixels and flags are numbers to compute with; other whole numbers are tokens or classes."""
+    is_byte = tensor.dtype in (torch.uint8, torch.bool)
+    is_number = tensor.is_floating_point() or (is_byte and bytes_are_numbers)
+    return tensor.to(torch.float32 if is_number else torch.int64)
+
+
+def _collated(items: list[Any]) -> Any:
+    if isinstance(items[0], Mapping):
+        return _collated_dicts(items)
+    inputs, targets = (list(part) for part in zip(*items, strict=True))
+    if isinstance(inputs[0], Mapping):
+        return _collated_dicts(inputs), default_collate(targets)
+    return _as_numbers(default_collate(inputs)), default_collate(targets)
+
+
+def _collated_dicts(items: list[Mapping[str, Any]]) -> dict[str, torch.Tensor]:
+    columns = {}
+    for key in (key for key, value in items[0].items() if not isinstance(value, str)):
+        column = torch.stack([torch.as_tensor(item[key]) for item in items])
+        is_kept = column.dtype == torch.bool or key in ("labels", "label")
+        columns[key] = column if is_kept else _as_numbers(column)
+    if not columns.keys() - {"labels", "label"}:
+        raise ValueError(f"a dict with {', '.join(items[0])} has no input but texts")
+    return columns
 
 
 def _map_style(split: Split, given: Any) -> Any:

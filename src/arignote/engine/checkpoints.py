@@ -151,18 +151,22 @@ class CheckpointStore:
             if name not in keep:
                 shutil.rmtree(self.folder / name, ignore_errors=True)
 
-    def best(self) -> tuple[str, float]:
-        """Name and validation result of the best checkpoint so far; ("", inf) if there is none."""
+    def best(self) -> tuple[str, float, str]:
+        """The best checkpoint so far, its validation result, and the metric if that is stored.
+
+        If there is none, the result is ("", NaN, "").
+        """
         try:
             record = json.loads(read_bytes(self.folder / BEST))
-            return str(record["name"]), float(record["value"])
+            return str(record["name"]), float(record["value"]), str(record.get("metric", ""))
         except _UNREADABLE:
-            return "", math.inf
+            return "", math.nan, ""
 
-    def note_best(self, step: int, value: float) -> None:
+    def note_best(self, step: int, value: float, metric: str) -> None:
         """On worker 0: record that the checkpoint of `step` is the best, with result `value`."""
         temporary = self.folder / f".{BEST}"
-        temporary.write_text(json.dumps({"name": self.path(step).name, "value": value}))
+        record = {"name": self.path(step).name, "value": value, "metric": metric}
+        temporary.write_text(json.dumps(record))
         temporary.replace(self.folder / BEST)
         self._prune(newest=step)
 

@@ -14,7 +14,7 @@ from typing import Any
 from arignote.base.errors import RunFolderError
 from arignote.base.log import logger
 from arignote.config.load import CONFIG_FILE, NEXT_CONFIG_FILE
-from arignote.formats.events import metric_field, metric_name
+from arignote.formats.events import metric_field
 from arignote.recorder.events import EventFile
 from arignote.recorder.phases import PHASES
 from arignote.recorder.summary import SUMMARY_FILE, Summary, loading_summary
@@ -132,18 +132,13 @@ class EventLog:
             wire_bytes=self.recorder.wire_bytes,
         )
 
-    def validation(self, seconds: float, step: int) -> dict[str, float]:
-        """Write and return the metrics of a validation; collective."""
-        sums = self.recorder.take_validation_sums()
-        # Workers without a batch don't know the names of the model's own metrics.
-        every = self.comm.allgather_object(sums, "the results of a validation")
-        names = dict.fromkeys(name for own in every for name in own)
-        sums = {name: math.fsum(own.get(name, 0.0) for own in every) for name in names}
-        means = validation_means(sums)
+    def validation(
+        self, metrics: Mapping[str, float], samples: int, seconds: float, step: int
+    ) -> None:
+        """Write the metrics of a validation of `arignote train`."""
         distance = self.recorder.notes.get("consensus_distance")
         more = {} if distance is None else {"consensus_distance": distance.last}
-        self.metrics(step, means, seconds=seconds, samples=round(sums["samples"]), **more)
-        return means
+        self.metrics(step, metrics, seconds=seconds, samples=samples, **more)
 
     def metrics(self, step: int, metrics: Mapping[str, float], **values: Any) -> None:
         """Write a `validation` event."""
@@ -221,12 +216,6 @@ class EventLog:
         if self._file is not None:
             self._file.close()
             self._file = None
-
-
-def validation_means(sums: dict[str, float]) -> dict[str, float]:
-    """Return the means and the accuracy, from `Recorder.take_validation_sums`."""
-    means = {metric_name(field): _mean(sums, field) for field in sums if field != "samples"}
-    return {**means, "accuracy": means.get("accuracy", 1 - means["error"])}
 
 
 def _note_field(name: str) -> str:

@@ -90,6 +90,12 @@ class LogicalWorkers:
             self._states[worker] = {"random": random_state(), "buffers": dict(buffers)}
         seed_worker(self._seed, self.count)
 
+    def follow(self, rule: Rule, replica: Replica) -> None:
+        """Go on with a new rule, which has yet to start on a new replica of the same module."""
+        counts, self._replica = self.counts, replica
+        self._tree = rule.exchange.tree = TreeSum(rule.exchange.route, self.count)
+        self._assign(counts)
+
     def _assign(self, counts: Sequence[int]) -> None:
         borders = accumulate(counts, initial=0)
         self._tree.assign([range(*pair) for pair in pairwise(borders)], self._replica.gradients)

@@ -7,17 +7,22 @@ trainer wraps both in a `Task`.
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, ClassVar, Protocol
 
 import torch
 from torch import nn
 
+from arignote.base.errors import UserError
 from arignote.config.settings import Settings
-from arignote.data.base import Batch, Dataset, data_of, open_data
+from arignote.data.base import Batch, Dataset, DictBatch, data_of, open_data
 from arignote.models.optimizers import build_optimizer
 from arignote.recorder.phases import Recorder
 from arignote.replica.weighted import Term, weigh
+
+OURS = frozenset(("settings", "dataset", "module", "defaults", "_terms", "_output_weights"))
+"""The attributes of a `Model` that are no state of its own."""
 
 
 class TrainableData(Protocol):
@@ -76,14 +81,19 @@ class Model:
 
     defaults: ClassVar[Mapping[str, object]] = {}
     best_by: ClassVar[str] = "error"
-    """The validation metric whose lowest value marks the best checkpoint: `error`, `loss` or one
-    of `metrics`."""
+    """The validation metric that marks the best checkpoint: `error`, `accuracy`, `loss` or one of
+    `metrics`."""
+    higher_is_better: ClassVar[bool | None] = None
+    """The direction of `best_by`. If it is None, common names such as `f1` or `mae` tell it, and
+    for other names the lowest value is the best."""
     takes_probabilities: ClassVar[bool] = False
     """Set this to True if your own `loss` also accepts class probabilities (N, classes) as targets,
     which `train.mix` produces in training."""
     settings: Settings
     dataset: Dataset
     module: nn.Module
+    _output_weights: Sequence[str] = ()
+    """The names of the weights of the output layers, which the trainer sets for Muon."""
 
     def build(self) -> nn.Module:
         """Create the module; initialize its weights with torch's global random generator.
@@ -94,8 +104,25 @@ class Model:
         raise NotImplementedError(f"{type(self).__name__} needs a method build()")
 
     def loss(self, batch: Batch) -> torch.Tensor:
-        """The mean loss of a batch, a scalar; by default the cross entropy of the outputs."""
-        return nn.functional.cross_entropy(self.module(batch.inputs), batch.targets)
+        """The mean loss of a batch, a scalar; by default the cross entropy of the outputs.
+
+        If the samples are dicts, the module gets their entries as keyword arguments. It also gets
+        the `labels` if it takes them, and its outputs then have the `loss`.
+        """
+        if not isinstance(batch, DictBatch):
+            return nn.functional.cross_entropy(self.module(batch.inputs), batch.targets)
+        takes = inspect.signature(self.module.forward).parameters
+        takes_labels = "labels" in takes or any(p.kind == p.VAR_KEYWORD for p in takes.values())
+        outputs = self.module(**(dict(batch.items()) if takes_labels else batch.inputs))
+        if not isinstance(outputs, Mapping):
+            return nn.functional.cross_entropy(outputs, batch.targets)
+        loss: torch.Tensor | None = outputs.get("loss")
+        if loss is None:
+            raise UserError(
+                f"the module returns {', '.join(outputs)}, but no loss: give the samples labels, "
+                f"or define {type(self).__name__}.loss"
+            )
+        return loss
 
     def weighted(self, loss: torch.Tensor, count: float | torch.Tensor) -> torch.Tensor:
         """Weight a loss by what it is the mean over, such as the tokens that are not padding.
@@ -116,15 +143,18 @@ class Model:
         terms: list[Term] = vars(self).pop("_terms", [])
         return terms
 
-    def metrics(self, outputs: Any, batch: Batch) -> Mapping[str, float]:
-        """Additional validation metrics, by name.
+    def metrics(self, outputs: Any, batch: Batch) -> Mapping[str, Any]:
+        """Additional validation metrics, by name, which `best_by` may name.
+
+        It is called once in each validation. If the set is too large, or the method works only on
+        one batch, it is called for each batch, and a warning says that the numbers are means.
 
         Args:
-            outputs: the module's outputs for this batch.
+            outputs: the module's outputs for the whole validation set, in its order.
+            batch: the whole validation set.
 
         Returns:
-            Means over the samples of the batch. Their means over the whole validation set are shown
-            and recorded, and `best_by` may name one of them.
+            Numbers, or metrics of torchmetrics, which accumulate over a set of any size.
         """
         return {}
 
@@ -133,14 +163,12 @@ class Model:
 
         Args:
             epoch: number of completed epochs.
-            metrics: metrics of the last validation, equal on all workers.
+            metrics: metrics of the last validation, equal on all workers; empty before the first.
         """
 
     def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
         """Create the optimizer for `params`; by default as configured in the settings."""
-        settings = self.settings.optimizer
-        outputs = len(self.dataset.classes) if settings.name == "muon" else 0
-        return build_optimizer(self.module, params, settings, outputs)
+        return build_optimizer(self.module, params, self.settings.optimizer, self._output_weights)
 
     def data(self) -> Dataset:
         """Open the data set; by default the one that `run.data` names."""

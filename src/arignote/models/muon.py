@@ -7,7 +7,8 @@ and one weight decay serve both. Both optimizers are torch's own.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import re
+from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 import torch
@@ -17,25 +18,64 @@ from arignote.base.errors import UserError
 from arignote.config.settings import Optimizer
 
 _MOMENTUM = 0.95
+_PRODUCT = re.compile(r"(Addmm|Mm|Bmm|Baddbmm|Mv|Addmv|Linear|Trilinear|Convolution|\w*Rnn\w*)Back")
+"""The names of the nodes of autograd that multiply their inputs."""
 
 
-def hidden_matrices(module: nn.Module, outputs: int) -> set[int]:
-    """Return the ids of all matrices but embeddings and dense layers with so many `outputs`."""
-    outer = {
-        id(parameter)
-        for layer in module.modules()
-        if isinstance(layer, nn.Embedding | nn.EmbeddingBag)
-        or (isinstance(layer, nn.Linear) and layer.out_features == outputs)
-        for parameter in layer.parameters()
-    }
-    return {id(p) for p in module.parameters() if p.ndim == 2 and min(p.shape) > 1} - outer
+def output_weights(module: nn.Module, loss: torch.Tensor) -> list[str]:
+    """Return the names of the weights whose product reaches `loss` without another such layer."""
+    names = {id(parameter): name for name, parameter in module.named_parameters()}
+    found: set[int] = set()
+    seen, waiting = set[Any](), [loss.grad_fn]
+    while waiting:
+        node = waiting.pop()
+        if node is None or node in seen:
+            continue
+        seen.add(node)
+        operands = [operand for operand, _ in node.next_functions]
+        is_product = _PRODUCT.match(node.name()) is not None
+        matrices = [m for one in operands for m in _matrices_in(one)] if is_product else []
+        found.update(map(id, matrices))
+        waiting += [] if matrices else operands
+    return sorted(names[key] for key in found if key in names)
+
+
+def _matrices_in(operand: Any) -> list[torch.Tensor]:
+    """Return the parameters from which an operand is made, unless it is the output of a layer."""
+    matrices, seen, waiting = [], set[Any](), [operand]
+    while waiting:
+        node = waiting.pop()
+        if node is None or node in seen:
+            continue
+        seen.add(node)
+        if _PRODUCT.match(node.name()) or node.name().startswith("Embedding"):
+            return []
+        if hasattr(node, "variable") and node.variable.ndim > 1:
+            matrices.append(node.variable)
+        waiting += (following for following, _ in node.next_functions)
+    return matrices
+
+
+def output_weights_by_width(module: nn.Module, classes: int) -> list[str]:
+    """Return what runs of 0.2.0 took for output layers: dense ones as wide as the classes."""
+    layers = (layer for layer in module.modules() if isinstance(layer, nn.Linear))
+    wide = {id(p) for layer in layers if layer.out_features == classes for p in layer.parameters()}
+    return sorted(name for name, parameter in module.named_parameters() if id(parameter) in wide)
+
+
+def hidden_matrices(module: nn.Module, outputs: Collection[str]) -> set[int]:
+    """Return the ids of all matrices but embeddings and those that `outputs` names."""
+    tables = (m for m in module.modules() if isinstance(m, nn.Embedding | nn.EmbeddingBag))
+    embedded = {id(parameter) for table in tables for parameter in table.parameters()}
+    inner = (parameter for name, parameter in module.named_parameters() if name not in outputs)
+    return {id(p) for p in inner if p.ndim == 2 and min(p.shape) > 1} - embedded
 
 
 class MuonWithAdamW(torch.optim.Optimizer):
     """Updates the parameters of `groups` with Muon if their ids are in `hidden`, else with AdamW.
 
     Raises:
-        UserError: this torch has no Muon, or the model has no hidden matrix.
+        UserError: this torch has no Muon; or, in `step`, the model has no hidden matrix.
     """
 
     def __init__(
@@ -51,15 +91,13 @@ class MuonWithAdamW(torch.optim.Optimizer):
             chosen = ([p for p in g["params"] if (id(p) in hidden) == is_hidden] for g in groups)
             return [{**g, "params": own} for g, own in zip(groups, chosen, strict=True) if own]
 
-        if not (matrices := part(is_hidden=True)):
-            raise UserError(
-                "optimizer muon is for the matrices of hidden dense or recurrent layers, and this "
-                "model trains none: use adamw"
-            )
         momentum = settings.momentum or _MOMENTUM
-        self._parts: list[torch.optim.Optimizer] = [
-            torch.optim.Muon(matrices, momentum=momentum, adjust_lr_fn="match_rms_adamw")
-        ]
+        self._parts: list[torch.optim.Optimizer] = []
+        if matrices := part(is_hidden=True):
+            self._parts.append(
+                torch.optim.Muon(matrices, momentum=momentum, adjust_lr_fn="match_rms_adamw")
+            )
+        self._has_matrices = bool(matrices)
         if others := part(is_hidden=False):
             betas = settings.betas[0], settings.betas[1]
             self._parts.append(torch.optim.AdamW(others, betas=betas))
@@ -67,6 +105,12 @@ class MuonWithAdamW(torch.optim.Optimizer):
 
     def step(self, closure: Callable[[], float] | None = None) -> Any:
         """Update all parameters; return what `closure` returns, if there is one."""
+        # Not earlier, because a resumed run first gets the division that it was stored with.
+        if not self._has_matrices:
+            raise UserError(
+                "optimizer muon is for the matrices of hidden dense or recurrent layers, and this "
+                "model trains none: use adamw"
+            )
         loss, groups = closure() if closure else None, iter(self.param_groups)
         for one in self._parts:
             # Loading a state replaces both of these.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Any
 
 import torch
@@ -51,12 +51,15 @@ def parameter_groups(
 
 
 def build_optimizer(
-    module: nn.Module, params: Iterable[nn.Parameter], settings: Optimizer, outputs: int = 0
+    module: nn.Module,
+    params: Iterable[nn.Parameter],
+    settings: Optimizer,
+    outputs: Collection[str] = (),
 ) -> torch.optim.Optimizer:
     """Create the optimizer of the `[optimizer]` settings for `params` of `module`.
 
     Args:
-        outputs: the number of classes, by which muon knows the last layer.
+        outputs: the names of the weights of the output layers, which muon leaves to AdamW.
     """
     groups = parameter_groups(module, params, settings)
     rate = settings.learning_rate

@@ -299,6 +299,8 @@ class TorchReplica(BaseModuleReplica):
     """
 
     flat_gradients: FlatGradients
+    was_rebuilt = False
+    """Whether some parameters have been trained for longer than others."""
 
     def __init__(
         self,
@@ -355,14 +357,14 @@ class TorchReplica(BaseModuleReplica):
         """Set all gradients to None, so that the next backward overwrites them.
 
         Raises:
-            UserError: a layer was frozen or unfrozen after the start.
+            UserError: a layer was frozen or unfrozen since the replica was built.
         """
         if any(p.requires_grad for p in self.constants) or not all(
             p.requires_grad for p in self.trained
         ):
             raise UserError(
-                "a layer was frozen or unfrozen after the start: do so in build(), or use "
-                "arignote.attach in a loop of your own, which follows such changes"
+                "a layer was frozen or unfrozen within an epoch: do so in build() or "
+                "on_epoch_end(), or use arignote.attach in a loop of your own"
             )
         self.flat_gradients.zero()
 
@@ -417,6 +419,8 @@ class TorchReplica(BaseModuleReplica):
             return "fp16 must check the whole gradient for infinities"
         if self.flat_weights is not None:
             return "cuDNN keeps the weights of recurrent layers in memory of its own"
+        if self.was_rebuilt:
+            return "layers were frozen or unfrozen, so they have made different numbers of steps"
         if self._has_step_hooks():
             return "the optimizer has step hooks, which expect to see all parameters"
         if not is_elementwise(self.optimizer):
@@ -444,6 +448,25 @@ class TorchReplica(BaseModuleReplica):
         whole = (self._shard or self.optimizer).state_dict()
         return {"optimizer": whole, "kind": kind, "scaler": scaler}
 
+    def take_over(self, old: TorchReplica, state: dict[str, Any]) -> None:
+        """Go on from the `optimizer_state` of a replica that trained other parameters."""
+        saved = state["optimizer"]["state"]
+        before = {id(p): saved[i] for i, p in enumerate(_optimized(old.optimizer)) if i in saved}
+        now = self.optimizer.state_dict()
+        for index, parameter in enumerate(_optimized(self.optimizer)):
+            if id(parameter) in before and parameter.requires_grad:
+                now["state"][index] = before[id(parameter)]
+        self.optimizer.load_state_dict(now)
+        for group in self.optimizer.param_groups if type(self.optimizer) is torch.optim.SGD else ():
+            # Fused SGD fails if only some parameters have a momentum yet.
+            for parameter in group["params"] if group["fused"] and group["momentum"] else ():
+                own = self.optimizer.state[parameter]
+                own.setdefault("momentum_buffer", torch.zeros_like(parameter))
+        self.scaler = old.scaler
+        for parameter in self.constants:
+            # It must neither keep the old vectors alive, nor be updated with an old gradient.
+            parameter.grad, parameter.data = None, parameter.data.clone()
+
     def load_optimizer_state(self, state: dict[str, Any]) -> None:
         """Restore the buffers of the optimizer; its hyperparameters keep their current values.
 
@@ -468,9 +491,13 @@ class TorchReplica(BaseModuleReplica):
             self.scaler.load_state_dict(state["scaler"])
 
 
+def _optimized(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+
 def _check_shapes(state: dict[int, dict[str, Any]], optimizer: torch.optim.Optimizer) -> None:
     """Raise a CheckpointError if `state` belongs to other parameters; torch does not check it."""
-    for index, parameter in enumerate(p for g in optimizer.param_groups for p in g["params"]):
+    for index, parameter in enumerate(_optimized(optimizer)):
         for value in state.get(index, {}).values():
             if torch.is_tensor(value) and value.ndim and value.shape != parameter.shape:
                 raise CheckpointError(

@@ -29,7 +29,7 @@ from arignote.base.accelerator import (
 from arignote.base.errors import UserError
 from arignote.config.settings import Settings
 from arignote.data import stages
-from arignote.data.base import Batch, Dataset, Split
+from arignote.data.base import Batch, Dataset, DictBatch, Split, as_batch, map_batch
 from arignote.data.fed import fed_dataset
 from arignote.data.loading.pool import Pool, SampleRequest, ServerProcess
 from arignote.models.base import Model
@@ -68,10 +68,10 @@ class OwnFeed(Feed):
 
     def load(self, request: SampleRequest) -> Batch:
         if request.split == "validation":
-            return self._dataset.validation_batch(request.indices)
+            return as_batch(self._dataset.validation_batch(request.indices))
         # A copy, since a data set may change its indices, and these are part of the epoch's order.
         indices = request.indices.copy()
-        return self._dataset.train_batch(indices, seed=self._seed, epoch=request.epoch)
+        return as_batch(self._dataset.train_batch(indices, seed=self._seed, epoch=request.epoch))
 
     def costs(self) -> dict[str, Any]:
         return {"loaders": 0, "restarts": 0, "seconds": dict(stages.seconds)}
@@ -227,6 +227,7 @@ def open_feed(
     server: ServerProcess | None,
     *,
     own_data: bool,
+    has_dicts: bool = False,
     samples: int,
     device: torch.device,
     worker: int,
@@ -237,13 +238,18 @@ def open_feed(
         server: forks the loaders; if None, the worker loads its batches itself.
         own_data: whether the model's `data` method opened the data set. In this case, loaders are
             only used if `loading.loaders` is set.
+        has_dicts: whether the samples are dicts, which loaders cannot carry.
         samples: size of the largest batch.
         worker: the worker's rank.
 
     Raises:
-        UserError: see `fed_dataset`.
+        UserError: see `fed_dataset`; or loaders were requested for dicts.
     """
-    if server is not None and own_data and settings.loading.loaders is None:
+    if has_dicts and settings.loading.loaders:
+        raise UserError(
+            "--loaders is for samples that are pairs of tensors, not dicts: leave it out"
+        )
+    if server is not None and (own_data or has_dicts) and settings.loading.loaders is None:
         server.close()
         server = None
     if server is None:
@@ -268,20 +274,22 @@ class DeviceTransform:
     device; None if loaders normalize them."""
 
     def __call__(self, batch: Batch) -> Batch:
+        if isinstance(batch, DictBatch):
+            return map_batch(lambda t: self._widened(t.to(self.device, non_blocking=True)), batch)
         inputs, targets = (tensor.to(self.device, non_blocking=True) for tensor in batch)
         if self.statistics is not None:
             mean, deviation = self.statistics
             # Gives the same bits as `data.images.normalize`.
             inputs = inputs.permute(0, 3, 1, 2).float().sub_(mean).div_(deviation)
-        if self.double:
-            inputs, targets = (
-                t.double() if t.is_floating_point() else t for t in (inputs, targets)
-            )
+        inputs, targets = self._widened(inputs), self._widened(targets)
         if self.channels_last and inputs.ndim == 4:
             inputs = inputs.contiguous(memory_format=torch.channels_last)
         elif self.statistics is not None:
             inputs = inputs.contiguous()
         return Batch(inputs, targets)
+
+    def _widened(self, tensor: torch.Tensor) -> torch.Tensor:
+        return tensor.double() if self.double and tensor.is_floating_point() else tensor
 
 
 def open_device_transform(

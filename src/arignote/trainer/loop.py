@@ -8,10 +8,12 @@ from dataclasses import asdict, dataclass, field, replace
 from arignote.config.settings import Settings
 from arignote.engine.checkpoints import weights_sha256
 from arignote.engine.engine import Engine
-from arignote.rules.base import StepInput
+from arignote.replica.base import checksum_of
+from arignote.rules.base import Rule, StepInput
+from arignote.trainer.rebuild import rebuild_if_outdated
 from arignote.trainer.saving import Position, Saver
 from arignote.trainer.scheduler import BatchScheduler
-from arignote.trainer.task import Task
+from arignote.trainer.task import Task, Validated
 from arignote.trainer.verdict import no_better_than_chance
 
 
@@ -28,12 +30,14 @@ class Trainer:
     _ended_by_model: bool = False
 
     def __post_init__(self) -> None:
-        self.rule, self.stop, self.event_log = (
-            self.engine.rule,
-            self.engine.stop,
-            self.engine.events,
-        )
+        self.stop, self.event_log = self.engine.stop, self.engine.events
         self.comm, self.recorder = self.rule.comm, self.rule.recorder
+        self.task.on_warning = self.event_log.warn
+
+    @property
+    def rule(self) -> Rule:
+        """The engine's rule, which is replaced if the model freezes or unfreezes layers."""
+        return self.engine.rule
 
     def run(self) -> None:
         """Train from the current position to the end, or until the run is asked to stop."""
@@ -44,11 +48,12 @@ class Trainer:
 
     def begin(self) -> None:
         """Start the rule, load the state of a resumed run, and record that it begins."""
-        task, rule, event_log = self.task, self.rule, self.event_log
-        rule.start(task.replica)
+        task, event_log = self.task, self.event_log
+        self.rule.start(task.replica)
         if self.engine.logical is not None:
             self.engine.logical.start(task.replica)
         self.position = position = self.saver.resume() or self.position
+        rule = self.rule
         if data := task.describe_data():
             event_log.event("data", **data)
         if rule.exchange.report:
@@ -67,7 +72,9 @@ class Trainer:
 
     def _run(self) -> None:
         self.begin()
-        task, rule, event_log, position = self.task, self.rule, self.event_log, self.position
+        task, event_log, position = self.task, self.event_log, self.position
+        # A worker may have died between saving the best checkpoint and marking it.
+        self.saver.note_best(position)
         if self._is_done() and not self.position.validation:
             # The run was stopped between its last checkpoint and the validation after it.
             self._validate_at_end()
@@ -80,7 +87,7 @@ class Trainer:
         with self.engine.consensus(task.replica):
             digest = weights_sha256(task.replica.named_tensors())
         self.scheduler.close()
-        rule.finish(task.replica)
+        self.rule.finish(task.replica)
         if self._is_done():
             metrics, steps = self.position.validation, self.position.steps
             if verdict := no_better_than_chance(self.settings, metrics, task.chance(), steps):
@@ -180,46 +187,59 @@ class Trainer:
 
         In that case the epoch is not complete yet, and a resumed run validates again.
         """
-        position, epoch, seconds = self.position, self.position.epoch + 1, None
+        position, epoch = self.position, self.position.epoch + 1
         last = epoch >= self.task.n_epochs or self._is_done()
-        every = self.settings.train.validate_every_epochs
+        every, validated = self.settings.train.validate_every_epochs, None
         if every and (last or epoch % every == 0):
-            seconds = self._validate()
-            if seconds is None:
+            validated = self._validate()
+            if validated is None:
                 return True
         position.epoch, position.consumed = epoch, 0
         rate = self.task.replica.learning_rate
         self.event_log.gather_epoch(epoch=epoch, step=position.steps, learning_rate=rate)
-        if seconds is not None:
-            position.validation = self.event_log.validation(seconds, position.steps)
+        self._record(validated)
         position.callback_is_due = True
         every = self.settings.checkpoint.every_epochs
         if last or (every and epoch % every == 0):
             self._save()
-            if seconds is not None:
-                self.saver.note_best(position.steps, position.validation)
         self._call_back()
         return False
 
     def _call_back(self) -> None:
-        ends = self.task.epoch_ended(self.position.epoch, self.position.validation)
-        self._ended_by_model, self.position.callback_is_due = self._any(ends), False
+        task, position, saver = self.task, self.position, self.saver
+        # If the run ends here, this step is saved with what the callback has done to the weights.
+        may_be_saved = saver.validated_at == position.steps != saver.saved_at
+        before = self._checksum() if may_be_saved else 0
+        ends = task.epoch_ended(position.epoch, position.validation)
+        if may_be_saved and self._any(self._checksum() != before):
+            saver.validated_at = -1
+        self._ended_by_model, position.callback_is_due = self._any(ends), False
+        if not self._is_done():
+            rebuild_if_outdated(self.settings, task, self.engine)
+
+    def _checksum(self) -> int:
+        return checksum_of(self.task.replica.parameters)
 
     def _validate_at_end(self) -> None:
         """Validate at the end of a run that stops in the middle of an epoch."""
-        seconds = self._validate() if self.settings.train.validate_every_epochs else None
-        if seconds is not None:
-            self.position.validation = self.event_log.validation(seconds, self.position.steps)
+        if self.settings.train.validate_every_epochs:
+            self._record(self._validate())
 
-    def _validate(self) -> float | None:
-        """Validate and return the seconds it took; None if it was interrupted."""
+    def _validate(self) -> tuple[Validated, float] | None:
+        """Return the results of a validation and its seconds; None if it was interrupted."""
         begun = time.perf_counter()
         with self.engine.consensus(self.task.replica):
-            self.task.validate(self.recorder, lambda: self.stop.is_set)
-        if self._any(self.stop.is_set):
-            self.recorder.take_validation_sums()
+            validated = self.task.validate(self.recorder, lambda: self.stop.is_set)
+        if self._any(self.stop.is_set) or validated is None:
             return None
-        return time.perf_counter() - begun
+        return validated, time.perf_counter() - begun
+
+    def _record(self, result: tuple[Validated, float] | None) -> None:
+        if result is not None:
+            (metrics, samples), seconds = result
+            self.event_log.validation(metrics, samples, seconds, self.position.steps)
+            self.position.validation, self.saver.validated_at = metrics, self.position.steps
+            self.saver.note_best(self.position)
 
     def _any(self, flag: bool) -> bool:
         """Return whether `flag` is set on any worker; collective."""

@@ -21,6 +21,8 @@ from arignote.engine.memory import MemoryStore, State
 from arignote.engine.state import MEMORY, Saved, in_memory, newest_state
 from arignote.formats import checkpoint as stored_states
 from arignote.formats import settings as stored_settings
+from arignote.trainer.best import Ranking
+from arignote.trainer.rebuild import rebuild_if_outdated
 from arignote.trainer.task import Task
 
 
@@ -63,6 +65,8 @@ class Saver:
     """Step of the newest checkpoint."""
     problem: str = ""
     """Why the last checkpoint was not saved; empty if it was."""
+    validated_at: int = -1
+    """The step whose weights `Position.validation` describes."""
 
     def save(self, position: Position) -> None:
         """Save a checkpoint; collective. If that fails, warn and continue.
@@ -78,6 +82,7 @@ class Saver:
             if self.store.comm.rank == 0:
                 self.task.saved(self.store.path(step))
             self.engine.events.event("checkpoint", step=step, seconds=time.perf_counter() - begun)
+            self.note_best(position)
             return
         run_folder = self.store.folder.parent
         if not run_folder.exists():
@@ -112,10 +117,13 @@ class Saver:
             "workers": self.store.comm.size,
             "settings": self._stored_settings,
             "computed_with": self.computed_with,
+            "layout": self.task.layout(),
+            "is_validated": self.validated_at == position.steps,
         }
         if self.store.comm.rank == 0:
             common["data"] = self.task.data_card()
         own = self._own_state()
+        common["has_attributes"] = any(own["model"].get("attributes", {}).values())
         if self.engine.logical is not None:
             own["buffers"] = {}
             own["logical"] = self.engine.logical.state_dict()
@@ -140,23 +148,26 @@ class Saver:
             "random": random_state(),
             "recorder": self.engine.rule.recorder.state_dict(),
             "buffers": replica.buffer_state(),
+            "model": self.task.state_dict(),
             "parameters": list(replica.parameters) if self.engine.rule.weights_are_local else [],
         }
 
-    def note_best(self, step: int, validation: dict[str, float]) -> None:
-        """Mark the checkpoint of `step` as the best if its validation result is the lowest."""
-        value = validation.get(self.task.best_by, math.nan)
-        if math.isnan(value):
-            value = validation.get("loss", math.nan)
-        if self.store.comm.rank or not self.settings.checkpoint.keep_best or self.saved_at != step:
+    def note_best(self, position: Position) -> None:
+        """If this step is both saved and validated, mark its checkpoint if it is the best."""
+        step, task = position.steps, self.task
+        if self.store.comm.rank or not self.settings.checkpoint.keep_best:
             return
-        if value < self.store.best()[1]:
+        if not self.saved_at == self.validated_at == step:
+            return
+        ranking = Ranking(task.best_by, task.higher_is_better, task.warn)
+        metric = ranking.metric_in(position.validation)
+        value, (_, best, best_metric) = position.validation[metric], self.store.best()
+        # A resumed run may have another `best_by`.
+        if ranking.is_better(metric, value, best if best_metric in ("", metric) else math.nan):
             try:
-                self.store.note_best(step, value)
+                self.store.note_best(step, value, metric)
             except OSError as error:
-                self.engine.events.warn(
-                    f"step {step} is the best so far but cannot be marked: {error}"
-                )
+                task.warn(f"step {step} is the best so far but cannot be marked: {error}")
 
     def resume(self) -> Position | None:
         """Load the newest state and return its position; None for a new run.
@@ -182,6 +193,8 @@ class Saver:
             saved.common, saved.states = upgraded
             self.saved_at = int(saved.common["position"]["steps"])
         common = saved.common
+        self.task.load_layout(common.get("layout"))
+        rebuild_if_outdated(self.settings, self.task, self.engine)
         replica = self.task.replica
         replica.fit_buffers(weights)
         weights = fitting_weights(name, common["model"], weights, replica.named_tensors())
@@ -192,6 +205,7 @@ class Saver:
         self.store.comm.synchronize("loading a checkpoint")
         step = int(common["position"]["steps"])
         self.engine.events.event("resume", checkpoint=name, step=step, changes=changes)
+        self.validated_at = step if common.get("is_validated") else -1
         return Position(**common["position"])
 
     def _load_own(self, saved: Saved) -> list[str]:
@@ -216,6 +230,8 @@ class Saver:
                 _copy(own["parameters"], replica.parameters)
             replica.publish_parameters()
             replica.load_buffer_state(own["buffers"])
+        if own.get("model"):
+            self.task.load_state_dict(own["model"])
         recorders = [state["recorder"] for state in states]
         engine.rule.recorder.merge(recorders, 0 if same_workers else saved.rank)
         refuse_other_count(stored.settings, self.settings)

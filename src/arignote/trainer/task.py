@@ -8,22 +8,37 @@
 from __future__ import annotations
 
 import inspect
+import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from arignote.base.errors import UserError
+from arignote.base.log import logger
 from arignote.base.seeds import seed_worker
 from arignote.comm.base import Communicator
 from arignote.config.settings import Settings
 from arignote.exchange.base import Route
+from arignote.formats.events import metric_name
 from arignote.models.base import Trainable
 from arignote.recorder.phases import Recorder
 from arignote.replica.array_replica import ArrayReplica
 from arignote.replica.base import Replica
 from arignote.rules.base import StepInput
 from arignote.trainer.feed import check_mixing
+
+
+class Validated(NamedTuple):
+    """The result of a validation, which is equal on all workers."""
+
+    metrics: dict[str, float]
+    samples: int
+
+    @classmethod
+    def of(cls, metrics: Mapping[str, float], samples: int) -> Validated:
+        """Add the accuracy to `metrics`, unless the model has one of its own."""
+        return cls({**metrics, "accuracy": metrics.get("accuracy", 1 - metrics["error"])}, samples)
 
 
 class Task(ABC):
@@ -33,7 +48,8 @@ class Task(ABC):
     sample_name: str = "images"
     """What the samples are called, in the plural."""
     best_by: str = "error"
-    """The validation metric that is lowest for the best checkpoint; see `Model.best_by`."""
+    higher_is_better: bool | None = None
+    """See `Model.best_by` and `Model.higher_is_better`."""
     n_epochs: int
     train_size: int
     """Length of an epoch over all workers, in samples or other units."""
@@ -41,6 +57,16 @@ class Task(ABC):
     """Number of samples per unit of `train_size`."""
     can_change_workers: bool
     """Whether a run can resume in the middle of an epoch with a different number of workers."""
+
+    def __init__(self) -> None:
+        self.on_warning: Callable[[str], None] = logger.warning
+        self._warned: set[str] = set()
+
+    def warn(self, message: str) -> None:
+        """Pass a warning to `on_warning`, unless it was given before."""
+        if message not in self._warned:
+            self._warned.add(message)
+            self.on_warning(message)
 
     def warnings(self) -> list[str]:
         """Warnings about the data, shown before the first step."""
@@ -52,7 +78,7 @@ class Task(ABC):
 
     def chance(self) -> tuple[float, int] | None:
         """The accuracy of the best constant guess in the last validation, and its number of
-        targets; None if that is unknown. Collective.
+        targets; None if that is unknown.
         """
         return None
 
@@ -90,11 +116,29 @@ class Task(ABC):
         """The position `steps` steps after `consumed`."""
 
     @abstractmethod
-    def validate(self, recorder: Recorder, stopping: Callable[[], bool]) -> None:
-        """Validate on this worker's part of the validation set, and add the results to `recorder`.
+    def validate(self, recorder: Recorder, stopping: Callable[[], bool]) -> Validated | None:
+        """Validate on this worker's part of the validation set; collective.
 
-        Stops early once `stopping()` is true; the partial sums are discarded.
+        It ends early once `stopping()` is true, and may return None then.
         """
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return this worker's state besides the replica's."""
+        return {}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore what `state_dict` has returned."""
+
+    def layout(self) -> dict[str, Any]:
+        """Return what decides which parameters the replica and its optimizer have."""
+        return {}
+
+    def load_layout(self, layout: dict[str, Any] | None) -> None:
+        """Take on a stored `layout`, which is None in the checkpoints of 0.2.0 and earlier."""
+
+    def is_outdated(self) -> bool:
+        """Return whether the replica must be built again, because `layout` has changed."""
+        return False
 
     def loading(self) -> dict[str, Any] | None:
         """See `Feed.costs`; None if the model loads its own data."""
@@ -170,6 +214,7 @@ class ContractTask(Task):
     def __init__(
         self, model: Trainable, settings: Settings, comm: Communicator, route: Route
     ) -> None:
+        super().__init__()
         check_mixing(model, settings)
         if settings.loading.normalize != "loader":
             raise UserError(
@@ -238,12 +283,20 @@ class ContractTask(Task):
     def after(self, consumed: int, steps: int) -> int:
         return consumed + steps * self._workers
 
-    def validate(self, recorder: Recorder, stopping: Callable[[], bool]) -> None:
+    def validate(self, recorder: Recorder, stopping: Callable[[], bool]) -> Validated:
         """Validate; the model's `val_iter` may return 'stop' to skip the rest."""
         self._reset("val")
         for count in range(int(self.model.data.n_batch_val) * self._n_subb):
             if stopping() or self.model.val_iter(count // self._n_subb, recorder) == "stop":
-                return
+                break
+        own = recorder.take_validation_sums()
+        # Workers without a batch don't know the names of the model's own metrics.
+        every = self._comm.allgather_object(own, "the results of a validation")
+        fields = dict.fromkeys(field for theirs in every for field in theirs)
+        sums = {field: math.fsum(theirs.get(field, 0.0) for theirs in every) for field in fields}
+        samples = sums.pop("samples")
+        means = {metric_name(field): total / (samples or math.nan) for field, total in sums.items()}
+        return Validated.of(means, round(samples))
 
     def saved(self, checkpoint: Path) -> None:
         if hasattr(self.model, "save"):

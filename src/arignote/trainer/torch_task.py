@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections import Counter
-from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
-from functools import partial
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -15,33 +14,36 @@ from torch import nn
 
 from arignote.base.errors import UserError
 from arignote.base.log import logger
-from arignote.base.seeds import seed_build, seed_worker
+from arignote.base.seeds import load_random_state, random_state, seed_build, seed_worker
 from arignote.comm.base import Communicator
 from arignote.config.settings import Settings
-from arignote.data.base import Batch, Dataset
+from arignote.data.base import Batch, Dataset, DictBatch, as_batch, map_batch, tensors_in
 from arignote.data.card import DataCard
 from arignote.data.loading.pool import SampleRequest, ServerProcess
 from arignote.data.reading import describe
-from arignote.data.sharding import worker_slice
 from arignote.engine.batch_norm import synchronize_batch_norm
 from arignote.engine.logical import LogicalWorkers
 from arignote.exchange.base import Route
 from arignote.models.base import Model
+from arignote.models.muon import output_weights, output_weights_by_width
 from arignote.recorder.phases import Recorder
+from arignote.replica.buffers import buffers_of, load_buffers
 from arignote.replica.direct_gradients import has_inner_backward
 from arignote.replica.torch_replica import TorchReplica
 from arignote.replica.weighted import COUNTS, IGNORE_INDEX, Term
 from arignote.rules.base import StepInput
+from arignote.trainer import modes
+from arignote.trainer.attributes import Attributes
 from arignote.trainer.device import with_device_defaults
 from arignote.trainer.feed import check_mixing, open_device_transform, open_feed
 from arignote.trainer.schedule import learning_rate_factor
 from arignote.trainer.scheduler import Sampler
-from arignote.trainer.task import Task
+from arignote.trainer.scores import Scores
+from arignote.trainer.task import Task, Validated
+from arignote.trainer.validation import Validation
 
 _INSPECTED_BATCHES = 100
 """So many batches are searched for padded targets."""
-_Result = tuple[int, float, dict[str, float]]
-"""The samples of a validation batch, what its loss is a mean over, and its metrics."""
 
 
 def _numbers(values: list[Any]) -> list[Any]:
@@ -75,10 +77,13 @@ class TorchTask(Task):
         server: ServerProcess | None = None,
         logical: LogicalWorkers | None = None,
     ) -> None:
-        self.model, self.comm, self.device, self._logical = model, comm, device, logical
-        self._workers = workers = comm.size if logical is None else logical.count
+        super().__init__()
+        self.model, self.comm, self.device, self.logical = model, comm, device, logical
+        self.workers = workers = comm.size if logical is None else logical.count
         self.settings = settings = with_device_defaults(settings, device, workers)
-        self.n_epochs, self.best_by = settings.train.epochs, model.best_by
+        self.n_epochs = settings.train.epochs
+        self.best_by, self.higher_is_better = model.best_by, model.higher_is_better
+        self.has_own_loss = type(model).loss is not Model.loss
         check_mixing(model, settings)
         model.settings = settings
         model.dataset = self.dataset = self._open_data()
@@ -96,37 +101,34 @@ class TorchTask(Task):
         module = self._build()
         module = module.to(device)
         model.module = module.double() if precision == "fp64" else module
-        self._transform = open_device_transform(settings, self.dataset, module, device)
-        optimizer = model.optimizer(p for p in module.parameters() if p.requires_grad)
-        self.replica: TorchReplica = TorchReplica(
-            module,
-            optimizer,
-            allocate=route.allocate,
-            clip_norm=settings.train.clip_norm,
-            scaler=torch.amp.GradScaler(device.type) if precision == "fp16" else None,
-        )
-        self._base_rates = [float(group["lr"]) for group in optimizer.param_groups]
-        self._rates = self._base_rates
-        self._outputs: Any = None
-        self._targets: Counter[str] = Counter()
-        """How often each class occurred in this worker's part of the last validation."""
+        modes.begin_training(module)
+        self.transform = open_device_transform(settings, self.dataset, module, device)
+        self.scores = Scores(module, mixes=settings.train.mix != "none")
+        self._optimizer: torch.optim.Optimizer | None = None
+        if settings.optimizer.name == "muon":
+            model._output_weights = self._find_output_weights()
+        self._build_replica(route)
+        self.attributes = Attributes(model, device, lambda: self._optimizer)
+        self._validation = Validation(self)
+        self._has_stepped = False
         self._bad_input_reported = False
         self._is_weighted: bool | None = None
         """Whether the model calls `weighted`; None until the workers have told each other."""
         self._counts: list[float] | None = None
         """The sums of `_weigh`, if logical workers have found them before their turns."""
         self._to_inspect = _INSPECTED_BATCHES
-        module.register_forward_hook(self._keep_outputs)
         if settings.train.compile:
             # Which sizes a process has seen must not decide which code a logical worker gets.
             module.compile(dynamic=None if logical is None else False)
         # Before the seed is set, because reading a sample may draw random numbers.
         self._card = DataCard.of(self.dataset).as_dict()
+        has_dicts = isinstance(self._first_samples(1), DictBatch)
         self.feed = open_feed(
             settings,
             self.dataset,
             server,
             own_data=type(model).data is not Model.data,
+            has_dicts=has_dicts,
             samples=max(self.sampler.max_samples, settings.train.validation_batch_size),
             device=device,
             worker=comm.rank,
@@ -150,12 +152,96 @@ class TorchTask(Task):
             return nullcontext()
         return torch.autocast(self.device.type, dtype=self._autocast_type)
 
-    def _keep_outputs(self, module: nn.Module, inputs: object, outputs: object) -> None:
-        self._outputs = outputs
+    def _first_samples(self, count: int) -> Batch:
+        indices = np.arange(min(count, self.train_size))
+        return as_batch(self.dataset.train_batch(indices, seed=0, epoch=0))
+
+    def _build_replica(self, route: Route) -> None:
+        module, train = self.model.module, self.settings.train
+        self._optimizer = self.model.optimizer(p for p in module.parameters() if p.requires_grad)
+        self.replica: TorchReplica = TorchReplica(
+            module,
+            self._optimizer,
+            allocate=route.allocate,
+            clip_norm=train.clip_norm,
+            scaler=torch.amp.GradScaler(self.device.type) if train.precision == "fp16" else None,
+        )
+        self._base_rates = [float(group["lr"]) for group in self._optimizer.param_groups]
+        self._rates = self._base_rates
+        self._laid_out = self._present_layout()
+
+    def _find_output_weights(self) -> list[str]:
+        """Find the output layers in the graph of a loss, in a pass that leaves no trace."""
+        model, module, drawn_from = self.model, self.model.module, random_state()
+        buffers = {name: buffer.clone() for name, buffer in buffers_of(module).items()}
+        # A frozen head would be missing from the graph.
+        frozen = [p for p in module.parameters() if p.is_floating_point() and not p.requires_grad]
+        # Batch norm needs two samples. These are normalized, whatever the feed will yield.
+        batch = replace(self.transform, statistics=None)(self._first_samples(2))
+        for parameter in frozen:
+            parameter.requires_grad_(True)
+        with Attributes(model, self.device, lambda: None).unchanged():
+            loss = self.loss(batch)
+            model._take_terms()
+        for parameter in frozen:
+            parameter.requires_grad_(False)
+        load_buffers(module, buffers)
+        load_random_state(drawn_from)
+        return output_weights(module, loss) if isinstance(loss, torch.Tensor) else []
+
+    def _present_layout(self) -> dict[str, Any]:
+        parameters = self.model.module.named_parameters()
+        trained = [name for name, parameter in parameters if parameter.requires_grad]
+        return {"trained": trained, "output_weights": list(self.model._output_weights)}
+
+    def layout(self) -> dict[str, Any]:
+        # As long as the model has not frozen or unfrozen anything, its `build` decides.
+        trained = self._laid_out["trained"] if self.replica.was_rebuilt else []
+        return {**self._laid_out, "trained": trained}
+
+    def load_layout(self, layout: dict[str, Any] | None) -> None:
+        model, trained = self.model, set(layout["trained"] if layout else ())
+        if self.settings.optimizer.name == "muon" and layout is None:
+            classes = len(getattr(self.dataset, "classes", ()))
+            model._output_weights = output_weights_by_width(model.module, classes)
+        elif self.settings.optimizer.name == "muon" and layout is not None:
+            model._output_weights = layout["output_weights"]
+        for name, parameter in model.module.named_parameters() if trained else ():
+            parameter.requires_grad_(name in trained)
+        if trained:
+            # Even if they are those of `build` again, the replica must be one that was rebuilt.
+            self._laid_out["trained"] = []
+
+    def is_outdated(self) -> bool:
+        return self._present_layout() != self._laid_out
+
+    def rebuild(self, route: Route, optimizer_state: dict[str, Any]) -> None:
+        old, trained = self.replica, self._laid_out["trained"]
+        old.flat_gradients.remove_hooks()
+        # `optimizer` may also create an EMA, which must go on as it was.
+        with self.attributes.unchanged():
+            self._build_replica(route)
+        self.replica.take_over(old, optimizer_state)
+        self.replica.was_rebuilt = old.was_rebuilt or trained != self._laid_out["trained"]
+
+    def state_dict(self) -> dict[str, Any]:
+        attributes, problems = self.attributes.state_dict()
+        for problem in problems:
+            self.warn(problem)
+        return {"attributes": attributes, "in_eval_mode": modes.in_eval_mode(self.model.module)}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.attributes.load_state_dict(state["attributes"])
+        modes.set_modes(self.model.module, state["in_eval_mode"])
+
+    def loss(self, batch: Batch) -> torch.Tensor:
+        """Call the model's `loss`; `scores` then has the outputs of the module."""
+        with self.scores.following(batch, is_own_loss=self.has_own_loss) as given, self._autocast():
+            return self.model.loss(given)
 
     def warnings(self) -> list[str]:
         classes = getattr(self.dataset, "classes", ())
-        is_trivial = len(classes) == 1 and type(self.model).loss is Model.loss
+        is_trivial = len(classes) == 1 and not self.has_own_loss
         trivial = [
             f"the data has only the class {c}, so there is nothing to learn"
             for c in classes
@@ -167,9 +253,7 @@ class TorchTask(Task):
         return describe(self.dataset)
 
     def chance(self) -> tuple[float, int] | None:
-        counts = Counter[str]()
-        for theirs in self.comm.allgather_object(dict(self._targets), "the end of the run"):
-            counts.update(theirs)
+        counts = self._validation.classes
         # With one class there is nothing to learn, and random images are only for timing.
         if len(counts) < 2 or self.settings.run.data.startswith("synthetic:"):
             return None
@@ -186,29 +270,27 @@ class TorchTask(Task):
 
         The first backward pass needs the counts of all logical workers, also of later turns.
         """
-        assert self._logical is not None
+        assert self.logical is not None
 
         def count(part: int) -> list[float]:
             indices = self.sampler.indices(epoch, consumed, part)
             if not len(indices):
                 return [0.0, 0.0, 0.0]
-            batch = self._transform(self.feed.load(SampleRequest("train", epoch, indices)))
-            self.replica.module.train()
-            with self._autocast():
-                self.model.loss(batch)
+            batch = self.transform(self.feed.load(SampleRequest("train", epoch, indices)))
+            self.loss(batch)
             terms = self.model._take_terms()
             return [sum(term.count for term in terms), len(indices), len(terms)]
 
         self._counts = None
         if self._is_weighted is False:
             self._counts = [0.0, 0.0, 0.0]
-        elif self.comm.size < self._workers:
-            self._counts = self._sum_counts(self._logical.in_turns(count, undo=True))
+        elif self.comm.size < self.workers:
+            self._counts = self._sum_counts(self.logical.in_turns(count, undo=True))
 
     def _sum_counts(self, rows: list[list[float]]) -> list[float]:
         """Return the sums of the counts, rows and terms of all workers' batches; collective."""
-        if self._logical is not None:
-            sums = [sum(column) for column in zip(*self._logical.gather(rows, COUNTS), strict=True)]
+        if self.logical is not None:
+            sums = [sum(column) for column in zip(*self.logical.gather(rows, COUNTS), strict=True)]
         else:
             assert self.replica.gradient_comm is not None
             sums = self.replica.gradient_comm.allreduce_scalars(rows[0], COUNTS).tolist()
@@ -233,19 +315,17 @@ class TorchTask(Task):
         batch = self.feed.load(request)
         recorder.end("wait")
         self.feed.prefetch("train", sampler.upcoming(epoch, consumed, part, next_part))
-        batch = self._transform(batch)
+        batch = self.transform(batch)
         self._set_rate(epoch + consumed / self.train_size)
-        if not self.replica.module.training:
-            self.replica.module.train()
         self.replica.zero_grad()
-        with self.replica.direct_gradients.installed():
+        with self.replica.direct_gradients.installed(), self._watching_attributes():
             if samples:
                 loss, error = self._read(*self._forward_backward(batch), batch)
             else:
                 self._train_on_nothing(batch)
                 loss, error = 0.0, math.nan
         self.replica.take_replaced()
-        self._report_bad_input(loss, batch, request)
+        self.report_bad_input(loss, batch, request)
         recorder.train_error(recorder.steps, loss, error, samples)
         if sampler.balance is not None:
             recorder.end("calc")
@@ -254,9 +334,23 @@ class TorchTask(Task):
             recorder.end("sync")
         return StepInput(samples=samples, loss=loss)
 
+    def _watching_attributes(self) -> AbstractContextManager[None]:
+        is_first, self._has_stepped = not self._has_stepped, True
+        return self._warning_of_shared_state() if is_first and self.logical else nullcontext()
+
+    @contextmanager
+    def _warning_of_shared_state(self) -> Iterator[None]:
+        before = self.attributes.digests()
+        yield
+        for name in self.attributes.changed_since(before)[:1]:
+            self.warn(
+                f"{type(self.model).__name__}.loss changes self.{name}, which the logical workers "
+                "of a process share: if the training depends on it, so do the bits on the number "
+                "of processes; use a buffer, or a step hook of the optimizer"
+            )
+
     def _forward_backward(self, batch: Batch) -> tuple[torch.Tensor, list[Term]]:
-        with self._autocast():
-            loss = self.model.loss(batch)
+        loss = self.loss(batch)
         if not isinstance(loss, torch.Tensor) or loss.numel() != 1 or not loss.requires_grad:
             what = tuple(loss.shape) if isinstance(loss, torch.Tensor) else type(loss).__name__
             raise UserError(
@@ -264,11 +358,12 @@ class TorchTask(Task):
                 "element that depends on the parameters"
             )
         terms = self.model._take_terms()
-        self._weigh(terms, len(batch.inputs))
+        samples = len(tensors_in(batch.inputs)[0])
+        self._weigh(terms, samples)
         # Without samples, `_train_on_nothing` drops the gradients, so none of them may be sent.
-        overlaps = self.replica.flat_gradients.listener is not None and len(batch.inputs) > 0
+        overlaps = self.replica.flat_gradients.listener is not None and samples > 0
         if overlaps and not has_inner_backward(loss):
-            self.replica.begin(float(len(batch.inputs)))
+            self.replica.begin(float(samples))
         self.replica.direct_gradients.assign(loss)
         scaler = self.replica.scaler
         (loss if scaler is None else scaler.scale(loss)).backward()  # type: ignore[no-untyped-call]
@@ -276,12 +371,14 @@ class TorchTask(Task):
 
     def _read(self, loss: torch.Tensor, terms: list[Term], batch: Batch) -> tuple[float, float]:
         """Return the loss and the error of a batch; all values leave a GPU in one copy."""
-        targets, hits = batch.targets, self._hits(batch.targets, 1)
+        targets, counted = batch.targets, self.scores.counted(batch.targets)
+        hits = math.nan if counted is None else self.scores.hits(*counted, 1)
+        total = 1 if counted is None else counted[1].count_nonzero()
         self._to_inspect -= 1
         inspects = self._to_inspect >= 0 and targets.dtype == torch.int64 and targets.numel() > 0
         lowest = targets.min() if inspects else 0
-        value, right, lowest, *parts = _numbers(
-            [loss, hits, lowest, *(term.value * term.slope for term in terms)]
+        value, hits, total, lowest, *parts = _numbers(
+            [loss, hits, total, lowest, *(term.value * term.slope for term in terms)]
         )
         if lowest == IGNORE_INDEX:
             self._to_inspect = 0
@@ -295,7 +392,7 @@ class TorchTask(Task):
         scaler = self.replica.scaler
         scale = scaler.get_scale() if terms and scaler is not None else 1.0
         excess = sum(part * (term.factor - 1) for part, term in zip(parts, terms, strict=True))
-        return value + excess / scale, self._share_of_misses(right, targets)
+        return value + excess / scale, 1 - hits / total if total else 0.0
 
     def _weigh(self, terms: list[Term], samples: int) -> None:
         """Set the factors that turn the rule's mean by rows into a mean by counts; collective."""
@@ -315,11 +412,12 @@ class TorchTask(Task):
             term.count = term.count if samples else 0.0
             term.factor = term.count / counts * rows / samples if term.count else 0.0
 
-    def _report_bad_input(self, loss: float, batch: Batch, request: SampleRequest) -> None:
+    def report_bad_input(self, loss: float, batch: Batch, request: SampleRequest) -> None:
         """If a loss is not finite because of a bad sample, warn once and name the sample."""
         if math.isfinite(loss) or self._bad_input_reported:
             return
-        finite = batch.inputs.reshape(len(batch.inputs), -1).isfinite().all(dim=1)
+        rows = [tensor.reshape(len(tensor), -1).isfinite() for tensor in tensors_in(batch.inputs)]
+        finite = torch.cat(rows, dim=1).all(dim=1)
         if not finite.all():
             self._bad_input_reported = True
             logger.warning(
@@ -333,14 +431,13 @@ class TorchTask(Task):
     def _train_on_nothing(self, batch: Batch) -> None:
         """For an empty batch, take part in the collectives of forward and backward."""
         if self.settings.train.batch_norm == "synchronized" and self.comm.size > 1:
-            self._forward_backward(Batch(batch.inputs[:0], batch.targets[:0]))
+            self._forward_backward(map_batch(lambda tensor: tensor[:0], batch))
             self.replica.zero_grad()
         else:
             self._weigh([], 0)
         if self.replica.scaler is not None:
             # The update needs the scale, which only exists once it has been used.
             self.replica.scaler.scale(torch.zeros((), device=self.device))
-        self._outputs = None
 
     def _set_rate(self, epochs_done: float) -> None:
         factor = learning_rate_factor(
@@ -359,91 +456,51 @@ class TorchTask(Task):
         for group, rate in zip(groups, self._rates, strict=True):
             group["lr"] = rate
 
-    def _error(self, targets: torch.Tensor, k: int) -> float:
-        """Top-k error of the module's last outputs; NaN unless they are scores of over k classes.
+    @contextmanager
+    def _in_eval_mode(self) -> Iterator[None]:
+        module = self.model.module
+        in_eval = modes.in_eval_mode(module)
+        module.eval()
+        yield
+        modes.set_modes(module, in_eval)
 
-        Scores are (N, K) for targets (N,), or (N, T, K) for the tokens (N, T).
-        """
-        return self._share_of_misses(float(self._hits(targets, k)), targets)
-
-    def _share_of_misses(self, hits: float, targets: torch.Tensor) -> float:
-        total = targets.shape[:-1].numel() if self._is_mixed(targets) else targets.numel()
-        return 1 - hits / total if total else hits
-
-    def _is_mixed(self, targets: torch.Tensor) -> bool:
-        return self.settings.train.mix != "none" and targets.is_floating_point()
-
-    def _hits(self, targets: torch.Tensor, k: int) -> torch.Tensor | float:
-        """Count the targets among the k best scores; NaN if the outputs are no scores."""
-        if self._is_mixed(targets):
-            # The class with the larger share of a mixed sample counts as the right one.
-            targets = targets.argmax(dim=-1)
-        outputs = self._outputs
-        if not isinstance(outputs, torch.Tensor) or outputs.ndim not in (2, 3):
-            return math.nan
-        scores = outputs.shape[:-1] == targets.shape and outputs.shape[-1] > k
-        if not scores or targets.is_floating_point():
-            return math.nan
-        best = outputs.detach().topk(k, dim=-1).indices
-        return (best == targets[..., None]).count_nonzero()
-
-    @torch.no_grad()
-    def validate(self, recorder: Recorder, stopping: Callable[[], bool]) -> None:
-        self.replica.module.eval()
-        self._targets.clear()
-        if self._logical is None:
-            results = self._validate_part(stopping, self.comm.rank)
-        else:
-            # A validation that is interrupted and repeated must not advance the random states.
-            own = self._logical.in_turns(partial(self._validate_part, stopping), undo=True)
-            parts = self._logical.gather_objects(own, "the end of the validation")
-            # Worker 0 adds them all, so their order does not depend on who has computed them.
-            results = [] if self.comm.rank else [result for part in parts for result in part]
+    def validate(self, recorder: Recorder, stopping: Callable[[], bool]) -> Validated | None:
+        with self._in_eval_mode():
+            metrics = self._validation.run(stopping)
         self.replica.take_replaced()
-        # The recorder averages by rows, so a weighted loss is scaled by its count for each row.
-        own_sums = [sum(result[0] for result in results), sum(result[1] for result in results)]
-        rows, counts = self.comm.allreduce_scalars(own_sums, "the end of the validation").tolist()
-        for samples, count, metrics in results:
-            metrics["loss"] *= count * rows / (samples * counts) if count else 0.0
-            recorder.validated(samples, metrics)
-
-    def _validate_part(self, stopping: Callable[[], bool], part: int) -> list[_Result]:
-        own = worker_slice(self.dataset.validation_size, rank=part, workers=self._workers)
-        size = self.settings.train.validation_batch_size
-        requests = [
-            SampleRequest("validation", 0, np.arange(start, min(start + size, own.stop)))
-            for start in range(own.start, own.stop, size)
-        ]
-        results = []
-        for number, request in enumerate(requests, 1):
-            if stopping():
-                break
-            batch = self.feed.load(request)
-            self.feed.prefetch("validation", requests[number:])
-            results.append(self._validate_batch(self._transform(batch), request))
-        return results
-
-    def _validate_batch(self, batch: Batch, request: SampleRequest) -> _Result:
-        with self._autocast():
-            loss = float(self.model.loss(batch))
-        terms = self.model._take_terms()
-        self._report_bad_input(loss, batch, request)
-        errors = {"error": self._error(batch.targets, 1)}
-        if not math.isnan(errors["error"]):
-            classes, counts = torch.unique(batch.targets[batch.targets >= 0], return_counts=True)
-            self._targets.update(
-                dict(zip(map(str, classes.tolist()), counts.tolist(), strict=True))
-            )
-        errors["error_top5"] = self._error(batch.targets, 5)
-        metrics = {"loss": loss, **errors, **self.model.metrics(self._outputs, batch)}
-        samples = len(batch.targets)
-        return samples, sum(term.count for term in terms) if terms else samples, metrics
+        return None if metrics is None else Validated.of(metrics, self.dataset.validation_size)
 
     def epoch_ended(self, epoch: int, metrics: dict[str, float]) -> bool:
-        with nullcontext() if self._logical is None else self._logical.changing_all():
-            ends = bool(self.model.on_epoch_end(epoch, metrics))
+        module = self.model.module
+        in_eval, groups = set(modes.in_eval_mode(module)), len(self._base_rates)
+        # It finds the same modes whether or not a validation or a restart came before it.
+        module.eval()
+        with nullcontext() if self.logical is None else self.logical.changing_all():
+            ends = self._call_back(epoch, metrics)
+        left_in_eval = set(modes.in_eval_mode(module))
+        modes.set_modes(module, left_in_eval if module.training else left_in_eval & in_eval)
+        if self.is_outdated():
+            modes.begin_training(module)
+        if len(self.replica.optimizer.param_groups) != groups:
+            raise UserError(
+                f"{type(self.model).__name__}.on_epoch_end added a parameter group, which a "
+                "resumed run would lack: only call requires_grad_ there, after which optimizer() "
+                "is called again"
+            )
         self.replica.take_replaced()
         return ends
+
+    def _call_back(self, epoch: int, metrics: dict[str, float]) -> bool:
+        try:
+            return bool(self.model.on_epoch_end(epoch, dict(metrics)))
+        except KeyError as error:
+            if metrics:
+                raise
+            raise UserError(
+                f"{type(self.model).__name__}.on_epoch_end asks for {error} after epoch {epoch}, "
+                "before any validation (train.validate_every_epochs): begin it with "
+                "`if not metrics: return`"
+            ) from error
 
     def loading(self) -> dict[str, Any]:
         return self.feed.costs()

@@ -132,7 +132,7 @@ def _plain_step(
     seed_build(settings.run.seed)
     model = model_class()
     model.settings, model.dataset = settings, task.dataset
-    model.module = model.build().train()
+    model.module, model._output_weights = model.build().train(), task.model._output_weights
     if settings.train.compile:
         model.module.forward = torch.compile(model.module.forward)
     transform = open_device_transform(settings, task.dataset, model.module, _CPU)

@@ -23,7 +23,6 @@ from arignote.data.pixels import Pixels
 from arignote.data.text import decode, encode
 from arignote.data.words import NAMES, encode_words, word_numbers
 from arignote.engine.checkpoints import fitting_weights
-from arignote.engine.events import validation_means
 from arignote.exchange.exchange import open_exchange
 from arignote.recorder.phases import Recorder
 from arignote.tools.inference.load import TrainedModel, device_here, load_trained, read_checkpoint
@@ -41,7 +40,7 @@ def evaluate(run: str, checkpoint: str, data: str | None = None) -> dict[str, An
         DataError: the data cannot be opened.
         UserError: the model is not an `arignote.Model`, or the data does not fit the run.
     """
-    saved = read_checkpoint(run, checkpoint)
+    saved = read_checkpoint(run, checkpoint, with_state=True)
     train = saved.settings.train.model_copy(update={"compile": False, "balance": False})
     changes = {} if data is None else {"data": read_like(data, saved.settings.run.data)}
     # Normalize on the host, since a device would miss the mean and deviation that we set below.
@@ -65,14 +64,15 @@ def evaluate(run: str, checkpoint: str, data: str | None = None) -> dict[str, An
     weights = task.replica.named_tensors()
     weights = fitting_weights(saved.name, settings.run.model, saved.weights, weights)
     task.replica.load_named_tensors(weights)
-    recorder = Recorder()
-    task.validate(recorder, lambda: False)
-    sums = recorder.take_validation_sums()
-    metrics = validation_means(sums)
+    if saved.model_state:
+        task.load_state_dict(saved.model_state)
+    validated = task.validate(Recorder(), lambda: False)
+    assert validated is not None
+    metrics, samples = validated
     return {
         **saved.origin(),
         "data": settings.run.data,
-        "samples": round(sums["samples"]),
+        "samples": samples,
         "metrics": {name: value for name, value in metrics.items() if math.isfinite(value)},
         # The loss of a language model is a mean over tokens.
         "loss_per_token": card.is_language,

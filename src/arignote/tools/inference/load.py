@@ -28,6 +28,7 @@ from arignote.engine.checkpoints import (
     damage,
     fitting_weights,
     load_state,
+    worker_file,
 )
 from arignote.models.base import Model
 from arignote.replica.buffers import fit_buffers
@@ -45,6 +46,8 @@ class Checkpoint:
     settings: Settings
     weights: dict[str, torch.Tensor]
     card: DataCard
+    model_state: dict[str, Any]
+    """What worker 0's model had in its own attributes, if that was asked for."""
     warnings: list[str]
     """A warning for each newer checkpoint that is damaged."""
 
@@ -58,11 +61,12 @@ class Checkpoint:
         }
 
 
-def read_checkpoint(run: str, which: str) -> Checkpoint:
+def read_checkpoint(run: str, which: str, *, with_state: bool = False) -> Checkpoint:
     """Read one checkpoint of a run.
 
     Args:
         which: its name, "best", or "last" for the newest one that is undamaged.
+        with_state: also read what the model had in its own attributes.
 
     Raises:
         CheckpointError: it does not exist or is damaged.
@@ -82,6 +86,8 @@ def read_checkpoint(run: str, which: str) -> Checkpoint:
                 try:
                     common = load_state(path / COMMON)
                     weights = load_state(path / WEIGHTS)
+                    has_state = with_state and common.get("has_attributes")
+                    own = load_state(path / worker_file(0)) if has_state else {}
                 except FileNotFoundError:
                     continue
                 stored = settings_in(common, name)
@@ -93,6 +99,7 @@ def read_checkpoint(run: str, which: str) -> Checkpoint:
                     settings=resolve([("", settings), ("", {"run": {"model": model}})]),
                     weights=weights,
                     card=DataCard.load(common["data"]),
+                    model_state=own.get("model", {}),
                     warnings=[f"{problem}; using an older one" for problem in problems],
                 )
             if path.is_dir():

@@ -1,0 +1,58 @@
+"""Which layers are in training mode while a model trains.
+
+What `build` leaves in eval mode stays so, such as a frozen backbone with its batch norm. The
+exception is a block that is wholly in eval mode but has trained parameters, as `from_pretrained`
+returns it: it trains, except for its frozen parts. From then on, the modes are part of the state.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+
+from torch import nn
+
+
+def _is_frozen(module: nn.Module) -> bool:
+    trained = [parameter.requires_grad for parameter in module.parameters()]
+    return bool(trained) and not any(trained)
+
+
+def _frozen_parts(block: nn.Module) -> Iterator[nn.Module]:
+    for child in block.children():
+        yield from child.modules() if _is_frozen(child) else _frozen_parts(child)
+
+
+def _staying_in_eval(module: nn.Module, *, is_root: bool) -> Iterator[nn.Module]:
+    is_block = is_root or next(module.children(), None) is not None
+    is_trained = any(parameter.requires_grad for parameter in module.parameters())
+    if is_block and is_trained and not any(layer.training for layer in module.modules()):
+        yield from _frozen_parts(module)
+        return
+    if not (module.training or is_root):
+        yield module
+    for child in module.children():
+        yield from _staying_in_eval(child, is_root=False)
+
+
+def in_eval_mode(module: nn.Module) -> list[str]:
+    """Return the names of the layers that are in eval mode now."""
+    return [name for name, layer in module.named_modules() if not layer.training]
+
+
+def set_modes(module: nn.Module, in_eval: Collection[str]) -> None:
+    """Put the layers with these names into eval mode, and all others into training mode."""
+    names = set(in_eval)
+    module.train()
+    # Parents come first. A layer may override `train`, so we do not just set the flags.
+    for name, layer in module.named_modules():
+        if layer.training == (name in names):
+            layer.train(name not in names)
+
+
+def begin_training(module: nn.Module) -> None:
+    """Turn the modes that `build` has left into those of training."""
+    staying = set(_staying_in_eval(module, is_root=True))
+    # A module's own `train` may keep further layers in eval mode.
+    module.train()
+    staying.update(layer for layer in module.modules() if not layer.training)
+    set_modes(module, [name for name, layer in module.named_modules() if layer in staying])

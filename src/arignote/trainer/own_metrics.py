@@ -1,0 +1,226 @@
+"""Call `Model.metrics` once, with the outputs and targets of the whole validation set.
+
+An F1 or an AUC is no mean over batches. If the set is too large, or the method works only on one
+batch, it is called for each batch instead: numbers are then averaged, and the metrics of
+torchmetrics are accumulated.
+"""
+
+from __future__ import annotations
+
+import copy
+import pickle
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import nn
+
+from arignote.base.errors import UserError
+from arignote.base.internals import tree_flatten, tree_unflatten
+from arignote.data.base import Batch
+from arignote.models.base import OURS, Model
+
+MOST_BYTES = 256 << 20
+"""The outputs and targets of the whole set may have this size, and so may its inputs."""
+
+
+class NotWholeError(Exception):
+    """Its text says why `Model.metrics` cannot see the whole set."""
+
+
+@dataclass
+class Piece:
+    """The outputs and targets of one batch in host memory; None for what is no tensor."""
+
+    samples: int
+    leaves: list[torch.Tensor | None]
+    skeleton: bytes
+    """A pickle of the containers around the leaves."""
+
+    @classmethod
+    def of(cls, outputs: Any, targets: torch.Tensor, whole_samples: int) -> Piece:
+        """Copy a batch, whose memory the next one may use.
+
+        Raises:
+            NotWholeError: `whole_samples` of these would be too large.
+        """
+        leaves, structure = tree_flatten((targets, outputs))
+        tensors = [leaf if isinstance(leaf, torch.Tensor) else None for leaf in leaves]
+        sample_bytes = sum(t.nbytes for t in tensors if t is not None and t.ndim) / len(targets)
+        if sample_bytes * whole_samples > MOST_BYTES:
+            raise NotWholeError(f"its outputs and targets take more than {MOST_BYTES >> 20} MiB")
+        copies = [None if t is None else t.detach().to("cpu", copy=True) for t in tensors]
+        try:
+            skeleton = pickle.dumps(tree_unflatten(list(range(len(leaves))), structure))
+        except (pickle.PicklingError, AttributeError):
+            raise NotWholeError(
+                "the class of the outputs cannot be sent to other workers"
+            ) from None
+        return cls(len(targets), copies, skeleton)
+
+
+def concatenated(pieces: Sequence[Piece], classes: int, device: torch.device) -> tuple[Any, Any]:
+    """Return the targets and the outputs of all pieces; None for tensors without a row for each.
+
+    Raises:
+        NotWholeError: the batches do not fit together.
+    """
+    structure, *others = (tree_flatten(pickle.loads(piece.skeleton))[1] for piece in pieces)
+    if any(other != structure for other in others):
+        raise NotWholeError("the module returns another structure for each batch")
+    samples = [piece.samples for piece in pieces]
+    targets, *outputs = zip(*(piece.leaves for piece in pieces), strict=True)
+    widths = {classes, *targets[0].shape[1:], 1}
+    leaves = [_rows(targets, samples, set(samples))]
+    if leaves[0] is None:
+        raise NotWholeError("its batches have targets of different shapes")
+    leaves += [_rows(parts, samples, widths) for parts in outputs]
+    on_device = [None if leaf is None else leaf.to(device) for leaf in leaves]
+    whole: tuple[Any, Any] = tree_unflatten(on_device, structure)
+    return whole
+
+
+def _rows(parts: Sequence[Any], samples: list[int], widths: set[int]) -> torch.Tensor | None:
+    """Concatenate `parts` if their first dimension is that of the samples.
+
+    Args:
+        widths: sizes that the second dimension may have without being that of the samples.
+    """
+    if len(parts) == 1:
+        only: torch.Tensor | None = parts[0]
+        return only
+    if any(part is None or not part.ndim or part.shape[1:] != parts[0].shape[1:] for part in parts):
+        return None
+    # A loss may have flattened (N, T, K) to (N T, K).
+    rows_each = {len(part) / count for part, count in zip(parts, samples, strict=True)}
+    if len(rows_each) > 1 or not rows_each.pop().is_integer():
+        return None
+    # Batches of one size hide that (T, N, K) or the similarities (N, N) have other rows.
+    second = parts[0].shape[1:2]
+    if second and set(samples) == set(second) and second[0] not in widths:
+        return None
+    return torch.cat(list(parts))
+
+
+class _OfOneBatch:
+    def __repr__(self) -> str:
+        return "what the loss has stored for one batch"
+
+
+class Leftovers:
+    """Finds what a loss leaves in variables for `metrics`, such as `self.kl`.
+
+    With the whole set, the method would silently report the value of the last batch.
+    """
+
+    def __init__(self, model: Model) -> None:
+        modules = [value for value in vars(model).values() if isinstance(value, nn.Module)]
+        layers = {layer for module in modules for layer in module.modules()}
+        self._spaces = [vars(model), *map(vars, layers)]
+        self._spaces.append(getattr(type(model).metrics, "__globals__", {}))
+        self._found: dict[tuple[int, str], dict[str, Any]] = {}
+
+    def _contents(self) -> dict[tuple[int, str], list[Any]]:
+        contents = {}
+        for number, space in enumerate(self._spaces):
+            for name, value in list(space.items()):
+                items = value.values() if type(value) is dict else value
+                contents[number, name] = [value, *(items if type(value) in (dict, list) else ())]
+        return contents
+
+    @contextmanager
+    def watched(self) -> Iterator[None]:
+        """Note the variables that the block changes."""
+        before = self._contents()
+        yield
+        for (number, name), now in self._contents().items():
+            was = before.get((number, name), [])
+            is_same = len(was) == len(now) and all(a is b for a, b in zip(was, now, strict=True))
+            if not (is_same or name in OURS or name.startswith("__")):
+                self._found[number, name] = self._spaces[number]
+
+    @contextmanager
+    def hidden(self) -> Iterator[None]:
+        """Within the block, any use of these variables fails."""
+        kept = [(space, name, space[name]) for (_, name), space in self._found.items()]
+        for space, name, _ in kept:
+            space[name] = _OfOneBatch()
+        try:
+            yield
+        finally:
+            for space, name, value in kept:
+                space[name] = value
+
+
+def is_torchmetric(value: Any) -> bool:
+    """Return whether `value` is a `torchmetrics.Metric`, without importing that package."""
+    return isinstance(value, getattr(sys.modules.get("torchmetrics"), "Metric", ()))
+
+
+def number(model: Model, name: str, value: Any) -> float:
+    """Return a result of `Model.metrics` as a float.
+
+    Raises:
+        UserError: it is not a single number.
+    """
+    try:
+        return float(value)
+    except (TypeError, ValueError, RuntimeError):
+        shape = getattr(value, "shape", None)
+        got = type(value).__name__ if shape is None else f"shape {tuple(shape)}"
+        raise UserError(
+            f"{type(model).__name__}.metrics: {name!r} has {got}, expected a single number"
+        ) from None
+
+
+class Accumulated:
+    """The metrics of torchmetrics that `Model.metrics` has returned for some batches."""
+
+    def __init__(self) -> None:
+        self._metrics: dict[str, list[Any]] = {}
+        self._updates: dict[int, int] = {}
+
+    def add(self, metrics: Mapping[str, Any], outputs: Any, batch: Batch) -> None:
+        """Keep the metrics, and update with this batch those that the model has not updated."""
+        before = dict(self._updates)
+        for name, metric in metrics.items():
+            known = self._metrics.setdefault(name, [])
+            is_updated = metric.update_count > before.get(id(metric), 0)
+            if not known or (is_updated and id(metric) not in before):
+                known.append(metric)
+            if not is_updated:
+                scores = outputs.get("logits", outputs) if isinstance(outputs, Mapping) else outputs
+                known[0].to(batch.targets.device).update(scores, batch.targets)
+            self._updates |= {id(one): one.update_count for one in known}
+
+    def take(self) -> dict[str, list[list[torch.Tensor]]]:
+        """Return the tensors that each metric would send to other workers, and reset it."""
+        states = {name: list(map(_state_of, known)) for name, known in self._metrics.items()}
+        self.examples = {name: copy.deepcopy(known[0]) for name, known in self._metrics.items()}
+        for known in self._metrics.values():
+            for metric in known:
+                metric.reset()
+        return states
+
+
+def _state_of(metric: Any) -> list[torch.Tensor]:
+    state = []
+
+    def keep(tensor: torch.Tensor, group: object) -> list[torch.Tensor]:
+        state.append(tensor.to("cpu", copy=True))
+        return [tensor]
+
+    metric.sync(dist_sync_fn=keep, distributed_available=lambda: True)
+    metric.unsync()
+    return state
+
+
+def computed(metric: Any, states: Sequence[list[torch.Tensor]]) -> Any:
+    """Return the value of `metric` for all `states`, which it combines as those of DDP workers."""
+    gathered = zip(*states, strict=True)
+    metric.dist_sync_fn = lambda own, group: [part.to(own.device) for part in next(gathered)]
+    metric.distributed_available_fn = lambda: True
+    return metric.compute()

@@ -1,0 +1,129 @@
+"""The built-in accuracy: which outputs are the scores of a batch, and which targets count."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any, NamedTuple
+
+import torch
+import torch.nn.functional as F
+from torch import nn
+
+from arignote.data.base import Batch, tensors_in
+
+_KEPT_CALLS = 8
+"""A loss may call the module a thousand times, so we keep only so many calls, and the last."""
+
+
+class _Call(NamedTuple):
+    arguments: list[Any]
+    outputs: Any
+
+
+class Scores:
+    """Follows the calls of `module` that a loss makes.
+
+    Args:
+        mixes: whether targets of floats are class probabilities.
+
+    Attributes:
+        outputs: what the module has returned for the inputs of the last batch.
+        is_ambiguous: whether the loss called it several times, and never with those inputs.
+    """
+
+    def __init__(self, module: nn.Module, *, mixes: bool) -> None:
+        self.outputs: Any = None
+        self.is_ambiguous = False
+        self._mixes = mixes
+        self._ignored: set[int] | None = None
+        """The values of `ignore_index` in the loss; None before its first call."""
+        calls = self._calls = list[_Call]()
+
+        # No method, because a copy of the module, such as an EMA, would copy its object too.
+        def keep(called: nn.Module, args: Any, kwargs: Any, outputs: Any) -> None:
+            if called is module:
+                if len(calls) > _KEPT_CALLS:
+                    calls.pop()
+                calls.append(_Call([*args, *kwargs.values()], outputs))
+
+        module.register_forward_hook(keep, with_kwargs=True)
+
+    @contextmanager
+    def following(self, batch: Batch, *, is_own_loss: bool) -> Iterator[Batch]:
+        """Yield the batch on which the block is to call the loss, and set `outputs` after it."""
+        self._calls.clear()
+        if is_own_loss and self._ignored is None and batch.targets.dtype == torch.int64:
+            self._ignored = set()
+            yield batch._replace(targets=_reporting(batch.targets, self._ignored))
+        else:
+            yield batch
+        self.outputs, self.is_ambiguous = _outputs_for(batch, self._calls)
+        self._calls.clear()
+
+    def counted(self, targets: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor] | None:
+        """Return the class of each target, and whether it counts; None if there are no scores."""
+        scores = self._scores()
+        if self._mixes and targets.is_floating_point():
+            # The class with the larger share of a mixed sample counts as the right one.
+            targets = targets.argmax(dim=-1)
+        if scores is None or scores.shape[:-1] != targets.shape or targets.is_floating_point():
+            return None
+        counts = targets.clamp(0, scores.shape[-1] - 1) == targets
+        for ignored in self._ignored or ():
+            counts &= targets != ignored
+        return targets, counts
+
+    def hits(self, targets: torch.Tensor, counts: torch.Tensor, k: int) -> torch.Tensor | float:
+        """Count the targets of `counted` among the k best scores; NaN unless there are more."""
+        scores = self._scores()
+        if scores is None or scores.shape[-1] <= k:
+            return float("nan")
+        is_hit = scores.detach().topk(k, dim=-1).indices == targets[..., None]
+        return (is_hit & counts[..., None] if self._ignored else is_hit).count_nonzero()
+
+    def _scores(self) -> torch.Tensor | None:
+        """Scores are (N, K) for targets (N,), or (N, T, K) for the tokens (N, T)."""
+        scores, shapes = self.outputs, (2, 3)
+        if isinstance(scores, Mapping):
+            # Hugging Face's language models shift the labels of tokens, and its taggers do not.
+            scores, shapes = scores.get("logits"), (2, 2)
+        fits = isinstance(scores, torch.Tensor) and scores.ndim in shapes
+        return scores if fits and not self.is_ambiguous else None
+
+
+def _outputs_for(batch: Batch, calls: list[_Call]) -> tuple[Any, bool]:
+    """Return the outputs of the first call with the batch's inputs, and whether there is none."""
+    if len(calls) < 2:
+        return calls[0].outputs if calls else None, False
+    inputs = tensors_in(batch.inputs)[0]
+    # A call with further arguments, such as a mask, is less likely to be the plain one.
+    plain_first = sorted(calls, key=lambda call: len(call.arguments))
+    for call in plain_first:
+        if any(_has_values_of(inputs, given) for given in tensors_in(call.arguments)):
+            return call.outputs, False
+    return calls[-1].outputs, True
+
+
+def _has_values_of(inputs: torch.Tensor, given: torch.Tensor) -> bool:
+    if given is inputs:
+        return True
+    is_alike = (given.numel(), given.device) == (inputs.numel(), inputs.device)
+    return is_alike and torch.equal(given.flatten(), inputs.flatten().to(given.dtype))
+
+
+def _reporting(targets: torch.Tensor, ignored: set[int]) -> torch.Tensor:
+    """Return `targets` as a tensor that adds to `ignored` what torch's losses skip of it."""
+
+    class Targets(torch.Tensor):
+        @classmethod
+        def __torch_function__(
+            cls, function: Any, types: Any, args: Any = (), kwargs: Any = None
+        ) -> Any:
+            if function in (F.cross_entropy, F.nll_loss) and kwargs["ignore_index"] >= 0:
+                ignored.add(kwargs["ignore_index"])
+            result = super().__torch_function__(function, types, args, kwargs)  # type: ignore[no-untyped-call]
+            is_other = isinstance(result, cls) and result.dtype != torch.int64
+            return result.as_subclass(torch.Tensor) if is_other else result
+
+    return targets.as_subclass(Targets)
