@@ -21,6 +21,7 @@ import psutil
 from arignote.base import control, failure
 from arignote.base.fork_server import FORK_SERVER
 from arignote.config.settings import Launch
+from arignote.launch.cause import RunEnd, WorkerEnd, find_cause
 from arignote.launch.command import Launched
 from arignote.launch.flavors.base import Death
 from arignote.launch.leftovers import Leftovers
@@ -33,7 +34,6 @@ _AFTER_FAILURE_HERE_SECONDS = 0.2
 _AFTER_END_SECONDS = 30.0
 _LOOK_SECONDS = 0.5
 _TERMINATE_SECONDS = 1.5
-_KILLED = 128 + signal.SIGKILL
 _LATE, _ASKED, _ASKED_AGAIN = "not all workers have joined", "asked to stop", "asked again"
 
 
@@ -163,13 +163,21 @@ class Supervisor:
         if process.stdin is not None:
             process.stdin.close()
         self._screen.refresh()
-        outcome = self._outcome(
-            process.returncode, folder, overdue=why == _LATE, by_itself=by_itself
+        cause = find_cause(_worker_ends(folder), self._run_end(process, folder, by_itself))
+        outcome = Outcome(
+            cause.exit_code,
+            asked_to_stop=self._asked[0] if self._asked else 0,
+            report=cause.report,
+            death=cause.death,
+            overdue=why == _LATE,
+            missing=self._missing(folder) if why == _LATE else "",
+            cut_short=why in (_ASKED, _ASKED_AGAIN),
+            loaded=(folder / control.LOADED).exists(),
+            copied=(folder / control.COPIED).exists(),
+            joined=(folder / control.JOINED).exists() if self._script else self._screen.joined,
+            ended_at=ended_at,
         )
-        outcome.ended_at, outcome.cut_short = ended_at, why in (_ASKED, _ASKED_AGAIN)
-        outcome.joined = (folder / control.JOINED).exists() if self._script else self._screen.joined
-        outcome.loaded = (folder / control.LOADED).exists()
-        outcome.copied = (folder / control.COPIED).exists()
+        self._show_held_lines(outcome, by_script=cause.by_script)
         return outcome
 
     def _stdin(self) -> int | None:
@@ -284,46 +292,38 @@ class Supervisor:
         while any(map(_is_alive, self._family.values())) and time.monotonic() < deadline:
             time.sleep(0.005)
 
-    def _outcome(self, returncode: int, folder: Path, *, overdue: bool, by_itself: bool) -> Outcome:
-        """How the processes ended. Also prints their errors that the outcome does not contain."""
-        flavor, output, report = self._launched.flavor, self._output, failure.read(folder)
-        named = flavor.death("\n".join(output.noise))
-        death = _died(folder) or named
-        # Unless we killed it because it stayed after the end of the run.
-        if death is None and returncode < 0 and by_itself and not self._asked:
-            death = Death(-returncode, launcher=flavor.has_launcher)
-        # If a worker is killed at once, Open MPI's exit code is all that says so.
-        script_may_have_set_it = self._script and (folder / control.JOINED).exists()
-        quietly = not (script_may_have_set_it or self._asked or report) and returncode == _KILLED
-        if death is None and quietly:
-            death = Death(signal.SIGKILL)
-        if death is None and not (self._workers_left or by_itself or self._screen.ended):
-            death = Death(None)
-        # A script's own error or exit ends other workers too, but a restart would repeat it.
-        first = _first_mark(folder, control.FAILED, control.LOST, control.STATUS, control.DIED)
-        if flavor.names_first_failure and named is not None and named.signal:
-            first = control.LOST
-        if ended_itself := first.startswith((control.FAILED, control.STATUS)):
-            status = _first_mark(folder, control.STATUS).removeprefix(control.STATUS)
-            death, returncode = None, returncode and int(status or max(returncode, 1))
-        elif first == control.LOST:
-            death = death or Death(None)
-        # SIGTERM is how the MPI launcher ends the others after a report.
-        has_cause = ended_itself or (death is not None and death.signal != signal.SIGTERM)
-        if report is not None and report.follows_death and has_cause:
-            report = None
-        asked = self._asked[0] if self._asked else 0
+    def _run_end(self, process: subprocess.Popen[bytes], folder: Path, by_itself: bool) -> RunEnd:
+        flavor = self._launched.flavor
+        return RunEnd(
+            process.returncode,
+            by_itself=by_itself,
+            has_launcher=flavor.has_launcher,
+            named=flavor.death("\n".join(self._output.noise)),
+            names_first_failure=flavor.names_first_failure,
+            report=failure.read(folder),
+            asked_to_stop=bool(self._asked),
+            script_joined=self._script and (folder / control.JOINED).exists(),
+            workers_vanished=not (self._workers_left or self._screen.ended),
+        )
+
+    def _missing(self, folder: Path) -> str:
+        """Name the workers that have not begun to join, if all run on this host."""
+        ranks = range(self._launched.local_processes)
+        missing = [rank for rank in ranks if not (folder / control.joining(rank)).exists()]
+        return ", ".join(f"worker {rank}" for rank in missing)
+
+    def _show_held_lines(self, outcome: Outcome, *, by_script: bool) -> None:
+        """Print the errors of the processes that `outcome` does not contain."""
+        reported = outcome.report.text() if outcome.report is not None else None
         # Several workers may report the same error.
-        for line in dict.fromkeys(output.errors):
-            if report is None or line != report.text():
+        for line in dict.fromkeys(self._output.errors):
+            if line != reported:
                 self._screen.line(line, error=True)
-        if returncode and not (asked or report or death or overdue or ended_itself):
+        has_cause = by_script or outcome.report is not None or outcome.death is not None
+        if outcome.exit_code and not (has_cause or outcome.asked_to_stop or outcome.overdue):
             # An unknown message is better than none.
-            for line in output.noise:
+            for line in self._output.noise:
                 self._screen.line(line, error=True)
-        ranks = range(self._launched.local_processes if overdue else 0)
-        missing = [f"worker {r}" for r in ranks if not (folder / control.joining(r)).exists()]
-        return Outcome(returncode, asked, report, death, overdue, ", ".join(missing))
 
 
 def _is_alive(process: psutil.Process) -> bool:
@@ -333,18 +333,11 @@ def _is_alive(process: psutil.Process) -> bool:
     return False
 
 
-def _first_mark(folder: Path, *prefixes: str) -> str:
-    """Return the name of the oldest file with one of these prefixes, or an empty string."""
-    marks = [path for path in folder.iterdir() if path.name.startswith(prefixes)]
-    return min(marks, key=lambda path: path.stat().st_mtime_ns).name if marks else ""
-
-
-def _died(folder: Path) -> Death | None:
-    """Return the worker that died first, if it was forked."""
-    if not (mark := _first_mark(folder, control.DIED)):
-        return None
-    rank, number = mark.removeprefix(control.DIED).split("-")
-    return Death(int(number), rank=int(rank))
+def _worker_ends(folder: Path) -> list[WorkerEnd]:
+    """Return the ends of workers that the control folder tells of, the earliest first."""
+    ends = {path: end for path in folder.iterdir() if (end := WorkerEnd.from_mark(path.name))}
+    # All files are made on this host, also those for other hosts, so their times are comparable.
+    return [ends[path] for path in sorted(ends, key=lambda path: path.stat().st_mtime_ns)]
 
 
 def _pass_on_keyboard(pipe: IO[bytes]) -> None:

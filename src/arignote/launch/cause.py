@@ -1,0 +1,136 @@
+"""Why the processes of a run ended: a pure function of what the supervisor has seen.
+
+One failure ends all workers, so most of what they and the MPI launcher say is only its effect. We
+must find the cause to name it, and because a restart helps after a death, but would repeat an error
+of the script.
+"""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Sequence
+from dataclasses import dataclass
+from enum import Enum, auto
+
+from arignote.base import control
+from arignote.base.failure import Report
+from arignote.launch.flavors.base import Death
+
+_KILLED_EXIT_CODE = 128 + signal.SIGKILL
+
+
+class How(Enum):
+    """The ways in which a worker ends early."""
+
+    DIED = auto()
+    """A signal killed it, or its code called `os._exit`."""
+    EXITED = auto()
+    """Its script called `sys.exit`."""
+    FAILED = auto()
+    """Its script, on another host, printed an error of its own."""
+    LOST = auto()
+    """Others noticed that it is gone."""
+
+
+@dataclass(frozen=True)
+class WorkerEnd:
+    """How one worker ended. Workers that we cannot tell apart and that ended alike share one."""
+
+    how: How
+    death: Death | None = None
+    """Its rank and the signal, if it died."""
+    exit_code: int | None = None
+    """The argument of `sys.exit`, if it exited."""
+
+    @classmethod
+    def from_mark(cls, name: str) -> WorkerEnd | None:
+        """Return what a file of this name in the control folder says, if it tells of an end."""
+        if name.startswith(control.DIED):
+            rank, number = name.removeprefix(control.DIED).split("-")
+            return cls(How.DIED, death=Death(int(number), rank=int(rank)))
+        if name.startswith(control.STATUS):
+            return cls(How.EXITED, exit_code=int(name.removeprefix(control.STATUS)))
+        how = {control.FAILED: How.FAILED, control.LOST: How.LOST}.get(name)
+        return None if how is None else cls(how)
+
+
+@dataclass(frozen=True)
+class RunEnd:
+    """What is known of the run as a whole. Without an MPI launcher, the worker stands for it."""
+
+    exit_code: int
+    """That of the MPI launcher; it is negative if a signal ended it."""
+    by_itself: bool = True
+    """Whether the MPI launcher ended before the supervisor ended it."""
+    has_launcher: bool = True
+    named: Death | None = None
+    """The process that the MPI launcher's messages name as killed."""
+    names_first_failure: bool = False
+    """Whether this MPI launcher never names a process that it has killed itself."""
+    report: Report | None = None
+    """The first error that a worker reported in the control folder."""
+    asked_to_stop: bool = False
+    script_joined: bool = False
+    """Whether the workers run a user's script and have joined, so any exit code may be theirs."""
+    workers_vanished: bool = False
+    """Whether this host's fork server lost all its workers before the run was over."""
+
+
+@dataclass(frozen=True)
+class Cause:
+    """Why a run ended. If it ended well, or nobody knows why not, there is only the exit code."""
+
+    exit_code: int
+    death: Death | None = None
+    report: Report | None = None
+    by_script: bool = False
+    """Whether the script ended the run, with `sys.exit` or an error that it has printed."""
+
+
+def find_cause(workers: Sequence[WorkerEnd], run: RunEnd) -> Cause:
+    """Return why the run ended.
+
+    Args:
+        workers: the workers that ended early, the earliest first.
+    """
+    first = workers[0].how if workers else None
+    if run.names_first_failure and run.named is not None and run.named.signal:
+        # The others may have answered the MPI launcher's clean-up before its message reached us.
+        first = How.LOST
+    by_script = first in (How.EXITED, How.FAILED)
+    if by_script:
+        # The deaths that follow are the MPI launcher's clean-up.
+        exit_code, death = _exit_code_of_script(workers, run), None
+    else:
+        exit_code, death = run.exit_code, _death(workers, run, is_lost=first is How.LOST)
+
+    # SIGTERM is how the MPI launcher ends the others after a report.
+    has_other_cause = by_script or (death is not None and death.signal != signal.SIGTERM)
+    report_is_effect = has_other_cause and run.report is not None and run.report.follows_death
+    return Cause(exit_code, death, None if report_is_effect else run.report, by_script)
+
+
+def _exit_code_of_script(workers: Sequence[WorkerEnd], run: RunEnd) -> int:
+    """Return the code of the first `sys.exit`, since the MPI launcher may return another's."""
+    if run.exit_code == 0:
+        return 0
+    codes = (worker.exit_code for worker in workers if worker.exit_code is not None)
+    return next(codes, max(run.exit_code, 1))
+
+
+def _death(workers: Sequence[WorkerEnd], run: RunEnd, *, is_lost: bool) -> Death | None:
+    """Return the process that was killed from outside, from the most exact source that has one."""
+    for worker in workers:
+        if worker.death is not None:
+            return worker.death
+    if run.named is not None:
+        return run.named
+    if run.exit_code < 0 and run.by_itself and not run.asked_to_stop:
+        return Death(-run.exit_code, launcher=run.has_launcher)
+    # If a worker is killed at once, Open MPI's exit code is all that says so.
+    code_is_explained = run.script_joined or run.asked_to_stop or run.report is not None
+    if run.exit_code == _KILLED_EXIT_CODE and not code_is_explained:
+        return Death(signal.SIGKILL)
+    if is_lost or (run.workers_vanished and not run.by_itself):
+        return Death(None)
+    return None
