@@ -68,6 +68,45 @@ def own_shares():
     return result(model, replica)
 
 
+def clip_and_update(model, worker, step):
+    """Nothing but `step` is old, and the replica has another name."""
+    model.zero_grad()
+    loss_of(model, slice(step, None, 3 + worker.rank)).backward()
+    nn.utils.clip_grad_norm_(model.parameters(), 0.3)
+    worker.step(2 + worker.rank)
+
+
+def in_a_helper():
+    model, optimizer = build(norm=True)
+    replica = arignote.attach(model, optimizer)
+    for step in range(3):
+        clip_and_update(model, replica, step)
+    return result(model, replica)
+
+
+class Trainer:
+    def __init__(self, model, parallel):
+        self.model, self.parallel = model, parallel
+
+    def fit(self):
+        for step in range(3):
+            self.model.zero_grad()
+            loss_of(self.model, slice(step, None, 3 + self.parallel.rank)).backward()
+            nn.utils.clip_grad_value_(self.model.parameters(), 0.05)
+            self.parallel.step(samples=4)
+        return result(self.model, self.parallel)
+
+
+def attached():
+    model, optimizer = build()
+    return model, arignote.attach(model, optimizer)
+
+
+def in_an_attribute():
+    model, replica = attached()
+    return Trainer(model, replica).fit()
+
+
 def clipped(rule):
     model, optimizer = build()
     replica = arignote.attach(module=model, optimizer=optimizer, rule=rule, clip_norm=0.2)
@@ -99,6 +138,8 @@ def asynchronous():
 LOOPS = {
     "readme": readme,
     "own shares": own_shares,
+    "in a helper": in_a_helper,
+    "in an attribute": in_an_attribute,
     "clipped": lambda: clipped("bsp:sharded=on"),
     "clipped locally": lambda: clipped("local-sgd:period=2"),
     "weights": lambda: readme(rule="bsp:scheme=weights"),

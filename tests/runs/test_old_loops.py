@@ -12,6 +12,7 @@ ROOT = Path(__file__).parents[2]
 LOOPS = str(ROOT / "tests/programs/old_loops.py")
 THEN = json.loads((ROOT / "tests/programs/old_loops.json").read_text())
 """What the first release printed; `test_the_first_release` holds that true."""
+MISSED = "backward has averaged the gradients and buffers before the first replica.step"
 
 
 def results(printed: str) -> dict[str, object]:
@@ -25,10 +26,10 @@ def test_results_are_those_of_the_first_release(cli):
     for old in ("replica.batches", "replica.step", "attach(optimizer=)", "attach(clip_norm=)"):
         assert f"DeprecationWarning: {old} is deprecated: " in ended.err
     assert "compat/attach.py" not in ended.err
+    assert MISSED not in ended.err
 
 
-@pytest.mark.slow
-def test_a_loop_that_attach_cannot_see_and_a_loss_that_is_no_number(cli):
+def test_a_loop_that_attach_cannot_see_and_one_that_only_looks_old(cli):
     (cli.folder / "hidden.py").write_text("""
 import torch, arignote
 
@@ -45,13 +46,31 @@ def train(samples, loss=0.0, announce=False):
             return str(error)
     return round(model.weight.item(), 4)
 
+class Meter:
+    def step(self, samples):
+        pass
+
+def modern():
+    model = torch.nn.Linear(1, 1, bias=False)
+    torch.nn.init.zeros_(model.weight)
+    optimizer = torch.optim.SGD(model.parameters(), 1.0)
+    scaler, meter = torch.amp.GradScaler("cpu"), Meter()
+    replica = arignote.attach(model, optimizer)
+    scaler.scale(model(torch.tensor([1.0 + 4 * replica.rank]))).backward()
+    scaler.step(optimizer)
+    meter.step(samples=1)
+    return model.weight.item()
+
+arignote.print(modern())
 arignote.print(train([2, 2]))
 arignote.print(train([1, 3]))
 arignote.print(train([1, 3], announce=True))
 arignote.print(train([2, 2], [0.0, float("nan")][arignote.rank()]))
 """)
-    equal, unequal, announced, nan = cli("run", "-n", "2", "hidden.py").out.splitlines()
-    assert (equal, announced) == ("-6.0", "-8.0")
+    ended = cli("run", "-n", "2", "hidden.py")
+    modern, equal, unequal, announced, nan = ended.out.splitlines()
+    assert (modern, equal, announced) == ("-3.0", "-6.0", "-8.0")
+    assert ended.err.count(MISSED) == 1  # for the equal samples, in their first step
     assert unequal.endswith("call replica.zero_grad() after attach")
     assert nan.startswith("the loss of worker 1 is not finite in step 1")
 

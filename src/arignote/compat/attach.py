@@ -4,33 +4,35 @@
     replica.step(samples=n)         # average, weighted by n; then update
 
 Such a loop runs inside `no_sync`. `step` weights the local gradients by the samples, averages them,
-and then calls `optimizer.step()`.
+and then calls `optimizer.step()`. Any old method marks a loop as old. If none comes before the
+first backward pass, only the script's source can tell (`old_loop.py`).
 """
 
 from __future__ import annotations
 
-import ast
 import functools
-import inspect
-import linecache
 import math
 import re
 import sys
 import warnings
 from collections.abc import Iterator
 from contextlib import ExitStack
-from types import FrameType
 from typing import Any
 
 import torch
 from torch import nn
 
 from arignote.base.errors import NotANumberError, UserError
+from arignote.base.log import logger
 from arignote.comm.base import Communicator
 from arignote.comm.counter import BatchCounter, open_counter
-from arignote.config.plugins import parse_python
+from arignote.compat.old_loop import calls_replica_step
+from arignote.config.exchange_spec import ExchangeSpec
+from arignote.config.rule_spec import RuleSpec
 from arignote.data.sharding import epoch_order, never_empty_batches
+from arignote.exchange.base import Codec
 from arignote.formats.spellings import respell
+from arignote.rules.base import Rule
 from arignote.script import replica as today
 from arignote.script.process import allgather_object, local_rank, process, rank
 
@@ -194,6 +196,13 @@ class Attached(today.AttachedReplica):
                 "replica.step got different numbers of samples, but backward has already "
                 "averaged the gradients equally: call replica.zero_grad() after attach"
             )
+        if late and self.rank == 0:
+            # We cannot see what the script has read or changed since, and mostly that is nothing.
+            logger.warning(
+                "backward has averaged the gradients and buffers before the first replica.step, so "
+                "if the loop clips or reads its own gradients, it got their mean in this step: "
+                "call replica.zero_grad() after attach"
+            )
         for gradient in (p.grad.detach() for p in self.module.parameters() if p.grad is not None):
             if not samples:
                 gradient.zero_()  # It may hold NaNs.
@@ -206,67 +215,40 @@ class Attached(today.AttachedReplica):
             buffer.data.copy_(values)
 
 
-def _calls_replica_step(caller: FrameType) -> bool:
-    """Whether the code that calls `attach` calls `step` on the result, and not on the optimizer.
-
-    Both kinds of loop begin with the same calls, but their first backward pass must already differ.
-    If this misses an old loop, `Attached.step` notices it, and stops if the difference matters.
-    """
-    source = "".join(linecache.getlines(caller.f_code.co_filename, caller.f_globals))
-    try:
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # Python has warned of this source before.
-            tree = parse_python(source)
-    except (SyntaxError, ValueError, RecursionError, MemoryError):
-        return False
-
-    def name(node: ast.AST) -> str:
-        return str(getattr(node, "attr", None) or getattr(node, "id", "?"))
-
-    replicas, optimizers = {""}, set[str]()
-    steps: list[tuple[int, str]] = []
-    for node in ast.walk(tree):
-        if isinstance(node, ast.Assign | ast.AnnAssign) and isinstance(node.value, ast.Call):
-            is_here = node.lineno <= caller.f_lineno <= (node.end_lineno or 0)
-            if is_here and name(node.value.func) == "attach":
-                replicas.add(name(node.targets[0] if isinstance(node, ast.Assign) else node.target))
-                by_name = [word.value for word in node.value.keywords if word.arg == "optimizer"]
-                optimizers.update(map(name, [*node.value.args[1:], *by_name]))
-        elif isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute):
-            has_samples = any(word.arg == "samples" for word in node.keywords)
-            if node.func.attr == "step":
-                steps.append((node.lineno, "" if has_samples else name(node.func.value)))
-    # The calling function decides, since another may hold a plain loop; else the whole file does.
-    own_lines = {line for _, _, line in caller.f_code.co_lines()}
-    stepped = {who for line, who in steps if line in own_lines} & (replicas | optimizers)
-    stepped = stepped or {who for _, who in steps}
-    return bool(stepped & replicas) and not stepped & optimizers
-
-
-@functools.wraps(today.attach, assigned=("__doc__",))
 def attach(
     module: nn.Module,
     *optimizers: torch.optim.Optimizer,
+    rule: str | type[Rule] | RuleSpec = "bsp",
+    exchange: str | type[Codec] | ExchangeSpec = "auto",
+    timeout_seconds: float = 300.0,
+    seed: int = 0,
+    check_drift: bool = True,
     optimizer: torch.optim.Optimizer | None = None,
     clip_norm: float = 0.0,
-    **options: Any,
 ) -> Attached:
-    is_old = _calls_replica_step(sys._getframe(1))
+    is_old = calls_replica_step(sys._getframe(1))
     if optimizer is not None:
         _deprecated("attach(optimizer=)", "pass it by position: attach(module, optimizer)")
         optimizers = (*optimizers, optimizer)
     if not 0 <= clip_norm < math.inf or (clip_norm and not optimizers):
         raise UserError(f"got clip_norm={clip_norm}, expected 0, or more with an optimizer")
-    names = [name for name in ("rule", "exchange") if name in options]
-    respelled, notes = respell({f"run.{name}": options[name] for name in names})
-    options |= {name: respelled[f"run.{name}"] for name in names}
+    respelled, notes = respell({"run.rule": rule, "run.exchange": exchange})
+    rule, exchange = respelled["run.rule"], respelled["run.exchange"]
     for note in notes:
         _deprecated("this exchange", note)
-    if is_old and isinstance(options.get("rule"), str):
+    if is_old and isinstance(rule, str):
         # It only tuned the speed, and today an own loop cannot have it.
-        options["rule"] = re.sub(r"^(bsp:.*sharded=)on", r"\1auto", options["rule"])
+        rule = re.sub(r"^(bsp:.*sharded=)on", r"\1auto", rule)
 
-    replica: Any = today.attach(module, *optimizers, **options)
+    replica = today.attach(
+        module,
+        *optimizers,
+        rule=rule,
+        exchange=exchange,
+        timeout_seconds=timeout_seconds,
+        seed=seed,
+        check_drift=check_drift,
+    )
     replica.__class__ = Attached
     assert isinstance(replica, Attached)
     if clip_norm:
@@ -278,12 +260,8 @@ def attach(
     return replica
 
 
+attach.__doc__ = today.attach.__doc__
+
+
 def _clip(module: nn.Module, norm: float, *_: Any) -> None:
     nn.utils.clip_grad_norm_(module.parameters(), norm)
-
-
-_today = inspect.signature(today.attach)
-_own = inspect.signature(attach, follow_wrapped=False).parameters
-attach.__signature__ = _today.replace(  # type: ignore[attr-defined]
-    parameters=[*_today.parameters.values(), _own["optimizer"], _own["clip_norm"]]
-)
