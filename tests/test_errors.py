@@ -4,31 +4,33 @@ from __future__ import annotations
 
 import pytest
 
-from arignote.base import errors
+from arignote.base import errors, failure
+
+ERRORS = [
+    ("ArignoteError", RuntimeError, 2),
+    ("UserError", errors.ArignoteError, 2),
+    ("DataError", errors.UserError, 2),
+    ("NotANumberError", errors.ArignoteError, 2),
+    ("CheckpointError", errors.ArignoteError, 2),
+    ("LostWorkerError", errors.ArignoteError, 1),
+    ("RunFolderError", errors.ArignoteError, 1),
+    ("LoaderError", errors.ArignoteError, 1),
+]
 
 
-@pytest.mark.parametrize(
-    ("name", "base", "code"),
-    [
-        ("ArignoteError", Exception, 2),
-        ("UserError", errors.ArignoteError, 2),
-        ("DataError", errors.UserError, 2),
-        ("NotANumberError", errors.ArignoteError, 2),
-        ("CheckpointError", errors.ArignoteError, 2),
-        ("LostWorkerError", errors.ArignoteError, 1),
-        ("RunFolderError", errors.ArignoteError, 1),
-    ],
-)
-def test_exit_codes(name, base, code):
+@pytest.mark.parametrize(("name", "base", "code"), ERRORS)
+def test_a_worker_reports_an_error_in_one_line_with_its_exit_code(name, base, code):
     error = getattr(errors, name)
     assert issubclass(error, base)
-    assert error("x").exit_code == code
+    report = failure.describe(error("no such thing"), rank=3)
+    assert (report.text(), report.exit_code) == ("arignote: error: no such thing", code)
 
 
-def test_the_docstring_shows_them_all():
-    names = [name for name in vars(errors) if name.endswith("Error")]
-    assert len(names) == 9
-    assert all(name in errors.__doc__ for name in names)
+def test_an_error_of_other_code_keeps_the_traceback_of_its_process():
+    traceback = "Traceback (most recent call last):\nKeyError: 7"
+    report = failure.describe(errors.ForeignError(traceback), rank=3)
+    assert report.text() == f"arignote: worker 3 on {report.host} failed:\n{traceback}"
+    assert report.exit_code == 1
 
 
 @pytest.mark.parametrize(

@@ -13,8 +13,12 @@ from arignote.config.settings import Settings
 from arignote.config.spec import one_line
 
 
-def test_no_layers_are_the_defaults():
-    assert resolve([]) == Settings()
+def test_a_run_inherits_nothing_from_settings_that_were_resolved_before():
+    earlier = resolve([("file", {"train": {"clip_norm": 3.0}, "launch": {"workers": 7}})])
+    assert (earlier.train.clip_norm, earlier.launch.workers) == (3.0, 7)
+    later = resolve([])
+    assert (later.run.rule.text, later.run.exchange.text) == ("bsp", "auto")
+    assert (later.train.clip_norm, later.launch.workers) == (0, 1)
 
 
 def test_precedence():

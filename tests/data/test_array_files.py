@@ -214,7 +214,7 @@ def test_synthetic():
     batch = data.train_batch(np.array([0, 10, 1]), seed=0, epoch=0)
     assert batch.inputs[0].equal(batch.inputs[1]) and not batch.inputs[0].equal(batch.inputs[2])
     refused("synthetic:3x0x32,10", "got 3x0x32,10, expected CHANNELSxHEIGHTxWIDTH and the number")
-    refused("synthetic:9999x9999x9,10", r"expected at most 33554432 values an image and 1000000 c")
+    refused("synthetic:9999x9999x9,10", "at most 33554432 values an image and 1000000 classes$")
 
 
 # Without torch

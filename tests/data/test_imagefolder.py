@@ -124,7 +124,7 @@ def test_bad_images_are_named(folder, content, reason):
     path = folder / "train" / "cat" / "bad.jpg"
     Image.fromarray(noise).save(path)
     path.write_bytes(path.read_bytes()[:-2000] if content is None else content)
-    message = f"cat/bad.jpg {reason}: replace it, or leave out such files with arignote prepare --s"
+    message = f"cat/bad.jpg {reason}: replace it, .* arignote prepare --skip-bad, .* skip_bad=true"
     with pytest.raises(DataError, match=message):
         open_data(f"imagefolder:{folder}", "none")
 

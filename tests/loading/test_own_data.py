@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import psutil
 import pytest
-import torch
 
 from arignote.base.errors import DataError, ForeignError, LoaderError
 from arignote.config.load import resolve
 from arignote.config.model_source import find_model
-from arignote.data.base import Arrays, Batch, Dataset
-from arignote.data.loading.pool import Pool, SampleRequest, ServerProcess, _array_types
+from arignote.data.base import Arrays
+from arignote.data.loading.pool import Pool, SampleRequest, ServerProcess
 
 OWN = """
 import os
@@ -125,22 +125,44 @@ def test_its_batches_and_its_failures(pool: Pool) -> None:
         take(pool, "train", 23)
 
 
-class Unvalidated(Dataset):
-    """Has no validation set."""
+UNVALIDATED = """
+import torch
+from torch import nn
+from arignote import Batch, Dataset, Model
 
+
+class Unvalidated(Dataset):
+    classes = ("a", "b")
+    sample_shape = (5,)
     train_size, validation_size = 3, 0
 
     @classmethod
-    def open(cls, spec: Any, *, augment: str) -> Unvalidated:
+    def open(cls, spec, *, augment):
         return cls()
 
-    def train_batch(self, indices: Any, *, seed: int, epoch: int) -> Batch:
-        return Batch(torch.zeros(len(indices), 5), torch.zeros(len(indices), dtype=torch.int64))
+    def train_batch(self, indices, *, seed, epoch):
+        numbers = torch.from_numpy(indices)
+        return Batch(numbers.float()[:, None].expand(-1, 5), numbers % 2)
 
-    def validation_batch(self, indices: Any) -> Batch:
+    def validation_batch(self, indices):
         raise AssertionError("there are no such samples")
 
 
-def test_a_data_set_without_validation() -> None:
-    types = [["int64", []], ["float32", (5,)], ["int64", ()]]
-    assert _array_types(Unvalidated()) == {"train": types, "validation": types}
+class OwnModel(Model):
+    def build(self):
+        return nn.Linear(5, 2)
+
+    def data(self):
+        return Unvalidated()
+"""
+
+
+def test_a_data_set_without_validation(tmp_path: Path) -> None:
+    (tmp_path / "unvalidated.py").write_text(UNVALIDATED)
+    model = f"{tmp_path / 'unvalidated.py'}:OwnModel"
+    settings = resolve([("", {"run": {"model": model}, "loading": {"loaders": 1}})])
+    data = find_model(settings.run.model).load()().data()
+    with closing(Pool(ServerProcess(), settings, data, samples=2, worker=0, own_data=True)) as pool:
+        arrays = take(pool, "train", 2, 1)
+        assert arrays.inputs.tolist() == [[2.0] * 5, [1.0] * 5]
+        assert arrays.targets.tolist() == [0, 1]

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 from made_run import events, write_run
+from matplotlib.figure import Figure
 
 from arignote.base.errors import UserError
 from arignote.cli import main
@@ -70,11 +71,29 @@ def test_against_what_was_sent(tmp_path):
     assert "kB sent by worker 0" in legends(target)
 
 
-@pytest.mark.parametrize("losses", [[None, None], [1.0, None], [0.0, 0.0], [2.0, -2.0]])
-def test_missing_and_negative_losses(tmp_path, losses):
-    target = tmp_path / "plot.png"
-    plot_runs([make_run(tmp_path / "one", epochs=2, losses=losses)], target)
-    assert target.stat().st_size > 5000
+@pytest.mark.parametrize(
+    ("losses", "points"),
+    [
+        ([None, None], []),
+        ([1.0, None], [[1, 1.0]]),
+        ([0.0, 0.0], [[1, 0.0], [2, 0.0]]),
+        ([2.0, -2.0], [[1, 2.0], [2, -2.0]]),
+    ],
+)
+def test_missing_and_negative_losses(tmp_path, monkeypatch, losses, points):
+    figures, save = [], Figure.savefig
+
+    def keep_and_save(figure, target):
+        figures.append(figure)
+        save(figure, target)
+
+    monkeypatch.setattr(Figure, "savefig", keep_and_save)
+    plot_runs([make_run(tmp_path / "one", epochs=2, losses=losses)], tmp_path / "plot.png")
+    (axes,) = (axes for axes in figures[0].axes if axes.get_ylabel() == "loss")
+    # Training and validation have the same losses here.
+    assert [line.get_xydata().tolist() for line in axes.lines] == ([points] * 2 if points else [])
+    lowest, highest = axes.get_ylim()
+    assert all(lowest < loss < highest for _, loss in points)
 
 
 def test_a_folder_without_events(tmp_path):
@@ -90,7 +109,8 @@ def test_a_folder_without_events(tmp_path):
 
 @pytest.mark.parametrize("name", ["plot.gif", "plot"])
 def test_unknown_file_types_are_refused(tmp_path, name):
-    with pytest.raises(UserError, match=rf"got '{name}', expected a file that ends in \.png, \.s"):
+    message = rf"got '{name}', expected a file that ends in \.png, \.svg, \.pdf$"
+    with pytest.raises(UserError, match=message):
         plot_runs([make_run(tmp_path / "one")], tmp_path / name)
 
 

@@ -467,9 +467,11 @@ def test_a_parameter_group_added_later_is_refused() -> None:
 def test_a_state_that_the_user_loads_later_is_taken() -> None:
     def work(comm: Any) -> None:
         rule, replica = make(comm, "sharded=on", named("SGD", {"momentum": 0.9}))
-        go(rule, replica, range(2))
-        whole = replica.optimizer_state()["optimizer"]
-        replica.optimizer.load_state_dict(whole)
-        assert equal(whole, replica.optimizer_state()["optimizer"])
+        go(rule, replica, range(1))
+        earlier = copy.deepcopy(replica.optimizer_state()["optimizer"])
+        go(rule, replica, range(1, 3))
+        assert not equal(earlier, replica.optimizer_state()["optimizer"])
+        replica.optimizer.load_state_dict(earlier)
+        assert equal(earlier, replica.optimizer_state()["optimizer"])
 
     run_threads(thread_comms(2), work)
