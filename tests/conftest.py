@@ -30,6 +30,7 @@ from arignote.comm.serial import SerialCommunicator
 from arignote.config.load import nest, resolve
 from arignote.config.model_source import find_model
 from arignote.data.loading.pool import ServerProcess
+from arignote.data.torch_data import TorchData
 from arignote.engine.engine import StopFlag
 from arignote.recorder.events import read_events
 from arignote.trainer import torch_task
@@ -339,15 +340,17 @@ def one_builds_at_a_time() -> Iterator[None]:
     lock = threading.RLock()
 
     def locked(function: Callable[..., Any]) -> Callable[..., Any]:
-        def call(*arguments: Any) -> Any:
+        def call(*arguments: Any, **options: Any) -> Any:
             with lock:
-                return function(*arguments)
+                return function(*arguments, **options)
 
         return call
 
     with pytest.MonkeyPatch.context() as patch:
-        for name in ("_open_data", "_build"):
+        for name in ("_open_data", "_build", "_find_output_weights"):
             patch.setattr(TorchTask, name, locked(getattr(TorchTask, name)))
+        # It seeds the generator for each sample.
+        patch.setattr(TorchData, "_batch", locked(TorchData._batch))
         for name in ("seed_build", "seed_worker"):
             patch.setattr(torch_task, name, locked(getattr(torch_task, name)))
         yield

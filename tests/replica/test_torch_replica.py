@@ -162,7 +162,7 @@ def test_layers_that_are_frozen_later() -> None:
     replica.zero_grad()
     for layer, trains in zip(module, (False, True), strict=True):
         layer.requires_grad_(trains)
-        with pytest.raises(UserError, match=r"frozen or unfrozen after the start: do so in build"):
+        with pytest.raises(UserError, match=r"frozen or unfrozen within an epoch: do so in build"):
             replica.zero_grad()
         layer.requires_grad_(not trains)
 
