@@ -155,13 +155,14 @@ class Attributes:
     def _own_tensors(self) -> dict[str, torch.Tensor]:
         return {name: value for name, value in self._values().items() if torch.is_tensor(value)}
 
-    def _kept(self, tensors: Mapping[str, torch.Tensor]) -> list[str]:
-        """Return the names of those `tensors` that the model has not replaced by others."""
-        return [name for name, now in self._own_tensors().items() if now is tensors.get(name)]
-
-    def _owner(self, name: str) -> Any:
-        owners = (self._model, *type(self._model).__mro__)
-        return next((owner for owner in owners if name in vars(owner)), self._model)
+    def _state_of(self, values: dict[str, Any], tensors: Mapping[str, Any]) -> dict[str, Any]:
+        """Add to encoded `values` where they belong, given the `tensors` that were there before."""
+        now = self._own_tensors()
+        return {
+            "values": values,
+            "in_place": [name for name in values if name in now and now[name] is tensors.get(name)],
+            "of_class": [name for name in values if name not in vars(self._model)],
+        }
 
     def _values(self) -> dict[str, Any]:
         """Return the attributes of the instance, and those of its class, such as `seen = []`."""
@@ -206,8 +207,7 @@ class Attributes:
         values, problems = self._encoded(self.changed_since(self._digests))
         floats = self._floats_of_layers().items()
         layers = {place: value for place, value in floats if self._floats.get(place) != value}
-        in_place = [name for name in self._kept(self._tensors) if name in values]
-        return {"values": values, "in_place": in_place, "layers": layers}, problems
+        return {**self._state_of(values, self._tensors), "layers": layers}, problems
 
     def _encoded(self, names: list[str]) -> tuple[dict[str, Any], list[str]]:
         values, encoded, problems = self._values(), {}, []
@@ -245,7 +245,8 @@ class Attributes:
                 # An optimizer or a loss function may refer to this tensor.
                 present.detach().copy_(value)
             else:
-                setattr(self._owner(name), name, value)
+                owner = type(self._model) if name in state["of_class"] else self._model
+                setattr(owner, name, value)
         layers = dict(self._model.module.named_modules())
         for (name, key), value in state["layers"].items():
             if name in layers:
@@ -267,9 +268,7 @@ class Attributes:
                     _encode(value, (name,), {})
                     delattr(self._model, name)
             changed = {name: kept[name] for name in self.changed_since(digests) if name in kept}
-            self.load_state_dict(
-                {"values": changed, "in_place": self._kept(tensors), "layers": floats}
-            )
+            self.load_state_dict({**self._state_of(changed, tensors), "layers": floats})
 
         return restore
 
