@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import gc
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Sized
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import nullcontext
 from functools import partial
 from itertools import chain, cycle, islice
@@ -40,6 +40,13 @@ from arignote.comm.base import Communicator
 from arignote.comm.counter import BatchCounter
 from arignote.replica.weighted import is_padded
 from arignote.script.batches import BatchInfo, Loop, Loops, batch_info
+from arignote.script.kept_iterator import (
+    KeptIterator,
+    changed,
+    counts_by_its_sampler,
+    length_of,
+    one_epoch_of,
+)
 from arignote.script.process import at_line
 from arignote.script.same_data import (
     TOLERANCE,
@@ -66,6 +73,7 @@ class ShardedLoader:
         stopping: returns whether the run was asked to stop.
         counter: see `ShardedBatchSampler`.
         name: tells the collective calls of two loaders apart; equal on all workers.
+        before_first_epoch: all workers call it when they begin their first loop over this loader.
 
     Raises:
         UserError: `loader` cannot be divided among the workers.
@@ -84,8 +92,10 @@ class ShardedLoader:
         stopping: Callable[[], bool],
         counter: BatchCounter | None,
         name: str = "loader",
+        before_first_epoch: Callable[[], None] | None = None,
     ) -> None:
         self._given: Any = loader
+        self._before_first_epoch = before_first_epoch
         if isinstance(loader, ShardedLoader):
             raise UserError("this loader is already sharded: call replica.shard on it only once")
         if not isinstance(loader, Iterable):
@@ -105,28 +115,32 @@ class ShardedLoader:
         can_compare = comm.size > 1 and (has_indices or isinstance(loader, list | tuple))
         self._is_divided = can_compare and is_divided(self._given, comm, what)
         if self._is_divided:
-            self._lengths = comm.allgather_object(_length_of(loader), what)
+            self._lengths = comm.allgather_object(length_of(loader), what)
         elif has_indices:
-            self._loader = self._sharded_copy(self._given, counter)
+            self._shard_sampler(self._given, counter)
 
-    def _sharded_copy(
-        self, loader: DataLoader[Any], counter: BatchCounter | None
-    ) -> DataLoader[Any]:
-        """Return a copy of the user's loader that loads only this worker's batches."""
+    def _shard_sampler(self, loader: DataLoader[Any], counter: BatchCounter | None) -> None:
+        """Make a copy of the user's loader that loads only this worker's batches, if we can."""
         name = "sampler" if loader.batch_sampler is None else "batch_sampler"
         given = getattr(loader, name)
+        epoch = one_epoch_of(loader, given)
+        if epoch is not None:
+            given = epoch
+        elif counts_by_its_sampler(loader, name):
+            return  # It is read as a stream.
         is_plain = type(getattr(given, "sampler", given)) in _UNDIVIDED
         self._sampler = ShardedBatchSampler(
             given,
             self._comm,
             counter,
             drop_last=bool(getattr(given, "drop_last", False)),
-            generators=_generators(loader),
-            is_persistent=loader.persistent_workers,
+            generators=_generators(loader, given),
+            is_persistent=loader.persistent_workers or bool(epoch and loader.num_workers),
             name=self._name,
-            length=0 if is_plain else _length_of(loader.dataset) or 0,
+            length=0 if is_plain else length_of(loader.dataset) or 0,
         )
-        return _changed(loader, {name: self._sampler, "in_order": True})
+        changes = {name: self._sampler, "in_order": True}
+        self._loader: Iterable[Any] = (changed if epoch is None else KeptIterator)(loader, changes)
 
     def outlive(self, comm: Communicator) -> None:
         """Go on over `comm`, in step, because the replica that made this loader is detached."""
@@ -158,6 +172,9 @@ class ShardedLoader:
     def _iterate(self, this: Callable[[], object]) -> Iterator[Any]:
         self._in_epoch, loop = True, Loop(self._training, self._synchronous)
         self._loops.before_collective()
+        announce, self._before_first_epoch = self._before_first_epoch, None
+        if announce is not None:
+            announce()
         sampler = self._sampler
         batches = self._streamed(loop) if sampler is None else self._sampled(sampler, loop)
         self._loops.on_phase(None)
@@ -205,13 +222,23 @@ class ShardedLoader:
             if not sampler.has_begun:
                 # This subclass of DataLoader does not draw from the sampler that it has now.
                 self._sampler = None
-                yield from self._streamed(loop, chain([batch], batches))
+                yield from self._streamed(loop, self._whole_epoch(chain([batch], batches)))
                 return
             if not sampler.ahead:
                 raise self._miscounted("more")
             yield sampler.next_batch(), batch
         if sampler.ahead and type(self._loader).__iter__ is not DataLoader.__iter__:
             raise self._miscounted("fewer")
+
+    def _whole_epoch(self, begun: Iterable[Any]) -> Iterator[Any]:
+        """Yield the batches of our copy, and then those that its shorter length has cut off."""
+        length = length_of(self._given) or 0
+        missing = length
+        for batch in begun:
+            missing -= 1
+            yield batch
+        if 0 < missing == length - (length_of(self._loader) or 0):
+            yield from islice(self._given, missing)
 
     def _miscounted(self, more: str) -> UserError:
         return UserError(
@@ -263,7 +290,7 @@ class ShardedLoader:
         if collates:
             if "_loader" not in vars(self):
                 collate = partial(_collate_counted, source.collate_fn)
-                self._loader = _changed(source, {"collate_fn": collate})
+                self._loader = changed(source, {"collate_fn": collate})
             source = self._loader
         parts = None
         for batch in source:
@@ -319,9 +346,8 @@ class ShardedLoader:
             self._sampler.load_state_dict(state)
 
 
-def _generators(loader: DataLoader[Any]) -> list[torch.Generator]:
+def _generators(loader: DataLoader[Any], batches: Any) -> list[torch.Generator]:
     """Return the random generators that the loader and its samplers have of their own."""
-    batches = loader.batch_sampler
     owners = loader.sampler, loader, batches, getattr(batches, "sampler", None)
     found = (getattr(owner, "generator", None) for owner in owners)
     return list(dict.fromkeys(one for one in found if isinstance(one, torch.Generator)))
@@ -344,14 +370,6 @@ def _refuse_cycle(iterator: object) -> None:
         )
 
 
-def _changed(loader: DataLoader[Any], changes: dict[str, Any]) -> DataLoader[Any]:
-    """Return a copy of `loader` with other attributes."""
-    # DataLoader forbids setting them, but before the first iteration it is safe.
-    own = object.__new__(type(loader))
-    vars(own).update(vars(loader), _iterator=None, **changes)
-    return own
-
-
 def _copied(batch: Any) -> Any:
     """Return a copy of the tensors of `batch`, since a stream may reuse them for its next one."""
 
@@ -367,10 +385,3 @@ def _collate_counted(collate: Callable[[list[Any]], Any], samples: list[Any]) ->
     batch = collate(samples)
     # A data set with `__getitems__` may return a whole batch instead of a list.
     return len(samples) if isinstance(samples, list) else samples_in(batch) or -1, batch
-
-
-def _length_of(data: Any) -> int | None:
-    try:
-        return len(data) if isinstance(data, Sized) else None
-    except TypeError:
-        return None
