@@ -7,8 +7,8 @@ and restore the state of the rule. `state.py` stores that state, and `events.py`
 from __future__ import annotations
 
 import signal
-from collections.abc import Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, replace
 from types import FrameType
 from typing import Any
@@ -24,7 +24,8 @@ from arignote.engine.events import EventLog
 from arignote.engine.logical import LogicalWorkers
 from arignote.exchange.exchange import open_exchange
 from arignote.recorder.phases import Recorder
-from arignote.replica.base import Replica
+from arignote.replica.base import Replica, checksum_of
+from arignote.rules import replaced
 from arignote.rules.base import Rule, StepInput, StepResult
 
 
@@ -58,6 +59,10 @@ def open_rule(
     recorder = recorder_for(device)
     rule: Rule = spec.type(spec.options, comm, exchange, recorder, groups=groups, **options)
     return rule
+
+
+def _checksum(replica: Replica, part: replaced.Part) -> int:
+    return checksum_of([part.of(replica.parameters)])
 
 
 @dataclass
@@ -106,6 +111,21 @@ class Engine:
     def consensus(self, replica: Replica) -> AbstractContextManager[None]:
         """Within the block, the replica holds what is validated and saved; collective."""
         return self.rule.consensus(replica) if self.logical is None else self.logical.consensus()
+
+    @contextmanager
+    def following(self, replica: Replica) -> Iterator[None]:
+        """The rule starts anew from the tensors that the block changes; collective."""
+        rule = self.rule
+        if not (rule.exchanges_weights and rule.follows_script):
+            yield
+            return
+        replica.collect_parameters()
+        before = {part: _checksum(replica, part) for part in replaced.parts_of(replica)}
+        yield
+        replica.collect_parameters()
+        changed = [part for part in before if _checksum(replica, part) != before[part]]
+        rule.replaced_weights.update(replaced.read(replica.parameters, changed))
+        rule.agree_on_replaced(replica)
 
     def restore(
         self,

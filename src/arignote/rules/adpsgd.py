@@ -82,6 +82,9 @@ class ADPSGD(Gossip):
             with on_host(self._replica.parameters) as mine:
                 self.send(box, to, [_REQUEST, self.steps], mine)
 
+    def has_weights(self, message: PeerMessage) -> bool:
+        return bool(message.numbers[0] == _REQUEST)
+
     def receive(
         self, box: VectorMailbox, message: PeerMessage, theirs: list[Array], mine: list[Array]
     ) -> None:

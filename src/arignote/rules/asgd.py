@@ -41,6 +41,7 @@ import numpy as np
 from arignote.base.errors import UserError
 from arignote.base.jit import jit
 from arignote.config.spec import Fraction, NonNegative, Period
+from arignote.rules import replaced
 from arignote.rules.base import RuleOptions, StepInput, host_of
 from arignote.rules.parameter_server import ParameterServerRule
 
@@ -163,6 +164,11 @@ class ASGD(ParameterServerRule):
         """For each vector, the updates that the server had after this worker's last one."""
         self._carried = self._seen.copy()
         super().adopt(replica)
+
+    def restart_from(self, replica: Replica, starts: replaced.Values) -> None:
+        replaced.write(self._pulled, starts)
+        self._write_pulled()
+        super().restart_from(replica, starts)
 
     def _write_pulled(self) -> None:
         if self.options.compensation != "none":

@@ -50,6 +50,7 @@ from pydantic import Field, model_validator
 from arignote.base.errors import UserError
 from arignote.base.lazy import torch
 from arignote.config.spec import Fraction, Period, Positive
+from arignote.rules import replaced
 from arignote.rules.periodic import Periodic, PeriodicOptions
 
 if TYPE_CHECKING:
@@ -151,6 +152,8 @@ class DiLoCo(Periodic):
     def adopt(self, replica: Replica) -> None:
         for old, vector in zip(self._old, replica.parameters, strict=True):
             old.copy_(vector)
+        for velocity in self._velocity:
+            velocity.zero_()
 
     def exchanged(self, replica: Replica) -> tuple[torch.Tensor, ...]:
         return self._deltas
@@ -252,6 +255,14 @@ class StreamingDiLoCo(DiLoCo):
         with super().consensus(replica):
             yield
 
+    def restart_from(self, replica: Replica, starts: replaced.Values) -> None:
+        """See `Rule.restart_from`; the rounds in flight no longer change these tensors."""
+        for flight in self._flights:
+            self._await(flight)
+        super().restart_from(replica, starts)
+        for part in starts:
+            part.of(self._deltas).zero_()
+
     def _due(self) -> int | None:
         options = self.options
         return due_fragment(self.steps, period=options.period, fragments=options.fragments)
@@ -286,7 +297,10 @@ class StreamingDiLoCo(DiLoCo):
         """Merge the fragments that are due."""
         for flight in [flight for flight in self._flights if flight.due <= self.steps]:
             self._await(flight)
+            # Until the workers agree on replaced weights, theta is still that of the old ones.
+            newer = replaced.read(replica.parameters, self.replaced_weights)
             self._outer_step(replica, self._parts[flight.fragment], own=self.options.own)
+            replaced.write(replica.parameters, newer)
             self._flights.remove(flight)
             self.recorder.end("comm")
 

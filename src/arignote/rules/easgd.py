@@ -41,6 +41,7 @@ from pydantic import Field
 
 from arignote.base.errors import UserError
 from arignote.base.jit import jit, jit_measure
+from arignote.base.log import logger
 from arignote.config.spec import Fraction, Period, Probability
 from arignote.rules.base import RuleOptions, StepInput, StepResult
 from arignote.rules.consensus import restored
@@ -54,6 +55,7 @@ if TYPE_CHECKING:
     from arignote.exchange.servers.base import ServerSide
     from arignote.exchange.vector_messages import Array
     from arignote.replica.base import Replica
+    from arignote.rules.replaced import Values
 
 _CHUNK_ELEMENTS = 2048
 """Small enough for the innermost cache, where what was just written is read again."""
@@ -194,6 +196,8 @@ class EASGD(ParameterServerRule):
     options_type = EASGDOptions
     options: EASGDOptions
     _velocities: Sequence[torch.Tensor] = ()
+    _has_restarted = False
+    """Whether this worker has replaced weights since the workers last met."""
 
     @staticmethod
     def server_side(options: Any) -> ServerSide:
@@ -203,6 +207,26 @@ class EASGD(ParameterServerRule):
         super().start(replica)
         if self.options.momentum:
             self._velocities = [vector.new_zeros(vector.shape) for vector in replica.parameters]
+
+    @property
+    def looks_before_update(self) -> bool:
+        return bool(self._velocities)
+
+    def restart_from(self, replica: Replica, starts: Values) -> None:
+        for part in starts if self._velocities else ():
+            part.of(self._velocities).zero_()
+        self._has_restarted = True
+        super().restart_from(replica, starts)
+
+    def _read_into(self, replica: Replica) -> None:
+        super()._read_into(replica)
+        (loaded,) = self.comm.allreduce_scalars([self._has_restarted], "the parameter server")
+        self._has_restarted = False
+        if 0 < loaded < self.comm.size and self.comm.rank == 0:
+            logger.warning(
+                f"only {loaded:.0f} of {self.comm.size} workers have loaded or replaced weights, "
+                "and easgd has mixed them with the old weights of the others: load on all workers"
+            )
 
     def update(self, replica: Replica, step_input: StepInput) -> None:
         self._beta = self.options.server_rate(self.options.alpha, step_input.epoch)
@@ -266,6 +290,10 @@ class EASGDSync(Periodic):
         n = self.comm.size
         self._rate = n * self.options.server_rate(1 / n, step_input.epoch)
         return super().step(replica, step_input)
+
+    @property
+    def looks_before_update(self) -> bool:
+        return False
 
     def adopt(self, replica: Replica) -> None:
         self._center = [vector.clone() for vector in replica.parameters]

@@ -6,6 +6,9 @@ the functions and the mailbox only.
 Workers wait for messages only where all of them sync (validation, checkpoint, end): there they
 first receive all that are under way, so that a saved state has none. A run that saves more often
 therefore mixes some messages earlier, and does not train the same, step by step.
+
+A worker whose script has replaced weights begins a new generation, and each message names its
+sender's. Weights of an older generation are not mixed in, and those of a newer one are taken whole.
 """
 
 from __future__ import annotations
@@ -19,9 +22,11 @@ from typing import TYPE_CHECKING, Any, ClassVar
 import numpy as np
 
 from arignote.base.jit import jit, load
+from arignote.rules import replaced
 from arignote.rules.base import Rule, StepInput, StepResult, host_of, on_host
 
 if TYPE_CHECKING:
+    from arignote.comm.base import Communicator
     from arignote.comm.messages import PeerMessage
     from arignote.exchange.vector_messages import Array, VectorMailbox
     from arignote.replica.base import Replica
@@ -64,6 +69,26 @@ def keep_rest(mine: Sequence[Array], arrives: Sequence[Array]) -> None:
         keep_rest_(own, other)
 
 
+def keep_newer(mine: Sequence[Array], own: int, theirs: Sequence[Array], other: int) -> int:
+    """Overwrite the weights of the older generation with the newer ones; return the newer."""
+    older, newer = (mine, theirs) if own < other else (theirs, mine)
+    for old, new in zip(older, newer, strict=True) if own != other else ():
+        old[:] = new
+    return max(own, other)
+
+
+def catch_up(generation: int, replica: Replica, comm: Communicator, what: str) -> int:
+    """Give all workers weights of the newest generation, and return it; collective."""
+    generations = comm.allgather_object(generation, what)
+    newest = max(generations)
+    if min(generations) < newest:
+        own = replaced.read(replica.parameters, replaced.parts_of(replica))
+        means, _ = replaced.means_of(own if generation == newest else {}, replica, comm)
+        replaced.write(replica.parameters, own if generation == newest else means)
+        replica.publish_parameters()
+    return int(newest)
+
+
 def own_stream(seed: int, rank: int, steps: int = 0) -> np.random.Generator:
     """A generator that only this worker draws from.
 
@@ -96,12 +121,14 @@ class Gossip(Rule):
     """For warnings."""
     weights_are_local = True
     averages = False
+    restarts_alone = True
     answered: ClassVar[bool] = False
     """Whether messages are answered."""
     loops: ClassVar[Sequence[Any]]
     """The compiled loops that `send_due` and `receive` use."""
 
     _box: VectorMailbox | None = None
+    _generation = 0
 
     @abstractmethod
     def send_due(self, box: VectorMailbox) -> None:
@@ -117,6 +144,13 @@ class Gossip(Rule):
             theirs: its vectors; may be changed.
             mine: this worker's weights, to be changed in place.
         """
+
+    def has_weights(self, message: PeerMessage) -> bool:
+        """Return whether a message holds its sender's weights, rather than a change."""
+        return True
+
+    def restart_from(self, replica: Replica, starts: replaced.Values) -> None:
+        self._generation += 1
 
     def share(self) -> float | None:
         """This worker's part in the mean of the weights, relative to 1; None: all alike."""
@@ -141,8 +175,8 @@ class Gossip(Rule):
     def send(
         self, box: VectorMailbox, to: int, numbers: Sequence[float], vectors: list[Array]
     ) -> list[Array]:
-        """Send a message, and return what arrives of `vectors`; see `send_vectors`."""
-        arrives = box.send_vectors(to, numbers, vectors)
+        """Send two `numbers` and `vectors`, and return what arrives; see `send_vectors`."""
+        arrives = box.send_vectors(to, [*numbers, self._generation], vectors)
         self.recorder.sent(box.size)
         return arrives
 
@@ -159,8 +193,13 @@ class Gossip(Rule):
 
     def _receive(self, message: PeerMessage) -> None:
         assert self._box is not None
+        theirs, generation = self._box.open(message), int(message.numbers[2])
         with on_host(self._replica.parameters) as mine:
-            self.receive(self._box, message, self._box.open(message), mine)
+            if self.has_weights(message):
+                self._generation = keep_newer(mine, self._generation, theirs, generation)
+            elif generation != self._generation:
+                theirs = [np.zeros_like(change) for change in theirs]
+            self.receive(self._box, message, theirs, mine)
 
     def drain(self, what: str, *, leaving: bool = False) -> None:
         """Receive all messages, so that none is under way; collective."""
@@ -178,6 +217,7 @@ class Gossip(Rule):
             self.comm.still_waiting(what, begun)
             time.sleep(0 if waited < _YIELD_SECONDS else _NAP_SECONDS)
         signals.wait(what)
+        self._generation = catch_up(self._generation, self._replica, self.comm, what)
         box.drain(self._receive, what, rounds=2 if self.answered else 1)
         self._replica.publish_parameters()
 

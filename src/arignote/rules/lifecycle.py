@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from arignote.base.errors import UserError
 from arignote.comm.process_groups import ProcessGroups
 from arignote.config.rule_spec import RuleOptions
-from arignote.rules.consensus import Consensus
+from arignote.rules import replaced
+from arignote.rules.consensus import Consensus, restored
 from arignote.rules.signals import Signals, StepInput, StepResult
 
 if TYPE_CHECKING:
@@ -54,6 +55,12 @@ class Lifecycle:
     averages: bool = True
     """Whether its rounds average over all workers. If not, `--exchange` only chooses the codec in
     which vectors are sent, and the mean is taken only of what is validated and saved."""
+    follows_script: bool = True
+    """Whether it is told of weights that the script replaces (`replaced.py`)."""
+    restarts_alone: bool = False
+    """Whether each worker calls `restart_from` at once, without the others."""
+    agrees_in_rounds: bool = False
+    """Whether its own rounds call `agree_on_replaced`; otherwise each step asks all workers."""
 
     def __init__(
         self,
@@ -78,6 +85,8 @@ class Lifecycle:
         self.warnings: list[str] = []
         """`start` may add lines that the user is shown."""
         self.steps = 0
+        self.replaced_weights: replaced.Values = {}
+        """The values to which the script has set tensors, until the workers agree on them."""
 
     @cached_property
     def _worker_means(self) -> Consensus:
@@ -123,9 +132,60 @@ class Lifecycle:
         """Start from the replica's current weights, which are equal on all workers; collective.
 
         It is called after `start` if the weights come from a checkpoint of another rule or
-        another number of workers.
+        another number of workers, and whenever the script has loaded other weights.
         """
         return
+
+    def weights_replaced(self, replica: Replica, starts: replaced.Values) -> None:
+        """Note that this worker's script has set some tensors to `starts`; not collective."""
+        if self.restarts_alone:
+            self.restart_from(replica, starts)
+        else:
+            self.replaced_weights.update(starts)
+
+    def any_has_replaced(self) -> bool:
+        """Return whether any worker has `replaced_weights`; collective."""
+        own = StepInput(samples=0, checks=[bool(self.replaced_weights)])
+        return self._send_signals(own).wait(f"step {self.steps + 1}").checks[0] > 0
+
+    def agree_on_replaced(self, replica: Replica) -> bool:
+        """Start anew from all workers' `replaced_weights`; return if there were any; collective."""
+        starts = replaced.share(self.replaced_weights, replica, self.comm)
+        self.replaced_weights.clear()
+        if starts:
+            self.restart_from(replica, starts)
+            self.comm.synchronize("the start from replaced weights")
+        return bool(starts)
+
+    def restart_from(self, replica: Replica, starts: replaced.Values) -> None:
+        """Treat some tensors as if the training had begun with `starts`; collective.
+
+        The replica keeps its weights, which may be some steps further. By default `adopt` does the
+        work, and the other tensors get their parts of `common_state` back.
+        """
+        if type(self).adopt is Lifecycle.adopt:
+            return
+        vectors = replica.parameters
+        is_whole = sum(map(len, starts.values())) == sum(map(len, vectors))
+        kept = [] if is_whole else [vector.clone() for vector in self.common_state()]
+        with restored(replica, vectors):
+            if not is_whole:
+                with self.consensus(replica):
+                    means = replaced.read(vectors, replaced.parts_of(replica))
+                replaced.write(vectors, means)
+            replaced.write(vectors, starts)
+            replica.publish_parameters()
+            self.adopt(replica)
+        others = [part for part in replaced.parts_of(replica) if part not in starts]
+        for state, before in zip(self.common_state(), kept, strict=False):
+            for number, start, stop in others:
+                if (state.shape, state.dtype) == (vectors[number].shape, vectors[number].dtype):
+                    state[start:stop] = before[start:stop]
+
+    @property
+    def looks_before_update(self) -> bool:
+        """Whether `step` may use the weights before it lets the optimizer update them."""
+        return self.exchanges_weights
 
     def exchanged(self, replica: Replica) -> tuple[torch.Tensor, ...]:
         """Return the vectors that this rule exchanges, laid out as `replica.shapes`."""

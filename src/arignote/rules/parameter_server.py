@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from arignote.config.registry import CODECS, RULES
+from arignote.rules import replaced
 from arignote.rules.base import Rule, StepInput, StepResult, host_of
 from arignote.rules.consensus import restored
 
@@ -29,6 +30,7 @@ class ParameterServerRule(Rule):
     """In the registry: servers load the rule by it."""
     weights_are_local = True
     averages = False
+    restarts_alone = True
 
     _servers: Sequence[ParameterServer] = ()
     """One for each parameter vector."""
@@ -78,6 +80,14 @@ class ParameterServerRule(Rule):
 
     def adopt(self, replica: Replica) -> None:
         self._write([host_of(vector) for vector in replica.parameters])
+
+    def restart_from(self, replica: Replica, starts: replaced.Values) -> None:
+        """Write `starts` to the server. Others may push meanwhile, and lose that update."""
+        if self._servers:
+            weights = [server.read() for server in self._servers]
+            replaced.write(weights, starts)
+            for server, vector in zip(self._servers, weights, strict=True):
+                server.write(vector)
 
     def _write(self, vectors: Sequence[torch.Tensor], row: int = 0) -> None:
         """Worker 0 writes the server's weights, or another `row`; collective."""

@@ -39,13 +39,22 @@ from pydantic import Field
 from arignote.base.lazy import torch
 from arignote.rules.base import RuleOptions, StepInput, on_host
 from arignote.rules.consensus import restored
-from arignote.rules.gossip import keep_rest, keep_rest_, mix, mix_, open_mailbox
+from arignote.rules.gossip import (
+    catch_up,
+    keep_newer,
+    keep_rest,
+    keep_rest_,
+    mix,
+    mix_,
+    open_mailbox,
+)
 from arignote.rules.periodic import Lockstep
 
 if TYPE_CHECKING:
     from arignote.comm.messages import PeerMessage
     from arignote.exchange.vector_messages import Array, VectorMailbox
     from arignote.replica.base import Replica
+    from arignote.rules.replaced import Values
 
 
 def hop(step: int, workers: int) -> int:
@@ -68,6 +77,8 @@ class Flight:
     weight: float = 0.0
     vectors: Sequence[Array] = ()
     """Copies, once it has arrived and is not yet due."""
+    generation: int = 0
+    """That of its weights; see `gossip.py`."""
 
 
 class SGPOptions(RuleOptions):
@@ -83,15 +94,21 @@ class SGP(Lockstep):
     options_type = SGPOptions
     options: SGPOptions
     averages = False
+    restarts_alone = True
 
     weight = 1.0
     """w_i."""
     _box: VectorMailbox | None = None
+    _generation = 0
 
     def start(self, replica: Replica) -> None:
         super().start(replica)
+        self._replica = replica
         self._flights: deque[Flight] = deque()
         self._box = open_mailbox(self, replica, "sgp", (mix_, keep_rest_))
+
+    def restart_from(self, replica: Replica, starts: Values) -> None:
+        self._generation += 1
 
     def update(self, replica: Replica, step_input: StepInput) -> None:
         """A step from the gradient at z, applied to x."""
@@ -125,7 +142,7 @@ class SGP(Lockstep):
         what = f"the message of step {self.steps}"
         box.wait_until_sent(what, except_last=self.options.overlap + 1)
         self.recorder.end("sync")
-        arrives = box.send_vectors(to, [self.weight / 2], mine)
+        arrives = box.send_vectors(to, [self.weight / 2, self._generation], mine)
         self.weight /= 2
         if not box.lossless:
             keep_rest(mine, arrives)
@@ -138,9 +155,10 @@ class SGP(Lockstep):
             assert self._box is not None
             message = self._box.wait(flight.incoming, f"step {flight.step + 1}")
             flight.weight, flight.vectors = message.numbers[0], self._box.open(message)
-            flight.incoming = None
+            flight.incoming, flight.generation = None, int(message.numbers[1])
 
     def _mix(self, flight: Flight, mine: list[Array]) -> None:
+        self._generation = keep_newer(mine, self._generation, flight.vectors, flight.generation)
         self.weight += flight.weight
         mix(mine, flight.vectors, flight.weight / self.weight)
 
@@ -154,10 +172,19 @@ class SGP(Lockstep):
                 flight.vectors = [vector.copy() for vector in flight.vectors]
         self._box.wait_until_sent("the last messages")
 
+    def _leave_one_generation(self) -> None:
+        """Receive all messages, and leave no weights from before a replacement; collective."""
+        self.drain()
+        newest = catch_up(self._generation, self._replica, self.comm, "the last messages")
+        self._generation = newest
+        for flight in (flight for flight in self._flights if flight.generation != newest):
+            with on_host(self._replica.parameters) as mine:
+                flight.generation = keep_newer(mine, newest, flight.vectors, flight.generation)
+
     @contextmanager
     def consensus(self, replica: Replica) -> Iterator[None]:
         """Inside, the replica holds the mean of x over the workers, with messages not yet due."""
-        self.drain()
+        self._leave_one_generation()
         weight = self.weight
         with restored(replica, replica.parameters):
             with on_host(replica.parameters) as mine:
@@ -177,7 +204,7 @@ class SGP(Lockstep):
         super().finish(replica)
 
     def state_dict(self) -> dict[str, Any]:
-        self.drain()
+        self._leave_one_generation()
         flights = [
             [flight.step, flight.weight, [torch.from_numpy(v) for v in flight.vectors]]
             for flight in self._flights
@@ -187,6 +214,7 @@ class SGP(Lockstep):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         super().load_state_dict(state)
         self.weight = float(state["weight"])
+        self._generation = 0
         self._flights = deque(
             Flight(int(step), None, float(weight), [vector.numpy() for vector in vectors])
             for step, weight, vectors in state["flights"]

@@ -32,6 +32,7 @@ from arignote.base.errors import UserError
 from arignote.base.lazy import torch
 from arignote.comm.ring import ring_allgather_
 from arignote.config.spec import Period, Positive
+from arignote.rules import replaced
 from arignote.rules.periodic import Periodic, PeriodicOptions
 
 if TYPE_CHECKING:
@@ -152,6 +153,14 @@ class SparseLoCo(Periodic):
     def adopt(self, replica: Replica) -> None:
         for old, vector in zip(self._old, replica.parameters, strict=True):
             old.copy_(vector)
+
+    def restart_from(self, replica: Replica, starts: replaced.Values) -> None:
+        replaced.write(self._old, starts)
+        layouts = zip(self._old, self._errors, replica.shapes, strict=True)
+        errors = [error for layout in layouts for _, error in _pairs(*layout)]
+        for part, error in zip(replaced.parts_of(replica), errors, strict=True):
+            if part in starts:
+                error.zero_()
 
     def round(self, replica: Replica, weight: float | None) -> None:
         for vector, old, error, shapes in zip(

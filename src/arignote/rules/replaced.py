@@ -1,0 +1,115 @@
+"""Weights that the script has replaced between two steps, and how the workers agree on them.
+
+A rule would take loaded weights for the result of a step. So the door tells it which tensors are
+new (`Lifecycle.weights_replaced`), and the rule starts these anew from their new values. If only
+some workers have replaced a tensor, the others take theirs. If they have replaced it by different
+values, the mean counts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import accumulate, pairwise
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+
+from arignote.base.lazy import torch
+from arignote.base.log import logger
+
+if TYPE_CHECKING:
+    from arignote.comm.base import Communicator
+    from arignote.replica.base import Replica
+
+_WHAT = "the weights that the script has replaced"
+
+
+class Part(NamedTuple):
+    """The place of one tensor in `replica.parameters`."""
+
+    vector: int
+    start: int
+    stop: int
+
+    def of(self, vectors: Sequence[torch.Tensor]) -> torch.Tensor:
+        """Return a view of this part of `vectors`."""
+        return vectors[self.vector][self.start : self.stop]
+
+
+Values: TypeAlias = "dict[Part, torch.Tensor]"
+
+
+def parts_of(replica: Replica) -> list[Part]:
+    """Return the places of all trained tensors, in the order of `replica.shapes`."""
+    parts: list[Part] = []
+    for number, shapes in enumerate(replica.shapes):
+        ends = accumulate((shape.numel() for shape in shapes), initial=0)
+        parts += [Part(number, start, stop) for start, stop in pairwise(ends)]
+    return parts
+
+
+def read(vectors: Sequence[torch.Tensor], parts: Iterable[Part]) -> Values:
+    """Return copies of these parts of `vectors`."""
+    return {part: part.of(vectors).clone() for part in parts}
+
+
+def write(vectors: Sequence[torch.Tensor], values: Values) -> None:
+    """Copy `values` to their places in `vectors`."""
+    for part, value in values.items():
+        part.of(vectors).copy_(value)
+
+
+def means_of(own: Values, replica: Replica, comm: Communicator) -> tuple[Values, list[Part]]:
+    """Average each part over the workers that pass values for it; collective.
+
+    Returns:
+        The means, and the parts for which some workers have passed nothing.
+    """
+    from arignote.replica.base import checksum_of
+
+    checksums = [[*part, checksum_of([value])] for part, value in own.items()]
+    holders: dict[Part, dict[int, int]] = {}
+    for rank, theirs in enumerate(comm.allgather_object(checksums, _WHAT)):
+        for *place, checksum in theirs:
+            holders.setdefault(Part(*place), {})[rank] = checksum
+    means = {
+        part: _mean(own.get(part), part.of(replica.parameters), holders[part], comm)
+        for part in sorted(holders)
+    }
+    return means, [part for part in means if len(holders[part]) < comm.size]
+
+
+def _mean(
+    own: torch.Tensor | None, like: torch.Tensor, checksums: Mapping[int, int], comm: Communicator
+) -> torch.Tensor:
+    are_equal = len(set(checksums.values())) == 1
+    if are_equal and own is not None and len(checksums) == comm.size:
+        return own
+    # Equal values must keep their bits, so only one worker adds them.
+    senders = [min(checksums)] if are_equal else list(checksums)
+    wide = torch.promote_types(like.dtype, torch.float32)
+    total = torch.zeros(like.shape, dtype=wide, device="cpu")
+    if own is not None and comm.rank in senders:
+        total.copy_(own)
+    comm.synchronize(_WHAT)
+    comm.allreduce_(total, _WHAT)
+    return (total / len(senders)).to(like)
+
+
+def share(starts: Values, replica: Replica, comm: Communicator) -> Values:
+    """Return what the replaced tensors start from, equal on all workers; collective.
+
+    Workers that have not replaced a tensor get what the others have made of it since.
+
+    Args:
+        starts: the new values of the tensors that this worker has replaced.
+    """
+    agreed, lacking = means_of(starts, replica, comm)
+    if lacking:
+        trained = read(replica.parameters, (part for part in lacking if part in starts))
+        write(replica.parameters, means_of(trained, replica, comm)[0])
+        replica.publish_parameters()
+        if comm.rank == 0:
+            logger.warning(
+                "only some workers have loaded or replaced weights, so the others take the trained "
+                "parameters from them: to replace frozen ones and buffers too, load on all workers"
+            )
+    return agreed
