@@ -76,7 +76,7 @@ def spawn(function: Callable[..., T], *args: Any, workers: int = 2) -> list[T]:
     _check_call(function, workers)
     with tempfile.TemporaryDirectory(prefix="arignote-spawn-") as name:
         folder = Path(name)
-        classes = _write_call(folder, function, args)
+        classes = _write_call(folder, function, args, workers)
         code = _run_launcher(folder, operator.index(workers))
         if (folder / ERROR).exists():
             raise _worker_error(folder, classes)
@@ -110,14 +110,21 @@ def _check_call(function: object, workers: Any) -> None:
 class _CallPickler(cloudpickle.Pickler):  # type: ignore[misc]
     """Notes the classes that it pickles, so that the workers' answers can refer to them."""
 
-    def __init__(self, file: IO[bytes]) -> None:
+    def __init__(self, file: IO[bytes], workers: int) -> None:
         super().__init__(file)
+        self._workers = workers
         self.classes: list[type] = []
 
     def reducer_override(self, item: object) -> Any:
         if type(item) is CodeType:
             # cloudpickle would drop the name of the file or cell, which tracebacks need.
             return marshal.loads, (marshal.dumps(item),)
+        if self._workers > 1 and type(item).__module__ == "accelerate.state":
+            raise UserError(
+                "spawn: the function uses TrainingArguments, a Trainer or an Accelerator from "
+                "outside, which is set up for one process, so each worker would train on all data: "
+                "create that object inside the function, after init_process_group"
+            )
         if issubclass(type(item), type):
             self.classes.append(cast(type, item))
         return super().reducer_override(item)
@@ -134,18 +141,20 @@ class _AnswerUnpickler(pickle.Unpickler):
         return self._classes[position]
 
 
-def _write_call(folder: Path, function: object, arguments: tuple[Any, ...]) -> list[type]:
+def _write_call(
+    folder: Path, function: object, arguments: tuple[Any, ...], workers: int
+) -> list[type]:
     """Pickle the call for the workers, and return the classes that it contains."""
     # Tracebacks need the source of the cells. It is in no file, so its entries have no time.
     cached = linecache.cache.copy()
     sources = {name: entry for name, entry in cached.items() if entry[1:2] == (None,)}
     with (folder / CALL).open("wb") as file:
-        pickler = _CallPickler(file)
+        pickler = _CallPickler(file, workers)
         try:
             # The list of classes comes last, so it is complete when the pickler reaches it.
             pickler.dump((function, arguments, sources, pickler.classes))
-        except OSError:
-            raise  # The disk is full, which is not the fault of the function.
+        except (OSError, UserError):
+            raise  # A full disk is not the fault of the function.
         except Exception as error:
             raise UserError(
                 "spawn: the function, a variable that it uses or an argument cannot be pickled "

@@ -15,6 +15,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from arignote.base.log import logger
 from arignote.comm.base import Communicator
 from arignote.comm.counter import BatchCounter
 from arignote.replica.base import Replica
@@ -77,6 +78,24 @@ class WeakReplica:
         return getattr(self._replica() or self._remains, name)
 
 
+def _warn_if_too_short(rule: Rule) -> None:
+    """Warn if the workers have trained, but not long enough for an exchange; collective."""
+    comm, options = rule.comm, rule.options
+    if comm.size == 1 or options.steps_apart <= 1:
+        return
+    if comm.host_count == 1 and hasattr(options, "inner"):
+        options = options.inner.options  # With two levels, it already reaches all workers.
+    has_exchanged = rule.steps >= options.steps_apart
+    if options.asynchronous and rule.recorder.exchanges:
+        has_exchanged = True
+    steps, exchanged = comm.allreduce_scalars([rule.steps, has_exchanged], "the end of its loop")
+    if steps and not exchanged and comm.rank == 0:
+        logger.warning(
+            f"the workers exchange once in {options.steps_apart:,.0f} steps, but the training had "
+            f"only {steps / comm.size:,.0f}, so each has trained on its own: use a shorter period"
+        )
+
+
 class Attachment:
     """What must be closed when a module is no longer trained.
 
@@ -111,6 +130,7 @@ class Attachment:
             self.hooks.pop().remove()
         self.replica.collect_parameters()
         self.rule.finish(self.replica)
+        _warn_if_too_short(self.rule)
         if self.events is not None:
             self.events.close()
         for counter in self.counters:

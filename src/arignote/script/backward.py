@@ -66,6 +66,8 @@ class Backward:
         """Whether other workers are waiting for the gradients of a pass that has not ended."""
         self.has_unsynced = False
         """Whether the last backward pass ran inside `no_sync`."""
+        self.on_begin: Callable[[], None] = lambda: None
+        """It is called when a backward pass begins."""
         self._has_warned = self._has_new = False
         replica.passes = weakref.ref(self)
         self.hook_anew()
@@ -136,7 +138,11 @@ class Backward:
         loop = self._loops.train(self._workers, weighs=averaging is not None)
         if averaging is not None and not self.has_unsynced:
             averaging.before_first_pass()
-        syncs = averaging is not None and not self.in_no_sync
+        self.on_begin()
+        # Scripts that were written for DDP set its attribute, instead of calling `no_sync`.
+        is_required = getattr(self._replica.module, "require_backward_grad_sync", True)
+        more_follow = self.in_no_sync or not is_required
+        syncs = averaging is not None and not more_follow
         running = _Pass(loop, *self.batch_of(loop), syncs=syncs)
         self._running = weakref.ref(running)
         _Segment.at_end_of_backward(partial(self._end, running))
@@ -147,7 +153,7 @@ class Backward:
             self._replica.to_train() if self._has_new else self._replica.trained,
             averaging.comm if averaging is not None and agrees else None,
             running.share,
-            more_follow=self.in_no_sync,
+            more_follow=more_follow,
         )
         if len(self.weighted.terms) > 1 and not self._has_warned:
             self._has_warned = True

@@ -99,7 +99,7 @@ class DriftCheck:
         self._parameters, self._addresses, self._flat, self._small = parameters, [], [], []
 
     def _lay_out(self, addresses: list[int]) -> None:
-        flat = [_flat(parameter) for parameter in self._parameters]
+        flat = [flat_view(parameter) for parameter in self._parameters]
         is_view = all(f.data_ptr() == a or not len(f) for f, a in zip(flat, addresses, strict=True))
         self._addresses = addresses if is_view else []
         self._small = [one for one in flat if len(one) <= _WINDOW]
@@ -210,7 +210,7 @@ class DriftCheck:
                     )
 
 
-def _flat(parameter: torch.Tensor) -> torch.Tensor:
+def flat_view(parameter: torch.Tensor) -> torch.Tensor:
     """Return the elements in the order of their memory; a view unless that memory has gaps."""
     tensor = real(parameter.detach())
     return tensor.permute(sorted(range(tensor.ndim), key=tensor.stride, reverse=True)).reshape(-1)
@@ -225,7 +225,7 @@ def _pattern(length: int) -> torch.Tensor:
 
 def _summary(parameter: torch.Tensor) -> list[float]:
     """Return the norm of the largest window, and two signed sums over each window."""
-    flat = _flat(parameter)
+    flat = flat_view(parameter)
     if not len(flat):
         return [1.0, 0.0]
     width = min(len(flat), max(_WINDOW, -(-len(flat) // _TURNS)))

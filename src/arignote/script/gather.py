@@ -17,6 +17,7 @@ from torch import Tensor
 from arignote.base.errors import UserError
 from arignote.comm.base import Communicator
 from arignote.comm.differentiable import SumOverWorkers
+from arignote.script.alone import note_exchange
 from arignote.script.process import at_line, process
 
 
@@ -35,6 +36,7 @@ def all_gather(tensor: Tensor) -> Tensor:
     """
     here, what = process(), at_line("arignote.all_gather")
     comm = here.groups.workers
+    note_exchange()
     # All workers check all tensors, so that they raise the same error and none is left waiting.
     parts = comm.allgather_object(_describe(tensor, counts=here.batch.samples != 0), what)
     _check(parts)

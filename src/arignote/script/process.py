@@ -29,7 +29,7 @@ from arignote.comm.serial import SerialCommunicator
 from arignote.engine import faults
 from arignote.recorder.events import OUT_VARIABLE
 from arignote.rules.parameter_server import serve
-from arignote.script import children
+from arignote.script import alone, children
 from arignote.script.attachment import Attachment
 from arignote.script.batches import BatchInfo, Loops
 
@@ -80,6 +80,8 @@ class Process:
             if OUT_VARIABLE in os.environ:
                 atexit.register(self.leave)  # It writes the summary.
             return
+        if not self.groups.is_server:
+            alone.watch(workers.rank, workers.size, has_joined=True)
         sys.exit = self._exit
         atexit.register(self.leave)
         if self.groups.is_server:
@@ -93,8 +95,8 @@ class Process:
             launchers = control.CONTROL_VARIABLE, control.RELAY_VARIABLE, RUN_VARIABLE
             for name in (*launchers, OUT_VARIABLE, faults.VARIABLE):
                 os.environ.pop(name, None)
-            alone = SerialCommunicator()
-            return ProcessGroups(alone, alone, 0)
+            serial = SerialCommunicator()
+            return ProcessGroups(serial, serial, 0)
         has_launcher = bool(os.environ.keys() & {control.CONTROL_VARIABLE, control.RELAY_VARIABLE})
         children.prepare_forks(has_launcher=has_launcher)
         if has_launcher:
@@ -276,6 +278,7 @@ def allreduce(value: Any, op: str = "mean") -> Any:
     if op == "mean" and not tensor.is_floating_point():
         raise UserError(f"allreduce: cannot average {tensor.dtype}: use op='sum' or tensor.float()")
     workers, what = process().groups.workers, at_line("arignote.allreduce")
+    alone.note_exchange()
     own = [list(tensor.shape), str(tensor.dtype)], isinstance(value, int)
     kinds, integers = zip(*workers.allgather_object(own, what), strict=True)
     if any(kind != kinds[0] for kind in kinds):
@@ -304,6 +307,7 @@ def allgather_object(item: T) -> list[T]:
         LostWorkerError: a worker did not respond in time.
     """
     what = at_line("arignote.allgather_object")
+    alone.note_exchange()
     return allgather_over(process().groups.workers, item, what)
 
 
@@ -315,4 +319,5 @@ def broadcast_object(item: T, source: int = 0) -> T:
     """
     # The source often calls this in one branch of an `if`, and the others in the other branch.
     name = "arignote.broadcast_object"
+    alone.note_exchange()
     return broadcast_over(process().groups.workers, item, source, at_line(name), name)

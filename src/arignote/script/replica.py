@@ -41,7 +41,7 @@ from arignote.replica.module_replica import ModuleReplica
 from arignote.replica.torch_replica import trained_parameters
 from arignote.replica.weighted import WeightedSum, is_padded
 from arignote.rules.base import Rule
-from arignote.script import checks, events
+from arignote.script import alone, checks, events
 from arignote.script.attachment import Attachment, keep_alive_by_module, undo_keep_alive
 from arignote.script.averaging import Averaging
 from arignote.script.backward import Backward
@@ -50,7 +50,8 @@ from arignote.script.data import ShardedLoader
 from arignote.script.drift import DriftCheck
 from arignote.script.gather import current_share
 from arignote.script.process import Process, at_line, process
-from arignote.script.stepping import Stepping
+from arignote.script.replaced import ReplacedWeights
+from arignote.script.stepping import Stepping, unwrapped
 from arignote.script.unseen import UnseenUpdates
 
 _EVENT_FIELDS = {"event", "time", "step", "epoch", "elapsed", "sent", "metrics", "samples_done"}
@@ -81,7 +82,7 @@ class AttachedReplica:
         self._loops, self._asynchronous = loops or Loops(), rule.options.asynchronous
         self._replica = replica = ModuleReplica(
             module,
-            optimizers,
+            tuple(map(unwrapped, optimizers)),
             allocate=rule.exchange.route.allocate,
             gradients=rule.exchanges_gradients,
             weights=rule.exchanges_weights,
@@ -107,9 +108,21 @@ class AttachedReplica:
         self._backward = Backward(
             replica, self._averaging, self._loops, weighted, self.size, attachment.hooks
         )
+        self._replaced = None
+        if rule.exchanges_weights and rule.follows_script:
+            self._replaced = ReplacedWeights(replica, rule)
+            self._backward.on_begin = self._replaced.before_backward
         self._stepping = Stepping(
-            replica, engine, self._backward, self._averaging, self._loops, self._events
+            replica,
+            engine,
+            self._backward,
+            self._averaging,
+            self._replaced,
+            self._loops,
+            self._events,
         )
+        if rule.exchanges_gradients:
+            alone.note_exchange()
         self._unseen = UnseenUpdates(replica, rule, self._averaging)
         # Torch's own SyncBatchNorm needs torch.distributed.
         self._synced_layers: list[tuple[Any, type]] = [
@@ -185,6 +198,7 @@ class AttachedReplica:
             stopping=lambda: _is_stopping(this()),
             counter=counter,
             name=f"loader {here.sharded}",
+            before_first_epoch=lambda: _before_first_epoch(this()),
         )
         self._attachment.loaders.add(loader)
         if counter is not None:
@@ -232,7 +246,8 @@ class AttachedReplica:
             return
         self._loops.before_collective()
         self._replica.collect_parameters()
-        with self._engine.consensus(self._replica):
+        watched = self._replaced
+        with self._engine.consensus(self._replica) if watched is None else watched.consensus():
             yield
 
     def detach(self) -> None:
@@ -326,6 +341,8 @@ class AttachedReplica:
             # A resumed run reads from this event how far it is.
             self._events.step(now=True)
         self._replica.collect_parameters()
+        if self._replaced is not None:
+            return {"name": self._name, **self._replaced.state()}
         return {"name": self._name, "rule": self._rule.state_dict()}
 
     def load_rule_state(self, states: Sequence[dict[str, Any]], *, same_workers: bool) -> None:
@@ -333,6 +350,8 @@ class AttachedReplica:
         self._replica.collect_parameters()
         rules, same_rule = [state["rule"] for state in states], states[0]["name"] == self._name
         self._engine.restore(self._replica, rules, same_rule=same_rule, same_workers=same_workers)
+        if self._replaced is not None:
+            self._replaced.restore(states if same_rule else (), same_workers=same_workers)
         # With another link rate, the rule has set new hooks, which must run before ours.
         self._backward.hook_anew()
 
@@ -360,7 +379,7 @@ class AttachedReplica:
                 # Otherwise it would keep the flat vectors of all workers in memory.
                 parameter.grad = parameter.grad.clone()
         self._replica.disable_flat_gradients()
-        self._replica.flat_weights = None
+        self._replica.flat_weights = self._replaced = None
 
 
 def _is_training(replica: AttachedReplica | None) -> bool:
@@ -386,6 +405,11 @@ def _end_phase(phase: str | None) -> None:
             replica.recorder.start()
         else:
             replica.recorder.end(phase)
+
+
+def _before_first_epoch(replica: AttachedReplica | None) -> None:
+    if replica is not None and replica._replaced is not None:
+        replica._replaced.before_first_epoch(_is_training(replica))
 
 
 def _before_batch(loop: Loop) -> None:
@@ -465,7 +489,7 @@ def attach(
     folder = Path(out, f"module-{here.attached + 1}" if here.attached else "") if out else None
     try:
         built = open_rule(spec, how, groups, device, seed=seed)
-        checks.check_optimizers(optimizers, built, name)
+        checks.check_optimizers([*map(unwrapped, optimizers)], built, name)
         checks.share_random_buffers(module, comm)
         replica = AttachedReplica(
             module, optimizers, built, name, folder, loops=here.loops, check_drift=check_drift

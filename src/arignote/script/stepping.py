@@ -1,10 +1,19 @@
-"""`optimizer.step()` of a user's loop: it runs the rule around the optimizer's own step."""
+"""`optimizer.step()` of a user's loop: it runs the rule around the optimizer's own step.
+
+A rule decides when the update runs, and whether it does. A hook cannot, so the method `step` is
+replaced. But others may have kept the old method, as Accelerate does for its GradScaler. Torch's
+step hooks see those steps too, and run the same code before and after the update.
+"""
 
 from __future__ import annotations
 
 import functools
+import sys
 import types
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from traceback import walk_stack
 from typing import Any
 
 import torch
@@ -12,19 +21,46 @@ from torch.optim import Optimizer
 
 from arignote.base.errors import UserError
 from arignote.engine.engine import Engine
+from arignote.replica.base import overwrite
 from arignote.replica.module_replica import ModuleReplica
 from arignote.rules.base import StepInput
+from arignote.script import alone
 from arignote.script.averaging import Averaging
 from arignote.script.backward import Backward
 from arignote.script.batches import Loops
 from arignote.script.events import LoopEvents
+from arignote.script.replaced import ReplacedWeights
+
+_WRAPPERS = {"AcceleratedOptimizer", "LightningOptimizer", "_FabricOptimizer"}
+"""These only decide whether their `optimizer` makes a step. Others, such as Lookahead, do more."""
+
+
+def unwrapped(optimizer: Any) -> Any:
+    """Return the optimizer that makes the real steps behind the wrappers of frameworks."""
+    while any(kind.__name__ in _WRAPPERS for kind in type(optimizer).__mro__):
+        optimizer = optimizer.optimizer
+    return optimizer
+
+
+@dataclass
+class _Bypass:
+    """A running step that has not come through our `step`."""
+
+    frame: types.FrameType
+    """That of torch's function which calls the hooks."""
+    samples: float
+    gradients: list[tuple[torch.Tensor, torch.Tensor | None]] = field(default_factory=list)
+    """The parameters whose gradients are hidden from the optimizer, with these gradients."""
+    weights: list[torch.Tensor] = field(default_factory=list)
+    """The weights before the update, if the rule needs them."""
 
 
 class Stepping:
-    """Replaces the method `step` of the replica's optimizers, until `close`.
+    """Follows the steps of the replica's optimizers, until `close`.
 
     Args:
         averaging: None if this worker's gradients are not exchanged.
+        replaced: None if the rule need not know of weights that the script replaces.
     """
 
     def __init__(
@@ -33,12 +69,13 @@ class Stepping:
         engine: Engine,
         backward: Backward,
         averaging: Averaging | None,
+        replaced: ReplacedWeights | None,
         loops: Loops,
         events: LoopEvents | None,
     ) -> None:
         self._replica, self._engine, self._backward = replica, engine, backward
         self._rule, self._averaging = engine.rule, averaging
-        self._loops, self._events = loops, events
+        self._replaced, self._loops, self._events = replaced, loops, events
         self.steps = 0
         """The steps of all optimizers together."""
         self.given_samples: float | None = None
@@ -49,8 +86,18 @@ class Stepping:
         self._scaled: set[Optimizer] = set()
         """Optimizers whose gradients we unscale ourselves, instead of the GradScaler."""
         self._restore: list[Callable[[], None]] = []
+        self._in_own_step: set[Optimizer] = set()
+        self._bypasses: dict[Optimizer, _Bypass] = {}
         for optimizer in replica.optimizers:
             self._replace_step(optimizer)
+            self._add_hooks(optimizer)
+
+    def _add_hooks(self, optimizer: Optimizer) -> None:
+        # A wrapper that has not called `Optimizer.__init__` has no hooks of its own.
+        if {"state", "param_groups"} <= vars(optimizer).keys():
+            with suppress(AttributeError):
+                self._restore.append(optimizer.register_step_pre_hook(self._pre_hook).remove)
+                self._restore.append(optimizer.register_step_post_hook(self._post_hook).remove)
 
     def _replace_step(self, optimizer: Optimizer) -> None:
         original, had_own = optimizer.step, "step" in vars(optimizer)
@@ -83,6 +130,7 @@ class Stepping:
         """Give the optimizers their own `step` back."""
         while self._restore:
             self._restore.pop()()
+        self._replaced = None
 
     def _step(
         self,
@@ -91,7 +139,62 @@ class Stepping:
         arguments: tuple[Any, ...],
         options: dict[str, Any],
     ) -> Any:
-        rule, replica, loops = self._rule, self._replica, self._loops
+        arguments, options, samples = self._begin(optimizer, arguments, options)
+        returned = None
+
+        def update() -> None:
+            nonlocal returned
+            if optimizer not in self._scaled or _unscale(optimizer):
+                self._in_own_step.add(optimizer)
+                try:
+                    returned = original(*arguments, **options)
+                finally:
+                    self._in_own_step.discard(optimizer)
+
+        self._end(optimizer, update, samples)
+        return returned
+
+    def _pre_hook(
+        self, optimizer: Optimizer, arguments: tuple[Any, ...], options: dict[str, Any]
+    ) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
+        """Begin a step that has not come through our `step`."""
+        # A wrapper may share its hooks with the optimizer that it wraps.
+        if optimizer in self._in_own_step or optimizer not in self._exchanges:
+            return None
+        frame, begun = sys._getframe(1), self._bypasses.get(optimizer)
+        if begun is not None and any(outer is begun.frame for outer, _ in walk_stack(frame)):
+            return None  # A subclass calls `super().step()`.
+        rule, replica = self._rule, self._replica
+        rest, options, samples = self._begin(optimizer, arguments[1:], options)
+        is_last = optimizer is replica.optimizers[-1]
+        is_skipped = not (samples or rule.exchanges_gradients)
+        is_skipped = is_skipped and (rule.weights_are_local or not is_last)
+        has_overflow = optimizer in self._scaled and not _unscale(optimizer)
+        bypass = self._bypasses[optimizer] = _Bypass(frame, samples)
+        if is_skipped or has_overflow:
+            # A hook cannot skip the step, but optimizers skip parameters without a gradient.
+            for parameter in (p for group in optimizer.param_groups for p in group["params"]):
+                bypass.gradients.append((parameter, parameter.grad))
+                parameter.grad = None
+        if is_last and rule.looks_before_update:
+            bypass.weights = [parameter.detach().clone() for parameter in replica.trained]
+        return (arguments[0], *rest), options
+
+    def _post_hook(self, optimizer: Optimizer, *_: object) -> None:
+        """End a step that `_pre_hook` has begun."""
+        bypass = self._bypasses.get(optimizer)
+        if bypass is None or bypass.frame is not sys._getframe(1):
+            return
+        del self._bypasses[optimizer]
+        for parameter, gradient in bypass.gradients:
+            parameter.grad = gradient
+        self._end(optimizer, _postponed(self._replica.trained, bypass.weights), bypass.samples)
+
+    def _begin(
+        self, optimizer: Optimizer, arguments: tuple[Any, ...], options: dict[str, Any]
+    ) -> tuple[tuple[Any, ...], dict[str, Any], float]:
+        """Prepare an update; return the arguments for the optimizer's step, and its samples."""
+        loops = self._loops
         self._backward.refuse_after_failure()
         if arguments and callable(arguments[0]):
             arguments = self._with_mean_loss(optimizer, arguments[0]), *arguments[1:]
@@ -99,32 +202,32 @@ class Stepping:
             options = options | {"closure": self._with_mean_loss(optimizer, options["closure"])}
         else:
             self._complete_gradients(optimizer)
-        batch = loops.train(rule.comm.size).batch
+        batch = loops.train(self._rule.comm.size).batch
         samples = loops.samples - self._samples or batch.samples
         samples = samples if self.given_samples is None else self.given_samples
         if not samples and self._averaging is None:
             # No hook has dropped the gradients of a repeated batch if the script has set them.
             _drop_gradients(optimizer)
-        returned = None
+        if self._replaced is not None:
+            self._replaced.before_step(runs_rule=optimizer is self._replica.optimizers[-1])
+        return arguments, options, samples
 
-        def update() -> None:
-            nonlocal returned
-            if optimizer not in self._scaled or _unscale(optimizer):
-                returned = original(*arguments, **options)
-
-        if optimizer is not replica.optimizers[-1]:
-            if samples or rule.exchanges_gradients:
-                update()
-        else:
+    def _end(self, optimizer: Optimizer, update: Callable[[], None], samples: float) -> None:
+        """Run `update`, within the rule's step if this is the last optimizer, and count it."""
+        rule, replica = self._rule, self._replica
+        if optimizer is replica.optimizers[-1]:
             self._run_rule(update, samples)
+        elif samples or rule.exchanges_gradients:
+            update()
         self.steps += 1
-        loops.is_in_step = False
+        self._loops.is_in_step = False
         self._backward.weighted.reset()
+        if self._replaced is not None:
+            self._replaced.after_step()
         if self._averaging is not None:
             self._exchanges[None] = self._exchanges[optimizer] = self._averaging.exchanges
             if self._averaging.drift is not None:
                 self._averaging.drift.take(replica.trained, rule.steps)
-        return returned
 
     def _run_rule(self, update: Callable[[], None], samples: float) -> None:
         replica, loops = self._replica, self._loops
@@ -135,6 +238,7 @@ class Stepping:
             self._events.samples += loops.all_samples - self._all_samples
         self._samples, self._all_samples = loops.samples, loops.all_samples
         self.given_samples = None
+        alone.note_exchange()  # If the run is too short for one, the attachment says so.
         self._engine.step(replica, StepInput(samples=samples))
         if self._events is not None:
             self._events.step()
@@ -149,7 +253,8 @@ class Stepping:
         if self._backward.has_unsynced:
             raise UserError(
                 "optimizer.step() after a backward pass inside replica.no_sync(): run the last "
-                "backward pass of a step outside it, with a loss that is not a constant"
+                "backward pass of a step outside it, with require_backward_grad_sync = True if you "
+                "set that, and with a loss that is not a constant"
             )
         own = (parameter for group in optimizer.param_groups for parameter in group["params"])
         # Several optimizers may follow one backward pass, but not one setting of `.grad` each.
@@ -178,6 +283,22 @@ class Stepping:
             return loss.new_tensor(comm.allreduce_scalars([own], "a closure's loss")[0] / comm.size)
 
         return mean_loss
+
+
+def _postponed(
+    parameters: Sequence[torch.Tensor], before: Sequence[torch.Tensor]
+) -> Callable[[], None]:
+    """Put the weights from `before` an update back, and return a function that repeats it."""
+    changes = [(p.data, old, p.data.clone()) for p, old in zip(parameters, before, strict=False)]
+    for weights, old, _ in changes:
+        overwrite(weights, old)
+
+    def update() -> None:
+        for weights, old, new in changes:
+            # The rule may have changed the weights meanwhile.
+            overwrite(weights, torch.where(weights == old, new, weights + (new - old)))
+
+    return update
 
 
 def _drop_gradients(optimizer: Optimizer) -> None:

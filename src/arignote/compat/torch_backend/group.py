@@ -21,6 +21,7 @@ from arignote.compat.torch_backend.members import Members
 from arignote.compat.torch_backend.modes import below_autograd, c10d
 from arignote.compat.torch_backend.reduction import combine
 from arignote.compat.torch_backend.work import Completed, Transfer
+from arignote.script.alone import note_exchange
 
 
 class Group(Members):
@@ -28,6 +29,8 @@ class Group(Members):
 
     def _run(self, job: Callable[[], None], result: Sequence[Tensor], opts: Any) -> Completed:
         self._sequence_number += 1
+        if getattr(job, "func", None) != self._collectives.match:  # A barrier carries no data.
+            note_exchange()
         return self._queue.run(job, result, opts)
 
     def agree(self, *call: Any) -> None:
@@ -263,6 +266,7 @@ class Group(Members):
                 f"{call}: got the tag {tag}, but this MPI library allows 0 to "
                 f"{self._comm.mailbox.largest_tag}"
             )
+        note_exchange()
         return self._comm
 
 

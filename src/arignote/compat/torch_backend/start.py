@@ -51,6 +51,10 @@ def create(options: Any, backend_options: Any) -> Group:
             stacklevel=1,
         )
     adapt_torch()
+    has_accelerator = torch.cuda.is_available() or torch.accelerator.is_available()
+    if options.group_size > 1 and not has_accelerator:
+        # Otherwise Accelerate, and with it the Trainer, ignores a process group on CPUs.
+        os.environ.setdefault("ACCELERATE_USE_CPU", "true")
     ranks = list(options.global_ranks_in_group) or list(range(options.group_size))
     seconds = options.timeout.total_seconds()
     return Group(options.store, ranks, options.group_rank, options.group_id, seconds)

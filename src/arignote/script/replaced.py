@@ -1,0 +1,247 @@
+"""Notice weights that the script replaces between two steps, by whatever means.
+
+A few elements of every parameter are read after each step and before the next one. If they are
+equal, as after an EMA was swapped in and out again, nothing has happened. Otherwise the change is
+either a part of the step, such as clipping, or a replacement, of which the rule is told
+(`rules/replaced.py`). It is a part of the step if
+
+- it clips the weights to two bounds,
+- it is at most twice as large as the step, as every projection is,
+- or the weights stay similar, and it follows the very first step or resembles recent changes.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from itertools import chain
+from typing import Any
+
+import numpy as np
+import torch
+
+from arignote.base.accelerator import Reading
+from arignote.exchange.vector_messages import Array
+from arignote.replica.base import by_dtype
+from arignote.replica.module_replica import ModuleReplica
+from arignote.rules import replaced
+from arignote.rules.base import Rule
+from arignote.rules.consensus import restored
+from arignote.rules.replaced import Part
+from arignote.script.drift import flat_view
+
+_ELEMENTS = 64
+"""So many elements of each parameter are read, at most."""
+_REMEMBERED_STEPS = 8
+"""A change that was a part of a step counts as recent for so many steps."""
+_SIMILAR = 0.7
+"""Weights are similar if the cosine between them is larger than this."""
+
+
+class ReplacedWeights:
+    """Watches the weights of a module whose rule exchanges them."""
+
+    def __init__(self, replica: ModuleReplica, rule: Rule) -> None:
+        self._replica, self._rule = replica, rule
+        pairs = zip(replaced.parts_of(replica), chain(*by_dtype(replica.trained)), strict=True)
+        self._tensors = {part: tensor for part, tensor in pairs if tensor.numel()}
+        self._addresses: list[int] = []
+        self._views: list[torch.Tensor] = []
+        self._is_on_cpu = all(tensor.is_cpu for tensor in replica.trained)
+        self._early: Reading | None = None
+        """On a GPU, the sample from the beginning of the last backward pass."""
+        self._forget()
+        self._lengths = np.array([len(view) for view in self._views])
+        self._starts = self._lengths.cumsum() - self._lengths
+
+    def _forget(self) -> None:
+        self._before = self._after = self._sample()
+        self._early = None
+        self._steps: deque[tuple[Reading, Reading]] = deque(maxlen=2)
+        """The samples before and after each of the last steps."""
+        self._recent: list[tuple[float, int]] = []
+        """The size of each recent change, and for how many more steps it counts."""
+
+    def _sample(self) -> Reading:
+        tensors, views = self._tensors.values(), self._views
+        addresses = [tensor.data_ptr() for tensor in tensors]
+        if addresses != self._addresses:
+            flats = [flat_view(tensor) for tensor in tensors]
+            # An odd stride does not stay in one column of the usual matrices.
+            views = self._views = [flat[:: -(-len(flat) // _ELEMENTS) | 1] for flat in flats]
+            are_views = [flat.data_ptr() for flat in flats] == addresses
+            self._addresses = addresses if are_views else []
+        if not self._is_on_cpu:
+            views = [view.to(views[0].device) for view in views]
+        return Reading(torch.cat(views))
+
+    def before_backward(self) -> None:
+        """Read the weights of a GPU now, so that the step need not wait for the backward pass."""
+        if not self._is_on_cpu:
+            self._early = self._sample()
+
+    def before_step(self, *, runs_rule: bool) -> None:
+        """Tell the rule what the script has replaced since the last step; it may be collective."""
+        rule, replica = self._rule, self._replica
+        parts = self._take_change()
+        replica.collect_parameters()
+        if parts:
+            rule.weights_replaced(replica, replaced.read(replica.parameters, parts))
+        is_in_step = not (rule.options.asynchronous or rule.restarts_alone)
+        # Before the first step, no worker should spend a period on weights that it is to give up.
+        asks_now = rule.steps == 0 or not rule.agrees_in_rounds
+        if runs_rule and is_in_step and asks_now and rule.any_has_replaced():
+            rule.agree_on_replaced(replica)
+            self._before = self._sample()
+
+    def after_step(self) -> None:
+        """Note the weights that the step and its exchange have left."""
+        self._after = self._sample()
+        self._steps.append((self._before, self._after))
+
+    def before_first_epoch(self, trains: bool) -> None:
+        """If no worker has made a step yet, let all start from what was loaded; collective."""
+        rule, replica = self._rule, self._replica
+        has_begun = bool(rule.steps or self._steps)
+        if rule.comm.allreduce_scalars([has_begun or not trains], "the first epoch")[0]:
+            return
+        replica.collect_parameters()
+        parts = self._judge(self._sample())[0]
+        rule.replaced_weights.update(replaced.read(replica.parameters, parts))
+        if rule.agree_on_replaced(replica):
+            self._forget()
+
+    def _take_change(self) -> list[Part]:
+        early, self._early = self._early, None
+        is_unchanged = early is not None and torch.equal(early.get(), self._after.get())
+        self._before = self._after if is_unchanged else self._sample()
+        parts, size = self._judge(self._before)
+        self._recent = [(earlier, left - 1) for earlier, left in self._recent if left > 1]
+        if size:
+            # What looks like a replacement may be the first of a change after every step.
+            steps = 1 if parts else _REMEMBERED_STEPS
+            self._recent.append((size, steps * len(self._replica.optimizers)))
+        return parts
+
+    def _judge(self, sample: Reading) -> tuple[list[Part], float]:
+        """Return the parts that are replaced in `sample`, and the size of a change to remember."""
+        if torch.equal(sample.get(), self._after.get()):
+            return [], 0.0
+        old, new = _values(self._after), _values(sample)
+        change = self._sizes(new - old)
+        if not change.any():
+            return [], 0.0
+        is_changed = np.repeat(change > 0, self._lengths)
+        if _is_clipping(old[is_changed], new[is_changed]):
+            return [], 0.0
+        is_similar = _is_similar(old[is_changed], new[is_changed])
+        is_large = change > self._limit(old, is_similar=is_similar)
+        is_replaced = is_large if self._recent or not is_large.any() else change > 0
+        parts = [part for part, is_new in zip(self._tensors, is_replaced, strict=True) if is_new]
+        is_remembered = self._steps and is_similar
+        return parts, float(change.max()) if is_remembered else 0.0
+
+    def _limit(self, old: Array, *, is_similar: bool) -> Any:
+        """Return, for each parameter, the largest change that is a part of the step."""
+        recent = max((size for size, _ in self._recent), default=0.0) if is_similar else 0.0
+        if not self._steps:
+            return 4 * recent
+        if len(self._steps) == 1 and is_similar:
+            return np.inf
+        moves = np.array([self._sizes(_values(b) - _values(a)) for a, b in self._steps])
+        # A parameter that has hardly moved is measured by the others.
+        moves = np.maximum(moves, moves.mean(1, keepdims=True))
+        # The larger of two moves may be that of a round, which only a regular change undoes.
+        move = moves.max(0) if recent else moves.min(0)
+        precisions = [torch.finfo(tensor.dtype).eps for tensor in self._tensors.values()]
+        return np.maximum(2 * move + precisions * self._sizes(old), 4 * recent)
+
+    def _sizes(self, values: Array) -> Array:
+        """Return the root mean square of each parameter's elements."""
+        sizes: Array = np.sqrt(np.add.reduceat(values**2, self._starts) / self._lengths)
+        return sizes
+
+    @contextmanager
+    def _set_aside(self) -> Iterator[replaced.Values]:
+        """Yield what was replaced since the last step; the script may yet put it back.
+
+        In the block, a rule may mix in messages. That is no change by the script, and it must not
+        reach the replaced weights.
+        """
+        replica, before = self._replica, self._sample()
+        replica.collect_parameters()
+        parts = self._judge(before)[0]
+        values = replaced.read(replica.parameters, parts) if parts else {}
+        try:
+            yield values
+        finally:
+            if values:
+                replica.collect_parameters()
+                replaced.write(replica.parameters, values)
+                replica.publish_parameters()
+            if self._rule.restarts_alone or self._rule.options.asynchronous:
+                old, now, known = before.get(), self._sample().get(), self._after.get()
+                self._after = Reading(torch.where(known == old, now, known + (now - old)))
+
+    @contextmanager
+    def consensus(self) -> Iterator[None]:
+        """Enter the rule's consensus, which has replaced weights as they are; collective."""
+        rule, replica = self._rule, self._replica
+        with self._set_aside() as fresh:
+            if rule.options.asynchronous and not rule.restarts_alone:
+                rule.agree_on_replaced(replica)  # Its workers meet nowhere else.
+            own = fresh
+            if rule.replaced_weights:
+                own = replaced.read(replica.parameters, rule.replaced_weights) | fresh
+            with rule.consensus(replica), ExitStack() as undo:
+                if means := replaced.means_of(own, replica, rule.comm)[0]:
+                    undo.enter_context(restored(replica, replica.parameters))
+                    replaced.write(replica.parameters, means)
+                    replica.publish_parameters()
+                # A `save` within the block must not take these weights for the script's.
+                undo.callback(setattr, self, "_after", self._after)
+                self._after = self._sample()
+                yield
+
+    def state(self) -> dict[str, Any]:
+        """Return the rule's state, and the script's changes if there are any; collective."""
+        with self._set_aside() as fresh:
+            state: dict[str, Any] = {"rule": self._rule.state_dict()}
+        if starts := self._rule.replaced_weights | fresh:
+            state["replaced"] = [[*part, values] for part, values in starts.items()]
+        if self._recent:
+            state["recent_changes"] = [list(change) for change in self._recent]
+        return state
+
+    def restore(self, states: Sequence[dict[str, Any]], *, same_workers: bool) -> None:
+        """Go on from what `state` has returned, once the rule is restored; collective."""
+        rule, replica = self._rule, self._replica
+        saved = chain.from_iterable(state.get("replaced", ()) for state in states)
+        starts = {Part(*place): values for *place, values in saved}
+        rule.replaced_weights.clear()
+        if not same_workers:
+            rule.replaced_weights.update(replaced.read(replica.parameters, starts))
+            rule.agree_on_replaced(replica)
+        elif starts:
+            like = replica.parameters
+            rule.weights_replaced(replica, {p: v.to(p.of(like)) for p, v in starts.items()})
+        self._forget()
+        changes = states[0].get("recent_changes", ()) if states else ()
+        self._recent = [(float(size), int(left)) for size, left in changes]
+
+
+def _values(sample: Reading) -> Array:
+    return sample.get().double().nan_to_num(0, 0, 0).numpy()
+
+
+def _is_similar(old: Array, new: Array) -> bool:
+    return bool((old * new).sum() > _SIMILAR * np.sqrt((old**2).sum() * (new**2).sum()))
+
+
+def _is_clipping(old: Array, new: Array) -> bool:
+    """Return whether `new` is `old`, clipped to a lower bound, an upper bound, or both."""
+    raised, lowered = new[new > old], new[new < old]
+    low, high = raised.min(initial=np.inf), lowered.max(initial=-np.inf)
+    low, high = low if len(raised) else -np.inf, high if len(lowered) else np.inf
+    return bool(low < high and np.ptp(new) > 0 and np.array_equal(old.clip(low, high), new))

@@ -1,0 +1,63 @@
+"""No worker trains alone in silence."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import pytest
+
+import arignote
+
+SCRIPT = """
+import torch
+import torch.distributed as dist
+model = torch.nn.Linear(2, 1)
+optimizer = torch.optim.SGD(model.parameters())
+{before}
+model(torch.ones(2)).sum().backward()
+optimizer.step()
+{after}
+"""
+OURS, GLOO = 'dist.init_process_group("arignote")', 'dist.init_process_group("gloo")'
+DDP = "model = torch.nn.parallel.DistributedDataParallel(model)"
+HOROVOD = "import arignote.horovod as hvd; hvd.init()"
+
+
+def slow(*values):
+    return pytest.param(*values, marks=pytest.mark.slow)
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "warns"),
+    [
+        (OURS, "dist.barrier(); dist.destroy_process_group()", True),
+        slow(f"{OURS}; {DDP}", "", False),
+        slow(OURS, "dist.all_reduce(model.weight.data)", False),
+        slow(f"{OURS}; optimizer.step = int", "", False),
+        slow(f"{GLOO}; {DDP}", "dist.destroy_process_group()", False),
+        slow(f"import arignote; arignote.barrier(); {GLOO}", "", True),
+        slow(f"import arignote; arignote.barrier(); {GLOO}; {DDP}", "", False),
+        slow("import arignote; arignote.rank()", "arignote.allreduce(model.weight)", False),
+        slow("import arignote; arignote.rank()", "from mpi4py import MPI", False),
+        slow(f"{HOROVOD}; optimizer = hvd.DistributedOptimizer(optimizer)", "", False),
+    ],
+)
+def test_workers_that_never_exchange(cli, before, after, warns):
+    (cli.folder / "train.py").write_text(SCRIPT.format(before=before, after=after))
+    assert cli("run", "-n", "2", "train.py").err.count("never exchanged anything") == warns
+
+
+def test_accelerate_on_cpus(cli):
+    program = Path(__file__).parents[1] / "programs/not_alone.py"
+    printed = cli("run", "-n", "2", str(program))
+    assert "all hold" in printed.out
+    assert "never exchanged" not in printed.err
+
+
+def test_spawn_refuses_what_accelerate_has_set_up_for_one_process():
+    from accelerate import PartialState
+
+    state = object.__new__(PartialState)  # TrainingArguments and an Accelerator hold one.
+    with pytest.raises(arignote.UserError, match="create that object inside the function, after"):
+        arignote.spawn(sys.getsizeof, {"arguments": state})
