@@ -89,6 +89,7 @@ def test_loaded_weights_stay_without_a_learning_rate(rule, steps, loaders, caplo
 def test_messages_from_before_a_load_are_not_mixed_in(rule):
     def work(comm):
         run = Run(comm, rule).train(5)
+        comm.synchronize("all have trained")  # The last messages are still under way.
         run.module.load_state_dict(build(1).state_dict())
         return run.train(3, rate=0).end()
 
