@@ -76,7 +76,7 @@ __all__ = sorted(_HOMES)
 def __getattr__(name: str) -> Any:
     """Import public names when they are asked for: the launcher must not import torch."""
     if name not in _HOMES:
-        raise AttributeError(f"module 'arignote' has no attribute {name!r}")
+        return _aliases.submodule(__name__, name)
     if _HOMES[name].startswith(("compat.", "launch.", "script.")):
         importlib.import_module("arignote.base.errors").require_linux()
     return getattr(importlib.import_module(f"arignote.{_HOMES[name]}"), name)

@@ -1,11 +1,17 @@
-"""The one table of import paths that stand for modules which are somewhere else."""
+"""The one table of import paths that stand for modules which are somewhere else.
+
+Every path also works as a chain of attributes after `import arignote`, as in
+`except arignote.errors.UserError`. So no program depends on which modules a call happens to import.
+"""
 
 from __future__ import annotations
 
 import importlib
 import sys
 import warnings
-from importlib.machinery import ModuleSpec
+from functools import partial
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from importlib.util import find_spec
 from types import ModuleType
 from typing import Any
 
@@ -51,28 +57,71 @@ def real_name(module: str) -> str:
     return module
 
 
+def submodule(package: str, name: str) -> ModuleType:
+    """Import the module `name` of `package`; this is the `__getattr__` of our packages.
+
+    Raises:
+        AttributeError: there is no such module.
+    """
+    path = f"{package}.{name}"
+    # Tools ask modules for special names, and to import `__main__` would run the command line.
+    if name.startswith("_") or not name.isidentifier() or not find_spec(real_name(path)):
+        raise AttributeError(f"module {package!r} has no attribute {name!r}")
+    module = _import(path)
+    if module.__name__ != path:
+        setattr(sys.modules[package], name, module)
+    return module
+
+
+def _import(path: str) -> ModuleType:
+    """Import the real module of `path`, and warn the caller's caller if the path is an old one."""
+    real = real_name(path)
+    if path in DEPRECATED:
+        public = "arignote" if real.startswith("arignote.compat") else real
+        # `warnings` skips the frames of importlib, so this is the user's line.
+        warnings.warn(f"{path} has moved: import from {public}", DeprecationWarning, stacklevel=3)
+    return importlib.import_module(real)
+
+
+def _offer_submodules(package: ModuleType) -> None:
+    """Give a package `submodule` as its `__getattr__`, unless it defines its own."""
+    vars(package).setdefault("__getattr__", partial(submodule, package.__name__))
+
+
+class _PackageLoader(SourceFileLoader):
+    """Loads one of our packages, whose modules are then imported when they are asked for."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        super().exec_module(module)
+        _offer_submodules(module)
+
+
 class _Finder:
-    """Lets the import of an alias return the real module, so that no class exists twice."""
+    """Lets the import of an alias return the real module, so that no class exists twice.
+
+    It also gives our packages their loader.
+    """
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
         loader: Any = self
-        is_alias = name.startswith("arignote.") and real_name(name) != name
-        return ModuleSpec(name, loader) if is_alias else None
+        if not name.startswith("arignote."):
+            return None
+        if real_name(name) != name:
+            return ModuleSpec(name, loader)
+        spec = PathFinder.find_spec(name, path)
+        if spec and spec.submodule_search_locations and isinstance(spec.loader, SourceFileLoader):
+            spec.loader = _PackageLoader(name, spec.loader.path)
+            return spec
+        return None
 
     def create_module(self, spec: ModuleSpec) -> None:
         return None
 
     def exec_module(self, module: ModuleType) -> None:
-        alias, real = module.__name__, real_name(module.__name__)
-        if alias in DEPRECATED:
-            public = "arignote" if real.startswith("arignote.compat") else real
-            # `warnings` skips the frames of importlib, so this is the line with the import.
-            warnings.warn(
-                f"{alias} has moved: import from {public}", DeprecationWarning, stacklevel=2
-            )
-        sys.modules[alias] = importlib.import_module(real)
+        sys.modules[module.__name__] = _import(module.__name__)
 
 
 def install() -> None:
     """Add the finder before Python's own, which would load the modules of a package again."""
     sys.meta_path.insert(0, _Finder())
+    _offer_submodules(sys.modules["arignote.base"])  # It was imported before this module.
