@@ -3,6 +3,7 @@
 import shutil
 
 import pytest
+import releases
 import stored
 
 from arignote.cli import main
@@ -10,8 +11,8 @@ from arignote.cli import main
 
 @pytest.fixture(scope="session")
 def unpacked(tmp_path_factory):
-    """The folder of each release by its format; do not change them."""
-    return {n: stored.unpack(n, tmp_path_factory.mktemp(f"format-{n}")) for n in (1, 2, 3)}
+    """The folder of each release by the name of its archive; do not change them."""
+    return {n: stored.unpack(n, tmp_path_factory.mktemp(f"format-{n}")) for n in releases.COMMITS}
 
 
 @pytest.fixture

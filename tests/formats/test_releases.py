@@ -7,6 +7,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+import releases
 import stored
 import torch
 from safetensors.torch import load_file
@@ -22,9 +23,12 @@ from arignote.tools.inference.load import load_trained
 from arignote.tools.views.history import read_histories
 
 ALL = [(version, name) for version in (1, 2) for name in stored.cases(version) if name != "pair"]
-# Other tests resume today's format all the time, so only the heavy checks open its archive.
-ALL += [pytest.param(3, name, marks=pytest.mark.slow) for name in stored.cases(3)]
-VERSIONS = pytest.mark.parametrize("version", [1, 2, pytest.param(3, marks=pytest.mark.slow)])
+# Other tests resume today's format all the time, so only the heavy checks repeat these cases.
+ALL += [pytest.param(v, n, marks=pytest.mark.slow) for v in (3, "3-0.2.0") for n in stored.cases(3)]
+ALL += [("3-0.2.0", name) for name in ("logical", "sparseloco", "best-accuracy")]
+VERSIONS = pytest.mark.parametrize(
+    "version", [1, 2, *(pytest.param(v, marks=pytest.mark.slow) for v in (3, "3-0.2.0"))]
+)
 
 
 def resume(run, hosts="", **launch):
@@ -39,12 +43,16 @@ def resume(run, hosts="", **launch):
 def test_a_stopped_run_resumes_to_the_undisturbed_weights(release, version, name):
     run = Path("stopped", name)
     release(version, str(run))
-    assert resume(run, stored.cases(version)[name].get("hosts", "")) == (stored.STOP, [])
+    assert resume(run, releases.cases(version)[name].get("hosts", "")) == (stored.STOP, [])
     stored.assert_close(stored.final_weights(run), expected(name, version))
-    if version == 2:
+    if version in (2, releases.NEWEST):
         # The same run shows that today's format still has all its keys.
         assert stored.pinned_keys(name)
-        assert stored.pinned_keys(name) - stored.stored_keys(run) == set(), "see docs/formats.md"
+        missing = stored.pinned_keys(name) - stored.stored_keys(run)
+        if version == 2:
+            # Its specs now spell out the options whose defaults have changed.
+            missing = {key for key in missing if not key.endswith((".staleness", ".reader"))}
+        assert missing == set(), "see docs/formats.md"
 
 
 def expected(name, version):
@@ -58,6 +66,41 @@ def expected(name, version):
     ):
         weights = {key.replace(old, new): value for key, value in weights.items()}
     return weights
+
+
+@pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="needs torch 2.9")
+@pytest.mark.parametrize(
+    ("name", "matrices"),
+    [("muon-regression", [(8, 16), (4, 8), (2, 4)]), ("muon-bottleneck", [(8, 16)])],
+)
+def test_a_stored_run_keeps_its_division_between_muon_and_adamw(release, name, matrices):
+    run = Path("stopped", name)
+    release("3-0.2.0", str(run))
+    assert matrices_of_muon(run) == matrices
+    assert resume(run) == (stored.STOP, [])
+    assert matrices_of_muon(run) == matrices
+    # Muon multiplies in bfloat16, which each kind of processor rounds in its own way.
+    stored.assert_close(stored.final_weights(run), expected(name, "3-0.2.0"), atol=1e-3)
+
+
+def matrices_of_muon(run):
+    """The shapes of the parameters for which the newest checkpoint has Muon's momentum."""
+    optimizer = load_state(stored.newest_checkpoint(run) / "common.safetensors")["optimizer"]
+    states = optimizer["optimizer"]["state"].values()
+    return [state["momentum_buffer"].shape for state in states if "momentum_buffer" in state]
+
+
+@pytest.mark.parametrize(("name", "is_replaced"), [("best", False), ("best-loss", True)])
+def test_a_resumed_run_chooses_the_best_checkpoint_of_the_release(release, name, is_replaced):
+    run = Path("stopped", name)
+    release("3-0.2.0", str(run))
+    before = load_trained(str(run), "best").checkpoint.weights
+    assert resume(run) == (stored.STOP, [])
+    stored.assert_close(stored.final_weights(run), expected(name, "3-0.2.0"))
+    then = json.loads(Path(f"expected/{name}.json").read_text())["name"]
+    best = load_trained(str(run), "best").checkpoint.weights
+    torch.testing.assert_close(best, load_trained(str(run), then).checkpoint.weights)
+    assert any(not torch.equal(best[key], before[key]) for key in best) == is_replaced
 
 
 def test_weights_that_traveled_over_the_route_pair_now_travel_by_the_rule_swap(release):

@@ -1,0 +1,43 @@
+"""Models for which it matters which layer is the last, and which checkpoint is the best."""
+
+import torch
+from torch import nn
+
+from arignote import Model, TorchData
+
+
+def layers(middle, outputs):
+    hidden = nn.Linear(16, 8), nn.Tanh(), nn.Linear(8, middle), nn.Tanh()
+    return nn.Sequential(nn.Flatten(), *hidden, nn.Linear(middle, outputs))
+
+
+class Regression(Model):
+    """It has no classes, so version 0.2.0 gives even its last layer to Muon."""
+
+    def data(self):
+        inputs = torch.randn(56, 16, generator=torch.Generator().manual_seed(0))
+        samples = [(row, row[:2] - row[2:4]) for row in inputs]
+        return TorchData(samples[:44], samples[44:])
+
+    def build(self):
+        return layers(4, 2)
+
+    def loss(self, batch):
+        return nn.functional.mse_loss(self.module(batch.inputs), batch.targets)
+
+
+class Bottleneck(Model):
+    """A hidden layer is as wide as the last one, so version 0.2.0 gives both to AdamW."""
+
+    def build(self):
+        return layers(len(self.dataset.classes), len(self.dataset.classes))
+
+
+class ByLoss(Bottleneck):
+    best_by = "loss"
+
+
+class ByAccuracy(Bottleneck):
+    """Version 0.2.0 takes the lowest accuracy for the best."""
+
+    best_by = "accuracy"

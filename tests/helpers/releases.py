@@ -1,0 +1,33 @@
+"""Which commit wrote each archive in tests/formats/releases, and which runs are in it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import stored
+
+COMMITS = {1: "ca5bfa8", 2: "b4032a4", 3: "90e22e8", "3-0.2.0": "e36254d8"}
+"""By what follows `format-` in the archive's name. 3 is format 3 as it was before its release."""
+NEWEST = list(COMMITS)[-1]
+
+_MUON = {"optimizer.name": "muon", "optimizer.learning_rate": 0.01}
+_BEST = {"checkpoint.keep_best": True, "checkpoint.every_epochs": 1}
+ADDED: dict[str, dict[str, dict[str, Any]]] = {
+    "3-0.2.0": {
+        "logical": {"train.logical_workers": 3, "train.batch_size": 3},
+        # A larger k would send padding, whose bin depends on the rounding of the processor.
+        "sparseloco": {"run.rule": "sparseloco:period=3,k=3"},
+        "muon-regression": {"run.model": "shapes.py:Regression", **_MUON},
+        "muon-bottleneck": {"run.model": "shapes.py:Bottleneck", **_MUON},
+        "best": _BEST,
+        "best-loss": {"run.model": "shapes.py:ByLoss", **_BEST},
+        "best-accuracy": {"run.model": "shapes.py:ByAccuracy", **_BEST},
+    },
+}
+"""The cases of an archive besides `stored.cases`."""
+
+
+def cases(release: int | str) -> dict[str, dict[str, Any]]:
+    """The cases that a release has stored."""
+    version = int(str(release).partition("-")[0])
+    return stored.cases(version) | ADDED.get(release, {})
