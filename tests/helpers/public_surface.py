@@ -1,6 +1,7 @@
 """What users rely on, as lines of text, and which lines of the releases no longer hold.
 
-tests/surface/released.txt has the lines of all releases; `scripts/write-surface` adds today's.
+tests/surface/released.txt has the lines of all releases, and unreleased.txt those that are new
+since. `scripts/write-surface` writes both.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from arignote import cli
 
 ROOT = Path(__file__).parents[2]
 RELEASED, WITHDRAWN = ROOT / "tests/surface/released.txt", ROOT / "tests/surface/withdrawn.txt"
+UNRELEASED = ROOT / "tests/surface/unreleased.txt"
 
 BRIEFLY = "--seconds 0.05 --json"
 JSON = {
@@ -43,6 +45,11 @@ _TRAININGS = {
     "run": "digits-mlp --data synthetic:1x8x8,10,train=64,validation=8",
     "text": "char-lstm --data text:text.txt,length=8 --batch-size 2",
 }
+_VARYING = re.compile(
+    r"json doctor .*\.(addresses|topology|facts|gpus|devices|links)[.[]"
+    r"|json bench-centre .*measured_at"
+)
+"""Keys that depend on the machine's interfaces, processors or speed, so that no file lists them."""
 
 
 def read(path: Path) -> list[str]:
@@ -54,6 +61,19 @@ def promised(*prefixes: str) -> list[str]:
     """The facts of the releases that begin with one of `prefixes`, and that must still hold."""
     facts = set(read(RELEASED)) - set(read(WITHDRAWN))
     return sorted(fact for fact in facts if fact.startswith(prefixes))
+
+
+def unreleased(today: Iterable[str]) -> list[str]:
+    """Those of today's facts that no release had."""
+    return sorted(fact for fact in set(today) - set(read(RELEASED)) if not _VARYING.match(fact))
+
+
+def assert_listed(today: Iterable[str]) -> None:
+    """Fail if something has become public that neither file lists."""
+    listed = set(read(UNRELEASED))
+    new = [fact for fact in unreleased(today) if fact not in listed]
+    advice = "These are new. If they are meant to be public, run scripts/write-surface:"
+    assert not new, "\n".join([advice, *new])
 
 
 def python() -> Iterator[str]:

@@ -1,4 +1,4 @@
-"""The commands still print every key of JSON that a release printed."""
+"""The commands still print every key of JSON that a release printed, and no unlisted one."""
 
 from __future__ import annotations
 
@@ -18,8 +18,10 @@ def folder(tmp_path_factory):
     "name",
     [n if n in QUICK else pytest.param(n, marks=pytest.mark.slow) for n in surface.JSON],
 )
-def test_no_key_has_disappeared(name, folder, cli, monkeypatch):
+def test_no_key_has_disappeared_and_new_ones_are_listed(name, folder, cli, monkeypatch):
     monkeypatch.chdir(folder)
     for variable in ("PYTHONPATH", "ARIGNOTE_TEST"):
         monkeypatch.setenv(variable, cli.environment[variable])
-    assert surface.broken(surface.promised(f"json {name} "), surface.json_keys(name)) == []
+    today = list(surface.json_keys(name))
+    assert surface.broken(surface.promised(f"json {name} "), today) == []
+    surface.assert_listed(today)

@@ -1,4 +1,4 @@
-"""Everything that a release offered is still offered. Additions pass."""
+"""Everything that a release offered is still offered, and everything new is listed."""
 
 from __future__ import annotations
 
@@ -28,6 +28,24 @@ def test_nothing_has_disappeared(prefixes, today):
     assert len(promised) > 50
     broken = surface.broken(promised, today())
     assert not broken, ADVICE + "\n".join(broken)
+
+
+@pytest.mark.parametrize(
+    "today", [surface.python, surface.commands, surface.settings, surface.names]
+)
+def test_what_is_new_is_listed(today):
+    surface.assert_listed(today())
+
+
+def test_a_new_name_fails_until_it_is_listed(monkeypatch, tmp_path):
+    monkeypatch.setattr(arignote.Model, "novelty", 1, raising=False)
+    monkeypatch.setattr(public_python, "_members", public_python._members.__wrapped__)
+    today = list(public_python.describe("arignote:Model"))
+    with pytest.raises(AssertionError, match=r"write-surface:\npython arignote:Model\.novelty"):
+        surface.assert_listed(today)
+    monkeypatch.setattr(surface, "UNRELEASED", tmp_path / "unreleased.txt")
+    surface.UNRELEASED.write_text("\n".join(surface.unreleased(today)))
+    surface.assert_listed(today)
 
 
 def test_every_line_is_checked():
