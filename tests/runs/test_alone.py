@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 
 import pytest
@@ -32,6 +31,7 @@ def slow(*values):
     ("before", "after", "warns"),
     [
         (OURS, "dist.barrier(); dist.destroy_process_group()", True),
+        slow("", "", True),
         slow(f"{OURS}; {DDP}", "", False),
         slow(OURS, "dist.all_reduce(model.weight.data)", False),
         slow(f"{OURS}; optimizer.step = int", "", False),
@@ -59,5 +59,6 @@ def test_spawn_refuses_what_accelerate_has_set_up_for_one_process():
     from accelerate import PartialState
 
     state = object.__new__(PartialState)  # TrainingArguments and an Accelerator hold one.
+    arguments = {"rate": 0.1, "state": state}
     with pytest.raises(arignote.UserError, match="create that object inside the function, after"):
-        arignote.spawn(sys.getsizeof, {"arguments": state})
+        arignote.spawn(lambda held: held["rate"] and held["state"].num_processes, arguments)

@@ -30,7 +30,7 @@ from arignote.launch.placement import place
 from arignote.tools.doctor import checks as doctor
 
 ROOT = Path(__file__).parents[2]
-RELEASES = ("ca5bfa8", "b4032a4")
+RELEASES = ("ca5bfa8", "b4032a4", "e36254d8")
 PAGE = r"README\.md|CONTRIBUTING\.md|docs/[\w-]+\.md"
 pytestmark = pytest.mark.slow
 

@@ -299,3 +299,14 @@ def test_batches_may_be_dicts(train):
     one, other = (train(2, settings(name, **run), folder=name) for name in ("Dicts", "Unpacks"))
     assert one.sha == other.sha
     assert one.summary["metrics"]["accuracy"] == 1
+
+
+class Resets(Plain):
+    def on_epoch_end(self, epoch, metrics):
+        self.module[0].weight.data.fill_(5)
+
+
+def test_a_rule_starts_anew_from_weights_that_the_callback_replaces(train):
+    run = {"run.rule": "diloco:period=2", "optimizer.learning_rate": 1e-9, "train.steps": 5}
+    module = train(2, settings("Resets", **run)).trainer.task.model.module
+    torch.testing.assert_close(module[0].weight, torch.full((6, 4), 5.0))

@@ -36,7 +36,7 @@ from arignote.launch.command import prepare
 from arignote.launch.ending import WorkerError, failed
 from arignote.launch.placement import place
 from arignote.launch.script import run_script, with_ranks
-from arignote.launch.spawned import CALL, ERROR, RESULT, STREAMS, one_line, work
+from arignote.launch.spawned import CALL, ERROR, RESULT, STREAMS, StateOfOneProcess, one_line, work
 
 T = TypeVar("T")
 
@@ -120,11 +120,7 @@ class _CallPickler(cloudpickle.Pickler):  # type: ignore[misc]
             # cloudpickle would drop the name of the file or cell, which tracebacks need.
             return marshal.loads, (marshal.dumps(item),)
         if self._workers > 1 and type(item).__module__ == "accelerate.state":
-            raise UserError(
-                "spawn: the function uses TrainingArguments, a Trainer or an Accelerator from "
-                "outside, which is set up for one process, so each worker would train on all data: "
-                "create that object inside the function, after init_process_group"
-            )
+            return StateOfOneProcess, ()
         if issubclass(type(item), type):
             self.classes.append(cast(type, item))
         return super().reducer_override(item)
@@ -153,8 +149,8 @@ def _write_call(
         try:
             # The list of classes comes last, so it is complete when the pickler reaches it.
             pickler.dump((function, arguments, sources, pickler.classes))
-        except (OSError, UserError):
-            raise  # A full disk is not the fault of the function.
+        except OSError:
+            raise  # The disk is full, which is not the fault of the function.
         except Exception as error:
             raise UserError(
                 "spawn: the function, a variable that it uses or an argument cannot be pickled "

@@ -33,6 +33,22 @@ STREAMS = ("stdout", "stderr")
 """Files: all processes append their output to them, and the caller shows what is new."""
 
 
+class StateOfOneProcess:
+    """Stands for Accelerate's state of the caller, with which each worker would train alone.
+
+    A function may still read hyperparameters from the `TrainingArguments` that hold it.
+    """
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("__"):
+            raise AttributeError(name)
+        raise UserError(
+            "spawn: the function uses TrainingArguments, a Trainer or an Accelerator from outside, "
+            "which is set up for one process, so each worker would train on all data: create that "
+            "object inside the function, after init_process_group"
+        )
+
+
 class _AnswerPickler(cloudpickle.Pickler):  # type: ignore[misc]
     """Pickles the classes that came from the caller as their positions in `classes`.
 

@@ -210,7 +210,8 @@ class Trainer:
         # If the run ends here, this step is saved with what the callback has done to the weights.
         may_be_saved = saver.validated_at == position.steps != saver.saved_at
         before = self._checksum() if may_be_saved else 0
-        ends = task.epoch_ended(position.epoch, position.validation)
+        with self.engine.following(task.replica):
+            ends = task.epoch_ended(position.epoch, position.validation)
         if may_be_saved and self._any(self._checksum() != before):
             saver.validated_at = -1
         self._ended_by_model, position.callback_is_due = self._any(ends), False

@@ -1,7 +1,7 @@
 """The backend "arignote" of torch.distributed: `dist.init_process_group("arignote")`.
 
 `import torch` itself calls `register`, through an entry point of this package. So this file imports
-nothing that `import torch` has not imported already.
+no other package than those that `import torch` has imported already.
 """
 
 from __future__ import annotations
@@ -13,6 +13,9 @@ def register() -> None:
     """Make the backend and `init_method="mpi://"` known to torch."""
     import torch
 
+    from arignote.script.alone import watch_if_launched
+
+    watch_if_launched()
     dist: Any = torch.distributed
     if dist.is_available():
         dist.Backend.register_backend(
