@@ -135,8 +135,7 @@ class Bench:
         def step() -> None:
             replica.zero_grad()
             loss = (module(batch) - batch).square().mean()
-            replica.begin(1.0)
-            loss.backward()
+            replica.backward(loss, 1.0)
             rule.step(replica, StepInput(samples=1.0, loss=float(loss.detach())))
 
         found = self.seconds(step)

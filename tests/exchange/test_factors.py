@@ -169,7 +169,7 @@ SCRIPTS = {
     hook_on_the_weight: 3,
     hook_after_the_accumulation: 3,
     gradients_are_asked_for: 4,
-    gradient_penalty: 1,
+    gradient_penalty: 4,
     only_some_inputs: 4,
     kept_gradient: 4,
     checkpointed: 4,
@@ -248,6 +248,95 @@ def test_weighted_losses_with_a_count_of_zero() -> None:
             torch.testing.assert_close(ours.grad, theirs.grad, rtol=1e-6, atol=1e-8)
 
     run_threads(thread_comms(3, hosts="abc"), work)
+
+
+class Operations(nn.Module):
+    """It has no `nn.Linear` of its own."""
+
+    def __init__(self):
+        super().__init__()
+        self.table, self.attention = nn.Embedding(20, 6), nn.MultiheadAttention(6, 2)
+        self.matrix, self.bias = nn.Parameter(torch.empty(6, 6)), nn.Parameter(torch.empty(6))
+        generator = torch.Generator().manual_seed(0)
+        for parameter in self.double().parameters():
+            parameter.data = torch.randn(parameter.shape, generator=generator).double() / 3
+
+
+def with_a_hook_between(net, x):
+    transposed = net.matrix.t()
+    transposed.register_hook(lambda gradient: gradient.mul_(2))
+    return x @ transposed
+
+
+OPERATIONS = {
+    "linear": (lambda net, x: nn.functional.linear(x, net.matrix, net.bias), 4),
+    "addmm": (lambda net, x: torch.addmm(net.bias, x[:, 0], net.matrix), 4),
+    "addmm with a residual": (lambda net, x: torch.addmm(x[:, 1], x[:, 0], net.matrix), 4),
+    "weight on the left": (lambda net, x: net.matrix @ x[:, 0].T, 4),
+    "both ways": (lambda net, x: (x @ net.matrix).tanh() @ net.matrix.transpose(0, 1), 4),
+    "slices": (lambda net, x: x @ net.matrix[:, 2:5] @ net.matrix[-3:], 4),
+    "self-attention": (lambda net, x: net.attention(x, x, x)[0], 4),
+    "cross-attention": (lambda net, x: net.attention(x, x.tanh(), x.sin())[0], 4),
+    "tied head": (lambda net, x: x.tanh() @ net.table.weight.T, 4),
+    "head without its table": (lambda net, x: x.detach() @ net.table.weight.T, 4),
+    "attribute T": (lambda net, x: x @ net.matrix.T, 4),
+    "scaled": (lambda net, x: torch.addmm(net.bias, x[:, 0], net.matrix, alpha=2), 3),
+    "hook": (with_a_hook_between, 3),
+    "einsum": (lambda net, x: torch.einsum("btk,kj->btj", x, net.matrix), 3),
+}
+"""A use of the weights, and how many of the four matrices then travel as factors."""
+
+
+@pytest.mark.parametrize(("hosts", "passes"), [("ab", 1), ("aab", 1), ("ab", 2)])
+@pytest.mark.parametrize("name", OPERATIONS)
+def test_factors_follow_the_operation(name, hosts, passes) -> None:
+    operation, layers = OPERATIONS[name]
+
+    def step(net, rank, no_sync):
+        net.zero_grad()
+        for part in reversed(range(passes)):
+            with no_sync() if part else nullcontext():
+                operation(net, net.table(tokens(rank, part))).square().mean().backward()
+        return [0 * p if p.grad is None else p.grad for p in net.parameters()]
+
+    def work(comm):
+        net = Operations()
+        replica = attached(comm, net)
+        step(net, comm.rank, replica.no_sync)
+        return step(net, comm.rank, replica.no_sync), finish(replica)
+
+    (first, found), *others = run_threads(thread_comms(len(hosts), hosts=hosts), work)
+    alone = [step(Operations(), rank, nullcontext) for rank in range(len(hosts))]
+    means = [sum(same) / len(hosts) for same in zip(*alone, strict=True)]
+    torch.testing.assert_close(first, means, rtol=1e-12, atol=1e-14)
+    assert all(all(map(torch.equal, gradients, first)) for gradients, _ in others)
+    assert found == layers
+
+
+def test_a_tied_head_sends_only_rows() -> None:
+    def work(comm):
+        comm.link_rate = LinkRate(100, "set")
+        table = nn.Embedding(1000, 64)
+        replica = attached(comm, table, "bsp")
+        (table(torch.arange(3)) @ table.weight.T).logsumexp(1).sum().backward()
+        finish(replica)
+        return replica._rule.exchange.traffic
+
+    product_bytes, table_bytes = 3 * (1000 + 64) * 4, 3 * (64 * 4 + 8)
+    assert run_threads(thread_comms(2, hosts="ab"), work)[0] == (1, product_bytes + table_bytes)
+
+
+def test_a_run_of_0_2_0_keeps_its_layers() -> None:
+    def work(comm):
+        net = Operations()
+        replica = attached(comm, net)
+        state = replica.rule_state()
+        del state["rule"]["factors_by_class"]
+        replica.load_rule_state([state], same_workers=True)
+        OPERATIONS["self-attention"][0](net, net.table(tokens(comm.rank))).sum().backward()
+        return replica.rule_state()["rule"]["factors_by_class"], finish(replica)
+
+    assert run_threads(thread_comms(2, hosts="ab"), work) == [(True, 1)] * 2
 
 
 @pytest.mark.filterwarnings("ignore:.*torch.jit.*")

@@ -10,7 +10,7 @@ import torch
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
-from arignote.replica import direct_gradients
+from arignote.replica.gradients import products
 from arignote.replica.torch_replica import TorchReplica
 
 
@@ -64,6 +64,9 @@ USES = {
     "backward in a hook": with_backward_in_a_hook,
     "clamped": clamped_after_forward,
     "autocast": in_bf16,
+    "weight on the left": lambda net, x: net[1:]((net[0].weight @ x.T).T + net[0].bias),
+    "not transposed": lambda net, x: net(torch.addmm(x, net[0](x), net[0].weight, alpha=0.5)),
+    "a part of the weight": lambda net, x: net(x)[:, :7] + x @ net[0].weight[:7].T,
 }
 
 
@@ -74,9 +77,9 @@ def test_gradients_are_those_of_torch(use: str, monkeypatch: Any) -> None:
     plain, optimizer = copy.deepcopy(net), torch.optim.SGD(net.parameters())
     replica = TorchReplica(net, optimizer, allocate=lambda n, dtype, _: torch.zeros(n, dtype=dtype))
     addresses = []
-    computed = replica.flat_gradients.accumulated
+    computed = replica.own_passes.accumulated
     monkeypatch.setattr(
-        replica.flat_gradients,
+        replica.own_passes,
         "accumulated",
         lambda parameter: addresses.append(parameter.grad.data_ptr()) or computed(parameter),
     )
@@ -85,21 +88,18 @@ def test_gradients_are_those_of_torch(use: str, monkeypatch: Any) -> None:
         plain.zero_grad()
         USES[use](plain, x).square().mean().backward()
         replica.zero_grad()
-        with replica.direct_gradients.installed():
-            loss = USES[use](net, x).square().mean()
-            replica.direct_gradients.assign(loss)
-            loss.backward()
+        replica.backward(USES[use](net, x).square().mean(), 6)
+        replica.collect_gradients()
         expected = torch.cat([parameter.grad.flatten() for parameter in plain.parameters()])
         assert torch.equal(replica.gradients[0], expected)
     assert use != "plain" or replica.gradients[0].data_ptr() in addresses
-    assert "forward" not in vars(net[0])
 
 
 @pytest.mark.parametrize("rule", ["bsp", "bsp:overlap=on", "bsp:delay=1", "bsp/diloco:period=3"])
 def test_a_run_has_the_same_weights(train: Any, monkeypatch: Any, rule: str) -> None:
     settings = {"run.rule": rule, "train.epochs": 1}
     copied = train(3, settings, folder="copied")
-    monkeypatch.setattr(direct_gradients, "MIN_ELEMENTS", 1)
+    monkeypatch.setattr(products, "MIN_DIRECT_ELEMENTS", 1)
     direct = train(3, settings)
-    assert direct.trainer.task.replica.direct_gradients._layers
+    assert direct.trainer.task.replica.own_passes._direct
     assert direct.sha == copied.sha

@@ -10,7 +10,9 @@ import torch
 from torch import nn
 
 from arignote.base.errors import UserError
-from arignote.replica.torch_replica import FlatGradients, flatten
+from arignote.replica.gradients.flat import FlatGradients
+from arignote.replica.gradients.passes import OwnPasses
+from arignote.replica.torch_replica import flatten
 
 
 def plain(elements: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
@@ -50,7 +52,9 @@ def contiguous(module: nn.Module) -> nn.Module:
 
 
 def flat(module: nn.Module) -> FlatGradients:
-    return FlatGradients(trained(contiguous(module)), plain)
+    gradients = FlatGradients(trained(contiguous(module)), plain, as_in_torch=False)
+    gradients.passes = OwnPasses(gradients)
+    return gradients
 
 
 def inputs(seed: int) -> torch.Tensor:
@@ -220,7 +224,7 @@ def test_sparse_gradients_are_refused() -> None:
 
 def test_without_hooks_gradients_are_not_copied(both: Any) -> None:
     module, gradients, reference = both
-    gradients.remove_hooks()
+    gradients.passes.close()
     for seed in range(2):
         gradients.zero()
         reference.zero_grad()
@@ -252,13 +256,11 @@ class Listener:
 def test_a_listener_is_notified_once_per_gradient_after_begin() -> None:
     module = Net()
     gradients = flat(module)
-    gradients.begin(1.0)
     listener = gradients.listener = Listener()
     gradients.zero()
     backward(module, 1)
     assert listener.calls == []
-    gradients.begin(4.0)
-    backward(module, 2)
+    gradients.passes.backward(module(inputs(2)).square().mean(), 4.0)
     first, *others = listener.calls
     assert first == 4.0
     # Once for each parameter, also the shared one, but not the unused one.

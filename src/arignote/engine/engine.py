@@ -10,6 +10,7 @@ import signal
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, replace
+from functools import cached_property
 from types import FrameType
 from typing import Any
 
@@ -22,6 +23,7 @@ from arignote.config.exchange_spec import ExchangeSpec
 from arignote.config.rule_spec import RuleSpec
 from arignote.engine.events import EventLog
 from arignote.engine.logical import LogicalWorkers
+from arignote.exchange.buffer_mean import BufferMean
 from arignote.exchange.exchange import open_exchange
 from arignote.recorder.phases import Recorder
 from arignote.replica.base import Replica, checksum_of
@@ -96,12 +98,36 @@ class Engine:
             if (counts := self.logical.counts) != before:
                 self.events.event("balance", step=rule.steps, logical_workers=counts)
         self.all_stop = self.all_stop or result.stop
-        self.announce()
+        self._announce()
         rule.recorder.steps += 1
         rule.recorder.samples += round(step_input.samples)
         return result
 
-    def announce(self) -> None:
+    def average(self, replica: Replica, step_input: StepInput) -> StepResult:
+        """Replace the gradients by their means before the step, whose input says `is_averaged`."""
+        rule = self.rule
+        result = rule.average_gradients(replica, replace(step_input, stop=self.stop.is_set))
+        # With a two-level rule, only this host's workers have synchronized; `step` includes all.
+        self.all_stop |= result.stop and rule.gradient_comm is rule.comm
+        self._announce()
+        return result
+
+    @cached_property
+    def buffer_mean(self) -> BufferMean:
+        """What averages buffers over the workers whose gradients are averaged."""
+        rule = self.rule
+        is_flat = rule.gradient_comm is rule.comm
+        return BufferMean(rule.gradient_comm, rule.exchange.sum_on_device_ if is_flat else None)
+
+    def average_buffers(
+        self, buffers: dict[str, torch.Tensor], weight: float | None, *, agreed: bool
+    ) -> None:
+        """Replace `buffers` by their means; see `BufferMean.average`."""
+        what = f"the buffers of step {self.rule.steps + 1}"
+        self.buffer_mean.average(buffers, what, weight=weight, agreed=agreed)
+        self.rule.recorder.end("comm")
+
+    def _announce(self) -> None:
         """After the first exchange, say once what crosses the network."""
         if announcement := self.rule.exchange.announce():
             self.events.event("traffic", **announcement)
@@ -142,7 +168,14 @@ class Engine:
                 their number has changed.
         """
         rule = self.rule
-        if rule.exchange.link.resume(int(states[0].get("link_mbit", 0)), same_workers=same_workers):
+        exchange, stored_mbit = rule.exchange, int(states[0].get("link_mbit", 0))
+        # Other layers in factors would change the last bits, as other workers do anyway.
+        by_class = same_workers and bool(states[0].get("factors_by_class", True))
+        has_other_layers, exchange.factors_by_class = (
+            by_class != exchange.factors_by_class,
+            by_class,
+        )
+        if exchange.link.resume(stored_mbit, same_workers=same_workers) or has_other_layers:
             rule.link_changed(replica)
         if same_rule and same_workers:
             rule.load_state_dict(states[0])

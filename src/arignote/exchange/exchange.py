@@ -118,6 +118,8 @@ class Exchange:
     """Whether all workers compute on GPUs."""
     is_mixed = False
     """Whether only some do. Then no choice may depend on a worker's own device."""
+    factors_by_class = False
+    """Whether only the layers of version 0.2.0 send factors, because the run began with it."""
     tree: TreeSum | None = None
     """With logical workers, it adds their gradients instead of `mean_`."""
 

@@ -2,8 +2,9 @@
 
     dense layer   dW = sum_i (w_i / p) dY_i^T X_i      all workers gather X and dY, and multiply
     embedding     dW = sum_i (w_i / p) dW_i            all workers gather the rows that are not 0
+    tied head     the sum of both
 
-    w_i  a worker's weight in the mean          X_i, dY_i  see `replica.factors`
+    w_i  a worker's weight in the mean          X_i, dY_i  see `replica.gradients.factors`
 
 Sufficient factors: Xie et al., arXiv 1511.08486. With r rows on each of p workers, a worker sends
 (p-1) r (in + out) numbers instead of 2 (p-1)/p in out. The result is the same mean, except for
@@ -18,10 +19,9 @@ of a layer, all average its gradient.
 from __future__ import annotations
 
 import math
-from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
@@ -34,8 +34,8 @@ from arignote.exchange.by_link import Choice
 
 if TYPE_CHECKING:
     from arignote.exchange.exchange import Exchange
-    from arignote.replica.base import Replica
-    from arignote.replica.factors import DenseFactors, Offer
+    from arignote.replica.base import Place, Replica
+    from arignote.replica.gradients.factors import DenseFactors, Offer
 
 _NO_FACTORS = -1
 
@@ -58,35 +58,63 @@ def reason_products_differ(comm: Communicator) -> str:
     return f"the workers have different {differing[0]}" if differing else ""
 
 
-class _Layer(ABC):
-    """A weight whose gradient may travel as rows."""
+class _Counts(NamedTuple):
+    """What one worker would send for a layer; `_NO_FACTORS` if it cannot."""
 
-    def __init__(self, place: torch.Tensor, vector: int, start: int) -> None:
-        self.place, self.vector, self.start = place, vector, start
-
-    @abstractmethod
-    def count_rows(self) -> tuple[int, int]:
-        """Return this worker's rows (or `_NO_FACTORS`), and a number that must be equal on all."""
-
-    @abstractmethod
-    def gather(self, counts: list[int], scale: float, route: Route, what: str) -> int:
-        """Exchange the rows of all workers, and return the bytes that this one sent."""
-
-    def write_own(self) -> None:  # noqa: B027
-        """Make sure that the place holds this worker's gradient."""
+    product_rows: int = 0
+    table_rows: int = 0
+    alike: int = 0
+    """A number that must be equal on all workers."""
 
 
-class _Embedding(_Layer):
-    def __init__(self, place: torch.Tensor, vector: int, start: int, most_rows: float) -> None:
-        super().__init__(place, vector, start)
-        self._most_rows = most_rows
+class _Layer:
+    """A weight whose gradient may travel as rows.
 
-    def count_rows(self) -> tuple[int, int]:
-        # The values show which rows were used, whatever the sources of the gradient were.
-        self._used = torch.from_numpy(np.flatnonzero(self.place.numpy().any(axis=1)))
-        return len(self._used) if len(self._used) <= self._most_rows else _NO_FACTORS, 0
+    Args:
+        factors: records the products with the weight, if these may travel.
+        most_table_rows: how many rows of an embedding may travel; 0 for other weights.
+    """
 
-    def gather(self, counts: list[int], scale: float, route: Route, what: str) -> int:
+    def __init__(
+        self, place: Place, flat: torch.Tensor, factors: DenseFactors | None, most_table_rows: float
+    ) -> None:
+        weight, _, self.vector, self.start = place
+        self.place = flat[self.start : self.start + weight.numel()].view(weight.shape)
+        self.factors, self._most_table_rows = factors, most_table_rows
+        if factors is not None:
+            factors.is_table = most_table_rows > 0
+        self.threads = 0
+        self.gathered: torch.Tensor | None = None
+        self.is_multiplied = False
+
+    @property
+    def _offer(self) -> Offer:
+        """The thread of backward has sealed it before it has released the bucket."""
+        from arignote.replica.gradients.factors import Offer
+
+        offer = Offer([]) if self.factors is None else self.factors.offer
+        assert offer is not None
+        return offer
+
+    def count_rows(self) -> _Counts:
+        """Return what this worker has."""
+        rows, base, _, is_blank = self._offer
+        table_rows = 0
+        if self._most_table_rows:
+            # The values show which rows were used, whatever the sources of the gradient were.
+            values = self.place[: 0 if is_blank else None].numpy()
+            self._used = torch.from_numpy(np.flatnonzero(values.any(axis=1)))
+            table_rows = (
+                len(self._used) if len(self._used) <= self._most_table_rows else _NO_FACTORS
+            )
+        # A script may change its threads at any time, and with them the bits of a product.
+        alike = (base + 2 * self.threads) % (1 << 52)
+        return _Counts(_NO_FACTORS if rows is None else sum(map(len, rows)), table_rows, alike)
+
+    def gather_table(self, counts: list[int], scale: float, route: Route, what: str) -> int:
+        """Replace an embedding's place by the mean, and return the bytes that this worker sent."""
+        if not self._most_table_rows:
+            return 0
         comm, place = route.comm, self.place
         indices = self._used.new_empty(sum(counts)).split_with_sizes(counts)
         rows = place.new_empty(sum(counts), place.shape[1]).split_with_sizes(counts)
@@ -98,27 +126,10 @@ class _Embedding(_Layer):
             place.index_add_(0, theirs, values)
         return sent
 
-
-class _Dense(_Layer):
-    def __init__(self, place: torch.Tensor, vector: int, start: int, factors: DenseFactors) -> None:
-        super().__init__(place, vector, start)
-        self.factors, self.threads = factors, 0
-        self.gathered: torch.Tensor | None = None
-        self.is_multiplied = False
-
-    @property
-    def _offer(self) -> Offer:
-        """The thread of backward has sealed it before it has released the bucket."""
-        assert self.factors.offer is not None
-        return self.factors.offer
-
-    def count_rows(self) -> tuple[int, int]:
-        rows, base, *_ = self._offer
-        # A script may change its threads at any time, and with them the bits of a product.
-        alike = (base + 2 * self.threads) % (1 << 52)
-        return _NO_FACTORS if rows is None else sum(map(len, rows)), alike
-
-    def gather(self, counts: list[int], scale: float, route: Route, what: str) -> int:
+    def gather_products(self, counts: list[int], scale: float, route: Route, what: str) -> int:
+        """Exchange the factors of all workers, and return the bytes that this one sent."""
+        if self._most_table_rows and not any(counts):
+            return 0
         self.gathered = self.place.new_empty(sum(counts), sum(self.place.shape))
         parts, rows = self.gathered.split_with_sizes(counts), self._offer.rows
         if rows:
@@ -127,7 +138,8 @@ class _Dense(_Layer):
         return ring_allgather_(route.comm, parts, route.link.mbit, what)
 
     def write_own(self) -> None:
-        from arignote.replica.factors import product
+        """Make sure that the place holds this worker's gradient."""
+        from arignote.replica.gradients.factors import product
 
         offer = self._offer
         if offer.missing:
@@ -137,7 +149,7 @@ class _Dense(_Layer):
         """Compute some blocks of rows of the mean, for all workers that share memory."""
         assert self.gathered is not None
         inputs, gradients = self.gathered.split_with_sizes(self.place.shape[::-1], dim=1)
-        has_base = self._offer.base != 0
+        has_base = self._offer.base != 0 or self._most_table_rows > 0
         for block in (block for block in blocks if block.stop > block.start):
             part = self.place[block].addmm_(gradients[:, block].t(), inputs, beta=int(has_base))
             route.spread(part.view(-1))
@@ -149,12 +161,15 @@ class Factors:
     Args:
         always: wherever that is exact, and not only where it is faster.
         dense: whether all workers compute the same bits for a matrix product.
+        by_class: see `Replica.layer_places`.
 
     Attributes:
         count: the number of layers that traveled as factors in the last step.
     """
 
-    def __init__(self, route: Route, replica: Replica, *, always: bool, dense: bool) -> None:
+    def __init__(
+        self, route: Route, replica: Replica, *, always: bool, dense: bool, by_class: bool
+    ) -> None:
         self._route, comm = route, route.comm
         hosts = Counter(peer.host for peer in comm.peers)
         sharing = hosts if route.shares_memory else dict.fromkeys(hosts, 1)
@@ -168,24 +183,32 @@ class Factors:
             min(sharing.values()),
             torch.get_num_threads() if dense else 1,
         )
+
+        def most_rows(places: list[Place], *, is_dense: bool) -> dict[int, float]:
+            found = {
+                id(w): choice.most_rows(w.shape, w.element_size(), is_dense=is_dense)
+                for w, *_ in places
+            }
+            return {key: math.inf if always else n for key, n in found.items() if always or n >= 1}
+
+        matrices, tables = replica.layer_places(by_class=by_class)
+        in_products = most_rows(matrices if dense else [], is_dense=True)
+        in_tables = most_rows(tables, is_dense=False)
         self.layers: list[_Layer] = []
-        for is_dense, places in zip((True, False), replica.layer_places(), strict=True):
-            for weight, _, vector, start in places if dense or not is_dense else ():
-                most = choice.most_rows(weight.shape, weight.element_size(), is_dense=is_dense)
-                most = math.inf if always else most
-                place = replica.gradients[vector][start : start + weight.numel()].view(weight.shape)
-                if most >= 1 and is_dense:
-                    factors = replica.record_factors(weight, most)
-                    self.layers.append(_Dense(place, vector, start, factors))
-                elif most >= 1:
-                    self.layers.append(_Embedding(place, vector, start, most))
+        for key, place in {id(place.tensor): place for place in (*matrices, *tables)}.items():
+            factors = None
+            if key in in_products:
+                factors = replica.record_factors(place.tensor, in_products[key])
+            if factors is not None or key in in_tables:
+                flat = replica.gradients[place.vector]
+                self.layers.append(_Layer(place, flat, factors, in_tables.get(key, 0)))
         self.layers.sort(key=lambda layer: layer.start)
-        self._dense = [layer for layer in self.layers if isinstance(layer, _Dense)]
+        self._recorded = {layer: layer.factors for layer in self.layers if layer.factors}
         self.count = self._running_count = 0
 
     def begin(self) -> None:
         """Call this before the first bucket of a step, in the thread that calls `multiply`."""
-        for layer in self._dense:
+        for layer in self._recorded:
             layer.threads = torch.get_num_threads()
 
     def exchange(
@@ -199,16 +222,18 @@ class Factors:
         comm, layers = exchange.route.comm, self._within(vector, part)
         if not layers:
             return 0, [part]
-        offers = np.zeros((len(layers), 2, comm.size))
+        offers = np.zeros((len(layers), len(_Counts()), comm.size))
         offers[:, :, comm.rank] = [layer.count_rows() for layer in layers]
         offers = comm.allreduce_scalars(offers.ravel().tolist(), what).reshape(offers.shape)
         scale = (1.0 if weight is None else weight) / comm.size
         sent, borders = 0, [part.start]
-        for layer, (counts, alike) in zip(layers, offers.astype(np.int64).tolist(), strict=True):
-            if _NO_FACTORS in counts or len(set(alike)) > 1:
+        for layer, everyone in zip(layers, offers.astype(np.int64).tolist(), strict=True):
+            product_rows, table_rows, alike = everyone
+            if _NO_FACTORS in product_rows + table_rows or len(set(alike)) > 1:
                 layer.write_own()
             else:
-                sent += layer.gather(counts, scale, exchange.route, what)
+                sent += layer.gather_table(table_rows, scale, exchange.route, what)
+                sent += layer.gather_products(product_rows, scale, exchange.route, what)
                 borders += [layer.start, layer.start + layer.place.numel()]
                 self._running_count += 1
         ranges = zip(borders[::2], [*borders[1::2], part.stop], strict=True)
@@ -217,24 +242,24 @@ class Factors:
     def multiply(self, vector: int, part: slice) -> None:
         """Compute the means of the dense layers whose factors `exchange` has gathered."""
         for layer in self._within(vector, part):
-            if isinstance(layer, _Dense) and layer.gathered is not None and not layer.is_multiplied:
+            if layer.gathered is not None and not layer.is_multiplied:
                 layer.multiply(cut(len(layer.place), self._blocks)[self._own_blocks], self._route)
                 layer.is_multiplied = True
 
     def end(self, what: Callable[[], str]) -> None:
         """Call this after the last bucket of a step; collective."""
-        if self._blocks > 1 and any(layer.gathered is not None for layer in self._dense):
+        if self._blocks > 1 and any(layer.gathered is not None for layer in self._recorded):
             # Other workers of this host may still write their blocks.
             self._route.comm.synchronize(what())
-        for layer in self._dense:
+        for layer, factors in self._recorded.items():
             layer.gathered, layer.is_multiplied = None, False
-            layer.factors.reset()
+            factors.reset()
         self.count, self._running_count = self._running_count, 0
 
     def close(self) -> None:
         """Let torch compute all gradients again."""
-        for layer in self._dense:
-            layer.factors.close()
+        for factors in self._recorded.values():
+            factors.close()
 
     def _within(self, vector: int, part: slice) -> list[_Layer]:
         return [

@@ -19,7 +19,7 @@ from arignote.config.settings import Settings
 from arignote.data.base import Batch, Dataset, DictBatch, data_of, open_data
 from arignote.models.optimizers import build_optimizer
 from arignote.recorder.phases import Recorder
-from arignote.replica.weighted import Term, weigh
+from arignote.replica.gradients.weighted import Term, weigh
 
 OURS = frozenset(("settings", "dataset", "module", "defaults", "_terms", "_output_weights"))
 """The attributes of a `Model` that are no state of its own."""

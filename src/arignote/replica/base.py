@@ -119,8 +119,12 @@ class Replica(ABC):
         `collect_gradients`.
         """
 
-    def layer_places(self) -> tuple[list[Place], list[Place]]:
-        """Return the places of the weights of dense layers, and of embeddings."""
+    def layer_places(self, *, by_class: bool = False) -> tuple[list[Place], list[Place]]:
+        """Return the places of the matrices that may be in products, and those of embeddings.
+
+        Args:
+            by_class: only weights that a dense layer or an embedding has to itself.
+        """
         return [], []
 
     def record_factors(self, weight: torch.Tensor, most_rows: float) -> Any:

@@ -1,6 +1,6 @@
 """The replica for a user's own training loop, which leaves the module's tensors in place.
 
-Gradients are copied into flat vectors as backward computes them (`LoopGradients`). Weights are
+Gradients are copied into flat vectors as backward computes them (`gradients/`). Weights are
 copied into flat vectors before an exchange, and back afterwards, but only if the rule exchanges
 them.
 """
@@ -15,7 +15,7 @@ import torch
 from torch import nn
 
 from arignote.replica.base import Allocate, FlatCopies, shapes_of
-from arignote.replica.loop_gradients import LoopGradients
+from arignote.replica.gradients.flat import FlatGradients
 from arignote.replica.torch_replica import BaseModuleReplica
 
 
@@ -53,8 +53,6 @@ class ModuleReplica(BaseModuleReplica):
         UserError: nothing to train, or an optimizer updates tensors that are not the module's.
     """
 
-    flat_gradients: LoopGradients | None = None
-
     def __init__(
         self,
         module: nn.Module,
@@ -79,7 +77,7 @@ class ModuleReplica(BaseModuleReplica):
 
     def _lay_out(self) -> None:
         if self.averaged_in_backward:
-            self.flat_gradients = LoopGradients(self.trained, self._allocate)
+            self.flat_gradients = FlatGradients(self.trained, self._allocate, as_in_torch=True)
             self.gradients = self.flat_gradients.vectors
         self.shapes = shapes_of(self.trained)
         self._laid_out = set(map(identity, self.trained))

@@ -1,9 +1,5 @@
 """Replicas of PyTorch modules, whose gradients are in flat vectors when backward returns.
 
-If `.grad` were a view of the flat vector during backward, it would have to be zeroed first, and
-then read and added to: two extra passes over all gradients. So we set `.grad` to None. A hook then
-copies each new gradient, while it is still in the cache, to its place in the flat vector.
-
 In our own trainer (`TorchReplica`), parameters are views of flat vectors too, so an exchange
 needs no copies. The module and the optimizer keep their parameter objects.
 """
@@ -11,14 +7,13 @@ needs no copies. The module and the optimizer keep their parameter objects.
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Iterable, Mapping, MutableMapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
-import numpy as np
 import torch
 from torch import nn
-from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimizer_pre_hooks
 
+from arignote.base import internals
 from arignote.base.errors import CheckpointError, UserError
 from arignote.replica import buffers
 from arignote.replica.base import (
@@ -31,126 +26,11 @@ from arignote.replica.base import (
     lay_out,
     shapes_of,
 )
-from arignote.replica.direct_gradients import DirectGradients
-from arignote.replica.factors import DenseFactors, Passes, layers_of
-from arignote.replica.loop_gradients import LoopGradients
+from arignote.replica.gradients.factors import DenseFactors, Passes, layers_of
+from arignote.replica.gradients.flat import FlatGradients
+from arignote.replica.gradients.passes import OwnPasses
 from arignote.replica.update import one_pass
 from arignote.replica.update.sharded import ELEMENTWISE, ShardedOptimizer, is_elementwise
-
-_LARGE = 1 << 16
-"""From so many elements on, NumPy copies a gradient faster than torch."""
-
-
-class FlatGradients:
-    """Flat gradient vectors of `parameters`, one per dtype; each `.grad` becomes a view."""
-
-    node_hooks = 0
-
-    def __init__(self, parameters: Sequence[nn.Parameter], allocate: Allocate) -> None:
-        self.listener: GradientListener | None = None
-        self.factors: MutableMapping[int, DenseFactors] = weakref.WeakValueDictionary()
-        """What records the factors of a gradient, by the id of its parameter."""
-        self._begun = False
-        self.vectors, places = lay_out(parameters, allocate)
-        self.places = {id(place.tensor): place for place in places}
-        """The place of each parameter, by its id."""
-        for place in places:
-            place.tensor.grad = place.view
-        # A hook with a strong reference to this object would form a cycle through torch's C++
-        # objects, which Python's garbage collector cannot see.
-        this = weakref.ref(self)
-
-        def computed(parameter: torch.Tensor) -> None:
-            owner = this()
-            if owner is not None:
-                owner.accumulated(parameter)
-
-        self._hooks = [
-            parameter.register_post_accumulate_grad_hook(computed)  # type: ignore[no-untyped-call]
-            for parameter in parameters
-        ]
-
-    def accumulated(self, parameter: torch.Tensor) -> None:
-        """Copy the gradient that backward has computed for `parameter` to its place."""
-        place = self.places[id(parameter)]
-        # A later hook of the user's may still change the gradient.
-        is_final = self._begun and len(parameter._post_accumulate_grad_hooks or ()) == 1
-        factors = self.factors.get(id(parameter))
-        if is_final and factors is not None and factors.seal().is_blank:
-            parameter.grad = place.view
-        _copy_gradient(parameter, place.view)
-        if is_final and self.listener is not None and parameter.numel():
-            self.listener.ready(place.vector, place.start)
-
-    def running_pass(self) -> tuple[float | None, bool]:
-        """See `factors.Passes`."""
-        return None, self._begun
-
-    def begin(self, samples: float) -> None:
-        """Call this before the last backward of a step."""
-        if self.listener is not None:
-            self.listener.begin(samples)
-            self._begun = True
-
-    def zero(self) -> None:
-        """Set all gradients to None, so that the next backward overwrites them."""
-        for place in self.places.values():
-            place.tensor.grad = None
-
-    def collect(self) -> None:
-        """Copy gradients that were assigned by user code, which triggers no hook.
-
-        Parameters that this worker's loss did not use get a zero gradient.
-
-        Raises:
-            UserError: a gradient is sparse.
-        """
-        self._begun = False
-        for factors in self.factors.values():
-            factors.seal()
-        for place in self.places.values():
-            if place.tensor.grad is None:
-                place.view.zero_()
-                place.tensor.grad = place.view
-            elif self._hooks:
-                _copy_gradient(place.tensor, place.view)
-            else:
-                _check_dense(place.tensor.grad)
-
-    def remove_hooks(self) -> None:
-        """Stop copying gradients into the vectors."""
-        for hook in self._hooks:
-            hook.remove()
-        self._hooks = []
-
-
-def _copy_gradient(parameter: torch.Tensor, view: torch.Tensor) -> None:
-    """Copy the parameter's gradient into `view`, and set `.grad` to that view."""
-    gradient = parameter.grad
-    if gradient is view or gradient is None:
-        return
-    _check_dense(gradient)
-    large = gradient.numel() >= _LARGE and gradient.device.type == "cpu"
-    plain = large and gradient.dtype in (torch.float32, torch.float64)
-    alike = gradient.stride() == view.stride() or (
-        gradient.is_contiguous() and view.is_contiguous()
-    )
-    if gradient.data_ptr() == view.data_ptr() and alike:
-        pass  # Backward has computed it there: see `direct_gradients`.
-    elif plain and gradient.dtype == view.dtype and alike:
-        # Faster than torch's copy, which first reads the memory that it overwrites.
-        np.copyto(view.detach().numpy(), gradient.detach().numpy())
-    else:
-        view.copy_(gradient.detach())
-    parameter.grad = view
-
-
-def _check_dense(gradient: torch.Tensor) -> None:
-    if gradient.is_sparse:
-        raise UserError(
-            f"a gradient of shape {tuple(gradient.shape)} is sparse: build its layer with "
-            "sparse=False"
-        )
 
 
 def trained_parameters(
@@ -197,7 +77,7 @@ class BaseModuleReplica(Replica):
 
     flat_weights: FlatCopies | None = None
     """Copies of the weights, if rules need vectors of which the parameters are not views."""
-    flat_gradients: FlatGradients | LoopGradients | None = None
+    flat_gradients: FlatGradients | None = None
 
     def __init__(self, module: nn.Module, optimizers: Iterable[torch.optim.Optimizer]) -> None:
         self.module = module
@@ -248,9 +128,9 @@ class BaseModuleReplica(Replica):
         if self.flat_gradients is not None:
             self.flat_gradients.listener = listener
 
-    def layer_places(self) -> tuple[list[Place], list[Place]]:
+    def layer_places(self, *, by_class: bool = False) -> tuple[list[Place], list[Place]]:
         places = self.flat_gradients.places if self.flat_gradients else {}
-        return layers_of(self.module, places.values())
+        return layers_of(self.module, places.values(), by_class=by_class)
 
     def record_factors(self, weight: torch.Tensor, most_rows: float) -> DenseFactors:
         assert self.flat_gradients is not None
@@ -334,10 +214,10 @@ class TorchReplica(BaseModuleReplica):
         stay = is_recurrent and not all(parameter.is_cpu for parameter in self.trained)
         self.flat_weights = FlatCopies(self.trained, allocate) if stay else None
         self._vectors = () if stay else flatten(self.trained, allocate)
-        self.flat_gradients = FlatGradients(self.trained, allocate)
+        self.flat_gradients = FlatGradients(self.trained, allocate, as_in_torch=False)
         self.gradients = self.flat_gradients.vectors
-        self.passes = weakref.ref(self.flat_gradients)
-        self.direct_gradients = DirectGradients(module, self.flat_gradients.places)
+        self.own_passes = OwnPasses(self.flat_gradients)
+        self.passes = weakref.ref(self.own_passes)
         self._shard: ShardedOptimizer | None = None
 
     @property
@@ -349,9 +229,9 @@ class TorchReplica(BaseModuleReplica):
     def learning_rate(self) -> float:
         return float(self.optimizer.param_groups[0]["lr"])
 
-    def begin(self, samples: float) -> None:
-        """Call this before the last backward of a step, with the number of samples in the batch."""
-        self.flat_gradients.begin(samples)
+    def backward(self, loss: torch.Tensor, samples: float) -> None:
+        """Run the backward pass of a step, whose batch has `samples`."""
+        self.own_passes.backward(loss if self.scaler is None else self.scaler.scale(loss), samples)
 
     def zero_grad(self) -> None:
         """Set all gradients to None, so that the next backward overwrites them.
@@ -382,8 +262,7 @@ class TorchReplica(BaseModuleReplica):
                 tensor.data = part.copy_(tensor)
 
     def disable_flat_gradients(self) -> None:
-        self.flat_gradients.remove_hooks()
-        self.direct_gradients = DirectGradients(self.module, {})
+        self.own_passes.close()
 
     def update(self) -> None:
         """Unscale and clip the gradients, then run the optimizer, or its shard."""
@@ -398,7 +277,7 @@ class TorchReplica(BaseModuleReplica):
         if self.scaler is not None:
             self.scaler.step(self.optimizer)
             self.scaler.update()
-        elif self._has_step_hooks():
+        elif internals.has_step_hooks(self.optimizer):
             self.optimizer.step()
         else:
             one_pass.step(self.optimizer)
@@ -410,10 +289,6 @@ class TorchReplica(BaseModuleReplica):
         # Clipping needs the norm of the mean before the update.
         return self._shard is not None and self._shard.can_average and not self.clip_norm
 
-    def _has_step_hooks(self) -> bool:
-        own = self.optimizer._optimizer_step_pre_hooks, self.optimizer._optimizer_step_post_hooks
-        return any((*own, _global_optimizer_pre_hooks, _global_optimizer_post_hooks))
-
     def reason_not_to_shard(self) -> str:
         if self.scaler is not None:
             return "fp16 must check the whole gradient for infinities"
@@ -421,7 +296,7 @@ class TorchReplica(BaseModuleReplica):
             return "cuDNN keeps the weights of recurrent layers in memory of its own"
         if self.was_rebuilt:
             return "layers were frozen or unfrozen, so they have made different numbers of steps"
-        if self._has_step_hooks():
+        if internals.has_step_hooks(self.optimizer):
             return "the optimizer has step hooks, which expect to see all parameters"
         if not is_elementwise(self.optimizer):
             return (

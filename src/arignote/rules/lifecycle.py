@@ -207,7 +207,8 @@ class Lifecycle:
     def average_gradients(self, replica: Replica, step_input: StepInput) -> StepResult:
         """Replace the gradients by their means, if `exchanges_gradients`.
 
-        `arignote.attach` calls it at the end of a backward pass, and `step` then only updates.
+        The engine may call it at the end of a backward pass; `StepInput.is_averaged` then tells
+        `step` only to update.
 
         Raises:
             LostWorkerError: a worker did not respond before the deadline.
@@ -257,6 +258,7 @@ class Lifecycle:
             "exchange_name": self.exchange.name,
             "exchange": self.exchange.state_dict(),
             "link_mbit": self.exchange.link.mbit,
+            "factors_by_class": self.exchange.factors_by_class,
             "common": list(self.common_state()),
         }
 

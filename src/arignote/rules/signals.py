@@ -39,6 +39,8 @@ class StepInput:
     """A few further numbers, of which the caller wants the sums over the workers."""
     epoch: int | None = None
     """The number of completed epochs; None in a user's own loop, where it is not known."""
+    is_averaged: bool = False
+    """Whether `Rule.average_gradients` is called for this step apart from `Rule.step`."""
 
     @property
     def is_nan(self) -> bool:

@@ -1,6 +1,6 @@
 """The exchange at the end of a backward pass of a user's loop, and the checks that travel with it.
 
-The rule averages the gradients. Its one small allreduce also carries the numbers by which the
+The engine averages the gradients. Its one small allreduce also carries the numbers by which the
 workers notice that a script does something that would give a wrong result.
 """
 
@@ -15,8 +15,9 @@ from arignote.base.accelerator import Reading
 from arignote.base.errors import UserError
 from arignote.base.log import logger
 from arignote.engine.engine import Engine
-from arignote.exchange.buffer_mean import BufferMean, all_equal
+from arignote.exchange.buffer_mean import all_equal
 from arignote.replica.base import checksum_of
+from arignote.replica.gradients.weighted import padding_warning
 from arignote.replica.module_replica import ModuleReplica, fingerprint
 from arignote.rules.base import StepInput, StepResult
 from arignote.script.batches import BatchInfo, Loop
@@ -47,8 +48,6 @@ class Averaging:
         self._replica, self._engine, self.drift = replica, engine, drift
         self._rule = rule = engine.rule
         self.comm = rule.gradient_comm
-        is_flat = self.comm is rule.comm
-        self._buffers = BufferMean(self.comm, rule.exchange.sum_on_device_ if is_flat else None)
         self._layout = fingerprint(replica.module, replica.trained)
         self.exchanges = 0
         self.has_padding = False
@@ -65,19 +64,21 @@ class Averaging:
         if self.drift is not None:
             self.drift.take_if_stale(self._replica.trained, self.exchanges)
 
-    def arrived(self, parameter: torch.Tensor) -> None:
-        """Backward has accumulated this worker's gradient of `parameter`."""
+    def probe(self, parameter: torch.Tensor) -> None:
+        """Look at this worker's gradient of `parameter`, before it is handed to the exchange."""
         gradients = self._replica.flat_gradients
         assert gradients is not None
         # Not a bias, whose gradient may be the same for every batch.
         if self._probe is None and self.exchanges < _PROBED_GRADIENTS and parameter.ndim > 1:
             self._probe = Reading(gradients.some_values(parameter))
-        gradients.arrived(parameter)
 
     def average(
-        self, loop: Loop, batch: BatchInfo, *, is_weighted: bool, late: Late | None = None
+        self, loop: Loop, batch: BatchInfo, *, terms: int, late: Late | None = None
     ) -> None:
         """Replace the gradients and the buffers by their means; collective.
+
+        Args:
+            terms: how many weighted losses the pass had.
 
         Raises:
             UserError: the workers have drifted apart, or have clipped their own gradients.
@@ -85,7 +86,7 @@ class Averaging:
         replica, rule, comm = self._replica, self._rule, self.comm
         gradients, buffers = replica.flat_gradients, replica.named_buffers()
         assert gradients is not None
-        contents = self._buffers.checksum(buffers)
+        contents, is_weighted = self._engine.buffer_mean.checksum(buffers), terms > 0
         has_padding = loop.is_padded or self.has_padding
         checks = [late is not None, late is not None and late.was_changed]
         numbers = [*checks, has_padding and not is_weighted, contents, contents**2]
@@ -95,16 +96,14 @@ class Averaging:
         drift = self.drift.numbers(rule.steps, loop.taken) if self.drift else []
         step_input = StepInput(
             samples=1,
-            stop=self._engine.stop.is_set,
             layout=self._layout,
             incomplete=gradients.is_incomplete(),
             probe=probe if late is None else late.checksum,
             checks=[*numbers, *drift],
         )
-        result = rule.average_gradients(replica, step_input)
+        result = self._engine.average(replica, step_input)
         gradients.publish(comm if result.incomplete else None)
         self.exchanges, self._probe = self.exchanges + 1, None
-        self._engine.announce()
         lates, changed, padded, total, squares = result.checks[: len(numbers)]
         if self.drift is not None:
             self.drift.check(result.checks[len(numbers) :][: len(drift)], comm)
@@ -117,16 +116,14 @@ class Averaging:
         self.was_partly_late = 0 < lates < comm.size
         agreed = all_equal(total, squares, comm.size)
         if buffers or not agreed:
-            what = f"the buffers of step {rule.steps + 1}"
-            self._buffers.average(buffers, what, weight=batch.share, agreed=agreed)
-            rule.recorder.end("comm")
-        # With a two-level rule, only this host's workers have synchronized; `step` includes all.
-        self._engine.all_stop |= comm is rule.comm and result.stop
+            self._engine.average_buffers(buffers, batch.share, agreed=agreed)
         if padded:
+            call = "replica.weighted(loss, (targets != -100).sum()).backward()"
+            self._warn(padding_warning(f"call {call}"))
+        if terms > 1:
             self._warn(
-                "the targets hold -100, so the loss is a mean over a different number of them on "
-                "each worker: for the gradient of one process, call "
-                "replica.weighted(loss, (targets != -100).sum()).backward()"
+                "one backward() has several results of replica.weighted, which count as parts of "
+                "one mean; if they are different losses, weight only one of them"
             )
         if loop.is_uncounted and not is_weighted:
             self._warn(

@@ -19,6 +19,7 @@ from arignote.replica.base import checksum_of, overwrite
 from arignote.replica.buffers import buffers_of
 from arignote.replica.module_replica import fingerprint, layout_of
 from arignote.rules.base import Rule
+from arignote.rules.bsp.options import BSPOptions
 from arignote.script.process import at_line, process
 
 _UNDER_DDP = (
@@ -63,6 +64,15 @@ def check_optimizers(optimizers: Sequence[torch.optim.Optimizer], rule: Rule, na
         raise UserError(
             f"LBFGS needs the same weights on all workers, but with rule={name!r} they differ: "
             "use rule='bsp'"
+        )
+
+
+def refuse_delay(rule: Rule) -> None:
+    """Raise a UserError if the rule needs `flush`, for which a script has no place."""
+    if isinstance(rule.options, BSPOptions) and rule.options.delay:
+        raise UserError(
+            "bsp:delay=1 is for `arignote train`: your own loop would end before the last "
+            "gradient is applied; leave it out"
         )
 
 

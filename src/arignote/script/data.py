@@ -38,7 +38,7 @@ from torch.utils.data import (
 from arignote.base.errors import UserError
 from arignote.comm.base import Communicator
 from arignote.comm.counter import BatchCounter
-from arignote.replica.weighted import is_padded
+from arignote.replica.gradients.weighted import is_padded
 from arignote.script.batches import BatchInfo, Loop, Loops, batch_info
 from arignote.script.kept_iterator import (
     KeptIterator,

@@ -37,9 +37,9 @@ from arignote.engine.engine import Engine, StopFlag, open_rule
 from arignote.engine.events import EventLog
 from arignote.exchange.base import Codec
 from arignote.recorder.events import OUT_VARIABLE
+from arignote.replica.gradients.weighted import WeightedSum, is_padded
 from arignote.replica.module_replica import ModuleReplica
 from arignote.replica.torch_replica import trained_parameters
-from arignote.replica.weighted import WeightedSum, is_padded
 from arignote.rules.base import Rule
 from arignote.script import alone, checks, events
 from arignote.script.attachment import Attachment, keep_alive_by_module, undo_keep_alive
@@ -79,6 +79,7 @@ class AttachedReplica:
         self.rank, self.size = rule.comm.rank, rule.comm.size
         """This worker's number, 0 <= rank < size, and the number of workers."""
         self._rule, self._name, self._comm = rule, rule_name, rule.comm
+        checks.refuse_delay(rule)
         self._loops, self._asynchronous = loops or Loops(), rule.options.asynchronous
         self._replica = replica = ModuleReplica(
             module,

@@ -239,7 +239,9 @@ class Stepping:
         self._samples, self._all_samples = loops.samples, loops.all_samples
         self.given_samples = None
         alone.note_exchange()  # If the run is too short for one, the attachment says so.
-        self._engine.step(replica, StepInput(samples=samples))
+        self._engine.step(
+            replica, StepInput(samples=samples, is_averaged=replica.averaged_in_backward)
+        )
         if self._events is not None:
             self._events.step()
 

@@ -28,9 +28,14 @@ from arignote.models.base import Model
 from arignote.models.muon import output_weights, output_weights_by_width
 from arignote.recorder.phases import Recorder
 from arignote.replica.buffers import buffers_of, load_buffers
-from arignote.replica.direct_gradients import has_inner_backward
+from arignote.replica.gradients.weighted import (
+    COUNTS,
+    IGNORE_INDEX,
+    Term,
+    padding_warning,
+    set_factors,
+)
 from arignote.replica.torch_replica import TorchReplica
-from arignote.replica.weighted import COUNTS, IGNORE_INDEX, Term
 from arignote.rules.base import StepInput
 from arignote.trainer import modes
 from arignote.trainer.attributes import Attributes
@@ -217,7 +222,7 @@ class TorchTask(Task):
 
     def rebuild(self, route: Route, optimizer_state: dict[str, Any]) -> None:
         old, trained = self.replica, self._laid_out["trained"]
-        old.flat_gradients.remove_hooks()
+        old.disable_flat_gradients()
         # `optimizer` may also create an EMA, which must go on as it was.
         with self.attributes.unchanged():
             self._build_replica(route)
@@ -318,7 +323,7 @@ class TorchTask(Task):
         batch = self.transform(batch)
         self._set_rate(epoch + consumed / self.train_size)
         self.replica.zero_grad()
-        with self.replica.direct_gradients.installed(), self._watching_attributes():
+        with self._watching_attributes():
             if samples:
                 loss, error = self._read(*self._forward_backward(batch), batch)
             else:
@@ -360,13 +365,7 @@ class TorchTask(Task):
         terms = self.model._take_terms()
         samples = len(tensors_in(batch.inputs)[0])
         self._weigh(terms, samples)
-        # Without samples, `_train_on_nothing` drops the gradients, so none of them may be sent.
-        overlaps = self.replica.flat_gradients.listener is not None and samples > 0
-        if overlaps and not has_inner_backward(loss):
-            self.replica.begin(float(samples))
-        self.replica.direct_gradients.assign(loss)
-        scaler = self.replica.scaler
-        (loss if scaler is None else scaler.scale(loss)).backward()  # type: ignore[no-untyped-call]
+        self.replica.backward(loss, float(samples))
         return loss.detach(), terms
 
     def _read(self, loss: torch.Tensor, terms: list[Term], batch: Batch) -> tuple[float, float]:
@@ -383,11 +382,8 @@ class TorchTask(Task):
         if lowest == IGNORE_INDEX:
             self._to_inspect = 0
             if not terms and self.replica.gradient_comm is not None and self.comm.rank == 0:
-                logger.warning(
-                    "the targets hold -100, so the loss is a mean over a different number of them "
-                    "on each worker: for the gradient of one process, let Model.loss return "
-                    "self.weighted(loss, (batch.targets != -100).sum())"
-                )
+                call = "self.weighted(loss, (batch.targets != -100).sum())"
+                logger.warning(padding_warning(f"let Model.loss return {call}"))
         # The reported losses are averaged by rows, so the counts must be part of their values.
         scaler = self.replica.scaler
         scale = scaler.get_scale() if terms and scaler is not None else 1.0
@@ -408,9 +404,7 @@ class TorchTask(Task):
             # A worker with an empty batch does not run the loss, but must join this call.
             sums = self._sum_counts([sums])
         counts, rows, _ = sums
-        for term in terms:
-            term.count = term.count if samples else 0.0
-            term.factor = term.count / counts * rows / samples if term.count else 0.0
+        set_factors(terms, counts, rows, samples)
 
     def report_bad_input(self, loss: float, batch: Batch, request: SampleRequest) -> None:
         """If a loss is not finite because of a bad sample, warn once and name the sample."""

@@ -61,7 +61,7 @@ __all__ = ["BSP", "BSPOptions"]
 class BSP(Rule):
     """Bulk-synchronous parallel training.
 
-    Backward leaves the gradients in `replica.gradients` (`replica.torch_replica.FlatGradients`).
+    Backward leaves the gradients in `replica.gradients` (`replica.gradients.flat`).
     `step` turns them into new weights, in the way that `start` has chosen (`updates.py`).
     """
 

@@ -180,13 +180,18 @@ class Replicated(Update):
             return ""
         differ = reason_products_differ(self.comm)
         dense = options.wants("factors", by_itself=True, reason_not=differ)
-        factors = Factors(route, replica, always=options.factors == "on", dense=dense)
+        factors = Factors(
+            route,
+            replica,
+            always=options.factors == "on",
+            dense=dense,
+            by_class=self.exchange.factors_by_class,
+        )
         self._factors = factors if factors.layers else None
         return f"; dense layers send no factors, because {differ}" if differ else ""
 
     def step(self, replica: Replica, step_input: StepInput) -> StepResult:
-        # In a user's loop, the gradients were averaged at the end of backward.
-        averaged = replica.averaged_in_backward
+        averaged = step_input.is_averaged
         result = step_input.alone() if averaged else self.average_gradients(replica, step_input)
         replica.update()
         replica.collect_parameters()
@@ -279,7 +284,7 @@ class Delayed(Update):
     """The gradients of a step are averaged during the next one, and applied after it.
 
     Raises:
-        UserError: this is a user's own loop, or MPI supports only one thread.
+        UserError: MPI supports only one thread.
     """
 
     overlap: Overlap
@@ -289,11 +294,6 @@ class Delayed(Update):
 
         super().__init__(rule)
         comm, allocate = self.comm, self.exchange.route.allocate
-        if replica.averaged_in_backward:
-            raise UserError(
-                "bsp:delay=1 is for `arignote train`: your own loop would end before the last "
-                "gradient is applied; leave it out"
-            )
         if not comm.thread_multiple:
             raise UserError(
                 f"bsp:delay=1 is not possible: {comm.library} only supports one thread; leave it "

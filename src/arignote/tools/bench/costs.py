@@ -15,7 +15,6 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch import nn
 
 from arignote.base.errors import UserError
 from arignote.comm.base import Communicator
@@ -86,24 +85,23 @@ class _Backward:
     def gradients(self, samples: int) -> list[list[Any]]:
         """See `tools.predict.formulas.Costs.gradients`; this runs one more step, with `samples`."""
         replica, ready = self._task.replica, self._ready()
-        dense, tables = ({id(place.tensor) for place in one} for one in replica.layer_places())
-        rows = dict.fromkeys(dense, 0)
-
-        def count(layer: nn.Linear, inputs: Any, outputs: torch.Tensor) -> None:
-            rows[id(layer.weight)] += outputs.numel() // layer.out_features
-
-        layers = (layer for layer in replica.module.modules() if isinstance(layer, nn.Linear))
-        hooks = [one.register_forward_hook(count) for one in layers if id(one.weight) in dense]
+        matrices, embeddings = replica.layer_places()
+        tables = {id(place.tensor) for place in embeddings}
+        recorded = {id(p.tensor): replica.record_factors(p.tensor, math.inf) for p in matrices}
+        for key in tables:
+            recorded[key].is_table = True
         _compute_gradients(self._task, samples)
-        for hook in hooks:
-            hook.remove()
+        rows = {key: sum(map(len, one.seal().rows or ())) for key, one in recorded.items()}
+        for one in recorded.values():
+            one.close()
         scale, found = self._task.settings.train.batch_size / samples, []
         for weight, view, vector, start in self._places:
             key = id(weight)
-            # A dense layer that has not run as a module gets its gradient from somewhere else.
+            # Of a tied head, we count only the product, which has by far the longer rows.
             kind = "dense" if rows.get(key) else "embedding" if key in tables else ""
-            used = int(view.any(dim=1).sum()) if key in tables else rows.get(key, 0)
-            total = min(used * scale, len(weight)) if key in tables else used * scale
+            total = rows.get(key, 0) * scale
+            if kind == "embedding":
+                total = min(int(view.any(dim=1).sum()) * scale, len(weight))
             found.append([ready[vector, start], list(weight.shape), kind, total])
         return found
 

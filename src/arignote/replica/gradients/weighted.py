@@ -15,7 +15,6 @@ only the weighted part of `.grad` must shrink. With P for the sum of the p so fa
 
 from __future__ import annotations
 
-import functools
 import math
 import weakref
 from collections.abc import Callable, Iterable, Sequence
@@ -24,6 +23,7 @@ from typing import Any
 
 import torch
 
+from arignote.base import internals
 from arignote.base.errors import UserError
 from arignote.comm.base import Communicator
 
@@ -103,6 +103,26 @@ def weigh(loss: Any, count: Any) -> tuple[torch.Tensor, Term]:
     return _Weigh.apply(loss, term).clone(), term  # type: ignore[no-untyped-call]
 
 
+def set_factors(terms: Iterable[Term], counts: float, rows: float, own_rows: float) -> None:
+    """Let each term count by its part of `counts`, in a mean that weights a worker by its rows.
+
+    Args:
+        counts, rows: the sums over all workers, or both their means.
+    """
+    for term in terms:
+        # A worker without rows only repeats another worker's batch.
+        term.count = term.count if own_rows else 0.0
+        term.factor = term.count / counts * rows / own_rows if term.count else 0.0
+
+
+def padding_warning(remedy: str) -> str:
+    """Return the warning for padded targets in a loss that is not weighted."""
+    return (
+        "the targets hold -100, so the loss is a mean over a different number of them on each "
+        f"worker: for the gradient of one process, {remedy}"
+    )
+
+
 def is_padded(tensors: Iterable[Any]) -> bool:
     """Return whether one of `tensors` looks like targets that are padded with `IGNORE_INDEX`."""
     return any(
@@ -115,14 +135,16 @@ def is_padded(tensors: Iterable[Any]) -> bool:
     )
 
 
-def _mark_other_terms(roots: Any) -> None:
+def mark_other_terms(roots: Any) -> None:
     """Tell each term below `roots` whether the backward pass from them has other terms."""
+    if not _waiting:
+        return
     roots = roots if isinstance(roots, Sequence) else [roots]
     waiting = [getattr(root, "grad_fn", None) or root for root in roots]
     seen, terms, has_others = set(), [], False
     while waiting:
         node = waiting.pop()
-        if getattr(node, "_forward_cls", None) is _Weigh:
+        if internals.function_of(node) is _Weigh:
             terms.append(node.term)
         elif hasattr(node, "variable") or not hasattr(node, "next_functions"):
             has_others = True
@@ -131,28 +153,6 @@ def _mark_other_terms(roots: Any) -> None:
             waiting += (following for following, _ in node.next_functions if following is not None)
     for term in terms:
         term.has_others = has_others
-
-
-@functools.cache
-def _watch_backward() -> None:
-    """Wrap `torch.autograd.backward`, because the nodes of a graph cannot see its roots."""
-    original = torch.autograd.backward
-
-    @functools.wraps(original)
-    def backward(tensors: Any, *arguments: Any, **options: Any) -> None:
-        if _waiting:
-            _mark_other_terms(tensors)
-        original(tensors, *arguments, **options)
-
-    torch.autograd.backward = backward
-
-
-def will_run(node: Any) -> bool:
-    """Return whether `node` is part of the running backward pass."""
-    try:
-        return node is not None and torch._C._will_engine_execute_node(node)
-    except RuntimeError:
-        return True  # It is one of the inputs of `torch.autograd.grad`.
 
 
 class WeightedSum:
@@ -190,7 +190,6 @@ class WeightedSum:
 
     def add(self, term: Term) -> None:
         """Register a term that a later backward pass may run."""
-        _watch_backward()
         self.is_used = True
         self._alive.add(term)
         _waiting.add(term)
@@ -215,15 +214,14 @@ class WeightedSum:
         """
         if self._passes and self._were_cleared():
             self.reset()
-        self.terms = [term for term in self._alive if will_run(term.node())]
+        self.terms = [term for term in self._alive if internals.will_run(term.node())]
         is_mixed = not self.terms or any(term.has_others for term in self.terms)
         self._parameters, self._share = parameters, 1.0 if share is None else share
         new = [term for term in self.terms if term not in self._counted]
         if new:
             self._count_pass(new)
         self.agree(comm, math.fsum(term.count for term in new))
-        for term in self.terms:
-            term.factor = term.count / self._divisor / self._share if term.count else 0.0
+        set_factors(self.terms, self._divisor, 1.0, self._share)
         # Separating the terms of a pass costs a second backward pass, which the last pass can skip.
         may_go_on = more_follow or self._steps < _FIRST_STEPS or self._passes < self._most_passes
         self._splits = bool(self.terms) and is_mixed and may_go_on
@@ -334,4 +332,5 @@ class WeightedSum:
 def _is_nonzero(gradient: torch.Tensor | None) -> bool:
     if gradient is None:
         return False
-    return bool((gradient._values() if gradient.is_sparse else gradient).count_nonzero())
+    values = internals.sparse_parts(gradient)[1] if gradient.is_sparse else gradient
+    return bool(values.count_nonzero())

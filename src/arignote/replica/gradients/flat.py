@@ -1,8 +1,11 @@
-"""Flat gradient vectors for a user's own loop, with `.grad` tensors that behave like torch's.
+"""Flat gradient vectors, which backward fills one gradient at a time.
+
+If `.grad` were a view of the vector during backward, it would have to be zeroed first, and then
+read and added to: two extra passes over all gradients. So `.grad` is None before a step.
 
 Each gradient is copied to its place in a flat vector while it is still in the cache, and is
-averaged there. Usually `.grad` is then a view of that memory, which saves a copy. Three kinds of
-gradient get a tensor of their own instead:
+averaged there. Usually `.grad` is then a view of that memory, which saves a copy. A script
+expects it to behave as in torch, so there three kinds of gradient get a tensor of their own:
 
 - a sparse one, which gets the indices that any worker has used,
 - one with a graph (`create_graph=True`), which keeps the graph of this worker,
@@ -18,9 +21,11 @@ from collections.abc import MutableMapping, Sequence
 import torch
 from torch import nn
 
+from arignote.base import internals
+from arignote.base.errors import UserError
 from arignote.comm.base import Communicator
 from arignote.replica.base import Allocate, GradientListener, Place, lay_out, real
-from arignote.replica.factors import DenseFactors
+from arignote.replica.gradients.factors import DenseFactors
 
 _LARGE = 1 << 16
 """With at least this many elements, memmove copies a gradient faster than torch."""
@@ -30,15 +35,16 @@ _WHAT = "the gradients of a step"
 class _Slot:
     """The place of one parameter's gradient."""
 
-    def __init__(self, place: Place) -> None:
+    def __init__(self, place: Place, *, may_be_kept: bool) -> None:
         self.parameter, self.vector, self.start = place.tensor, place.vector, place.start
         # This tensor has a storage object of its own, whose users torch counts for us.
-        view = torch.from_dlpack(place.view)  # type: ignore[attr-defined]
+        view = torch.from_dlpack(place.view) if may_be_kept else place.view  # type: ignore[attr-defined]
         self.view: torch.Tensor = torch.view_as_complex(view) if place.tensor.is_complex() else view
         self._storage, self._address = view.untyped_storage(), view.data_ptr()
-        self._strides = self.view.stride()
+        self._strides, self._may_be_kept = self.view.stride(), may_be_kept
         del view
-        self._own_users = self._users()
+        is_counted = may_be_kept and internals.works("users of a storage")
+        self._own_users = internals.users_of(self._storage) if is_counted else None
         self._kept: torch.Tensor | None = None
         """The earlier gradient, which is put back after the exchange."""
         self.is_filled = self.is_shown = False
@@ -47,8 +53,11 @@ class _Slot:
         self.published: torch.Tensor | None = None
         """The last mean, if it has memory of its own."""
 
-    def _users(self) -> int:
-        return torch._C._storage_Use_Count(self._storage._cdata)
+    def _is_kept(self) -> bool:
+        """Return whether the script may still refer to the gradient that was here before."""
+        if self._own_users is None:
+            return self._may_be_kept
+        return internals.users_of(self._storage) > self._own_users
 
     def holds(self, gradient: torch.Tensor) -> bool:
         """Return whether `gradient` is a view of this place."""
@@ -69,7 +78,7 @@ class _Slot:
         self.is_shown = gradient is not None and self.holds(gradient)
         if self.is_shown:
             return
-        if self._kept is None and self._users() > self._own_users:
+        if self._kept is None and self._is_kept():
             self._kept = view.clone()
         if is_blank:
             self.is_shown = self._kept is None
@@ -119,16 +128,33 @@ class _Slot:
             self._kept = None
 
 
-class LoopGradients:
-    """Flat gradient vectors of `parameters`, one for each real dtype."""
+class FlatGradients:
+    """Flat gradient vectors of `parameters`, one for each real dtype.
 
-    def __init__(self, parameters: Sequence[nn.Parameter], allocate: Allocate) -> None:
+    Args:
+        as_in_torch: whether a script sees the gradients. Otherwise every `.grad` is the view of its
+            place after `collect`, a missing gradient is zero, and `publish` is not needed.
+    """
+
+    def __init__(
+        self, parameters: Sequence[nn.Parameter], allocate: Allocate, *, as_in_torch: bool
+    ) -> None:
         self.listener: GradientListener | None = None
         self.factors: MutableMapping[int, DenseFactors] = weakref.WeakValueDictionary()
         """The objects that record the factors of gradients, by the id of the parameter."""
-        self.vectors, places = lay_out(parameters, allocate, keep_strides=True)
+        self.copies = True
+        """Whether gradients are copied into the vectors, which only an exchange of them needs."""
+        self._as_in_torch = as_in_torch
+        self.vectors, places = lay_out(parameters, allocate, keep_strides=as_in_torch)
         self.places = {id(place.tensor): place for place in places}
-        self._slots = {key: _Slot(place) for key, place in self.places.items()}
+        self._slots = {key: _Slot(p, may_be_kept=as_in_torch) for key, p in self.places.items()}
+        for place in () if as_in_torch else places:
+            place.tensor.grad = place.view
+
+    def zero(self) -> None:
+        """Set all gradients to None, so that the next backward overwrites them."""
+        for slot in self._slots.values():
+            slot.parameter.grad = None
 
     def holds(self, parameter: torch.Tensor) -> bool:
         """Return whether the parameter's `.grad` is one that `publish` has set, or None."""
@@ -137,10 +163,10 @@ class LoopGradients:
             slot is None or gradient is None or gradient is slot.published or slot.holds(gradient)
         )
 
-    def begin(self) -> None:
+    def begin(self, samples: float) -> None:
         """Call this before the first gradient of a backward pass that ends in an exchange."""
         if self.listener is not None:
-            self.listener.begin(1)
+            self.listener.begin(samples)
 
     def arriving(self, parameter: torch.Tensor) -> None:
         """Call this before backward adds to a gradient whose exchange may have begun already.
@@ -151,20 +177,30 @@ class LoopGradients:
         if slot is not None and slot.is_filled and not slot.has_second:
             parameter.grad, slot.has_second = None, True
 
-    def arrived(self, parameter: torch.Tensor) -> None:
-        """Copy a gradient that backward has just computed."""
+    def arrived(self, parameter: torch.Tensor, *, is_last: bool = True) -> None:
+        """Copy a gradient that backward has just computed, while it is still in the cache.
+
+        Args:
+            is_last: whether `begin` was called for this pass.
+        """
         slot = self._slots.get(id(parameter))
         if slot is None or not parameter.numel():
             return
-        if self.listener is None:
+        if not self._as_in_torch:
+            _refuse_sparse(parameter.grad)
+        if self.listener is None or not is_last:
             slot.fill()
+            # A model's own code may yet replace the gradient, so `collect` looks again.
+            slot.is_filled = self._as_in_torch
+        elif slot.is_filled and self._as_in_torch:
+            pass  # See `arriving`.
         # A later hook of the user's may still change the gradient; then `collect` takes it.
-        elif not slot.is_filled and len(parameter._post_accumulate_grad_hooks or ()) == 1:
+        elif not internals.has_later_hooks(parameter):
             self._fill(slot)
             self.listener.ready(slot.vector, slot.start)
 
     def _fill(self, slot: _Slot) -> None:
-        factors = self.factors.get(id(slot.parameter))
+        factors = self.factors.get(id(slot.parameter)) if self.factors else None
         slot.fill(is_blank=factors is not None and factors.seal().is_blank)
 
     def some_values(self, parameter: torch.Tensor) -> torch.Tensor:
@@ -177,10 +213,23 @@ class LoopGradients:
         return gradient.detach().flatten()[:64]
 
     def collect(self) -> None:
-        """Copy the gradients that this backward pass has not computed."""
+        """Copy the gradients that backward has not computed, such as those that were assigned.
+
+        Raises:
+            UserError: a gradient is sparse, and no script sees it.
+        """
         for slot in self._slots.values():
-            if not slot.is_filled:
+            if self._as_in_torch:
+                if not slot.is_filled:
+                    self._fill(slot)
+                continue
+            gradient = slot.parameter.grad
+            _refuse_sparse(gradient)
+            if not slot.is_filled and (self.copies or gradient is None):
                 self._fill(slot)
+                if not slot.is_shown:
+                    slot.parameter.grad = slot.view
+            slot.is_filled = False
 
     def is_incomplete(self) -> bool:
         """Return whether a gradient is missing, sparse or late, so `publish` must communicate."""
@@ -218,6 +267,14 @@ class LoopGradients:
             slot.is_filled = slot.has_second = False
 
 
+def _refuse_sparse(gradient: torch.Tensor | None) -> None:
+    if gradient is not None and gradient.is_sparse:
+        raise UserError(
+            f"a gradient of shape {tuple(gradient.shape)} is sparse: build its layer with "
+            "sparse=False"
+        )
+
+
 def _add_second_gradients(slot: _Slot, comm: Communicator) -> None:
     """Add the mean of the gradients that arrived after the exchange had begun; collective."""
     own = slot.parameter.grad if slot.has_second else None
@@ -234,6 +291,6 @@ def _used_indices(slot: _Slot, dimensions: int, comm: Communicator) -> torch.Ten
     """Return the indices that the sparse gradient of any worker has; collective."""
     used = torch.zeros(slot.view.shape[:dimensions])
     if slot.parameter.grad is not None:
-        used[tuple(slot.parameter.grad._indices().cpu())] = 1
+        used[tuple(internals.sparse_parts(slot.parameter.grad)[0].cpu())] = 1
     comm.allreduce_(used.view(-1), _WHAT)
     return used.nonzero().T.to(slot.view.device)

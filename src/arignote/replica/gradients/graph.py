@@ -1,0 +1,66 @@
+"""See each backward pass before it runs, and tell when the outermost one ends.
+
+A reentrant checkpoint runs a complete backward pass inside the outer one. A callback that is queued
+there would run when the inner pass ends, which is too early.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch.utils.checkpoint import CheckpointFunction
+
+from arignote.base import internals
+from arignote.replica.gradients import products, weighted
+
+_postponed: list[Callable[[], None]] | None = None
+"""The callbacks that wait for the end of an inner pass; None outside of one."""
+
+
+def at_end_of_backward(callback: Callable[[], None]) -> None:
+    """Run `callback` when the outermost backward pass ends."""
+    if _postponed is None:
+        internals.at_end_of_pass(callback)
+    else:
+        _postponed.append(callback)
+
+
+def has_inner_backward(loss: torch.Tensor) -> bool:
+    """Return whether backward runs a reentrant checkpoint, which may add a second gradient."""
+    return any(
+        internals.function_of(node) is CheckpointFunction for node in products.nodes_of(loss)
+    )
+
+
+def _backward(
+    original: Callable[..., None],
+    tensors: Any,
+    grad_tensors: Any = None,
+    retain_graph: bool | None = None,
+    create_graph: bool = False,
+    *arguments: Any,
+    **options: Any,
+) -> None:
+    """Replace `torch.autograd.backward`."""
+    global _postponed
+    weighted.mark_other_terms(tensors)
+    is_first_inner = _postponed is None and internals.is_in_backward()
+    callbacks: list[Callable[[], None]] = []
+    hooks = [] if create_graph else products.delay(tensors)
+    try:
+        if is_first_inner:
+            _postponed = callbacks
+        original(tensors, grad_tensors, retain_graph, create_graph, *arguments, **options)
+    finally:
+        if is_first_inner:
+            _postponed = None
+        for hook in hooks:
+            hook.remove()
+    for callback in callbacks:
+        internals.at_end_of_pass(callback)
+
+
+watch = internals.patch_of_backward(_backward).hold
+"""Let backward passes go through this module, until `remove` is called on the result."""

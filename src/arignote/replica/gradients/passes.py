@@ -1,0 +1,303 @@
+"""Follow the backward passes of a module, and hand each gradient to the flat vectors.
+
+Our trainer runs the pass itself (`OwnPasses`). A script runs it when it likes, so `WatchedPasses`
+finds its beginning and its end: it begins with the first gradient, or with a weighted loss. Each
+gradient is multiplied by the share of this worker's batch before it is accumulated, and is handed
+to the exchange afterwards. A callback at the end of the pass waits for the means.
+"""
+
+from __future__ import annotations
+
+import weakref
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from arignote.base import internals
+from arignote.base.errors import UserError
+from arignote.comm.base import Communicator
+from arignote.replica.gradients import graph, products
+from arignote.replica.gradients.factors import accumulator_of
+from arignote.replica.gradients.flat import FlatGradients
+from arignote.replica.gradients.weighted import Term, WeightedSum, weigh
+
+if TYPE_CHECKING:
+    from arignote.replica.module_replica import ModuleReplica
+
+
+class OwnPasses:
+    """The backward passes of our own trainer, which has one in each step."""
+
+    node_hooks = 0
+
+    def __init__(self, gradients: FlatGradients) -> None:
+        self._gradients, self._is_last = gradients, False
+        places = gradients.places
+        self._direct = {k: p.view for k, p in places.items() if products.can_write_directly(p.view)}
+        hook = partial(_after, weakref.ref(self), False)
+        self._handles = [p.tensor.register_post_accumulate_grad_hook(hook) for p in places.values()]  # type: ignore[no-untyped-call]
+
+    def backward(self, loss: torch.Tensor, samples: float) -> None:
+        """Run the last backward pass of a step, whose exchange may begin while it runs."""
+        gradients = self._gradients
+        # The gradients of an empty batch are dropped, so none of them may be sent.
+        may_send = gradients.listener is not None and samples > 0
+        self._is_last = may_send and not graph.has_inner_backward(loss)
+        if self._is_last:
+            gradients.begin(samples)
+        watching = graph.watch() if self._direct or gradients.factors else None
+        products.direct_places.update(self._direct)
+        try:
+            loss.backward()  # type: ignore[no-untyped-call]
+        finally:
+            self._is_last = False
+            for key in self._direct:
+                del products.direct_places[key]
+            if watching is not None:
+                watching.remove()
+
+    def accumulated(self, parameter: torch.Tensor) -> None:
+        """See `factors.Passes`."""
+        self._gradients.arrived(parameter, is_last=self._is_last)
+
+    def running_pass(self) -> tuple[float | None, bool]:
+        """See `factors.Passes`."""
+        return None, self._is_last
+
+    def close(self) -> None:
+        """Leave the gradients where torch computes them."""
+        while self._handles:
+            self._handles.pop().remove()
+        self._direct, self._gradients.copies = {}, False
+
+
+@dataclass(eq=False)
+class Pass:
+    """One backward pass. Only torch's callback refers to it, so it disappears if the pass fails."""
+
+    share: float | None
+    """The factor on its gradients; None means 1."""
+    syncs: bool
+    """Whether it ends in an exchange."""
+    more_follow: bool
+    """Whether the step is known to have another pass."""
+    mixing: Communicator | None
+    """The workers whose gradients mix in or after this pass."""
+    exchange: Callable[[], None]
+    """Averages the gradients; it is called at the end of a pass that syncs."""
+    accumulates: bool = False
+    """Whether it has reached a parameter, which `torch.autograd.grad` never does."""
+    scaled: set[int] = field(default_factory=set)
+    """The ids of the parameters whose gradient it has multiplied by the share."""
+
+
+class WatchedPasses(ABC):
+    """The backward passes that a script runs. Its door says in `plan` what each one means.
+
+    Args:
+        averages: whether this worker's gradients are exchanged.
+        handles: gets the handles of all hooks.
+    """
+
+    node_hooks = 1
+
+    def __init__(
+        self, replica: ModuleReplica, weighted: WeightedSum, handles: list[Any], *, averages: bool
+    ) -> None:
+        internals.require("autograd's engine", "the exchange in backward()")
+        self._replica, self._averages = replica, averages
+        self.weighted, self._handles = weighted, handles
+        self._nodes: dict[int, Any] = {}
+        """Autograd's accumulation node of each parameter. Torch frees nodes that nobody holds."""
+        self._running: Callable[[], Pass | None] = lambda: None
+        self.is_exchanging = False
+        """Whether other workers are waiting for the gradients of a pass that has not ended."""
+        self.has_unsynced = False
+        """Whether the last backward pass has only accumulated."""
+        self._has_new = False
+        replica.passes = weakref.ref(self)
+        self.hook_anew()
+
+    @abstractmethod
+    def plan(self) -> Pass:
+        """Describe the pass that begins."""
+
+    @abstractmethod
+    def follow_layout(self, *, after_backward: bool) -> None:
+        """Lay the parameters out anew, and call `hook_anew`; collective."""
+
+    def arrived(self, parameter: torch.Tensor) -> None:
+        """Hand this worker's gradient of `parameter` to the exchange."""
+        assert self._replica.flat_gradients is not None
+        self._replica.flat_gradients.arrived(parameter)
+
+    def hook_anew(self) -> None:
+        """Put the hooks on the parameters that the replica trains, and on no others."""
+        while self._handles:
+            self._handles.pop().remove()
+        self._nodes.clear()
+        self._handles.append(graph.watch())
+        self._hook(self._replica.trained)
+
+    def _hook(self, parameters: Iterable[torch.Tensor]) -> None:
+        # A strong reference would form a cycle through torch's C++ objects, which Python's garbage
+        # collector cannot see.
+        this = weakref.ref(self)
+        for parameter in parameters:
+            # Not a hook on the parameter itself, which torch.autograd.grad would call too.
+            node, old = accumulator_of(parameter), self._nodes.get(id(parameter))
+            self._nodes[id(parameter)] = node
+            if node is not old:
+                hook = partial(_before, this, weakref.ref(parameter))
+                self._handles.append(node.register_prehook(hook))
+            if old is None:
+                required = parameter.requires_grad
+                register: Any = parameter.requires_grad_(True).register_post_accumulate_grad_hook
+                self._handles.append(register(partial(_after, this, self._averages)))
+                parameter.requires_grad_(required)
+
+    def weigh(self, loss: Any, count: Any) -> torch.Tensor:
+        """Return `loss` as a part of this step's mean over counts; see `weighted.py`."""
+        result, term = weigh(loss, count)
+        if result.requires_grad:
+            term.on_backward = self._on_term
+            self.weighted.add(term)
+        return result
+
+    def _begin(self) -> Pass:
+        """Return the running pass; begin it if this is the first that we hear of it."""
+        running = self._running()
+        if running is not None:
+            return running
+        self.refuse_after_failure()
+        running = self.plan()
+        self._running = weakref.ref(running)
+        graph.at_end_of_backward(partial(self._end, running))
+        self._hook_new(running)
+        parameters = self._replica.to_train() if self._has_new else self._replica.trained
+        self.weighted.begin_pass(
+            parameters, running.mixing, running.share, more_follow=running.more_follow
+        )
+        return running
+
+    def _hook_new(self, running: Pass) -> None:
+        """Hook the parameters that were unfrozen or added since the last pass."""
+        needs_them = self._averages or self.weighted.is_used
+        missing = self._replica.missing() if needs_them else []
+        self._has_new = bool(missing)
+        unhooked = [parameter for parameter in missing if id(parameter) not in self._nodes]
+        for parameter in unhooked:
+            # This pass may have reached it before any parameter that had a hook.
+            scale_gradient(parameter, running.share)
+        self._hook(unhooked)
+
+    def _on_term(self, term: Term, loss: torch.Tensor) -> None:
+        if self._nodes:
+            self._begin()
+            self.weighted.reached(term, loss)
+
+    def before(self, parameter: torch.Tensor, gradient: torch.Tensor | None) -> torch.Tensor | None:
+        """Return what backward is to accumulate in place of `gradient`."""
+        running = self._accumulating()
+        running.scaled.add(id(parameter))
+        if gradient is None:
+            return None
+        if self._replica.flat_gradients is not None:
+            self._replica.flat_gradients.arriving(parameter)
+        if running.share is not None:
+            gradient = _scaled(gradient, running.share)
+        self.weighted.note(parameter, gradient)
+        return gradient
+
+    def accumulated(self, parameter: torch.Tensor) -> None:
+        """See `factors.Passes`."""
+        running = self._accumulating()
+        if id(parameter) not in running.scaled:
+            # Torch replaces the nodes of parameters that move to another device or dtype.
+            scale_gradient(parameter, running.share)
+            self._hook(self._replica.trained)
+        if running.syncs and not self._has_new:
+            self.arrived(parameter)
+
+    def running_pass(self) -> tuple[float | None, bool]:
+        """See `factors.Passes`."""
+        running = self._accumulating()
+        return running.share, running.syncs and not (self._has_new or self.weighted.notes_others)
+
+    def _accumulating(self) -> Pass:
+        running = self._running() or self._begin()
+        if not running.accumulates:
+            running.accumulates = True
+            self.has_unsynced = self._averages and not running.syncs
+            if running.syncs:
+                self.is_exchanging = True
+                if not self._has_new and self._replica.flat_gradients is not None:
+                    self._replica.flat_gradients.begin(1)
+        return running
+
+    def _end(self, running: Pass) -> None:
+        self._running = lambda: None
+        if running.syncs and running.accumulates:
+            self.is_exchanging = False
+            if self._has_new:
+                self.follow_layout(after_backward=True)
+            running.exchange()
+        if self.weighted.is_used:
+            self.weighted.end_pass(self._replica.optimized() or self._replica.trained)
+
+    def is_reached(self) -> bool:
+        """Return whether the running backward pass reaches one of the parameters."""
+        return any(map(internals.will_run, self._nodes.values()))
+
+    def refuse_after_failure(self) -> None:
+        """Raise a UserError if a pass has begun an exchange, and has not ended it."""
+        if self.is_exchanging:
+            raise UserError(
+                "a backward pass failed on this worker while the others were waiting for its "
+                "gradients: let the error end the run, then resume it"
+            )
+
+    def close(self) -> None:
+        """Let go of the parameters."""
+        self._nodes.clear()
+
+
+def scale_gradient(parameter: torch.Tensor, share: float | None) -> None:
+    """Multiply a gradient that no hook has seen by the share of its batch."""
+    if parameter.grad is not None and share is not None:
+        parameter.grad = _scaled(parameter.grad, share)
+
+
+def _scaled(gradient: torch.Tensor, share: float) -> torch.Tensor:
+    values = gradient.detach()
+    # A worker without a batch of its own contributes nothing, not even a NaN.
+    scaled = values * share if share else torch.zeros_like(values)
+    # A backward pass through this gradient is multiplied by the share itself.
+    return scaled + (gradient - values) if gradient.requires_grad else scaled
+
+
+def _before(
+    this: weakref.ref[WatchedPasses],
+    parameter: weakref.ref[torch.Tensor],
+    gradients: Sequence[torch.Tensor | None],
+) -> tuple[torch.Tensor] | None:
+    owner, tensor = this(), parameter()
+    changed = None if owner is None or tensor is None else owner.before(tensor, gradients[0])
+    return None if changed is None or changed is gradients[0] else (changed,)
+
+
+def _after(
+    this: Callable[[], OwnPasses | WatchedPasses | None], averages: bool, parameter: torch.Tensor
+) -> None:
+    owner = this()
+    if owner is not None:
+        owner.accumulated(parameter)
+    elif averages:
+        raise UserError(
+            "a parameter is trained although the module that was attached with it is gone: keep "
+            "the module, or what arignote.attach returns, in a variable"
+        )

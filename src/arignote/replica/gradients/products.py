@@ -1,0 +1,313 @@
+"""Delay the matrix product that is the gradient of a weight, until it reaches that weight.
+
+    Y = X W^T    gives    dW = dY^T X        and likewise for X W and W X
+
+Before a backward pass, we look in its graph for products with a weight, whatever layer made them.
+Such a node gets its dY in a wrapper, which answers the product for dW with a `Product`: a tensor
+that has only the two factors. Autograd transposes it, casts it and adds it up as usual. Any
+operation that we do not know computes it first, so no way through the graph can change the result.
+
+At the weight, the factors are either kept for the exchange (`factors.py`), or multiplied directly
+into the flat vector. That saves three passes over the memory, and has the bits of torch.
+"""
+
+from __future__ import annotations
+
+import functools
+import weakref
+from collections.abc import Sequence
+from typing import Any, NamedTuple, Protocol
+
+import torch
+from torch import Tensor
+
+from arignote.base import internals
+
+MIN_DIRECT_ELEMENTS = 1 << 20
+"""Smaller gradients are still in the cache when they are copied to the flat vector."""
+_ALIGNMENT = 64
+"""torch aligns its tensors to this many bytes. BLAS may round differently at other addresses."""
+_PRODUCTS = ("MmBackward0", "AddmmBackward0")
+_ON_THE_WAY = (
+    *("TBackward0", "TransposeBackward0", "PermuteBackward0", "ToCopyBackward0"),
+    *("SplitBackward0", "SplitWithSizesBackward0", "SliceBackward0"),
+)
+"""The nodes that may lie between a product and its weight."""
+
+_aten = torch.ops.aten
+Pair = tuple[Tensor, Tensor]
+
+
+class Recorder(Protocol):
+    """Takes the gradient of one weight as factors."""
+
+    def rows_wanted(self) -> float:
+        """Return how many rows one product of the coming pass may have."""
+
+
+recorders: weakref.WeakValueDictionary[int, Recorder] = weakref.WeakValueDictionary()
+"""By the id of the weight."""
+direct_places: weakref.WeakValueDictionary[int, Tensor] = weakref.WeakValueDictionary()
+"""The places into which gradients are multiplied, by the id of the weight."""
+
+
+def can_write_directly(place: Tensor) -> bool:
+    """Return whether `place` should be in `direct_places`."""
+    return (
+        place.is_cpu
+        and place.ndim == 2
+        and place.dtype in (torch.float32, torch.float64)
+        and place.numel() >= MIN_DIRECT_ELEMENTS
+        and min(place.shape) > 1
+        and place.data_ptr() % _ALIGNMENT == 0
+    )
+
+
+def _plain(value: Any) -> Any:
+    if isinstance(value, Product | _Upstream):
+        return value.values()
+    return type(value)(map(_plain, value)) if type(value) in (list, tuple) else value
+
+
+class Product(Tensor):
+    """The matrix sum_k A_k B_k + rest, which is computed only when its values are needed.
+
+    Attributes:
+        pairs: the factors (A_k, B_k); empty once the values are computed.
+        is_for_rows: whether it may collect several pairs, which rounds differently from torch.
+    """
+
+    pairs: list[Pair]
+    rest: Tensor | None
+    is_for_rows: bool
+
+    @staticmethod
+    def of(
+        pairs: list[Pair], rest: Tensor | None, dtype: torch.dtype, is_for_rows: bool
+    ) -> Product:
+        """Return the sum of the products of `pairs`, plus `rest`."""
+        shape = len(pairs[0][0]), pairs[0][1].shape[1]
+        product = internals.tensor_without_memory(Product, shape, dtype)
+        product.pairs, product.rest, product.is_for_rows = pairs, rest, is_for_rows
+        return product
+
+    def values(self) -> Tensor:
+        """Compute the matrix. From now on this tensor stands for it, and may change it in place."""
+        while self.pairs:
+            term = torch.mm(*self.pairs.pop()).to(self.dtype)
+            self.rest = term if self.rest is None else term.add_(self.rest)
+        assert self.rest is not None
+        return self.rest
+
+    def __repr__(self) -> str:  # type: ignore[override]
+        return repr(self.values())
+
+    @classmethod
+    def __torch_dispatch__(  # type: ignore[override]
+        cls, operator: Any, types: Any, args: Any = (), kwargs: Any = None
+    ) -> Any:
+        delayed = _delayed(operator, args, kwargs or {})
+        if delayed is not None:
+            return delayed
+        result = operator(*_plain(args), **{k: _plain(v) for k, v in (kwargs or {}).items()})
+        return args[0] if isinstance(args[0], cls) and result is args[0].rest else result
+
+
+def _has_factors(value: Any) -> bool:
+    return isinstance(value, Product) and bool(value.pairs)
+
+
+def has_rows(value: Any) -> bool:
+    """Return whether `value` is a `Product` for a recorder, and still has its factors."""
+    return _has_factors(value) and value.is_for_rows
+
+
+def _delayed(operator: Any, args: Any, kwargs: dict[str, Any]) -> Product | None:
+    """Return the result of an operator as factors, or None if it must be computed."""
+    first = args[0]
+    if _transposes(operator, args) and _has_factors(first):
+        pairs = [(right.t(), left.t()) for left, right in first.pairs]
+        rest = None if first.rest is None else first.rest.t()
+        return Product.of(pairs, rest, first.dtype, first.is_for_rows)
+    if operator is _aten.add.Tensor and not kwargs:
+        return _sum(*args)
+    if operator is _aten.cat.default:
+        return _concatenated(first, args[1] if len(args) > 1 else 0)
+    if not has_rows(first) or first.rest is not None:
+        return None
+    if operator is internals.cast_operator() and kwargs.get("device", first.device) == first.device:
+        return Product.of(list(first.pairs), None, kwargs.get("dtype", first.dtype), True)
+    if operator is _aten.slice_backward.default and args[5] == 1:
+        _, shape, dim, start, stop, _ = args
+        start = slice(start, stop).indices(shape[dim])[0]
+        return Product.of(_padded(first, dim, start, shape[dim]), None, first.dtype, True)
+    return None
+
+
+def _transposes(operator: Any, args: Any) -> bool:
+    if operator is _aten.permute.default:
+        return bool(args[1][0] % 2)
+    if operator is _aten.transpose.int:
+        return bool((args[1] - args[2]) % 2)
+    return operator is _aten.t.default
+
+
+def _sum(*terms: Any) -> Product | None:
+    delayed = [term for term in terms if has_rows(term)]
+    alike = {(term.shape, term.dtype) if torch.is_tensor(term) else None for term in terms}
+    if not delayed or len(alike) > 1:
+        return None
+    rests = [term.rest if has_rows(term) else _plain(term) for term in terms]
+    dense = [rest for rest in rests if rest is not None]
+    pairs = [pair for term in delayed for pair in term.pairs]
+    rest = functools.reduce(torch.add, dense) if dense else None
+    return Product.of(pairs, rest, delayed[0].dtype, True)
+
+
+def _concatenated(parts: Sequence[Any], dim: int) -> Product | None:
+    """The projections of attention are parts of one weight."""
+    if not all(has_rows(part) and part.rest is None for part in parts):
+        return None
+    pairs, start, length = [], 0, sum(part.shape[dim] for part in parts)
+    for part in parts:
+        pairs += _padded(part, dim, start, length)
+        start += part.shape[dim]
+    return Product.of(pairs, None, parts[0].dtype, True)
+
+
+def _padded(part: Product, dim: int, start: int, length: int) -> list[Pair]:
+    """Return the factors of a matrix of zeros that has `part` at `start` of dimension `dim`."""
+    around, pad = (start, length - start - part.shape[dim]), torch.nn.functional.pad
+    if dim % 2:
+        return [(left, pad(right, around)) for left, right in part.pairs]
+    return [(pad(left, (0, 0, *around)), right) for left, right in part.pairs]
+
+
+class _Use(NamedTuple):
+    """What is wanted of one product with a weight."""
+
+    weight_is_right: bool
+    most_rows: float
+    is_direct: bool
+
+
+class _Upstream(Tensor):
+    """The dY that the node of a product gets, or its transpose."""
+
+    gradient: Tensor
+    use: _Use
+    is_transposed: bool
+
+    @staticmethod
+    def of(gradient: Tensor, use: _Use, is_transposed: bool) -> _Upstream:
+        upstream = internals.tensor_without_memory(_Upstream, gradient.shape, gradient.dtype)
+        upstream.gradient, upstream.use, upstream.is_transposed = gradient, use, is_transposed
+        return upstream
+
+    def values(self) -> Tensor:
+        return self.gradient
+
+    @classmethod
+    def __torch_dispatch__(  # type: ignore[override]
+        cls, operator: Any, types: Any, args: Any = (), kwargs: Any = None
+    ) -> Any:
+        if operator is _aten.t.default:
+            return cls.of(args[0].gradient.t(), args[0].use, not args[0].is_transposed)
+        plain = _plain(args)
+        if operator is _aten.mm.default and type(plain[0]) is type(plain[1]) is Tensor:
+            is_left = isinstance(args[0], cls)
+            own = args[0 if is_left else 1]
+            # The gradient of the right operand is the product that sums over the rows of dY.
+            is_for_weight = (is_left == own.is_transposed) == own.use.weight_is_right
+            is_for_rows = 0 < plain[0].shape[1] <= own.use.most_rows
+            if is_for_weight and (is_for_rows or own.use.is_direct):
+                return Product.of([(plain[0], plain[1])], None, own.dtype, is_for_rows)
+        return operator(*plain, **(kwargs or {}))
+
+
+def nodes_of(roots: Any) -> set[Any]:
+    """Return the nodes that a backward pass from `roots` may run."""
+    roots = roots if isinstance(roots, Sequence) else [roots]
+    nodes, waiting = set[Any](), [getattr(root, "grad_fn", None) for root in roots]
+    while waiting:
+        node = waiting.pop()
+        if node is not None and node not in nodes:
+            nodes.add(node)
+            waiting += [following for following, _ in node.next_functions]
+    return nodes
+
+
+def delay(roots: Any) -> list[Any]:
+    """Put hooks on the products with weights below `roots`; the caller removes them afterwards."""
+    if not (recorders or direct_places) or not _can_delay():
+        return []
+    hooks: list[Any] = []
+    direct: dict[Any, Tensor] = {}
+    for node in nodes_of(roots):
+        if type(node).__name__ not in _PRODUCTS:
+            continue
+        left, right = (_accumulator(operand) for operand, _ in node.next_functions[-2:])
+        for accumulator in filter(None, (right, left)):
+            weight = accumulator.variable
+            recorder, place = recorders.get(id(weight)), direct_places.get(id(weight))
+            most_rows = 0.0 if recorder is None else recorder.rows_wanted()
+            # A user's hook should get an ordinary tensor, and may keep it.
+            if (most_rows or place is not None) and not _has_users_hooks(weight):
+                hooks += _hook(node, _Use(accumulator is right, most_rows, place is not None))
+                direct |= {} if place is None else {accumulator: place}
+                break
+    for accumulator, place in direct.items():
+        write = functools.partial(_write, accumulator.variable, place)
+        hooks.append(accumulator.register_prehook(write))
+    return hooks
+
+
+def _accumulator(node: Any) -> Any:
+    """Return the node of the weight that an operand is a part or a view of, if it is one."""
+    while type(node).__name__ in _ON_THE_WAY:
+        node = node.next_functions[0][0]
+    return node if hasattr(node, "variable") else None
+
+
+def _has_users_hooks(weight: Tensor) -> bool:
+    return internals.has_tensor_hooks(weight) or internals.has_later_hooks(weight)
+
+
+def _hook(node: Any, use: _Use) -> list[Any]:
+    def wrap(gradients: Sequence[Tensor | None]) -> tuple[Tensor] | None:
+        gradient = gradients[0]
+        is_ordinary = type(gradient) is Tensor and gradient.layout == torch.strided
+        is_real = is_ordinary and gradient.is_cpu and gradient.is_floating_point()  # type: ignore[union-attr]
+        return (_Upstream.of(gradient, use, False),) if is_real else None  # type: ignore[arg-type]
+
+    def unwrap(results: Sequence[Tensor | None], _: object) -> tuple[Any, ...] | None:
+        # The gradient of the term that `addmm` adds may be dY itself.
+        return (results[0].values(), *results[1:]) if isinstance(results[0], _Upstream) else None
+
+    return [node.register_prehook(wrap), node.register_hook(unwrap)]
+
+
+def _write(weight: Tensor, place: Tensor, gradients: Sequence[Any]) -> tuple[Tensor] | None:
+    """Compute a gradient in its place, unless that holds an earlier one."""
+    gradient = gradients[0]
+    if not _has_factors(gradient) or gradient.is_for_rows or weight.grad is not None:
+        return (gradient.values(),) if isinstance(gradient, Product) else None
+    # Autograd keeps a gradient without copying it only if nothing else refers to the tensor.
+    return (torch.mm(*gradient.pairs[0], out=place.detach()),)
+
+
+@functools.cache
+def _can_delay() -> bool:
+    """Return whether this torch lets us delay a product; otherwise gradients travel whole."""
+
+    def check() -> bool:
+        weight = torch.ones(2, 3, device="cpu", requires_grad=True)
+        inputs, bias = torch.arange(12.0, device="cpu").view(4, 3), torch.ones(2, device="cpu")
+        outputs = torch.addmm(bias, inputs, weight.t())
+        _hook(outputs.grad_fn, _Use(True, 4, False))
+        (gradient,) = torch.autograd.grad(outputs, weight, torch.ones_like(outputs))
+        is_delayed = has_rows(gradient) and type(outputs.grad_fn).__name__ in _PRODUCTS
+        return is_delayed and torch.equal(_plain(gradient), inputs.sum(0).expand(2, 3))
+
+    with torch.autocast("cpu", enabled=False):
+        return internals.holds(check)
