@@ -116,7 +116,7 @@ def one_step(rule: BSP, replica: TorchReplica, step: int, begins: str = "always"
                 backward(replica, rank, step, samples, part)
     # Some workers call begin, others do not: their buckets still match.
     if begins in ("always", "accumulate") or (begins == "some" and rank % 2):
-        replica.begin(samples)
+        replica.own_passes.begin(samples)
     if samples:
         backward(replica, rank, step, samples)
     rule.step(replica, StepInput(samples=samples))
@@ -258,7 +258,7 @@ def test_wrong_calls(begins: int, backwards: int, samples: int, message: str) ->
         replica.zero_grad()
         with pytest.raises(UserError, match=message):
             for _ in range(begins):
-                replica.begin(4)
+                replica.own_passes.begin(4)
             for step in range(backwards):
                 backward(replica, comm.rank, step, 4)
             rule.step(replica, StepInput(samples=samples))
@@ -356,7 +356,7 @@ def regress(rule: BSP, replica: TorchReplica, step: int) -> float:
     generator = torch.Generator().manual_seed(100 * step + rule.comm.rank)
     inputs = torch.randn(16, 16, generator=generator)
     replica.zero_grad()
-    replica.begin(16)
+    replica.own_passes.begin(16)
     loss = (replica.module(inputs)[:, 0] - inputs.mean(1)).square().mean()
     loss.backward()
     rule.step(replica, StepInput(samples=16, loss=float(loss.detach())))

@@ -73,12 +73,13 @@ class Branches(nn.Module):
         (lambda m: m.head(m.features()).softmax(-1).sum(), ["head.weight"]),
         (lambda m: (m.features() @ m.table.weight.T).sum(), ["table.weight"]),
         (lambda m: m.head(m.features()).sum() + m.inner.weight.square().sum(), ["head.weight"]),
+        (lambda m: m.head(x := m.features()).sum() + x.abs().sum(), ["head.weight"]),
         (
             lambda m: (m.head(m.features()) @ m.other(m.features()).mT).sum(),
             ["head.weight", *(f"other.parametrizations.weight.original{i}" for i in (0, 1))],
         ),
     ],
-    ids=["one head", "tied head", "penalty", "two towers"],
+    ids=["one head", "tied head", "penalty", "penalty on activations", "two towers"],
 )
 def test_the_graph_shows_the_output_layers(loss, expected):
     module = Branches()
@@ -94,8 +95,12 @@ class Regression(Model):
         self.calls = 0
         return nn.Sequential(nn.Linear(8, 4), nn.BatchNorm1d(4), nn.Linear(4, 4), nn.Linear(4, 4))
 
+    def optimizer(self, params):
+        self.increment = 1
+        return super().optimizer(params)
+
     def loss(self, batch):
-        self.calls += self.module.training
+        self.calls += self.increment * self.module.training
         return nn.functional.mse_loss(self.module(batch.inputs), batch.targets)
 
 

@@ -267,6 +267,6 @@ def test_a_listener_is_notified_once_per_gradient_after_begin() -> None:
     assert len(others) == len(set(others)) == len(trained(module)) - 1
     # The last layer's come first.
     assert others[0][0] == 1 and others[-1][0] == 0
-    gradients.collect()
+    gradients.passes.end()
     backward(module, 3)
     assert len(listener.calls) == len(trained(module))

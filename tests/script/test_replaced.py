@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from functools import partial
 
 import pytest
 import torch
@@ -194,7 +195,7 @@ def test_a_state_within_the_consensus_has_no_replaced_weights():
     def work(comm):
         run = Run(comm, "easgd-sync:period=50").train(20)
         with run.replica.consensus():
-            assert run.replica.rule_state().keys() == {"name", "rule"}
+            assert not run.replica.rule_state().keys() & {"replaced", "recent_changes"}
         return run.end()
 
     on_workers(work)
@@ -224,3 +225,22 @@ def test_the_engine_follows_a_callback(rule, monkeypatch):
         return run.train(8, rate=0).end()
 
     assert_all_are(on_workers(work), flat(build(1)))
+
+
+def test_a_small_change_after_a_resume_is_judged_as_without_it():
+    def shrink(run):
+        for parameter in run.module.parameters():
+            parameter.data.mul_(0.999)
+        return run
+
+    def work(comm, resumes):
+        run = Run(comm, "diloco:period=4").train(8)
+        if resumes:
+            state, weights = copy.deepcopy([run.replica.rule_state(), run.module.state_dict()])
+            run.end()
+            run = Run(comm, "diloco:period=4")
+            run.module.load_state_dict(weights)
+            run.replica.load_rule_state([state], same_workers=True)
+        return shrink(run).train(8).end()
+
+    assert torch.equal(*(on_workers(partial(work, resumes=resumes)) for resumes in (False, True)))

@@ -93,6 +93,36 @@ class Stateful(Plain):
             self.module.train()[1].eval()
 
 
+class Patience:
+    def __init__(self):
+        self.waited, self.report = 0, print
+
+
+class Habits(Plain):
+    def build(self):
+        self.patience, self.criterion = Patience(), nn.CrossEntropyLoss()
+        module = super().build()
+        module[2].scale = 0.5
+        return module
+
+    def loss(self, batch):
+        loss = self.criterion(self.module(batch.inputs), batch.targets)
+        self.module.eval()
+        return loss * (1 + self.patience.waited + self.module[2].scale)
+
+    def on_epoch_end(self, epoch, metrics):
+        self.patience.waited += 1
+        if epoch == 1:
+            self.criterion, self.module[2].scale = nn.CrossEntropyLoss(label_smoothing=0.3), 2
+        if epoch == 3:
+            self.module[:2].requires_grad_(False).eval()
+
+
+def test_batch_norm_moves_in_every_step_until_the_callback_freezes_it(train):
+    module = train(1, settings("Habits")).trainer.task.model.module
+    assert module[1].num_batches_tracked == 3 * 6
+
+
 class Unfreezes(Plain):
     def build(self):
         module = super().build()
@@ -108,6 +138,7 @@ class Unfreezes(Plain):
     ("name", "workers", "more"),
     [
         ("Stateful", 1, {}),
+        ("Habits", 1, {}),
         ("Stateful", 2, {"run.rule": "local-sgd:period=2"}),
         ("UnfreezesDeep", 1, {"optimizer.name": "muon"}),
         ("Unfreezes", 2, {}),
@@ -150,16 +181,20 @@ def test_asynchronous_rules_follow_unfrozen_layers(train, rule):
 
 
 class Counts:
-    seen = 0
+    __slots__ = ("seen",)
 
 
 class Unsavable(Plain):
     def build(self):
-        self.counts, self.numbers, self.unchanged = Counts(), itertools.count(), Counts()
+        self.counts, self.numbers = Counts(), itertools.count()
+        self.function = torch.nn.functional.cross_entropy
+        self.unchanged = {}
+        self.unchanged["itself"] = self.unchanged
         return super().build()
 
     def loss(self, batch):
         self.counts.seen = next(self.numbers)
+        self.function = torch.nn.functional.nll_loss
         self.late = getattr(self, "late", None) or nn.Linear(1, 1)
         return super().loss(batch)
 
@@ -167,8 +202,8 @@ class Unsavable(Plain):
 def test_what_cannot_be_saved_is_named_once_at_the_first_checkpoint(train):
     result = train(2, settings("Unsavable"))
     names = [text.split()[0] for text in warnings(result)]
-    assert names == ["Unsavable.counts", "Unsavable.numbers", "Unsavable.late"]
-    assert "it holds a Linear that build() has not created" in warnings(result)[2]
+    assert names == [f"Unsavable.{name}" for name in ("counts", "numbers", "function", "late")]
+    assert "it holds a Linear that build() has not created" in warnings(result)[3]
     kinds = [event["event"] for event in result.events]
     assert "checkpoint" not in kinds[: kinds.index("warning")]
 
@@ -208,8 +243,8 @@ def test_callbacks_that_are_refused(train, name, message):
     ("higher", "names"),
     [
         (True, "accuracy val_acc top5_accuracy macro-F1 roc_auc mIoU rougeL recall@10 ndcg10"),
-        (False, "error error_top5 mae dice_loss neg_f1 -auc 1-accuracy one_minus_f1 val/ppl"),
-        (None, "score mean_target trace"),
+        (False, "error error_top5 mae dice_loss val/ppl"),
+        (None, "score trace neg_f1 neg_mse -auc 1-accuracy one_minus_f1 acc_drop"),
     ],
 )
 def test_the_direction_of_names(higher, names):
@@ -294,6 +329,31 @@ class Unpacks(Dicts):
         return self.module(**batch)["loss"]
 
 
+class Causal(nn.Embedding):
+    def forward(self, input_ids, labels):
+        logits = super().forward(input_ids)
+        loss = nn.functional.cross_entropy(logits[:, :-1].flatten(0, 1), labels[:, 1:].flatten())
+        return {"loss": loss, "logits": logits}
+
+
+class Padded(Model):
+    def data(self):
+        ids = torch.randint(5, (12, 8), generator=torch.Generator().manual_seed(0))
+        labels = ids.masked_fill(torch.arange(8) > torch.arange(12)[:, None] % 7 + 1, -100)
+        rows = [{"input_ids": x, "labels": y} for x, y in zip(ids, labels, strict=True)]
+        return TorchData(rows, rows)
+
+    def build(self):
+        return Causal(5, 5)
+
+
+def test_the_default_loss_of_padded_tokens_is_that_of_one_process(train):
+    run = settings("Padded", **{"train.precision": "fp64", "schedule.scaling": "none"})
+    one = train(1, run | {"train.batch_size": 3}, folder="one")
+    three = train(3, run | {"train.batch_size": 1, "train.validation_batch_size": 1})
+    assert three.summary["metrics"] == pytest.approx(one.summary["metrics"], rel=1e-9)
+
+
 def test_batches_may_be_dicts(train):
     run = {"optimizer.learning_rate": 0.5, "optimizer.fused": False}
     one, other = (train(2, settings(name, **run), folder=name) for name in ("Dicts", "Unpacks"))
@@ -304,6 +364,18 @@ def test_batches_may_be_dicts(train):
 class Resets(Plain):
     def on_epoch_end(self, epoch, metrics):
         self.module[0].weight.data.fill_(5)
+
+
+class Clips(Plain):
+    def on_epoch_end(self, epoch, metrics):
+        self.module[0].weight.data.clamp_(-0.3, 0.3)
+
+
+def test_clipping_in_the_callback_is_a_part_of_the_step(train, monkeypatch):
+    run = settings("Clips", **{"run.rule": "diloco:period=2"})
+    followed = train(2, run, folder="followed")
+    monkeypatch.setattr(followed.trainer.rule.__class__, "follows_script", False)
+    assert train(2, run).sha == followed.sha
 
 
 def test_a_rule_starts_anew_from_weights_that_the_callback_replaces(train):

@@ -1,5 +1,7 @@
 """What a validation reports is true of the whole validation set."""
 
+from types import SimpleNamespace
+
 import pytest
 import torch
 import torch.nn.functional as F
@@ -74,6 +76,27 @@ class InLayer(Sorted):
         return self.module.seen
 
 
+class InObject(Sorted):
+    def build(self):
+        self.last = SimpleNamespace(share=torch.zeros(()))
+        return super().build()
+
+    def loss(self, batch):
+        self.last.share.copy_(batch.targets.float().mean())
+        return super().loss(batch)
+
+    def metrics(self, outputs, batch):
+        return {"share": self.last.share}
+
+
+class TwoRows(Sorted):
+    def loss(self, batch):
+        return self.module(torch.cat([batch.inputs, -batch.inputs])).square().mean()
+
+    def metrics(self, outputs, batch):
+        return {"share": batch.targets.float().mean() + 0 * outputs[: len(batch.targets)].sum()}
+
+
 class Small(Sorted):
     def metrics(self, outputs, batch):
         return {"share": (batch.targets * torch.ones(4)[: len(outputs)]).mean()}
@@ -84,6 +107,8 @@ class Small(Sorted):
     [
         ("Leaves", 1 << 20, "it raises AttributeError"),
         ("InLayer", 1 << 20, "it raises AttributeError"),
+        ("InObject", 1 << 20, "it raises AttributeError"),
+        ("TwoRows", 1 << 20, "it raises TypeError"),
         ("Small", 1 << 20, "it raises RuntimeError"),
         ("Small", 100, "its outputs and targets take more than"),
     ],
@@ -94,7 +119,7 @@ def test_a_method_for_one_batch_keeps_the_mean_of_batches(
     monkeypatch.setattr(own_metrics, "MOST_BYTES", most_bytes)
     result = run(train, name)
     assert result.metrics["share"] == pytest.approx(13 / 23)
-    (warning,) = result.warnings
+    (warning,) = (text for text in result.warnings if "cannot be saved" not in text)
     assert f"{name}.metrics cannot see the whole validation set ({why}" in warning
 
 
@@ -150,6 +175,35 @@ def test_torchmetrics_accumulate_over_batches_and_workers(train, monkeypatch, na
     assert result.metrics["auc"] == pytest.approx(true_metrics(result).expected["auc"])
     assert result.metrics["accuracy"] == pytest.approx(1 - result.metrics["error"])
     assert result.warnings == []
+
+
+class Mixed(Fresh):
+    def metrics(self, outputs, batch):
+        return super().metrics(outputs, batch) | {"f1": f1_score(batch[1], outputs.argmax(1))}
+
+
+def test_numbers_beside_torchmetrics_are_of_the_whole_set(train):
+    pytest.importorskip("torchmetrics")
+    result = run(train, "Mixed")
+    assert {name: result.metrics[name] for name in ("f1", "auc")} == true_metrics(result)
+
+
+class SkipsZeros(Sorted):
+    metrics = Model.metrics
+
+    def loss(self, batch):
+        scores = self.module(batch.inputs)
+        return (
+            F.cross_entropy(scores, batch.targets, ignore_index=0).nan_to_num() + 0 * scores.sum()
+        )
+
+
+def test_a_padded_loss_is_the_mean_over_the_targets_that_count(train, caplog):
+    result = run(train, "SkipsZeros")
+    with torch.no_grad():
+        loss = F.cross_entropy(result.model.module(X[1::2]), Y[1::2], ignore_index=0)
+    assert result.metrics["loss"] == pytest.approx(float(loss))
+    assert "self.weighted(loss, (batch.targets != 0).sum())" in caplog.text
 
 
 class Vector(Sorted):

@@ -67,6 +67,11 @@ def _checksum(replica: Replica, part: replaced.Part) -> int:
     return checksum_of([part.of(replica.parameters)])
 
 
+def _sample(replica: Replica, part: replaced.Part) -> Any:
+    values = part.of(replica.parameters)
+    return values[:: len(values) // 4096 | 1].to("cpu", torch.float64, copy=True).numpy()
+
+
 @dataclass
 class Engine:
     """Runs a rule. It holds no replica, because a script may drop its model at any time."""
@@ -147,9 +152,12 @@ class Engine:
             return
         replica.collect_parameters()
         before = {part: _checksum(replica, part) for part in replaced.parts_of(replica)}
+        samples = {part: _sample(replica, part) for part in before}
         yield
         replica.collect_parameters()
         changed = [part for part in before if _checksum(replica, part) != before[part]]
+        # As in a script, clipping is a part of the step.
+        changed = [p for p in changed if not replaced.is_clipping(samples[p], _sample(replica, p))]
         rule.replaced_weights.update(replaced.read(replica.parameters, changed))
         rule.agree_on_replaced(replica)
 

@@ -8,6 +8,7 @@ trainer wraps both in a `Task`.
 from __future__ import annotations
 
 import inspect
+import math
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, ClassVar, Protocol
 
@@ -19,9 +20,11 @@ from arignote.config.settings import Settings
 from arignote.data.base import Batch, Dataset, DictBatch, data_of, open_data
 from arignote.models.optimizers import build_optimizer
 from arignote.recorder.phases import Recorder
-from arignote.replica.gradients.weighted import Term, weigh
+from arignote.replica.gradients.weighted import IGNORE_INDEX, Term, weigh
 
-OURS = frozenset(("settings", "dataset", "module", "defaults", "_terms", "_output_weights"))
+OURS = frozenset(
+    ("settings", "dataset", "module", "defaults", "_terms", "_output_weights", "_shifts_labels")
+)
 """The attributes of a `Model` that are no state of its own."""
 
 
@@ -71,6 +74,18 @@ class Trainable(Protocol):
         """Close files and stop processes at the end of the run."""
 
 
+@torch.no_grad()
+def _is_shifted(loss: torch.Tensor, logits: torch.Tensor, labels: torch.Tensor) -> bool | None:
+    """Return whether a module's `loss` is that of each next token; None if the batch hides it."""
+
+    def distance(scores: torch.Tensor, targets: torch.Tensor) -> float:
+        mean = nn.functional.cross_entropy(scores.flatten(0, 1).float(), targets.flatten())
+        return float((mean - loss).abs().nan_to_num(math.inf))
+
+    shifted, plain = distance(logits[:, :-1], labels[:, 1:]), distance(logits, labels)
+    return None if shifted == plain else shifted < plain
+
+
 class Model:
     """A PyTorch model: a module, a loss, an optimizer and data.
 
@@ -94,6 +109,7 @@ class Model:
     module: nn.Module
     _output_weights: Sequence[str] = ()
     """The names of the weights of the output layers, which the trainer sets for Muon."""
+    _shifts_labels: bool | None = None
 
     def build(self) -> nn.Module:
         """Create the module; initialize its weights with torch's global random generator.
@@ -107,7 +123,8 @@ class Model:
         """The mean loss of a batch, a scalar; by default the cross entropy of the outputs.
 
         If the samples are dicts, the module gets their entries as keyword arguments. It also gets
-        the `labels` if it takes them, and its outputs then have the `loss`.
+        the `labels` if it takes them, and its outputs then have the `loss`; that of
+        tokens is `weighted` by their number.
         """
         if not isinstance(batch, DictBatch):
             return nn.functional.cross_entropy(self.module(batch.inputs), batch.targets)
@@ -122,7 +139,13 @@ class Model:
                 f"the module returns {', '.join(outputs)}, but no loss: give the samples labels, "
                 f"or define {type(self).__name__}.loss"
             )
-        return loss
+        logits = outputs.get("logits")
+        if logits is None or logits.shape[:-1] != batch.targets.shape or logits.ndim != 3:
+            return loss
+        if self._shifts_labels is None:
+            self._shifts_labels = _is_shifted(loss, logits, batch.targets)
+        labels = batch.targets[:, 1:] if self._shifts_labels else batch.targets
+        return self.weighted(loss, (labels != IGNORE_INDEX).sum())
 
     def weighted(self, loss: torch.Tensor, count: float | torch.Tensor) -> torch.Tensor:
         """Weight a loss by what it is the mean over, such as the tokens that are not padding.

@@ -16,6 +16,7 @@ from torch import nn
 
 from arignote.base.errors import UserError
 from arignote.config.settings import Optimizer
+from arignote.replica.gradients.products import nodes_below
 
 _MOMENTUM = 0.95
 _PRODUCT = re.compile(r"(Addmm|Mm|Bmm|Baddbmm|Mv|Addmv|Linear|Trilinear|Convolution|\w*Rnn\w*)Back")
@@ -24,8 +25,7 @@ _PRODUCT = re.compile(r"(Addmm|Mm|Bmm|Baddbmm|Mv|Addmv|Linear|Trilinear|Convolut
 
 def output_weights(module: nn.Module, loss: torch.Tensor) -> list[str]:
     """Return the names of the weights whose product reaches `loss` without another such layer."""
-    names = {id(parameter): name for name, parameter in module.named_parameters()}
-    found: set[int] = set()
+    last: dict[Any, list[torch.Tensor]] = {}
     seen, waiting = set[Any](), [loss.grad_fn]
     while waiting:
         node = waiting.pop()
@@ -34,32 +34,30 @@ def output_weights(module: nn.Module, loss: torch.Tensor) -> list[str]:
         seen.add(node)
         operands = [operand for operand, _ in node.next_functions]
         is_product = _PRODUCT.match(node.name()) is not None
-        matrices = [m for one in operands for m in _matrices_in(one)] if is_product else []
-        found.update(map(id, matrices))
-        waiting += [] if matrices else operands
-    return sorted(names[key] for key in found if key in names)
+        if matrices := [m for one in operands if is_product for m in _matrices_in(one)]:
+            last[node] = matrices
+        else:
+            waiting += operands
+    # A penalty may look at the outputs of a hidden layer, which also feed a later one.
+    hidden = nodes_below(operand for node in last for operand, _ in node.next_functions)
+    found = {id(matrix) for node in last.keys() - hidden for matrix in last[node]}
+    return sorted(name for name, parameter in module.named_parameters() if id(parameter) in found)
 
 
 def _matrices_in(operand: Any) -> list[torch.Tensor]:
     """Return the parameters from which an operand is made, unless it is the output of a layer."""
-    matrices, seen, waiting = [], set[Any](), [operand]
-    while waiting:
-        node = waiting.pop()
-        if node is None or node in seen:
-            continue
-        seen.add(node)
-        if _PRODUCT.match(node.name()) or node.name().startswith("Embedding"):
-            return []
-        if hasattr(node, "variable") and node.variable.ndim > 1:
-            matrices.append(node.variable)
-        waiting += (following for following, _ in node.next_functions)
-    return matrices
+    nodes = nodes_below([operand])
+    if any(_PRODUCT.match(node.name()) or node.name().startswith("Embedding") for node in nodes):
+        return []
+    return [node.variable for node in nodes if hasattr(node, "variable") and node.variable.ndim > 1]
 
 
 def output_weights_by_width(module: nn.Module, classes: int) -> list[str]:
     """Return what runs of 0.2.0 took for output layers: dense ones as wide as the classes."""
     layers = (layer for layer in module.modules() if isinstance(layer, nn.Linear))
-    wide = {id(p) for layer in layers if layer.out_features == classes for p in layer.parameters()}
+    wide = {
+        id(p) for m in layers if m.out_features == classes for p in m.parameters() if p.ndim > 1
+    }
     return sorted(name for name, parameter in module.named_parameters() if id(parameter) in wide)
 
 

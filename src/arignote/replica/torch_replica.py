@@ -233,6 +233,9 @@ class TorchReplica(BaseModuleReplica):
         """Run the backward pass of a step, whose batch has `samples`."""
         self.own_passes.backward(loss if self.scaler is None else self.scaler.scale(loss), samples)
 
+    def collect_gradients(self) -> None:
+        self.own_passes.end()
+
     def zero_grad(self) -> None:
         """Set all gradients to None, so that the next backward overwrites them.
 
@@ -337,7 +340,7 @@ class TorchReplica(BaseModuleReplica):
             for parameter in group["params"] if group["fused"] and group["momentum"] else ():
                 own = self.optimizer.state[parameter]
                 own.setdefault("momentum_buffer", torch.zeros_like(parameter))
-        self.scaler = old.scaler
+        self.scaler, self.was_rebuilt = old.scaler, True
         for parameter in self.constants:
             # It must neither keep the old vectors alive, nor be updated with an old gradient.
             parameter.grad, parameter.data = None, parameter.data.clone()

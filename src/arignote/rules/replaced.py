@@ -12,11 +12,14 @@ from collections.abc import Iterable, Mapping, Sequence
 from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
+import numpy as np
+
 from arignote.base.lazy import torch
 from arignote.base.log import logger
 
 if TYPE_CHECKING:
     from arignote.comm.base import Communicator
+    from arignote.exchange.vector_messages import Array
     from arignote.replica.base import Replica
 
 _WHAT = "the weights that the script has replaced"
@@ -113,3 +116,11 @@ def share(starts: Values, replica: Replica, comm: Communicator) -> Values:
                 "parameters from them: to replace frozen ones and buffers too, load on all workers"
             )
     return agreed
+
+
+def is_clipping(old: Array, new: Array) -> bool:
+    """Return whether `new` is `old`, clipped to a lower bound, an upper bound, or both."""
+    raised, lowered = new[new > old], new[new < old]
+    low = raised.min() if len(raised) else -np.inf
+    high = lowered.max() if len(lowered) else np.inf
+    return bool(low < high and np.ptp(new) > 0 and np.array_equal(old.clip(low, high), new))

@@ -133,7 +133,7 @@ class ReplacedWeights:
         if not change.any():
             return [], 0.0
         is_changed = np.repeat(change > 0, self._lengths)
-        if _is_clipping(old[is_changed], new[is_changed]):
+        if replaced.is_clipping(old[is_changed], new[is_changed]):
             return [], 0.0
         is_similar = _is_similar(old[is_changed], new[is_changed])
         is_large = change > self._limit(old, is_similar=is_similar)
@@ -210,6 +210,10 @@ class ReplacedWeights:
             state: dict[str, Any] = {"rule": self._rule.state_dict()}
         if starts := self._rule.replaced_weights | fresh:
             state["replaced"] = [[*part, values] for part, values in starts.items()]
+        # The next change is judged by these, and must be judged alike after a resume.
+        state["samples"] = [sample.get() for step in self._steps for sample in step]
+        if not fresh:
+            state["last_sample"] = self._after.get()
         if self._recent:
             state["recent_changes"] = [list(change) for change in self._recent]
         return state
@@ -227,7 +231,14 @@ class ReplacedWeights:
             like = replica.parameters
             rule.weights_replaced(replica, {p: v.to(p.of(like)) for p, v in starts.items()})
         self._forget()
-        changes = states[0].get("recent_changes", ()) if states else ()
+        own = states[0] if states else {}
+        # Without samples, weights that stay similar count as a part of the step, as in 0.2.0.
+        samples = own.get("samples", [self._after.get()] * 2 if rule.steps else [])
+        readings = [Reading(sample) for sample in samples]
+        self._steps.extend(zip(readings[::2], readings[1::2], strict=True))
+        if same_workers and "last_sample" in own:
+            self._after = Reading(own["last_sample"])
+        changes = own.get("recent_changes", ())
         self._recent = [(float(size), int(left)) for size, left in changes]
 
 
@@ -237,11 +248,3 @@ def _values(sample: Reading) -> Array:
 
 def _is_similar(old: Array, new: Array) -> bool:
     return bool((old * new).sum() > _SIMILAR * np.sqrt((old**2).sum() * (new**2).sum()))
-
-
-def _is_clipping(old: Array, new: Array) -> bool:
-    """Return whether `new` is `old`, clipped to a lower bound, an upper bound, or both."""
-    raised, lowered = new[new > old], new[new < old]
-    low, high = raised.min(initial=np.inf), lowered.max(initial=-np.inf)
-    low, high = low if len(raised) else -np.inf, high if len(lowered) else np.inf
-    return bool(low < high and np.ptp(new) > 0 and np.array_equal(old.clip(low, high), new))

@@ -7,6 +7,7 @@ a value that the user edits in the file before a resume takes effect. Nothing is
 from __future__ import annotations
 
 import copy
+import enum
 import io
 import pickle
 import random
@@ -23,13 +24,17 @@ import xxhash
 from arignote.base.errors import CheckpointError
 from arignote.engine.checkpoints import pack
 from arignote.models.base import OURS, Model
-from arignote.replica.base import checksum_of
+from arignote.replica.base import checksum_of, real
 
 _Path = tuple[Any, ...]
 """The name of an attribute, followed by the keys of an item in it."""
 _DICTS = {kind.__name__: kind for kind in (dict, OrderedDict, Counter, defaultdict)}
 _SEQUENCES = {kind.__name__: kind for kind in (list, tuple, set, deque)}
-_OPAQUE = (type, types.FunctionType, types.ModuleType, io.IOBase)
+_CODE = (type, types.FunctionType, types.BuiltinFunctionType, types.ModuleType)
+_OPAQUE = (*_CODE, io.IOBase)
+_DEPTH, _MOST_OBJECTS = 4, 1000
+"""We look for objects with a state this deep in containers, and in containers of this length."""
+_SMALL_BYTES = 100_000
 
 
 class _UnsavableError(Exception):
@@ -56,15 +61,28 @@ def _items(value: Any) -> list[tuple[Any, Any]]:
     return list(enumerate(value)) if type(value) in _SEQUENCES.values() else []
 
 
-def _with_state(value: Any, path: _Path) -> Iterator[tuple[_Path, type]]:
-    """Yield the path and the class of each object in `value` that has a state."""
-    if _accessors(value) is not None:
-        yield path, type(value)
-    for key, item in _items(value):
-        yield from _with_state(item, (*path, key))
+def _is_plain_object(value: Any) -> bool:
+    """Return whether `value` may keep a state in attributes, as an `EarlyStopping` does."""
+    is_special = isinstance(value, (*_OPAQUE, torch.Tensor, torch.nn.Module, Mapping, enum.Enum))
+    return hasattr(value, "__dict__") and not is_special and _accessors(value) is None
 
 
-def _encode(value: Any, path: _Path, built: Mapping[_Path, type]) -> Any:
+def _with_state(value: Any, path: _Path, seen: set[int]) -> Iterator[tuple[_Path, Any]]:
+    """Yield the objects in `value` that only `build` can create, with their paths."""
+    if _accessors(value) is not None or isinstance(value, defaultdict) or _is_plain_object(value):
+        yield path, value
+    if id(value) not in seen and len(path) < _DEPTH:
+        seen.add(id(value))
+        items = _items(value) if _is_short(value) else []
+        for key, item in items:
+            yield from _with_state(item, (*path, key), seen)
+
+
+def _is_short(value: Any) -> bool:
+    return type(value) in (*_DICTS.values(), *_SEQUENCES.values()) and len(value) <= _MOST_OBJECTS
+
+
+def _encode(value: Any, path: _Path, built: Mapping[_Path, Any]) -> Any:
     """Return `value` as a checkpoint holds it: a plain value, or its kind and its content.
 
     Args:
@@ -72,7 +90,7 @@ def _encode(value: Any, path: _Path, built: Mapping[_Path, type]) -> Any:
     """
     kind = type(value).__name__
     if (accessors := _accessors(value)) is not None:
-        if built.get(path) is not type(value):
+        if type(built.get(path)) is not type(value):
             raise _UnsavableError(f"a {kind} that build() has not created")
         return ["state", _encode(accessors[0](), (), {})]
     if isinstance(value, np.ndarray | np.generic) and value.dtype.kind in "biuf":
@@ -81,9 +99,12 @@ def _encode(value: Any, path: _Path, built: Mapping[_Path, type]) -> Any:
         return value
     if isinstance(value, torch.Tensor) and value.layout == torch.strided:
         return ["tensor", value.detach(), value.is_cpu]
+    if _is_plain_object(value) and built.get(path) is value:
+        own = {name: item for name, item in vars(value).items() if not isinstance(item, _CODE)}
+        return ["object", _encode(own, (), {})]
     if type(value) not in (*_DICTS.values(), *_SEQUENCES.values()):
         raise _UnsavableError(f"a {kind}, which has no state_dict")
-    if isinstance(value, defaultdict) and built.get(path) is not defaultdict:
+    if isinstance(value, defaultdict) and not isinstance(built.get(path), defaultdict):
         raise _UnsavableError("a defaultdict that build() has not created")
     items = [[_encode(k, (), {}), _encode(v, (*path, k), built)] for k, v in _items(value)]
     return [kind, items, getattr(value, "maxlen", None)]
@@ -99,6 +120,9 @@ def _decode(saved: Any, present: Any, device: torch.device) -> Any:
         if accessors is None:
             raise ValueError(f"it had a state, and is a {type(present).__name__} now")
         accessors[1](_decode(content, None, device))
+        return present
+    if kind == "object":
+        vars(present).update(_decode(content, None, device))
         return present
     if kind == "numpy":
         array = more[0].numpy().astype(content)
@@ -124,15 +148,34 @@ class _Digest(pickle.Pickler):
     """Hashes a value by pickling it; objects whose ids are in `shared` count as unchanged."""
 
     def __init__(self, shared: set[int]) -> None:
-        self.hash, self._shared = xxhash.xxh3_64(), shared
-        super().__init__(types.SimpleNamespace(write=self.hash.update))
+        self.hash, self.size, self._shared = xxhash.xxh3_64(), 0, shared
+        super().__init__(self)
 
-    def persistent_id(self, item: Any) -> object:
-        if id(item) in self._shared or isinstance(item, _OPAQUE):
-            return "the same"
+    def write(self, data: bytes) -> None:
+        self.hash.update(data)
+        self.size += len(data)
+
+    def reducer_override(self, item: Any) -> Any:
+        if item is str:
+            return NotImplemented
+        if id(item) in self._shared:
+            return str, ()
+        if isinstance(item, _OPAQUE):
+            return str, (getattr(item, "__qualname__", ""),)
         if isinstance(item, torch.Tensor) and item.layout == torch.strided:
-            return tuple(item.shape), checksum_of([item])
-        return None
+            self.size += item.nbytes
+            return str, (f"{item.shape} {_checksum(item)}",)
+        if (accessors := _accessors(item)) is not None:
+            return str, (type(item), accessors[0]())
+        return NotImplemented
+
+
+def _checksum(tensor: torch.Tensor) -> object:
+    if tensor.is_cpu:
+        return checksum_of([tensor])
+    # A frozen teacher should not leave its GPU for every checkpoint.
+    values = real(tensor.detach()).double()
+    return torch.stack([values.sum(), values.square().sum()]).tolist()
 
 
 class Attributes:
@@ -144,13 +187,16 @@ class Attributes:
 
     def __init__(self, model: Model, device: torch.device, optimizer: Callable[[], Any]) -> None:
         self._model, self._device, self._optimizer = model, device, optimizer
+        self._floats: dict[tuple[str, str], float] = {}
         self._digests, self._floats = self.digests(), self._floats_of_layers()
-        self._built: dict[_Path, type] = {}
         self._tensors = self._own_tensors()
+        self._built: dict[_Path, Any] = {}
+        self._note_built()
+
+    def _note_built(self) -> None:
+        """Note the objects that a restarted model will have too."""
         for name, value in self._values().items():
-            self._built.update(_with_state(value, (name,)))
-            if isinstance(value, defaultdict):
-                self._built[(name,)] = defaultdict
+            self._built.update(_with_state(value, (name,), set()))
 
     def _own_tensors(self) -> dict[str, torch.Tensor]:
         return {name: value for name, value in self._values().items() if torch.is_tensor(value)}
@@ -173,32 +219,40 @@ class Attributes:
         found |= vars(self._model)
         return {name: value for name, value in found.items() if name not in OURS}
 
+    def _layers(self) -> dict[str, torch.nn.Module]:
+        """Return the layers of the module, and those of others, such as a loss function."""
+        modules = {n: v for n, v in vars(self._model).items() if isinstance(v, torch.nn.Module)}
+        return {
+            f"{owner}.{name}": layer
+            for owner, module in modules.items()
+            for name, layer in module.named_modules()
+        }
+
     def _floats_of_layers(self) -> dict[tuple[str, str], float]:
         """Other attributes of layers often describe a cache, which a restarted layer lacks."""
         return {
-            (name, key): float(value)
-            for name, layer in self._model.module.named_modules()
+            (name, key): float(value) if isinstance(value, float) else value
+            for name, layer in self._layers().items()
             for key, value in vars(layer).items()
-            if isinstance(value, float)
+            if isinstance(value, float) or (type(value) is int and (name, key) in self._floats)
         }
 
-    def digests(self) -> dict[str, int]:
-        """Return a number for each attribute, which changes if the attribute does."""
+    def digests(self) -> dict[str, tuple[int, int]]:
+        """Return a number for each attribute, which changes if the attribute does, and its size."""
         model, module = self._model, self._model.module
         elsewhere = (model, model.settings, model.dataset, self._optimizer())
         shared = set(map(id, (*elsewhere, *module.modules(), *module.parameters())))
         shared.update(map(id, module.buffers()))
         digests = {}
         for name, value in self._values().items():
-            digest, accessors = _Digest(shared), _accessors(value)
-            has_own_state = accessors is not None and id(value) not in shared
+            digest = _Digest(shared)
             # A value that cannot be pickled, such as a lock, counts up to that point.
             with suppress(Exception):
-                digest.dump(accessors[0]() if accessors and has_own_state else value)
-            digests[name] = digest.hash.intdigest()
+                digest.dump(value)
+            digests[name] = digest.hash.intdigest(), digest.size
         return digests
 
-    def changed_since(self, digests: Mapping[str, int]) -> list[str]:
+    def changed_since(self, digests: Mapping[str, object]) -> list[str]:
         """Return the names of the attributes that have changed since `digests`."""
         return [name for name, digest in self.digests().items() if digests.get(name) != digest]
 
@@ -247,24 +301,28 @@ class Attributes:
             else:
                 owner = type(self._model) if name in state["of_class"] else self._model
                 setattr(owner, name, value)
-        layers = dict(self._model.module.named_modules())
+        layers = self._layers()
         for (name, key), value in state["layers"].items():
             if name in layers:
                 setattr(layers[name], key, value)
 
     def snapshot(self) -> Callable[[], None]:
         """Return a function that gives the attributes their present values back."""
+        digests, floats, tensors = self.digests(), self._floats_of_layers(), self._own_tensors()
+        # What is large and has never changed is not worth a copy.
+        is_new = {name: digest != self._digests.get(name) for name, digest in digests.items()}
+        names = [name for name, (_, size) in digests.items() if is_new[name] or size < _SMALL_BYTES]
         module = self._model.module
         elsewhere = set(map(id, (self._optimizer(), *module.modules(), *module.parameters())))
-        names = [name for name, value in self._values().items() if id(value) not in elsewhere]
-        digests, floats, tensors = self.digests(), self._floats_of_layers(), self._own_tensors()
+        values = self._values()
+        names = [name for name in names if id(values[name]) not in elsewhere]
         kept, had = copy.deepcopy(self._encoded(names)[0]), set(vars(self._model))
 
         def restore() -> None:
             for name in vars(self._model).keys() - had:
                 value = vars(self._model)[name]
                 # What we cannot save, such as an open file, is better not created twice.
-                with suppress(_UnsavableError):
+                with suppress(_UnsavableError, RecursionError):
                     _encode(value, (name,), {})
                     delattr(self._model, name)
             changed = {name: kept[name] for name in self.changed_since(digests) if name in kept}

@@ -14,8 +14,8 @@ _HIGHER = re.compile(
     r"|dice|jaccard|r2|bleu|rouge[a-z]*|psnr|ssim|mcc|kappa|pearsonr?|spearmanr?|corr|correlation"
     r"|ndcg|mrr|reward"
 )
-_NEGATED = re.compile(r"^1?\s*-|(^|[^a-z])(neg|negated|negative|minus|inv|inverse)([^a-z]|$)")
-"""Users of releases that always kept the lowest value have such names, as in `neg_f1`."""
+_TURNED = re.compile(r"neg|negated|negative|minus|inv|inverse|drop|gap")
+"""These may turn a metric around, as in `neg_f1`, or may not, as in `recall_negative`."""
 _OF_SCORES = ("error", "error_top5", "accuracy")
 """The built-in metrics that are NaN for a model whose outputs are no class scores."""
 
@@ -24,17 +24,15 @@ def is_higher_better(name: str) -> bool | None:
     """Return the direction of a metric with a common name, and None for other names.
 
     >>> [is_higher_better(name) for name in ("val_f1", "mAP@50", "dice_loss", "neg_f1", "score")]
-    [True, True, False, False, None]
+    [True, True, False, None, None]
     """
     words = re.findall(r"[a-z0-9]+", name.lower())
     words += [word.rstrip("0123456789") for word in words]
-    if any(map(_LOWER.fullmatch, words)):
-        higher = False
-    elif any(map(_HIGHER.fullmatch, words)):
-        higher = True
-    else:
+    if any(map(_TURNED.fullmatch, words)) or re.match(r"1?\s*-", name):
         return None
-    return higher and not _NEGATED.search(name.lower())
+    if any(map(_LOWER.fullmatch, words)):
+        return False
+    return True if any(map(_HIGHER.fullmatch, words)) else None
 
 
 class Ranking:

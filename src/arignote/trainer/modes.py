@@ -56,3 +56,12 @@ def begin_training(module: nn.Module) -> None:
     module.train()
     staying.update(layer for layer in module.modules() if not layer.training)
     set_modes(module, [name for name, layer in module.named_modules() if layer in staying])
+
+
+def in_frozen_parts(module: nn.Module, trained_before: Collection[str]) -> list[str]:
+    """Return the layers of those parts of `module` that had trained parameters, and have none."""
+    before = {id(module.get_parameter(name)) for name in trained_before}
+    parts = (part for part in module.modules() if _is_frozen(part))
+    changed = (part for part in parts if any(id(p) in before for p in part.parameters()))
+    layers = {layer for part in changed for layer in part.modules()}
+    return [name for name, layer in module.named_modules() if layer in layers]

@@ -8,23 +8,28 @@ torchmetrics are accumulated.
 from __future__ import annotations
 
 import copy
+import operator
 import pickle
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import cache
+from itertools import islice
 from typing import Any
 
 import torch
 from torch import nn
 
 from arignote.base.errors import UserError
-from arignote.base.internals import tree_flatten, tree_unflatten
-from arignote.data.base import Batch
+from arignote.base.internals import changes_of, tree_flatten, tree_unflatten
+from arignote.data.base import Batch, DictBatch
 from arignote.models.base import OURS, Model
 
 MOST_BYTES = 256 << 20
 """The outputs and targets of the whole set may have this size, and so may its inputs."""
+_MOST_ITEMS = 1000
 
 
 class NotWholeError(Exception):
@@ -94,15 +99,41 @@ def _rows(parts: Sequence[Any], samples: list[int], widths: set[int]) -> torch.T
         return only
     if any(part is None or not part.ndim or part.shape[1:] != parts[0].shape[1:] for part in parts):
         return None
-    # A loss may have flattened (N, T, K) to (N T, K).
-    rows_each = {len(part) / count for part, count in zip(parts, samples, strict=True)}
-    if len(rows_each) > 1 or not rows_each.pop().is_integer():
+    # With several rows for each sample, such as those of two views, their order is unknown.
+    if [len(part) for part in parts] != samples:
         return None
     # Batches of one size hide that (T, N, K) or the similarities (N, N) have other rows.
     second = parts[0].shape[1:2]
     if second and set(samples) == set(second) and second[0] not in widths:
         return None
     return torch.cat(list(parts))
+
+
+class WholeBatch(DictBatch):
+    """The whole validation set. Few metrics read its inputs, so they are loaded on demand."""
+
+    _load: Callable[[], Batch]
+
+    @classmethod
+    def of(cls, targets: torch.Tensor, load: Callable[[], Batch]) -> WholeBatch:
+        """Return the batch of `targets`, and of the inputs of the batch that `load` returns."""
+        batch = cls(targets, targets)
+        batch._load = cache(lambda: load()._replace(targets=targets))
+        return batch
+
+    @property
+    def inputs(self) -> Any:
+        """See `Batch.inputs`."""
+        return self._load().inputs
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self._load())
+
+    def __getitem__(self, key: Any) -> Any:
+        return self.targets if key in (1, "labels") else self._load()[key]
+
+    def _replace(self, **changes: Any) -> Any:
+        return self._load()._replace(**changes)
 
 
 class _OfOneBatch:
@@ -123,12 +154,14 @@ class Leftovers:
         self._spaces.append(getattr(type(model).metrics, "__globals__", {}))
         self._found: dict[tuple[int, str], dict[str, Any]] = {}
 
-    def _contents(self) -> dict[tuple[int, str], list[Any]]:
+    def _contents(self) -> dict[tuple[int, str], tuple[list[Any], list[int]]]:
+        """Return the objects in each variable, and how often its tensors were changed in place."""
         contents = {}
         for number, space in enumerate(self._spaces):
             for name, value in list(space.items()):
-                items = value.values() if type(value) is dict else value
-                contents[number, name] = [value, *(items if type(value) in (dict, list) else ())]
+                found = [value, *_items_of(value, with_attributes=number == 0)]
+                changes = [changes_of(one) for one in found if isinstance(one, torch.Tensor)]
+                contents[number, name] = found, changes
         return contents
 
     @contextmanager
@@ -136,10 +169,10 @@ class Leftovers:
         """Note the variables that the block changes."""
         before = self._contents()
         yield
-        for (number, name), now in self._contents().items():
-            was = before.get((number, name), [])
-            is_same = len(was) == len(now) and all(a is b for a, b in zip(was, now, strict=True))
-            if not (is_same or name in OURS or name.startswith("__")):
+        for (number, name), (objects, changes) in self._contents().items():
+            were, had = before.get((number, name), ([], []))
+            is_same = len(were) == len(objects) and all(map(operator.is_, were, objects))
+            if not ((is_same and had == changes) or name in OURS or name.startswith("__")):
                 self._found[number, name] = self._spaces[number]
 
     @contextmanager
@@ -153,6 +186,15 @@ class Leftovers:
         finally:
             for space, name, value in kept:
                 space[name] = value
+
+
+def _items_of(value: Any, *, with_attributes: bool) -> list[Any]:
+    """Return the last items of a list or a dict, or the attributes of a plain object."""
+    if with_attributes and hasattr(value, "__dict__") and not callable(value):
+        value = vars(value)
+    if isinstance(value, dict):
+        return list(islice(reversed(value.values()), _MOST_ITEMS))
+    return list(islice(reversed(value), _MOST_ITEMS)) if isinstance(value, list | deque) else []
 
 
 def is_torchmetric(value: Any) -> bool:
@@ -182,6 +224,8 @@ class Accumulated:
     def __init__(self) -> None:
         self._metrics: dict[str, list[Any]] = {}
         self._updates: dict[int, int] = {}
+        self.examples: dict[str, Any] = {}
+        """After `take`, a copy of each metric."""
 
     def add(self, metrics: Mapping[str, Any], outputs: Any, batch: Batch) -> None:
         """Keep the metrics, and update with this batch those that the model has not updated."""

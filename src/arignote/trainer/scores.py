@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import operator
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, NamedTuple
@@ -82,6 +84,13 @@ class Scores:
         is_hit = scores.detach().topk(k, dim=-1).indices == targets[..., None]
         return (is_hit & counts[..., None] if self._ignored else is_hit).count_nonzero()
 
+    def is_mean_of(self, loss: float, targets: torch.Tensor, counts: torch.Tensor) -> bool:
+        """Return whether `loss` is the mean cross entropy of the targets of `counted`."""
+        scores = self._scores()
+        assert scores is not None
+        mean = float(F.cross_entropy(scores[counts].float(), targets[counts]))
+        return math.isclose(loss, mean, rel_tol=1e-3) or not counts.any()
+
     def _scores(self) -> torch.Tensor | None:
         """Scores are (N, K) for targets (N,), or (N, T, K) for the tokens (N, T)."""
         scores, shapes = self.outputs, (2, 3)
@@ -99,15 +108,15 @@ def _outputs_for(batch: Batch, calls: list[_Call]) -> tuple[Any, bool]:
     inputs = tensors_in(batch.inputs)[0]
     # A call with further arguments, such as a mask, is less likely to be the plain one.
     plain_first = sorted(calls, key=lambda call: len(call.arguments))
-    for call in plain_first:
-        if any(_has_values_of(inputs, given) for given in tensors_in(call.arguments)):
-            return call.outputs, False
+    # Comparing values makes the host wait for a GPU, so it comes second.
+    for is_same in (operator.is_, _has_values_of):
+        for call in plain_first:
+            if any(is_same(inputs, given) for given in tensors_in(call.arguments)):
+                return call.outputs, False
     return calls[-1].outputs, True
 
 
 def _has_values_of(inputs: torch.Tensor, given: torch.Tensor) -> bool:
-    if given is inputs:
-        return True
     is_alike = (given.numel(), given.device) == (inputs.numel(), inputs.device)
     return is_alike and torch.equal(given.flatten(), inputs.flatten().to(given.dtype))
 

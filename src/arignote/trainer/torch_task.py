@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from typing import Any
@@ -110,9 +110,11 @@ class TorchTask(Task):
         self.transform = open_device_transform(settings, self.dataset, module, device)
         self.scores = Scores(module, mixes=settings.train.mix != "none")
         self._optimizer: torch.optim.Optimizer | None = None
-        if settings.optimizer.name == "muon":
-            model._output_weights = self._find_output_weights()
+        self._in_eval = modes.in_eval_mode(module)
+        """The layers that are in eval mode during the training."""
         self._build_replica(route)
+        if settings.optimizer.name == "muon":
+            self._divide_for_muon(self._find_output_weights())
         self.attributes = Attributes(model, device, lambda: self._optimizer)
         self._validation = Validation(self)
         self._has_stepped = False
@@ -171,9 +173,20 @@ class TorchTask(Task):
             clip_norm=train.clip_norm,
             scaler=torch.amp.GradScaler(self.device.type) if train.precision == "fp16" else None,
         )
-        self._base_rates = [float(group["lr"]) for group in self._optimizer.param_groups]
+        self._note_optimizer()
+        self._laid_out = self._trained()
+
+    def _note_optimizer(self) -> None:
+        self._base_rates = [float(group["lr"]) for group in self.replica.optimizer.param_groups]
         self._rates = self._base_rates
-        self._laid_out = self._present_layout()
+
+    def _divide_for_muon(self, output_weights: list[str]) -> None:
+        """Create the optimizer again with these output layers, before it has a state."""
+        model = self.model
+        if output_weights != model._output_weights:
+            model._output_weights = output_weights
+            self._optimizer = self.replica.optimizer = model.optimizer(iter(self.replica.trained))
+            self._note_optimizer()
 
     def _find_output_weights(self) -> list[str]:
         """Find the output layers in the graph of a loss, in a pass that leaves no trace."""
@@ -185,7 +198,7 @@ class TorchTask(Task):
         batch = replace(self.transform, statistics=None)(self._first_samples(2))
         for parameter in frozen:
             parameter.requires_grad_(True)
-        with Attributes(model, self.device, lambda: None).unchanged():
+        with Attributes(model, self.device, lambda: self._optimizer).unchanged():
             loss = self.loss(batch)
             model._take_terms()
         for parameter in frozen:
@@ -194,50 +207,62 @@ class TorchTask(Task):
         load_random_state(drawn_from)
         return output_weights(module, loss) if isinstance(loss, torch.Tensor) else []
 
-    def _present_layout(self) -> dict[str, Any]:
+    def _trained(self) -> list[str]:
         parameters = self.model.module.named_parameters()
-        trained = [name for name, parameter in parameters if parameter.requires_grad]
-        return {"trained": trained, "output_weights": list(self.model._output_weights)}
+        return [name for name, parameter in parameters if parameter.requires_grad]
 
     def layout(self) -> dict[str, Any]:
         # As long as the model has not frozen or unfrozen anything, its `build` decides.
-        trained = self._laid_out["trained"] if self.replica.was_rebuilt else []
-        return {**self._laid_out, "trained": trained}
+        trained = self._laid_out if self.replica.was_rebuilt else []
+        return {"trained": trained, "output_weights": list(self.model._output_weights)}
 
     def load_layout(self, layout: dict[str, Any] | None) -> None:
-        model, trained = self.model, set(layout["trained"] if layout else ())
-        if self.settings.optimizer.name == "muon" and layout is None:
-            classes = len(getattr(self.dataset, "classes", ()))
-            model._output_weights = output_weights_by_width(model.module, classes)
-        elif self.settings.optimizer.name == "muon" and layout is not None:
-            model._output_weights = layout["output_weights"]
-        for name, parameter in model.module.named_parameters() if trained else ():
-            parameter.requires_grad_(name in trained)
-        if trained:
+        module = self.model.module
+        if self.settings.optimizer.name == "muon":
+            by_width = output_weights_by_width(module, len(getattr(self.dataset, "classes", ())))
+            self._divide_for_muon(by_width if layout is None else layout["output_weights"])
+        if layout is not None and layout["trained"]:
+            trained = set(layout["trained"])
+            for name, parameter in module.named_parameters():
+                parameter.requires_grad_(name in trained)
             # Even if they are those of `build` again, the replica must be one that was rebuilt.
-            self._laid_out["trained"] = []
+            self._laid_out = []
 
     def is_outdated(self) -> bool:
-        return self._present_layout() != self._laid_out
+        return self._trained() != self._laid_out
 
     def rebuild(self, route: Route, optimizer_state: dict[str, Any]) -> None:
-        old, trained = self.replica, self._laid_out["trained"]
+        """Build the replica again, and let the new optimizer go on from the old one's state."""
+        old = self.replica
         old.disable_flat_gradients()
         # `optimizer` may also create an EMA, which must go on as it was.
         with self.attributes.unchanged():
             self._build_replica(route)
         self.replica.take_over(old, optimizer_state)
-        self.replica.was_rebuilt = old.was_rebuilt or trained != self._laid_out["trained"]
 
     def state_dict(self) -> dict[str, Any]:
         attributes, problems = self.attributes.state_dict()
         for problem in problems:
             self.warn(problem)
-        return {"attributes": attributes, "in_eval_mode": modes.in_eval_mode(self.model.module)}
+        return {"attributes": attributes, "in_eval_mode": self._modes()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.attributes.load_state_dict(state["attributes"])
-        modes.set_modes(self.model.module, state["in_eval_mode"])
+        self._set_modes(state["in_eval_mode"])
+
+    def _set_modes(self, in_eval: Collection[str]) -> None:
+        modes.set_modes(self.model.module, in_eval)
+        self._in_eval = modes.in_eval_mode(self.model.module)
+
+    def _modes(self) -> list[str]:
+        """Return the layers that train in eval mode; a loss may have left all in that mode."""
+        module = self.model.module
+        return modes.in_eval_mode(module) if module.training else self._in_eval
+
+    def _training_loss(self, batch: Batch) -> torch.Tensor:
+        if not self.model.module.training:
+            self._set_modes(self._in_eval)
+        return self.loss(batch)
 
     def loss(self, batch: Batch) -> torch.Tensor:
         """Call the model's `loss`; `scores` then has the outputs of the module."""
@@ -282,7 +307,7 @@ class TorchTask(Task):
             if not len(indices):
                 return [0.0, 0.0, 0.0]
             batch = self.transform(self.feed.load(SampleRequest("train", epoch, indices)))
-            self.loss(batch)
+            self._training_loss(batch)
             terms = self.model._take_terms()
             return [sum(term.count for term in terms), len(indices), len(terms)]
 
@@ -355,7 +380,7 @@ class TorchTask(Task):
             )
 
     def _forward_backward(self, batch: Batch) -> tuple[torch.Tensor, list[Term]]:
-        loss = self.loss(batch)
+        loss = self._training_loss(batch)
         if not isinstance(loss, torch.Tensor) or loss.numel() != 1 or not loss.requires_grad:
             what = tuple(loss.shape) if isinstance(loss, torch.Tensor) else type(loss).__name__
             raise UserError(
@@ -379,11 +404,15 @@ class TorchTask(Task):
         value, hits, total, lowest, *parts = _numbers(
             [loss, hits, total, lowest, *(term.value * term.slope for term in terms)]
         )
-        if lowest == IGNORE_INDEX:
+        skips_some = counted is not None and total < counted[1].numel()
+        if inspects and (lowest == IGNORE_INDEX or skips_some):
             self._to_inspect = 0
+            skipped = IGNORE_INDEX
+            if skips_some and counted is not None:
+                skipped = int(counted[0][~counted[1]][0])
             if not terms and self.replica.gradient_comm is not None and self.comm.rank == 0:
-                call = "self.weighted(loss, (batch.targets != -100).sum())"
-                logger.warning(padding_warning(f"let Model.loss return {call}"))
+                call = f"self.weighted(loss, (batch.targets != {skipped}).sum())"
+                logger.warning(padding_warning(f"let Model.loss return {call}", skipped))
         # The reported losses are averaged by rows, so the counts must be part of their values.
         scaler = self.replica.scaler
         scale = scaler.get_scale() if terms and scaler is not None else 1.0
@@ -450,31 +479,29 @@ class TorchTask(Task):
         for group, rate in zip(groups, self._rates, strict=True):
             group["lr"] = rate
 
-    @contextmanager
-    def _in_eval_mode(self) -> Iterator[None]:
-        module = self.model.module
-        in_eval = modes.in_eval_mode(module)
-        module.eval()
-        yield
-        modes.set_modes(module, in_eval)
-
     def validate(self, recorder: Recorder, stopping: Callable[[], bool]) -> Validated | None:
-        with self._in_eval_mode():
-            metrics = self._validation.run(stopping)
+        in_eval = self._modes()
+        self.model.module.eval()
+        metrics = self._validation.run(stopping)
+        self._set_modes(in_eval)
         self.replica.take_replaced()
         return None if metrics is None else Validated.of(metrics, self.dataset.validation_size)
 
     def epoch_ended(self, epoch: int, metrics: dict[str, float]) -> bool:
         module = self.model.module
-        in_eval, groups = set(modes.in_eval_mode(module)), len(self._base_rates)
+        in_eval, groups = set(self._modes()), len(self._base_rates)
         # It finds the same modes whether or not a validation or a restart came before it.
         module.eval()
         with nullcontext() if self.logical is None else self.logical.changing_all():
             ends = self._call_back(epoch, metrics)
         left_in_eval = set(modes.in_eval_mode(module))
+        if not module.training:
+            # We cannot see a call of `eval` now, so we take freezing for one.
+            in_eval |= set(modes.in_frozen_parts(module, self._laid_out))
         modes.set_modes(module, left_in_eval if module.training else left_in_eval & in_eval)
         if self.is_outdated():
             modes.begin_training(module)
+        self._in_eval = modes.in_eval_mode(module)
         if len(self.replica.optimizer.param_groups) != groups:
             raise UserError(
                 f"{type(self.model).__name__}.on_epoch_end added a parameter group, which a "

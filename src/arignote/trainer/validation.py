@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import partial
@@ -129,11 +129,11 @@ class Validation:
         task, samples = self._task, len(batch.targets)
         counted, terms = task.scores.counted(batch.targets), self._model._take_terms()
         targets = samples if counted is None else int(counted[1].count_nonzero())
-        if terms:
-            count = sum(term.count for term in terms)
-        else:
-            # Only of our own loss do we know that it is a mean over the targets that count.
-            count = samples if task.has_own_loss else targets
+        count: float = sum(term.count for term in terms) if terms else samples
+        if counted is not None and not terms:
+            is_padded = targets < counted[1].numel()
+            if is_padded and task.scores.is_mean_of(loss, *counted):
+                count = samples * targets / counted[1].numel()
         part.terms.append(("loss", loss * count if count else 0.0, count))
         for name, k in _TOP.items():
             hits = math.nan if counted is None else float(task.scores.hits(*counted, k))
@@ -199,17 +199,15 @@ class Validation:
     def _call_with(self, pieces: list[Piece], leftovers: Leftovers) -> dict[str, float]:
         task, classes = self._task, len(getattr(self._task.dataset, "classes", ()))
         targets, outputs = own_metrics.concatenated(pieces, classes, task.device)
-        batch = self._whole_inputs()._replace(targets=targets)
+        batch, accumulated = own_metrics.WholeBatch.of(targets, self._whole_inputs), Accumulated()
         try:
             with leftovers.hidden():
-                values: Mapping[str, Any] = self._model.metrics(outputs, batch)
-            if stateful := list(filter(own_metrics.is_torchmetric, values.values())):
-                for metric in stateful:
-                    metric.reset()
-                raise NotWholeError("it also returns metrics of torchmetrics")
-            return {str(n): own_metrics.number(self._model, n, v) for n, v in values.items()}
-        except NotWholeError:
-            raise
+                values = {str(n): v for n, v in self._model.metrics(outputs, batch).items()}
+                stateful = {n: v for n, v in values.items() if own_metrics.is_torchmetric(v)}
+                accumulated.add(stateful, outputs, batch)
+            for name, states in accumulated.take().items():
+                values[name] = own_metrics.computed(accumulated.examples[name], states)
+            return {name: own_metrics.number(self._model, name, v) for name, v in values.items()}
         except Exception as error:
             # If it fails for a single batch too, that error ends the run.
             text = str(error) if isinstance(error, ArignoteError) else repr(error)

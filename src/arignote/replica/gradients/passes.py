@@ -41,20 +41,28 @@ class OwnPasses:
         hook = partial(_after, weakref.ref(self), False)
         self._handles = [p.tensor.register_post_accumulate_grad_hook(hook) for p in places.values()]  # type: ignore[no-untyped-call]
 
+    def begin(self, samples: float) -> None:
+        """Announce the last backward pass of a step, whose exchange may begin while it runs."""
+        self._gradients.begin(samples)
+        self._is_last = self._gradients.listener is not None
+
+    def end(self) -> None:
+        """Complete the gradients of a step."""
+        self._is_last = False
+        self._gradients.collect()
+
     def backward(self, loss: torch.Tensor, samples: float) -> None:
-        """Run the last backward pass of a step, whose exchange may begin while it runs."""
+        """Run the last backward pass of a step."""
         gradients = self._gradients
         # The gradients of an empty batch are dropped, so none of them may be sent.
         may_send = gradients.listener is not None and samples > 0
-        self._is_last = may_send and not graph.has_inner_backward(loss)
-        if self._is_last:
-            gradients.begin(samples)
+        if may_send and not graph.has_inner_backward(loss):
+            self.begin(samples)
         watching = graph.watch() if self._direct or gradients.factors else None
         products.direct_places.update(self._direct)
         try:
             loss.backward()  # type: ignore[no-untyped-call]
         finally:
-            self._is_last = False
             for key in self._direct:
                 del products.direct_places[key]
             if watching is not None:

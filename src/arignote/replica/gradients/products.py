@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import functools
 import weakref
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple, Protocol
 
 import torch
@@ -228,7 +228,12 @@ class _Upstream(Tensor):
 def nodes_of(roots: Any) -> set[Any]:
     """Return the nodes that a backward pass from `roots` may run."""
     roots = roots if isinstance(roots, Sequence) else [roots]
-    nodes, waiting = set[Any](), [getattr(root, "grad_fn", None) for root in roots]
+    return nodes_below(getattr(root, "grad_fn", None) for root in roots)
+
+
+def nodes_below(first: Iterable[Any]) -> set[Any]:
+    """Return these nodes of autograd, and all to which they pass gradients."""
+    nodes, waiting = set[Any](), list(first)
     while waiting:
         node = waiting.pop()
         if node is not None and node not in nodes:

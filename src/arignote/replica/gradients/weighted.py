@@ -115,11 +115,11 @@ def set_factors(terms: Iterable[Term], counts: float, rows: float, own_rows: flo
         term.factor = term.count / counts * rows / own_rows if term.count else 0.0
 
 
-def padding_warning(remedy: str) -> str:
+def padding_warning(remedy: str, skipped: int = IGNORE_INDEX) -> str:
     """Return the warning for padded targets in a loss that is not weighted."""
     return (
-        "the targets hold -100, so the loss is a mean over a different number of them on each "
-        f"worker: for the gradient of one process, {remedy}"
+        f"the targets hold {skipped}, so the loss is a mean over a different number of them on "
+        f"each worker: for the gradient of one process, {remedy}"
     )
 
 
