@@ -20,6 +20,12 @@ from arignote.cli.train import new_run_folder
 )
 @placement_options
 @devices_option
+@click.option(
+    "--rule",
+    metavar="RULE[:K=V,...]",
+    help="A synchronous rule that takes over the exchange of the script's DDP modules.",
+)
+@click.option("--exchange", metavar="auto|ROUTE[:CODEC]", help="How that rule exchanges vectors.")
 @click.option("--out", metavar="DIR", help="Record the run there, for watch, report and plot.")
 @click.option("--log", metavar="tensorboard|wandb|mlflow", help="Show curves there during the run.")
 @click.argument("script")
@@ -35,6 +41,7 @@ def run(script: str, arguments: tuple[str, ...], dry_run: bool, **given: Any) ->
     from arignote.config.load import resolve
     from arignote.launch.hosts import allocation_layer
     from arignote.launch.script import prepare_script, run_recorded, run_script
+    from arignote.launch.script_rule import rule_variables
     from arignote.recorder.events import OUT_VARIABLE
 
     if not Path(script).is_file():
@@ -46,10 +53,12 @@ def run(script: str, arguments: tuple[str, ...], dry_run: bool, **given: Any) ->
     allocated = allocation_layer([layer for _, layer in layers], {})
     resolved = resolve([("", allocated), *layers])
     settings, log = resolved.launch, resolved.recorder.log
+    variables = rule_variables(given["rule"], given["exchange"], settings)
     folder = Path(given["out"]) if given["out"] else None
     if folder is None and log != "none":
         folder = new_run_folder(Path(script).stem)
-    variables = {} if folder is None else {OUT_VARIABLE: str(folder.resolve())}
+    if folder is not None:
+        variables[OUT_VARIABLE] = str(folder.resolve())
     if settings.restarts:
         variables[RUN_VARIABLE] = uuid.uuid4().hex
     words = [script, *arguments]

@@ -12,8 +12,9 @@ import shutil
 import subprocess
 import sys
 import sysconfig
+from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from arignote.base import control
@@ -55,14 +56,25 @@ class Launched:
     """The number of workers and servers if all run on this host, else 0."""
     here: bool = False
     """Whether some run on this host."""
+    variables: dict[str, str] = field(default_factory=dict)
+    """The variables that the caller of `prepare` has set for all workers."""
 
     def shell(self) -> str:
         """The command as one would type it in a shell."""
-        return shlex.join(self.argv)
+        assignments = [f"{name}={shlex.quote(value)}" for name, value in self.variables.items()]
+        return " ".join([*assignments, shlex.join(self.argv)])
 
 
-def prepare(settings: Launch, command: list[str], placement: Placement | None = None) -> Launched:
+def prepare(
+    settings: Launch,
+    command: list[str],
+    placement: Placement | None = None,
+    variables: Mapping[str, str] | None = None,
+) -> Launched:
     """What starts `command` as all workers and servers.
+
+    Args:
+        variables: are set for the workers on all hosts.
 
     Raises:
         UserError: the placement does not fit, there is no MPI, or too little shared memory.
@@ -70,7 +82,8 @@ def prepare(settings: Launch, command: list[str], placement: Placement | None = 
     placement = placement or place(settings)
     found = find_launcher(settings)
     environment = {**found.flavor.environment, **control.without_variables(os.environ)}
-    environment |= worker_environment(placement)
+    variables = dict(variables or {})
+    environment |= worker_environment(placement) | variables
     if settings.devices:
         environment[DEVICES_VARIABLE] = ",".join(settings.devices)
     if settings.link_mbit:
@@ -87,7 +100,7 @@ def prepare(settings: Launch, command: list[str], placement: Placement | None = 
         # Workers on GPUs bind themselves near their GPU (comm/location.py).
         bind=settings.bind and not any_accelerator(devices_here(settings)),
         command=tuple(command),
-        environment=forwarded_environment(settings, placement, environment),
+        environment=forwarded_environment(settings, placement, environment) | variables,
         extra=tuple(settings.mpirun_arguments),
         as_root=os.geteuid() == 0,
         tune_ethernet=settings.ethernet_tuning,
@@ -97,7 +110,9 @@ def prepare(settings: Launch, command: list[str], placement: Placement | None = 
     argv = found.flavor.argv(job)
     local_processes = placement.processes if on_one_host else 0
     here = on_one_host or any(is_here(host.name) for host in hosts)
-    return Launched(argv, environment, found.flavor, job.environment, local_processes, here)
+    return Launched(
+        argv, environment, found.flavor, job.environment, local_processes, here, variables
+    )
 
 
 def _check_shared_memory() -> None:

@@ -8,7 +8,6 @@ import socket
 import sys
 from collections.abc import Mapping
 from contextlib import closing
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -26,7 +25,7 @@ from arignote.launch.placement import STUB, Placement, place
 from arignote.launch.recovery import Recovery
 from arignote.launch.run_folder import only_launcher
 from arignote.launch.supervise import Outcome
-from arignote.recorder.events import EVENTS_FILE, OUT_VARIABLE, EventTail, append_event
+from arignote.recorder.events import EVENTS_FILE, EventTail, append_event
 from arignote.recorder.loggers import logged, require_package
 from arignote.recorder.summary import SUMMARY_FILE, phase_rows, read_summary
 
@@ -74,10 +73,7 @@ def prepare_script(
     command = with_ranks([sys.executable, *stub, *words], placement)
     if not all(is_here(host.name) for host in placement.hosts):
         variables = {**variables, RELAY_VARIABLE: "1"}
-    if variables:
-        command = ["env", *(f"{name}={value}" for name, value in variables.items()), *command]
-    launched = prepare(settings, command, placement)
-    return replace(launched, environment=launched.environment | dict(variables))
+    return prepare(settings, command, placement, variables)
 
 
 class Script(Recovery):
@@ -111,9 +107,9 @@ class Script(Recovery):
             return before
         # Workers on other hosts cannot tell us whether they have made copies.
         self._has_copies |= outcome.copied or not before.here
-        known = (OUT_VARIABLE, RUN_VARIABLE)
-        variables = {name: value for name, value in before.environment.items() if name in known}
-        variables[RESTARTED_VARIABLE] = "1"
+        variables = {**before.variables, RESTARTED_VARIABLE: "1"}
+        # It depends on the hosts, which may have changed.
+        variables.pop(RELAY_VARIABLE, None)
         return prepare_script(self.settings, self._words, variables, forked=self._has_copies)
 
 

@@ -1,0 +1,91 @@
+"""`arignote run --rule R --exchange E`: check both, and name them in the workers' variables."""
+
+from __future__ import annotations
+
+import os
+import sys
+from pathlib import Path
+
+from arignote.base.control import EXCHANGE_VARIABLE, RULE_VARIABLE
+from arignote.base.errors import UserError
+from arignote.config.exchange_spec import AUTO, ExchangeSpec
+from arignote.config.rule_spec import RuleSpec
+from arignote.config.settings import Launch
+from arignote.launch.placement import devices_here, place
+
+
+def rule_variables(rule: str | None, exchange: str | None, settings: Launch) -> dict[str, str]:
+    """Return the variables that give a script this rule and exchange; none if it gets no rule.
+
+    Args:
+        rule, exchange: the flags. Without a flag, the launcher's own variable counts.
+
+    Raises:
+        UserError: one is unknown, they do not suit each other, or a script cannot use the rule.
+    """
+    if rule is None:
+        rule = os.environ.get(RULE_VARIABLE) or None
+    if exchange is None:
+        exchange = os.environ.get(EXCHANGE_VARIABLE) or None
+    if rule is None and exchange is None:
+        return {}
+    rule_spec = RuleSpec("bsp" if rule is None else rule)
+    exchange_spec = ExchangeSpec(AUTO if exchange is None else exchange)
+    names = (rule_spec.name, exchange_spec.codec)
+    variables = _module_variables(names)
+    _refuse_unsuited(rule_spec)
+    placement = place(settings, has_servers=False)
+    exchange_spec.check(devices=devices_here(settings), hosts=len(placement.hosts) or 1)
+    exchange_spec.check_rule(rule_spec.name, rule_spec.options.carries)
+    variables[RULE_VARIABLE] = _with_full_path(rule_spec.text, rule_spec.name, separators=":")
+    route, colon, codec = exchange_spec.text.partition(":")
+    codec = _with_full_path(codec, exchange_spec.codec, separators=":,")
+    variables[EXCHANGE_VARIABLE] = route + colon + codec
+    return variables
+
+
+def _refuse_unsuited(rule: RuleSpec) -> None:
+    """Raise a UserError if the rule needs more of a script than its gradients and weights."""
+    options = rule.options
+    if options.asynchronous:
+        raise UserError(
+            f"--rule {rule.name} is asynchronous, so it needs Arignote's loader: use a synchronous "
+            "rule (bsp, local-sgd, diloco), or call arignote.attach in the script"
+        )
+    if rule.name != "bsp":
+        return
+    for option, value in (("delay", 1), ("sharded", "on")):
+        if getattr(options, option) == value:
+            raise UserError(
+                f"--rule bsp:{option}={value} needs the loop of `arignote train`, and a script has "
+                f"its own: leave out {option}={value}"
+            )
+
+
+def _with_full_path(text: str, name: str, *, separators: str) -> str:
+    """Return `text` with the full path of its FILE.py:Class, since a script may change directory.
+
+    Args:
+        name: the rule or codec that `text` begins with.
+        separators: the characters at which the workers split the text.
+    """
+    file = name.rpartition(":")[0]
+    if not file.endswith(".py"):
+        return text
+    path = str(Path(file).resolve())
+    for separator in separators:
+        if separator in path:
+            raise UserError(f"the path {path} contains {separator!r}: move the file elsewhere")
+    return text.replace(file, path, 1)
+
+
+def _module_variables(names: tuple[str, ...]) -> dict[str, str]:
+    """Make each package.module:Class of this folder importable, here and in the workers."""
+    modules = [name.rpartition(":")[0] for name in names]
+    tops = [one.partition(".")[0] for one in modules if one and not one.endswith(".py")]
+    if not any(Path(top).is_dir() or Path(f"{top}.py").is_file() for top in tops):
+        return {}
+    folder = str(Path.cwd())
+    sys.path.append(folder)
+    folders = [os.environ.get("PYTHONPATH", ""), folder]
+    return {"PYTHONPATH": os.pathsep.join(filter(None, folders))}
