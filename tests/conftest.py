@@ -32,6 +32,7 @@ from arignote.config.model_source import find_model
 from arignote.data.loading.pool import ServerProcess
 from arignote.data.torch_data import TorchData
 from arignote.engine.engine import StopFlag
+from arignote.launch.hostcheck import HostFacts
 from arignote.recorder.events import read_events
 from arignote.trainer import torch_task
 from arignote.trainer.loop import Trainer
@@ -41,10 +42,12 @@ from arignote.trainer.worker import build_trainer
 MPICH = Path(sys.prefix) / "mpich" / "bin" / "mpiexec"
 TESTS = Path(__file__).parent
 START_WORKERS = (
-    *("tests/runs/", "tests/netlab/", "tests/cluster/", "tests/gpu/", "tests/bench/test_cli.py"),
+    *("tests/runs/", "tests/netlab/", "tests/cluster/", "tests/gpu/", "tests/habits/"),
+    *("tests/compat/horovod/", "tests/compat/torch_backend/"),
+    *("tests/tools/bench/test_cli.py", "tests/tools/doctor/test_doctor.py"),
     "tests/common/test_every_communicator.py",
-    *("tests/horovod/", "tests/launch/test_doctor.py", "tests/test_lean.py"),
-    *("tests/torch_backend/", "tests/habits/", "tests/surface/test_json.py"),
+    "tests/repository/test_lean.py",
+    "tests/surface/test_json.py",
 )
 """Where tests start workers as processes: those use all cores, have deadlines, and look for what
 is left on the machine, so they run one by one. (Of marks, xdist's master knows nothing.)"""
@@ -252,6 +255,28 @@ def wait_until_fixture() -> Callable[[Callable[[], object], float, str], None]:
 def worker_processes_fixture() -> Callable[[], list[psutil.Process]]:
     """`worker_processes`, for tests in other files."""
     return worker_processes
+
+
+SOFTWARE = {"Python": "3.11.7", "torch": "2.13.0", "MPI": "Open MPI v5.0.11"}
+
+
+@pytest.fixture
+def facts() -> Callable[..., HostFacts]:
+    """facts({"torch": "2.0"}, cores=2): the facts of a good host with these changes."""
+
+    def make(software: dict[str, str] | None = None, **changes: Any) -> HostFacts:
+        values: dict[str, Any] = {
+            "node": "h",
+            "software": SOFTWARE | (software or {}),
+            "interfaces": ["lo", "eth0"],
+            "cores": 4,
+            "free_memory_gib": 8.0,
+            "free_shared_memory_gib": 8.0,
+            "gpus": [],
+        }
+        return HostFacts(**values | changes)
+
+    return make
 
 
 def relative_difference(a: dict[str, Any], b: dict[str, Any]) -> float:

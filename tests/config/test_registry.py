@@ -42,7 +42,7 @@ def test_unknown_names(family):
 
 @pytest.mark.parametrize("entry", list(registry.MODELS), ids=lambda entry: entry.name)
 def test_the_page_of_models_says_the_same(entry):
-    page = (Path(__file__).parents[1] / "docs" / "models.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[2] / "docs" / "models.md").read_text(encoding="utf-8")
     begin = f"| `{entry.name}` | {entry.parameters}"
     (row,) = (line for line in page.splitlines() if line.startswith(begin))
     assert f" | {entry.input} | " in row
@@ -50,14 +50,14 @@ def test_the_page_of_models_says_the_same(entry):
 
 
 def test_the_page_of_data_has_them_all():
-    page = (Path(__file__).parents[1] / "docs" / "datasets.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[2] / "docs" / "datasets.md").read_text(encoding="utf-8")
     table = page.split("\n## ")[0]
     rows = {line.split(":")[0].split("`")[1] for line in table.splitlines() if line[:3] == "| `"}
     assert rows == {entry.name for entry in registry.DATA}
 
 
 def test_contributing_shows_the_example_of_a_rule():
-    root = Path(__file__).parents[1]
+    root = Path(__file__).parents[2]
     _, code = (root / "examples/pair_mean.py").read_text().split("annotations\n\n")
     assert code in (root / "CONTRIBUTING.md").read_text()
 

@@ -1,4 +1,4 @@
-"""Run the scripts of tests/scripts one after the other, and save the weights that each ends with.
+"""Run the scripts of tests/user_scripts in turn, and save the weights that each ends with.
 
 Arguments: the folder for the weights; how: plain (as they are), attached (with the lines of
 CHANGES) or ddp (the same, but torch's DistributedDataParallel in place of our exchange); the
@@ -12,7 +12,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-SCRIPTS = Path(__file__).parents[1] / "scripts"
+SCRIPTS = Path(__file__).parents[1] / "user_scripts"
 IMPORT = ("import torch\n", "import arignote\nimport torch\n")
 
 CHANGES: dict[str, list[tuple[str, str]]] = {

@@ -12,7 +12,7 @@ import pytest
 
 from arignote.base import accelerator
 
-SCRIPT = Path(__file__).parents[1] / "scripts" / "test-gpu"
+SCRIPT = Path(__file__).parents[2] / "scripts" / "test-gpu"
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ from arignote.config.load import resolve, to_toml
 from arignote.tools.predict.formulas import CodecCosts, Costs
 
 COSTS = Costs(10**7, 0.1, {"fp32": CodecCosts(0.001, 4e7), "int8": CodecCosts(0.02, 1e7)})
-OWN_RULE = f"{Path(__file__).parents[2]}/examples/pair_mean.py:PairMean"
+OWN_RULE = f"{Path(__file__).parents[3]}/examples/pair_mean.py:PairMean"
 
 
 @pytest.fixture

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 import torch
 
-ROOT = Path(__file__).parents[2]
-PROGRAM = str(ROOT / "tests/programs/recipes.py")
+ROOT = Path(__file__).parents[3]
+PROGRAM = str(ROOT / "tests/worker_checks/recipes.py")
 PAGE = (ROOT / "docs/frameworks.md").read_text()
 RECIPES = dict(re.findall(r"<!-- recipe: (\w+) -->\n```python\n(.*?)```", PAGE, re.DOTALL))
 
