@@ -11,8 +11,7 @@ import pytest
 PROGRAM = str(Path(__file__).parents[2] / "worker_checks/frameworks.py")
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("size", ["2", "3"])
+@pytest.mark.parametrize("size", ["2", pytest.param("3", marks=pytest.mark.slow)])
 def test_the_weights_of_one_process(cli: Any, size: str) -> None:
     cli("run", "-n", size, PROGRAM, ".", "ddp", "fsdp", "lightning", "accelerate")
 
