@@ -36,7 +36,7 @@ def run(script: str, arguments: tuple[str, ...], dry_run: bool, **given: Any) ->
 
     Everything after SCRIPT goes to the script.
     """
-    from arignote.base.control import RUN_VARIABLE
+    from arignote.base.control import RULE_VARIABLE, RUN_VARIABLE
     from arignote.base.errors import UserError
     from arignote.config.load import resolve
     from arignote.launch.hosts import allocation_layer
@@ -68,7 +68,7 @@ def run(script: str, arguments: tuple[str, ...], dry_run: bool, **given: Any) ->
         return 0
     if folder is not None:
         return run_recorded(settings, launched, folder, log, words)
-    if not launched.flavor.has_launcher and not settings.restarts:
+    if not (launched.flavor.has_launcher or settings.restarts or RULE_VARIABLE in variables):
         # One worker needs no launcher: terminal, debugger and exit code are the script's own.
         sys.stdout.flush()
         os.execve(launched.argv[0], launched.argv, launched.environment)

@@ -11,7 +11,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-from arignote.base.control import RELAY_VARIABLE, RESTARTED_VARIABLE, RUN_VARIABLE
+from arignote.base.control import RELAY_VARIABLE, RESTARTED_VARIABLE, RULE_VARIABLE, RUN_VARIABLE
 from arignote.base.errors import UserError
 from arignote.config.load import CONFIG_FILE
 from arignote.config.settings import Launch, Settings
@@ -84,6 +84,8 @@ class Script(Recovery):
     """
 
     is_script = True
+    was_taken_over = False
+    """Whether a DDP module has trained before a restart."""
 
     def __init__(
         self,
@@ -103,6 +105,7 @@ class Script(Recovery):
         # We cannot see whether a script loads checkpoints of its own, as those of frameworks do.
         how = "" if outcome.loaded else " from its first line, and must load its own checkpoint"
         self._screen.line(f"arignote: {self.why}; the script starts again{how}", error=True)
+        self.was_taken_over |= outcome.taken_over
         if self._words is None:
             return before
         # Workers on other hosts cannot tell us whether they have made copies.
@@ -201,5 +204,11 @@ def run_script(
         hint = "; --restarts N starts the script again" if can_go_on else ""
         raise failed(
             f"{who(outcome.death, None, settings.workers)}; all other processes were ended{hint}"
+        )
+    rule = launched.environment.get(RULE_VARIABLE)
+    if rule and not (outcome.exit_code or outcome.taken_over or script.was_taken_over):
+        raise UserError(
+            f"--rule {rule} had no effect, because no DistributedDataParallel module has trained: "
+            "let the script wrap its model in DDP, or leave out --rule"
         )
     return outcome.exit_code

@@ -58,6 +58,8 @@ class Outcome:
     """Whether a worker has called `arignote.load`."""
     copied: bool = False
     """Whether a worker has left a copy with `arignote.snapshot`."""
+    taken_over: bool = False
+    """Whether a DDP module has trained with the rule of `arignote run --rule`."""
     joined: bool = False
     """Whether all workers had joined; then the run's events name them."""
     ended_at: float = 0.0
@@ -174,6 +176,7 @@ class Supervisor:
             cut_short=why in (_ASKED, _ASKED_AGAIN),
             loaded=(folder / control.LOADED).exists(),
             copied=(folder / control.COPIED).exists(),
+            taken_over=(folder / control.TAKEN_OVER).exists(),
             joined=(folder / control.JOINED).exists() if self._script else self._screen.joined,
             ended_at=ended_at,
         )

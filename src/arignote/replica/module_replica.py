@@ -48,6 +48,7 @@ class ModuleReplica(BaseModuleReplica):
         allocate: allocates the flat vectors (a route's `allocate`).
         gradients: whether the rule exchanges gradients.
         weights: whether the rule exchanges weights.
+        is_ddp: whether it stands behind DistributedDataParallel, whose meanings then hold.
 
     Raises:
         UserError: nothing to train, or an optimizer updates tensors that are not the module's.
@@ -61,9 +62,10 @@ class ModuleReplica(BaseModuleReplica):
         allocate: Allocate,
         gradients: bool,
         weights: bool,
+        is_ddp: bool = False,
     ) -> None:
         super().__init__(module, optimizers)
-        self.optimizers = optimizers
+        self.optimizers, self.is_ddp = list(optimizers), is_ddp
         self.averaged_in_backward = gradients
         self.run_update: Callable[[], None] = lambda: None
         """Runs the optimizer's original step; set before a rule calls `update`."""
@@ -103,7 +105,9 @@ class ModuleReplica(BaseModuleReplica):
         return [parameter for group in groups for parameter in group["params"]]
 
     def _candidates(self) -> Iterable[nn.Parameter]:
-        found = {id(p): p for p in (*self.module.parameters(), *self.optimized())}
+        # DDP leaves an optimizer's other tensors to the script, or to another wrapper.
+        others = [] if self.is_ddp else self.optimized()
+        found = {id(p): p for p in (*self.module.parameters(), *others)}
         return (p for key, p in found.items() if key not in self.left_to_others)
 
     def missing(self) -> list[nn.Parameter]:

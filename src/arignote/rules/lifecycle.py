@@ -10,7 +10,7 @@ import zlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cached_property
-from itertools import chain
+from itertools import compress
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from arignote.base.errors import UserError
@@ -99,7 +99,7 @@ class Lifecycle:
         Raises:
             UserError: the workers' parameters differ in shape or order.
         """
-        from arignote.replica.base import overwrite
+        from arignote.replica.base import checksum_of, overwrite
 
         # Vectors of the same length would be averaged without an error.
         others = [*replica.named_buffers().values(), *replica.counters, *replica.constants]
@@ -112,7 +112,13 @@ class Lifecycle:
                     f"the {kind} of worker {rank} differ in shape or order from those of worker 0: "
                     "all workers must build the same model"
                 )
-        for tensor in chain(replica.parameters, others) if self.comm.size > 1 else ():
+        tensors = [*replica.parameters, *others] if self.comm.size > 1 else []
+        # Seeded or pretrained models are equal already, and a slow link would need minutes.
+        own = [checksum_of([tensor]) for tensor in tensors]
+        checksums = zip(
+            *self.comm.allgather_object(own, "the comparison of the models"), strict=True
+        )
+        for tensor in compress(tensors, [len(set(each)) > 1 for each in checksums]):
             # A copy, because the model's own memory may be unaligned, or must stay resizable.
             host = tensor.detach().to("cpu", copy=True).contiguous()
             self.comm.broadcast_(host, "the broadcast of the initial weights")

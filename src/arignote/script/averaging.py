@@ -84,7 +84,9 @@ class Averaging:
             UserError: the workers have drifted apart, or have clipped their own gradients.
         """
         replica, rule, comm = self._replica, self._rule, self.comm
-        gradients, buffers = replica.flat_gradients, replica.named_buffers()
+        gradients = replica.flat_gradients
+        # DDP's forward pass broadcasts the buffers itself.
+        buffers = {} if replica.is_ddp else replica.named_buffers()
         assert gradients is not None
         contents, is_weighted = self._engine.buffer_mean.checksum(buffers), terms > 0
         has_padding = loop.is_padded or self.has_padding
@@ -161,10 +163,12 @@ class Averaging:
     def _warn_of_same_batches(self, result: StepResult) -> None:
         self._same_gradients = self._same_gradients + 1 if result.same_gradient else 0
         if self._same_gradients == _SAME_GRADIENTS:
+            remedy = "a DistributedSampler" if self._replica.is_ddp else "replica.shard(loader)"
+            rank = "rank" if self._replica.is_ddp else "arignote.rank()"
             self._warn(
                 f"all {self.comm.size} workers have computed the same gradient {_SAME_GRADIENTS} "
-                "times: they seem to train on the same batches; use replica.shard(loader), or a "
-                "different random seed on each worker (seed + arignote.rank())"
+                f"times: they seem to train on the same batches; use {remedy}, or a different "
+                f"random seed on each worker (seed + {rank})"
             )
 
     def _warn(self, text: str) -> None:

@@ -37,18 +37,28 @@ _SETTINGS_TOLERANCE = 1e-5
 _WHAT = "the comparison of the workers' weights"
 _USUAL_CAUSES = (
     "usually the script changes weights or gradients on one worker only, with a worker's own "
-    "batch (after setting .grad, call replica.average_gradients()), or with random numbers that "
-    "are not seeded alike"
+    "batch{hint}, or with random numbers that are not seeded alike"
 )
-_OFF = "; attach(check_drift=False) turns this check off"
 
 
 class DriftCheck:
     """The fingerprints of one attached module."""
 
     def __init__(
-        self, module: torch.nn.Module, optimizers: Sequence[torch.optim.Optimizer]
+        self,
+        module: torch.nn.Module,
+        optimizers: Sequence[torch.optim.Optimizer],
+        *,
+        is_ddp: bool = False,
     ) -> None:
+        self._mean = "an all_reduce of the loss" if is_ddp else "replica.mean(loss)"
+        self._off = "; " + (
+            "without --rule, DDP lets that pass in silence"
+            if is_ddp
+            else "attach(check_drift=False) turns this check off"
+        )
+        hint = "" if is_ddp else " (after setting .grad, call replica.average_gradients())"
+        self._usual_causes = _USUAL_CAUSES.format(hint=hint)
         self._module, self._optimizers = module, optimizers
         self._addresses: list[int] = []
         self._flat: list[torch.Tensor] = []
@@ -169,7 +179,7 @@ class DriftCheck:
         raise UserError(
             f"the workers have drifted apart: {first}, but {second}; one of them has skipped a "
             "backward() (as a constant loss does) or an optimizer.step(), so decide that from a "
-            f"value that all workers share, such as replica.mean(loss){_OFF}"
+            f"value that all workers share, such as {self._mean}{self._off}"
         )
 
     def _compare_settings(self, comm: Communicator) -> None:
@@ -183,7 +193,7 @@ class DriftCheck:
                         f"parameter group {place} of {type(self._optimizers[number]).__name__} is "
                         f"{value:g} on worker {comm.peers[0].rank}, but {other[3]:g} on worker "
                         f"{comm.peers[rank].rank}; step every scheduler on all workers, and give "
-                        f"ReduceLROnPlateau replica.mean(loss) instead of a worker's own loss{_OFF}"
+                        f"ReduceLROnPlateau {self._mean} instead of a worker's own loss{self._off}"
                     )
 
     def compare_now(self, parameters: Sequence[torch.Tensor], comm: Communicator, why: str) -> None:
@@ -191,7 +201,8 @@ class DriftCheck:
         self.take(parameters, self._step)
         self._compare_weights(comm, why)
 
-    def _compare_weights(self, comm: Communicator, why: str = _USUAL_CAUSES) -> None:
+    def _compare_weights(self, comm: Communicator, why: str = "") -> None:
+        why = why or self._usual_causes
         own = [_summary(parameter) for parameter in self._parameters]
         everyone = comm.allgather_object(own, _WHAT)
         names = {id(parameter): name for name, parameter in self._module.named_parameters()}
@@ -206,7 +217,7 @@ class DriftCheck:
                     raise UserError(
                         f"the workers have drifted apart since about step {max(since, 1)}: {name} "
                         f"differs between worker {comm.peers[0].rank} and worker "
-                        f"{comm.peers[rank].rank}; {why}{_OFF}"
+                        f"{comm.peers[rank].rank}; {why}{self._off}"
                     )
 
 

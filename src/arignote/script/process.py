@@ -93,7 +93,8 @@ class Process:
     def _join(self) -> ProcessGroups:
         if children.is_run_of_its_own():
             launchers = control.CONTROL_VARIABLE, control.RELAY_VARIABLE, RUN_VARIABLE
-            for name in (*launchers, OUT_VARIABLE, faults.VARIABLE):
+            rule = control.RULE_VARIABLE, control.EXCHANGE_VARIABLE
+            for name in (*launchers, *rule, OUT_VARIABLE, faults.VARIABLE):
                 os.environ.pop(name, None)
             serial = SerialCommunicator()
             return ProcessGroups(serial, serial, 0)

@@ -25,6 +25,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from arignote.base.control import RULE_VARIABLE
 from arignote.base.errors import UserError
 from arignote.base.log import logger
 from arignote.comm.counter import open_counter
@@ -72,6 +73,7 @@ class AttachedReplica:
         *,
         loops: Loops | None = None,
         check_drift: bool = True,
+        is_ddp: bool = False,
     ) -> None:
         self.module, self.optimizers = module, optimizers
         self.recorder = rule.recorder
@@ -87,6 +89,7 @@ class AttachedReplica:
             allocate=rule.exchange.route.allocate,
             gradients=rule.exchanges_gradients,
             weights=rule.exchanges_weights,
+            is_ddp=is_ddp,
         )
         self._attachment = attachment = Attachment(self, replica, rule)
         rule.start(attachment.replica)
@@ -103,7 +106,7 @@ class AttachedReplica:
         attachment.events = self._events
         self._averaging = None
         if replica.flat_gradients is not None and self.size > 1:
-            drift = DriftCheck(module, optimizers) if check_drift else None
+            drift = DriftCheck(module, replica.optimizers, is_ddp=is_ddp) if check_drift else None
             self._averaging = Averaging(replica, engine, drift)
         weighted = WeightedSum(self._reaches_others)
         self._backward = Backward(
@@ -287,6 +290,11 @@ class AttachedReplica:
                 "use the one that the last arignote.attach returned"
             )
 
+    def _add_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
+        self.optimizers += (optimizer,)
+        self._replica.optimizers.append(optimizer)
+        self._stepping.follow(optimizer)
+
     def _reaches_others(self) -> bool:
         return any(one._backward.is_reached() for one in process().replicas if one is not self)
 
@@ -464,9 +472,35 @@ def attach(
         UserError: the rule or exchange is unknown, the module cannot be trained or is wrapped in
             DDP, an optimizer has other parameters, or the workers have different models.
     """
-    spec, here = rule_spec(rule), process()
-    name, options = spec.name, spec.options
-    how = exchange_spec(exchange)
+    spec = rule_spec(rule)
+    process()  # From now on, an error takes one line.
+    if os.environ.get(RULE_VARIABLE):
+        raise UserError(
+            "--rule is for scripts with DistributedDataParallel, and this one calls "
+            "arignote.attach: leave it out, and pass rule= there"
+        )
+    return open_replica(
+        module, optimizers, spec, exchange_spec(exchange), timeout_seconds, seed, check_drift
+    )
+
+
+def open_replica(
+    module: nn.Module,
+    optimizers: tuple[torch.optim.Optimizer, ...],
+    spec: RuleSpec,
+    how: ExchangeSpec,
+    timeout_seconds: float,
+    seed: int = 0,
+    check_drift: bool = True,
+    *,
+    is_ddp: bool = False,
+) -> AttachedReplica:
+    """Do the work of `attach`.
+
+    Args:
+        is_ddp: whether the module is that of a DDP wrapper, whose optimizers are added later.
+    """
+    name, options, here = spec.name, spec.options, process()
     how.check_rule(name, options.carries)
     groups = here.groups
     if groups.servers and (not options.has_servers or here.attached):
@@ -477,7 +511,8 @@ def attach(
         )
     groups.workers.timeout_seconds = timeout_seconds
     trained = {id(parameter) for parameter in trained_parameters(module, optimizers)}
-    checks.refuse_ddp(module)
+    if not is_ddp:
+        checks.refuse_ddp(module)
     checks.check_same_model(module, groups.workers)
     _make_room(here, trained)
     # Messages of two replicas must not mix.
@@ -490,10 +525,14 @@ def attach(
     folder = Path(out, f"module-{here.attached + 1}" if here.attached else "") if out else None
     try:
         built = open_rule(spec, how, groups, device, seed=seed)
-        checks.check_optimizers([*map(unwrapped, optimizers)], built, name)
-        checks.share_random_buffers(module, comm)
+        if not is_ddp:
+            checks.check_optimizers([*map(unwrapped, optimizers)], built, name)
+            checks.share_random_buffers(module, comm)
         replica = AttachedReplica(
-            module, optimizers, built, name, folder, loops=here.loops, check_drift=check_drift
+            *(module, optimizers, built, name, folder),
+            loops=here.loops,
+            check_drift=check_drift,
+            is_ddp=is_ddp,
         )
     except UserError:
         if split is not None:

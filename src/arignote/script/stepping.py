@@ -10,6 +10,7 @@ from __future__ import annotations
 import functools
 import sys
 import types
+from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -33,6 +34,7 @@ from arignote.script.replaced import ReplacedWeights
 
 _WRAPPERS = {"AcceleratedOptimizer", "LightningOptimizer", "_FabricOptimizer"}
 """These only decide whether their `optimizer` makes a step. Others, such as Lookahead, do more."""
+_RECENT_STEPS = 16
 
 
 def unwrapped(optimizer: Any) -> Any:
@@ -81,7 +83,12 @@ class Stepping:
         self.given_samples: float | None = None
         """The samples of the next step, if the script tells them."""
         self._samples, self._all_samples = loops.samples, loops.all_samples
-        self._exchanges = dict.fromkeys((None, *replica.optimizers), 0)
+        self.rows = 0
+        """Behind DDP, the samples that forward passes have seen since the last step."""
+        self._recent: deque[Optimizer] = deque(maxlen=_RECENT_STEPS)
+        """The optimizers that made the last steps."""
+        self._since_forward = 0
+        self._exchanges: dict[Optimizer | None, int] = {None: 0}
         """The number of exchanges at the last step of each optimizer, and of any (None)."""
         self._scaled: set[Optimizer] = set()
         """Optimizers whose gradients we unscale ourselves, instead of the GradScaler."""
@@ -89,8 +96,26 @@ class Stepping:
         self._in_own_step: set[Optimizer] = set()
         self._bypasses: dict[Optimizer, _Bypass] = {}
         for optimizer in replica.optimizers:
-            self._replace_step(optimizer)
-            self._add_hooks(optimizer)
+            self.follow(optimizer)
+
+    def follow(self, optimizer: Optimizer) -> None:
+        """Follow the steps of one of the replica's optimizers."""
+        self._exchanges[optimizer] = 0
+        self._replace_step(optimizer)
+        self._add_hooks(optimizer)
+
+    def follow_order(self) -> None:
+        """Before a forward pass, let the rule run in the step that has proved to be the last.
+
+        A script behind DDP names no order, and may keep an optimizer that it no longer uses.
+        """
+        optimizers, count, self._since_forward = self._replica.optimizers, self._since_forward, 0
+        if not count or self._recent[-1] is optimizers[-1]:
+            return
+        is_early = optimizers[-1] in list(self._recent)[-count:]
+        is_idle = optimizers[-1] not in self._recent
+        if is_early or is_idle:
+            optimizers.append(optimizers.pop(optimizers.index(self._recent[-1])))
 
     def _add_hooks(self, optimizer: Optimizer) -> None:
         # A wrapper that has not called `Optimizer.__init__` has no hooks of its own.
@@ -103,7 +128,8 @@ class Stepping:
         original, had_own = optimizer.step, "step" in vars(optimizer)
         active = [self]
 
-        @functools.wraps(original)
+        # The signature must still begin with `self`, because a GradScaler inspects it.
+        @functools.wraps(getattr(original, "__func__", original))
         def step(optimizer: Optimizer, *arguments: Any, **options: Any) -> Any:
             if not active:  # A scheduler has wrapped this function, so it could not be removed.
                 return original(*arguments, **options)
@@ -196,7 +222,10 @@ class Stepping:
         """Prepare an update; return the arguments for the optimizer's step, and its samples."""
         loops = self._loops
         self._backward.refuse_after_failure()
-        if arguments and callable(arguments[0]):
+        if self._replica.is_ddp:
+            # DDP averages neither a closure's loss nor gradients that were set by hand.
+            self._refuse_new_layers()
+        elif arguments and callable(arguments[0]):
             arguments = self._with_mean_loss(optimizer, arguments[0]), *arguments[1:]
         elif callable(options.get("closure")):
             options = options | {"closure": self._with_mean_loss(optimizer, options["closure"])}
@@ -219,7 +248,8 @@ class Stepping:
             self._run_rule(update, samples)
         elif samples or rule.exchanges_gradients:
             update()
-        self.steps += 1
+        self.steps, self._since_forward = self.steps + 1, self._since_forward + 1
+        self._recent.append(optimizer)
         self._loops.is_in_step = False
         self._backward.weighted.reset()
         if self._replaced is not None:
@@ -239,18 +269,24 @@ class Stepping:
         self._samples, self._all_samples = loops.samples, loops.all_samples
         self.given_samples = None
         alone.note_exchange()  # If the run is too short for one, the attachment says so.
-        self._engine.step(
-            replica, StepInput(samples=samples, is_averaged=replica.averaged_in_backward)
-        )
+        self._engine.step(replica, StepInput(samples, is_averaged=replica.averaged_in_backward))
+        rows, self.rows = self.rows, 0
+        if rows:
+            # They are only reported. In the mean, all workers weigh alike.
+            self._rule.recorder.samples += rows - round(samples)
         if self._events is not None:
+            self._events.samples += rows * self._rule.comm.size
             self._events.step()
+
+    def _refuse_new_layers(self) -> None:
+        if self._averaging is None and self._rule.comm.size > 1 and self._replica.missing():
+            self._rule.gradients_moved(self._replica)
 
     def _complete_gradients(self, optimizer: Optimizer) -> None:
         """Make sure that the gradients which `optimizer` is about to use have been averaged."""
         averaging, gradients = self._averaging, self._replica.flat_gradients
         if averaging is None or gradients is None:
-            if self._rule.comm.size > 1 and self._replica.missing():
-                self._rule.gradients_moved(self._replica)  # It refuses.
+            self._refuse_new_layers()
             return
         if self._backward.has_unsynced:
             raise UserError(

@@ -6,11 +6,12 @@ no other package than those that `import torch` has imported already.
 
 from __future__ import annotations
 
+import os
 from typing import Any
 
 
 def register() -> None:
-    """Make the backend and `init_method="mpi://"` known to torch."""
+    """Make the backend and `init_method="mpi://"` known to torch, and open the door for DDP."""
     import torch
 
     from arignote.script.alone import watch_if_launched
@@ -22,6 +23,10 @@ def register() -> None:
             "arignote", _create, extended_api=True, devices=["cpu", "cuda"]
         )
         dist.register_rendezvous_handler("mpi", _rendezvous)
+        if os.environ.keys() & {"ARIGNOTE_RULE", "ARIGNOTE_EXCHANGE", "ARIGNOTE_STARTED"}:
+            from arignote.compat import ddp
+
+            ddp.install()
 
 
 def _create(options: Any, backend_options: Any) -> Any:

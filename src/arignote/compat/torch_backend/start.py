@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 
+from arignote.base import accelerator
 from arignote.compat.torch_backend.adapt import adapt_torch
 from arignote.compat.torch_backend.group import Group
 from arignote.exchange.routes.rendezvous import open_store
@@ -51,7 +52,7 @@ def create(options: Any, backend_options: Any) -> Group:
             stacklevel=1,
         )
     adapt_torch()
-    has_accelerator = torch.cuda.is_available() or torch.accelerator.is_available()
+    has_accelerator = accelerator.available() or torch.accelerator.is_available()
     if options.group_size > 1 and not has_accelerator:
         # Otherwise Accelerate, and with it the Trainer, ignores a process group on CPUs.
         os.environ.setdefault("ACCELERATE_USE_CPU", "true")

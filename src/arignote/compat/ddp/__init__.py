@@ -1,0 +1,140 @@
+"""The door for scripts that use DistributedDataParallel and never name Arignote.
+
+`import torch` calls `install` through our entry point. With ARIGNOTE_RULE or ARIGNOTE_EXCHANGE, the
+script's process group then runs over MPI, and the engine takes over the exchange of every DDP
+module (`takeover.py`). The engine is only imported when the script gets that far.
+"""
+
+from __future__ import annotations
+
+import inspect
+import multiprocessing
+import os
+import sys
+import weakref
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import timedelta
+from pathlib import Path
+from traceback import walk_stack
+from typing import Any, NoReturn
+
+import torch
+from torch.nn.modules.module import register_module_module_registration_hook
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from arignote.base import internals, internals_ddp
+from arignote.base.control import EXCHANGE_VARIABLE, RULE_VARIABLE
+from arignote.base.errors import UserError
+
+_GPU_FILES = ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg", "/dev/dri")
+"""We must not ask torch yet, because the script may still choose its visible devices."""
+
+optimizers: weakref.WeakKeyDictionary[Any, None] = weakref.WeakKeyDictionary()
+"""All optimizers of this process, in the order of their creation."""
+takeovers: weakref.WeakSet[Any] = weakref.WeakSet()
+timeout = timedelta(minutes=30)
+"""That of the script's process group; gloo's default unless the script gives one."""
+_has_stepped: weakref.WeakSet[Any] = weakref.WeakSet()
+
+
+def install() -> None:
+    """Prepare this process for the rule that its variables name, or mention that there is one."""
+    if not (os.environ.get(RULE_VARIABLE) or os.environ.get(EXCHANGE_VARIABLE)):
+        if os.environ.get("RANK") == "0" and os.environ.get("WORLD_SIZE", "1") != "1":
+            _mention_rule_at_first_wrapper()
+        return
+    if not any(Path(name).exists() for name in _GPU_FILES):
+        # Otherwise Accelerate, and with it the Trainer, lets each worker on a CPU train alone.
+        os.environ.setdefault("ACCELERATE_USE_CPU", "true")
+    patches = internals_ddp.patches_of_process_group(_init_process_group)
+    if internals_ddp.can_take_over_ddp():
+        patches += internals_ddp.patches_of_ddp(_new_takeover)
+    for patch in (*patches, internals_ddp.patch_of_optimizers(_note_optimizer)):
+        patch.hold()
+    register_optimizer_step_pre_hook(_before_step)
+    register_module_module_registration_hook(_refuse_fsdp)
+
+
+def _mention_rule_at_first_wrapper() -> None:
+    pid, mentioned = os.getpid(), list[bool]()
+
+    def mention(parent: torch.nn.Module, name: str, child: object) -> None:
+        is_wrapper = isinstance(parent, torch.nn.parallel.DistributedDataParallel)
+        if is_wrapper and not mentioned and os.getpid() == pid:
+            mentioned.append(True)
+            sys.stderr.write(
+                "arignote: this script uses DistributedDataParallel; with `arignote run --rule "
+                "bsp` it gets the same result by Arignote's exchanges\n"
+            )
+
+    if os.environ.get("ARIGNOTE_STARTED") == str(pid):
+        register_module_module_registration_hook(mention)
+
+
+def refuse(feature: str, advice: str = "run the script without --rule") -> NoReturn:
+    """Stop the run with one line, because `feature` does not go with a rule."""
+    from arignote.script.process import process
+
+    # A member of the run reports an error in one line, and ends the others.
+    with suppress(UserError):
+        process()
+    raise UserError(f"--rule cannot take over a script that uses {feature}: {advice}")
+
+
+def _init_process_group(original: Callable[..., None], *arguments: Any, **options: Any) -> None:
+    """Create the group over MPI, whatever backend and address the script names."""
+    global timeout
+    from arignote.script.process import process
+
+    given = inspect.signature(original).bind(*arguments, **options).arguments
+    start_them = "let `arignote run -n N` start the workers, as torchrun would"
+    if multiprocessing.parent_process() is not None:
+        raise UserError(f"--rule cannot take over workers that the script spawns: {start_them}")
+    workers = process().groups.workers
+    for name, ours in (("world_size", workers.size), ("rank", workers.rank)):
+        theirs = given.get(name, -1)
+        theirs = int(os.environ.get(name.upper(), ours)) if theirs in (-1, None) else theirs
+        if theirs != ours:
+            refuse(f"{name} {theirs} where the run has {ours}", start_them)
+    if not internals_ddp.can_take_over_ddp():
+        refuse(f"the DDP of torch {torch.__version__}", "upgrade Arignote, or use an older torch")
+    timeout = given.get("timeout") or timeout
+    original("arignote", "mpi://", timeout=timeout)
+
+
+def _new_takeover(ddp: Any) -> Any:
+    from arignote.compat.ddp.takeover import Takeover
+
+    takeover = Takeover(ddp)
+    takeovers.add(takeover)
+    return takeover
+
+
+def _note_optimizer(optimizer: Any) -> None:
+    optimizers[optimizer] = None
+    parameters = (p for group in optimizer.param_groups for p in group["params"])
+    if any(type(parameter).__name__ == "DTensor" for parameter in parameters):
+        refuse("FSDP or another sharding of the weights")
+    for takeover in takeovers:
+        takeover.offer(optimizer)
+
+
+@internals.not_compiled
+def _before_step(optimizer: Any, *_: object) -> None:
+    if torch.compiler.is_compiling():
+        return
+    if optimizer not in _has_stepped:
+        _has_stepped.add(optimizer)
+        callers = (frame.f_globals.get("__name__", "") for frame, _ in walk_stack(None))
+        if any(name.startswith("deepspeed.runtime") for name in callers):
+            refuse("DeepSpeed")
+        # It may be a copy, or may have got other parameters since it was created.
+        _note_optimizer(optimizer)
+    for takeover in takeovers:
+        takeover.before_step(optimizer)
+
+
+def _refuse_fsdp(parent: torch.nn.Module, name: str, child: object) -> None:
+    if type(parent).__name__ == "FullyShardedDataParallel":
+        refuse("FSDP")
