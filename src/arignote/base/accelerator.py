@@ -16,6 +16,7 @@ from typing import Any
 
 import numpy as np
 
+from arignote.base import internals
 from arignote.base.devices import ACCELERATOR, is_accelerator
 from arignote.base.lazy import torch
 from arignote.base.topology import why_no_gpu
@@ -263,8 +264,7 @@ def lend(vector: torch.Tensor) -> dict[str, Any]:
 
     torch counts one user of the memory per call.
     """
-    storage: Any = vector.untyped_storage()
-    _, *fields = storage._share_cuda_()
+    fields = internals.share_gpu_memory(vector.untyped_storage())
     return {
         "device": identity(vector.device),
         "offset": vector.storage_offset(),
@@ -284,6 +284,6 @@ def borrow(loan: dict[str, Any], like: torch.Tensor) -> torch.Tensor:
         raise LookupError(f"GPU {loan['device']} is hidden from it")
     device = torch.device(ACCELERATOR, here[loan["device"]])
     fields = [bytes.fromhex(field) if isinstance(field, str) else field for field in loan["fields"]]
-    storage = torch.UntypedStorage._new_shared_cuda(device.index, *fields)
+    storage = internals.open_gpu_memory(device.index, fields)
     opened = torch.empty(0, dtype=like.dtype, device=device)
     return opened.set_(storage, loan["offset"], like.shape, like.stride())

@@ -13,7 +13,10 @@ import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import NoReturn
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from arignote.base import internals
 
 CONTROL_VARIABLE = "ARIGNOTE_CONTROL"
 _OPEN_MPI = ("PRTE_MCA_prte_tmpdir_base", "OMPI_MCA_orte_tmpdir_base")
@@ -99,21 +102,23 @@ def mark(name: str) -> None:
             os.write(2, f"\n{RELAYED}{name}\n".encode())
 
 
-def note_exits() -> None:
+def note_exits() -> internals.Holder:
     """Replace `os._exit`, so that the launcher can name a worker whose code calls it.
 
     `os._exit` skips all exit handlers, and MPI's launchers then name no worker, or one that they
     have killed themselves. Our own code calls the original, which it has imported by name.
     """
-    original, pid = os._exit, os.getpid()
+    # The fork server's stubs import this file, and must start quickly.
+    from arignote.base import internals
 
-    def mark_and_exit(status: int) -> NoReturn:
+    pid = os.getpid()
+
+    def mark_death() -> None:
         # Forked children, such as those of multiprocessing, call it too, to end normally.
         if os.getpid() == pid:
             mark(f"{DIED}{own_rank()}-0")
-        original(status)
 
-    os._exit = mark_and_exit
+    return internals.patch_of_immediate_exit(mark_death).hold()
 
 
 def offer_terminal(folder: Path) -> None:

@@ -24,6 +24,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from arignote.base import internals
+
 _nodes: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
 """The sums in all graphs that still exist."""
 
@@ -31,7 +33,7 @@ _nodes: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
 def backward_has_a_sum() -> bool:
     """Whether the running backward pass carries gradients from one worker to another."""
     nodes = [reference() for reference in _nodes.valuerefs()]
-    return any(node is not None and _is_wanted(node) for node in nodes)
+    return any(map(internals.will_run, nodes))
 
 
 @dataclass(frozen=True)
@@ -81,8 +83,7 @@ def _times(values: Tensor, factor: float) -> Tensor:
 
 def _becomes_part_of_the_loss(node: Any) -> bool:
     """Whether this backward pass creates a graph, and reaches no parameter through `node`."""
-    # The private function is False exactly in `autograd.grad` and `backward(inputs=...)`.
-    if not torch.is_grad_enabled() or torch.autograd._is_checkpoint_valid():  # type: ignore[no-untyped-call]
+    if not torch.is_grad_enabled() or not internals.is_for_chosen_inputs():
         return False
     waiting, seen = [node], set()
     while waiting:
@@ -91,14 +92,7 @@ def _becomes_part_of_the_loss(node: Any) -> bool:
                 continue
             seen.add(earlier)
             waiting.append(earlier)
-            if isinstance(getattr(earlier, "variable", None), nn.Parameter) and _is_wanted(earlier):
+            is_parameter = isinstance(getattr(earlier, "variable", None), nn.Parameter)
+            if is_parameter and internals.will_run(earlier):
                 return False
     return True
-
-
-def _is_wanted(node: Any) -> bool:
-    """Whether the running backward pass computes the gradient of a node, such as a leaf's."""
-    try:
-        return bool(torch._C._will_engine_execute_node(node))
-    except RuntimeError:
-        return True  # Torch refuses to answer for the inputs of `autograd.grad`, and only for them.

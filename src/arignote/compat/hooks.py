@@ -19,10 +19,10 @@ import torch.distributed as dist
 from torch.utils.weak import WeakIdKeyDictionary
 
 from arignote.base.errors import CheckpointError, UserError
+from arignote.base.internals import not_compiled
 from arignote.comm.group import GroupCommunicator
 from arignote.comm.serial import SerialCommunicator
 from arignote.compat.torch_backend.group import Group
-from arignote.compat.torch_backend.modes import not_compiled
 from arignote.compat.torch_backend.work import WorkQueue
 from arignote.config.exchange_spec import ExchangeSpec
 from arignote.exchange.exchange import Exchange, open_exchange

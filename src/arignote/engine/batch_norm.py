@@ -26,8 +26,9 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _BatchNorm
 
+from arignote.base.internals import require
+from arignote.base.internals.layers import BatchNorm
 from arignote.comm.base import Communicator
 from arignote.comm.differentiable import SumOverWorkers
 from arignote.rules.base import Rule
@@ -90,7 +91,7 @@ class _Normalize(torch.autograd.Function):
 
 
 def batch_norm_over_workers(
-    layer: _BatchNorm,
+    layer: BatchNorm,
     x: Tensor,
     allreduce: Callable[[Tensor], Tensor],
     *,
@@ -185,6 +186,7 @@ def sum_with(module: nn.Module, rule: Rule) -> None:
 
     for layer in module.modules():
         if isinstance(layer, SynchronizedBatchNorm):
+            require("the kinds of backward passes", _WHAT)
             layer.sum_on_device = sum_on_device
 
 

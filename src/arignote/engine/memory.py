@@ -20,10 +20,10 @@ from typing import Any, NamedTuple
 
 import psutil
 import torch
-from torch.utils._pytree import tree_leaves
 
 from arignote.base.errors import CheckpointError
 from arignote.base.files import memory_file
+from arignote.base.internals import tree_leaves
 from arignote.base.log import logger
 from arignote.engine.checkpoints import (
     COMMON,

@@ -8,11 +8,12 @@ from typing import Any
 import torch
 from torch import nn
 
+from arignote.base.internals.layers import BatchOrInstanceNorm
 from arignote.config.settings import Optimizer
 from arignote.models.muon import MuonWithAdamW, hidden_matrices
 
 _NORMS = (
-    nn.modules.batchnorm._NormBase,
+    BatchOrInstanceNorm,
     nn.GroupNorm,
     nn.LayerNorm,
     nn.RMSNorm,

@@ -11,13 +11,15 @@ from collections.abc import Iterator, Mapping, Sequence
 import torch
 from torch import nn
 
+from arignote.base.internals import is_persistent, own_buffers, require
 from arignote.replica.base import by_dtype, overwrite
 
 
 def _registered(module: nn.Module) -> Iterator[tuple[str, nn.Module, str]]:
     """Yield the full name, the owner and the owner's key of each buffer, even one that is None."""
+    require("the buffers of modules", "keeping them equal on all workers")
     for prefix, owner in module.named_modules():
-        for key in owner._buffers:
+        for key in own_buffers(owner):
             yield f"{prefix}.{key}" if prefix else key, owner, key
 
 
@@ -30,9 +32,9 @@ def buffers_of(module: nn.Module, *, persistent: bool | None = None) -> dict[str
     found = {
         name: buffer
         for name, owner, key in _registered(module)
-        if (buffer := owner._buffers[key]) is not None
+        if (buffer := own_buffers(owner)[key]) is not None
         and buffer.layout == torch.strided
-        and persistent in (None, key not in owner._non_persistent_buffers_set)
+        and persistent in (None, is_persistent(owner, key))
     }
     first = {id(found[name]): name for name in sorted(found, reverse=True)}
     return {name: found[name] for name in sorted(first.values())}
@@ -46,24 +48,24 @@ def is_averaged(buffer: torch.Tensor) -> bool:
 def fit_buffers(module: nn.Module, saved: Mapping[str, torch.Tensor]) -> None:
     """Give each buffer the shape that it has in `saved`, since training may have resized it."""
     for name, owner, key in _registered(module):
-        buffer = owner._buffers[key]
+        buffer = own_buffers(owner)[key]
         if name in saved and (buffer is None or buffer.shape != saved[name].shape):
             device = (next(module.parameters()) if buffer is None else buffer).device
-            owner._buffers[key] = saved[name].to(device, copy=True)
+            own_buffers(owner)[key] = saved[name].to(device, copy=True)
 
 
 def load_buffers(module: nn.Module, saved: Mapping[str, torch.Tensor]) -> None:
     """Set the buffers that `saved` names."""
     fit_buffers(module, saved)
     for name, owner, key in _registered(module):
-        if name in saved and (buffer := owner._buffers[key]) is not None:
+        if name in saved and (buffer := own_buffers(owner)[key]) is not None:
             overwrite(buffer, saved[name])
 
 
 def empty_buffers(module: nn.Module) -> dict[str, tuple[nn.Module, str]]:
     """Return the owner and the key of each buffer that is registered as None, by its name."""
     found = _registered(module)
-    return {name: (owner, key) for name, owner, key in found if owner._buffers[key] is None}
+    return {name: (owner, key) for name, owner, key in found if own_buffers(owner)[key] is None}
 
 
 def from_vectors(module: nn.Module, saved: Sequence[torch.Tensor]) -> dict[str, torch.Tensor]:

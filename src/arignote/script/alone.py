@@ -49,10 +49,11 @@ class _Watch:
         group = _other_group()
         if group is None:
             return self.has_other_group  # Nothing tells what a destroyed group has carried.
+        from arignote.base import internals
+
         dist: Any = torch.distributed
         try:
-            # Torch has no public count of a group's collectives.
-            return bool(dist.get_pg_count() > 1 or group._get_sequence_number_for_group())
+            return bool(dist.get_pg_count() > 1 or internals.collectives_so_far(group))
         except (AttributeError, RuntimeError):
             return True
 

@@ -15,12 +15,14 @@ from typing import Any
 import torch
 from torch import nn
 
+from arignote.base import internals
 from arignote.base.log import logger
 from arignote.comm.base import Communicator
 from arignote.comm.counter import BatchCounter
 from arignote.replica.base import Replica
 from arignote.replica.module_replica import ModuleReplica
 from arignote.rules.base import Rule
+from arignote.script import under_ddp
 from arignote.script.events import LoopEvents
 
 _OWNED = "_arignote_replicas"
@@ -35,6 +37,7 @@ class _Owned(list[Any]):
 
 def keep_alive_by_module(replica: Any) -> None:
     """Let every layer with parameters keep `replica` alive, since a container may be temporary."""
+    under_ddp.replicas.add(replica)
     for layer in replica.module.modules():
         if layer is replica.module or any(p.requires_grad for p in layer.parameters(False)):
             vars(layer)[_OWNED] = _Owned([*(vars(layer).get(_OWNED) or ()), replica])
@@ -42,6 +45,7 @@ def keep_alive_by_module(replica: Any) -> None:
 
 def undo_keep_alive(replica: Any) -> None:
     """Undo `keep_alive_by_module`."""
+    under_ddp.replicas.discard(replica)
     for layer in replica.module.modules():
         others = [other for other in vars(layer).pop(_OWNED, None) or () if other is not replica]
         if others:
@@ -106,6 +110,9 @@ class Attachment:
     """
 
     def __init__(self, owner: Any, replica: ModuleReplica, rule: Rule) -> None:
+        internals.require("autograd's engine", "arignote.attach")
+        internals.require("the count of a tensor's changes", "arignote.attach")
+        internals.require("the kinds of backward passes", "arignote.all_gather")
         self.owner = weakref.ref(owner)
         self.rule = rule
         self.replica: Any = WeakReplica(replica)
@@ -118,6 +125,7 @@ class Attachment:
         # Bare tensors have no layer that could keep their replica alive.
         is_bare = isinstance(replica.module, nn.ParameterList | nn.ParameterDict)
         self._kept = owner if is_bare and not replica.optimizers else None
+        self._watch = under_ddp.watch()
 
     def close(self, workers: Communicator) -> None:
         """Finish the rule and free what it holds; collective.
@@ -126,6 +134,7 @@ class Attachment:
             workers: the communicator over which its loaders go on.
         """
         self.is_closed, self._kept = True, None
+        self._watch.remove()
         while self.hooks:
             self.hooks.pop().remove()
         self.replica.collect_parameters()

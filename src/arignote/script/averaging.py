@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 import torch
 
+from arignote.base import internals
 from arignote.base.accelerator import Reading
 from arignote.base.errors import UserError
 from arignote.base.log import logger
@@ -141,7 +142,7 @@ class Averaging:
         dense = [gradient.to_dense().resolve_conj() for gradient in found]
         # Torch counts the changes in place. Gradients that are equal everywhere need no mean.
         was_changed = any(
-            g._version and d.count_nonzero() for g, d in zip(found, dense, strict=True)
+            internals.changes_of(g) and d.count_nonzero() for g, d in zip(found, dense, strict=True)
         )
         return Late(was_changed, checksum_of(dense) % ((1 << 20) - 1) + 1)
 

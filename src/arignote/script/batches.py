@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 
 import torch
 
+from arignote.base import internals
 from arignote.base.errors import UserError
 
 
@@ -125,7 +126,7 @@ class Loops:
     @property
     def batch(self) -> BatchInfo:
         """The batch that the script is working on."""
-        differentiates = torch.is_grad_enabled() or torch._C._current_graph_task_id() >= 0
+        differentiates = torch.is_grad_enabled() or internals.is_in_backward()
         loops = self._candidates() if differentiates else self._open
         return loops[-1].batch if loops else BatchInfo()
 

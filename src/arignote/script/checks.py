@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import functools
 import gc
 from collections.abc import Sequence
 from typing import Any
 
 import torch
 from torch import nn
-from torch.nn.modules.module import register_module_module_registration_hook
 from torch.nn.parallel import DistributedDataParallel
 
 from arignote.base.errors import UserError
@@ -20,13 +18,8 @@ from arignote.replica.buffers import buffers_of
 from arignote.replica.module_replica import fingerprint, layout_of
 from arignote.rules.base import Rule
 from arignote.rules.bsp.options import BSPOptions
-from arignote.script.process import at_line, process
-
-_UNDER_DDP = (
-    "the module is both attached and wrapped in DistributedDataParallel, perhaps by a framework, "
-    "which would average its gradients in every step whatever the rule: either remove the wrapper, "
-    'or replace arignote.attach by dist.init_process_group("arignote")'
-)
+from arignote.script.process import at_line
+from arignote.script.under_ddp import refuse_if_shared
 
 
 def check_same_model(module: nn.Module, comm: Communicator) -> None:
@@ -104,29 +97,12 @@ def share_random_buffers(module: nn.Module, comm: Communicator) -> None:
 
 
 def refuse_ddp(module: nn.Module) -> None:
-    """Raise a UserError if `module` is wrapped in DDP, now or at any time while it is attached."""
-    _watch_wrappers()
+    """Raise a UserError if `module` is wrapped in DDP; `under_ddp.py` refuses later wrappers."""
     found = list(module.modules())
     if torch.distributed.is_available() and torch.distributed.is_initialized():
         # A module does not know what contains it.
         gc.collect()
         found += [one for one in gc.get_objects() if issubclass(type(one), DistributedDataParallel)]
     wrappers = [one for one in found if isinstance(one, DistributedDataParallel)]
-    if any(_shares_parameters(wrapper, module) for wrapper in wrappers):
-        raise UserError(_UNDER_DDP)
-
-
-@functools.cache
-def _watch_wrappers() -> None:
-    def check(parent: nn.Module, name: str, child: nn.Module | None) -> None:
-        if isinstance(parent, DistributedDataParallel) and child is not None:
-            modules = (replica.module for replica in process().replicas)
-            if any(_shares_parameters(child, module) for module in modules):
-                raise UserError(_UNDER_DDP)
-
-    register_module_module_registration_hook(check)
-
-
-def _shares_parameters(some: nn.Module, other: nn.Module) -> bool:
-    trained = {id(parameter) for parameter in some.parameters() if parameter.requires_grad}
-    return any(id(parameter) in trained for parameter in other.parameters())
+    for wrapper in wrappers:
+        refuse_if_shared(wrapper, module)

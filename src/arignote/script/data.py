@@ -25,7 +25,6 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.utils._pytree import tree_map
 from torch.utils.data import (
     DataLoader,
     DistributedSampler,
@@ -36,6 +35,7 @@ from torch.utils.data import (
 )
 
 from arignote.base.errors import UserError
+from arignote.base.internals import tree_map
 from arignote.comm.base import Communicator
 from arignote.comm.counter import BatchCounter
 from arignote.replica.gradients.weighted import is_padded

@@ -13,6 +13,8 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
+from arignote.base.internals import PERSISTENT_ITERATOR
+
 
 class OneEpoch:
     """The next `length` batches of a sampler that may repeat another one forever."""
@@ -41,7 +43,7 @@ def changed(loader: DataLoader[Any], changes: dict[str, Any], kind: Any = None) 
     """Return a copy of `loader` with other attributes, and perhaps of another class."""
     # DataLoader forbids setting them, but before the first iteration it is safe.
     own: DataLoader[Any] = object.__new__(kind or type(loader))
-    vars(own).update(vars(loader), _iterator=None, **changes)
+    vars(own).update(vars(loader), **{PERSISTENT_ITERATOR: None}, **changes)
     return own
 
 
@@ -49,8 +51,9 @@ def kept_iterators(loader: DataLoader[Any]) -> list[str]:
     """Return the names of the attributes in which a subclass keeps an iterator."""
     if type(loader).__iter__ is DataLoader.__iter__:
         return []
-    # DataLoader's own one is that of `persistent_workers`.
-    attributes = {name: value for name, value in vars(loader).items() if name != "_iterator"}
+    attributes = {
+        name: value for name, value in vars(loader).items() if name != PERSISTENT_ITERATOR
+    }
     return [name for name, value in attributes.items() if isinstance(value, Iterator)]
 
 

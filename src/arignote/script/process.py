@@ -12,13 +12,14 @@ import logging
 import os
 import signal
 import sys
+from collections.abc import Callable
 from pathlib import Path
 from types import FrameType, TracebackType
 from typing import Any, NoReturn, TypeVar
 
 import torch
 
-from arignote.base import control, failure, log
+from arignote.base import control, failure, internals, log
 from arignote.base.control import RUN_VARIABLE, die_with_parent
 from arignote.base.devices import DEVICES_VARIABLE
 from arignote.base.errors import ArignoteError, UserError
@@ -61,7 +62,8 @@ class Process:
         self._rank = self._size = 0
         self._status: Any = None
         """The argument that the script passed to `sys.exit`."""
-        self._excepthook, sys.excepthook = sys.excepthook, self._uncaught
+        self._patches = [internals.patch_of_excepthook(self._uncaught).hold()]
+        """They outlast `detach`, since an error must end all workers as long as the run goes on."""
         self.groups = self._join()
         everyone, workers = self.groups.whole, self.groups.workers
         self._rank, self._size = everyone.rank, everyone.size
@@ -82,12 +84,13 @@ class Process:
             return
         if not self.groups.is_server:
             alone.watch(workers.rank, workers.size, has_joined=True)
-        sys.exit = self._exit
+        self._patches.append(internals.patch_of_exit(self._exit).hold())
         atexit.register(self.leave)
         if self.groups.is_server:
             serve(self.groups)
             everyone.close()
             atexit.unregister(self.leave)
+            self._undo_patches()
             sys.exit(0)
 
     def _join(self) -> ProcessGroups:
@@ -102,7 +105,7 @@ class Process:
         children.prepare_forks(has_launcher=has_launcher)
         if has_launcher:
             die_with_parent()
-            control.note_exits()
+            self._patches.append(control.note_exits())
             signal.signal(control.INTERRUPT, lambda *_: signal.raise_signal(signal.SIGINT))
         return open_groups(_JOIN_SECONDS)
 
@@ -143,9 +146,18 @@ class Process:
             self.groups.whole.close()
         except ArignoteError as error:
             failure.report_and_exit(error, self._rank)
+        self._undo_patches()
+
+    def _undo_patches(self) -> None:
+        while self._patches:
+            self._patches.pop().remove()
 
     def _uncaught(
-        self, kind: type[BaseException], error: BaseException, trace: TracebackType | None
+        self,
+        original: Callable[..., None],
+        kind: type[BaseException],
+        error: BaseException,
+        trace: TracebackType | None,
     ) -> None:
         """Our `sys.excepthook`: our own errors take one line, and an error ends all workers."""
         # The hook of torch.distributed gives this one a buffer, and prints it if we return.
@@ -153,7 +165,7 @@ class Process:
         if self._size != 1 and os.getpid() == self.pid:
             failure.report_and_exit(error.with_traceback(trace), self._rank)
         if not isinstance(error, ArignoteError):
-            self._excepthook(kind, error, trace)
+            original(kind, error, trace)
             return
         sys.stderr.write(f"{failure.describe(error, 0).text()}\n")
         raise SystemExit(error.exit_code)

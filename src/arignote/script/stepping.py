@@ -20,6 +20,7 @@ from typing import Any
 import torch
 from torch.optim import Optimizer
 
+from arignote.base import internals
 from arignote.base.errors import UserError
 from arignote.engine.engine import Engine
 from arignote.replica.base import overwrite
@@ -95,6 +96,8 @@ class Stepping:
         self._restore: list[Callable[[], None]] = []
         self._in_own_step: set[Optimizer] = set()
         self._bypasses: dict[Optimizer, _Bypass] = {}
+        if self._rule.exchanges_weights and self._rule.comm.size > 1:
+            internals.require("GradScaler", "the exchange in optimizer.step()")
         for optimizer in replica.optimizers:
             self.follow(optimizer)
 
@@ -138,18 +141,18 @@ class Stepping:
         def restore() -> None:
             active.clear()
             if optimizer in self._scaled:
-                del vars(optimizer)["_step_supports_amp_scaling"]
+                del vars(optimizer)[internals.UNSCALES_ITSELF]
             if getattr(optimizer.step, "__func__", None) is step:
                 del vars(optimizer)["step"]
                 vars(optimizer).update({"step": original} if had_own else {})
 
         vars(optimizer)["step"] = types.MethodType(step, optimizer)
         self._restore.append(restore)
-        fused = getattr(optimizer, "_step_supports_amp_scaling", False)
+        fused = getattr(optimizer, internals.UNSCALES_ITSELF, False)
         if self._rule.exchanges_weights and self._rule.comm.size > 1 and not fused:
             # If a gradient is infinite, a GradScaler skips `step`, and the other workers would wait
             # for this one. It never skips that of an optimizer that claims to unscale by itself.
-            vars(optimizer)["_step_supports_amp_scaling"] = True
+            vars(optimizer)[internals.UNSCALES_ITSELF] = True
             self._scaled.add(optimizer)
 
     def close(self) -> None:

@@ -5,24 +5,20 @@ from __future__ import annotations
 from functools import partial
 
 from torch import Tensor
-from torch.nn.modules.batchnorm import _BatchNorm
 
+from arignote.base.internals.layers import BatchNormOfAnyShape, check_has_channels
 from arignote.compat.horovod.operations import Sum, allreduce
 from arignote.compat.horovod.workers import size
 from arignote.engine.batch_norm import batch_norm_over_workers
 
 
-class SyncBatchNorm(_BatchNorm):
+class SyncBatchNorm(BatchNormOfAnyShape):
     """A `torch.nn.BatchNorm*d` whose mean and variance cover all workers. It also runs on CPUs."""
-
-    def _check_input_dim(self, input: Tensor) -> None:
-        if input.dim() < 2:
-            raise ValueError(f"expected at least 2D input (got {input.dim()}D input)")
 
     def forward(self, input: Tensor) -> Tensor:
         """Normalize `input`, which has the shape (N, C, ...)."""
         if size() == 1 or not (self.training or self.running_mean is None):
             return super().forward(input)
-        self._check_input_dim(input)
+        check_has_channels(input)
         # Horovod averages the gradients of all workers alike, whatever the sizes of their batches.
         return batch_norm_over_workers(self, input, partial(allreduce, op=Sum), share=lambda: 1.0)

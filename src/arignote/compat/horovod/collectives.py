@@ -9,7 +9,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-_utils: Any = torch._utils
+from arignote.base import internals
+
 _FUSED_BYTES = 1 << 20
 """Smaller tensors are reduced together; copying larger ones is not worth it."""
 
@@ -39,7 +40,7 @@ def allreduce_(tensors: list[Tensor], op: int, factors: tuple[float, float], gro
     small = [one for one in tensors if one.nbytes < _FUSED_BYTES and op != ReduceOp.Adasum]
     vectors = [one for one in tensors if one.nbytes >= _FUSED_BYTES or op == ReduceOp.Adasum]
     if small:
-        vectors.append(_utils._flatten_dense_tensors(small))
+        vectors.append(internals.concatenated(small))
     for vector in vectors:
         _scale_(vector, factors[0])
         if op == ReduceOp.Adasum:
@@ -50,7 +51,7 @@ def allreduce_(tensors: list[Tensor], op: int, factors: tuple[float, float], gro
         if op == ReduceOp.Average:
             vector.div_(group.size(), rounding_mode=None if _has_fractions(vector) else "trunc")
     if small:
-        torch._foreach_copy_(small, _utils._unflatten_dense_tensors(vectors[-1], small))
+        internals.copy_parts(vectors[-1], small)
 
 
 def allgather(tensor: Tensor, lengths: list[int], group: Any) -> Tensor:

@@ -27,9 +27,9 @@ import torch.distributed as dist
 from torch import Tensor
 
 from arignote.base.errors import ArignoteError
+from arignote.base.internals.backend import below_autograd
 from arignote.comm.group import GroupCommunicator
 from arignote.compat.horovod.collectives import ReduceOp, allgather, allreduce_, alltoall
-from arignote.compat.torch_backend.modes import below_autograd
 from arignote.replica.base import by_dtype
 
 Ranks: TypeAlias = tuple[int, ...]

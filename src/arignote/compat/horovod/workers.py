@@ -9,6 +9,7 @@ from typing import Any
 
 import torch.distributed as dist
 
+from arignote.base import internals
 from arignote.comm.base import Communicator
 from arignote.compat.horovod.coordinator import Coordinator
 from arignote.script.process import process
@@ -85,6 +86,8 @@ def init(comm: Any = None, process_sets: Any = None) -> None:
         )
     if _coordinator is not None:
         return
+    # A check must not run within a forward pass, which may be part of a checkpoint.
+    internals.require("the kinds of backward passes", "hvd.SyncBatchNorm")
     # Handlers run in reverse order, and that of `init_process_group` must run before ours: it
     # records why this worker has ended, which the others then report.
     atexit.register(shutdown)

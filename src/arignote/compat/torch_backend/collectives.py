@@ -15,6 +15,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from arignote.base import internals
 from arignote.base.errors import UserError
 from arignote.comm.group import GroupCommunicator
 from arignote.comm.link_rate import find_link_rate
@@ -95,7 +96,7 @@ class Collectives:
         self.match("all_reduce", "sparse", tensor.dtype, tuple(tensor.shape), tensor.sparse_dim())
         total = tensor.coalesce()
         if self._comm is not None:
-            indices, values = total._indices(), total._values()
+            indices, values = internals.sparse_parts(total)
             counts = self._comm.gather_rows(np.array(len(values)), "all_reduce").tolist()
             all_indices = [indices.new_empty(len(indices), count) for count in counts]
             all_values = [values.new_empty(count, *values.shape[1:]) for count in counts]

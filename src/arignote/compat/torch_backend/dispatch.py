@@ -20,11 +20,11 @@ import torch.distributed as dist
 from torch import Tensor
 
 from arignote.base.errors import UserError
+from arignote.base.internals import backend, not_compiled
+from arignote.base.internals.backend import c10d, count_dispatch_modes
 from arignote.compat.torch_backend import watchers
-from arignote.compat.torch_backend.modes import c10d, not_compiled
 from arignote.compat.torch_backend.work import Completed
 
-_C: Any = torch._C
 _PLAIN = (Tensor, torch.nn.Parameter)
 _OPTIONS = {"root_rank": "rootRank", "root_tensor": "rootTensor", "async_op": "asyncOp"}
 """Maps the arguments of operators to their names in options such as `BroadcastOptions`."""
@@ -85,7 +85,7 @@ def collective(
             usual = (
                 len(given) == count and type(given[-1]) is last and _are_plain_tensors(given[:-1])
             )
-            if usual and not _C._len_torch_dispatch_stack():
+            if usual and not count_dispatch_modes():
                 return start(group, *given)
             register_kernel(operator)
             _current_call.work, _current_call.given = None, (*arguments, *named.values())
@@ -132,7 +132,7 @@ def placeholder(rank: int, size: int) -> Any:
     # The fake group would drop messages without an error.
     for operator in ("send", "recv_", "recv_any_source_"):
         register_kernel(operator)
-    return c10d.FakeProcessGroup._create_internal(rank, size, options)
+    return backend.fake_backend(rank, size, options)
 
 
 def register_kernels() -> None:
@@ -151,10 +151,11 @@ def register_kernel(operator: str) -> None:
 @not_compiled
 def _kernel(operator: str, keys: Any, *values: Any) -> Any:
     overload = getattr(torch.ops.c10d, operator).default
-    given = dict(zip((one.name for one in overload._schema.arguments), values, strict=False))
+    schema = backend.schema_of(overload)
+    given = dict(zip((one.name for one in schema.arguments), values, strict=False))
     group = dist.ProcessGroup.unbox(given["process_group"])
-    if not isinstance(group, NamedGroup) or keys.has(_C.DispatchKey.Meta):
-        return overload.redispatch(keys.remove(_C.DispatchKey.BackendSelect), *values)
+    if not isinstance(group, NamedGroup) or keys.has(backend.DispatchKey.Meta):
+        return overload.redispatch(keys.remove(backend.DispatchKey.BackendSelect), *values)
     start, kind = _implementations[operator]
     options, arguments = kind and kind(), []
     for name, value in given.items():
@@ -166,12 +167,12 @@ def _kernel(operator: str, keys: Any, *values: Any) -> Any:
             options.timeout = timedelta(milliseconds=value)
         elif name not in _IGNORED and operator != "barrier":
             arguments.append(value)
-    with _C.DisableTorchFunction():
+    with backend.without_torch_function():
         work = start(group.owner(), *arguments, *([options] if kind else []))
     if getattr(_current_call, "given", None) is not None:
         _current_call.work = work
     boxed = _work_for_cpp(work, is_only_work=group is group.owner()).boxed()
-    return (values[0], boxed) if len(overload._schema.returns) == 2 else boxed
+    return (values[0], boxed) if len(schema.returns) == 2 else boxed
 
 
 def _reduce_op(boxed: Any) -> Any:
@@ -197,4 +198,4 @@ def _work_for_cpp(work: Completed, is_only_work: bool) -> Any:
     """
     if hasattr(c10d, "PythonCallbackWork"):
         return c10d.PythonCallbackWork(work.wait)
-    return c10d._create_work_from_future((work if is_only_work else Completed()).get_future())
+    return backend.work_from_future((work if is_only_work else Completed()).get_future())

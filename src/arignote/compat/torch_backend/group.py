@@ -12,18 +12,21 @@ from typing import Any
 
 from torch import Tensor
 
+from arignote.base import internals
 from arignote.base.errors import UserError
+from arignote.base.internals import backend
+from arignote.base.internals.backend import below_autograd, c10d
 from arignote.comm.group import GroupCommunicator
 from arignote.compat.torch_backend import checks
 from arignote.compat.torch_backend.collectives import copy_back, host_vector
 from arignote.compat.torch_backend.dispatch import collective
 from arignote.compat.torch_backend.members import Members
-from arignote.compat.torch_backend.modes import below_autograd, c10d
 from arignote.compat.torch_backend.reduction import combine
 from arignote.compat.torch_backend.work import Completed, Transfer
 from arignote.script.alone import note_exchange
 
 
+@backend.with_private_names
 class Group(Members):
     """The collectives of a process group, and messages between two of its members."""
 
@@ -118,7 +121,7 @@ class Group(Members):
         result = [one for outputs in lists for one in outputs]
         return self._all_gather(zip(*lists, strict=True), inputs, result, opts)
 
-    @collective("_allgather_base_", c10d.AllgatherOptions, "_allgather_base")
+    @collective(backend.ALL_GATHER_OPERATOR, c10d.AllgatherOptions, internals.ALL_GATHER_METHOD)
     def all_gather_single(self, output: Tensor, tensor: Tensor, opts: Any) -> Completed:
         """Gather all members' tensors in one tensor."""
         parts = checks.split("all_gather", output, tensor, self._size)
@@ -187,7 +190,9 @@ class Group(Members):
         """Reduce lists of tensors, and leave one tensor on each member."""
         return self._reduce_scatter(outputs, lists, opts)
 
-    @collective("_reduce_scatter_base_", c10d.ReduceScatterOptions, "_reduce_scatter_base")
+    @collective(
+        backend.REDUCE_SCATTER_OPERATOR, c10d.ReduceScatterOptions, internals.REDUCE_SCATTER_METHOD
+    )
     def reduce_scatter_single(self, output: Tensor, tensor: Tensor, opts: Any) -> Completed:
         """Reduce a tensor, and leave one part on each member."""
         return self._reduce_scatter_wholes([output], [tensor], opts)
@@ -222,10 +227,8 @@ class Group(Members):
         return self._all_to_all(outputs, inputs, [output], opts)
 
     # Other versions of torch call these names.
-    _allgather_base = all_gather_single
     allgather_into_tensor_coalesced = all_gather_single_coalesced
     gather_into_tensor = gather_single
-    _reduce_scatter_base = reduce_scatter_single
     reduce_scatter_tensor_coalesced = reduce_scatter_single_coalesced
     alltoall_base = all_to_all_single
 

@@ -15,11 +15,13 @@ import torch
 import torch.distributed as dist
 
 from arignote.base.errors import UserError
+from arignote.base.internals import backend, not_compiled
+from arignote.base.internals.backend import c10d
 from arignote.comm.group import GroupCommunicator
+from arignote.compat.torch_backend.adapt import adapt_torch
 from arignote.compat.torch_backend.collectives import Collectives
 from arignote.compat.torch_backend.dispatch import NamedGroup, placeholder, register_kernels
 from arignote.compat.torch_backend.meeting import connect
-from arignote.compat.torch_backend.modes import c10d, not_compiled
 from arignote.compat.torch_backend.monitor import monitored_barrier
 from arignote.compat.torch_backend.on_gpus import OnGPUs
 from arignote.compat.torch_backend.work import WorkQueue
@@ -30,6 +32,7 @@ _EXIT_SECONDS = 5.0
 _live_groups: weakref.WeakSet[Members] = weakref.WeakSet()
 
 
+@backend.with_private_names
 @not_compiled
 class Members(NamedGroup):
     """The members of a process group; creating it is collective.
@@ -70,9 +73,9 @@ class Members(NamedGroup):
         self.dispatching = NamedGroup(rank, size, name)
         self.owner = self.dispatching.owner = weakref.ref(self)
         self._placeholder = placeholder(rank, size)
-        for device in dist.Backend.backend_capability["arignote"]:
-            self._register_backend(torch.device(device), self.BackendType.CUSTOM, self._placeholder)
-        self._set_default_backend(self.BackendType.CUSTOM)
+        backend.set_backend(self, dist.Backend.backend_capability["arignote"], self._placeholder)
+        self._patches = adapt_torch()
+        weakref.finalize(self, self._patches.remove).atexit = False
         _live_groups.add(self)
         # We register the handler anew, because atexit runs the newest handler first.
         atexit.unregister(_shut_down_all_groups)
@@ -86,17 +89,15 @@ class Members(NamedGroup):
     def get_group_store(self) -> Any:
         return self._store
 
-    def _get_backend(self, device: torch.device) -> Members:
+    def get_backend(self, device: torch.device) -> Members:
         return self
-
-    get_backend = _get_backend
 
     def boxed(self) -> Any:
         """Return this group as an argument for the operators in `torch.ops.c10d`."""
         register_kernels()
         return super().boxed()
 
-    def _has_hooks(self) -> bool:
+    def has_backend_hooks(self) -> bool:
         return False
 
     def register_pre_hook(self, hook_id: int, hook: Callable[[Any], None]) -> None:
@@ -113,24 +114,22 @@ class Members(NamedGroup):
     def unregister_post_hook(self, hook_id: int) -> None:
         self.post_hooks.pop(hook_id, None)
 
-    def _set_sequence_number_for_group(self) -> None:
+    def start_counting(self) -> None:
         """Do nothing, because all members count from 0."""
 
-    def _get_sequence_number_for_group(self) -> int:
+    def collectives_so_far(self) -> int:
         return self._sequence_number
 
     @property
     def options(self) -> SimpleNamespace:
         """The fields that scripts read from the options of gloo."""
         timeout = timedelta(seconds=self._queue.seconds)
-        return SimpleNamespace(backend="arignote", group_name=self._name, _timeout=timeout)
+        return backend.options_like_gloo("arignote", self._name, timeout)
 
     def set_timeout(self, timeout: timedelta) -> None:
         """Change how long later operations wait for other members."""
         self._queue.seconds = timeout.total_seconds()
         self.on_gpus.set_timeout(timeout)
-
-    _set_default_timeout = set_timeout
 
     def monitored_barrier(
         self, timeout: timedelta | float | None = None, wait_all_ranks: bool = False
@@ -164,11 +163,13 @@ class Members(NamedGroup):
         store = c10d.PrefixStore(f"{name}/{list(ranks)}/", self._store)
         seconds = timeout.total_seconds() if timeout else self._queue.seconds
         group = type(self)(store, list(ranks), list(ranks).index(self._rank), name, seconds)
-        group._set_group_desc(group_desc or f"{self.group_desc}:split:{self._split_count - 1}")
+        description = group_desc or f"{self.group_desc}:split:{self._split_count - 1}"
+        backend.set_description(group, description)
         return group
 
     def shutdown(self, seconds: float | None = None) -> None:
         """End the group's threads after its last operation, or after `seconds`."""
+        self._patches.remove()
         self.on_gpus.close(abort=seconds is not None)
         self._queue.close(seconds)
         if self._comm is not None:

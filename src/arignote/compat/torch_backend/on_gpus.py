@@ -12,10 +12,10 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_leaves, tree_map_only
 
-from arignote.base import accelerator
-from arignote.compat.torch_backend.modes import below_autograd, c10d
+from arignote.base import accelerator, internals
+from arignote.base.internals import tree_leaves, tree_map_only
+from arignote.base.internals.backend import below_autograd, c10d, set_timeout
 from arignote.compat.torch_backend.work import Completed
 
 dist: Any = torch.distributed
@@ -23,8 +23,8 @@ dist: Any = torch.distributed
 _METHODS = {
     **{name: name for name in ("allreduce", "allreduce_coalesced", "reduce", "broadcast")},
     **{name: name for name in ("allgather", "gather", "scatter", "reduce_scatter", "alltoall")},
-    "all_gather_single": "_allgather_base",
-    "reduce_scatter_single": "_reduce_scatter_base",
+    "all_gather_single": internals.ALL_GATHER_METHOD,
+    "reduce_scatter_single": internals.REDUCE_SCATTER_METHOD,
     "all_to_all_single": "alltoall_base",
 }
 """Maps the methods of `Group` to those of torch's backend that take the same arguments."""
@@ -79,7 +79,7 @@ class OnGPUs:
     def set_timeout(self, timeout: timedelta) -> None:
         """Change how long torch's watchdog lets later collectives take."""
         if self._backend is not None:
-            self._backend._set_default_timeout(timeout)
+            set_timeout(self._backend, timeout)
 
     def _open(self, device: torch.device, seconds: float) -> Any:
         store, ranks = self._store, range(self._size)

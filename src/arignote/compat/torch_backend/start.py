@@ -10,8 +10,7 @@ from typing import Any
 
 import torch
 
-from arignote.base import accelerator
-from arignote.compat.torch_backend.adapt import adapt_torch
+from arignote.base import accelerator, internals
 from arignote.compat.torch_backend.group import Group
 from arignote.exchange.routes.rendezvous import open_store
 from arignote.script.process import process
@@ -51,7 +50,7 @@ def create(options: Any, backend_options: Any) -> Group:
             f'the backend "arignote" has no options, and ignores {type(backend_options).__name__}',
             stacklevel=1,
         )
-    adapt_torch()
+    internals.require("its process groups", 'the backend "arignote"')
     has_accelerator = accelerator.available() or torch.accelerator.is_available()
     if options.group_size > 1 and not has_accelerator:
         # Otherwise Accelerate, and with it the Trainer, ignores a process group on CPUs.

@@ -8,9 +8,9 @@ from typing import Any
 
 from torch import Tensor
 from torch.autograd import profiler
-from torch.utils._pytree import tree_leaves
 
-from arignote.compat.torch_backend.modes import c10d
+from arignote.base.internals import backend, tree_leaves
+from arignote.base.internals.backend import c10d, is_profiling
 from arignote.compat.torch_backend.work import Completed, Queued
 
 _KINDS = {
@@ -27,7 +27,7 @@ _KINDS = {
 def kind_of(operator: str) -> str:
     """Return the kind of an operator in `torch.ops.c10d`.
 
-    >>> kind_of("_reduce_scatter_base_"), kind_of("allreduce_coalesced_")
+    >>> kind_of(backend.REDUCE_SCATTER_OPERATOR), kind_of("allreduce_coalesced_")
     ('reduce_scatter', 'all_reduce')
     """
     return next(kind for kind, start in _KINDS.items() if operator.lstrip("_").startswith(start))
@@ -36,23 +36,23 @@ def kind_of(operator: str) -> str:
 def start(method: Callable[..., Completed], kind: str, group: Any, *arguments: Any) -> Completed:
     """Call a method of a group, or hand the call to NCCL."""
     if group.on_gpus.is_possible:
-        seconds = group.options._timeout.total_seconds()
+        seconds = backend.timeout_of(group.options).total_seconds()
         queued: Completed | None = group.on_gpus.start(method.__name__, arguments, seconds)
         if queued is not None:
             return queued
-    if not (profiler._is_profiler_enabled or group.pre_hooks or group.post_hooks):
+    if not (is_profiling() or group.pre_hooks or group.post_hooks):
         work = method(group, *arguments)
     else:
         call = _call_pre_hooks(group, kind, arguments)
         with profiler.record_function(f"arignote:{kind}") as record:
             work = method(group, *arguments)
             if isinstance(work, Queued):
-                record._call_end_callbacks_on_future(work.get_future())
+                backend.end_record_with(record, work.get_future())
         for hook in list(group.post_hooks.values()):
             hook(SimpleNamespace(**call, work=work))
-    if type(work) is not Completed and c10d._allow_inflight_collective_as_graph_input():
+    if type(work) is not Completed and backend.wants_works():
         for tensor in work.tensors:
-            c10d._register_work(tensor, work)
+            backend.register_work(tensor, work)
     return work
 
 

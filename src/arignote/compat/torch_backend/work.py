@@ -15,10 +15,11 @@ from torch import Tensor
 
 from arignote.base import accelerator
 from arignote.base.errors import LostWorkerError, UserError
+from arignote.base.internals import not_compiled
+from arignote.base.internals.backend import below_autograd
 from arignote.comm.group import GroupCommunicator
 from arignote.comm.jobs import JobThread
 from arignote.comm.mailbox import Message
-from arignote.compat.torch_backend.modes import below_autograd, not_compiled
 
 if TYPE_CHECKING:
     # Torch's stubs have overloads that only its C++ classes offer.

@@ -24,9 +24,10 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable, Sequence
 from datetime import timedelta
+from operator import methodcaller
 from typing import Any
 
-from arignote.base import accelerator
+from arignote.base import accelerator, internals
 from arignote.base.devices import ACCELERATOR
 from arignote.base.errors import ArignoteError, LostWorkerError, UserError
 from arignote.base.lazy import LazyModule, torch
@@ -134,7 +135,7 @@ class NCCL(Route):
         """NCCL's reduce-scatter, on a padded copy if p does not divide n."""
         own, whole = self.own_slice(vector.numel()), self._padded(vector)
         part = whole.new_empty(whole.numel() // self.comm.size)
-        self._run(vector.device, what, lambda group: group._reduce_scatter_base(part, whole))
+        self._run(vector.device, what, methodcaller(internals.REDUCE_SCATTER_METHOD, part, whole))
         torch.mul(part[: own.stop - own.start], 1 / self.comm.size, out=vector[own])
         return (self.comm.size - 1) * part.numel() * part.element_size()
 
@@ -143,7 +144,7 @@ class NCCL(Route):
         own, whole = self.own_slice(vector.numel()), self._padded(vector)
         part = whole.new_zeros(whole.numel() // self.comm.size)
         part[: own.stop - own.start] = vector[own]
-        self._run(vector.device, what, lambda group: group._allgather_base(whole, part))
+        self._run(vector.device, what, methodcaller(internals.ALL_GATHER_METHOD, whole, part))
         if whole is not vector:
             vector.copy_(whole[: vector.numel()])
         return (self.comm.size - 1) * part.numel() * part.element_size()
@@ -189,9 +190,7 @@ class NCCL(Route):
         if self._store is None:
             return
         self.comm.synchronize(f"the end of {self.name}")
-        # Older versions of torch call it _shutdown.
-        stop = getattr(self._group, "shutdown", None) or self._group._shutdown
-        stop()
+        self._group.shutdown()
         self._group = None
         self.comm.synchronize(f"the end of {self.name}")
         self._store = None

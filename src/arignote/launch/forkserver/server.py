@@ -30,6 +30,7 @@ import torch
 
 from arignote.base.channel import Message, channel_pair, peer_of, receive, send
 from arignote.base.control import die_with_parent
+from arignote.base.internals import COMPILER_MODULE
 from arignote.engine.memory import reserve
 from arignote.exchange.routes.shm import mean_of_rows
 from arignote.launch.forkserver.scripts import run_script
@@ -39,7 +40,7 @@ _IDLE_SECONDS = 5.0
 """How long to wait for the first stub."""
 _RESTART_SECONDS = 30.0
 """How long to wait for the next stub after a worker has failed, if others may replace it."""
-IMPORTED = ("arignote.trainer.worker", "arignote.script.checkpoint", "torch._dynamo")
+IMPORTED = ("arignote.trainer.worker", "arignote.script.checkpoint", COMPILER_MODULE)
 """What workers need; torch imports the last one itself when an optimizer is created."""
 
 

@@ -35,6 +35,7 @@ class OwnPasses:
     node_hooks = 0
 
     def __init__(self, gradients: FlatGradients) -> None:
+        internals.require("autograd's engine", "the exchange in backward()")
         self._gradients, self._is_last = gradients, False
         places = gradients.places
         self._direct = {k: p.view for k, p in places.items() if products.can_write_directly(p.view)}

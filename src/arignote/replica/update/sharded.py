@@ -23,6 +23,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import nn
 
+from arignote.base import internals
 from arignote.base.errors import UserError
 from arignote.replica.base import Place, Shards
 from arignote.replica.update import one_pass
@@ -145,8 +146,7 @@ class ShardedOptimizer:
             average: whether the gradients still have to be averaged.
             factor: multiplies gradients that are averaged already.
         """
-        # torch's schedulers check this flag, and warn if the optimizer has not stepped.
-        self.optimizer._opt_called = True  # type: ignore[attr-defined]
+        internals.mark_as_stepped(self.optimizer)
         if len(self.optimizer.param_groups) != len(self._groups):
             raise UserError(
                 "a parameter group was added to the optimizer after the start: add all groups in "

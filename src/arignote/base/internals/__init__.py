@@ -1,0 +1,99 @@
+"""Every patch that Arignote applies to torch or Python, and every private name of torch it uses.
+
+A new version of torch may break what is in this folder, and should break nothing else. So `works`
+tries each assumption once. If one fails, its user takes a slower way or stops with one line.
+
+The launcher imports this package too, so torch is only imported at its first use. `backend.py` and
+`layers.py` need torch at once, and their users import them by name.
+"""
+
+from __future__ import annotations
+
+from arignote.base.internals.assumptions import holds, require, works
+from arignote.base.internals.autograd import (
+    at_end_of_pass,
+    function_of,
+    has_later_hooks,
+    has_tensor_hooks,
+    is_for_chosen_inputs,
+    is_in_backward,
+    will_run,
+)
+from arignote.base.internals.compiler import COMPILER_MODULE, not_compiled
+from arignote.base.internals.optimizers import UNSCALES_ITSELF, has_step_hooks, mark_as_stepped
+from arignote.base.internals.patches import (
+    Change,
+    Holder,
+    Patch,
+    patch_of_backward,
+    patch_of_excepthook,
+    patch_of_exit,
+    patch_of_immediate_exit,
+)
+from arignote.base.internals.tensors import (
+    ALL_GATHER_METHOD,
+    PERSISTENT_ITERATOR,
+    REDUCE_SCATTER_METHOD,
+    cast_operator,
+    changes_of,
+    collectives_so_far,
+    concatenated,
+    copy_parts,
+    is_persistent,
+    open_gpu_memory,
+    own_buffers,
+    share_gpu_memory,
+    sparse_parts,
+    tensor_without_memory,
+    tree_flatten,
+    tree_leaves,
+    tree_map,
+    tree_map_only,
+    tree_unflatten,
+    users_of,
+)
+
+__all__ = [
+    "ALL_GATHER_METHOD",
+    "COMPILER_MODULE",
+    "PERSISTENT_ITERATOR",
+    "REDUCE_SCATTER_METHOD",
+    "UNSCALES_ITSELF",
+    "Change",
+    "Holder",
+    "Patch",
+    "at_end_of_pass",
+    "cast_operator",
+    "changes_of",
+    "collectives_so_far",
+    "concatenated",
+    "copy_parts",
+    "function_of",
+    "has_later_hooks",
+    "has_step_hooks",
+    "has_tensor_hooks",
+    "holds",
+    "is_for_chosen_inputs",
+    "is_in_backward",
+    "is_persistent",
+    "mark_as_stepped",
+    "not_compiled",
+    "open_gpu_memory",
+    "own_buffers",
+    "patch_of_backward",
+    "patch_of_excepthook",
+    "patch_of_exit",
+    "patch_of_immediate_exit",
+    "require",
+    "share_gpu_memory",
+    "sparse_parts",
+    "tensor_without_memory",
+    "tree_flatten",
+    "tree_leaves",
+    "tree_map",
+    "tree_map_only",
+    "tree_unflatten",
+    "users_of",
+    "will_run",
+    "works",
+]

@@ -1,0 +1,86 @@
+"""Autograd's engine, and the hooks on parameters."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from arignote.base.internals.assumptions import assumption, small_parameter, works
+from arignote.base.lazy import torch
+
+
+def _core() -> Any:
+    return torch._C
+
+
+def is_in_backward() -> bool:
+    """Return whether autograd's engine has called this code."""
+    return bool(_core()._current_graph_task_id() >= 0)
+
+
+def is_for_chosen_inputs() -> bool:
+    """Return whether the running pass is that of `autograd.grad` or `backward(inputs=...)`."""
+    return not torch.autograd._is_checkpoint_valid()  # type: ignore[no-untyped-call]
+
+
+def at_end_of_pass(callback: Callable[[], None]) -> None:
+    """Run `callback` when the running backward pass ends, which may be an inner one."""
+    torch.autograd.Variable._execution_engine.queue_callback(callback)
+
+
+def will_run(node: Any) -> bool:
+    """Return whether the running backward pass computes the gradient of `node`."""
+    try:
+        return node is not None and bool(_core()._will_engine_execute_node(node))
+    except RuntimeError:
+        return True  # Torch refuses to answer for the inputs of `autograd.grad`, and only for them.
+
+
+def function_of(node: Any) -> type | None:
+    """Return the `torch.autograd.Function` whose backward `node` is; None for torch's own nodes."""
+    return getattr(node, "_forward_cls", None)
+
+
+def has_tensor_hooks(parameter: torch.Tensor) -> bool:
+    """Return whether a hook from `register_hook` sees the gradient, or we cannot tell."""
+    return not works("hooks") or bool(parameter._backward_hooks)
+
+
+def has_later_hooks(parameter: torch.Tensor) -> bool:
+    """Return whether the accumulation is followed by more hooks than ours, or we cannot tell."""
+    return not works("hooks") or len(parameter._post_accumulate_grad_hooks or ()) > 1
+
+
+@assumption("autograd's engine")
+def _engine_answers() -> bool:
+    class Twice(torch.autograd.Function):
+        forward = backward = staticmethod(lambda context, values: 2 * values)  # type: ignore[assignment]
+
+    used: Any = Twice.apply(small_parameter())  # type: ignore[no-untyped-call]
+    unused, seen = small_parameter() * 2, list[object]()
+
+    def hook(_: object) -> None:
+        at_end_of_pass(lambda: seen.append("end"))
+        seen.extend([is_in_backward(), will_run(used.grad_fn), will_run(unused.grad_fn)])
+
+    used.register_hook(hook)
+    used.sum().backward()
+    return seen == [True, True, False, "end"] and function_of(used.grad_fn) is Twice
+
+
+@assumption("the kinds of backward passes")
+def _kinds_of_passes_differ() -> bool:
+    parameter, seen = small_parameter(), list[bool]()
+    loss: Any = parameter.sum()
+    loss.register_hook(lambda _: seen.append(is_for_chosen_inputs()))
+    torch.autograd.grad(loss, parameter, retain_graph=True)
+    loss.backward()
+    return seen == [True, False] and works("autograd's engine")
+
+
+@assumption("hooks")
+def _hooks_are_counted() -> bool:
+    parameter: Any = small_parameter()
+    parameter.register_hook(id)
+    parameter.register_post_accumulate_grad_hook(id)
+    return len(parameter._backward_hooks) == len(parameter._post_accumulate_grad_hooks) == 1

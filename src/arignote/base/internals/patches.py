@@ -1,0 +1,131 @@
+"""Changes to torch and Python that last for as long as somebody needs them."""
+
+from __future__ import annotations
+
+import functools
+import os
+import sys
+import threading
+import weakref
+from collections.abc import Callable
+from typing import Any, NoReturn
+
+from arignote.base.internals.compiler import not_compiled
+from arignote.base.lazy import torch
+
+
+class Holder:
+    """Holds changes until `remove`, like the handle of one of torch's hooks."""
+
+    def __init__(self, *releases: Callable[[], None]) -> None:
+        self._releases = list(releases)
+
+    def remove(self) -> None:
+        """Let go of the changes; further calls do nothing."""
+        while self._releases:
+            self._releases.pop()()
+
+
+class Change:
+    """A change to the process that its first holder makes, and its last holder undoes.
+
+    Args:
+        make: makes the change, and returns the function that undoes it.
+    """
+
+    def __init__(self, make: Callable[[], Callable[[], None]]) -> None:
+        self._make = make
+        self._undo: Callable[[], None] = lambda: None
+        # The garbage collector may release a holder while this thread has the lock.
+        self._lock, self._holders = threading.RLock(), 0
+
+    def hold(self) -> Holder:
+        """Make the change if nobody holds it yet."""
+        with self._lock:
+            self._holders += 1
+            try:
+                if self._holders == 1:
+                    self._undo = self._make()
+            except BaseException:
+                self._holders -= 1
+                raise
+        return Holder(self._release)
+
+    def _release(self) -> None:
+        with self._lock:
+            self._holders -= 1
+            if not self._holders:
+                self._undo()
+
+
+class Patch(Change):
+    """Replaces an attribute of a module or a class for as long as somebody holds the patch.
+
+    Args:
+        owner: returns the module or the class.
+        wrap: gets the original, and returns what replaces it.
+    """
+
+    def __init__(self, owner: Callable[[], Any], name: str, wrap: Callable[[Any], Any]) -> None:
+        super().__init__(self._install)
+        self._owner, self._name, self._wrap = owner, name, wrap
+        self._original = self._replacement = None
+        self._originals: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
+        """By replacement: somebody who has wrapped an earlier one may put it back."""
+
+    def _present(self) -> Any:
+        # For a method written in C++, `getattr` gives a function that would not bind if put back.
+        return vars(self._owner())[self._name]
+
+    def _install(self) -> Callable[[], None]:
+        present = self._present()
+        if present in self._originals:
+            self._original, self._replacement = self._originals[present], present
+        elif present is not self._original:
+            self._original, self._replacement = present, self._wrap(present)
+            self._originals[self._replacement] = present
+        setattr(self._owner(), self._name, self._replacement)
+        return self._restore
+
+    def _restore(self) -> None:
+        # If somebody else has wrapped ours since, taking it out would undo theirs too.
+        if self._present() is self._replacement:
+            setattr(self._owner(), self._name, self._original)
+
+
+def patch_of_backward(around: Callable[..., None]) -> Patch:
+    """Return the patch that turns `torch.autograd.backward(...)` into `around(original, ...)`.
+
+    No hook of torch shows the roots of a backward pass, or that it runs within another one.
+    """
+
+    def wrap(original: Callable[..., None]) -> Callable[..., None]:
+        def backward(*arguments: Any, **options: Any) -> None:
+            around(original, *arguments, **options)
+
+        return functools.wraps(original)(not_compiled(backward))
+
+    return Patch(lambda: torch.autograd, "backward", wrap)
+
+
+def patch_of_excepthook(around: Callable[..., None]) -> Patch:
+    """Return the patch that turns `sys.excepthook(...)` into `around(original, ...)`."""
+    return Patch(lambda: sys, "excepthook", lambda original: functools.partial(around, original))
+
+
+def patch_of_exit(replacement: Callable[..., NoReturn]) -> Patch:
+    """Return the patch of `sys.exit`, whose status Python does not show to exit handlers."""
+    return Patch(lambda: sys, "exit", lambda _: replacement)
+
+
+def patch_of_immediate_exit(before: Callable[[], None]) -> Patch:
+    """Return the patch that lets `os._exit`, which skips all exit handlers, call `before`."""
+
+    def wrap(original: Callable[[int], NoReturn]) -> Callable[[int], NoReturn]:
+        def exit_now(status: int) -> NoReturn:
+            before()
+            original(status)
+
+        return exit_now
+
+    return Patch(lambda: os, "_exit", wrap)

@@ -1,0 +1,142 @@
+"""Tensors, their memory, and what contains or carries them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, TypeVar
+
+from arignote.base.internals.assumptions import assumption, small_parameter
+from arignote.base.lazy import LazyModule, torch
+
+T = TypeVar("T")
+
+PERSISTENT_ITERATOR = "_iterator"
+"""The attribute in which a DataLoader keeps its iterator with `persistent_workers`."""
+_pytree, _utils = LazyModule("torch.utils._pytree"), LazyModule("torch._utils")
+
+
+def users_of(storage: torch.UntypedStorage) -> int:
+    """Return how many tensors and Python objects refer to `storage`; see `works`."""
+    return int(torch._C._storage_Use_Count(storage._cdata))
+
+
+def changes_of(tensor: torch.Tensor) -> int:
+    """Return how often `tensor` was changed in place; 0 for one from inference mode."""
+    return 0 if tensor.is_inference() else int(tensor._version)
+
+
+def tensor_without_memory(kind: type[T], shape: Any, dtype: torch.dtype) -> T:
+    """Return a tensor of the class `kind`, whose `__torch_dispatch__` gets all its operations."""
+    make: Any = torch.Tensor._make_wrapper_subclass
+    made: T = make(kind, shape, dtype=dtype, device="cpu")
+    return made
+
+
+def cast_operator() -> Any:
+    """Return the operator that `Tensor.to` calls."""
+    return torch.ops.aten._to_copy.default
+
+
+def sparse_parts(tensor: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+    """Return the indices and the values of a sparse tensor, which need not be coalesced."""
+    return tensor._indices(), tensor._values()
+
+
+def concatenated(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
+    """Return the elements of `tensors` as one vector, without a call from Python for each."""
+    vector: torch.Tensor = _utils._flatten_dense_tensors(tensors)
+    return vector
+
+
+def copy_parts(vector: torch.Tensor, tensors: list[torch.Tensor]) -> None:
+    """Invert `concatenated`, in place."""
+    torch._foreach_copy_(tensors, _utils._unflatten_dense_tensors(vector, tensors))
+
+
+def share_gpu_memory(storage: Any) -> list[Any]:
+    """Return the fields with which another process can call `open_gpu_memory`."""
+    return list(storage._share_cuda_()[1:])
+
+
+def open_gpu_memory(index: int, fields: Sequence[Any]) -> Any:
+    """Return the storage that another process has shared, on the GPU `index`."""
+    return torch.UntypedStorage._new_shared_cuda(index, *fields)
+
+
+@assumption("users of a storage")
+def _users_are_counted() -> bool:
+    tensor = small_parameter().detach()
+    storage = tensor.untyped_storage()
+    before, view = users_of(storage), tensor[:1]
+    return users_of(storage) == before + 1 and len(view) == 1
+
+
+@assumption("the count of a tensor's changes")
+def _changes_are_counted() -> bool:
+    tensor = small_parameter().detach().clone()
+    before = changes_of(tensor)
+    return before == 0 and changes_of(tensor.mul_(2)) > 0
+
+
+# Nested containers
+
+
+def tree_flatten(tree: Any) -> tuple[list[Any], Any]:
+    """Return the leaves of nested containers, and their structure."""
+    leaves, structure = _pytree.tree_flatten(tree)
+    return leaves, structure
+
+
+def tree_unflatten(leaves: list[Any], structure: Any) -> Any:
+    """Invert `tree_flatten`."""
+    return _pytree.tree_unflatten(leaves, structure)
+
+
+def tree_leaves(tree: Any) -> list[Any]:
+    """Return the leaves of nested containers."""
+    leaves: list[Any] = _pytree.tree_leaves(tree)
+    return leaves
+
+
+def tree_map(change: Callable[[Any], Any], tree: Any) -> Any:
+    """Return the same containers with `change(leaf)` for each leaf."""
+    return _pytree.tree_map(change, tree)
+
+
+def tree_map_only(kind: type, change: Callable[[Any], Any], tree: Any) -> Any:
+    """Like `tree_map`, but leaves of another class than `kind` stay."""
+    return _pytree.tree_map_only(kind, change, tree)
+
+
+# Buffers
+
+
+def own_buffers(layer: torch.nn.Module) -> dict[str, torch.Tensor | None]:
+    """Return the table in which `layer` keeps its buffers, even those that are None."""
+    return layer._buffers
+
+
+def is_persistent(layer: torch.nn.Module, key: str) -> bool:
+    """Return whether a buffer of `layer` belongs in its state dict."""
+    return key not in layer._non_persistent_buffers_set
+
+
+@assumption("the buffers of modules")
+def _buffers_are_listed() -> bool:
+    layer, buffer = torch.nn.Module(), small_parameter().detach()
+    layer.register_buffer("saved", None)
+    layer.register_buffer("local", None, persistent=False)
+    kinds = {key: is_persistent(layer, key) for key in own_buffers(layer)}
+    own_buffers(layer)["saved"] = buffer
+    return kinds == {"saved": True, "local": False} and layer.saved is buffer
+
+
+# Process groups of any backend
+
+ALL_GATHER_METHOD, REDUCE_SCATTER_METHOD = "_allgather_base", "_reduce_scatter_base"
+"""The methods of a group that take the output and the input as one tensor each."""
+
+
+def collectives_so_far(group: Any) -> int:
+    """Return how many collectives a process group has run."""
+    return int(group._get_sequence_number_for_group())
