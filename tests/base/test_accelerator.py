@@ -22,6 +22,7 @@ KNOW_THE_WORD = {
     "comm/cuda_aware.py",  # what MPIs call it
     "compat/horovod/__init__.py",  # a function of Horovod
     "base/topology.py",  # the name in torch's version.py
+    "base/internals/tensors.py",  # private names of torch
     "compat/torch_backend/__init__.py",  # runs inside `import torch`, so it imports nothing else
 }
 TERM = "cuda_aware"
