@@ -40,7 +40,7 @@ FRAGMENT = "btl_tcp_rdma_pipeline_frag_size"
 BTL = "--mca btl ^ofi,openib,tcp,uct"
 FORWARDED = "-x PATH -x ARIGNOTE_WORKERS"
 PIPELINE = f"--mca {FRAGMENT} 131072"
-INTEL_HOSTS = "-genv PATH /p -genv ARIGNOTE_WORKERS 4 -host a -n"
+INTEL_HOSTS = "-genvlist PATH,ARIGNOTE_WORKERS -host a -n"
 BIND, NO_BIND = "--cpu-bind=cores", "--cpu-bind=none --overcommit"
 TEN = {"workers": 10, "hosts": ["a:5", "b:5"]}
 

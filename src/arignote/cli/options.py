@@ -36,14 +36,20 @@ trust_option = click.option(
     "--trust", is_flag=True, help="Trust the code and programs that the run's folder names."
 )
 
-where_options = combined(
-    click.option("-n", "-np", "--workers", type=int, help="Number of workers."),
-    click.option("--nproc-per-node", "per_node", type=int, help="Number of workers on each host."),
+_workers_option = click.option("-n", "-np", "--workers", type=int, help="Number of workers.")
+
+_hosts_options = combined(
     click.option(
         "--servers", type=int, metavar="K", help="Number of parameter servers (easgd, asgd)."
     ),
     click.option("--hosts", metavar="A:4,B:4", help="Hosts, and the number of workers on each."),
     click.option("--hostfile", metavar="FILE", help="The same in a file."),
+)
+
+where_options = combined(
+    _workers_option,
+    click.option("--nproc-per-node", "per_node", type=int, help="Number of workers on each host."),
+    _hosts_options,
 )
 
 set_options = combined(
@@ -57,8 +63,7 @@ set_options = combined(
     click.option("-c", "--config", metavar="FILE", help="Settings from a TOML file."),
 )
 
-placement_options = combined(
-    where_options,
+_start_options = combined(
     set_options,
     click.option(
         "--restarts", type=int, metavar="N", help="How often to go on after a worker has died."
@@ -70,6 +75,30 @@ placement_options = combined(
         "--min-workers", type=int, metavar="M", help="Go on with so many if a host is lost."
     ),
     click.option("--dry-run", is_flag=True, help="Print the command that would start the workers."),
+)
+
+placement_options = combined(where_options, _start_options)
+
+torchrun_placement_options = combined(
+    _workers_option,
+    click.option(
+        "--nproc-per-node",
+        "--nproc_per_node",
+        "per_node",
+        metavar="N|gpu|cpu|auto",
+        help="Number of workers on each host.",
+    ),
+    _hosts_options,
+    _start_options,
+    click.option("--standalone", is_flag=True, help="As for torchrun: use one host."),
+    click.option("--nnodes", metavar="1", help="The same."),
+    click.option(
+        "--master-port",
+        "--master_port",
+        type=click.IntRange(1, 65535),
+        metavar="PORT",
+        help="MASTER_PORT of the workers.  [default: a free one]",
+    ),
 )
 
 

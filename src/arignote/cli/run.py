@@ -2,23 +2,31 @@
 
 from __future__ import annotations
 
+import json
 import os
+import shlex
 import sys
 import uuid
+from importlib.machinery import PathFinder
+from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
-from arignote.cli.options import devices_option, given_layers, placement_options
+from arignote.base.errors import UserError
+from arignote.cli.options import devices_option, given_layers, torchrun_placement_options
 from arignote.cli.train import new_run_folder
+
+if TYPE_CHECKING:
+    from arignote.config.settings import Settings
 
 
 @click.command(
     context_settings={"ignore_unknown_options": True, "allow_interspersed_args": False},
     short_help="Start a Python script of your own as workers.",
 )
-@placement_options
+@torchrun_placement_options
 @devices_option
 @click.option(
     "--rule",
@@ -28,41 +36,43 @@ from arignote.cli.train import new_run_folder
 @click.option("--exchange", metavar="auto|ROUTE[:CODEC]", help="How that rule exchanges vectors.")
 @click.option("--out", metavar="DIR", help="Record the run there, for watch, report and plot.")
 @click.option("--log", metavar="tensorboard|wandb|mlflow", help="Show curves there during the run.")
+@click.option("-m", "--module", is_flag=True, help="SCRIPT is a module, as for python -m.")
 @click.argument("script")
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
-def run(script: str, arguments: tuple[str, ...], dry_run: bool, **given: Any) -> int:
-    """Start SCRIPT as workers: a Python file that calls arignote.attach, hvd.init or
-    torch.distributed.init_process_group("arignote").
+def run(script: str, arguments: tuple[str, ...], dry_run: bool, module: bool, **given: Any) -> int:
+    """Start SCRIPT as workers: a Python file that was written for torchrun, or calls
+    arignote.attach or hvd.init.
 
     Everything after SCRIPT goes to the script.
     """
     from arignote.base.control import RULE_VARIABLE, RUN_VARIABLE
-    from arignote.base.errors import UserError
-    from arignote.config.load import resolve
-    from arignote.launch.hosts import allocation_layer
     from arignote.launch.script import prepare_script, run_recorded, run_script
     from arignote.launch.script_rule import rule_variables
     from arignote.recorder.events import OUT_VARIABLE
 
-    if not Path(script).is_file():
-        raise UserError(
-            f"no script {script!r}: check the path; write "
-            "arignote run [OPTIONS] SCRIPT [ARGUMENTS], without `python`"
-        )
-    layers = given_layers(given, {"recorder.log": given["log"]})
-    allocated = allocation_layer([layer for _, layer in layers], {})
-    resolved = resolve([("", allocated), *layers])
+    resolved = _settings(given)
     settings, log = resolved.launch, resolved.recorder.log
+    _check_script(script, module=module)
     variables = rule_variables(given["rule"], given["exchange"], settings)
     folder = Path(given["out"]) if given["out"] else None
     if folder is None and log != "none":
-        folder = new_run_folder(Path(script).stem)
+        folder = new_run_folder(script if module else Path(script).stem)
     if folder is not None:
         variables[OUT_VARIABLE] = str(folder.resolve())
     if settings.restarts:
         variables[RUN_VARIABLE] = uuid.uuid4().hex
-    words = [script, *arguments]
+    if given["master_port"] is not None:
+        variables["MASTER_PORT"] = str(given["master_port"])
+    words = ["-m", script, *arguments] if module else [script, *arguments]
     launched = prepare_script(settings, words, variables)
+    if launched.secrets_left:
+        names = json.dumps([*settings.environment, *launched.secrets_left])
+        asked = shlex.quote(f"launch.environment={names}")
+        click.echo(
+            "arignote: other hosts do not get what looks secret: "
+            f"{', '.join(launched.secrets_left)}; to send it, add --set {asked}",
+            err=True,
+        )
     if dry_run:
         click.echo(launched.shell())
         return 0
@@ -73,3 +83,46 @@ def run(script: str, arguments: tuple[str, ...], dry_run: bool, **given: Any) ->
         sys.stdout.flush()
         os.execve(launched.argv[0], launched.argv, launched.environment)
     return run_script(settings, launched, words=words)
+
+
+def _settings(given: dict[str, Any]) -> Settings:
+    """Return the settings that the options give, with torchrun's among them."""
+    from arignote.config.load import resolve
+    from arignote.launch import torchrun
+    from arignote.launch.hosts import allocation_layer
+
+    nodes, per_node = given["nnodes"], given["per_node"]
+    if nodes is not None:
+        torchrun.check_nodes(nodes)
+    count = None if per_node is None else torchrun.workers_per_host(per_node)
+    layers = given_layers({**given, "per_node": count}, {"recorder.log": given["log"]})
+    allocated = allocation_layer([layer for _, layer in layers], {})
+    resolved = resolve([("", allocated), *layers])
+    if per_node in torchrun.COUNTED:
+        torchrun.require_one_host(f"--nproc-per-node {per_node}", resolved.launch, this_one=True)
+    if given["standalone"] or nodes is not None:
+        option = "--standalone" if given["standalone"] else f"--nnodes {nodes}"
+        torchrun.require_one_host(option, resolved.launch, this_one=False)
+    return resolved
+
+
+def _check_script(script: str, *, module: bool) -> None:
+    """Raise a UserError if Python will not find the script."""
+    from arignote.launch.torchrun import unknown_option
+
+    if script.startswith("-"):
+        # Click takes the first unknown option for the script.
+        raise unknown_option(script)
+    if not module:
+        if not Path(script).is_file():
+            raise UserError(
+                f"no script {script!r}: check the path; write "
+                "arignote run [OPTIONS] SCRIPT [ARGUMENTS], without `python`"
+            )
+        return
+    if script.endswith(".py") and Path(script).is_file():
+        raise UserError(f"-m takes a module, but {script!r} is a file: leave out -m")
+    # To find a submodule, we would have to run its package.
+    top = script.partition(".")[0]
+    if not (top and (PathFinder.find_spec(top, [str(Path.cwd())]) or find_spec(top))):
+        raise UserError(f"no module {script!r} in this folder or installed: check the name")

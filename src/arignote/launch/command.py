@@ -28,6 +28,7 @@ from arignote.launch.flavors.openmpi import OpenMPI
 from arignote.launch.flavors.slurm import Slurm, usable_pmi, wanted_pmi
 from arignote.launch.hosts import is_here, refuse_inside_srun
 from arignote.launch.placement import Placement, devices_here, place
+from arignote.launch.variables import for_other_hosts, secrets_left
 
 NO_MPI = (
     "no MPI found (no mpirun or mpiexec beside this Python or on PATH): "
@@ -35,12 +36,6 @@ NO_MPI = (
 )
 _LEAST_SHARED_BYTES = 16 * 2**20
 """The size of Open MPI's segments."""
-_FORWARDED = (
-    *("PATH", "LD_LIBRARY_PATH", "PYTHONPATH", "VIRTUAL_ENV", "CONDA_PREFIX"),
-    *("HF_HOME", "TORCH_HOME", "XDG_CACHE_HOME", "TMPDIR"),
-)
-_FORWARDED_PREFIXES = ("ARIGNOTE_", "NCCL_", "UCX_", "FI_", "MPI4PY_")
-"""Variables that workers on other hosts get."""
 
 
 @dataclass(frozen=True)
@@ -58,6 +53,8 @@ class Launched:
     """Whether some run on this host."""
     variables: dict[str, str] = field(default_factory=dict)
     """The variables that the caller of `prepare` has set for all workers."""
+    secrets_left: list[str] = field(default_factory=list)
+    """The secret variables of common libraries that some workers do not get."""
 
     def shell(self) -> str:
         """The command as one would type it in a shell."""
@@ -110,8 +107,10 @@ def prepare(
     argv = found.flavor.argv(job)
     local_processes = placement.processes if on_one_host else 0
     here = on_one_host or any(is_here(host.name) for host in hosts)
+    all_get_all = found.flavor.forwards_all or all(is_here(host.name) for host in hosts)
+    left = [] if all_get_all else secrets_left(environment, job.environment)
     return Launched(
-        argv, environment, found.flavor, job.environment, local_processes, here, variables
+        argv, environment, found.flavor, job.environment, local_processes, here, variables, left
     )
 
 
@@ -155,12 +154,7 @@ def forwarded_environment(
     for name in settings.environment:
         if name not in environment:
             raise UserError(f"launch.environment: {name!r} is not set here, so it cannot be passed")
-    names = {*_FORWARDED, *settings.environment, *worker_environment(placement)}
-    return {
-        name: value
-        for name, value in environment.items()
-        if name in names or name.startswith(_FORWARDED_PREFIXES)
-    }
+    return for_other_hosts(environment, {*settings.environment, *worker_environment(placement)})
 
 
 @dataclass(frozen=True)

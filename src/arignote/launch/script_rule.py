@@ -13,6 +13,9 @@ from arignote.config.rule_spec import RuleSpec
 from arignote.config.settings import Launch
 from arignote.launch.placement import devices_here, place
 
+_AUTOLOAD = "TORCH_DEVICE_BACKEND_AUTOLOAD"
+"""Unless it is 1, `import torch` does not call our entry point."""
+
 
 def rule_variables(rule: str | None, exchange: str | None, settings: Launch) -> dict[str, str]:
     """Return the variables that give a script this rule and exchange; none if it gets no rule.
@@ -29,6 +32,8 @@ def rule_variables(rule: str | None, exchange: str | None, settings: Launch) -> 
         exchange = os.environ.get(EXCHANGE_VARIABLE) or None
     if rule is None and exchange is None:
         return {}
+    if os.environ.get(_AUTOLOAD, "1") != "1":
+        raise UserError(f"{_AUTOLOAD} keeps torch from loading the rule into a script: unset it")
     rule_spec = RuleSpec("bsp" if rule is None else rule)
     exchange_spec = ExchangeSpec(AUTO if exchange is None else exchange)
     names = (rule_spec.name, exchange_spec.codec)

@@ -68,6 +68,8 @@ class Flavor(ABC):
     """File names of the MPI library that belongs to it."""
     stays_on_host: bool = False
     """Whether it needs only the loopback interface if all workers run on its host."""
+    forwards_all: bool = False
+    """Whether it gives its whole environment to the workers on all hosts."""
     names_first_failure: bool = False
     """Whether `death` never names a process that it has killed itself after another one failed."""
     noise_on_stdout: bool = False

@@ -98,8 +98,8 @@ class IntelMPI(MPICH):
         argv = [job.program, *self._binding(job), *job.extra]
         if not place.hosts:
             return [*argv, "-n", str(place.processes), *job.command]
-        for name, value in job.environment.items():
-            argv += ["-genv", name, value]
+        # Only names, since other users can read a command line.
+        argv += ["-genvlist", ",".join(job.environment)]
         for index, host in enumerate(fill(place.hosts, place.processes)):
             section = ["-host", host.name, "-n", str(host.slots), *job.command]
             argv += [":", *section] if index else section

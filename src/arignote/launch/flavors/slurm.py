@@ -46,6 +46,8 @@ class Slurm(Flavor):
         pmi: the plugin for `--mpi` that the MPI of mpi4py supports; `none` for one worker.
     """
 
+    forwards_all = True
+
     def __init__(self, pmi: str) -> None:
         self.pmi = pmi
 

@@ -6,6 +6,7 @@ import builtins
 import io
 import json
 import os
+import runpy
 import signal
 import sys
 from importlib.machinery import SourceFileLoader
@@ -26,6 +27,7 @@ def run_script(words: list[str], *, warm: bool) -> NoReturn:
     """Run a script with its arguments, and end as the interpreter does.
 
     Args:
+        words: what follows `python`: a file, or `-m` and a module, and then the arguments.
         warm: whether it may use the modules that this process has imported. Otherwise a new
             interpreter replaces it, and only inherits the copies in memory.
     """
@@ -43,6 +45,10 @@ def run_script(words: list[str], *, warm: bool) -> NoReturn:
     np.random.seed()
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)
+    if words[0] == "-m":
+        sys.argv, sys.path[0] = ["-m", *words[2:]], str(Path.cwd())
+        runpy.run_module(words[1], run_name="__main__", alter_sys=True)
+        raise SystemExit
     path = Path(words[0]).absolute()
     sys.argv, sys.path[0] = words, str(path.resolve().parent)
     main = sys.modules["__main__"] = ModuleType("__main__")

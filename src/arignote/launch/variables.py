@@ -1,0 +1,65 @@
+"""Which of the launcher's environment variables reach workers on other hosts."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Mapping
+
+_NAMES = (
+    *("PATH", "LD_LIBRARY_PATH", "PYTHONPATH", "VIRTUAL_ENV", "CONDA_PREFIX"),
+    *("HF_HOME", "TORCH_HOME", "XDG_CACHE_HOME", "TMPDIR", "MASTER_ADDR", "MASTER_PORT"),
+    *("PYTHONHASHSEED", "PYTHONUNBUFFERED", "PYTHONWARNINGS"),
+    *("CUDA_LAUNCH_BLOCKING", "CUDA_DEVICE_MAX_CONNECTIONS", "NVIDIA_TF32_OVERRIDE"),
+)
+_PREFIXES = ("ARIGNOTE_", "NCCL_", "UCX_", "FI_", "I_MPI_", "MPI4PY_")
+"""These always go."""
+_LIBRARIES = (
+    *("TORCH_", "PYTORCH_", "TORCHDYNAMO_", "TORCHINDUCTOR_", "TRITON_", "GLOO_"),
+    *("CUBLAS_", "CUDNN_", "PL_", "LIGHTNING_"),
+    *("HF_", "HUGGINGFACE_", "HUGGING_FACE_", "TRANSFORMERS_", "TOKENIZERS_", "DATASETS_"),
+    *("DIFFUSERS_", "SENTENCE_TRANSFORMERS_", "ACCELERATE_", "TRL_", "PEFT_", "TIKTOKEN_"),
+    *("WANDB_", "MLFLOW_", "COMET_", "NEPTUNE_", "CLEARML_", "TENSORBOARD_", "TQDM_"),
+)
+"""The prefixes of common libraries. Their variables go unless they are secret."""
+_OF_THIS_HOST = ("WANDB_SERVICE",)
+"""It names a process on the launcher's host."""
+
+_SECRET = "token|key|secret|password|passwd|pwd|credentials?|auth|authorization|headers?|cookies?"
+_SECRET_NAME = re.compile(rf"({_SECRET}|_pass)(_|$)", re.IGNORECASE)
+_SECRET_VALUE = re.compile(
+    # A URL with an account, or a field in a query or in JSON.
+    rf"://[^/\s]*@|({_SECRET}|sig|signature)[\"']?\s*[=:]",
+    re.IGNORECASE,
+)
+_PLACES = ("_PATH", "_FILE", "_DIR")
+_SWITCHES = ("", "0", "1", "true", "false", "yes", "no", "on", "off")
+
+
+def is_secret(name: str, value: str) -> bool:
+    """Return whether a variable looks like a token, a key, a password, or a URL with one.
+
+    >>> is_secret("HF_TOKEN", "hf_abc"), is_secret("HF_HUB_DISABLE_IMPLICIT_TOKEN", "1")
+    (True, False)
+    """
+    if _SECRET_VALUE.search(value):
+        return True
+    is_setting = name.endswith(_PLACES) or value.lower() in _SWITCHES
+    return not is_setting and _SECRET_NAME.search(name) is not None
+
+
+def for_other_hosts(environment: Mapping[str, str], asked: Collection[str]) -> dict[str, str]:
+    """Return the part of `environment` that goes to other hosts, with the names `asked` for."""
+
+    def goes(name: str, value: str) -> bool:
+        if name in asked or name in _NAMES or name.startswith(_PREFIXES):
+            return True
+        is_of_library = name.startswith(_LIBRARIES) and name not in _OF_THIS_HOST
+        return is_of_library and not is_secret(name, value)
+
+    return {name: value for name, value in environment.items() if goes(name, value)}
+
+
+def secrets_left(environment: Mapping[str, str], forwarded: Collection[str]) -> list[str]:
+    """Return the names of the secrets of common libraries that are not `forwarded`."""
+    left = (name for name in environment if name.startswith(_LIBRARIES) and name not in forwarded)
+    return sorted(name for name in left if is_secret(name, environment[name]))
