@@ -15,6 +15,7 @@ import torch.distributed as dist
 from attached_run import Run, build
 from thread_communicator import run_threads, thread_comms
 from torch import nn
+from torch.utils.checkpoint import CheckpointFunction
 
 import arignote
 from arignote.base import internals
@@ -200,6 +201,13 @@ def group():
     dist.destroy_process_group()
 
 
+def unseen_backward(context, gradient, backward=torch.autograd.backward):
+    inputs = context.saved_tensors[0].detach().requires_grad_()
+    with torch.enable_grad():
+        backward(context.run_function(inputs), gradient)
+    return None, None, inputs.grad
+
+
 STOPS = [
     (
         "autograd's engine",
@@ -207,6 +215,7 @@ STOPS = [
         lambda: OwnPasses(None),
     ),
     ("autograd's engine", (torch._C, "_will_engine_execute_node", lambda node: True), attach),
+    ("its reentrant checkpoints", (CheckpointFunction, "backward", unseen_backward), attach),
     ("the kinds of backward passes", (torch.autograd, "_is_checkpoint_valid", lambda: 1), attach),
     ("the count of a tensor's changes", (torch.Tensor, "_version", 0), attach),
     (

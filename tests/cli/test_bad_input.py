@@ -120,10 +120,7 @@ MISTAKES = [
     ("resize old -n 4 --timeout 0", r"'--timeout': 0.0 is not in the range x>0"),
     # a user's script
     ("run none.py", r"no script 'none\.py': check the path"),
-    (
-        "run --epochs script.py",
-        r"no script '--epochs': check the path; write arignote run \[OPTIONS\] SCRIPT \[ARG",
-    ),
+    ("run --epochs script.py", r"has no option --epochs: .* own options after its name$"),
     ("run -n 2 python script.py", r"no script 'python': check .*, without `python`$"),
     ("run", r"Missing argument 'SCRIPT'"),
     ("run -n 2 script.py", r"no MPI found"),

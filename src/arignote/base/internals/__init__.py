@@ -9,7 +9,7 @@ The launcher imports this package too, so torch is only imported at its first us
 
 from __future__ import annotations
 
-from arignote.base.internals.assumptions import holds, require, works
+from arignote.base.internals.assumptions import assumption, holds, require, works
 from arignote.base.internals.autograd import (
     at_end_of_pass,
     function_of,
@@ -62,6 +62,7 @@ __all__ = [
     "Change",
     "Holder",
     "Patch",
+    "assumption",
     "at_end_of_pass",
     "cast_operator",
     "changes_of",

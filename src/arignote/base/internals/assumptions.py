@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
@@ -11,6 +12,7 @@ from arignote.base.lazy import torch
 
 Check = Callable[[], bool]
 _CHECKS: dict[str, Check] = {}
+_one_at_a_time = threading.RLock()
 
 
 def assumption(name: str) -> Callable[[Check], Check]:
@@ -32,7 +34,7 @@ def _recording() -> Iterator[None]:
 def holds(check: Callable[[], bool]) -> bool:
     """Return whether `check` returns True; an error of any kind means that it does not."""
     try:
-        with _recording():
+        with _one_at_a_time, _recording():
             return check()
     except Exception:
         return False

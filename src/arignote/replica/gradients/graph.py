@@ -64,3 +64,22 @@ def _backward(
 
 watch = internals.patch_of_backward(_backward).hold
 """Let backward passes go through this module, until `remove` is called on the result."""
+
+
+@internals.assumption("its reentrant checkpoints")
+def _inner_passes_are_seen() -> bool:
+    seen: list[str] = []
+
+    def segment(inputs: torch.Tensor) -> torch.Tensor:
+        outputs = inputs * 2
+        if outputs.requires_grad:
+            outputs.register_hook(lambda _: at_end_of_backward(lambda: seen.append("end")))  # type: ignore[no-untyped-call]
+        return outputs
+
+    inputs, holder = torch.ones(1, device="cpu", requires_grad=True), watch()
+    inputs.register_hook(lambda _: seen.append("outer"))  # type: ignore[no-untyped-call]
+    try:
+        CheckpointFunction.apply(segment, False, inputs).backward()  # type: ignore[no-untyped-call]
+    finally:
+        holder.remove()
+    return seen == ["outer", "end"]

@@ -118,6 +118,7 @@ class WatchedPasses(ABC):
         self, replica: ModuleReplica, weighted: WeightedSum, handles: list[Any], *, averages: bool
     ) -> None:
         internals.require("autograd's engine", "the exchange in backward()")
+        internals.require("its reentrant checkpoints", "the exchange in backward()")
         self._replica, self._averages = replica, averages
         self.weighted, self._handles = weighted, handles
         self._nodes: dict[int, Any] = {}
