@@ -59,11 +59,19 @@ class GPUs:
             check=False,
         )
 
-    def job(self, workers: int, program: str, *arguments: str, **variables: str) -> dict[str, Any]:
-        """What worker 0 of a program has printed; each job runs once."""
-        key = workers, program, arguments, *variables.items()
+    def job(
+        self,
+        workers: int,
+        program: str,
+        *arguments: str,
+        options: tuple[str, ...] = (),
+        **variables: str,
+    ) -> dict[str, Any]:
+        """What worker 0 of a program has printed; each job runs once. `options` are for `run`."""
+        key = workers, program, arguments, options, *variables.items()
         if key not in self.known:
-            command = ["run", "-n", str(workers), str(HERE / "programs" / program), *arguments]
+            script = str(HERE / "programs" / program)
+            command = ["run", "-n", str(workers), *options, script, *arguments]
             self.known[key] = None
             self.known[key] = self.arignote(*command, **variables)
         done = self.known[key]

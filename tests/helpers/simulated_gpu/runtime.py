@@ -98,6 +98,7 @@ def install():
     )
     torch.cuda.amp.common.amp_definitely_not_available = lambda: False
     torch.cuda.get_device_capability = cuda.get_device_capability
+    torch.cuda.set_device = cuda.set_device
     # Which results oneDNN's operations have depends on the state of the thread that runs them.
     torch.backends.mkldnn.enabled = False
     torch.backends.cudnn.is_acceptable = lambda tensor: False
