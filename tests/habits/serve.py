@@ -1,7 +1,6 @@
 """The program that `composed.workers` starts with `arignote run`."""
 
 import sys
+from importlib import import_module
 
-from composed.attached import serve
-
-serve(sys.argv[1])
+import_module(f"composed.{sys.argv[1]}").serve(sys.argv[2])

@@ -5,24 +5,16 @@ ARIGNOTE_HABIT_EXAMPLES sets the number of random examples, and ARIGNOTE_HABIT_S
 
 from __future__ import annotations
 
-import os
-import time
-from collections import Counter
 from itertools import product
 
 import pytest
-from composed.habit import AXES, Example, example
+from composed.drawing import EXAMPLES, check_fixed, check_random, examples
+from composed.habit import AXES, example
 from composed.verdict import judge
 from composed.workers import Workers
-from hypothesis import HealthCheck, assume, given, seed, settings
-from hypothesis import strategies as st
 
-EXAMPLES = int(os.environ.get("ARIGNOTE_HABIT_EXAMPLES", "50"))
-SEED = int(os.environ.get("ARIGNOTE_HABIT_SEED", "0"))
 PARTS = {1: 0.1, 2: 0.45, 3: 0.45}
 """The part of the random examples for each number of workers."""
-SHRINK_SECONDS = 60
-MAX_FAULTS = 5
 
 FOUND = [
     example(2, 13, 4, 3, 2, loss="constant_without_targets", loop="accumulated_without_sync"),
@@ -92,61 +84,8 @@ def fixed_examples():
     return [example(3, 15, **names) for names in named]
 
 
-@st.composite
-def examples(draw, workers):
-    chosen = {}
-    for axis, habits in AXES.items():
-        fitting = [habit for habit in habits.values() if habit.fits(chosen.values())]
-        assume(fitting)
-        chosen[axis] = draw(st.sampled_from([h for h in fitting for _ in range(h.often)]))
-    return Example(
-        workers,
-        samples=draw(st.sampled_from(range(1, 20))),
-        batch_size=draw(st.integers(1, 4)),
-        epochs=draw(st.sampled_from([1, 2, 2, 3])),
-        seed=draw(st.integers(0, 9)),
-        names={axis: habit.name for axis, habit in chosen.items()},
-    )
-
-
-def check_fixed(workers, chosen):
-    faults = []
-    for one in chosen:
-        try:
-            judge(one, workers.run(one))
-        except AssertionError as error:
-            faults.append(f"{one}: {error}")
-        if len(faults) == MAX_FAULTS:
-            break
-    assert not faults, "\n\n".join(faults)
-
-
-def check_random(workers, number):
-    """Returns how often each outcome occurred."""
-    tally, faults, shrink_until = Counter(), {}, float("inf")
-
-    @seed(SEED)
-    @settings(
-        max_examples=number,
-        deadline=None,
-        database=None,
-        report_multiple_bugs=False,
-        suppress_health_check=list(HealthCheck),
-    )
-    @given(examples(workers.size))
-    def holds(one):
-        nonlocal shrink_until
-        # A fault may cost a timeout and a new start, so no example fails twice, and shrinking ends.
-        if repr(one) not in faults and time.monotonic() < shrink_until:
-            try:
-                tally[judge(one, workers.run(one))] += 1
-            except AssertionError as error:
-                faults[repr(one)] = str(error)
-                shrink_until = min(shrink_until, time.monotonic() + SHRINK_SECONDS)
-        assert repr(one) not in faults, f"{one}: {faults[repr(one)]}"
-
-    holds()
-    return tally
+def judged_on(workers):
+    return lambda one: judge(one, workers.run(one))
 
 
 def is_central(one):
@@ -159,7 +98,7 @@ def is_central(one):
 @pytest.mark.timeout(600)
 def test_every_other_habit_once(cli) -> None:
     with Workers(3, cli) as workers:
-        check_fixed(workers, [one for one in fixed_examples() if not is_central(one)])
+        check_fixed(judged_on(workers), [one for one in fixed_examples() if not is_central(one)])
 
 
 @pytest.mark.timeout(600 + EXAMPLES)
@@ -167,7 +106,8 @@ def test_every_other_habit_once(cli) -> None:
 def test_scripts_equal_one_process_or_are_refused(cli, size, record_property) -> None:
     with Workers(size, cli) as workers:
         fixed = [one for one in fixed_examples() if is_central(one) or EXAMPLES > 50]
-        check_fixed(workers, [one for one in (*FOUND, *fixed) if one.workers == size])
-        tally = check_random(workers, max(1, round(EXAMPLES * PARTS[size])))
+        check_fixed(judged_on(workers), [one for one in (*FOUND, *fixed) if one.workers == size])
+        number = max(1, round(EXAMPLES * PARTS[size]))
+        tally = check_random(judged_on(workers), examples(size), number)
     record_property("outcomes", dict(tally))
     assert tally["equal"] >= tally["refused"], "most examples were refused, and so tested little"

@@ -336,7 +336,7 @@ def validate(run):
     batches = DataLoader(torch.arange(5) % len(run.data), 2, generator=torch.Generator())
     total, rows = 0.0, 0
     for batch in run.door.shard(batches):
-        total += float(run.net(run.data[batch][0]).detach().mean((1, 2)).sum())
+        total += float(run.forward(run.data[batch][0]).detach().mean((1, 2)).sum())
         rows += len(batch)
     run.results += [run.door.total(total), run.door.total(rows)]
     return run.results[-2]

@@ -27,12 +27,12 @@ def tokens(targets):
 
 @loss(traits=["by rows"], often=6)
 def mean(run, x, y, passes):
-    return cross_entropy(run.net(x), y) / passes
+    return cross_entropy(run.forward(x), y) / passes
 
 
 @loss(traits=["by rows", "by worker"], excludes=["collective"])
 def summed(run, x, y, passes):
-    return cross_entropy(run.net(x), y, reduction="sum") / 8
+    return cross_entropy(run.forward(x), y, reduction="sum") / 8
 
 
 @loss(traits=["by rows", "by worker"], excludes=["collective"], shortest=1)
@@ -42,19 +42,19 @@ def padded_but_not_weighted(run, x, y, passes):
 
 @loss(shortest=1, count=tokens)
 def weighted(run, x, y, passes):
-    return run.door.weighted(cross_entropy(run.net(x), y), int(tokens(y)))
+    return run.door.weighted(cross_entropy(run.forward(x), y), int(tokens(y)))
 
 
 @loss(count=lambda y: CLASS_WEIGHTS[y].sum())
 def weighted_classes(run, x, y, passes):
-    value = cross_entropy(run.net(x), y, weight=CLASS_WEIGHTS)
+    value = cross_entropy(run.forward(x), y, weight=CLASS_WEIGHTS)
     return run.door.weighted(value, CLASS_WEIGHTS[y].sum())
 
 
 @loss(traits=["may be zero"], shortest=0, count=tokens)
 def weighted_with_count_zero(run, x, y, passes):
     """Without tokens, the loss and its gradient are NaN."""
-    total = cross_entropy(run.net(x), y, reduction="none").mul(y.flatten() != -100).sum()
+    total = cross_entropy(run.forward(x), y, reduction="none").mul(y.flatten() != -100).sum()
     return run.door.weighted(total / tokens(y), tokens(y))
 
 
@@ -66,14 +66,14 @@ def weighted_with_weight_penalty(run, x, y, passes):
 
 @loss(traits=["penalty"], shortest=0, count=tokens)
 def weighted_with_output_penalty(run, x, y, passes):
-    outputs = run.net(x)
+    outputs = run.forward(x)
     value = run.door.weighted(cross_entropy(outputs, y), tokens(y))
     return 0.5 * value + outputs.square().mean() / passes
 
 
 @loss(traits=["by rows", "second order"])
 def gradient_penalty(run, x, y, passes):
-    outputs = run.net(x.requires_grad_())
+    outputs = run.forward(x.requires_grad_())
     (slope,) = torch.autograd.grad(outputs.sin().sum(), x, create_graph=True)
     return (cross_entropy(outputs, y) + (slope - 1).square().mean()) / passes
 
@@ -83,14 +83,14 @@ GATHERS = {"traits": ["by rows", "collective"], "excludes": ["local"]}
 
 @loss(**GATHERS)
 def contrastive_of_all_rows(run, x, y, passes):
-    outputs = run.door.all_gather(run.net(x))
+    outputs = run.door.all_gather(run.forward(x))
     scores = outputs[:, 0] @ outputs[:, 1].T * run.net.head.bias[0].exp()
     return (F.cross_entropy(scores, torch.arange(len(scores))) + scores.square().mean()) / passes
 
 
 @loss(**GATHERS)
 def contrastive_of_own_rows(run, x, y, passes):
-    outputs = run.net(x)
+    outputs = run.forward(x)
     keys, labels = run.door.all_gather(outputs[:, 1]), run.door.all_gather(y[:, 0])
     scores = outputs[:, 0] @ keys.T + (y[:, :1] == labels)
     return (scores.logsumexp(1) - (outputs[:, 0] * outputs[:, 2]).sum(1)).mean() / passes
@@ -98,7 +98,7 @@ def contrastive_of_own_rows(run, x, y, passes):
 
 @loss(traits=["collective", "penalty"], excludes=["local"], shortest=0, count=tokens)
 def contrastive_beside_weighted(run, x, y, passes):
-    outputs = run.net(x)
+    outputs = run.forward(x)
     scores = outputs[:, 0] @ run.door.all_gather(outputs[:, 1]).T
     value = run.door.weighted(cross_entropy(outputs, y), tokens(y))
     return value + scores.logsumexp(1).mean() / passes
@@ -106,14 +106,14 @@ def contrastive_beside_weighted(run, x, y, passes):
 
 @loss(traits=["collective", "may be zero"], excludes=["local"], shortest=0, count=tokens)
 def weighted_of_all_rows(run, x, y, passes):
-    outputs = run.net(x)
+    outputs = run.forward(x)
     centered = outputs - run.door.all_gather(outputs).mean(0) / 2
     return run.door.weighted(cross_entropy(centered, y), tokens(y))
 
 
 @loss(traits=["by rows", "collective", "second order"], excludes=["local"])
 def forces_between_all_rows(run, x, y, passes):
-    places = run.net(x.requires_grad_())[:, 0]
+    places = run.forward(x.requires_grad_())[:, 0]
     energy = (places @ run.door.all_gather(places).T).cos().sum()
     (force,) = torch.autograd.grad(energy, x, create_graph=True)
     return (force - 1).square().mean() / passes
@@ -126,7 +126,7 @@ def forces_between_all_rows(run, x, y, passes):
     shortest=0,
 )
 def constant_without_targets(run, x, y, passes):
-    outputs = run.net(x)
+    outputs = run.forward(x)
     if not tokens(y):
         return torch.zeros((), requires_grad=True)
     return cross_entropy(outputs, y, reduction="sum") / y.numel() / passes

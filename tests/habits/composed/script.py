@@ -1,7 +1,8 @@
 """The script that the habits of an example form.
 
-It reaches other workers only through a door: `attached.Attached` calls Arignote, and the doors in
-`reference` are plain PyTorch. A batch is a tensor of the numbers of its samples.
+It reaches other workers only through a door: `attached.Attached` calls Arignote, `ddp.Wrapped` uses
+DDP, and the doors in `reference` are plain PyTorch. A batch is a tensor of the numbers of its
+samples.
 """
 
 from __future__ import annotations
@@ -81,6 +82,8 @@ class Run:
         self.example, self.door, self.data = example, door, make_data(example)
         torch.manual_seed(example.seed)
         self.net = Net(example, door.rank)
+        self.forward = self.net
+        """What the script calls; a door may put a wrapper here."""
         if door.rank:
             self.net.head.reset_parameters()  # All workers must start from worker 0's weights.
         self.optimizers = example["optimizer"].code(self.net)

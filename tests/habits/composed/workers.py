@@ -20,11 +20,14 @@ GRACE_SECONDS = 5
 
 
 class Workers:
-    """Starts `size` workers when they are needed: at first, and after an example broke them."""
+    """Starts `size` workers when they are needed: at first, and after an example broke them.
 
-    def __init__(self, size, cli):
-        self.size, self.cli = size, cli
-        self.log = cli.folder / "workers.log"
+    They serve with the module `door` of this package; `options` are those of `arignote run`.
+    """
+
+    def __init__(self, size, cli, door="attached", options=()):
+        self.size, self.cli, self.door, self.options = size, cli, door, options
+        self.log = cli.folder / f"{door}{''.join(options)}.log"
         self.process, self.connections, self.starts = None, [], 0
 
     def __enter__(self):
@@ -34,7 +37,10 @@ class Workers:
         self.stop(gently=True)
 
     def run(self, example):
-        """The outcome of each worker: "trained", "refused", "crashed" or "silent", and details."""
+        """The outcome of each worker: "trained", "refused", "crashed" or "silent", and details.
+
+        A worker answers "raised" for an error after which it does not need the others to go on.
+        """
         if self.process is None:
             self._start()
         for connection in self.connections:
@@ -43,7 +49,7 @@ class Workers:
         outcomes = [answer or ("silent", self.log.read_text()[-2000:]) for answer in answers]
         kinds = {kind for kind, _ in outcomes}
         errors = [None]
-        if kinds in ({"trained"}, {"refused"}):
+        if kinds in ({"trained"}, {"refused"}) or kinds <= {"trained", "raised"}:
             errors = self._answers(ANSWER_SECONDS if "trained" in kinds else GRACE_SECONDS, bool)
         if any(error != "" for error in errors):
             self.stop(gently=False)
@@ -73,7 +79,7 @@ class Workers:
             server.listen()
             with self.log.open("w") as log:
                 self.process = subprocess.Popen(
-                    [*RUN, "-n", str(self.size), SERVE, address],
+                    [*RUN, *self.options, "-n", str(self.size), SERVE, self.door, address],
                     cwd=self.cli.folder,
                     env=self.cli.environment,
                     stdin=subprocess.DEVNULL,
