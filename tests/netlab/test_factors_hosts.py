@@ -1,10 +1,12 @@
-"""With factors and the ring, faults and stops across hosts change no bit."""
+"""With factors and the ring, faults and stops across hosts change no bit, and few bytes travel."""
 
 from __future__ import annotations
 
 import json
 import shlex
+import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -78,3 +80,19 @@ def test_a_script_keeps_the_rate_that_it_has_saved(netlab) -> None:
 def test_workers_that_are_killed_at_random_change_no_bit(netlab) -> None:
     (netlab.folder / "wide.py").write_text(MODEL)
     lab(netlab, f"chaos wide.py:Wide {HOSTS} --steps 20")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.usefixtures("distilgpt2")
+def test_distilgpt2_sends_at_most_a_third_of_the_bytes_of_ddp(netlab) -> None:
+    program = Path(__file__).parents[2] / "benchmarks/factor_bytes.py"
+    done = subprocess.run(
+        [sys.executable, program], env=netlab.environment, capture_output=True, text=True
+    )
+    assert done.returncode == 0, done.stderr
+    _, _, first, second, _, difference = done.stdout.splitlines()
+    for row in (first, second):
+        ours, ddp = map(float, row.split("|")[2:4])
+        assert 0 < ours <= ddp / 3, done.stdout
+    assert float(difference.split()[-1]) < 1e-4
