@@ -140,10 +140,17 @@ class Wrapped:
         return float(tensor)
 
 
+def _own_gradient(module, inputs, outputs):
+    """DDP divides a sparse gradient in place, and with it any other that shares its memory."""
+    return 1 * outputs
+
+
 def train(script):
     """Return this worker's weights and buffers after each step, and what it has validated."""
     door = Wrapped(script)
     run, steps = Run(script.example, door), []
+    if script.example.has("sparse"):
+        run.net.body.table.register_forward_hook(_own_gradient)
     try:
         if script.optimizer_after_wrapper:
             run.optimizers = []
