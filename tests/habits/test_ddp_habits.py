@@ -23,7 +23,10 @@ FIXED = [
     Script(ddp_example(2, layer="LocalBatchNorm", loop="accumulated_without_sync")),
     Script(ddp_example(2, buffer="ReassignedCenter"), broadcast_buffers=False),
     Script(ddp_example(2, model="Routed", optimizer="adam"), find_unused_parameters=True),
-    Script(ddp_example(2, rule="bsp:factors=on", loop="row_by_row"), sets_the_attribute=True),
+    Script(
+        ddp_example(2, rule="bsp:factors=on", loop="accumulated_without_sync"),
+        sets_the_attribute=True,
+    ),
 ]
 """Examples that DDP trains, whatever the seed draws."""
 
