@@ -1,0 +1,41 @@
+"""Unchanged scripts end with torchrun's weights, or with those of a plain form of the rule."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+from unchanged_runs import DRIVER, FRAMEWORKS, PLAIN, RULES, check_against_torchrun, names
+
+VARIANTS = ("trainer-checkpointing", "lightning-manual", "lightning-twice")
+COMPILED = ("compile-before", "compile-after")
+
+
+def run_and_compare(cli, workers, jobs):
+    ended = cli("run", "-n", str(workers), "--rule", "bsp", DRIVER, *jobs, timeout=400)
+    assert ended.err.count("takes over the exchange") >= len(jobs)
+    check_against_torchrun(cli.folder, cli.environment, workers, jobs)
+
+
+def test_plain_scripts(cli):
+    run_and_compare(cli, 2, names(RULES, PLAIN))
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(800)
+def test_frameworks_and_the_compiler(cli):
+    jobs = names(RULES, FRAMEWORKS) + names(("bsp", "diloco"), VARIANTS + COMPILED)
+    run_and_compare(cli, 2, jobs)
+
+    def steps_with_collectives(rule):
+        return set(json.loads((cli.folder / rule / "trainer/collectives.json").read_text()))
+
+    # The Trainer saves after steps 4 and 8, and ends with step 11.
+    assert steps_with_collectives("diloco") <= {0, 4, 8, 11}
+    assert steps_with_collectives("bsp") >= set(range(11))
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(800)
+def test_three_workers(cli):
+    run_and_compare(cli, 3, names(RULES, PLAIN + FRAMEWORKS))

@@ -1,0 +1,80 @@
+"""What `arignote run --rule` refuses, what it tells, and how it goes with the other options."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.slow
+
+SCRIPT = str(Path(__file__).parent / "user_scripts/troubles.py")
+RUN = ("run", "-n", "2", "--rule", "bsp")
+
+
+def the_error(ended):
+    lines = [line for line in ended.err.splitlines() if "takes over the exchange" not in line]
+    assert len(lines) == 1, ended.err
+    return lines[0]
+
+
+@pytest.mark.parametrize(
+    ("trouble", "words"),
+    [
+        ("fsdp1", "uses FSDP"),
+        ("fsdp2", "uses FSDP"),
+        ("deepspeed", "uses DeepSpeed"),
+        ("hook", "the communication hook fp16_compress_hook"),
+        ("join", "uses join()"),
+        ("subgroup", "DDP over a part of the workers"),
+        ("spawn", "workers that the script spawns"),
+    ],
+)
+def test_what_cannot_work_stops_before_the_first_step(cli, trouble, words):
+    assert words in the_error(cli(*RUN, SCRIPT, trouble, code=2))
+    assert not (cli.folder / "stepped").exists()
+
+
+def test_attach_is_refused(cli):
+    (cli.folder / "own.py").write_text(
+        "import arignote, torch\narignote.attach(torch.nn.Linear(1, 1))"
+    )
+    assert "pass rule= there" in the_error(cli(*RUN, "own.py", code=2))
+
+
+def test_a_run_without_ddp_fails(cli):
+    ended = cli(*RUN, SCRIPT, "no-ddp", code=2)
+    assert "no DistributedDataParallel module has trained" in the_error(ended)
+
+
+def test_drift_is_an_error(cli):
+    assert "differ" in the_error(cli(*RUN, SCRIPT, "drift", code=2))
+
+
+def test_without_a_rule_the_option_is_mentioned_once(cli):
+    ended = cli("run", "-n", "2", str(Path(SCRIPT).with_name("gan.py")))
+    assert ended.err.count("--rule") == 1
+    assert "takes over" not in ended.err
+
+
+def test_workers_that_a_wrapper_starts(cli):
+    command = f"[sys.executable, {SCRIPT!r}, 'none']"
+    (cli.folder / "wrapper.py").write_text(
+        f"import subprocess, sys, torch\nsubprocess.run({command}, check=True)"
+    )
+    ended = cli(*RUN, "wrapper.py")
+    assert ended.err.count("takes over the exchange of DDP(Linear): 5 parameters, 2 workers") == 1
+
+
+def test_a_recorded_run_with_a_restart(cli):
+    options = ("--rule", "diloco:period=4", "--restarts", "1", "--out", "out")
+    ended = cli("run", "-n", "2", *options, SCRIPT, "death")
+    assert "the script starts again from its first line" in ended.err
+    assert len(list(cli.folder.glob("ended-*"))) == 2
+    summary = json.loads((cli.folder / "out/summary.json").read_text())
+    assert summary["steps"] == 40
+    for command in ("report", "watch"):
+        shown = cli(command, "out").out
+        print(shown)
+        assert "diloco" in shown

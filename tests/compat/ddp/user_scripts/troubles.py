@@ -1,0 +1,66 @@
+"""A DDP loop with something that a rule cannot serve, or a mishap: `troubles.py NAME`."""
+
+import contextlib
+import os
+import signal
+import sys
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+trouble = sys.argv[1]
+
+
+def wrap(model):
+    if trouble == "fsdp1":
+        from torch.distributed.fsdp import FullyShardedDataParallel
+
+        return FullyShardedDataParallel(model, device_id=torch.device("cpu"))
+    if trouble == "fsdp2":
+        from torch.distributed.fsdp import fully_shard
+
+        return fully_shard(model)
+    if trouble in ("deepspeed", "no-ddp"):
+        return model
+    group = dist.new_subgroups(1)[0] if trouble == "subgroup" else None
+    model = DistributedDataParallel(model, process_group=group)
+    if trouble == "hook":
+        from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
+
+        model.register_comm_hook(None, fp16_compress_hook)
+    return model
+
+
+def train(_=None):
+    dist.init_process_group("gloo")
+    rank = dist.get_rank()
+    torch.manual_seed(rank)
+    model = wrap(nn.Linear(4, 1))
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    step = optimizer.step
+    if trouble == "deepspeed":
+        engine = {"__name__": "deepspeed.runtime.engine", "optimizer": optimizer}
+        step = eval("lambda: optimizer.step()", engine)
+    with model.join() if trouble == "join" else contextlib.nullcontext():
+        for number in range(40):
+            optimizer.zero_grad()
+            model(torch.randn(3, 4)).square().mean().backward()
+            step()
+            Path("stepped").touch()
+            if trouble == "drift" and rank == 1:
+                model.module.weight.data += 0.01
+            if trouble == "death" and (rank, number) == (1, 5) and not Path("died").exists():
+                Path("died").touch()
+                os.kill(os.getpid(), signal.SIGKILL)
+    Path(f"ended-{rank}").touch()
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    if trouble == "spawn":
+        torch.multiprocessing.spawn(train, nprocs=2)
+    else:
+        train()
