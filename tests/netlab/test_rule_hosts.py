@@ -5,13 +5,21 @@ from __future__ import annotations
 import sys
 
 import pytest
-from unchanged_runs import DRIVER, FRAMEWORKS, PLAIN, check_against_torchrun, names
+from unchanged_runs import DRIVER, FRAMEWORKS, PLAIN, RULES, check_against_torchrun, names
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(800)
-def test_the_weights_of_torchrun(netlab):
-    jobs = names(("bsp", "diloco"), PLAIN + FRAMEWORKS)
-    run = [sys.executable, "-m", "arignote", "run", "--hosts", "h0:1,h1:1", "--rule", "bsp"]
+@pytest.mark.parametrize(
+    ("hosts", "workers", "jobs"),
+    [
+        ("h0:1,h1:1", 2, names(("bsp", "diloco"), ("gpt", "images", "gan", *FRAMEWORKS[::2]))),
+        # Lightning needs the same number of workers on every host.
+        ("h0:2,h1:1", 3, names(RULES, PLAIN)),
+    ],
+    ids=["two", "three"],
+)
+def test_the_weights_of_torchrun(netlab, hosts, workers, jobs):
+    run = [sys.executable, "-m", "arignote", "run", "--hosts", hosts, "--rule", "bsp"]
     netlab("2", "1gbit", "--", *run, DRIVER, *jobs, timeout=400)
-    check_against_torchrun(netlab.folder, netlab.environment, 2, jobs)
+    check_against_torchrun(netlab.folder, netlab.environment, workers, jobs)

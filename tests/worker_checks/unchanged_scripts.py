@@ -84,6 +84,9 @@ def use_plain_rounds(stack, rule, job):
     construct, all_rounds = DistributedDataParallel.__init__, {}
 
     def construct_with_rounds(ddp, module, *arguments, **options):
+        # A module that is wrapped again goes on from the mean of the workers.
+        for weight in module.parameters() if module in all_rounds else ():
+            dist.all_reduce(weight.data.div_(dist.get_world_size()))
         construct(ddp, module, *arguments, **options)
         all_rounds[module] = PlainRounds(ddp, rule)
 

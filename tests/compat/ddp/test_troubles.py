@@ -74,7 +74,6 @@ def test_a_recorded_run_with_a_restart(cli):
     assert len(list(cli.folder.glob("ended-*"))) == 2
     summary = json.loads((cli.folder / "out/summary.json").read_text())
     assert summary["steps"] == 40
-    for command in ("report", "watch"):
-        shown = cli(command, "out").out
-        print(shown)
-        assert "diloco" in shown
+    assert "diloco" in cli("watch", "out").out
+    cli("report", "out")
+    assert "diloco" in (cli.folder / "out/report.html").read_text()

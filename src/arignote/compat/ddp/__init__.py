@@ -10,6 +10,7 @@ from __future__ import annotations
 import inspect
 import multiprocessing
 import os
+import signal
 import sys
 import weakref
 from collections.abc import Callable
@@ -26,9 +27,11 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from arignote.base import internals, internals_ddp
 from arignote.base.control import EXCHANGE_VARIABLE, RULE_VARIABLE
 from arignote.base.errors import UserError
+from arignote.script import alone
 
 _GPU_FILES = ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg", "/dev/dri")
 """We must not ask torch yet, because the script may still choose its visible devices."""
+_START_THEM = "let `arignote run -n N` start the workers, as torchrun would"
 
 optimizers: weakref.WeakKeyDictionary[Any, None] = weakref.WeakKeyDictionary()
 """All optimizers of this process, in the order of their creation."""
@@ -44,6 +47,8 @@ def install() -> None:
         if os.environ.get("RANK") == "0" and os.environ.get("WORLD_SIZE", "1") != "1":
             _mention_rule_at_first_wrapper()
         return
+    if "ARIGNOTE_STARTED" in os.environ:
+        alone.note_exchange()  # If the workers train alone, the launcher fails with better advice.
     if not any(Path(name).exists() for name in _GPU_FILES):
         # Otherwise Accelerate, and with it the Trainer, lets each worker on a CPU train alone.
         os.environ.setdefault("ACCELERATE_USE_CPU", "true")
@@ -82,21 +87,33 @@ def refuse(feature: str, advice: str = "run the script without --rule") -> NoRet
     raise UserError(f"--rule cannot take over a script that uses {feature}: {advice}")
 
 
+def _refuse_spawned_worker() -> None:
+    parent = multiprocessing.parent_process()
+    if parent is None:
+        return
+    from arignote.base import failure
+
+    error = UserError(f"--rule cannot take over workers that the script spawns: {_START_THEM}")
+    failure.write_report(failure.describe(error, 0))
+    # The parent would answer the end of its child with a traceback, or start another child.
+    if parent.pid == os.getppid():
+        os.kill(parent.pid, signal.SIGKILL)
+    raise SystemExit(error.exit_code)
+
+
 def _init_process_group(original: Callable[..., None], *arguments: Any, **options: Any) -> None:
     """Create the group over MPI, whatever backend and address the script names."""
     global timeout
     from arignote.script.process import process
 
     given = inspect.signature(original).bind(*arguments, **options).arguments
-    start_them = "let `arignote run -n N` start the workers, as torchrun would"
-    if multiprocessing.parent_process() is not None:
-        raise UserError(f"--rule cannot take over workers that the script spawns: {start_them}")
+    _refuse_spawned_worker()
     workers = process().groups.workers
     for name, ours in (("world_size", workers.size), ("rank", workers.rank)):
         theirs = given.get(name, -1)
         theirs = int(os.environ.get(name.upper(), ours)) if theirs in (-1, None) else theirs
         if theirs != ours:
-            refuse(f"{name} {theirs} where the run has {ours}", start_them)
+            refuse(f"{name} {theirs} where the run has {ours}", _START_THEM)
     if not internals_ddp.can_take_over_ddp():
         refuse(f"the DDP of torch {torch.__version__}", "upgrade Arignote, or use an older torch")
     timeout = given.get("timeout") or timeout

@@ -51,7 +51,7 @@ def train(_=None):
             step()
             Path("stepped").touch()
             if trouble == "drift" and rank == 1:
-                model.module.weight.data += 0.01
+                model.module.weight.data += 0.01 * torch.randn(4)
             if trouble == "death" and (rank, number) == (1, 5) and not Path("died").exists():
                 Path("died").touch()
                 os.kill(os.getpid(), signal.SIGKILL)
