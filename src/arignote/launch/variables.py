@@ -31,7 +31,7 @@ _SECRET_VALUE = re.compile(
     rf"://[^/\s]*@|({_SECRET}|sig|signature)[\"']?\s*[=:]",
     re.IGNORECASE,
 )
-_PLACES = ("_PATH", "_FILE", "_DIR")
+_PLACES = tuple(f"_{word}" for word in ("PATH", "FILE", "DIR"))
 _SWITCHES = ("", "0", "1", "true", "false", "yes", "no", "on", "off")
 
 

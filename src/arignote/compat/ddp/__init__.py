@@ -24,9 +24,10 @@ import torch
 from torch.nn.modules.module import register_module_module_registration_hook
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from arignote.base import internals, internals_ddp
+from arignote.base import internals
 from arignote.base.control import EXCHANGE_VARIABLE, RULE_VARIABLE
 from arignote.base.errors import UserError
+from arignote.base.internals import ddp as internals_ddp
 from arignote.script import alone
 
 _GPU_FILES = ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg", "/dev/dri")
@@ -94,10 +95,11 @@ def _refuse_spawned_worker() -> None:
     from arignote.base import failure
 
     error = UserError(f"--rule cannot take over workers that the script spawns: {_START_THEM}")
+    if os.environ.get("ARIGNOTE_STARTED") != str(parent.pid):
+        raise error
     failure.write_report(failure.describe(error, 0))
-    # The parent would answer the end of its child with a traceback, or start another child.
-    if parent.pid == os.getppid():
-        os.kill(parent.pid, signal.SIGKILL)
+    # The parent is a worker of our launcher. It would answer its child's end with a traceback.
+    os.kill(int(os.environ["ARIGNOTE_STARTED"]), signal.SIGKILL)
     raise SystemExit(error.exit_code)
 
 

@@ -13,7 +13,8 @@ import weakref
 from traceback import walk_stack
 from typing import Any, NoReturn
 
-from arignote.base import control, internals_ddp
+from arignote.base import control
+from arignote.base.internals import ddp as internals_ddp
 from arignote.base.log import logger
 from arignote.compat import ddp as door
 from arignote.config.exchange_spec import exchange_spec

@@ -12,7 +12,8 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, Protocol
 
-from arignote.base.internals import Patch, not_compiled
+from arignote.base.internals.compiler import not_compiled
+from arignote.base.internals.patches import Patch
 from arignote.base.lazy import torch
 
 
