@@ -252,7 +252,7 @@ def check_refusals_name_the_mistake():
         "Cannot use ReduceOp.BAND with torch.float32": lambda: dist.all_reduce(
             own(), ReduceOp.BAND
         ),
-        "cannot average torch.int64": lambda: dist.all_reduce(own().long(), ReduceOp.AVG),
+        "cannot average torch.bool": lambda: dist.all_reduce(own().bool(), ReduceOp.AVG),
         "of one dtype and shape": lambda: group.allreduce([own(1), own(2)]),
         "a list of 2 tensors, expected one": lambda: group.send([own(), own()], RIGHT, 0),
         "got the tag -1": lambda: dist.isend(own(), RIGHT, tag=-1),

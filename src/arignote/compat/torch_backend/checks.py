@@ -25,7 +25,7 @@ def operation(opts: Any, tensors: Sequence[Tensor]) -> int:
         whole_numbers = not (tensor.is_floating_point() or tensor.is_complex())
         if tensor.is_sparse:
             raise UserError(f"all_reduce: got ReduceOp.{name} for a sparse tensor, expected SUM")
-        if number == AVG and whole_numbers:
+        if number == AVG and tensor.dtype == torch.bool:
             raise UserError(f"cannot average {tensor.dtype}: use ReduceOp.SUM")
         if (name[0] == "B" and not whole_numbers) or (name[0] == "M" and tensor.is_complex()):
             raise UserError(f"Cannot use ReduceOp.{name} with {tensor.dtype}: use ReduceOp.SUM")

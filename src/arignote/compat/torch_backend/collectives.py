@@ -26,6 +26,7 @@ from arignote.compat.torch_backend.reduction import (
     SMALL_BYTES,
     SharedReduction,
     combine,
+    divide_,
 )
 
 
@@ -206,7 +207,7 @@ def _reduce_in_ring(comm: GroupCommunicator, vector: Tensor, operation: int) -> 
         find_link_rate(comm).mbit,
         "all_reduce",
         add_=lambda own, theirs: function(own, theirs, out=own),
-        finish_=lambda total: total.div_(comm.size) if operation == AVG else total,
+        finish_=lambda total: divide_(total, comm.size) if operation == AVG else total,
     )
 
 

@@ -45,7 +45,13 @@ def combine(parts: Sequence[Tensor], operation: int, out: Tensor) -> None:
     for part in parts[2:]:
         function(out, part, out=out)
     if operation == AVG:
-        out.div_(len(parts))
+        divide_(out, len(parts))
+
+
+def divide_(total: Tensor, workers: int) -> Tensor:
+    """Turn a sum into the mean. That of integers is rounded toward zero, as by NCCL."""
+    is_whole = not (total.is_floating_point() or total.is_complex())
+    return total.div_(workers, rounding_mode="trunc" if is_whole else None)
 
 
 class SharedReduction:
