@@ -170,7 +170,7 @@ def test_a_change_after_every_step_is_a_part_of_it(rule, habit, monkeypatch):
         return Run(comm, rule).train(30, after=change).end()
 
     watched = on_workers(work)
-    monkeypatch.setattr(Periodic, "follows_script", False)
+    monkeypatch.setattr(Periodic, "_follows_script", False)
     assert torch.equal(watched, on_workers(work))
 
 

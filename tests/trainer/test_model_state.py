@@ -374,7 +374,7 @@ class Clips(Plain):
 def test_clipping_in_the_callback_is_a_part_of_the_step(train, monkeypatch):
     run = settings("Clips", **{"run.rule": "diloco:period=2"})
     followed = train(2, run, folder="followed")
-    monkeypatch.setattr(followed.trainer.rule.__class__, "follows_script", False)
+    monkeypatch.setattr(followed.trainer.rule.__class__, "_follows_script", False)
     assert train(2, run).sha == followed.sha
 
 

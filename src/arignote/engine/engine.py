@@ -147,7 +147,7 @@ class Engine:
     def following(self, replica: Replica) -> Iterator[None]:
         """The rule starts anew from the tensors that the block changes; collective."""
         rule = self.rule
-        if not (rule.exchanges_weights and rule.follows_script):
+        if not (rule.exchanges_weights and rule._follows_script):
             yield
             return
         replica.collect_parameters()
@@ -158,8 +158,8 @@ class Engine:
         changed = [part for part in before if _checksum(replica, part) != before[part]]
         # As in a script, clipping is a part of the step.
         changed = [p for p in changed if not replaced.is_clipping(samples[p], _sample(replica, p))]
-        rule.replaced_weights.update(replaced.read(replica.parameters, changed))
-        rule.agree_on_replaced(replica)
+        rule._replaced_weights.update(replaced.read(replica.parameters, changed))
+        rule._agree_on_replaced(replica)
 
     def restore(
         self,

@@ -165,10 +165,10 @@ class ASGD(ParameterServerRule):
         self._carried = self._seen.copy()
         super().adopt(replica)
 
-    def restart_from(self, replica: Replica, starts: replaced.Values) -> None:
+    def _restart_from(self, replica: Replica, starts: replaced.Values) -> None:
         replaced.write(self._pulled, starts)
         self._write_pulled()
-        super().restart_from(replica, starts)
+        super()._restart_from(replica, starts)
 
     def _write_pulled(self) -> None:
         if self.options.compensation != "none":

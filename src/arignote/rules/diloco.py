@@ -255,11 +255,11 @@ class StreamingDiLoCo(DiLoCo):
         with super().consensus(replica):
             yield
 
-    def restart_from(self, replica: Replica, starts: replaced.Values) -> None:
-        """See `Rule.restart_from`; the rounds in flight no longer change these tensors."""
+    def _restart_from(self, replica: Replica, starts: replaced.Values) -> None:
+        """See `Rule._restart_from`; the rounds in flight no longer change these tensors."""
         for flight in self._flights:
             self._await(flight)
-        super().restart_from(replica, starts)
+        super()._restart_from(replica, starts)
         for part in starts:
             part.of(self._deltas).zero_()
 
@@ -298,7 +298,7 @@ class StreamingDiLoCo(DiLoCo):
         for flight in [flight for flight in self._flights if flight.due <= self.steps]:
             self._await(flight)
             # Until the workers agree on replaced weights, theta is still that of the old ones.
-            newer = replaced.read(replica.parameters, self.replaced_weights)
+            newer = replaced.read(replica.parameters, self._replaced_weights)
             self._outer_step(replica, self._parts[flight.fragment], own=self.options.own)
             replaced.write(replica.parameters, newer)
             self._flights.remove(flight)

@@ -209,14 +209,14 @@ class EASGD(ParameterServerRule):
             self._velocities = [vector.new_zeros(vector.shape) for vector in replica.parameters]
 
     @property
-    def looks_before_update(self) -> bool:
+    def _looks_before_update(self) -> bool:
         return bool(self._velocities)
 
-    def restart_from(self, replica: Replica, starts: Values) -> None:
+    def _restart_from(self, replica: Replica, starts: Values) -> None:
         for part in starts if self._velocities else ():
             part.of(self._velocities).zero_()
         self._has_restarted = True
-        super().restart_from(replica, starts)
+        super()._restart_from(replica, starts)
 
     def _read_into(self, replica: Replica) -> None:
         super()._read_into(replica)
@@ -292,7 +292,7 @@ class EASGDSync(Periodic):
         return super().step(replica, step_input)
 
     @property
-    def looks_before_update(self) -> bool:
+    def _looks_before_update(self) -> bool:
         return False
 
     def adopt(self, replica: Replica) -> None:

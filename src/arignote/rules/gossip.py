@@ -121,7 +121,7 @@ class Gossip(Rule):
     """For warnings."""
     weights_are_local = True
     averages = False
-    restarts_alone = True
+    _restarts_alone = True
     answered: ClassVar[bool] = False
     """Whether messages are answered."""
     loops: ClassVar[Sequence[Any]]
@@ -149,7 +149,7 @@ class Gossip(Rule):
         """Return whether a message holds its sender's weights, rather than a change."""
         return True
 
-    def restart_from(self, replica: Replica, starts: replaced.Values) -> None:
+    def _restart_from(self, replica: Replica, starts: replaced.Values) -> None:
         self._generation += 1
 
     def share(self) -> float | None:

@@ -55,12 +55,12 @@ class Lifecycle:
     averages: bool = True
     """Whether its rounds average over all workers. If not, `--exchange` only chooses the codec in
     which vectors are sent, and the mean is taken only of what is validated and saved."""
-    follows_script: bool = True
+    _follows_script: bool = True
     """Whether it is told of weights that the script replaces (`replaced.py`)."""
-    restarts_alone: bool = False
-    """Whether each worker calls `restart_from` at once, without the others."""
-    agrees_in_rounds: bool = False
-    """Whether its own rounds call `agree_on_replaced`; otherwise each step asks all workers."""
+    _restarts_alone: bool = False
+    """Whether each worker calls `_restart_from` at once, without the others."""
+    _agrees_in_rounds: bool = False
+    """Whether its own rounds call `_agree_on_replaced`; otherwise each step asks all workers."""
 
     def __init__(
         self,
@@ -85,7 +85,7 @@ class Lifecycle:
         self.warnings: list[str] = []
         """`start` may add lines that the user is shown."""
         self.steps = 0
-        self.replaced_weights: replaced.Values = {}
+        self._replaced_weights: replaced.Values = {}
         """The values to which the script has set tensors, until the workers agree on them."""
 
     @cached_property
@@ -142,28 +142,28 @@ class Lifecycle:
         """
         return
 
-    def weights_replaced(self, replica: Replica, starts: replaced.Values) -> None:
+    def _weights_replaced(self, replica: Replica, starts: replaced.Values) -> None:
         """Note that this worker's script has set some tensors to `starts`; not collective."""
-        if self.restarts_alone:
-            self.restart_from(replica, starts)
+        if self._restarts_alone:
+            self._restart_from(replica, starts)
         else:
-            self.replaced_weights.update(starts)
+            self._replaced_weights.update(starts)
 
-    def any_has_replaced(self) -> bool:
-        """Return whether any worker has `replaced_weights`; collective."""
-        own = StepInput(samples=0, checks=[bool(self.replaced_weights)])
+    def _any_has_replaced(self) -> bool:
+        """Return whether any worker has `_replaced_weights`; collective."""
+        own = StepInput(samples=0, checks=[bool(self._replaced_weights)])
         return self._send_signals(own).wait(f"step {self.steps + 1}").checks[0] > 0
 
-    def agree_on_replaced(self, replica: Replica) -> bool:
-        """Start anew from all workers' `replaced_weights`; return if there were any; collective."""
-        starts = replaced.share(self.replaced_weights, replica, self.comm)
-        self.replaced_weights.clear()
+    def _agree_on_replaced(self, replica: Replica) -> bool:
+        """Start anew from the replaced weights of all, and return if there were any; collective."""
+        starts = replaced.share(self._replaced_weights, replica, self.comm)
+        self._replaced_weights.clear()
         if starts:
-            self.restart_from(replica, starts)
+            self._restart_from(replica, starts)
             self.comm.synchronize("the start from replaced weights")
         return bool(starts)
 
-    def restart_from(self, replica: Replica, starts: replaced.Values) -> None:
+    def _restart_from(self, replica: Replica, starts: replaced.Values) -> None:
         """Treat some tensors as if the training had begun with `starts`; collective.
 
         The replica keeps its weights, which may be some steps further. By default `adopt` does the
@@ -189,7 +189,7 @@ class Lifecycle:
                     state[start:stop] = before[start:stop]
 
     @property
-    def looks_before_update(self) -> bool:
+    def _looks_before_update(self) -> bool:
         """Whether `step` may use the weights before it lets the optimizer update them."""
         return self.exchanges_weights
 

@@ -30,7 +30,7 @@ class ParameterServerRule(Rule):
     """In the registry: servers load the rule by it."""
     weights_are_local = True
     averages = False
-    restarts_alone = True
+    _restarts_alone = True
 
     _servers: Sequence[ParameterServer] = ()
     """One for each parameter vector."""
@@ -81,7 +81,7 @@ class ParameterServerRule(Rule):
     def adopt(self, replica: Replica) -> None:
         self._write([host_of(vector) for vector in replica.parameters])
 
-    def restart_from(self, replica: Replica, starts: replaced.Values) -> None:
+    def _restart_from(self, replica: Replica, starts: replaced.Values) -> None:
         """Write `starts` to the server. Others may push meanwhile, and lose that update."""
         if self._servers:
             weights = [server.read() for server in self._servers]

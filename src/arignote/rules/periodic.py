@@ -61,7 +61,7 @@ class Lockstep(Rule):
             self.steps += 1
 
     @property
-    def looks_before_update(self) -> bool:
+    def _looks_before_update(self) -> bool:
         return type(self).update is not Lockstep.update or type(self).step is not Lockstep.step
 
     def settle(self, replica: Replica) -> None:
@@ -106,8 +106,8 @@ class Periodic(Lockstep):
     """A rule with rounds of all workers; a subclass defines what happens in a round."""
 
     options_type: ClassVar[type[RuleOptions]] = PeriodicOptions
-    agrees_in_rounds = True
-    is_within_host = False
+    _agrees_in_rounds = True
+    _is_within_host = False
     """Whether it is the inner one of two levels."""
 
     @abstractmethod
@@ -138,12 +138,12 @@ class Periodic(Lockstep):
         """Return this worker's samples in the round that is due, which are its weight there."""
         return self._samples
 
-    def agree_on_replaced(self, replica: Replica) -> bool:
-        if not self.is_within_host:
-            return super().agree_on_replaced(replica)
+    def _agree_on_replaced(self, replica: Replica) -> bool:
+        if not self._is_within_host:
+            return super()._agree_on_replaced(replica)
         # They stay noted until the outer rule's round.
-        self.replaced_weights.update(replaced.share(self.replaced_weights, replica, self.comm))
-        return bool(self.replaced_weights)
+        self._replaced_weights.update(replaced.share(self._replaced_weights, replica, self.comm))
+        return bool(self._replaced_weights)
 
     def _after_update(self, replica: Replica, step_input: StepInput) -> StepResult:
         if not self.is_due(replica):
@@ -152,12 +152,12 @@ class Periodic(Lockstep):
         # The last contribution of a worker that has ended its loop went into this sum.
         signals = self._read_signals()
         stop = step_input.stop or (signals is not None and signals.stop)
-        has_replaced = bool(self.replaced_weights)
+        has_replaced = bool(self._replaced_weights)
         own = StepInput(self.samples_of_round(), step_input.loss, stop, checks=[has_replaced])
         result = self._send_signals(own).wait(f"step {self.steps}")
         self.recorder.end("sync")
         if result.checks[0]:
-            self.agree_on_replaced(replica)
+            self._agree_on_replaced(replica)
         self.round(replica, result.weight)
         self.recorder.exchanges += 1
         self._samples = 0.0

@@ -94,7 +94,7 @@ class SGP(Lockstep):
     options_type = SGPOptions
     options: SGPOptions
     averages = False
-    restarts_alone = True
+    _restarts_alone = True
 
     weight = 1.0
     """w_i."""
@@ -107,7 +107,7 @@ class SGP(Lockstep):
         self._flights: deque[Flight] = deque()
         self._box = open_mailbox(self, replica, "sgp", (mix_, keep_rest_))
 
-    def restart_from(self, replica: Replica, starts: Values) -> None:
+    def _restart_from(self, replica: Replica, starts: Values) -> None:
         self._generation += 1
 
     def update(self, replica: Replica, step_input: StepInput) -> None:

@@ -154,7 +154,7 @@ class SparseLoCo(Periodic):
         for old, vector in zip(self._old, replica.parameters, strict=True):
             old.copy_(vector)
 
-    def restart_from(self, replica: Replica, starts: replaced.Values) -> None:
+    def _restart_from(self, replica: Replica, starts: replaced.Values) -> None:
         replaced.write(self._old, starts)
         layouts = zip(self._old, self._errors, replica.shapes, strict=True)
         errors = [error for layout in layouts for _, error in _pairs(*layout)]

@@ -51,7 +51,7 @@ class Swap(Periodic):
 
     options_type = SwapOptions
     averages = False
-    follows_script = False  # Its workers are meant to have different weights.
+    _follows_script = False  # Its workers are meant to have different weights.
 
     def exchanged(self, replica: Replica) -> tuple[torch.Tensor, ...]:
         """The weights, never gradients."""

@@ -88,7 +88,7 @@ class TwoLevel(Rule):
     options_type = TwoLevelOptions
     options: TwoLevelOptions
     weights_are_local = True
-    agrees_in_rounds = True
+    _agrees_in_rounds = True
 
     @property
     def exchanges_gradients(self) -> bool:  # type: ignore[override]
@@ -125,11 +125,11 @@ class TwoLevel(Rule):
         self.outer.adopt(replica)
         self.inner.adopt(replica)
 
-    def agree_on_replaced(self, replica: Replica) -> bool:
-        return self.outer.agree_on_replaced(replica)
+    def _agree_on_replaced(self, replica: Replica) -> bool:
+        return self.outer._agree_on_replaced(replica)
 
     @property
-    def looks_before_update(self) -> bool:
+    def _looks_before_update(self) -> bool:
         return False
 
     def _open(
@@ -143,8 +143,8 @@ class TwoLevel(Rule):
             stop_on_nan=self.stop_on_nan,
             seed=self.seed,
         )
-        opened.warnings, opened.replaced_weights = self.warnings, self.replaced_weights
-        opened.is_within_host = comm is not self.comm
+        opened.warnings, opened._replaced_weights = self.warnings, self._replaced_weights
+        opened._is_within_host = comm is not self.comm
         return opened
 
     def _exchange_inside(self, replica: Replica) -> Exchange:

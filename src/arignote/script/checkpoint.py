@@ -38,6 +38,8 @@ from arignote.script.snapshots import copies_of, warn_once
 
 _RULE = "rule "
 """Prefix of the keys for the states of rules, followed by the number of the module."""
+_SAMPLES = " samples"
+"""Suffix of the key for the samples of a worker's weights (`replaced.py`)."""
 _KEEP = 2
 """Number of checkpoints to keep, in case the last one is damaged."""
 
@@ -132,7 +134,11 @@ def _state(things: dict[str, Any], caller: str) -> State:
     """Return the state of `things`, divided into what is equal on all workers and what is not."""
     replicas = _replicas(things)
     states = {name: t.state_dict() if _has_state(t) else t for name, t in things.items()}
-    states |= {name: replica.rule_state() for name, replica in replicas.items()}
+    for name, replica in replicas.items():
+        states[name] = state = replica.rule_state()
+        # They differ between the workers, and would keep the rule's vectors from being saved once.
+        if samples := {key: state.pop(key) for key in ("samples", "last_sample") if key in state}:
+            states[name + _SAMPLES] = samples
     digests = {}
     for name, state in states.items():
         try:
@@ -207,6 +213,7 @@ def load(folder: str | Path, **things: Any) -> dict[str, Any]:
             raise UserError(f"arignote.load: {folder} was saved when fewer modules were attached")
         mine = states.pop(key)
         rule_states = [theirs["things"].get(key, mine) for theirs in saved.states]
+        rule_states[0] = rule_states[0] | states.pop(key + _SAMPLES, {})
         replica.load_rule_state(rule_states, same_workers=saved.same_workers)
         # Format 2 has no counters. A script that has trained already keeps its own.
         recorders = [theirs["recorders"][key] for theirs in saved.states if "recorders" in theirs]

@@ -87,12 +87,12 @@ class ReplacedWeights:
         parts = self._take_change()
         replica.collect_parameters()
         if parts:
-            rule.weights_replaced(replica, replaced.read(replica.parameters, parts))
-        is_in_step = not (rule.options.asynchronous or rule.restarts_alone)
+            rule._weights_replaced(replica, replaced.read(replica.parameters, parts))
+        is_in_step = not (rule.options.asynchronous or rule._restarts_alone)
         # Before the first step, no worker should spend a period on weights that it is to give up.
-        asks_now = rule.steps == 0 or not rule.agrees_in_rounds
-        if runs_rule and is_in_step and asks_now and rule.any_has_replaced():
-            rule.agree_on_replaced(replica)
+        asks_now = rule.steps == 0 or not rule._agrees_in_rounds
+        if runs_rule and is_in_step and asks_now and rule._any_has_replaced():
+            rule._agree_on_replaced(replica)
             self._before = self._sample()
 
     def after_step(self) -> None:
@@ -108,8 +108,8 @@ class ReplacedWeights:
             return
         replica.collect_parameters()
         parts = self._judge(self._sample())[0]
-        rule.replaced_weights.update(replaced.read(replica.parameters, parts))
-        if rule.agree_on_replaced(replica):
+        rule._replaced_weights.update(replaced.read(replica.parameters, parts))
+        if rule._agree_on_replaced(replica):
             self._forget()
 
     def _take_change(self) -> list[Part]:
@@ -180,7 +180,7 @@ class ReplacedWeights:
                 replica.collect_parameters()
                 replaced.write(replica.parameters, values)
                 replica.publish_parameters()
-            if self._rule.restarts_alone or self._rule.options.asynchronous:
+            if self._rule._restarts_alone or self._rule.options.asynchronous:
                 old, now, known = before.get(), self._sample().get(), self._after.get()
                 self._after = Reading(torch.where(known == old, now, known + (now - old)))
 
@@ -189,11 +189,11 @@ class ReplacedWeights:
         """Enter the rule's consensus, which has replaced weights as they are; collective."""
         rule, replica = self._rule, self._replica
         with self._set_aside() as fresh:
-            if rule.options.asynchronous and not rule.restarts_alone:
-                rule.agree_on_replaced(replica)  # Its workers meet nowhere else.
+            if rule.options.asynchronous and not rule._restarts_alone:
+                rule._agree_on_replaced(replica)  # Its workers meet nowhere else.
             own = fresh
-            if rule.replaced_weights:
-                own = replaced.read(replica.parameters, rule.replaced_weights) | fresh
+            if rule._replaced_weights:
+                own = replaced.read(replica.parameters, rule._replaced_weights) | fresh
             with rule.consensus(replica), ExitStack() as undo:
                 if means := replaced.means_of(own, replica, rule.comm)[0]:
                     undo.enter_context(restored(replica, replica.parameters))
@@ -208,7 +208,7 @@ class ReplacedWeights:
         """Return the rule's state, and the script's changes if there are any; collective."""
         with self._set_aside() as fresh:
             state: dict[str, Any] = {"rule": self._rule.state_dict()}
-        if starts := self._rule.replaced_weights | fresh:
+        if starts := self._rule._replaced_weights | fresh:
             state["replaced"] = [[*part, values] for part, values in starts.items()]
         # The next change is judged by these, and must be judged alike after a resume.
         state["samples"] = [sample.get() for step in self._steps for sample in step]
@@ -223,13 +223,13 @@ class ReplacedWeights:
         rule, replica = self._rule, self._replica
         saved = chain.from_iterable(state.get("replaced", ()) for state in states)
         starts = {Part(*place): values for *place, values in saved}
-        rule.replaced_weights.clear()
+        rule._replaced_weights.clear()
         if not same_workers:
-            rule.replaced_weights.update(replaced.read(replica.parameters, starts))
-            rule.agree_on_replaced(replica)
+            rule._replaced_weights.update(replaced.read(replica.parameters, starts))
+            rule._agree_on_replaced(replica)
         elif starts:
             like = replica.parameters
-            rule.weights_replaced(replica, {p: v.to(p.of(like)) for p, v in starts.items()})
+            rule._weights_replaced(replica, {p: v.to(p.of(like)) for p, v in starts.items()})
         self._forget()
         own = states[0] if states else {}
         # Without samples, weights that stay similar count as a part of the step, as in 0.2.0.

@@ -113,7 +113,7 @@ class AttachedReplica:
             replica, self._averaging, self._loops, weighted, self.size, attachment.hooks
         )
         self._replaced = None
-        if rule.exchanges_weights and rule.follows_script:
+        if rule.exchanges_weights and rule._follows_script:
             self._replaced = ReplacedWeights(replica, rule)
             self._backward.on_begin = self._replaced.before_backward
         self._stepping = Stepping(

@@ -205,7 +205,7 @@ class Stepping:
             for parameter in (p for group in optimizer.param_groups for p in group["params"]):
                 bypass.gradients.append((parameter, parameter.grad))
                 parameter.grad = None
-        if is_last and rule.looks_before_update:
+        if is_last and rule._looks_before_update:
             bypass.weights = [parameter.detach().clone() for parameter in replica.trained]
         return (arguments[0], *rest), options
 

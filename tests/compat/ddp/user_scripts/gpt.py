@@ -51,7 +51,7 @@ for step in range(first, first + 8):
     if step % 4 == 0 and rank == 0:
         model.eval()
         with torch.no_grad():
-            print(f"step {step}: validation loss {model(*get_batch())[1]:.4f}")  # noqa: T201
+            print(f"step {step}: validation loss {model(*get_batch())[1]:.4f}")
         model.train()
         state = {"model": model.module.state_dict(), "optimizer": optimizer.state_dict()}
         torch.save(state | {"step": step}, "checkpoint.pt")

@@ -47,7 +47,7 @@ for epoch in range(first, first + 2):
     dist.all_reduce(correct)
     scheduler.step()
     if dist.get_rank() == 0:
-        print(f"epoch {epoch}: {correct} correct")  # noqa: T201
+        print(f"epoch {epoch}: {correct} correct")
         state = {"epoch": epoch + 1, "state_dict": model.state_dict()}
         state |= {"optimizer": optimizer.state_dict(), "scheduler": scheduler.state_dict()}
         torch.save(state, "checkpoint.pt")
