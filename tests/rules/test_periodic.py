@@ -233,7 +233,7 @@ def test_post_local_needs_a_learning_rate() -> None:
     replica = ArrayReplica(SimpleNamespace(params=[np.ones(2)]), allocate=exchange.route.allocate)
     spec = RuleSpec("post-local:period=7")
     with pytest.raises(UserError, match=r"shows none: use --rule local-sgd:period=7$"):
-        spec.type(spec.options, comm, exchange, Recorder()).start(replica)
+        spec.type(spec.options, comm, exchange, Recorder()).is_due(replica)
 
 
 # streaming-diloco

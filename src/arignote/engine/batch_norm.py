@@ -138,6 +138,8 @@ class SynchronizedBatchNorm(nn.SyncBatchNorm):
 
     sum_on_device: Callable[[], Callable[[Tensor, str], None] | None] | None = None
     """See `Rule.sum_on_device`."""
+    plain_class: type[nn.SyncBatchNorm] = nn.SyncBatchNorm
+    """What the layer is without other workers; see `synchronized_class`."""
 
     def forward(self, input: Tensor) -> Tensor:
         """Normalize (N, C, ...) by channel; collective in training."""
@@ -163,16 +165,28 @@ class SynchronizedBatchNorm(nn.SyncBatchNorm):
         return batch_norm_over_workers(self, input, allreduce, counts=counts, share=share)
 
     def __reduce_ex__(self, protocol: Any) -> Any:
-        """Pickle it as torch's own layer, because the workers cannot be saved with it."""
+        """Pickle it as the plain layer, because the workers cannot be saved with it."""
         ours = ("comm", "counts", "share", "sum_on_device")
         state = {name: value for name, value in self.__getstate__().items() if name not in ours}  # type: ignore[no-untyped-call]
-        return nn.SyncBatchNorm, (self.num_features,), state
+        if self.plain_class is nn.SyncBatchNorm:
+            return nn.SyncBatchNorm, (self.num_features,), state
+        return object.__new__, (self.plain_class,), state
 
     def __deepcopy__(self, memo: dict[int, Any]) -> SynchronizedBatchNorm:
         """A copy, such as a teacher, is synchronized over the same workers."""
         clone = memo[id(self)] = object.__new__(type(self))
         clone.__setstate__(copy.deepcopy(self.__getstate__(), memo))  # type: ignore[no-untyped-call]
         return clone
+
+
+def synchronized_class(kind: type[nn.SyncBatchNorm]) -> type[SynchronizedBatchNorm]:
+    """Return the class that normalizes as ours, and keeps what `kind` adds to torch's layer."""
+    if issubclass(kind, SynchronizedBatchNorm):
+        return kind
+    if kind is nn.SyncBatchNorm:
+        return SynchronizedBatchNorm
+    # Its `forward` may apply an activation around `super().forward`, as that of timm does.
+    return type(kind.__name__, (kind, SynchronizedBatchNorm), {"plain_class": kind})
 
 
 def sum_with(module: nn.Module, rule: Rule) -> None:

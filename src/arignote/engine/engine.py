@@ -1,4 +1,4 @@
-"""One worker's training, behind both doors: `arignote train` and `arignote.attach`.
+"""One worker's training, behind all doors: `arignote train`, `arignote.attach` and DDP.
 
 A door computes a gradient and calls `step`. Between two steps it may enter `consensus`, or take
 and restore the state of the rule. `state.py` stores that state, and `events.py` records the run.

@@ -229,8 +229,8 @@ class Lifecycle:
             UserError: this rule has a state for every parameter, and cannot.
         """
         raise UserError(
-            "layers were added, unfrozen or replaced after arignote.attach, which only "
-            "rule='bsp' follows: attach when the layers are what they will be, or use bsp"
+            "layers were added, unfrozen or replaced after arignote.attach or DDP's constructor, "
+            "which only rule='bsp' follows: call that again after the change, or use bsp"
         )
 
     def link_changed(self, replica: Replica) -> None:

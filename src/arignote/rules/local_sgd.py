@@ -62,22 +62,18 @@ class PostLocal(LocalSGD):
     """The highest learning rate so far."""
     _dropped = False
 
-    def start(self, replica: Replica) -> None:
-        """See `Rule.start`.
+    def is_due(self, replica: Replica) -> bool:
+        """After every step; when the learning rate has dropped, after every period-th.
 
         Raises:
             UserError: the model does not show its learning rate.
         """
-        if math.isnan(replica.learning_rate):
+        rate = replica.learning_rate
+        if math.isnan(rate):
             raise UserError(
                 "post-local waits for the learning rate to drop, and this model shows none: use "
                 f"--rule local-sgd:period={self.options.period}"
             )
-        super().start(replica)
-
-    def is_due(self, replica: Replica) -> bool:
-        """After every step; when the learning rate has dropped, after every period-th."""
-        rate = replica.learning_rate
         self._highest = max(self._highest, rate)
         self._dropped = self._dropped or rate <= self.options.drop * self._highest
         return not self._dropped or self.steps % self.options.period == 0

@@ -37,7 +37,8 @@ class _Owned(list[Any]):
 
 def keep_alive_by_module(replica: Any) -> None:
     """Let every layer with parameters keep `replica` alive, since a container may be temporary."""
-    under_ddp.replicas.add(replica)
+    if not replica._replica.is_ddp:
+        under_ddp.replicas.add(replica)
     for layer in replica.module.modules():
         if layer is replica.module or any(p.requires_grad for p in layer.parameters(False)):
             vars(layer)[_OWNED] = _Owned([*(vars(layer).get(_OWNED) or ()), replica])

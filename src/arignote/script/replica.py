@@ -32,7 +32,7 @@ from arignote.comm.counter import open_counter
 from arignote.comm.process_groups import ProcessGroups
 from arignote.config.exchange_spec import ExchangeSpec, exchange_spec
 from arignote.config.rule_spec import RuleSpec, rule_spec
-from arignote.engine.batch_norm import SynchronizedBatchNorm, sum_with
+from arignote.engine.batch_norm import sum_with, synchronized_class
 from arignote.engine.checkpoints import weights_sha256
 from arignote.engine.engine import Engine, StopFlag, open_rule
 from arignote.engine.events import EventLog
@@ -129,13 +129,11 @@ class AttachedReplica:
             alone.note_exchange()
         self._unseen = UnseenUpdates(replica, rule, self._averaging)
         # Torch's own SyncBatchNorm needs torch.distributed.
-        self._synced_layers: list[tuple[Any, type]] = [
-            (layer, type(layer))
-            for layer in module.modules()
-            if isinstance(layer, nn.SyncBatchNorm)
+        self._synced_layers: list[Any] = [
+            layer for layer in module.modules() if isinstance(layer, nn.SyncBatchNorm)
         ]
-        for layer, _ in self._synced_layers:
-            layer.__class__ = SynchronizedBatchNorm
+        for layer in self._synced_layers:
+            layer.__class__ = synchronized_class(type(layer))
             layer.comm, layer.share = self._comm, current_share
         sum_with(module, rule)
         self._loaders: dict[int, ShardedLoader] = {}
@@ -374,11 +372,9 @@ class AttachedReplica:
         self._stepping.close()
         self._backward.close()
         undo_keep_alive(self)
-        for layer, original in self._synced_layers:
+        for layer in self._synced_layers:
             if vars(layer).get("comm") is self._comm:
-                layer.__class__ = (
-                    nn.SyncBatchNorm if original is SynchronizedBatchNorm else original
-                )
+                layer.__class__ = layer.plain_class
                 del layer.comm, layer.share
         self._comm = here.groups.workers
         attachment.close(self._comm)

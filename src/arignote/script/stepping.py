@@ -120,6 +120,19 @@ class Stepping:
         if is_early or is_idle:
             optimizers.append(optimizers.pop(optimizers.index(self._recent[-1])))
 
+    def _follow_switch(self, optimizer: Optimizer) -> None:
+        """Let the rule run in the step of `optimizer`, if that takes the place of the last one."""
+        optimizers = self._replica.optimizers
+        is_first = not (self._since_forward or self._in_own_step or self._bypasses)
+        if not is_first or optimizer is optimizers[-1] or optimizer in self._recent:
+            return
+        own, last = (
+            {id(p) for group in one.param_groups for p in group["params"]}
+            for one in (optimizer, optimizers[-1])
+        )
+        if own & last:
+            optimizers.append(optimizers.pop(optimizers.index(optimizer)))
+
     def _add_hooks(self, optimizer: Optimizer) -> None:
         # A wrapper that has not called `Optimizer.__init__` has no hooks of its own.
         if {"state", "param_groups"} <= vars(optimizer).keys():
@@ -228,6 +241,7 @@ class Stepping:
         if self._replica.is_ddp:
             # DDP averages neither a closure's loss nor gradients that were set by hand.
             self._refuse_new_layers()
+            self._follow_switch(optimizer)
         elif arguments and callable(arguments[0]):
             arguments = self._with_mean_loss(optimizer, arguments[0]), *arguments[1:]
         elif callable(options.get("closure")):

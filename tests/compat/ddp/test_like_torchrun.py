@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from pathlib import Path
 
 import pytest
 from unchanged_runs import DRIVER, FRAMEWORKS, PLAIN, RULES, check_against_torchrun, names
@@ -19,6 +20,14 @@ def run_and_compare(cli, workers, jobs):
 
 def test_plain_scripts(cli):
     run_and_compare(cli, 2, names(RULES, PLAIN))
+
+
+def test_peculiar_scripts_and_every_synchronous_rule(cli):
+    periodic = ("slowmo", "post-local", "sparseloco", "easgd-sync", "swap", "bsp/diloco")
+    rules = [f"{rule}:period=4" for rule in periodic]
+    rules += ["streaming-diloco:period=8", "sgp", "bsp:scheme=weights"]
+    script = Path(__file__).parent / "user_scripts/peculiar.py"
+    cli("run", "-n", "2", "--rule", "bsp", str(script), *rules)
 
 
 @pytest.mark.slow

@@ -30,15 +30,19 @@ from arignote.base.errors import UserError
 from arignote.base.internals import ddp as internals_ddp
 from arignote.script import alone
 
-_GPU_FILES = ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg", "/dev/dri")
-"""We must not ask torch yet, because the script may still choose its visible devices."""
+_GPU_FILES = {
+    "cuda": ("/dev/nvidiactl", "/dev/dxg"),
+    "hip": ("/dev/kfd", "/dev/dxg"),
+    "xpu": ("/dev/dri", "/dev/dxg"),
+}
+"""For each build of torch, the files that show a GPU which it can use."""
 _START_THEM = "let `arignote run -n N` start the workers, as torchrun would"
 
 optimizers: weakref.WeakKeyDictionary[Any, None] = weakref.WeakKeyDictionary()
 """All optimizers of this process, in the order of their creation."""
 takeovers: weakref.WeakSet[Any] = weakref.WeakSet()
 timeout = timedelta(minutes=30)
-"""That of the script's process group; gloo's default unless the script gives one."""
+"""The timeout of the script's process group; gloo's default unless the script gives one."""
 _has_stepped: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
@@ -50,7 +54,7 @@ def install() -> None:
         return
     if "ARIGNOTE_STARTED" in os.environ:
         alone.note_exchange()  # If the workers train alone, the launcher fails with better advice.
-    if not any(Path(name).exists() for name in _GPU_FILES):
+    if not _may_have_gpus():
         # Otherwise Accelerate, and with it the Trainer, lets each worker on a CPU train alone.
         os.environ.setdefault("ACCELERATE_USE_CPU", "true")
     patches = internals_ddp.patches_of_process_group(_init_process_group)
@@ -60,6 +64,12 @@ def install() -> None:
         patch.hold()
     register_optimizer_step_pre_hook(_before_step)
     register_module_module_registration_hook(_refuse_fsdp)
+
+
+def _may_have_gpus() -> bool:
+    # We must not ask the driver yet, because the script may still choose its visible devices.
+    builds = [build for build in _GPU_FILES if getattr(torch.version, build, None)]
+    return any(Path(name).exists() for build in builds for name in _GPU_FILES[build])
 
 
 def _mention_rule_at_first_wrapper() -> None:

@@ -13,6 +13,8 @@ import weakref
 from traceback import walk_stack
 from typing import Any, NoReturn
 
+from torch.nn import SyncBatchNorm
+
 from arignote.base import control
 from arignote.base.internals import ddp as internals_ddp
 from arignote.base.log import logger
@@ -20,13 +22,14 @@ from arignote.compat import ddp as door
 from arignote.config.exchange_spec import exchange_spec
 from arignote.config.rule_spec import rule_spec
 from arignote.data.base import tensors_in
+from arignote.replica.base import overwrite
 from arignote.replica.buffers import buffers_of, load_buffers
 from arignote.script import alone, checks
 from arignote.script.process import process
 from arignote.script.replica import AttachedReplica, open_replica
 
 _PASSES_WITHOUT_OPTIMIZER = 256
-"""So many averaged passes without any optimizer are no accumulation or warm-up."""
+"""After this many backward passes without an optimizer, a rule that needs one stops the run."""
 
 
 class Takeover:
@@ -35,7 +38,7 @@ class Takeover:
     def __init__(self, ddp: Any) -> None:
         self._ddp = weakref.ref(ddp)
         self._replica: AttachedReplica | None = None
-        self._passes = 0
+        self._passes, self._has_trained = 0, False
         self._is_used = False
         """Whether a backward pass has followed the last `expect_backward`."""
 
@@ -53,10 +56,17 @@ class Takeover:
             self.refuse("trained parameters that DDP is told to ignore")
         if any(type(parameter).__name__ == "DTensor" for parameter in ddp.module.parameters()):
             self.refuse("FSDP or another sharding of the weights")
+        groups = (m.process_group for m in ddp.module.modules() if isinstance(m, SyncBatchNorm))
+        if any(group is not None and group.size() != ddp.process_group.size() for group in groups):
+            self.refuse("SyncBatchNorm over a part of the workers")
         own_buffers = {name: buffer.clone() for name, buffer in buffers_of(ddp.module).items()}
+        ignored = [p for n, p in ddp.module.named_parameters() if n in ddp.parameters_to_ignore]
+        own_values = [parameter.detach().clone() for parameter in ignored]
         replica = self._attach(ddp)
-        # The start of a rule gives all workers worker 0's buffers, which DDP does only if asked.
+        # The start of a rule gives all workers worker 0's tensors, which DDP does only if asked.
         load_buffers(ddp.module, own_buffers)
+        for parameter, values in zip(ignored, own_values, strict=True):
+            overwrite(parameter.data, values)
         if syncs_buffers:
             internals_ddp.broadcast_buffers_of(ddp)
         self._begin(ddp, replica)
@@ -128,7 +138,9 @@ class Takeover:
         """See `Taker.expect_backward`."""
         if self._open() is None:
             # The wrapper is a copy, or its module was wrapped again in the meantime.
-            ddp = self._ddp()
+            ddp: Any = self._ddp()
+            if not any(parameter.requires_grad for parameter in ddp.parameters()):
+                return
             self._begin(ddp, self._attach(ddp))
         assert self._replica is not None
         self._replica._backward.in_no_sync = self._is_used = False
@@ -140,7 +152,7 @@ class Takeover:
             self._end_expecting(replica)
 
     def _end_expecting(self, replica: AttachedReplica) -> None:
-        """As in DDP, a pass that does not follow its forward pass only accumulates."""
+        """Only accumulate from now on, until a forward pass asks for the mean again."""
         if self._is_used:
             replica._backward.in_no_sync = True
 
@@ -150,9 +162,10 @@ class Takeover:
         if replica._backward.in_no_sync:
             return
         self._passes += 1
-        if self._passes == 1:
-            control.mark(control.TAKEN_OVER)
         needs_optimizer = replica._rule.exchanges_weights and not replica.optimizers
+        if not needs_optimizer and not self._has_trained:
+            self._has_trained = True
+            control.mark(control.TAKEN_OVER)
         if needs_optimizer and self._passes == _PASSES_WITHOUT_OPTIMIZER:
             door.refuse(f"no torch.optim.Optimizer, in whose step {replica._name} works", "use bsp")
 

@@ -281,9 +281,12 @@ def _has_users_hooks(weight: Tensor) -> bool:
 def _hook(node: Any, use: _Use) -> list[Any]:
     def wrap(gradients: Sequence[Tensor | None]) -> tuple[Tensor] | None:
         gradient = gradients[0]
-        is_ordinary = type(gradient) is Tensor and gradient.layout == torch.strided
-        is_real = is_ordinary and gradient.is_cpu and gradient.is_floating_point()  # type: ignore[union-attr]
-        return (_Upstream.of(gradient, use, False),) if is_real else None  # type: ignore[arg-type]
+        if type(gradient) is not Tensor or gradient.layout != torch.strided:
+            return None
+        rows = gradient.shape[0 if use.weight_is_right else 1]
+        is_wanted = use.is_direct or rows <= use.most_rows
+        is_real = gradient.is_cpu and gradient.is_floating_point()
+        return (_Upstream.of(gradient, use, False),) if is_wanted and is_real else None
 
     def unwrap(results: Sequence[Tensor | None], _: object) -> tuple[Any, ...] | None:
         # The gradient of the term that `addmm` adds may be dY itself.
