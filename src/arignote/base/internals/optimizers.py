@@ -26,7 +26,10 @@ def has_step_hooks(optimizer: torch.optim.Optimizer) -> bool:
 def _count_step_hooks(optimizer: torch.optim.Optimizer) -> int:
     own = optimizer._optimizer_step_pre_hooks, optimizer._optimizer_step_post_hooks
     common = _optimizers._global_optimizer_pre_hooks, _optimizers._global_optimizer_post_hooks
-    return sum(map(len, (*own, *common)))
+    modules = [getattr(hook, "__module__", "") or "" for hooks in common for hook in hooks.values()]
+    # Ours only watch, and on some workers alone, which must still update as the others do.
+    of_others = [module for module in modules if not module.startswith("arignote.")]
+    return sum(map(len, own)) + len(of_others)
 
 
 @assumption("step hooks")
