@@ -89,6 +89,8 @@ class Stepping:
         self._recent: deque[Optimizer] = deque(maxlen=_RECENT_STEPS)
         """The optimizers that made the last steps."""
         self._since_forward = 0
+        self._together: list[Optimizer] = []
+        """Behind DDP, the optimizers that stepped after the same forward pass most recently."""
         self._exchanges: dict[Optimizer | None, int] = {None: 0}
         """The number of exchanges at the last step of each optimizer, and of any (None)."""
         self._scaled: set[Optimizer] = set()
@@ -113,9 +115,11 @@ class Stepping:
         A script behind DDP names no order, and may keep an optimizer that it no longer uses.
         """
         optimizers, count, self._since_forward = self._replica.optimizers, self._since_forward, 0
+        if count:
+            self._together = list(self._recent)[-count:]
         if not count or self._recent[-1] is optimizers[-1]:
             return
-        is_early = optimizers[-1] in list(self._recent)[-count:]
+        is_early = optimizers[-1] in self._together
         is_idle = optimizers[-1] not in self._recent
         if is_early or is_idle:
             optimizers.append(optimizers.pop(optimizers.index(self._recent[-1])))
@@ -124,7 +128,7 @@ class Stepping:
         """Let the rule run in the step of `optimizer`, if that takes the place of the last one."""
         optimizers = self._replica.optimizers
         is_first = not (self._since_forward or self._in_own_step or self._bypasses)
-        if not is_first or optimizer is optimizers[-1] or optimizer in self._recent:
+        if not is_first or optimizer is optimizers[-1] or optimizer in self._together:
             return
         own, last = (
             {id(p) for group in one.param_groups for p in group["params"]}

@@ -80,7 +80,7 @@ def frozen_copy_on_one_worker():
 def switch_of_optimizers():
     model = wrap(nn.Linear(4, 2), "local-sgd:period=4")
     adam, sgd = torch.optim.Adam(model.parameters()), torch.optim.SGD(model.parameters(), 0.1)
-    for optimizer in (adam, sgd):
+    for optimizer in (adam, sgd, adam):
         train(model, optimizer, 3)
         assert not workers_agree(model)
         train(model, optimizer, 1)
