@@ -10,8 +10,13 @@ import torch
 from thread_communicator import run_threads, thread_comms
 from torch import nn
 
+from arignote.base.errors import UserError
 from arignote.comm.serial import SerialCommunicator
-from arignote.engine.batch_norm import SynchronizedBatchNorm, synchronize_batch_norm
+from arignote.engine.batch_norm import (
+    SynchronizedBatchNorm,
+    synchronize_batch_norm,
+    synchronized_class,
+)
 
 
 class Own(nn.BatchNorm1d):
@@ -143,3 +148,12 @@ def test_a_copy_stays_synchronized_and_a_pickle_holds_torchs_layer() -> None:
     assert loaded[1].weight is None
     for other in (copied, loaded):
         torch.testing.assert_close(other.state_dict(), net.state_dict(), rtol=0, atol=0)
+
+
+def test_a_subclass_that_would_see_only_its_own_batch_is_refused():
+    class ByName(nn.SyncBatchNorm):
+        def forward(self, inputs):
+            return nn.SyncBatchNorm.forward(self, inputs).relu()
+
+    with pytest.raises(UserError, match=r"ByName is a SyncBatchNorm .* call super\(\).forward"):
+        synchronized_class(ByName)

@@ -20,6 +20,7 @@ so the results of n workers and of one differ only by rounding.
 from __future__ import annotations
 
 import copy
+import inspect
 import weakref
 from collections.abc import Callable
 from typing import Any
@@ -27,6 +28,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from arignote.base.errors import UserError
 from arignote.base.internals import require
 from arignote.base.internals.layers import BatchNorm
 from arignote.comm.base import Communicator
@@ -180,11 +182,22 @@ class SynchronizedBatchNorm(nn.SyncBatchNorm):
 
 
 def synchronized_class(kind: type[nn.SyncBatchNorm]) -> type[SynchronizedBatchNorm]:
-    """Return the class that normalizes as ours, and keeps what `kind` adds to torch's layer."""
+    """Return the class that normalizes as ours, and keeps what `kind` adds to torch's layer.
+
+    Raises:
+        UserError: its forward pass would not reach ours, and so see only this worker's batch.
+    """
     if issubclass(kind, SynchronizedBatchNorm):
         return kind
     if kind is nn.SyncBatchNorm:
         return SynchronizedBatchNorm
+    forward = inspect.unwrap(kind.forward)
+    reaches_ours = forward is nn.SyncBatchNorm.forward or "super" in forward.__code__.co_names
+    if not reaches_ours and not torch.distributed.is_initialized():
+        raise UserError(
+            f"{kind.__name__} is a SyncBatchNorm with a forward pass of its own, which needs "
+            'torch.distributed: call super().forward in it, or dist.init_process_group("arignote")'
+        )
     # Its `forward` may apply an activation around `super().forward`, as that of timm does.
     return type(kind.__name__, (kind, SynchronizedBatchNorm), {"plain_class": kind})
 
