@@ -23,7 +23,8 @@ def test_settings_and_the_rule_arrive_also_after_a_restart(netlab):
     options = "--hosts h0:1,h1:1 --restarts 1 --rule diloco --exchange asa:fp16 --master_port 2345"
     asked = ["--set", 'launch.environment=["HF_TOKEN"]']
     run = [sys.executable, "-m", "arignote", "run", *options.split(), *asked, "-m", "show"]
-    done = netlab("2", "1gbit", "--", *run)
+    done = netlab("2", "1gbit", "--", *run, code=2)
+    assert "no DistributedDataParallel module has trained" in done.err
     seen = ["diloco", "asa:fp16", "1", "asked", None, "2345"]
     lines = [json.loads(line) for line in done.out.splitlines() if line.startswith("[")]
     assert lines == [[False, *seen], [True, *seen]]

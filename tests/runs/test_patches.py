@@ -34,9 +34,9 @@ def attach(module):
 
 first, second = attach(nn.Linear(2, 1)), attach(nn.Linear(2, 1))
 first.detach()
-assert of_torch()[0] is not before[0] and len(of_torch()[3]) == 1
+assert of_torch()[0] is not before[0] and len(of_torch()[3]) == len(before[3]) + 1
 second = attach(second.module)
-assert len(of_torch()[3]) == 1
+assert len(of_torch()[3]) == len(before[3]) + 1
 second.detach()
 assert of_torch() == before
 

@@ -25,15 +25,16 @@ codec = ExchangeSpec(os.environ["ARIGNOTE_EXCHANGE"]).codec_type
 seen = [__name__, NAME, sys.argv[1:], rule.options.period, codec.__name__, os.getenv("MASTER_PORT")]
 model = torch.nn.Linear(2, 2)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-replica = arignote.attach(model, optimizer)
-arignote.load(saved, model=model)
+torch.distributed.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(model)
+arignote.load(saved, model=model.module)
 os.write(1, (json.dumps([warm, *seen]) + "\\n").encode())
-while replica.steps < 6:
+for step in range(6):
     model(torch.ones(2, 2)).sum().backward()
     optimizer.step()
     optimizer.zero_grad()
-    arignote.snapshot(saved, model=model)
-    if replica.steps == 5 and arignote.rank() and "ARIGNOTE_RESTARTED" not in os.environ:
+    arignote.snapshot(saved, model=model.module)
+    if step == 4 and os.environ["RANK"] == "1" and "ARIGNOTE_RESTARTED" not in os.environ:
         os.kill(os.getpid(), signal.SIGKILL)
 """
 

@@ -102,6 +102,7 @@ def main():
             try:
                 results[name] = tried(given, groups, folder / str(number))
             except UserError as error:
+                sys.stderr.write(f"worker {comm.rank}, {name}: {error}\n")
                 results[name] = {"error": str(error)}
     report(comm.rank, results)
     groups.whole.close()

@@ -71,16 +71,6 @@ class _Torch:
         return getattr(torch, name)
 
 
-class _Core:
-    """`torch._C` for the backend, which would take our dispatch mode for one of the script's."""
-
-    def _len_torch_dispatch_stack(self):
-        return torch._C._len_torch_dispatch_stack() - 1
-
-    def __getattr__(self, name):
-        return getattr(torch._C, name)
-
-
 def install():
     from arignote.comm import cuda_aware
 
@@ -88,7 +78,9 @@ def install():
     from arignote.base import accelerator
     from arignote.compat.torch_backend import dispatch
 
-    accelerator.torch, dispatch._C = _Torch(), _Core()
+    accelerator.torch = _Torch()
+    # The backend would take our dispatch mode for one of the script's.
+    dispatch.count_dispatch_modes = lambda: torch._C._len_torch_dispatch_stack() - 1
     torch.UntypedStorage._share_cuda_ = _share
     torch.UntypedStorage._new_shared_cuda = staticmethod(_open_shared)
     # The operations are those of the CPU, and so is their autocast.
