@@ -60,6 +60,8 @@ class ReplacedWeights:
         self._early = None
         self._steps: deque[tuple[Reading, Reading]] = deque(maxlen=2)
         """The samples before and after each of the last steps."""
+        self._step_goes_on = False
+        """Whether another optimizer is still to step in the last of these."""
         self._recent: list[tuple[float, int]] = []
         """The size of each recent change, and for how many more steps it counts."""
 
@@ -95,10 +97,13 @@ class ReplacedWeights:
             rule._agree_on_replaced(replica)
             self._before = self._sample()
 
-    def after_step(self) -> None:
-        """Note the weights that the step and its exchange have left."""
+    def after_step(self, *, ran_rule: bool) -> None:
+        """Note the weights that an optimizer's step and its exchange have left."""
         self._after = self._sample()
-        self._steps.append((self._before, self._after))
+        # Each of several optimizers moves only some weights, so their steps count as one.
+        before = self._steps.pop()[0] if self._step_goes_on else self._before
+        self._steps.append((before, self._after))
+        self._step_goes_on = not ran_rule
 
     def before_first_epoch(self, trains: bool) -> None:
         """If no worker has made a step yet, let all start from what was loaded; collective."""

@@ -274,7 +274,7 @@ class Stepping:
         self._loops.is_in_step = False
         self._backward.weighted.reset()
         if self._replaced is not None:
-            self._replaced.after_step()
+            self._replaced.after_step(ran_rule=optimizer is replica.optimizers[-1])
         if self._averaging is not None:
             self._exchanges[None] = self._exchanges[optimizer] = self._averaging.exchanges
             if self._averaging.drift is not None:
