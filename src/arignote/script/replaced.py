@@ -5,6 +5,7 @@ equal, as after an EMA was swapped in and out again, nothing has happened. Other
 either a part of the step, such as clipping, or a replacement, of which the rule is told
 (`rules/replaced.py`). It is a part of the step if
 
+- it lies between the last backward pass and the step,
 - it clips the weights to two bounds,
 - it is at most twice as large as the step, as every projection is,
 - or the weights stay similar, and it follows the very first step or resembles recent changes.
@@ -50,7 +51,7 @@ class ReplacedWeights:
         self._views: list[torch.Tensor] = []
         self._is_on_cpu = all(tensor.is_cpu for tensor in replica.trained)
         self._early: Reading | None = None
-        """On a GPU, the sample from the beginning of the last backward pass."""
+        """The sample from the beginning of the last backward pass."""
         self._forget()
         self._lengths = np.array([len(view) for view in self._views])
         self._starts = self._lengths.cumsum() - self._lengths
@@ -79,9 +80,8 @@ class ReplacedWeights:
         return Reading(torch.cat(views))
 
     def before_backward(self) -> None:
-        """Read the weights of a GPU now, so that the step need not wait for the backward pass."""
-        if not self._is_on_cpu:
-            self._early = self._sample()
+        """Read the weights now, since what follows is a part of the step; no GPU is waited for."""
+        self._early = self._sample()
 
     def before_step(self, *, runs_rule: bool) -> None:
         """Tell the rule what the script has replaced since the last step; it may be collective."""
