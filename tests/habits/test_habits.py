@@ -41,15 +41,16 @@ FOUND = [
     example(
         2, 3, 1, 2, rule="bsp:scheme=weights", optimizer="momentum", loop="gradients_set_by_hand"
     ),
-    example(
-        3,
-        5,
-        1,
-        rule="local-sgd:period=2/diloco:period=4",
-        loss="constant_without_targets",
-        loader="with_replacement",
-        optimizer="two_optimizers",
-        loop="gradient_kept_for_the_next_step",
+    *(
+        example(
+            *sizes,
+            rule="local-sgd:period=2/diloco:period=4",
+            loss="constant_without_targets",
+            loader=loader,
+            optimizer="two_optimizers",
+            loop="gradient_kept_for_the_next_step",
+        )
+        for sizes, loader in (((2, 5, 1, 1, 2), "in_order"), ((3, 5, 1, 2, 0), "with_replacement"))
     ),
 ]
 """Examples that once failed."""

@@ -139,6 +139,11 @@ def _zero(loss):
 class OneWorker(OneProcess):
     """The door of one worker under a local rule. Without a batch, its gradient is 0."""
 
+    def __init__(self, epochs, rank):
+        super().__init__([[step[rank : rank + 1] for step in epoch] for epoch in epochs])
+        # Whether its loss has a graph depends on the batch that it repeats.
+        self._repeated = [[step[0] for step in epoch] for epoch in epochs]
+
     def attach(self, run):
         super().attach(run)
         for optimizer in run.optimizers[: -1 if run.example.has("always steps") else None]:
@@ -149,11 +154,11 @@ class OneWorker(OneProcess):
         optimizer.step = lambda *args, **options: self.samples and step(*args, **options)
 
     def batches(self, run):
-        for parts in self.epochs[run.epoch]:
+        for parts, repeated in zip(self.epochs[run.epoch], self._repeated[run.epoch], strict=True):
             self.parts = parts
             self.has_batch = bool(self.parts)
             self.samples += sum(map(len, self.parts))
-            yield self.parts[0] if self.parts else torch.tensor([0])
+            yield self.parts[0] if self.parts else repeated
 
     def loss(self, of, batch):
         return of(batch) if self.has_batch else _zero(of(batch))
@@ -178,8 +183,7 @@ def synchronous(example, observed):
     epochs, local = steps_of(example), example.has("local")
     doors = [OneProcess(epochs)]
     if local:
-        ranks = range(example.workers)
-        doors = [OneWorker([[s[i : i + 1] for s in epoch] for epoch in epochs]) for i in ranks]
+        doors = [OneWorker(epochs, rank) for rank in range(example.workers)]
     runs, records = [Run(example, door) for door in doors], [Record() for _ in doors]
     nets = [run.net for run in runs]
     formula = example["rule"].code(vector_of(nets[0]))
@@ -218,7 +222,7 @@ def replayed(example, observed):
     """
     updates = []
     for record in observed:
-        door = OneWorker([[[torch.tensor(batch)] for batch in own] for own in record.batches])
+        door = OneWorker([[[torch.tensor(batch)] for batch in own] for own in record.batches], 0)
         run = Run(example, door)
         before = vector_of(run.net)
         updates.append([torch.zeros_like(before)])
