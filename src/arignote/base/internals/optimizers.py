@@ -29,7 +29,7 @@ def _count_step_hooks(optimizer: torch.optim.Optimizer) -> int:
     modules = [getattr(hook, "__module__", "") or "" for hooks in common for hook in hooks.values()]
     # Ours only watch, and on some workers alone, which must still update as the others do.
     of_others = [module for module in modules if not module.startswith("arignote.")]
-    return sum(map(len, own)) + len(of_others)
+    return sum(len(hooks) for hooks in own) + len(of_others)
 
 
 @assumption("step hooks")
