@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import runpy
 import signal
 import sys
 from pathlib import Path
@@ -97,6 +98,49 @@ def test_a_link_keeps_to_its_rate(netlab: Any) -> None:
     assert back >= line_seconds
 
 
+ROUND_TRIP = """
+import socket, sys, time
+def refused():
+    began = time.monotonic()
+    assert socket.socket().connect_ex((sys.argv[1], 5000))
+    return time.monotonic() - began
+print(min(refused() for _ in range(3)))
+"""
+
+
+@pytest.mark.parametrize("hosts", [2, 3])
+def test_no_answer_comes_before_the_round_trip_is_over(netlab: Any, hosts: int) -> None:
+    program = netlab.folder / "round_trip.py"
+    program.write_text(ROUND_TRIP)
+    ask, last = f"{sys.executable} {program}", f"h{hosts - 1}"
+    command = f"{SAY_FOLDER} {ask} h1; ssh {last} {ask} h{hosts - 2}"
+    process = netlab.start(str(hosts), "100mbit", "--delay", "50", "--", "sh", "-c", command)
+    out, error = process.communicate(timeout=60)
+    if "install vde-wirefilter" in error:
+        pytest.skip(error.strip())
+    assert (process.returncode, error) == (0, "")
+    folder, *seconds = out.split()
+    # wirefilter rounds each way down to a millisecond. A busy machine can only add time.
+    assert [float(trip) >= 0.048 for trip in seconds] == [True, True]
+    assert_gone(folder)
+
+
+@pytest.mark.parametrize(
+    ("found", "one_way_ms", "message"),
+    [
+        (None, 25.0, "--delay needs a kernel with netem or the program 'wirefilter': install vde"),
+        ("wirefilter", 2.5, "--delay is 5: without netem in the kernel, expected an even number"),
+    ],
+)
+def test_a_delay_that_cannot_be_emulated_is_refused(
+    monkeypatch: pytest.MonkeyPatch, found: str | None, one_way_ms: float, message: str
+) -> None:
+    script = runpy.run_path(str(Path(__file__).parents[2] / "scripts" / "netlab"))
+    monkeypatch.setattr("shutil.which", lambda name: found)
+    with pytest.raises(script["NetlabError"], match=message):
+        script["check_wirefilter"](one_way_ms)
+
+
 @pytest.mark.parametrize("code", [0, 5])
 def test_nothing_is_left_when_the_command_ends(netlab: Any, code: int) -> None:
     leave = "setsid sleep 600 & ssh h1 sleep 600 & exit"
@@ -161,8 +205,8 @@ def test_two_labs_at_once_are_separate(netlab: Any) -> None:
         (["65", "1gbit", "--", "true"], "HOSTS is '65': expected a number from 1 to 64"),
         (["2", "fast", "--", "true"], "RATE is 'fast': expected such as 100mbit or 1gbit"),
         (
-            ["2", "1gbit", "--latency", "long", "--", "true"],
-            "--latency is 'long': expected such as 0.1ms or 50us",
+            ["2", "1gbit", "--delay", "long", "--", "true"],
+            "--delay is 'long': expected milliseconds, such as 50",
         ),
         (
             ["2", "1gbit", "--slow", "h1", "--", "true"],
