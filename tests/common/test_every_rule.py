@@ -48,6 +48,9 @@ PERIODIC = [
     "streaming-diloco:period=5,fragments=3,delay=2,outer_momentum=0.3",
     "sparseloco:period=3,k=7,error_decay=0.3",
     "swap:period=3",
+    "trickle:one_in=1,delay=1",
+    "trickle:one_in=15,delay=3",
+    "bsp/trickle:one_in=7,delay=1",
     "bsp/diloco:period=3,outer_momentum=0.3",
     "local-sgd:period=2/slowmo:period=4,beta=0.3",
 ]
@@ -77,7 +80,7 @@ ALONE_IS_MORE = (
     "local-sgd:period=2/slowmo",
 )
 """Their rounds do something to one worker too; see their own tests."""
-SCRIPTED = [v for v in VARIANTS if not any(o in v for o in ("overlap=on", "delay=1", "delay=2"))]
+SCRIPTED = [v for v in VARIANTS if not any(o in v for o in ("overlap=on", "bsp:delay", "delay=2"))]
 """Without a thread of their own, which no script plays."""
 
 
@@ -100,6 +103,8 @@ def test_the_description_says_how_vectors_are_sent(variant: str, workers: int) -
         assert description == exchange
     elif variant.startswith("sparseloco"):
         assert description == "7 of 4,096 changes in 2 bits"
+    elif variant.startswith("trickle"):
+        assert description == "the largest parts of the steps"
     elif RuleSpec(variant).options.has_servers:
         assert description == "a parameter server in shared memory"
     else:

@@ -38,6 +38,7 @@ PERIODIC = [
     "sparseloco:period=4,k=8",
     "easgd-sync:period=4",
     "local-sgd:period=2/diloco:period=4",
+    "trickle:one_in=1,delay=2",
     rule_spec(Extrapolating, period=4),
 ]
 IN_STEP = [*PERIODIC, "local-sgd:period=4", "bsp/diloco:period=4", "bsp:scheme=weights"]

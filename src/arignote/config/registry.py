@@ -26,6 +26,7 @@ RULES = Registry(
     diloco            rules.diloco:DiLoCo           long periods; the mean change feeds an outer Nesterov optimizer
     streaming-diloco  rules.diloco:StreamingDiLoCo  diloco by fragments, sent while the workers compute
     sparseloco        rules.sparseloco:SparseLoCo   long periods; only the largest changes are sent, in two bits each
+    trickle           rules.trickle:Trickle         every step, in the background: as much of each worker's step as the link carries
     swap              rules.swap:Swap               every period, random pairs swap weights (for GANs)
     two-level         rules.two_level:TwoLevel      INNER/OUTER, such as bsp/diloco: one rule within a host, another across hosts
     """,

@@ -293,6 +293,11 @@ class Route(ABC):
         """Free all resources, after the last round."""
 
 
+def size_text(size_bytes: int) -> str:
+    """Return a number of bytes in kB or MB."""
+    return f"{size_bytes / 1e6:,.1f} MB" if size_bytes >= 1e6 else f"{size_bytes / 1e3:.1f} kB"
+
+
 def weight_of(samples: float, total: float, squares: float, workers: int) -> float | None:
     """Return a worker's samples divided by their mean over the workers; None if all are equal.
 

@@ -16,7 +16,7 @@ from arignote.comm.base import Communicator, LinkRate
 from arignote.comm.link_rate import find_link_rate
 from arignote.config.exchange_spec import ExchangeSpec
 from arignote.config.registry import ROUTES
-from arignote.exchange.base import Codec, Route, State
+from arignote.exchange.base import Codec, Route, State, size_text
 from arignote.exchange.codecs.fp32 import FP32
 from arignote.exchange.routes.asa import ASA
 from arignote.exchange.routes.ring import RingOrASA
@@ -132,6 +132,8 @@ class Exchange:
         """Facts about the exchange for the event log."""
         self.traffic: tuple[int, int] | None = None
         """The layers that traveled as factors in the last step, and the bytes that it sent."""
+        self.announcement: dict[str, Any] | None = None
+        """A rule that sends messages of its own puts here what `announce` is to say next."""
         self.has_thread = False
         """Whether a background thread exchanges too, at times that differ between the workers."""
         self._has_announced = False
@@ -151,6 +153,9 @@ class Exchange:
 
     def announce(self) -> dict[str, Any]:
         """After the first step, say once what crosses the network; empty if nothing does."""
+        if self.announcement is not None:
+            own, self.announcement = self.announcement, {}
+            return own
         if self._has_announced:
             return {}
         self._has_announced = True
@@ -160,8 +165,7 @@ class Exchange:
             layers, sent = facts["factor_layers"], facts["step_bytes"] = self.traffic
             parts += ["1 layer travels" if layers == 1 else f"{layers} layers travel"]
             parts[-1] += " as factors"
-            size = f"{sent / 1e6:,.1f} MB" if sent >= 1e6 else f"{sent / 1e3:.1f} kB"
-            parts += [f"worker 0 sends {size} in a step"]
+            parts += [f"worker 0 sends {size_text(sent)} in a step"]
         return {"message": " · ".join(parts), **facts} if parts else {}
 
     def prepare(self, vectors: Sequence[torch.Tensor], shapes: Shapes) -> None:

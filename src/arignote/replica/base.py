@@ -6,7 +6,8 @@ from __future__ import annotations
 import ctypes
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias
 
 import torch
@@ -106,6 +107,19 @@ class Replica(ABC):
     def publish_parameters(self) -> None:
         """Update the model from `parameters`."""
 
+    @contextmanager
+    def editing(self, vector: int, part: slice) -> Iterator[torch.Tensor]:
+        """Yield some whole tensors of `parameters[vector]`, to be changed in place.
+
+        This can avoid flat copies. Call `publish_parameters` afterwards.
+        """
+        yield self.parameters[vector][part]
+
+    @property
+    def normalizes_steps(self) -> bool:
+        """Whether the optimizer divides by the size of the gradient, as Adam does and SGD not."""
+        return False
+
     def update(self) -> None:
         """Run one optimizer step with `gradients`."""
 
@@ -181,6 +195,11 @@ def real(tensor: torch.Tensor) -> torch.Tensor:
     return torch.view_as_real(tensor.detach()) if tensor.is_complex() else tensor
 
 
+def is_aligned(tensor: torch.Tensor) -> bool:
+    """Return whether compiled loops can read `tensor`; one that maps a file may begin anywhere."""
+    return tensor.data_ptr() % tensor.element_size() == 0
+
+
 def checksum_of(tensors: Iterable[torch.Tensor]) -> int:
     """Return a checksum of the bits of dense tensors."""
     digest = xxhash.xxh3_64()
@@ -235,13 +254,17 @@ class FlatCopies:
 
     def __init__(self, tensors: Iterable[torch.Tensor], allocate: Allocate) -> None:
         self._vectors, self._places = lay_out(tensors, allocate)
-        self._is_current = False
+        self._is_current = self._is_freed = False
+        self._within: dict[tuple[int, int, int], list[torch.Tensor]] = {}
 
     @property
     def vectors(self) -> tuple[torch.Tensor, ...]:
         """The copies, refreshed at the first use after `collect`."""
         if not self._is_current:
             self._is_current = True
+            for vector in self._vectors if self._is_freed else ():
+                vector.untyped_storage().resize_(vector.nbytes)
+            self._is_freed = False
             with torch.no_grad():
                 for place in self._places:
                     place.view.copy_(real(place.tensor))
@@ -250,6 +273,31 @@ class FlatCopies:
     def collect(self) -> None:
         """Call this when the tensors have changed, to copy them again on the next use."""
         self._is_current = False
+
+    @contextmanager
+    def editing(self, vector: int, part: slice) -> Iterator[torch.Tensor]:
+        """Yield the tensors in a part of a vector as one, and free the copies until their next use.
+
+        The copies must be in memory of torch's own, and have no changes to publish.
+        """
+        if not self._is_freed:
+            self._is_current, self._is_freed = False, True
+            for flat in self._vectors:
+                if flat.untyped_storage().resizable():
+                    flat.untyped_storage().resize_(0)
+        key = vector, part.start, part.stop
+        if key not in self._within:
+            places = (p for p in self._places if p.vector == vector and p.tensor.numel())
+            self._within[key] = [p.tensor for p in places if part.start <= p.start < part.stop]
+        tensors = [real(tensor.data) for tensor in self._within[key]]
+        first = tensors[0]
+        if len(tensors) == 1 and first.is_contiguous() and is_aligned(first):
+            yield first.view(-1)
+            return
+        joined = torch.cat([tensor.reshape(-1) for tensor in tensors])
+        yield joined
+        for tensor, values in zip(tensors, joined.split([t.numel() for t in tensors]), strict=True):
+            overwrite(tensor, values.view(tensor.shape))
 
     def publish(self) -> None:
         """Copy the vectors back into the tensors, if they were read."""

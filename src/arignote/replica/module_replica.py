@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Callable, Iterable, Sequence, Set
+from contextlib import AbstractContextManager
 from typing import Any
 
 import torch
@@ -16,7 +17,7 @@ from torch import nn
 
 from arignote.replica.base import Allocate, FlatCopies, shapes_of
 from arignote.replica.gradients.flat import FlatGradients
-from arignote.replica.torch_replica import BaseModuleReplica
+from arignote.replica.torch_replica import BaseModuleReplica, is_normalizing, plain_vector
 
 
 def layout_of(module: nn.Module) -> list[list[Any]]:
@@ -48,6 +49,7 @@ class ModuleReplica(BaseModuleReplica):
         allocate: allocates the flat vectors (a route's `allocate`).
         gradients: whether the rule exchanges gradients.
         weights: whether the rule exchanges weights.
+        in_place: whether it changes them through `editing`, and needs flat copies only rarely.
         is_ddp: whether it stands behind DistributedDataParallel, whose meanings then hold.
 
     Raises:
@@ -62,6 +64,7 @@ class ModuleReplica(BaseModuleReplica):
         allocate: Allocate,
         gradients: bool,
         weights: bool,
+        in_place: bool = False,
         is_ddp: bool = False,
     ) -> None:
         super().__init__(module, optimizers)
@@ -74,7 +77,9 @@ class ModuleReplica(BaseModuleReplica):
         self._allocate = allocate
         # Complex numbers come first in their vector, where they are aligned.
         self.trained.sort(key=lambda parameter: not parameter.is_complex())
-        self.flat_weights = FlatCopies(self.trained, allocate) if weights else None
+        self._in_place = in_place
+        for_weights = plain_vector if in_place else allocate
+        self.flat_weights = FlatCopies(self.trained, for_weights) if weights else None
         self._lay_out()
 
     def _lay_out(self) -> None:
@@ -90,6 +95,15 @@ class ModuleReplica(BaseModuleReplica):
         if self.flat_weights is None:
             return tuple(parameter.detach() for parameter in self.trained)
         return self.flat_weights.vectors
+
+    def editing(self, vector: int, part: slice) -> AbstractContextManager[torch.Tensor]:  # type: ignore[override]
+        if self._in_place and self.flat_weights is not None:
+            return self.flat_weights.editing(vector, part)
+        return super().editing(vector, part)
+
+    @property
+    def normalizes_steps(self) -> bool:
+        return all(map(is_normalizing, self.optimizers))
 
     @property
     def learning_rate(self) -> float:

@@ -6,6 +6,7 @@ needs no copies. The module and the optimizer keep their parameter objects.
 
 from __future__ import annotations
 
+import re
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
@@ -31,6 +32,8 @@ from arignote.replica.gradients.flat import FlatGradients
 from arignote.replica.gradients.passes import OwnPasses
 from arignote.replica.update import one_pass
 from arignote.replica.update.sharded import ELEMENTWISE, ShardedOptimizer, is_elementwise
+
+_NORMALIZING = re.compile("Ada(?!pt)|Muon|Lion|Lamb|LAMB|RMS|SOAP|Shampoo")
 
 
 def trained_parameters(
@@ -60,7 +63,13 @@ def trained_parameters(
     return trained
 
 
-def _allocate(elements: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
+def is_normalizing(optimizer: torch.optim.Optimizer) -> bool:
+    """Return whether its class, or a base of that, is known to normalize its steps."""
+    return any(_NORMALIZING.search(kind.__name__) for kind in type(optimizer).__mro__)
+
+
+def plain_vector(elements: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
+    """Allocate a vector that no route exchanges."""
     return torch.zeros(elements, dtype=dtype, device=device)
 
 
@@ -92,7 +101,7 @@ class BaseModuleReplica(Replica):
     def buffers(self) -> tuple[torch.Tensor, ...]:  # type: ignore[override]
         """Flat copies of the buffers, which `publish_parameters` copies back."""
         if self._flat_buffers is None:
-            self._flat_buffers = FlatCopies(self.named_buffers().values(), _allocate)
+            self._flat_buffers = FlatCopies(self.named_buffers().values(), plain_vector)
         return self._flat_buffers.vectors
 
     @property
@@ -228,6 +237,10 @@ class TorchReplica(BaseModuleReplica):
     @property
     def learning_rate(self) -> float:
         return float(self.optimizer.param_groups[0]["lr"])
+
+    @property
+    def normalizes_steps(self) -> bool:
+        return is_normalizing(self.optimizer)
 
     def backward(self, loss: torch.Tensor, samples: float) -> None:
         """Run the backward pass of a step, whose batch has `samples`."""

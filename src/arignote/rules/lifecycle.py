@@ -61,6 +61,8 @@ class Lifecycle:
     """Whether each worker calls `_restart_from` at once, without the others."""
     _agrees_in_rounds: bool = False
     """Whether its own rounds call `_agree_on_replaced`; otherwise each step asks all workers."""
+    _edits_in_place: bool = False
+    """Whether its steps use `replica.editing` instead of `replica.parameters`."""
 
     def __init__(
         self,

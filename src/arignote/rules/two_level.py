@@ -14,8 +14,8 @@ plays the part of a worker in the paper of `diloco`.
 
 Hierarchical local SGD: Lin, Stich, Patel, Jaggi, arXiv 1808.07217, section 5; the period of each
 level as in torch's HierarchicalModelAverager. Differences: the inner rule is usually bsp, and the
-outer one may be any rule with a period. The update within a host is not sharded, because a round of
-the outer rule changes all weights.
+outer one may be any rule with a period, or `trickle`. The update within a host is not sharded,
+because a round of the outer rule changes all weights.
 
 Stop requests are handled by the outer rule, so that all hosts stop at the same step.
 """
@@ -38,10 +38,10 @@ if TYPE_CHECKING:
     from arignote.comm.base import Communicator
     from arignote.exchange.exchange import Exchange
     from arignote.replica.base import Replica
-    from arignote.rules.periodic import Periodic
+    from arignote.rules.periodic import Lockstep
 
 INNER = ("bsp", "local-sgd")
-OUTER = ("local-sgd", "post-local", "slowmo", "diloco", "streaming-diloco")
+OUTER = ("local-sgd", "post-local", "slowmo", "diloco", "streaming-diloco", "trickle")
 
 
 class TwoLevelOptions(RuleOptions):
@@ -60,6 +60,9 @@ class TwoLevelOptions(RuleOptions):
     def steps_apart(self) -> float:
         return max(level.options.steps_apart for level in (self.inner, self.outer))
 
+    def check(self, settings: Any) -> None:
+        self.outer.options.check(settings)
+
     @model_validator(mode="after")
     def _fits(self) -> TwoLevelOptions:
         text = f"rule {self.inner}/{self.outer}"
@@ -72,6 +75,10 @@ class TwoLevelOptions(RuleOptions):
                     f"{text}: {rule.name} cannot be the rule {level} hosts: use one of "
                     f"{', '.join(allowed)}"
                 )
+        if self.outer.name == "trickle" and self.inner.name != "bsp":
+            raise UserError(
+                f"{text}: a host sends one message for all its workers: use bsp/trickle"
+            )
         inner, _ = self.inner.options, self.outer.options
         for option, value in (("sharded", "on"), ("delay", 1)):
             if getattr(inner, option, "") == value:
@@ -95,6 +102,10 @@ class TwoLevel(Rule):
         return self.options.inner.options.carries == "gradients"
 
     @property
+    def _edits_in_place(self) -> bool:  # type: ignore[override]
+        return bool(self.options.outer.type._edits_in_place)
+
+    @property
     def gradient_comm(self) -> Communicator:
         return self._host
 
@@ -106,7 +117,7 @@ class TwoLevel(Rule):
 
     inner: Rule
     """Among the workers of this host. Both rules exist from `start` on."""
-    outer: Periodic
+    outer: Lockstep
     """Among all workers."""
 
     def start(self, replica: Replica) -> None:

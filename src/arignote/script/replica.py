@@ -89,6 +89,7 @@ class AttachedReplica:
             allocate=rule.exchange.route.allocate,
             gradients=rule.exchanges_gradients,
             weights=rule.exchanges_weights,
+            in_place=rule._edits_in_place,
             is_ddp=is_ddp,
         )
         self._attachment = attachment = Attachment(self, replica, rule)

@@ -1,0 +1,372 @@
+"""Trickle: every worker steps alone, and sends as much of its steps as the link carries meanwhile.
+
+After step t, in which the optimizer of worker i has added d_i to its weights:
+
+    u_i     <- k u_i + s d_i
+    q_i(t)  <- c Q(u_i)                       sent to all, while the next steps compute
+    u_i     <- u_i - q_i(t)
+    z       <- z + mean_j q_j(t - D)
+    x_i     <- z + u_i + q_i(t - D + 1) + ... + q_i(t)
+
+    x_i  a worker's weights                                     replica.parameters
+    z    the common weights, with equal bits on all workers
+    u_i  what a worker has not sent; it is not stored, because x_i and z give it
+    Q    the largest of every G elements, in a byte (`code.py`)  options.one_in
+    D    the steps that a message is under way (`amount.py`)     options.delay
+    k    1 - 0.4 / sqrt(G): what stays unsent for long is mostly one worker's noise, and fades
+    c    2 - 2 / sqrt(G), at least 1: an element that has grown will grow on, so it is sent ahead
+    s    rms_j |d_j| / |mean_j d_j| for optimizers like Adam and Muon, and 1 for SGD
+
+The steps of Adam have about the same length for any batch. The mean of the workers' steps is
+shorter, by up to sqrt(n) if they are all noise, and s gives it that length back. It is estimated
+from a few elements in the messages of step t - D. Because k < 1, the workers stay close to z with
+any learning rate.
+
+Nothing is sent in the first steps, which are timed in order to choose G and D. That is so with
+fixed options too, which therefore repeat the bits of a run that has chosen them.
+
+The error feedback follows Stich et al., arXiv 1809.07599, and its decay SparseLoCo (arXiv
+2508.15706). The late mean is that of Overlap-Local-SGD (Wang et al., arXiv 2002.09539).
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Annotated, Any, Literal
+
+from pydantic import Field
+
+from arignote.base.errors import UserError
+from arignote.base.lazy import torch
+from arignote.exchange.base import size_text
+from arignote.rules import replaced
+from arignote.rules.base import RuleOptions, StepInput, StepResult
+from arignote.rules.consensus import restored
+from arignote.rules.periodic import Lockstep
+from arignote.rules.replaced import Part
+from arignote.rules.trickle import amount
+from arignote.rules.trickle.amount import Amount
+from arignote.rules.trickle.code import MOST_ROWS, Code, Factors, Rows, Vectors, step_of
+from arignote.rules.trickle.post import HEADER_BYTES, SAMPLE_ELEMENTS, Flags, Flight, Post
+
+if TYPE_CHECKING:
+    from arignote.config.settings import Settings
+    from arignote.replica.base import Replica
+
+SILENT_STEPS = 3
+_SEGMENT_ELEMENTS = 1 << 20
+"""Tensors that are shorter than this are encoded together, which saves calls."""
+
+
+class TrickleOptions(RuleOptions):
+    """Options of trickle."""
+
+    one_in: Annotated[int, Field(ge=0, le=MOST_ROWS)] = 0
+    """A message has one of so many weights; 0: as many as the link carries during a step."""
+    delay: Annotated[int, Field(ge=0, le=64)] = 0
+    """Steps until a message is used; 0: as many as it needs to arrive."""
+
+    @property
+    def carries(self) -> Literal["gradients", "weights", "deltas"]:
+        return "deltas"
+
+    def check(self, settings: Settings) -> None:
+        _refuse_codec(settings.run.exchange.codec)
+
+
+def _refuse_codec(name: str) -> None:
+    if name != "fp32":
+        raise UserError(
+            f"trickle compresses the steps itself, and got the codec {name}: use the exchange auto"
+        )
+
+
+def segments_of(parts: Sequence[Part]) -> list[Part]:
+    """Join neighboring small tensors."""
+    segments: list[Part] = []
+    for part in (part for part in parts if part.stop > part.start):
+        last = segments[-1] if segments else None
+        if last and last.vector == part.vector and part.stop - last.start <= _SEGMENT_ELEMENTS:
+            segments[-1] = last._replace(stop=part.stop)
+        else:
+            segments.append(part)
+    return segments
+
+
+def factors_for(one_in: int, stretch: float) -> Factors:
+    """Return s, k and c. The constants come from a search with a small GPT (docs/benchmarks)."""
+    root = math.sqrt(one_in)
+    return Factors(stretch, keep=1 - 0.4 / root, overshoot=max(1.0, 2 - 2 / root))
+
+
+def stretch_for(steps: torch.Tensor, shares: Sequence[float]) -> float:
+    """Return s for some elements of each sender's step, of shape (senders, elements)."""
+    values, weights = steps.double(), torch.tensor(shares, dtype=torch.float64, device="cpu")
+    own = float((values.square().sum(1) * weights).sum())
+    of_mean = float((values * weights[:, None]).sum(0).square().sum())
+    of_pure_noise = own * float(weights.square().sum())
+    return math.sqrt(own / max(of_mean, of_pure_noise)) if 0 < own < math.inf else 1.0
+
+
+class Trickle(Lockstep):
+    """The workers send the largest parts of their steps in every step, and never wait for them."""
+
+    options_type = TrickleOptions
+    options: TrickleOptions
+    averages = False
+    _agrees_in_rounds = _edits_in_place = True
+
+    @property
+    def description(self) -> str:
+        return "the largest parts of the steps" if self.comm.size > 1 else super().description
+
+    @property
+    def _looks_before_update(self) -> bool:
+        return False
+
+    def start(self, replica: Replica) -> None:
+        """See `Rule.start`.
+
+        Raises:
+            UserError: the exchange has a lossy codec.
+        """
+        _refuse_codec(self.exchange.codec.name)
+        super().start(replica)
+        team = None if self._rule_within_host is None else self._rule_within_host.comm
+        self._post = Post(self.comm, team, self.exchange.link.mbit)
+        self.exchange.announcement = {}
+        self._segments = segments_of(replaced.parts_of(replica))
+        vectors = replica.parameters if self._post.senders > 1 else ()
+        wide = (torch.promote_types(vector.dtype, torch.float32) for vector in vectors)
+        self._common = [v.to(dtype, copy=True) for v, dtype in zip(vectors, wide, strict=True)]
+        self._before = [vector.clone() for vector in self._common]
+        self._begin_anew()
+
+    def _begin_anew(self) -> None:
+        self._amount: Amount | None = None
+        self._stretch = 1.0
+        self._silent_steps, self._step_ended = 0, -math.inf
+        self._fastest_seconds = math.inf
+        self._use(Amount(127, 0))
+
+    def _use(self, chosen: Amount) -> None:
+        self._code = self._code_for(chosen.one_in)
+        self._post.reserve(chosen.delay + 1, self._code.message_bytes)
+
+    def _code_for(self, one_in: int) -> Code:
+        return Code(one_in, [part.stop - part.start for part in self._segments], HEADER_BYTES)
+
+    def adopt(self, replica: Replica) -> None:
+        self._drop_flights()
+        for copies in (self._common, self._before):
+            for copy, vector in zip(copies, replica.parameters, strict=False):
+                copy.copy_(vector)
+
+    def _drop_flights(self) -> None:
+        """What this worker's messages contain counts as unsent again; collective."""
+        self._post.wait_for_all(f"step {self.steps}")
+        self._post.flights.clear()
+
+    def _restart_from(self, replica: Replica, starts: replaced.Values) -> None:
+        if self._post.senders > 1:
+            self._drop_flights()
+            replaced.write(self._common, starts)
+            replaced.write(self._before, replaced.read(replica.parameters, starts))
+
+    def _after_update(self, replica: Replica, step_input: StepInput) -> StepResult:
+        if self._post.senders == 1:
+            return self._alone(replica, step_input)
+        if self._amount is None:
+            return self._silent_step(replica, step_input)
+        post, what, told = self._post, f"step {self.steps}", Flags()
+        if len(post.flights) == self._amount.delay:
+            post.wait(post.flights[0], what)
+            self.recorder.end("comm")
+            told = post.flags(post.flights[0])
+            if replica.normalizes_steps:
+                self._stretch = stretch_for(post.samples(post.flights[0]), post.shares)
+            self.recorder.note("stretch", self._stretch)
+        if told.has_replaced:
+            self._agree_on_replaced(replica)
+        factors = factors_for(self._amount.one_in, self._stretch)
+        flight = self._advance(replica, factors, is_due=len(post.flights) == self._amount.delay)
+        self.recorder.end("calc")
+        own = Flags(step_input.stop, bool(self._replaced_weights))
+        self.recorder.sent(post.send(flight, own, what))
+        self.recorder.exchanges += 1
+        self.recorder.end("comm")
+        alone = step_input.alone()
+        return StepResult(alone.samples, None, alone.loss, stop=told.stop)
+
+    def _alone(self, replica: Replica, step_input: StepInput) -> StepResult:
+        """With one sender there is nothing to send, but a host's workers must stop together."""
+        checks = [bool(self._replaced_weights)]
+        own = StepInput(step_input.samples, step_input.loss, step_input.stop, checks=checks)
+        result = self._send_signals(own).wait(f"step {self.steps}")
+        if result.checks[0]:
+            self._agree_on_replaced(replica)
+        return result
+
+    def _advance(self, replica: Replica, factors: Factors, *, is_due: bool) -> Flight:
+        """Do the arithmetic of a step, and return the flight with the new message."""
+        post = self._post
+        flight = post.next_flight()
+        arrived = [post.flights[0].first_row + q for q in range(post.senders)] if is_due else []
+        own = [earlier.first_row + post.sender for earlier in post.flights]
+        rows = Rows(own, arrived, flight.first_row + post.sender)
+        # Until the workers agree on replaced weights, z is still that of the old ones.
+        pending = self._replaced_weights
+        newer = replaced.read(replica.parameters, pending) if pending else {}
+        elements = sum(map(len, self._common))
+        # An odd stride does not stay in one column of the usual matrices.
+        stride, samples, passed = -(-elements // SAMPLE_ELEMENTS) | 1, [], 0
+        for number, part in enumerate(self._segments):
+            before, common = part.of(self._before), part.of(self._common)
+            with replica.editing(part.vector, slice(part.start, part.stop)) as weights:
+                some = slice(-passed % stride, None, stride)
+                samples.append(step_of(weights[some], before[some]).to("cpu", torch.bfloat16))
+                vectors = Vectors(weights, before, common)
+                self._code.advance(number, vectors, post.wire, rows, factors, post.shares)
+            passed += len(before)
+        sample = torch.cat(samples)
+        post.samples(flight)[post.sender, : len(sample)] = sample
+        if newer:
+            replaced.write(replica.parameters, newer)
+        if is_due:
+            post.flights.popleft()
+        return flight
+
+    def _silent_step(self, replica: Replica, step_input: StepInput) -> StepResult:
+        """Time a step whose message is not sent, and choose the amount after the last one."""
+        self._advance(replica, Factors(1.0, 1.0, 1.0), is_due=False)
+        before, self._step_ended = self._step_ended, time.perf_counter()
+        self._fastest_seconds = min(self._fastest_seconds, self._step_ended - before)
+        self._silent_steps += 1
+        self.recorder.end("calc")
+        if self._silent_steps < SILENT_STEPS or not self._has_times():
+            return step_input.alone()
+        result = self._send_signals(step_input).wait(f"step {self.steps}")
+        self._choose()
+        self.recorder.end("sync")
+        return result
+
+    def _has_times(self) -> bool:
+        """Return whether the amount can be chosen, which needs one whole step of this process."""
+        is_fixed = bool(self.options.one_in and self.options.delay)
+        return is_fixed or math.isfinite(self._fastest_seconds)
+
+    def _choose(self) -> None:
+        post, chosen = self._post, Amount(self.options.one_in, self.options.delay)
+        reason = "as set"
+        if not all(chosen):
+            most_bytes = self._code_for(chosen.one_in or amount.LADDER[0]).message_bytes
+            link = amount.measure(post.gathers, most_bytes) if post.uses_network else None
+            found = self.comm.allgather_object([self._fastest_seconds, link], "trickle's choice")
+            # The slowest worker sets the pace.
+            seconds, link = max(own for own, _ in found), amount.Link(*found[0][1])
+            chosen = amount.choose(link, seconds, lambda n: self._code_for(n).message_bytes, chosen)
+            reason = _facts(link, seconds, post)
+        self._take(chosen, reason)
+
+    def _take(self, chosen: Amount, reason: str) -> None:
+        self._amount = chosen
+        self._use(chosen)
+        sent = (self._post.senders - 1) * self._code.message_bytes
+        message = (
+            f"trickle:one_in={chosen.one_in},delay={chosen.delay} ({reason}) · worker 0 sends "
+            f"{size_text(sent)} in a step"
+        )
+        self.exchange.announcement = {"message": message, "step_bytes": sent}
+
+    @contextmanager
+    def consensus(self, replica: Replica) -> Iterator[None]:
+        """See `Rule.consensus`: z with the messages under way, for which nothing more is sent."""
+        post = self._post
+        if post.senders > 1 and self._amount is None:
+            with super().consensus(replica):
+                yield
+            return
+        post.wait_for_all("the averaging of what is validated and saved")
+        with restored(replica, replica.parameters if post.senders > 1 else ()) as own:
+            for number, part in enumerate(self._segments if own else ()):
+                values = part.of(self._common).clone()
+                for flight in post.flights:
+                    for message, share in zip(post.messages(flight), post.shares, strict=True):
+                        self._code.add_(values, number, message, share)
+                part.of(replica.parameters).copy_(values)
+            if own:
+                self._worker_means.note_distance(replica.parameters, own, "the workers' distance")
+            replica.publish_parameters()
+            with self._worker_means.mean(replica, ()):
+                yield
+
+    def finish(self, replica: Replica) -> None:
+        """See `Rule.finish`; the messages under way stay, for `consensus`."""
+        post, what = self._post, f"step {self.steps + 1}"
+        if self._amount is not None:
+            post.send(post.next_flight(), Flags(leaving=True), what)
+            post.wait_for_all(what)
+            post.flights.pop()
+        super().finish(replica)
+        post.gathers.close()
+
+    def common_state(self) -> Sequence[torch.Tensor]:
+        return self._common
+
+    def state_dict(self) -> dict[str, Any]:
+        """See `Rule.state_dict`; waits for the messages under way, and includes them."""
+        post = self._post
+        post.wait_for_all("the state of trickle")
+        return {
+            **super().state_dict(),
+            "before": self._before,
+            "senders": post.firsts,
+            "silent_steps": self._silent_steps,
+            "amount": list(self._amount or ()),
+            "stretch": self._stretch,
+            "flights": [post.messages(flight).clone() for flight in post.flights],
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        post = self._post
+        self._drop_flights()
+        if state["senders"] != post.firsts:
+            raise UserError(
+                "this state of bsp/trickle is from workers that were grouped into other hosts: "
+                "resume with as many workers on each host, or with another number of workers"
+            )
+        super().load_state_dict(state)
+        for vector, saved in zip(self._before, state["before"], strict=True):
+            vector.copy_(saved)
+        self._begin_anew()
+        self._silent_steps, self._stretch = int(state["silent_steps"]), float(state["stretch"])
+        if not state["amount"]:
+            return
+        stored = Amount(*state["amount"])
+        chosen = Amount(self.options.one_in or stored.one_in, self.options.delay or stored.delay)
+        self._take(chosen, "as when the run began" if chosen == stored else "as set")
+        # With another amount, the messages under way count as unsent again.
+        for messages in state["flights"] if chosen == stored else ():
+            flight = post.next_flight()
+            post.messages(flight).copy_(messages)
+            # A request to stop was meant for the run that has saved.
+            post.messages(flight)[:, Flags._fields.index("stop")] = 0
+            flight.has_arrived = True
+            post.flights.append(flight)
+
+    def merge_state_dicts(self, states: Sequence[dict[str, Any]]) -> None:
+        """See `Rule.merge_state_dicts`; other workers need another amount, and start from z."""
+        self.steps = int(states[0]["steps"])
+        self._drop_flights()
+        self._begin_anew()
+
+
+def _facts(link: amount.Link, step_seconds: float, post: Post) -> str:
+    mbit = 8e-6 * link.bytes_per_second * (post.senders - 1)
+    return (
+        f"chosen for steps of {1e3 * step_seconds:,.0f} ms, about {mbit:,.0f} Mbit/s and "
+        f"{1e3 * link.latency_seconds:,.0f} ms of latency"
+    )

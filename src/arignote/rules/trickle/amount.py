@@ -1,0 +1,78 @@
+"""How much `trickle` sends, and how late it uses it: what the link carries during a step."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from typing import NamedTuple
+
+from arignote.base.lazy import torch
+from arignote.comm.gathers import Gathers
+
+LADDER = (7, 10, 15, 21, 31, 42, 63, 90, 127, 361, 511, 723, 1023, 1447, 2047, 2895, 4095, 8191)
+"""The values of `one_in` that are chosen; each sends about 0.7 of the bytes of the one before.
+
+More than one in 7 costs processor time, and did not lower the loss."""
+LONGEST_DELAY = 8
+"""With a still longer latency, the workers rather wait."""
+_LOAD = 0.8
+"""The part of a step during which the link is busy. The rest is left for steps that are faster."""
+_ENCODING = 0.15
+"""The part of a step in which no message is under way yet, because it is being encoded."""
+_FIRST_BYTES, _MOST_BYTES, _ENOUGH_SECONDS, _ENOUGH_LATENCIES = 1 << 14, 1 << 25, 0.1, 8
+_WHAT = "trickle's measurement of the link"
+
+
+class Link(NamedTuple):
+    """What an all-gather takes: `latency_seconds`, and the time for the bytes of one message."""
+
+    latency_seconds: float
+    bytes_per_second: float
+
+
+class Amount(NamedTuple):
+    """The options of the same names, once they are known."""
+
+    one_in: int
+    delay: int
+
+
+def measure(gathers: Gathers, most_bytes: int) -> Link:
+    """Time all-gathers of growing messages, up to the longest that may be sent; collective."""
+    comm = gathers.comm
+
+    def seconds_for(size: int) -> float:
+        rows = torch.zeros(comm.size, size, dtype=torch.uint8, device="cpu")
+        comm.synchronize(_WHAT)
+        begun = time.perf_counter()
+        gathers.wait(gathers.start(rows), _WHAT)
+        # Workers leave the synchronization at different times, which cancels in the mean.
+        (total,) = comm.allreduce_scalars([time.perf_counter() - begun], _WHAT)
+        return float(total) / comm.size
+
+    latency = min(seconds_for(1) for _ in range(2))
+    # TCP needs some round trips to reach its rate.
+    enough, size = _ENOUGH_SECONDS + _ENOUGH_LATENCIES * latency, _FIRST_BYTES
+    while (seconds := seconds_for(size)) < enough and size < min(most_bytes, _MOST_BYTES):
+        size *= 2 if seconds > enough / 3 else 4
+    seconds = min(seconds, seconds_for(size))
+    return Link(latency, size / max(seconds - latency, seconds / 8))
+
+
+def choose(
+    link: Link, step_seconds: float, bytes_for: Callable[[int], int], fixed: Amount
+) -> Amount:
+    """Return the longest message that needs less than a step, and the steps until it is there.
+
+    Args:
+        bytes_for: returns the size of a message for a value of `one_in`.
+        fixed: the user's options; 0 leaves one open.
+    """
+    step_seconds = max(step_seconds, link.latency_seconds / (LONGEST_DELAY - 1))
+    budget = _LOAD * step_seconds * link.bytes_per_second
+    fitting = (one_in for one_in in LADDER if bytes_for(one_in) <= budget)
+    one_in = fixed.one_in or next(fitting, min(LADDER, key=bytes_for))
+    transfer = bytes_for(one_in) / link.bytes_per_second
+    steps = (link.latency_seconds + transfer) / max(step_seconds, transfer) + _ENCODING
+    return Amount(one_in, fixed.delay or min(math.ceil(steps), LONGEST_DELAY))
