@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import threading
 from collections import deque
-from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from arignote.base.lazy import torch
@@ -39,26 +38,26 @@ class Gathers:
         # A poll may take only one piece from each socket, and the rate may be higher than we know.
         self._nap_seconds = min(max(0.1 / max(link_mbit, 1), 0.0005), _LONGEST_NAP_SECONDS)
         self._open: deque[Gather] = deque()
-        self._changed = threading.Condition()
-        """It also lets only one thread use the communicator at a time."""
-        self._is_closed = False
+        self._lock = threading.Condition()
+        """Only one thread may use the communicator at a time."""
         self._thread: threading.Thread | None = None
+        self._is_polling = False
 
     def start(self, rows: torch.Tensor) -> Gather:
         """Begin to fill `rows[q]`, a contiguous vector of bytes, with that of worker q."""
         comm, gather = self.comm, Gather()
         pieces = [row.split(self._piece_bytes) for row in rows]
-        with self._changed:
+        with self._lock:
             for number, own in enumerate(pieces[comm.rank]):
                 for other in comm.others:
                     gather.requests.append(comm.receive(pieces[other][number], other, _TAG))
                     gather.requests.append(comm.send(own, other, _TAG))
             self._open.append(gather)
-            self._changed.notify()
-        # On one host there is no network, and a wait copies the messages at once.
-        if self._thread is None and comm.thread_multiple and comm.host_count > 1:
-            self._thread = threading.Thread(target=self._poll, name="gathers", daemon=True)
-            self._thread.start()
+            # On one host there is no network, and a wait copies the messages at once.
+            if comm.thread_multiple and comm.host_count > 1 and not self._is_polling:
+                self._is_polling = True
+                self._thread = threading.Thread(target=self._poll, name="gathers", daemon=True)
+                self._thread.start()
         return gather
 
     def wait(self, gather: Gather, what: str) -> None:
@@ -67,37 +66,33 @@ class Gathers:
         Raises:
             LostWorkerError: a worker did not respond before the deadline.
         """
-        with self._changed:
-            if gather in self._open:
-                self._open.remove(gather)
+        with self._lock:
             try:
                 self.comm.wait(list(gather.requests), what)
             except BaseException:
-                self.abandon([gather])
+                self.abandon()
                 raise
-            gather.requests.clear()
+            if gather in self._open:
+                self._open.remove(gather)
 
-    def abandon(self, others: Sequence[Gather] = ()) -> None:
+    def abandon(self) -> None:
         """Give up all open gathers, because the run ends with an error."""
-        with self._changed:
-            self.comm.abandon([*others, *self._open])
+        with self._lock:
+            self.comm.abandon(list(self._open))
             self._open.clear()
 
     def _poll(self) -> None:
-        with self._changed:
-            while not self._is_closed:
-                # A worker may end with an error, and must not be polling when MPI is finalized.
-                if not threading.main_thread().is_alive():
-                    return
-                while self._open and _has_ended(self._open[0]):
+        with self._lock:
+            # After an error in a script, no thread may be inside MPI when that is finalized.
+            while self._open and threading.main_thread().is_alive():
+                if _has_ended(self._open[0]):
                     self._open.popleft()
-                self._changed.wait(self._nap_seconds if self._open else None)
+                else:
+                    self._lock.wait(self._nap_seconds)
+            self._is_polling = False
 
     def close(self) -> None:
-        """End the thread and free the communicator, when all gathers are complete; collective."""
-        with self._changed:
-            self._is_closed = True
-            self._changed.notify()
+        """Free the communicator, when all gathers have been waited for; collective."""
         if self._thread is not None:
             self._thread.join()
         self.comm.close()

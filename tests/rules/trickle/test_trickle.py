@@ -1,0 +1,247 @@
+"""The rule trickle, with threads as workers."""
+
+from __future__ import annotations
+
+import copy
+import math
+import re
+
+import numpy as np
+import pytest
+import rule_setup
+import torch
+from attached_run import Run, flat, on_workers
+from thread_communicator import run_threads, thread_comms
+from torch import nn
+
+from arignote.base.errors import UserError
+from arignote.config.rule_spec import RuleSpec
+from arignote.exchange.exchange import open_exchange
+from arignote.recorder.phases import Recorder
+from arignote.replica.torch_replica import is_normalizing
+from arignote.rules import trickle
+from arignote.rules.trickle import SILENT_STEPS, stretch_for
+from arignote.script.replica import AttachedReplica
+
+
+def quantized(values, levels):
+    """Fewer than 64 values are one row of one block, so all of them are candidates."""
+    multiples = np.floor(np.abs(values) / np.abs(values).max() * (levels + 0.49) + 0.5)
+    return np.sign(values) * multiples * (multiples @ np.abs(values)) / (multiples @ multiples)
+
+
+@pytest.mark.parametrize(("workers", "one_in", "delay"), [(2, 1, 1), (3, 16, 2), (4, 100, 3)])
+def test_the_formula(workers, one_in, delay):
+    keep, ahead = 1 - 0.4 / math.sqrt(one_in), max(1, 2 - 2 / math.sqrt(one_in))
+    z, unsent, flights = rule_setup.FIRST.copy(), np.zeros((workers, 49)), []
+    for step in range(12):
+        x = z + unsent + sum(flights)
+        steps = -rule_setup.RATE * np.array(
+            [rule_setup.gradient(x[i], i, step) for i in range(workers)]
+        )
+        unsent = unsent * (keep if step >= SILENT_STEPS else 1) + steps
+        if step >= SILENT_STEPS:
+            flights.append(ahead * np.array([quantized(u, 127 // one_in) for u in unsent]))
+            unsent = unsent - flights[-1]
+        if len(flights) > delay:
+            z = z + flights.pop(0).mean(0)
+    found = rule_setup.weights(f"trickle:one_in={one_in},delay={delay}", workers, 12)
+    np.testing.assert_allclose(torch.stack(found), z + unsent + sum(flights), atol=1e-5)
+
+
+def test_the_stretch_gives_the_mean_the_length_of_a_step():
+    equal, noise, shares = torch.ones(4, 4), torch.eye(4), [0.25] * 4
+    assert stretch_for(equal, shares) == pytest.approx(1)
+    assert stretch_for(noise, shares) == pytest.approx(2)
+    assert 1 < stretch_for(noise + 0.3 * equal, shares) < 2
+    assert stretch_for(noise - noise.mean(0), shares) == pytest.approx(2)
+    assert stretch_for(0 * equal, shares) == stretch_for(math.inf * equal, shares) == 1
+
+
+@pytest.mark.parametrize("name", ["SGD", "ASGD", "AdamW", "RMSprop", "Adafactor", "Muon"])
+def test_which_optimizers_are_stretched(name):
+    if not hasattr(torch.optim, name):
+        pytest.skip(f"this torch has no {name}")
+    optimizer = getattr(torch.optim, name)([nn.Parameter(torch.zeros(2, 2))], lr=0.1)
+    assert is_normalizing(optimizer) == ("SGD" not in name)
+
+
+@pytest.mark.parametrize("kind", [torch.optim.SGD, torch.optim.Adam])
+def test_only_adam_gets_a_stretch(kind):
+    def work(comm):
+        run = Run(comm, "trickle:one_in=2,delay=1", kind=kind).train(60)
+        run.end()
+        return torch.tensor(run.rule.recorder.notes["stretch"].largest)
+
+    found = on_workers(work)
+    assert (found == 1).all() if kind is torch.optim.SGD else (found > 1.2).all()
+
+
+@pytest.mark.parametrize("rule", ["trickle", "trickle:delay=2", "trickle:one_in=3"])
+def test_the_choice_is_printed_once_and_repeats_the_bits(rule, caplog):
+    def work(comm, text):
+        return Run(comm, text, kind=torch.optim.Adam).train(12).end()
+
+    chosen = on_workers(lambda comm: work(comm, rule))
+    (printed,) = re.findall(r"(trickle:one_in=\d+,delay=\d+) \(chosen for steps of", caplog.text)
+    assert rule.partition(":")[2] in printed
+    assert torch.equal(chosen, on_workers(lambda comm: work(comm, printed)))
+
+
+@pytest.mark.parametrize("steps", [1, SILENT_STEPS, 4, 9])
+def test_a_resumed_run_keeps_the_choice_and_the_bits(steps, monkeypatch):
+    def work(comm):
+        rule = "trickle" if steps >= SILENT_STEPS else "trickle:one_in=7,delay=2"
+        run = Run(comm, rule, kind=torch.optim.Adam).train(steps)
+        parts = run.module.state_dict(), run.optimizer.state_dict(), run.replica.rule_state()
+        weights, optimizer, state = copy.deepcopy(parts)
+        wanted = run.train(9).end()
+        resumed = Run(comm, rule, 2, kind=torch.optim.Adam)
+        resumed.module.load_state_dict(weights)
+        resumed.optimizer.load_state_dict(optimizer)
+        resumed.replica.load_rule_state([state], same_workers=True)
+        return resumed.train(9).end() - wanted
+
+    choices = iter([trickle.Amount(7, 2)] * 3)  # Only the first run may choose.
+    monkeypatch.setattr(trickle.amount, "choose", lambda *_: next(choices))
+    assert not on_workers(work).any()
+
+
+def test_validating_and_saving_change_no_bit():
+    def work(comm, looks):
+        run = Run(comm, "trickle:one_in=3,delay=2", kind=torch.optim.Adam)
+        for _ in range(9):
+            run.train(1)
+            if looks:
+                run.agreed()
+                run.replica.rule_state()
+        return run.end()
+
+    looked, plain = (on_workers(lambda comm, s=s: work(comm, s)) for s in (True, False))
+    assert torch.equal(looked, plain)
+    assert torch.equal(plain[0, 1], plain[2, 1]) and not torch.equal(plain[0, 0], plain[2, 0])
+
+
+def test_a_stored_request_to_stop_does_not_stop_the_next_run():
+    def work(comm):
+        rule, replica = rule_setup.make("trickle:one_in=1,delay=2", comm)
+        stops = [rule.step(replica, trickle.StepInput(1, stop=step > 3)).stop for step in range(8)]
+        rule.load_state_dict(rule_setup.copied(rule.state_dict()))
+        stops += [rule.step(replica, trickle.StepInput(1)).stop for _ in range(3)]
+        rule.finish(replica)
+        return stops
+
+    assert run_threads(thread_comms(2), work) == [[False] * 6 + [True] * 2 + [False] * 3] * 2
+
+
+@pytest.mark.parametrize("rule", ["trickle", "bsp/trickle"])
+@pytest.mark.parametrize("now", ["aab", "ab", "aabb"])
+def test_other_workers_go_on(rule, now):
+    found = rule_setup.resumed(f"{rule}:one_in=2,delay=2", "aab", now, exchange="asa")
+    assert all((weights - 1).abs().mean() < 0.25 for weights in found)
+
+
+def test_a_host_sends_one_message_for_its_workers():
+    def work(comm):
+        rule, replica = rule_setup.make("bsp/trickle:one_in=2,delay=2", comm, "asa")
+        rule_setup.train(rule, replica, range(12))
+        rule.finish(replica)
+        own = replica.parameters[0].clone()
+        with rule.consensus(replica):
+            return own, replica.parameters[0].clone(), rule.outer._post.uses_network
+
+    own, agreed, sends = zip(*run_threads(thread_comms(5, hosts="abaab"), work), strict=True)
+    assert sends == (True, True, False, False, False)
+    assert rule_setup.same_bits(own, [own[0], own[1], own[0], own[0], own[1]])
+    assert not torch.equal(own[0], own[1]) and rule_setup.same_bits(agreed, [agreed[0]] * 5)
+
+
+def test_a_state_of_other_hosts_is_refused():
+    def work(comm, state=None):
+        rule, replica = rule_setup.make("bsp/trickle", comm, "asa")
+        if state is not None:
+            with pytest.raises(UserError, match="grouped into other hosts"):
+                rule.load_state_dict(state)
+        saved = rule_setup.copied(rule.state_dict())
+        rule.finish(replica)
+        return saved
+
+    saved = run_threads(thread_comms(3, hosts="aab"), work)
+    run_threads(thread_comms(3, hosts="abb"), lambda comm: work(comm, saved[comm.rank]))
+
+
+@pytest.mark.parametrize("more", [1, 20])
+@pytest.mark.parametrize(("rule", "gone"), [("trickle", 1), ("bsp/trickle", 1)])
+def test_a_worker_that_ends_early_is_reported(rule, gone, more):
+    def work(comm):
+        opened, replica = rule_setup.make(f"{rule}:one_in=2,delay=3", comm, "asa")
+        with pytest.raises(UserError, match=f"{gone} of 3 workers ended their loop while others"):
+            rule_setup.train(opened, replica, range(8 + more * (comm.rank > 0)))
+            opened.finish(replica)
+
+    run_threads(thread_comms(3, hosts="abb"), work)
+
+
+def test_workers_stay_close_with_a_constant_rate():
+    def distance(comm, steps):
+        run = Run(comm, "trickle:one_in=127,delay=2", kind=torch.optim.Adam).train(steps)
+        own, agreed = run.end()
+        return (own - agreed).norm()
+
+    early, late = (on_workers(lambda comm, s=s: distance(comm, s), 2).mean() for s in (40, 400))
+    assert late < 1.5 * early
+
+
+class Mixed(nn.Module):
+    """Frozen, 16-bit, strided and unused weights, and buffers."""
+
+    def __init__(self):
+        super().__init__()
+        self.conv = nn.Conv2d(2, 4, 3).to(memory_format=torch.channels_last)
+        self.norm, self.frozen = nn.BatchNorm2d(4), nn.Linear(4, 40).requires_grad_(False)
+        self.head, self.unused = nn.Linear(40, 1, dtype=torch.bfloat16), nn.Linear(70, 3)
+
+    def forward(self, images):
+        return self.head(self.frozen(self.norm(self.conv(images)).flatten(1)).bfloat16()).float()
+
+
+@pytest.mark.parametrize("segment", [50, 1 << 20])
+def test_a_mixed_module_with_a_scaler_that_skips_on_one_worker(segment, monkeypatch):
+    monkeypatch.setattr(trickle, "_SEGMENT_ELEMENTS", segment)
+    torch.manual_seed(0)
+    first = Mixed()
+
+    def work(comm):
+        module, spec = copy.deepcopy(first), RuleSpec("trickle:one_in=3,delay=1")
+        optimizer = torch.optim.Adam(module.parameters(), 0.02)
+        rule = spec.type(spec.options, comm, open_exchange("shm", comm), Recorder())
+        replica = AttachedReplica(module, (optimizer,), rule, spec.name)
+        scaler, losses = torch.amp.GradScaler("cpu", init_scale=4.0), []
+        generator = torch.Generator().manual_seed(comm.rank)
+        for step in range(80):
+            images = torch.randn(32, 2, 3, 3, generator=generator)
+            loss = (module(images) - images[:, 0, 0, :1]).square().mean()
+            optimizer.zero_grad()
+            scaler.scale(loss * (math.inf if (step, comm.rank) == (6, 1) else 1)).backward()
+            scaler.step(optimizer)
+            scaler.update()
+            losses.append(loss.item())
+        copies = replica._replica.flat_weights._vectors
+        assert not any(vector.untyped_storage().nbytes() for vector in copies)
+        assert sum(losses[-10:]) < 0.2 * sum(losses[:10])
+        with replica.consensus():
+            for name in ("unused", "frozen"):
+                assert torch.equal(flat(getattr(module, name)), flat(getattr(first, name)))
+            agreed = torch.cat([t.flatten().double() for t in module.state_dict().values()])
+        rule.finish(replica._replica)
+        return agreed
+
+    found = on_workers(work, 2)
+    assert found.isfinite().all() and torch.equal(found[0], found[1])
+
+
+def test_what_is_refused():
+    with pytest.raises(UserError, match="one message for all its workers: use bsp/trickle"):
+        _ = RuleSpec("local-sgd/trickle").options
+    with pytest.raises(UserError, match="trickle compresses the steps itself, and got the codec"):
+        rule_setup.weights("trickle", 2, 1, exchange="asa:int8", dtype=torch.float32)
