@@ -132,3 +132,13 @@ def test_no_member_of_a_family_needs_torch_to_be_checked():
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout == "[]\n"
+
+
+def test_a_login_node_does_not_judge_the_gpus_of_other_hosts(monkeypatch):
+    monkeypatch.setattr("arignote.launch.placement.count_gpus", lambda: 0)
+    run = {"model": "digits-mlp", "data": "digits", "exchange": "nccl"}
+    elsewhere = {"workers": 2, "hosts": ["node0:2"]}
+    check(settings(run=run, launch=elsewhere))
+    for launch in ({"workers": 2}, elsewhere | {"devices": ["cpu"]}):
+        with pytest.raises(UserError, match="nccl needs every worker on a GPU"):
+            check(settings(run=run, launch=launch))

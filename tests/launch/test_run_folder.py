@@ -13,6 +13,7 @@ from arignote.config.load import NEXT_CONFIG_FILE, read_config, read_file, resol
 from arignote.config.settings import Settings
 from arignote.formats import FORMAT
 from arignote.launch.run_folder import (
+    claim_folder,
     has_launcher,
     make_run_folder,
     only_launcher,
@@ -181,3 +182,9 @@ def test_models_that_are_trusted(project, model):
 def test_models_that_may_be_somebody_elses(project, model, why):
     with pytest.raises(UserError, match=f"{why} and may be somebody else's code: read it, then"):
         refuse_foreign_code(project / "runs/a", {"run.model": model})
+
+
+def test_runs_that_start_in_the_same_second_get_different_folders(tmp_path):
+    claimed = [claim_folder(tmp_path / "runs/net-1200") for _ in range(3)]
+    assert [folder.name for folder in claimed] == ["net-1200", "net-1200-2", "net-1200-3"]
+    assert all(folder.is_dir() for folder in claimed)

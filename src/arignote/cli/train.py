@@ -83,6 +83,7 @@ def train(**given: Any) -> int:
     again = given["auto_resume"]
     settings = settings_of(given, folder if resume else None)
     check(settings, resume=resume)
+    named = folder is not None
     if folder is None:
         folder = new_run_folder(run_name(settings))
     if given["dry_run"]:
@@ -90,7 +91,7 @@ def train(**given: Any) -> int:
             refuse_begun(folder)
         click.echo(prepare_run(settings, folder, resume=resume).shell())
         return 0
-    return start(settings, folder, resume=resume, again=again)
+    return start(settings, folder, resume=resume, again=again, named=named)
 
 
 def new_run_folder(name: str) -> Path:

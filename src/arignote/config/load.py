@@ -30,6 +30,8 @@ Layer = dict[str, Any]
 CONFIG_FILE, NEXT_CONFIG_FILE = "config.toml", ".config-next.toml"
 """In a run's folder: the settings of the last training, and those of workers that are starting. The
 second replaces the first when all workers are ready to train (`EventLog.begin`)."""
+SETTINGS_VARIABLE = "ARIGNOTE_SETTINGS"
+"""For hosts that may not see the run's folder: the text of the second file, as a JSON string."""
 _KEYS = {name: type(section).model_fields for name, section in Settings()}
 """This table has the keys of each section."""
 _LAST_KEY = "recorder", "verbose"

@@ -3,11 +3,17 @@
     weights.safetensors        the weights to validate and to use
     common.safetensors         position, optimizer, rule: what is equal on all workers
     worker-00000.safetensors   random states, counters, own optimizer: what each worker has itself
-    manifest.json              the format, and the SHA-256 of each file
+    manifest.json              the format, the SHA-256 of each file, and the training's origin
 
 All workers write to a hidden folder and flush their files. Only after all have succeeded, worker 0
 writes the manifest and renames the folder. So a power failure never leaves a checkpoint that looks
 complete and is not.
+
+Workers may see different folders under the same path, as when each host has only its own disk. Each
+such folder gets the whole checkpoint, so a run can go on from any one of them. The worker that
+succeeds in creating the hidden folder there is its owner: it receives the files that are missing,
+and does what worker 0 does in its own. Before a checkpoint is loaded, it is copied to the folders
+that lack it.
 
 A state is nested dicts, lists, tuples, plain values and tensors. Its tensors are stored as
 safetensors, the structure around them as JSON in the file's metadata, with a checksum for the
@@ -20,8 +26,11 @@ import hashlib
 import json
 import math
 import operator
+import os
 import shutil
-from collections.abc import Callable, Collection, Mapping
+import uuid
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from typing import IO, Any
@@ -35,12 +44,15 @@ from torch.utils.dlpack import from_dlpack
 from arignote.base.errors import CheckpointError, UserError
 from arignote.base.files import file_sha256, flush, read_bytes
 from arignote.comm.base import Communicator
+from arignote.engine.transfer import copy_files
 from arignote.formats import FORMAT, require_known
 from arignote.formats.checkpoint import renamed
 
 FOLDER = "checkpoints"
 WEIGHTS, COMMON = "weights.safetensors", "common.safetensors"
 MANIFEST, BEST = "manifest.json", "best.json"
+_HIDDEN = ".saving-"
+_SAVING, _CHOOSING = "saving a checkpoint", "the choice of a checkpoint"
 _STRUCTURE, _CHECKSUM = "structure", "xxh3"
 _UNREADABLE = (OSError, ValueError, KeyError, TypeError, RecursionError)
 """What reading a damaged JSON file may raise."""
@@ -55,23 +67,43 @@ class CheckpointStore:
     """Writes and reads the checkpoints of one run, with all workers together.
 
     Args:
-        run_folder: must be the same for all workers.
+        run_folder: need not be shared by the workers.
         keep_last: how many of the newest checkpoints to keep, besides the best.
+        records: files by name, such as the events, that go with a checkpoint to the other folders.
+        has_originals: whether worker 0 keeps its records even if it gets a checkpoint of another.
+
+    Attributes:
+        is_owner: whether this worker has completed the last checkpoint in the folder that it sees.
     """
 
-    def __init__(self, run_folder: Path, comm: Communicator, *, keep_last: int) -> None:
+    def __init__(
+        self,
+        run_folder: Path,
+        comm: Communicator,
+        *,
+        keep_last: int,
+        records: Mapping[str, Path] | None = None,
+        has_originals: bool = False,
+    ) -> None:
         self.folder = run_folder / FOLDER
         self.comm, self.keep_last = comm, keep_last
+        self._records, self._has_originals = dict(records or {}), has_originals
+        self.is_owner = comm.rank == 0
 
     def path(self, step: int) -> Path:
         """The folder of the checkpoint of `step`."""
         return self.folder / f"step-{step:08d}"
 
     def names(self) -> list[str]:
-        """The complete checkpoints, oldest first."""
+        """The complete checkpoints in the folder that this worker sees, oldest first."""
         if not self.folder.is_dir():
             return []
         return sorted(path.name for path in self.folder.iterdir() if path.name.startswith("step-"))
+
+    def all_names(self) -> list[str]:
+        """The complete checkpoints that any worker sees, oldest first; collective."""
+        every = self.comm.allgather_object(self.names(), "looking for checkpoints")
+        return sorted(set().union(*every))
 
     def save(self, step: int, weights: dict[str, torch.Tensor], common: Any, own: Any) -> str:
         """Save a checkpoint; collective. Returns what went wrong; empty if nothing did.
@@ -91,56 +123,100 @@ class CheckpointStore:
             states: those that this worker writes, by the names of their files; if it is bytes, the
                 content of the file.
         """
-        hidden, rank = self.folder / f".saving-step-{step:08d}", self.comm.rank
-        digests: dict[str, str] = {}
+        final = self.path(step)
+        created, problem = self._try(lambda: None if self.comm.rank else self._create(final))
+        if problem:
+            return problem
+        hidden = self.folder / created[0]
+        self.is_owner = self.comm.rank == 0
 
-        def write() -> None:
-            for name, state in states.items():
-                if isinstance(state, bytes):
-                    (hidden / name).write_bytes(state)
-                else:
-                    save_state(hidden / name, state)
-                flush(hidden / name)
-                digests[name] = file_sha256(hidden / name)
+        def write() -> list[Any]:
+            self.is_owner = self.is_owner or self._claim(hidden)
+            digests = {name: _write(hidden / name, state) for name, state in states.items()}
+            return [digests, self.is_owner, self._origin() if self.is_owner else ""]
 
-        problem = self._try(lambda: self._create(hidden)) or self._try(write)
+        written, problem = self._try(write)
         if not problem:
-            every = self.comm.allgather_object(digests, "saving a checkpoint")
-            files = {name: digest for own_files in every for name, digest in own_files.items()}
+            digests, owners, origins = zip(*written, strict=True)
+            files = {name: digest for own_files in digests for name, digest in own_files.items()}
+            origin = next(filter(None, origins), "") or _first_origin(files)
             manifest = {"format": FORMAT, "step": step, "workers": workers, "files": files}
-            problem = self._try(lambda: self._complete(hidden, step, manifest))
-        if problem and rank == 0:
+            problem = self._other_trainings(origins)
+            if not problem and sum(owners) > 1:
+                problem = self._fill(hidden, own=states, files=files)
+
+            def complete() -> None:
+                if self.is_owner:
+                    text = json.dumps({**manifest, "origin": origin}, indent=1)
+                    _write(hidden / MANIFEST, text.encode())
+                    _rename(hidden, final)
+                    self._prune(newest=step)
+
+            problem = problem or self._try(complete)[1]
+        if problem and self.is_owner:
             shutil.rmtree(hidden, ignore_errors=True)
         return problem
 
-    def _try(self, work: Callable[[], object]) -> str:
-        """Run `work` on every worker; returns the first failure on any of them, or nothing."""
-        problem = ""
+    def _try(self, work: Callable[[], object]) -> tuple[tuple[Any, ...], str]:
+        """Run `work` on every worker; returns their results, and the first failure or nothing."""
+        result, problem = None, ""
         try:
-            work()
+            result = work()
         except OSError as error:
             problem = f"worker {self.comm.rank}: {error}"
-        return next(filter(None, self.comm.allgather_object(problem, "saving a checkpoint")), "")
+        every = self.comm.allgather_object([result, problem], _SAVING)
+        results, problems = zip(*every, strict=True)
+        return results, next(filter(None, problems), "")
 
-    def _create(self, hidden: Path) -> None:
-        if self.comm.rank:
-            return
-        shutil.rmtree(hidden, ignore_errors=True)
+    def _create(self, final: Path) -> str:
+        """On worker 0: create the hidden folder for a checkpoint, and return its name."""
         # Without its parents: if the user has deleted the run's folder, it must not reappear.
         self.folder.mkdir(exist_ok=True)
-        hidden.mkdir()
+        name = _hidden_name(final)
+        self._claim(self.folder / name)
+        return name
 
-    def _complete(self, hidden: Path, step: int, manifest: dict[str, Any]) -> None:
-        if self.comm.rank:
-            return
-        (hidden / MANIFEST).write_text(json.dumps(manifest, indent=1))
-        flush(hidden / MANIFEST)
-        flush(hidden)
-        final = self.path(step)
-        shutil.rmtree(final, ignore_errors=True)
-        hidden.rename(final)
-        flush(self.folder)
-        self._prune(newest=step)
+    def _claim(self, hidden: Path) -> bool:
+        """Create a hidden folder; return False if a worker that sees the same disk has done so."""
+        self.folder.mkdir(parents=True, exist_ok=True)
+        try:
+            hidden.mkdir()
+        except FileExistsError:
+            return False
+        for unfinished in set(self.folder.glob(f"{_HIDDEN}*")) - {hidden}:
+            shutil.rmtree(unfinished, ignore_errors=True)
+        return True
+
+    def _fill(self, hidden: Path, *, own: Collection[str], files: Collection[str]) -> str:
+        """Give each owner the `files` that were written on other disks, and the records."""
+        offers = {name: hidden / name for name in own}
+        missing = [name for name in files if self.is_owner and not os.path.lexists(hidden / name)]
+        wants = {name: hidden / name for name in missing}
+        if self.comm.rank == 0:
+            offers |= self._records
+        elif self.is_owner:
+            wants |= self._records
+        return copy_files(self.comm, offers, wants)
+
+    def _origin(self) -> str:
+        """Return what tells the training in this worker's folder from others; empty if none is."""
+        for name in reversed(self.names()):
+            with suppress(*_UNREADABLE):
+                manifest = _read_manifest(self.folder / name)
+                files = manifest["files"]
+                return str(manifest.get("origin") or _first_origin(files))
+        return ""
+
+    def _other_trainings(self, origins: Sequence[str]) -> str:
+        """Return a message if the workers' folders belong to different trainings, else nothing."""
+        first_ranks = [origins.index(origin) for origin in dict.fromkeys(origins) if origin]
+        if len(first_ranks) < 2:
+            return ""
+        one, other = (self.comm.peers[rank].host for rank in first_ranks[:2])
+        return (
+            f"{self.folder} holds one training on host {one} and another on host {other}: "
+            "delete or move it on the host that has the wrong one"
+        )
 
     def _prune(self, newest: int) -> None:
         """Keep the last ones and the best. Delete those newer than `newest`, too: they are damaged,
@@ -163,51 +239,110 @@ class CheckpointStore:
             return "", math.nan, ""
 
     def note_best(self, step: int, value: float, metric: str) -> None:
-        """On worker 0: record that the checkpoint of `step` is the best, with result `value`."""
+        """On an owner: record that the checkpoint of `step` is the best, with result `value`."""
         temporary = self.folder / f".{BEST}"
         record = {"name": self.path(step).name, "value": value, "metric": metric}
         temporary.write_text(json.dumps(record))
         temporary.replace(self.folder / BEST)
         self._prune(newest=step)
 
-    def newest_sound(self, after: int = -1) -> tuple[str | None, list[str]]:
+    def newest_sound(self, after: int, warn: Callable[[str], None]) -> tuple[str | None, list[str]]:
         """The newest undamaged checkpoint, and what is wrong with each newer one; collective.
 
-        Only those of steps later than `after` are considered.
+        Only those of steps later than `after` are considered. If some workers do not see the
+        checkpoint, it is copied to their folders, and `warn` is told so.
 
         Raises:
             UserError: the checkpoint has a newer format.
+            CheckpointError: the hosts hold different trainings, or one cannot take the checkpoint.
         """
-        name, problems, refusal = None, [], ""
-        try:
-            # This holds for -1 too, because "-" sorts before all digits.
-            names = [] if self.comm.rank else [n for n in self.names() if n > self.path(after).name]
-            for candidate in reversed(names):
-                problem = damage(self.folder / candidate)
-                if problem is None:
-                    name = candidate
-                    break
-                problems.append(problem)
-        except UserError as error:
-            refusal = str(error)
-        found = [name, problems, refusal]
-        name, problems, refusal = self.comm.allgather_object(found, "the choice of a checkpoint")[0]
-        if refusal:
-            raise UserError(refusal)
-        return name, problems
+        # This holds for -1 too, because "-" sorts before all digits.
+        later = [name for name in self.names() if name > self.path(after).name]
+        every = self.comm.allgather_object([later, self._origin()], _CHOOSING)
+        names, origins = zip(*every, strict=True)
+        if conflict := self._other_trainings(origins):
+            raise CheckpointError(conflict)
+        problems = []
+        for name in sorted(set().union(*names), reverse=True):
+            digests, problem = self._inspect(self.folder / name)
+            if not any(digests):
+                problems += [problem] if problem else []
+                continue
+            source = next(rank for rank, digest in enumerate(digests) if digest)
+            if lacking := [r for r, digest in enumerate(digests) if digest != digests[source]]:
+                warn(self._spread(self.folder / name, source, lacking))
+            return name, problems
+        return None, problems
+
+    def _inspect(self, checkpoint: Path) -> tuple[list[str], str]:
+        """Check a checkpoint once in each folder that has it; collective.
+
+        Returns:
+            For each worker the digest of its manifest, which is empty unless it sees a sound
+            checkpoint; and the first damage that was found.
+        """
+        identity = None
+        with suppress(OSError):
+            # Unlike the device, these are equal on all clients of a shared file system.
+            status = checkpoint.lstat()
+            identity = [status.st_ino, status.st_mtime_ns]
+        identities = self.comm.allgather_object(identity, _CHOOSING)
+        checkers = [identities.index(theirs) for theirs in identities]
+        digest = problem = refusal = ""
+        if identity is not None and checkers[self.comm.rank] == self.comm.rank:
+            try:
+                problem = damage(checkpoint) or ""
+                digest = "" if problem else file_sha256(checkpoint / MANIFEST)
+            except UserError as error:
+                refusal = str(error)
+        if problem and len(set(checkers)) > 1:
+            problem += f" on host {self.comm.peers[self.comm.rank].host}"
+        every = self.comm.allgather_object([digest, problem, refusal], _CHOOSING)
+        digests, problems, refusals = zip(*every, strict=True)
+        if any(refusals):
+            raise UserError(next(filter(None, refusals)))
+        return [digests[checker] for checker in checkers], next(filter(None, problems), "")
+
+    def _spread(self, checkpoint: Path, source: int, lacking: list[int]) -> str:
+        """Copy a checkpoint from worker `source` to the folders of others; return a line on that.
+
+        Raises:
+            CheckpointError: one of them cannot take it.
+        """
+        rank, peers = self.comm.rank, self.comm.peers
+        files = [*_read_manifest(checkpoint)["files"], MANIFEST] if rank == source else []
+        offers = {name: checkpoint / name for name in files}
+        every = self.comm.allgather_object([files, _hidden_name(checkpoint)], _CHOOSING)
+        files, hidden = every[source][0], self.folder / every[source][1]
+        owners, problem = self._try(lambda: rank in lacking and self._claim(hidden))
+        wants = {name: hidden / name for name in files if owners[rank]}
+        if rank == source:
+            offers |= self._records
+        elif owners[rank] and not (rank == 0 and self._has_originals):
+            wants |= self._records
+        problem = problem or copy_files(self.comm, offers, wants)
+        if not problem:
+            _, problem = self._try(lambda: _rename(hidden, checkpoint) if owners[rank] else None)
+        hosts = ", ".join(dict.fromkeys(peers[other].host for other in lacking))
+        lack = f"{checkpoint} is missing or differs on host {hosts}"
+        if problem:
+            if owners[rank]:
+                shutil.rmtree(hidden, ignore_errors=True)
+            raise CheckpointError(
+                f"{lack}, and cannot be copied from host {peers[source].host} ({problem}): that "
+                "folder must be writable on all hosts, and needs room"
+            )
+        return f"{lack}, so it was copied from host {peers[source].host}"
 
     def load(self, name: str, part: str) -> Any:
         """The state in one file of a checkpoint.
 
         Raises:
-            CheckpointError: this host does not see the file.
+            CheckpointError: the file is gone or damaged.
         """
         path = self.folder / name / part
         if not path.is_file():
-            raise CheckpointError(
-                f"{path} is missing: all hosts must see the same run folder (--out on a shared "
-                "file system)"
-            )
+            raise CheckpointError(f"{path} was deleted while it was loaded: start again")
         return load_state(path)
 
     def load_own(self, name: str, workers: int) -> list[Any]:
@@ -219,6 +354,37 @@ class CheckpointStore:
         return [self.load(name, worker_file(rank)) for rank in ranks]
 
 
+def _hidden_name(checkpoint: Path) -> str:
+    """Return a name that no earlier attempt has used, so that creating it elects one owner."""
+    return f"{_HIDDEN}{checkpoint.name}-{uuid.uuid4().hex}"
+
+
+def _write(path: Path, state: Any) -> str:
+    """Write a state, or bytes as they are, to the disk; return the file's SHA-256."""
+    if isinstance(state, bytes):
+        path.write_bytes(state)
+    else:
+        save_state(path, state)
+    flush(path)
+    return file_sha256(path)
+
+
+def _rename(hidden: Path, final: Path) -> None:
+    flush(hidden)
+    shutil.rmtree(final, ignore_errors=True)
+    hidden.rename(final)
+    flush(final.parent)
+
+
+def _read_manifest(checkpoint: Path) -> Any:
+    return json.loads(read_bytes(checkpoint / MANIFEST, most_bytes=2**26))
+
+
+def _first_origin(files: Mapping[str, str]) -> str:
+    """Return the origin of a training whose first checkpoint has files with these digests."""
+    return hashlib.sha256(json.dumps(files, sort_keys=True).encode()).hexdigest()[:16]
+
+
 def damage(checkpoint: Path, needed: Collection[str] | None = None) -> str | None:
     """What is wrong with a checkpoint, or with its files `needed`; None if it is sound.
 
@@ -228,7 +394,7 @@ def damage(checkpoint: Path, needed: Collection[str] | None = None) -> str | Non
     """
     problem = f"checkpoint {checkpoint.name} is damaged:"
     try:
-        manifest = json.loads(read_bytes(checkpoint / MANIFEST, most_bytes=2**26))
+        manifest = _read_manifest(checkpoint)
         if "format" in manifest:
             require_known(operator.index(manifest["format"]), checkpoint)
         files, workers = dict(manifest["files"]), manifest["workers"]

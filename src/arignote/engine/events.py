@@ -37,6 +37,7 @@ class EventLog:
     ) -> None:
         self._rule, self.comm, self.recorder = rule, rule.comm, rule.recorder
         self._folder = None if rule.comm.rank else run_folder
+        self._run_folder = run_folder
         self._file: EventFile | None = None
         self._every_seconds, self._facts = every_seconds, facts
 
@@ -67,6 +68,10 @@ class EventLog:
             (self._folder / SUMMARY_FILE).unlink(missing_ok=True)
             with suppress(FileNotFoundError):
                 (self._folder / NEXT_CONFIG_FILE).replace(self._folder / CONFIG_FILE)
+        elif self._run_folder is not None and self.comm.local_rank == 0:
+            # A host with its own disk may have had worker 0 in an earlier part of the run.
+            with suppress(OSError):
+                (self._run_folder / SUMMARY_FILE).unlink()
         self._last_time, self._due, self._last_consumed = since or time.monotonic(), 0.0, consumed
         self._steps_before, self._seconds_before = self.recorder.steps, dict(self.recorder.seconds)
         self._facts |= {"exchange": self._rule.description, "library": self.comm.library}

@@ -50,9 +50,9 @@ def newest_state(
         copy: the state in memory, which is newer than the checkpoint numbered `copied_after`.
 
     Raises:
-        CheckpointError: all states are damaged.
+        CheckpointError: all states are damaged; also see `CheckpointStore.newest_sound`.
     """
-    name, problems = store.newest_sound(-1 if copy is None else copied_after)
+    name, problems = store.newest_sound(-1 if copy is None else copied_after, warn)
     if name is None and copy is None and problems:
         raise CheckpointError(
             f"{store.folder} has no undamaged checkpoint to resume from: {'; '.join(problems)}"

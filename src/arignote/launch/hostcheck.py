@@ -16,8 +16,10 @@ import shutil
 import socket
 import subprocess
 import sys
+import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Any
@@ -26,6 +28,7 @@ import psutil
 from pydantic import BaseModel, ConfigDict, ValidationError
 
 import arignote
+from arignote.base.devices import same_for_all
 from arignote.base.errors import UserError
 from arignote.base.topology import count_cores, describe_topology, nvidia_gpus
 from arignote.config.settings import Launch
@@ -309,6 +312,41 @@ def silent_hosts(settings: Launch) -> dict[str, str]:
         first = next(iter(facts))
         answers[name] = next(differences({first: facts[first], name: own}), own)
     return {name: answer for name, answer in answers.items() if isinstance(answer, str)}
+
+
+def with_first_host_at(folder: Path, settings: Launch) -> Launch:
+    """Return the settings with this host first, if the first one does not see the run's folder.
+
+    Worker 0 writes the events that the launcher follows. With a shared folder the order stays,
+    because the bits may depend on it.
+    """
+    names = _hosts_to_ask(settings) if settings.check_hosts else []
+    # A list of devices belongs to the order that the user has given.
+    can_move = not settings.devices or same_for_all(settings.devices)
+    if not (names and can_move) or is_here(names[0]) or not any(map(is_here, names)):
+        return settings
+    if _may_see(names[0], folder):
+        return settings
+    hosts = sorted(named_hosts(settings), key=lambda host: not is_here(host.name))
+    specs = [f"{host.name}:{host.slots}" for host in hosts]
+    return settings.model_copy(update={"hosts": specs, "hostfile": ""})
+
+
+def _may_see(host: str, folder: Path) -> bool:
+    """Return False if `host` answers that it does not see a new file in `folder`."""
+    with (
+        suppress(OSError, subprocess.TimeoutExpired),
+        tempfile.NamedTemporaryFile(dir=folder.resolve(), prefix=".") as file,
+    ):
+        done = subprocess.run(
+            remote_python(host),
+            input=f"import os; print('sees it:', os.path.exists({file.name!a}))".encode(),
+            capture_output=True,
+            timeout=_ANSWER_SECONDS,
+            check=False,
+        )
+        return b"sees it: False" not in done.stdout
+    return True
 
 
 def _hosts_to_ask(settings: Launch) -> list[str]:

@@ -29,6 +29,24 @@ CODE_SETTINGS = ("run.model", "run.rule", "run.exchange", "run.data", "train.aug
 _LOCK_FILE = ".lock"
 
 
+def claim_folder(wanted: Path) -> Path:
+    """Create `wanted`, or else the first of `wanted-2`, `wanted-3`, ... that is free; return it.
+
+    Runs that start in the same second, as the tasks of a job array do, want the same name.
+    """
+    folder, number = wanted, 1
+    # `only_launcher` explains why a folder cannot be written.
+    with suppress(OSError, UnicodeError):
+        wanted.parent.mkdir(parents=True, exist_ok=True)
+        while True:
+            with suppress(FileExistsError):
+                folder.mkdir()
+                break
+            number += 1
+            folder = wanted.with_name(f"{wanted.name}-{number}")
+    return folder
+
+
 def make_run_folder(
     run_folder: Path, settings: Settings, *, resume: bool, again: bool = False
 ) -> None:

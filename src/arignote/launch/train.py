@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import json
 import os
 import sys
 import time
 from functools import partial
 from pathlib import Path
 
+from arignote.base.devices import ACCELERATOR
 from arignote.base.errors import UserError
 from arignote.base.failure import Report
 from arignote.base.files import user_path
 from arignote.config.data_spec import parse_data_spec
+from arignote.config.load import SETTINGS_VARIABLE, to_stored_toml
 from arignote.config.logical import check_logical, launch_for
 from arignote.config.model_source import find_model
 from arignote.config.registry import DATA, MODELS
@@ -19,11 +22,13 @@ from arignote.config.settings import Settings
 from arignote.launch.command import Launched, prepare
 from arignote.launch.ending import conclude, failed, reason
 from arignote.launch.forkserver.stub import REPLACEABLE
-from arignote.launch.hostcheck import check_hosts
+from arignote.launch.hostcheck import check_hosts, with_first_host_at
+from arignote.launch.hosts import is_here
 from arignote.launch.placement import devices_here, place, worker_module
 from arignote.launch.recovery import Recovery
 from arignote.launch.resize import Resizer, forget_requests
 from arignote.launch.run_folder import (
+    claim_folder,
     make_run_folder,
     newest_step,
     only_launcher,
@@ -39,25 +44,35 @@ _PAUSES = (0.0, 0.0, 1.0, 2.0, 5.0)
 """Seconds to wait before each restart from the same step; after the last one the run ends."""
 
 
-def train(settings: Settings, run_folder: Path, *, resume: bool, again: bool = False) -> int:
+def train(
+    settings: Settings, run_folder: Path, *, resume: bool, again: bool = False, named: bool = True
+) -> int:
     """Run a training to its end; returns the exit code.
 
     Args:
         again: overwrite a run that has begun in this folder but saved nothing.
+        named: whether the user has chosen the folder; else it gets a number if its name is taken.
 
     Raises:
         UserError: a mistake in the settings, or the run folder cannot be used.
         ArignoteError: the run failed.
     """
-    launched = prepare_run(settings, run_folder, resume=resume)
-    if not (resume or again):
+    launched = prepare_run(settings, run_folder, resume=resume, sends_settings=True)
+    prepared_for = settings, run_folder
+    if named and not (resume or again):
         refuse_begun(run_folder)
     check_hosts(settings.launch, launched.forwarded)
+    if not named:
+        run_folder = claim_folder(run_folder)
     # One list for all starts, so that a signal between two of them stops the run properly too.
     asked: list[int] = []
     restored = restored_unless_begun(run_folder, resume=resume)
     with only_launcher(run_folder), restored:
         with stop_signals(asked):
+            launch = with_first_host_at(run_folder, settings.launch)
+            settings = settings.model_copy(update={"launch": launch})
+            if (settings, run_folder) != prepared_for:
+                launched = prepare_run(settings, run_folder, resume=resume, sends_settings=True)
             make_run_folder(run_folder, settings, resume=resume, again=again)
             forget_requests(run_folder)
             with (
@@ -137,11 +152,15 @@ class Training(Recovery):
 
     def prepare(self, outcome: Outcome, before: Launched) -> Launched:
         folder, resized = self._run_folder, self._is_resized
+        if resized:
+            self.settings = with_first_host_at(folder, self.settings)
         settings = self._resizer.settings.model_copy(update={"launch": self.settings})
         self._resizer.settings = settings
         # A run that has lost a worker may have no checkpoint yet.
         resume = resized or newest_step(folder) is not None
-        launched = prepare_run(settings, folder, resume=resume, recover=not resized)
+        launched = prepare_run(
+            settings, folder, resume=resume, recover=not resized, sends_settings=True
+        )
         try:
             make_run_folder(folder, settings, resume=True)
         except UserError as error:
@@ -152,12 +171,18 @@ class Training(Recovery):
 
 
 def prepare_run(
-    settings: Settings, run_folder: Path, *, resume: bool, recover: bool = False
+    settings: Settings,
+    run_folder: Path,
+    *,
+    resume: bool,
+    recover: bool = False,
+    sends_settings: bool = False,
 ) -> Launched:
     """Return the command line that starts all workers of a run.
 
     Args:
         recover: the workers go on from the state in memory, if there is one.
+        sends_settings: other hosts get them in a variable, which is too long for `--dry-run`.
 
     Raises:
         UserError: the placement does not fit, or there is no MPI.
@@ -168,7 +193,11 @@ def prepare_run(
     command += ["--resume"] if resume else []
     command += ["--recover"] if recover else []
     command += [] if settings.launch.restarts == 0 else [REPLACEABLE]
-    return prepare(settings.launch, command, placement)
+    variables = {}
+    if sends_settings and not all(is_here(host.name) for host in placement.hosts):
+        # As JSON it is one line of ASCII, which every launcher passes on.
+        variables[SETTINGS_VARIABLE] = json.dumps(to_stored_toml(settings))
+    return prepare(settings.launch, command, placement, variables)
 
 
 def _check_start(run_folder: Path, settings: Settings) -> None:
@@ -204,7 +233,11 @@ def check(settings: Settings, *, resume: bool = False) -> None:
         )
     placement = place(settings.launch, has_servers=options.has_servers)
     hosts = max(1, len(placement.hosts))
-    settings.run.exchange.check(devices=devices_here(settings.launch), hosts=hosts)
+    devices = devices_here(settings.launch)
+    if not devices and placement.hosts:
+        # A login node does not know the GPUs of other hosts. Their workers refuse if they lack any.
+        devices = [ACCELERATOR]
+    settings.run.exchange.check(devices=devices, hosts=hosts)
     if settings.train.weights and not resume:
         _check_weights(settings)
     if settings.run.data:

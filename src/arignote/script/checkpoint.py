@@ -32,7 +32,8 @@ from arignote.engine import faults
 from arignote.engine.checkpoints import CheckpointStore, pack, state_checksum
 from arignote.engine.memory import State
 from arignote.engine.state import MEMORY, newest_state
-from arignote.script.process import allgather_object, at_line, broadcast_object, process
+from arignote.recorder.events import EVENTS_FILE, OUT_VARIABLE
+from arignote.script.process import allgather_object, at_line, process
 from arignote.script.replica import AttachedReplica
 from arignote.script.snapshots import copies_of, warn_once
 
@@ -42,6 +43,8 @@ _SAMPLES = " samples"
 """Suffix of the key for the samples of a worker's weights (`replaced.py`)."""
 _KEEP = 2
 """Number of checkpoints to keep, in case the last one is damaged."""
+_RESTARTS = "TORCHELASTIC_RESTART_COUNT"
+"""The variable in which torchrun counts how often it has started the script again."""
 
 
 def _has_state(value: Any) -> bool:
@@ -77,7 +80,19 @@ def _replicas(things: dict[str, Any]) -> dict[str, AttachedReplica]:
 def _open_store(folder: str | Path, caller: str) -> CheckpointStore:
     workers = process().groups.workers
     workers.synchronize(at_line(caller))
-    return CheckpointStore(faults.folder_under_chaos(Path(folder)), workers, keep_last=_KEEP)
+    run_folder = faults.folder_under_chaos(Path(folder))
+    # From the first step on, worker 0 has the files of events open.
+    has_trained = any(replica.steps for replica in process().replicas)
+    return CheckpointStore(
+        run_folder, workers, keep_last=_KEEP, records=_records(), has_originals=has_trained
+    )
+
+
+def _records() -> dict[str, Path]:
+    """Return the files with the events of `--out`, which the next worker 0 continues."""
+    out = os.environ.get(OUT_VARIABLE)
+    further = (f"module-{number}/{EVENTS_FILE}" for number in range(2, process().attached + 1))
+    return {name: Path(out, name) for name in (EVENTS_FILE, *further)} if out else {}
 
 
 def _number(name: str) -> int:
@@ -88,7 +103,7 @@ def save(folder: str | Path, **things: Any) -> None:
     """Save the state of a training loop between two steps; collective.
 
     Args:
-        folder: on a file system that all workers share.
+        folder: if the hosts do not share it, each gets the whole checkpoint on its own disk.
         things: objects with a `state_dict` (module, optimizer, scheduler, scaler, sharded loader)
             and plain values (numbers, strings, tensors, and lists and dicts of these), by name.
 
@@ -100,6 +115,10 @@ def save(folder: str | Path, **things: Any) -> None:
     if store.comm.rank == 0:
         store.folder.parent.mkdir(parents=True, exist_ok=True)
     state = _state(things, "arignote.save")
+    for attachment in process().attachments:
+        if attachment.events is not None:
+            # A run that goes on from this checkpoint takes its epoch and samples from this event.
+            attachment.events.step(now=True)
     problem = store.save(_next_number(store), *state)
     if problem:
         raise CheckpointError(f"{folder}: not saved ({problem}); older checkpoints are untouched")
@@ -126,8 +145,7 @@ def snapshot(folder: str | Path, **things: Any) -> None:
 
 
 def _next_number(store: CheckpointStore) -> int:
-    names = [] if store.comm.rank else store.names()
-    return 1 + broadcast_object(max(map(_number, names), default=0))
+    return 1 + max(map(_number, store.all_names()), default=0)
 
 
 def _state(things: dict[str, Any], caller: str) -> State:
@@ -178,7 +196,7 @@ def load(folder: str | Path, **things: Any) -> dict[str, Any]:
 
     Raises:
         UserError: a name is not in the checkpoint.
-        CheckpointError: all checkpoints are damaged.
+        CheckpointError: all checkpoints are damaged, or the hosts hold different trainings.
     """
     control.mark(control.LOADED)
     store, replicas = _open_store(folder, "arignote.load"), _replicas(things)
@@ -189,6 +207,8 @@ def load(folder: str | Path, **things: Any) -> dict[str, Any]:
     if saved is None:
         if copies is not None:
             copies.begins_anew(str(folder))
+        if control.RESTARTED_VARIABLE in os.environ or os.environ.get(_RESTARTS, "0") != "0":
+            warn_once(f"no host has a state in {folder}, so that training starts from step 0")
         return {}
     states = {**saved.common["things"], **saved.own_part["things"]}
     if saved.name == MEMORY:

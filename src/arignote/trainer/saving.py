@@ -85,7 +85,8 @@ class Saver:
             self.note_best(position)
             return
         run_folder = self.store.folder.parent
-        if not run_folder.exists():
+        # Other hosts may have no folder of their own yet.
+        if not self.store.comm.allgather_object(run_folder.exists(), "saving a checkpoint")[0]:
             raise RunFolderError(
                 f"run folder {run_folder} is gone, so step {step} cannot be saved and the run "
                 "ends: if the folder was moved, resume it there; if it was deleted, start over"
@@ -155,7 +156,7 @@ class Saver:
     def note_best(self, position: Position) -> None:
         """If this step is both saved and validated, mark its checkpoint if it is the best."""
         step, task = position.steps, self.task
-        if self.store.comm.rank or not self.settings.checkpoint.keep_best:
+        if not self.store.is_owner or not self.settings.checkpoint.keep_best:
             return
         if not self.saved_at == self.validated_at == step:
             return
@@ -173,11 +174,13 @@ class Saver:
         """Load the newest state and return its position; None for a new run.
 
         Raises:
-            CheckpointError: there is no undamaged one, or it is from another model.
+            CheckpointError: there is no undamaged one, or it is from another model; or a new run
+                would replace the checkpoints on another host.
         """
         # Keep no reference to the state in memory once it is loaded: it may be large.
         copy, self.memory.found = self.memory.found, None
         if not self.resuming and copy is None:
+            self._refuse_run_of_other_hosts()
             return None
         if self.resuming or copy is None:
             saved = newest_state(self.store, copy, self.memory.found_at, self.engine.events.warn)
@@ -207,6 +210,16 @@ class Saver:
         self.engine.events.event("resume", checkpoint=name, step=step, changes=changes)
         self.validated_at = step if common.get("is_validated") else -1
         return Position(**common["position"])
+
+    def _refuse_run_of_other_hosts(self) -> None:
+        """The launcher has taken this for a new run, but it sees only the folder of worker 0."""
+        comm, folder = self.store.comm, self.store.folder.parent
+        has_saved = comm.allgather_object(bool(self.store.names()), "looking for checkpoints")
+        if any(has_saved) and not has_saved[0]:
+            raise CheckpointError(
+                f"{folder} already holds a run on host {comm.peers[has_saved.index(True)].host}: "
+                "resume it with a command on that host, delete it there, or choose another --out"
+            )
 
     def _load_own(self, saved: Saved) -> list[str]:
         """Load this worker's state; return descriptions of what has changed."""

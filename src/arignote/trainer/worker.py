@@ -1,12 +1,14 @@
 """The worker process: `python -m arignote.trainer.worker RUN_FOLDER [--resume] [--recover]`.
 
-It reads the settings from the run's folder, joins the other workers, and trains.
+It reads the settings that the launcher has left, joins the other workers, and trains.
 """
 
 from __future__ import annotations
 
 import gc
+import json
 import os
+import platform
 import signal
 import sys
 from collections.abc import Sequence
@@ -24,14 +26,21 @@ from arignote.base.seeds import seed_build
 from arignote.comm.base import Communicator, LinkRate
 from arignote.comm.location import Location, computed_with, locate
 from arignote.comm.process_groups import ProcessGroups, open_groups
-from arignote.config.load import NEXT_CONFIG_FILE, read_toml, resolve
+from arignote.config.load import (
+    CONFIG_FILE,
+    NEXT_CONFIG_FILE,
+    SETTINGS_VARIABLE,
+    parse_toml,
+    read_toml,
+    resolve,
+)
 from arignote.config.logical import exchange_for
 from arignote.config.model_source import find_model
 from arignote.config.settings import Settings
 from arignote.data.loading.pool import ServerProcess, loader_count
 from arignote.engine import faults
 from arignote.engine.batch_norm import sum_with
-from arignote.engine.checkpoints import CheckpointStore
+from arignote.engine.checkpoints import BEST, FOLDER, CheckpointStore
 from arignote.engine.engine import Engine, StopFlag, open_rule
 from arignote.engine.events import EventLog
 from arignote.engine.logical import LogicalWorkers
@@ -39,6 +48,7 @@ from arignote.engine.memory import MemoryStore
 from arignote.exchange.exchange import Exchange
 from arignote.formats.settings import SECTION, version_of
 from arignote.models.base import Model
+from arignote.recorder.events import EVENTS_FILE
 from arignote.rules.parameter_server import serve
 from arignote.trainer.device import explain_nondeterminism, explain_out_of_memory
 from arignote.trainer.loop import Trainer
@@ -72,6 +82,8 @@ def main(arguments: list[str]) -> None:
         groups = open_groups(settings.launch.start_timeout_seconds)
         rank = groups.whole.rank
         log.set_up(rank, verbose=settings.recorder.verbose)
+        if rank == 0:
+            _launchers_file(run_folder)
         if groups.is_server:
             if server is not None:
                 server.close()
@@ -100,22 +112,33 @@ def main(arguments: list[str]) -> None:
 
 
 def read_settings(run_folder: Path) -> Settings:
-    """Return the settings that the launcher has written.
+    """Return the settings that the launcher has sent along, or has written into the run's folder.
 
     Raises:
-        UserError: this host does not see the run's folder.
+        UserError: there are none.
+    """
+    # Programs that the model starts must not inherit them.
+    sent = os.environ.pop(SETTINGS_VARIABLE, "")
+    # The launcher has just written them, so they need no upgrade.
+    layer = parse_toml(json.loads(sent)) if sent else read_toml(_launchers_file(run_folder))
+    version_of(layer, run_folder / NEXT_CONFIG_FILE)
+    layer.pop(SECTION, None)
+    return resolve([("", layer)])
+
+
+def _launchers_file(run_folder: Path) -> Path:
+    """Return the file of settings, which is only there if this worker sees the launcher's folder.
+
+    Raises:
+        UserError: it does not. Worker 0 must, because the launcher follows its events.
     """
     config = run_folder / NEXT_CONFIG_FILE
     if not config.is_file():
         raise UserError(
-            f"this host does not see {config}: put the run on a file system that all hosts share "
-            "(--out DIR)"
+            f"host {platform.node()} does not see the launcher's folder {run_folder}: run the "
+            "command on the first of the hosts, or put --out on a file system that they share"
         )
-    # The launcher has just written them, so they need no upgrade.
-    layer = read_toml(config)
-    version_of(layer, config)
-    layer.pop(SECTION, None)
-    return resolve([("", layer)])
+    return config
 
 
 def build_trainer(
@@ -152,7 +175,12 @@ def build_trainer(
         logical = LogicalWorkers(settings.train.logical_workers, rule, run.seed)
     task = _build_task(settings, comm, rule.exchange, device, server, logical)
     _refuse_muon_on_mixed_devices(settings, where)
-    store = CheckpointStore(run_folder, comm, keep_last=settings.checkpoint.keep_last)
+    # With these, the run can be resumed from the folder of any host.
+    records = {name: run_folder / name for name in (CONFIG_FILE, EVENTS_FILE, f"{FOLDER}/{BEST}")}
+    keep_last = settings.checkpoint.keep_last
+    store = CheckpointStore(
+        run_folder, comm, keep_last=keep_last, records=records, has_originals=True
+    )
     memory = MemoryStore(store, replaceable=settings.launch.restarts != 0, recover=recover)
     resume = resume or memory.saved
     pretrained = {} if resume or memory.found else _load_pretrained(settings, task, comm)
