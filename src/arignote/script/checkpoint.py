@@ -208,7 +208,7 @@ def load(folder: str | Path, **things: Any) -> dict[str, Any]:
         if copies is not None:
             copies.begins_anew(str(folder))
         if control.RESTARTED_VARIABLE in os.environ or os.environ.get(_RESTARTS, "0") != "0":
-            warn_once(f"no host has a state in {folder}, so that training starts from step 0")
+            warn_once(f"no host has a state in {folder}, so training starts from step 0")
         return {}
     states = {**saved.common["things"], **saved.own_part["things"]}
     if saved.name == MEMORY:
