@@ -172,6 +172,26 @@ def answer(folder):
 
 
 class TestTheLauncher:
+    @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file to another user")
+    def test_another_users_request_is_refused(self, make, tmp_path):
+        resizer = make()
+        for take in (resizer.must_stop, resizer.without_saving):
+            request(tmp_path, workers=1)
+            os.chown(tmp_path / REQUEST, 65534, -1)
+            assert not take()
+            assert answer(tmp_path) == (
+                "refused",
+                "the request is another user's: ask as the user who runs it",
+            )
+
+    def test_the_group_cannot_change_a_request(self, tmp_path):
+        before = os.umask(0o002)
+        try:
+            request(tmp_path, workers=4)
+        finally:
+            os.umask(before)
+        assert not (tmp_path / REQUEST).stat().st_mode & 0o022
+
     def test_resize_up_and_down(self, make, screen, tmp_path):
         resizer = make()
         for before, now, words in [(2, 4, "4 workers"), (4, 1, "1 worker")]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import ctypes
 import os
 import signal
+import stat
 import sys
 from collections.abc import Mapping
 from contextlib import suppress
@@ -71,7 +72,17 @@ def variables(folder: str, environment: dict[str, str], *, on_one_host: bool) ->
 def folder() -> Path | None:
     """The control folder, if this host has one."""
     named = os.environ.get(CONTROL_VARIABLE)
-    return Path(named) if named is not None and Path(named).is_dir() else None
+    # Other hosts get the name too, and there anybody could create it, with links to our files.
+    return Path(named) if named is not None and is_own_folder(Path(named)) else None
+
+
+def is_own_folder(path: Path) -> bool:
+    """Return whether `path` is a folder of this user, and no link to one."""
+    try:
+        status = path.lstat()
+    except OSError:
+        return False
+    return stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid()
 
 
 def joining(rank: int | str) -> str:

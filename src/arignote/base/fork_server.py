@@ -1,42 +1,50 @@
-"""How a process finds this host's fork server (`launch/forkserver`), or starts it."""
+"""How a process finds this host's fork server (`launch/forkserver`), or starts it.
+
+A server runs whatever it is asked to, so it listens on a socket file in a folder that only its user
+can enter. An abstract socket would be open to all containers on the host's network.
+"""
 
 from __future__ import annotations
 
+import fcntl
 import hashlib
 import os
 import platform
 import socket
 import subprocess
 import sys
-import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
 
 from arignote.base.channel import peer_of
+from arignote.base.control import is_own_folder
 
 FORK_SERVER = "arignote.launch.forkserver.server"
 SHARED_SERVER = "ARIGNOTE_FORK_SERVER"
 """This variable holds the process id and the name of a server for several runs in a row."""
 FILES_VARIABLE = "ARIGNOTE_MEMORY_FILES"
 """It tells a script which of its open files hold copies of its state, as JSON by rank."""
+DYING_SECONDS = 60.0
+"""How long new workers wait for killed ones, which hold their GPU's memory until they are gone."""
 _RANK_PREFIXES = ("OMPI_", "PMIX_", "PMI_", "SLURM_PROCID", "SLURM_LOCALID")
 """These variables belong to a single rank, so the server must not inherit them."""
-_ATTEMPTS = 500
+_ATTEMPTS = 5
+_TEMPORARY = "/tmp"
+"""It is preferred to TMPDIR, which may be a shared file system, or differ between job steps."""
 
 
 def connect(run_folder: str) -> socket.socket | None:
     """Return a channel to this host's server, which is started if necessary; None if it fails."""
-    name = _address(run_folder)
     for _ in range(_ATTEMPTS):
         channel = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         try:
-            channel.connect(name)
-        except ConnectionRefusedError:
+            channel.connect(str(_address(run_folder)))
+        except OSError:
             channel.close()
-            try:
+            # Another stub may have been quicker.
+            with suppress(OSError):
                 start_server(run_folder, os.environ)
-            except OSError:
-                # Another stub has bound the name, and does not listen yet.
-                time.sleep(0.01)
             continue
         if peer_of(channel)[1] == os.getuid():
             return channel
@@ -45,11 +53,60 @@ def connect(run_folder: str) -> socket.socket | None:
     return None
 
 
-def _address(run_folder: str) -> str:
-    """Return an abstract socket, which has no file, and whose name only one process can bind."""
+def _address(run_folder: str) -> Path:
+    """Return the socket file of a run's server.
+
+    Raises:
+        OSError: there is no private folder for it.
+    """
     name = os.environ.get(SHARED_SERVER, "").partition(" ")[2] or run_folder
-    text = f"{os.getuid()} {platform.node()} {name}"
-    return f"\0arignote-{hashlib.sha256(text.encode()).hexdigest()}"
+    # Containers that share /tmp may have different folders at the same path.
+    with suppress(OSError):
+        name += f" {Path(name).stat().st_ino}"
+    return _private_folder() / _digest(name)
+
+
+def _private_folder() -> Path:
+    """Return the folder for this user's sockets on this host, which is created if necessary.
+
+    Raises:
+        OSError: it cannot be created, or others have access to it.
+    """
+    # Hosts may share /tmp, and the path of a socket must be short.
+    name = f"arignote-sockets-{os.getuid()}-{_digest(platform.node())[:8]}"
+    for parent in filter(None, (_TEMPORARY, os.environ.get("TMPDIR"))):
+        folder = Path(parent, name)
+        with suppress(OSError):
+            folder.mkdir(mode=0o700)
+        if is_own_folder(folder) and not folder.stat().st_mode & 0o077:
+            return folder
+    raise PermissionError(f"{Path(_TEMPORARY, name)} is no private folder of this user")
+
+
+def _digest(text: str) -> str:
+    return hashlib.sha256(os.fsencode(text)).hexdigest()[:24]
+
+
+@contextmanager
+def _locked(folder: Path) -> Iterator[None]:
+    """Keep other processes from creating or removing sockets in `folder`."""
+    file = os.open(folder, os.O_RDONLY)
+    try:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        yield
+    finally:
+        os.close(file)
+
+
+def _remove_dead_sockets(folder: Path) -> None:
+    """Remove the files of servers that have ended; most are killed, and cannot do it themselves."""
+    for path in folder.iterdir():
+        # A socket of another type is turned away with another error, and the server never sees it.
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as probe, suppress(OSError):
+            try:
+                probe.connect(str(path))
+            except ConnectionRefusedError:
+                path.unlink()
 
 
 def start_server(
@@ -61,11 +118,22 @@ def start_server(
         lasts: it ends with this process, not with its last stub.
 
     Raises:
-        OSError: there is one already.
+        OSError: there is one already, or no private folder for its socket.
     """
+    try:
+        address = _address(run_folder)
+    except OSError as error:
+        if lasts:
+            sys.stderr.write(
+                "arignote: if a worker dies, the run will go on from its newest checkpoint, "
+                f"because {error}: set TMPDIR to a folder that can be written\n"
+            )
+        raise
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
-        listener.bind(_address(run_folder))
-        listener.listen(socket.SOMAXCONN)
+        with _locked(address.parent):
+            _remove_dead_sockets(address.parent)
+            listener.bind(str(address))
+            listener.listen(socket.SOMAXCONN)
         number = listener.fileno()
         command = [sys.executable, "-m", FORK_SERVER, str(number)]
         return subprocess.Popen(

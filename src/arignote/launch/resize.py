@@ -11,6 +11,7 @@
 from __future__ import annotations
 
 import os
+import tempfile
 import time
 import uuid
 from collections.abc import Callable
@@ -23,7 +24,7 @@ from pydantic import BaseModel, ConfigDict, ValidationError
 
 from arignote.base.control import RESIZE_REQUEST
 from arignote.base.errors import UserError, quantity
-from arignote.base.files import for_shell, read_bytes
+from arignote.base.files import for_shell, open_regular, read_bytes
 from arignote.config.load import resolve
 from arignote.config.settings import Launch, Settings
 from arignote.launch.ending import failed, reason
@@ -36,6 +37,7 @@ from arignote.recorder.summary import read_summary
 REQUEST, ANSWER = RESIZE_REQUEST, ".resize-answer.json"
 """Files in the run's folder. The launcher removes a request when it answers."""
 _POLL_SECONDS = 0.1
+_MOST_BYTES = 2**20
 
 
 class Request(BaseModel):
@@ -72,8 +74,20 @@ def _read(path: Path, kind: type[M]) -> M | None:
 def _write_temporary(path: Path, content: BaseModel) -> Path:
     """A file beside `path` that can be moved there atomically."""
     temporary = path.with_name(f"{path.name}.{uuid.uuid4().hex}")
+    # Whatever the umask is, nobody else may change what this user asks for.
+    temporary.touch(mode=0o644)
     temporary.write_text(content.model_dump_json(), encoding="utf-8")
     return temporary
+
+
+def _may_resize(owner: int, run_folder: Path) -> bool:
+    """Return whether the owner of a request is this user or root."""
+    if owner in (0, os.geteuid()):
+        return True
+    # Some file systems show another owner for this user's files, as NFS does for root's.
+    with suppress(OSError), tempfile.TemporaryFile(dir=run_folder) as own:
+        return owner == os.fstat(own.fileno()).st_uid
+    return False
 
 
 def ask(run_folder: Path, launch: dict[str, Any], *, timeout_seconds: float) -> str:
@@ -251,11 +265,18 @@ class Resizer:
         path = self._run_folder / REQUEST
         if not path.exists():
             return False
-        request = _read(path, Request)
-        if request is None:
+        try:
+            # The owner and the content come from one open file, since the name may be reused.
+            with open_regular(path) as file:
+                owner = os.fstat(file.fileno()).st_uid
+                self._request = Request.model_validate_json(file.read(_MOST_BYTES))
+        except (OSError, ValidationError):
             path.unlink(missing_ok=True)
             return False
-        self._request = request
+        if not _may_resize(owner, self._run_folder):
+            # A new host would get this user's variables, and join the run's MPI.
+            self._answer("refused", "the request is another user's: ask as the user who runs it")
+            return False
         return True
 
     def _merged(self, begun: dict[str, Any]) -> Settings:

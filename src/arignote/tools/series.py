@@ -6,7 +6,7 @@ import os
 import signal
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from multiprocessing import get_context
 from pathlib import Path
 from runpy import run_module
@@ -36,14 +36,14 @@ def one_fork_server() -> Iterator[dict[str, str]]:
     if not environment or "SLURM_JOB_ID" in os.environ:
         yield {}
         return
-    with (
-        TemporaryDirectory(prefix="arignote-") as name,
-        start_server(name, environment, lasts=True) as server,
-    ):
-        try:
-            yield {SHARED_SERVER: f"{server.pid} {name}"}
-        finally:
-            server.kill()
+    with TemporaryDirectory(prefix="arignote-") as name, ExitStack() as stack:
+        variables = {}
+        # Without a folder for its socket, the runs start their workers without it.
+        with suppress(OSError):
+            server = stack.enter_context(start_server(name, environment, lasts=True))
+            stack.callback(server.kill)
+            variables[SHARED_SERVER] = f"{server.pid} {name}"
+        yield variables
 
 
 def train(

@@ -31,10 +31,13 @@ server.main(int(sys.argv[1]))
 """
 
 
-def test_a_socket_of_another_user_is_not_used(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_socket_of_another_user_is_not_used(monkeypatch, tmp_path) -> None:
+    # The path of a socket must be short.
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(fork_server, "_TEMPORARY", ".")
     monkeypatch.setattr(fork_server, "peer_of", lambda channel: (1, NOBODY))
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
-        listener.bind(fork_server._address("run"))
+        listener.bind(str(fork_server._address("run")))
         listener.listen()
         assert fork_server.connect("run") is None
 
