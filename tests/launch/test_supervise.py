@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import subprocess
 import sys
 import threading
 import time
@@ -19,7 +20,7 @@ from arignote.launch.command import Launched
 from arignote.launch.flavors.base import Death, Direct
 from arignote.launch.flavors.openmpi import OpenMPI
 from arignote.launch.flavors.slurm import Slurm
-from arignote.launch.supervise import Supervisor, stop_signals
+from arignote.launch.supervise import Supervisor, _is_alive, stop_signals
 
 
 class RecordingScreen:
@@ -202,6 +203,41 @@ def test_a_stop_leaves_nothing_behind(screen, send, tmp_path, number, monkeypatc
     assert len(pids) == 2
     assert all(gone(pid) for pid in pids)
     assert signal.getsignal(number) == handler
+
+
+def test_killed_workers_may_take_long_to_end(screen, send, tmp_path, monkeypatch):
+    # As with much memory on a GPU, they stay for ten seconds of the supervisor's clock.
+    killed_at, ended, now = {}, set(), [0.0]
+
+    def sleep(seconds):
+        now[0] += 1.0 if killed_at else 0.0
+        time.sleep(seconds)
+
+    def is_alive(process):
+        if now[0] >= killed_at.setdefault(process.pid, now[0]) + 10:
+            ended.add(process.pid)
+        return process.pid not in ended
+
+    clock = SimpleNamespace(monotonic=lambda: now[0], sleep=sleep, time=time.time)
+    monkeypatch.setattr("arignote.launch.supervise.time", clock)
+    monkeypatch.setattr("arignote.launch.supervise._is_alive", is_alive)
+    screen.joined = False
+    send(((tmp_path / "pids").exists, signal.SIGTERM))
+    run(screen, STUBBORN, tmp_path / "pids", local_processes=2)
+    assert ended
+    assert ended == killed_at.keys()
+
+
+def test_a_process_is_alive_until_its_last_thread_has_ended(wait_until):
+    code = "import ctypes, sys, threading\nthreading.Thread(target=sys.stdin.read).start()\n"
+    command = [sys.executable, "-c", f"{code}ctypes.CDLL(None).pthread_exit(None)"]
+    with psutil.Popen(command, stdin=subprocess.PIPE) as child:
+        try:
+            wait_until(lambda: child.status() == psutil.STATUS_ZOMBIE, 60, "its first thread's end")
+            assert _is_alive(child)
+        finally:
+            child.kill()
+        wait_until(lambda: not _is_alive(child), 60, "its end")
 
 
 GRACEFUL = """

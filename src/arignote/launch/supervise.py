@@ -19,7 +19,7 @@ from typing import IO
 import psutil
 
 from arignote.base import control, failure
-from arignote.base.fork_server import FORK_SERVER
+from arignote.base.fork_server import DYING_SECONDS, FORK_SERVER
 from arignote.config.settings import Launch
 from arignote.launch.cause import RunEnd, WorkerEnd, find_cause
 from arignote.launch.command import Launched
@@ -286,13 +286,17 @@ class Supervisor:
             process.terminate()
             with suppress(subprocess.TimeoutExpired):
                 process.wait(_TERMINATE_SECONDS)
+        killed = []
         for child in self._family.values():
             with suppress(psutil.Error):
                 child.kill()
+                killed.append(child)
         process.kill()
         process.wait()
-        deadline = time.monotonic() + _TERMINATE_SECONDS
-        while any(map(_is_alive, self._family.values())) and time.monotonic() < deadline:
+        deadline, signals = time.monotonic() + DYING_SECONDS, len(self._asked)
+        while any(map(_is_alive, killed)) and time.monotonic() < deadline:
+            if len(self._asked) > signals:
+                break
             time.sleep(0.005)
 
     def _run_end(self, process: subprocess.Popen[bytes], folder: Path, by_itself: bool) -> RunEnd:
@@ -332,7 +336,9 @@ class Supervisor:
 def _is_alive(process: psutil.Process) -> bool:
     """Whether it still runs; a zombie does not, and may stay if its parent has gone."""
     with suppress(psutil.Error):
-        return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
+        # It looks like one as soon as its first thread has ended, but the last frees its memory.
+        is_zombie = process.status() == psutil.STATUS_ZOMBIE and process.num_threads() <= 1
+        return process.is_running() and not is_zombie
     return False
 
 

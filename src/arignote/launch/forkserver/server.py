@@ -20,6 +20,7 @@ import selectors
 import signal
 import socket
 import sys
+import time
 from contextlib import suppress
 from importlib import import_module
 from os import _exit
@@ -30,6 +31,7 @@ import torch
 
 from arignote.base.channel import Message, channel_pair, peer_of, receive, send
 from arignote.base.control import die_with_parent
+from arignote.base.fork_server import DYING_SECONDS
 from arignote.base.internals import COMPILER_MODULE
 from arignote.engine.memory import reserve
 from arignote.exchange.routes.shm import mean_of_rows
@@ -90,6 +92,8 @@ class Server:
         self._listener, self._parent, self._lasts = listener, parent, lasts
         self._workers: dict[int, socket.socket] = {}
         """The channel to its stub, by process id."""
+        self._dying: dict[int, float] = {}
+        """Until when new workers wait for each killed one, by process id."""
         self._wait_seconds = wait_seconds
         """How long to wait for the next stub when none is left."""
         self._restart_seconds = 0.0
@@ -145,6 +149,7 @@ class Server:
             if workers_channel is channel:
                 with suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
+                self._dying[pid] = time.monotonic() + DYING_SECONDS
         channel.close()
 
     def _keep(self, message: Message, files: list[int]) -> None:
@@ -155,6 +160,10 @@ class Server:
             self._warm |= {(message["run"], message["rank"])} if message["warm"] else set()
 
     def _fork(self, channel: socket.socket, message: Message, files: list[int]) -> None:
+        # The launcher only waits for the killed workers of its own host.
+        while time.monotonic() < max(self._dying.values(), default=0.0):
+            time.sleep(0.005)
+            self._report_ended()
         server = os.getpid()
         run, rank = message["arguments"][0], message["rank"]
         if new := reserve(run, rank):
@@ -218,6 +227,7 @@ class Server:
             if not pid:
                 return
             channel, code = self._workers.pop(pid), os.waitstatus_to_exitcode(status)
+            self._dying.pop(pid, None)
             if code:
                 self._wait_seconds = self._restart_seconds
             with suppress(OSError):
