@@ -32,7 +32,10 @@ def test_cores_have_several_cpus(tmp_path, monkeypatch):
         (tmp_path / f"node/node{cpu % 4 // 2}/cpu{cpu}").mkdir(parents=True)
     monkeypatch.setattr(topology, "_SYSTEM", tmp_path)
     monkeypatch.setattr(topology, "allowed_cpus", lambda: frozenset((0, 1, 2, 4, 5)))
+    monkeypatch.setattr(topology, "within_cpu_quota", lambda cpus: cpus)
     assert topology.count_cores() == 3
+    monkeypatch.setattr(topology, "within_cpu_quota", lambda cpus: 2)
+    assert topology.count_cores() == 2
     assert topology.cores_per_node() == [2, 1]
     # A container may hide /sys.
     monkeypatch.setattr(topology, "_SYSTEM", tmp_path / "none")
@@ -94,6 +97,20 @@ def test_gpus_and_the_cpus_near_them(machine):
     machine(driver=False)
     assert topology.nvidia_gpus() == []
     assert topology.cpus_near_gpu("0000:3b:00.0") == frozenset()
+
+
+def test_what_the_driver_does_not_tell_is_left_out(machine):
+    def refuse(*arguments):
+        raise NVMLError
+
+    machine()
+    nvml = sys.modules["pynvml"]
+    nvml.nvmlDeviceGetMemoryInfo = refuse
+    assert topology.nvidia_gpus()[1] == {"name": "H100 number 1", "free_gib": None, "gib": None}
+    nvml.nvmlDeviceGetHandleByIndex = refuse
+    assert [gpu["name"] for gpu in topology.nvidia_gpus()] == ["unknown GPU"] * 2
+    nvml.nvmlDeviceGetCount = refuse
+    assert (topology.nvidia_gpus(), topology.count_gpus()) == ([], 0)
 
 
 @pytest.mark.parametrize(

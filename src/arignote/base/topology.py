@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from arignote.base.devices import VISIBLE, VISIBLE_OF_AMD
+from arignote.base.limits import within_cpu_quota
 
 _SYSTEM = Path("/sys/devices/system")
 _PCI = Path("/sys/bus/pci/devices")
@@ -29,9 +30,11 @@ def allowed_cpus() -> frozenset[int]:
 
 
 def count_cores(cpus: Collection[int] | None = None) -> int:
-    """Count the physical cores among `cpus`, by default among those that this process may use."""
+    """Count the physical cores among `cpus`, by default those that this process can keep busy."""
+    if cpus is None:
+        return within_cpu_quota(count_cores(allowed_cpus()))
     siblings = set()
-    for cpu in allowed_cpus() if cpus is None else cpus:
+    for cpu in cpus:
         file = _SYSTEM / f"cpu/cpu{cpu}/topology/thread_siblings_list"
         # Some containers hide this file.
         siblings.add(file.read_text() if file.exists() else str(cpu))
@@ -145,20 +148,30 @@ def _nvml() -> Iterator[Any]:
 
 
 def nvidia_gpus() -> list[dict[str, Any]]:
-    """Return the `name` and the memory (`free_gib` of `gib`) of each NVIDIA GPU of this machine."""
+    """Return the `name` and the memory (`free_gib` of `gib`) of each NVIDIA GPU of this machine.
+
+    The memory is None if the driver does not tell it, as under MIG, or if it is the host's (GB10).
+    """
     found = []
     with _nvml() as nvml:
-        for index in range(nvml.nvmlDeviceGetCount() if nvml else 0):
-            handle = nvml.nvmlDeviceGetHandleByIndex(index)
-            memory = nvml.nvmlDeviceGetMemoryInfo(handle)
-            found.append(
-                {
-                    "name": nvml.nvmlDeviceGetName(handle),
-                    "free_gib": round(memory.free / 2**30, 1),
-                    "gib": round(memory.total / 2**30, 1),
-                }
-            )
+        for index in range(_count(nvml)):
+            gpu: dict[str, Any] = {"name": "unknown GPU", "free_gib": None, "gib": None}
+            with suppress(nvml.NVMLError):
+                handle = nvml.nvmlDeviceGetHandleByIndex(index)
+                gpu["name"] = nvml.nvmlDeviceGetName(handle)
+                memory = nvml.nvmlDeviceGetMemoryInfo(handle)
+                gpu["free_gib"] = round(memory.free / 2**30, 1)
+                gpu["gib"] = round(memory.total / 2**30, 1)
+            found.append(gpu)
     return found
+
+
+def _count(nvml: Any) -> int:
+    """Return the number of GPUs that the driver knows; 0 if it does not answer."""
+    if nvml is not None:
+        with suppress(nvml.NVMLError):
+            return int(nvml.nvmlDeviceGetCount())
+    return 0
 
 
 def cpus_near_gpu(pci_address: str) -> frozenset[int]:
@@ -187,7 +200,7 @@ def count_gpus() -> int | None:
     count = 0
     if build.cuda:
         with _nvml() as nvml:
-            count = nvml.nvmlDeviceGetCount() if nvml else 0
+            count = _count(nvml)
     visible = os.environ.get(VISIBLE)
     if visible is None:
         return count

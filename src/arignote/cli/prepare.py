@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import click
 
 from arignote.base.files import for_shell
+from arignote.base.limits import within_cpu_quota
 from arignote.cli.options import combined
 
 if TYPE_CHECKING:
@@ -96,7 +97,7 @@ def prepare(
             source,
             Path(out),
             size=size,
-            workers=workers or len(os.sched_getaffinity(0)),
+            workers=workers or within_cpu_quota(len(os.sched_getaffinity(0))),
             skip_bad=skip_bad,
             advance=bar.update,
         )

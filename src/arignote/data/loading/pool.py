@@ -28,6 +28,7 @@ import numpy as np
 from arignote.base.channel import Message, channel_pair, readable, receive, send
 from arignote.base.errors import DataError, ForeignError, LoaderError, UserError
 from arignote.base.files import memory_file
+from arignote.base.limits import within_cpu_quota
 from arignote.config.data_spec import parse_data_spec
 from arignote.config.registry import DATA
 from arignote.config.settings import Settings
@@ -67,7 +68,7 @@ def loader_count(settings: Settings) -> int:
     if not data or not DATA.load(parse_data_spec(data).name).reads_samples:
         return 0
     threads = int(os.environ.get("OMP_NUM_THREADS", "0"))
-    return min(_MAX_DEFAULT_LOADERS, threads or len(os.sched_getaffinity(0)))
+    return min(_MAX_DEFAULT_LOADERS, threads or within_cpu_quota(len(os.sched_getaffinity(0))))
 
 
 class ServerProcess:
