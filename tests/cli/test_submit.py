@@ -68,6 +68,21 @@ def test_tasks(submit, words, tasks):
     assert f"#SBATCH --ntasks={tasks}\n" in submit("digits-mlp", *words)
 
 
+@pytest.mark.parametrize(
+    ("words", "expected"),
+    [
+        ("-n 8 --nodes 2", "ntasks=8 nodes=2 ntasks-per-node=4"),
+        ("-n 7 --nodes 2", "ntasks=7 nodes=2 ntasks-per-node=4"),
+        ("--nproc-per-node 4 --nodes 2", "ntasks=8 nodes=2 ntasks-per-node=4"),
+        ("--nproc-per-node 4", "ntasks=4 nodes=1"),
+        ("-n 8", "ntasks=8"),
+    ],
+)
+def test_all_nodes_get_as_many_tasks(submit, words, expected):
+    text = submit("digits-mlp", *words.split())
+    assert re.findall(r"#SBATCH --(n.*)", text) == expected.split()
+
+
 def test_threads_become_cpus_per_task(submit):
     text = submit("digits-mlp", "--set", "launch.threads=3")
     assert "#SBATCH --cpus-per-task=3\n" in text

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from arignote.config.settings import Launch
@@ -104,23 +106,23 @@ ARGV = [
         Slurm("pmix"),
         LOCAL,
         {"launcher_environment": {"SLURM_STEP_ID": "0"}, "extra": ("-v",)},
-        "--ntasks=2 --cpus-per-task=2 --mpi=pmix --kill-on-bad-exit=0 --export=ALL --overlap "
-        f"{BIND} -v",
+        "--ntasks=2 --cpus-per-task=2 --mpi=pmix --kill-on-bad-exit=0 --wait=0 --export=ALL "
+        f"--overlap {BIND} -v",
     ),
     (
         Slurm("pmi2"),
         UNEQUAL,
         {},
-        "--ntasks=4 --cpus-per-task=1 --mpi=pmi2 --kill-on-bad-exit=0 --export=ALL "
+        "--ntasks=4 --cpus-per-task=1 --mpi=pmi2 --kill-on-bad-exit=0 --wait=0 --export=ALL "
         f"{BIND} --distribution=arbitrary --nodelist=a,a,a,b",
     ),
     (
         Slurm("pmi2"),
         TEN,
         {"tune_ethernet": True},
-        "--ntasks=10 --cpus-per-task=1 --mpi=pmi2 --kill-on-bad-exit=0 "
+        "--ntasks=10 --cpus-per-task=1 --mpi=pmi2 --kill-on-bad-exit=0 --wait=0 "
         f"--export=ALL,OMPI_MCA_{FRAGMENT}=131072,OMPI_MCA_mpi_yield_when_idle=1 "
-        f"{NO_BIND} --nodelist=a,b --ntasks-per-node=5",
+        f"{NO_BIND} --nodes=2 --nodelist=a,b --ntasks-per-node=5",
     ),
 ]
 
@@ -371,13 +373,17 @@ def test_a_script_on_another_host_names_its_marks(tmp_path, flavor):
 
 
 @pytest.mark.parametrize(
-    ("variables", "unbinds"),
+    ("variables", "before", "asks"),
     [
-        ({}, False),
-        ({"SLURM_GPUS_PER_TASK": "1"}, True),
-        ({"SLURM_GPUS_PER_TASK": "1", "SLURM_GPU_BIND": "closest"}, False),
+        ({}, "", False),
+        ({"SLURM_GPUS": "8"}, "", True),
+        ({"SLURM_GPUS_PER_TASK": "1"}, "env -u SLURM_GPUS_PER_TASK", True),
+        ({"SLURM_GPUS_PER_TASK": "1", "SLURM_GPU_BIND": "closest"}, "", False),
     ],
 )
-def test_srun_lets_workers_see_the_gpus_of_their_neighbors(variables, unbinds):
-    argv = Slurm("pmix").argv(job({"workers": 2}, launcher_environment=variables))
-    assert ("--gpu-bind=none" in argv) == unbinds
+def test_srun_lets_workers_see_the_gpus_of_their_neighbors(variables, before, asks):
+    planned = job(TWO_HOSTS, launcher_environment=variables)
+    planned = replace(planned, placement=replace(planned.placement, gpus=(2, 3)))
+    argv = Slurm("pmix").argv(planned)
+    assert argv[: argv.index("/mpi/run")] == before.split()
+    assert [word for word in argv if word.startswith("--gpu")] == ["--gpus=5"] * asks

@@ -6,7 +6,7 @@ import pytest
 
 from arignote.base.errors import UserError
 from arignote.config.settings import Launch
-from arignote.launch import placement
+from arignote.launch import placement, slurm_gpus
 from arignote.launch.hosts import (
     Allocation,
     Host,
@@ -18,7 +18,7 @@ from arignote.launch.hosts import (
     read_hostfile,
     refuse_inside_srun,
 )
-from arignote.launch.placement import place
+from arignote.launch.placement import launch_layer, place
 
 SLURM = {
     "SLURM_JOB_ID": "12",
@@ -35,7 +35,7 @@ def slurm(monkeypatch):
 
     def allocate(**changes):
         for name, value in (SLURM | changes).items():
-            monkeypatch.setenv(name, value)
+            monkeypatch.setenv(name, value or "")
             if value is None:
                 monkeypatch.delenv(name)
 
@@ -184,8 +184,10 @@ def test_the_hosts_that_are_used_are_filled_in_order():
     assert found.hosts_for(3) == (Host("n1", 2), Host("n2", 1))
     assert found.cores_per_process(found.hosts_for(3)) == 4
     assert found.hosts_for(7) == found.hosts
-    with pytest.raises(UserError, match=r"8 workers but Slurm job 12 has 7 slots: use -n 7, or"):
-        found.hosts_for(8)
+    # Further workers take the cores of the tasks.
+    assert [host.slots for host in found.hosts_for(14)] == [4, 4, 4, 2]
+    with pytest.raises(UserError, match=r"29 workers but Slurm job 12 has 28 slots: use -n 28, or"):
+        found.hosts_for(29)
 
 
 def test_without_a_requested_number_of_tasks_each_core_takes_one():
@@ -198,7 +200,7 @@ def test_without_a_requested_number_of_tasks_each_core_takes_one():
         }
     )
     assert found.slots == 2
-    assert found.hosts_for(6) == (Host("n1", 4), Host("n2", 2))
+    assert found.hosts_for(6) == (Host("n1", 3), Host("n2", 3))
     with pytest.raises(UserError, match=r"9 workers but Slurm job 12 has 8 slots"):
         found.hosts_for(9)
 
@@ -293,6 +295,82 @@ class TestPlace:
         slurm()
         assert place(Launch(workers=6), has_servers=True).servers == 1
         assert place(Launch(workers=7), has_servers=True).servers == 0
+        slurm(SLURM_CPUS_PER_TASK="1")
         message = r"7 workers and 1 server but Slurm job 12 has 7 slots: use -n 6,"
         with pytest.raises(UserError, match=message):
             place(Launch(workers=7, servers=1), has_servers=True)
+
+
+WHOLE = {"SLURM_NTASKS": None, "SLURM_TASKS_PER_NODE": "32(x2)"}
+ONE_EACH = {"SLURM_NTASKS": None, "SLURM_TASKS_PER_NODE": "1(x2)", "SLURM_CPUS_PER_TASK": "16"}
+UNEVEN = {"SLURM_NTASKS": "8", "SLURM_TASKS_PER_NODE": "7,1", "SLURM_JOB_CPUS_PER_NODE": "7,1"}
+
+
+def tasks(count, each):
+    """The variables of `sbatch --nodes=2 --ntasks=COUNT --ntasks-per-node=EACH`."""
+    per_node = {"SLURM_TASKS_PER_NODE": f"{each}(x2)", "SLURM_NTASKS_PER_NODE": str(each)}
+    return per_node | {"SLURM_NTASKS": count and str(count)}
+
+
+class TestGpus:
+    @pytest.fixture
+    def placed(self, slurm):
+        """placed(variables, options): the placement on two nodes with 32 cores and 4 GPUs each."""
+
+        def run(variables, **options):
+            nodes = {"SLURM_JOB_NODELIST": "n[1-2]", "SLURM_JOB_CPUS_PER_NODE": "32(x2)"}
+            slurm(**(nodes | {"SLURM_GPUS_ON_NODE": "4"} | variables))
+            asked = launch_layer(options)
+            allocated = allocation_layer([{"launch": asked}], {}).get("launch", {})
+            return place(Launch(**(allocated | asked)))
+
+        return run
+
+    @pytest.mark.parametrize(
+        ("variables", "options", "counts", "threads"),
+        [
+            (WHOLE, {}, [4, 4], 8),
+            (WHOLE, {"devices": "cuda"}, [4, 4], 8),
+            (WHOLE, {"devices": "cpu"}, [32, 32], 1),
+            (WHOLE, {"workers": 6}, [4, 2], 8),
+            (WHOLE, {"workers": 12}, [6, 6], 5),
+            (WHOLE, {"servers": 1}, [4, 5], 6),
+            (WHOLE, {"per_node": 2}, [2, 2], 16),
+            (WHOLE | {"SLURM_GPUS_ON_NODE": None}, {"per_node": 2, "servers": 1}, [2, 3], 10),
+            (ONE_EACH, {}, [4, 4], 4),
+            (ONE_EACH, {"per_node": 4}, [4, 4], 4),
+            (tasks(None, 2), {}, [2, 2], 16),
+            (tasks(2, 1), {"per_node": 4}, [4, 4], 8),
+            (tasks(16, 8), {"workers": 8}, [4, 4], 8),
+            (tasks(4, 4), {}, [2, 2], 16),
+            (tasks(9, 5), {"servers": 1}, [4, 5], 6),
+        ],
+    )
+    def test_workers_follow_them(self, placed, variables, options, counts, threads):
+        found = placed(variables, **options)
+        assert [host.slots for host in found.hosts] == counts
+        assert (found.workers, found.threads) == (sum(counts) - found.servers, threads)
+        assert found.warning == ""
+
+    def test_slurm_is_asked_for_those_of_each_node(self, placed, monkeypatch):
+        monkeypatch.setattr(slurm_gpus, "_ask_slurm", {"12": {"n1": 4, "n2": 2}}.get)
+        found = placed(WHOLE | {"SLURM_CLUSTER_NAME": "c"})
+        assert (found.hosts, found.gpus) == ((Host("n1", 4), Host("n2", 2)), (4, 2))
+
+    def test_waste_is_reported(self, placed):
+        assert placed(UNEVEN).warning.startswith(
+            "7 workers on n1 share 4 GPUs, while 3 of the job's GPUs on other hosts are idle: ask"
+        )
+        assert placed(UNEVEN, devices="cpu").warning == ""
+        with pytest.raises(UserError, match="per-node 4, but Slurm job 12 has 1 slot on n2: use"):
+            placed(UNEVEN, per_node=4)
+        one_core = placed(ONE_EACH | {"SLURM_CPUS_PER_TASK": "1"})
+        assert one_core.warning.startswith("4 workers on n1 share 1 core: ask Slurm for more")
+
+    def test_the_task_of_a_shell_is_no_number_of_workers(self, placed):
+        shell = {"SLURM_JOB_NODELIST": "n1", "SLURM_JOB_CPUS_PER_NODE": "2", "SLURM_PTY_PORT": "1"}
+        shell |= {"SLURM_NTASKS": "1", "SLURM_TASKS_PER_NODE": "1", "SLURM_CPUS_PER_TASK": "2"}
+        assert placed(shell | {"SLURM_GPUS_ON_NODE": "2"}).workers == 2
+        without = shell | {"SLURM_GPUS_ON_NODE": None}
+        assert placed(without).workers == 1
+        assert placed(without, workers=2).hosts == (Host("n1", 2),)

@@ -11,6 +11,7 @@ from arignote.base.errors import UserError
 from arignote.cli.options import given_layers
 from arignote.config.settings import Launch
 from arignote.launch import placement
+from arignote.launch.command import prepare
 from arignote.launch.hosts import Host
 from arignote.launch.placement import launch_layer, place
 
@@ -185,3 +186,43 @@ def test_spares_stay_free():
         launch_layer({"hosts": "a:4,b:4", "spares": 1})
     with pytest.raises(UserError, match="as -n and --servers"):
         given_layers({"spares": 1, "config": None, "assignments": ["launch.servers=1"]}, {})
+
+
+@pytest.mark.parametrize(
+    ("options", "below", "counts"),
+    [
+        ({"hosts": "a:4,b:4"}, {}, [2, 2]),
+        ({"hosts": "a:4,b:4", "servers": 1}, {}, [2, 3]),
+        ({"hosts": "a:4,b"}, {}, [2, 2]),
+        ({"hosts": "a,a,b:3"}, {}, [2, 2]),
+        ({}, {"hosts": ["a:4", "b:4", "c:4"]}, [2, 2, 2]),
+    ],
+)
+def test_each_host_gets_the_workers_per_node(options, below, counts):
+    placed = place(Launch(**(below | launch_layer(options | {"per_node": 2}, below))))
+    assert [host.slots for host in placed.hosts] == counts
+    assert placed.threads == 8 // max(counts)
+
+
+def test_the_workers_per_node_are_for_the_hosts_of_a_resumed_run():
+    given, saved = {"per_node": 2, "config": None, "assignments": []}, {"hosts": ["a:4", "b:4"]}
+    _, options = given_layers(given, {}, {"launch": saved})[-1]
+    assert options["launch"] == {"workers": 4, "spread": True}
+
+
+def test_a_quota_limits_the_threads_here_and_prevents_binding(cores, monkeypatch):
+    cores(64)
+    monkeypatch.setattr(placement, "count_cores", lambda: 4)
+    monkeypatch.setattr(placement, "is_here", lambda host: host == "here")
+    assert place(Launch(workers=2)).threads == 2
+    assert place(Launch(workers=4, hosts=["here:2", "b:2"])).threads == 2
+    assert place(Launch(workers=4, hosts=["a:2", "b:2"])).threads == 32
+    assert "--bind-to none" in prepare(Launch(workers=2), ["py"]).shell()
+
+
+def test_a_limit_on_memory_counts_only_here(monkeypatch):
+    monkeypatch.setattr(placement, "free_memory_bytes", lambda: 2**29)
+    monkeypatch.setattr(placement, "is_here", lambda host: False)
+    with pytest.raises(UserError, match=r"need at least 0\.8 GiB, but 0\.5 GiB are free: use -n 2"):
+        place(Launch(workers=4))
+    assert place(Launch(workers=4, hosts=["a:4"])).workers == 4

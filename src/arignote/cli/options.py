@@ -102,17 +102,21 @@ torchrun_placement_options = combined(
 )
 
 
-def given_layers(given: Mapping[str, Any], named: Mapping[str, Any]) -> list[tuple[str, Any]]:
+def given_layers(
+    given: Mapping[str, Any], named: Mapping[str, Any], saved: dict[str, Any] | None = None
+) -> list[tuple[str, Any]]:
     """The layers of settings on the command line, lowest first, each with its origin.
 
     Args:
         given: values of the options above.
         named: values of a command's other options, by setting (`train.epochs`); None if not given.
+        saved: the settings of a run that is resumed.
 
     Raises:
         UserError: a mistake in one of them.
     """
     from arignote.config.load import nest, parse_set, section_of
+    from arignote.launch.hosts import launch_section
     from arignote.launch.placement import launch_layer
 
     config = given["config"]
@@ -122,5 +126,6 @@ def given_layers(given: Mapping[str, Any], named: Mapping[str, Any]) -> list[tup
     sections = [section_of(layer, "launch") for _, layer in lower]
     if given.get("spares") and any({"workers", "servers"} & each.keys() for each in sections):
         raise UserError("with --spares, give launch.workers and launch.servers as -n and --servers")
-    options["launch"] = launch_layer(given)
+    below = launch_section([saved or {}, *(layer for _, layer in lower)])
+    options["launch"] = launch_layer(given, below)
     return [(origin, respelled_layer(layer)) for origin, layer in [*lower, ("", options)]]

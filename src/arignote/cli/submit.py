@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import sys
 from pathlib import Path
 from typing import Any
@@ -55,6 +56,8 @@ def submit(nodes: int | None, limit: str | None, save_before: int, **given: Any)
     out = Path(given["out"]) if given["out"] else None
     resumed = out if out is not None and newest_step(out) is not None else None
     asked = given | dict.fromkeys(_DECIDED_BY_SLURM)
+    if asked["workers"] is None and asked["per_node"] is not None:
+        asked |= {"workers": asked["per_node"] * (nodes or 1), "per_node": None}
     if asked["workers"] is None and asked["devices"] is None:
         asked["workers"] = nodes
     settings = settings_of(asked, resumed, here=False)
@@ -65,7 +68,8 @@ def submit(nodes: int | None, limit: str | None, save_before: int, **given: Any)
             "or use sbatch --nodelist=NAMES"
         )
     tasks, hosts = launch.workers + (launch.servers or 0), nodes or 1
-    somewhere = [f"node{i}:{-(-tasks // hosts)}" for i in range(hosts)]
+    per_host = math.ceil(tasks / hosts)
+    somewhere = [f"node{i}:{per_host}" for i in range(hosts)]
     # The devices, memory and data of the nodes are unknown here.
     elsewhere = {"launch": launch.model_copy(update={"hosts": somewhere, "hostfile": ""})}
     check(settings.model_copy(update=elsewhere), resume=resumed is not None)
@@ -78,7 +82,9 @@ def submit(nodes: int | None, limit: str | None, save_before: int, **given: Any)
     options = {
         "job-name": None if given["job_name"] else run_name(settings),
         "ntasks": tasks,
-        "nodes": nodes,
+        "nodes": nodes or (1 if given["per_node"] else None),
+        # Otherwise Slurm fills the first nodes, and leaves one task for each of the others.
+        "ntasks-per-node": per_host if hosts > 1 else None,
         "time": limit,
         "cpus-per-task": launch.threads,
     }

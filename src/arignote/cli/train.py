@@ -169,9 +169,9 @@ def settings_of(given: dict[str, Any], resumed: Path | None, *, here: bool = Tru
         "loading.loaders": given["loaders"],
         "recorder.log": given["log"],
     }
-    layers = given_layers(given, named)
-    asked = [layer for _, layer in layers]
     saved: dict[str, Any] = {} if resumed is None else read_config(resumed)
+    layers = given_layers(given, named, saved)
+    asked = [layer for _, layer in layers]
     if resumed is not None and not given["trust"]:
         saved = _without_programs(saved, asked, resumed)
     if here:
@@ -241,13 +241,12 @@ def resize(run: str | None, timeout_seconds: float, **given: Any) -> None:
     RUN is a run's folder (default: the newest in runs/). Its workers finish a step and save, and
     the run continues from there with the new ones.
     """
-    from arignote.config.load import read_config
+    from arignote.config.load import read_config, section_of
     from arignote.launch.placement import launch_layer
     from arignote.launch.resize import ask
 
     folder = Path(run) if run else newest_run()
-    read_config(folder)
-    launch = launch_layer(given)
+    launch = launch_layer(given, section_of(read_config(folder), "launch"))
     if not launch:
         raise UserError("nothing to change: give a number of workers (-n 4) or hosts (--hosts A:4)")
     click.echo(ask(folder, launch, timeout_seconds=timeout_seconds))

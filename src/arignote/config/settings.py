@@ -68,6 +68,9 @@ class Launch(Section):
     PBS."""
     hostfile: str = ""
     """A file with one host per line: `name slots=N`, `name:N` or `name`."""
+    spread: bool = False
+    """Give all hosts the same number of workers, instead of filling one host after the other;
+    `--nproc-per-node` sets it."""
     launcher: Literal["auto", "mpirun", "srun"] = "auto"
     """What starts the processes; auto: srun in a Slurm allocation whose PMI the MPI supports, else
     mpirun."""

@@ -16,7 +16,7 @@ from arignote.base.errors import UserError
 _SCRIPT = """\
 #!/bin/bash
 # Written by arignote submit. Before the time limit the run saves, and the job is queued again and
-# continues. `sbatch --ntasks=8 FILE` continues with 8 workers.
+# continues. `sbatch --ntasks=8 FILE` continues with 8 workers, if its nodes may take so many.
 {options}
 
 {enter}run={run}

@@ -15,6 +15,7 @@ import sysconfig
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import cache
 from pathlib import Path
 
 from arignote.base import control
@@ -28,6 +29,7 @@ from arignote.launch.flavors.openmpi import OpenMPI
 from arignote.launch.flavors.slurm import Slurm, usable_pmi, wanted_pmi
 from arignote.launch.hosts import is_here, refuse_inside_srun
 from arignote.launch.placement import Placement, devices_here, place
+from arignote.launch.slurm_gpus import for_daemons
 from arignote.launch.variables import for_other_hosts, secrets_left
 
 NO_MPI = (
@@ -78,7 +80,11 @@ def prepare(
     """
     placement = placement or place(settings)
     found = find_launcher(settings)
+    if placement.warning:
+        _warn_once(placement.warning)
     environment = {**found.flavor.environment, **control.without_variables(os.environ)}
+    if found.flavor.has_launcher and not isinstance(found.flavor, Slurm):
+        environment = for_daemons(environment, placement.gpus)
     variables = dict(variables or {})
     environment |= worker_environment(placement) | variables
     if settings.devices:
@@ -91,11 +97,13 @@ def prepare(
     on_one_host = not hosts or (len(hosts) == 1 and is_here(hosts[0].name))
     if on_one_host and placement.processes > 1:
         _check_shared_memory()
+    # Workers on GPUs bind themselves near their GPU (comm/location.py). Containers with a quota
+    # share their cores, and would all bind to the first ones.
+    can_bind = not (any_accelerator(devices_here(settings)) or placement.has_quota)
     job = Job(
         program=found.program,
         placement=placement,
-        # Workers on GPUs bind themselves near their GPU (comm/location.py).
-        bind=settings.bind and not any_accelerator(devices_here(settings)),
+        bind=settings.bind and can_bind,
         command=tuple(command),
         environment=forwarded_environment(settings, placement, environment) | variables,
         extra=tuple(settings.mpirun_arguments),
@@ -112,6 +120,11 @@ def prepare(
     return Launched(
         argv, environment, found.flavor, job.environment, local_processes, here, variables, left
     )
+
+
+@cache
+def _warn_once(text: str) -> None:
+    sys.stderr.write(f"arignote: {text}\n")
 
 
 def _check_shared_memory() -> None:

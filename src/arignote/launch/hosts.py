@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from arignote.base.devices import count_workers
+from arignote.base.devices import ACCELERATOR, count_workers
 from arignote.base.errors import UserError, quantity
 from arignote.base.files import read_text
 from arignote.config.load import section_of
@@ -19,6 +19,8 @@ from arignote.launch.hostfile import Host as Host
 from arignote.launch.hostfile import merge_hosts as merge_hosts
 from arignote.launch.hostfile import parse_host as parse_host
 from arignote.launch.hostfile import read_hostfile as read_hostfile
+from arignote.launch.slots import distribute
+from arignote.launch.slurm_gpus import gpus_of_nodes
 
 
 @dataclass(frozen=True)
@@ -33,50 +35,56 @@ class Allocation:
     cores: tuple[int, ...] = ()
     """By host; empty if the scheduler does not say."""
     tasks_given: bool = True
-    """Whether the user asked for a number of tasks; otherwise it is one per host."""
+    """Whether the user asked for a number of tasks; otherwise the scheduler has made one up."""
+    gpus: tuple[int, ...] = ()
+    """By host; empty unless the scheduler says that each host has some."""
 
     @property
     def slots(self) -> int:
         """For all hosts together."""
         return sum(host.slots for host in self.hosts)
 
-    def hosts_for(self, workers: int, servers: int = 0) -> tuple[Host, ...]:
-        """The hosts for this many processes, filled one after the other.
+    @property
+    def room(self) -> list[int]:
+        """The most processes that each host can take: one per task or per core.
 
-        If the user did not ask for a number of tasks, a host takes up to one process per core.
+        If the user did not ask for a number of tasks, there is also room for one per GPU.
+        """
+        gpus = () if self.tasks_given else self.gpus
+        limits = filter(None, ([host.slots for host in self.hosts], self.cores, gpus))
+        return [max(own) for own in zip(*limits, strict=True)]
+
+    def for_devices(self, devices: object) -> Allocation:
+        """Return it without GPUs, unless these devices let a host's workers take them in turn."""
+        return self if devices in ([], [ACCELERATOR]) else replace(self, gpus=())
+
+    def by_name(self, counts: Sequence[int]) -> dict[str, int]:
+        """Return `cores`, `gpus` or `room` by the names of the hosts."""
+        return {host.name: count for host, count in zip(self.hosts, counts, strict=False)}
+
+    def hosts_for(
+        self, workers: int, servers: int = 0, *, spread: bool = False
+    ) -> tuple[Host, ...]:
+        """The hosts for this many processes; see `distribute`.
 
         Raises:
-            UserError: there are not enough slots.
+            UserError: there is not enough room.
         """
-        hosts, processes = self.hosts, workers + servers
-        if processes > self.slots and not self.tasks_given:
-            hosts = tuple(
-                replace(host, slots=max(host.slots, cores))
-                for host, cores in zip(hosts, self.cores, strict=False)
-            )
-        slots = sum(host.slots for host in hosts)
-        if processes > slots:
+        slots = sum(self.room)
+        if workers + servers > slots:
             also = f" and {quantity(servers, 'server')}" if servers else ""
             raise UserError(
                 f"{workers} workers{also} but {self.scheduler} job {self.job} has {slots} slots: "
                 f"use -n {max(1, slots - servers)}, or ask {self.scheduler} for more tasks"
             )
-        return fill(hosts, processes)
+        return distribute(
+            self.hosts, workers, servers, room=self.room, gpus=self.gpus, spread=spread
+        )
 
     def cores_per_process(self, hosts: Sequence[Host]) -> int | None:
         """On the host with the fewest; 0 if processes share a core; None if unknown."""
-        each = [cores // host.slots for host, cores in zip(hosts, self.cores, strict=False)]
-        return min(each) if each else None
-
-
-def fill(hosts: Sequence[Host], processes: int) -> tuple[Host, ...]:
-    """Fill the hosts one after the other, and return those in use with the slots that are taken."""
-    used = []
-    for host in hosts:
-        if taken := min(processes, host.slots):
-            used.append(Host(host.name, taken))
-            processes -= taken
-    return tuple(used)
+        cores = self.by_name(self.cores)
+        return min(cores[host.name] // host.slots for host in hosts) if cores else None
 
 
 def find_allocation(environment: Mapping[str, str] = os.environ) -> Allocation | None:
@@ -108,6 +116,8 @@ def refuse_inside_srun(environment: Mapping[str, str] = os.environ) -> None:
 def allocation_layer(asked: Sequence[dict[str, Any]], before: dict[str, Any]) -> dict[str, Any]:
     """A layer of settings: in an allocation, one worker per slot unless the user says otherwise.
 
+    If the job has GPUs and the user did not ask for a number of tasks, it is one worker per GPU.
+
     Args:
         asked: the layers of the configuration file and the command line.
         before: the settings of a run that is resumed; its number of workers does not count.
@@ -121,11 +131,13 @@ def allocation_layer(asked: Sequence[dict[str, Any]], before: dict[str, Any]) ->
     allocation = find_allocation()
     if allocation is None:
         return {}
-    servers = 0
-    for layer in (before, *asked):
-        count = section_of(layer, "launch").get("servers")
-        # Other types are refused when the layers are merged.
-        servers = count if isinstance(count, int) else servers
+    launch = launch_section([before, *asked])
+    # Other types are refused when the layers are merged.
+    servers = launch["servers"] if isinstance(launch.get("servers"), int) else 0
+    gpus = sum(allocation.for_devices(launch.get("devices", [])).gpus)
+    if gpus and not allocation.tasks_given:
+        # Without a core to spare, a server takes the place of a worker.
+        return {"launch": {"workers": max(1, min(gpus, sum(allocation.room) - servers))}}
     if servers >= allocation.slots:
         raise UserError(
             f"launch.servers={servers} leaves no slot of {allocation.scheduler} job "
@@ -133,6 +145,11 @@ def allocation_layer(asked: Sequence[dict[str, Any]], before: dict[str, Any]) ->
             f"{allocation.scheduler} for more tasks"
         )
     return {"launch": {"workers": allocation.slots - servers}}
+
+
+def launch_section(layers: Sequence[dict[str, Any]]) -> dict[str, Any]:
+    """Return the unchecked values in [launch] of these layers of settings, the lowest first."""
+    return {key: value for layer in layers for key, value in section_of(layer, "launch").items()}
 
 
 def _sets(layer: dict[str, Any], keys: Sequence[str]) -> bool:
@@ -164,7 +181,17 @@ def _slurm(environment: Mapping[str, str]) -> Allocation | None:
         # A node may have more that are not ours.
         cores = tuple(int(environment["SLURM_CPUS_PER_TASK"]) * count for count in slots)
     hosts = tuple(Host(name, count) for name, count in zip(names, slots, strict=True))
-    return Allocation("Slurm", job, hosts, cores, tasks_given="SLURM_NTASKS" in environment)
+    tasks = environment.get("SLURM_NTASKS", "")
+    if tasks.isdecimal() and 0 < int(tasks) < sum(slots) and "SLURM_NTASKS_PER_NODE" in environment:
+        # Beside --ntasks, --ntasks-per-node is only a limit, but Slurm reports it for each node.
+        hosts = distribute(hosts, max(int(tasks), len(hosts)), spread=True)
+    # `srun --pty bash` always has a task, which is the shell.
+    is_shell = tasks == "1" and "SLURM_PTY_PORT" in environment
+    tasks_given = bool(tasks or "SLURM_NTASKS_PER_NODE" in environment) and not is_shell
+    groups = gpus_of_nodes(environment)
+    by_name = {name: count for group, count in groups.items() for name in expand_nodes(group)}
+    gpus = tuple(by_name.get(name, 0) for name in names)
+    return Allocation("Slurm", job, hosts, cores, tasks_given, gpus if all(gpus) else ())
 
 
 def _lsf(environment: Mapping[str, str]) -> Allocation | None:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import psutil
+from pydantic import ValidationError
 
 from arignote.base.devices import (
     ACCELERATOR,
@@ -20,9 +20,19 @@ from arignote.base.devices import (
 )
 from arignote.base.errors import UserError, quantity
 from arignote.base.files import user_path
+from arignote.base.limits import free_memory_bytes
 from arignote.base.topology import cores_per_node, count_cores, count_gpus, why_no_gpu
 from arignote.config.settings import Launch
-from arignote.launch.hosts import Host, find_allocation, merge_hosts, parse_host, read_hostfile
+from arignote.launch.hosts import (
+    Allocation,
+    Host,
+    find_allocation,
+    is_here,
+    merge_hosts,
+    parse_host,
+    read_hostfile,
+)
+from arignote.launch.slots import distribute, fill
 
 WORKER_GIB = 0.2
 """Memory of a worker without data: Python, torch, MPI (measured: 0.21 GiB)."""
@@ -45,6 +55,12 @@ class Placement:
     """Parameter servers; their ranks come after the workers'."""
     can_bind: bool = False
     """Whether each process fits into one NUMA node. Open MPI refuses to bind it otherwise."""
+    has_quota: bool = False
+    """Whether a quota of CPU time allows fewer cores than the processes may run on."""
+    gpus: tuple[int, ...] = ()
+    """How many GPUs a scheduler has allocated on each of `hosts`; empty if unknown."""
+    warning: str = ""
+    """Why this placement wastes the allocation's GPUs, if it does."""
 
     @property
     def processes(self) -> int:
@@ -52,7 +68,9 @@ class Placement:
         return self.workers + self.servers
 
 
-def launch_layer(options: Mapping[str, Any]) -> dict[str, Any]:
+def launch_layer(
+    options: Mapping[str, Any], below: Mapping[str, Any] | None = None
+) -> dict[str, Any]:
     """The command line's options about placement, as a layer of settings.
 
     Without -n the number of workers follows from the hosts, or from the devices, unless these are
@@ -60,6 +78,7 @@ def launch_layer(options: Mapping[str, Any]) -> dict[str, Any]:
 
     Args:
         options: by name; those of `where_options` and `devices_option` count if they are there.
+        below: the unchecked values in [launch] of the lower layers, which may name hosts.
 
     Raises:
         UserError: a device or host cannot be parsed, hosts are named twice, or spares have no room.
@@ -85,9 +104,8 @@ def launch_layer(options: Mapping[str, Any]) -> dict[str, Any]:
         named = read_hostfile(Path(hostfile))
         layer |= {"hosts": [], "hostfile": str(Path(user_path(hostfile)).resolve())}
     if per_node is not None:
-        allocation = None if named else find_allocation()
-        nodes = len(named or (allocation.hosts if allocation else ())) or 1
-        layer["workers"] = per_node * nodes
+        layer |= _per_host_layer(per_node, merge_hosts(named) or _hosts_in(below or {}))
+        named = [parse_host(host) for host in layer.get("hosts", ())] or named
     spares = options.get("spares") or 0
     slots = sum(host.slots for host in named) - layer.get("servers", 0)
     if named:
@@ -116,6 +134,39 @@ def launch_layer(options: Mapping[str, Any]) -> dict[str, Any]:
             # By default a parameter server would take a free slot.
             layer.setdefault("servers", 0)
     return layer
+
+
+def _per_host_layer(count: int, named: Sequence[Host]) -> dict[str, Any]:
+    """Return the settings for `count` workers on each named host, or on each allocated one.
+
+    Raises:
+        UserError: an allocated host has no room for them.
+    """
+    allocation = None if named else find_allocation()
+    if allocation and (room := min(allocation.room)) < count:
+        name = allocation.hosts[allocation.room.index(room)].name
+        raise UserError(
+            f"got --nproc-per-node {count}, but {allocation.scheduler} job {allocation.job} has "
+            f"{quantity(room, 'slot')} on {name}: use fewer workers, or ask "
+            f"{allocation.scheduler} for {count} tasks on each host"
+        )
+    hosts = len(allocation.hosts if allocation else named) or 1
+    layer: dict[str, Any] = {"workers": count * hosts}
+    if hosts > 1:
+        layer["spread"] = True
+    if any(host.slots < count for host in named):
+        larger = [f"{host.name}:{max(host.slots, count)}" for host in named]
+        layer |= {"hosts": larger, "hostfile": ""}
+    return layer
+
+
+def _hosts_in(launch: Mapping[str, Any]) -> list[Host]:
+    """Return the hosts that unchecked settings name. Wrong types are refused when they are used."""
+    try:
+        settings = Launch(hosts=launch.get("hosts", []), hostfile=launch.get("hostfile", ""))
+    except ValidationError:
+        return []
+    return named_hosts(settings)
 
 
 def named_hosts(settings: Launch) -> list[Host]:
@@ -157,29 +208,74 @@ def place(settings: Launch, *, has_servers: bool | None = None) -> Placement:
     slots = sum(host.slots for host in there)
     servers = _servers(settings, has_servers, spare=len(there) > 1 and slots > workers > 1)
     cores: int | None = None
+    gpus, warning = tuple[int, ...](), ""
     if allocation:
-        hosts = allocation.hosts_for(workers, servers)
+        usable = allocation.for_devices(devices)
+        hosts = usable.hosts_for(workers, servers, spread=settings.spread)
         cores = allocation.cores_per_process(hosts)
+        warning = _wasted_gpus(usable, fill(hosts, workers))
+        if by_name := allocation.by_name(allocation.gpus):
+            gpus = tuple(by_name[host.name] for host in hosts)
     elif hosts and slots < workers + servers:
         also = f" and {quantity(servers, 'server')}" if servers else ""
         raise UserError(
             f"{workers} workers{also} but only {slots} slots on {len(hosts)} hosts: use "
             f"-n {max(1, slots - servers)}, or give the hosts more, as in node1:4"
         )
+    elif hosts and settings.spread:
+        hosts = distribute(hosts, workers, servers, spread=True)
     # Servers need no threads, but a launcher that binds gives them as many cores as a worker.
     local = max((host.slots for host in hosts), default=workers + servers)
     if not allocation:
-        _check_memory(local, servers)
+        _check_memory(local, servers, hosts)
         if not hosts:
             _check_gpus([parse_device(device) for device in devices])
+    # Other hosts are assumed to be like this one, but the quota of a login host is its own.
+    all_cores = sum(cores_per_node())
+    is_limited = cores is None and count_cores() < all_cores
+    has_quota = is_limited and _runs_here(hosts)
     if cores is None:
-        # Other hosts are assumed to be like this one.
-        cores = count_cores() // (local if hosts else workers)
+        of_host = all_cores if is_limited and not has_quota else count_cores()
+        cores = of_host // (local if hosts else workers)
     threads = settings.threads or max(1, cores)
     fits = threads <= cores if hosts else threads * local <= count_cores()
     is_first = not hosts or not allocation or _same_host(hosts[0].name, platform.node())
     can_bind = fits and is_first and sum(own // threads for own in cores_per_node()) >= local
-    return Placement(workers, hosts, threads, fits, servers, can_bind)
+    if allocation:
+        # Open MPI also refuses to bind more processes on a host than the job has tasks there.
+        tasks = {host.name: host.slots for host in allocation.hosts}
+        can_bind &= all(host.slots <= tasks[host.name] for host in hosts)
+    return Placement(workers, hosts, threads, fits, servers, can_bind, has_quota, gpus, warning)
+
+
+def _wasted_gpus(allocation: Allocation, used: Sequence[Host]) -> str:
+    """Return a line if workers share GPUs while others idle, or have a GPU but no core each.
+
+    Args:
+        used: the hosts with their numbers of workers.
+    """
+    gpus, cores = allocation.by_name(allocation.gpus), allocation.by_name(allocation.cores)
+    if not gpus:
+        return ""
+    idle = sum(gpus.values()) - sum(min(host.slots, gpus[host.name]) for host in used)
+    for host in used:
+        workers = f"{host.slots} workers on {host.name}"
+        if idle and host.slots > gpus[host.name]:
+            return (
+                f"{workers} share {quantity(gpus[host.name], 'GPU')}, while {idle} of the job's "
+                f"GPUs on other hosts {'is' if idle == 1 else 'are'} idle: ask Slurm for one task "
+                "per GPU on each node (--ntasks-per-node), or for no number of tasks"
+            )
+        if host.slots > cores.get(host.name, host.slots):
+            return (
+                f"{workers} share {quantity(cores[host.name], 'core')}: ask Slurm for more, as in "
+                "--cpus-per-gpu=4"
+            )
+    return ""
+
+
+def _runs_here(hosts: Sequence[Host]) -> bool:
+    return not hosts or any(is_here(host.name) for host in hosts)
 
 
 def _same_host(one: str, other: str) -> bool:
@@ -202,15 +298,15 @@ def _servers(settings: Launch, has_servers: bool | None, *, spare: bool) -> int:
     return settings.servers
 
 
-def _check_memory(processes: int, servers: int) -> None:
-    """Refuse to start so many processes that this machine would swap."""
-    free_gib = psutil.virtual_memory().available / 2**30
+def _check_memory(processes: int, servers: int, hosts: Sequence[Host]) -> None:
+    """Refuse to start so many processes that this machine would swap, or its container be full."""
+    free_gib = free_memory_bytes() / 2**30
     needed_gib = processes * WORKER_GIB
-    if needed_gib > free_gib:
+    if needed_gib > free_gib and _runs_here(hosts):
         most = max(1, int(free_gib / WORKER_GIB) - servers)
         raise UserError(
-            f"{processes} processes on one host need at least {needed_gib:.0f} GiB, but "
-            f"{free_gib:.0f} GiB are free: use -n {most}"
+            f"{processes} processes on one host need at least {round(needed_gib, 1):g} GiB, but "
+            f"{round(free_gib, 1):g} GiB are free: use -n {most}"
         )
 
 

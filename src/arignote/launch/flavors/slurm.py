@@ -12,12 +12,14 @@ from arignote.base.control import die_with_parent
 from arignote.base.errors import UserError
 from arignote.launch.flavors.base import Death, Flavor, Job, search
 from arignote.launch.flavors.openmpi import parameters
-from arignote.launch.forkserver.stub import asks_gpus_per_task
-from arignote.launch.hosts import fill
+from arignote.launch.slots import fill
+from arignote.launch.slurm_gpus import binding_variables
 
 _USE_MPIRUN = "use --set launch.launcher=mpirun"
 _SECONDS = 20
 _STEP_SECONDS = 60
+_OUTLIVE_TASKS = ("--kill-on-bad-exit=0", "--wait=0")
+"""Without these, a site's KillOnBadExit or WaitTime ends a step after one of its tasks has."""
 _FAILED = re.compile(r"srun: error: (\S+: tasks? [\d,-]+: |Node failure)")
 _SIGNALS = {
     **dict.fromkeys(("Killed", "Out Of Memory"), signal.SIGKILL),
@@ -35,6 +37,9 @@ _NOISE = (
     "srun: got SIGCONT",
     "srun: launch/slurm:",
     "srun: cluster configuration lacks support for cpu binding",
+    # The job's own option does not count in a step that lists the host of each task.
+    "srun: Warning: can't honor --ntasks-per-node",
+    "srun: warning: can't honor --ntasks-per-node",
     "slurmstepd",
 )
 
@@ -59,14 +64,18 @@ class Slurm(Flavor):
         more = parameters(job, by_mpirun=False).items()
         export = ",".join(["ALL", *(f"OMPI_MCA_{name}={value}" for name, value in more)])
         # Slurm would ask the others to stop, and wait for half a minute: see `has_failed`.
-        argv += [f"--mpi={self.pmi}", "--kill-on-bad-exit=0", f"--export={export}"]
+        argv += [f"--mpi={self.pmi}", *_OUTLIVE_TASKS, f"--export={export}"]
         if "SLURM_STEP_ID" in job.launcher_environment:
             # This launcher runs in a step (`srun --pty bash`) that has all cores.
             argv.append("--overlap")
-        variables = job.launcher_environment
-        if asks_gpus_per_task(variables) and "SLURM_GPU_BIND" not in variables:
-            # Each worker chooses its own GPU, and NCCL and ipc must see those of its neighbors.
-            argv.append("--gpu-bind=none")
+        # Each worker chooses its own GPU, and NCCL and ipc must see those of its neighbors.
+        # On Slurm 22.05, --gpu-bind=none would also show them the GPUs of other jobs.
+        unset = binding_variables(job.launcher_environment)
+        if unset:
+            argv = ["env", *(word for name in unset for word in ("-u", name)), *argv]
+        if place.gpus and (unset or "SLURM_GPUS" in job.launcher_environment):
+            # What the job has asked for may not fit the tasks and the nodes of this step.
+            argv.append(f"--gpus={sum(place.gpus)}")
         if job.bind and place.fits:
             argv.append("--cpu-bind=cores")
         else:
@@ -81,7 +90,9 @@ class Slurm(Flavor):
         used = fill(hosts, job.placement.processes)
         if len(used) == len(hosts) and len({host.slots for host in used}) == 1:
             nodes = ",".join(host.name for host in hosts)
-            return [f"--nodelist={nodes}", f"--ntasks-per-node={used[0].slots}"]
+            # Without --nodes, srun would use the job's other nodes too.
+            each = f"--ntasks-per-node={used[0].slots}"
+            return [f"--nodes={len(hosts)}", f"--nodelist={nodes}", each]
         every = ",".join(host.name for host in used for _ in range(host.slots))
         return ["--distribution=arbitrary", f"--nodelist={every}"]
 
@@ -171,7 +182,7 @@ def start_beside(
     # With the same tasks as the job, and unbound, it has all cores and GPUs of the job.
     options = ["--overlap", "--mem=0", "--cpu-bind=none", "--gpu-bind=none", "--mpi=none"]
     srun = subprocess.Popen(
-        ["srun", *options, "--kill-on-bad-exit=0", "--export=ALL", *command],
+        ["srun", *options, *_OUTLIVE_TASKS, "--export=ALL", *command],
         env=environment,
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,

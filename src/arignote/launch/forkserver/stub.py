@@ -15,7 +15,6 @@ import os
 import signal
 import socket
 import sys
-from collections.abc import Mapping
 from contextlib import suppress
 from types import FrameType
 from typing import NoReturn
@@ -23,6 +22,7 @@ from typing import NoReturn
 from arignote.base.channel import Message, fits, receive, send
 from arignote.base.control import DIED, mark, own_rank
 from arignote.base.fork_server import connect
+from arignote.launch.slurm_gpus import has_own_gpus
 
 _PASSED_ON = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 REPLACEABLE = "--replaceable"
@@ -35,7 +35,8 @@ PMI_FILE = "PMI_FD"
 
 def main(arguments: list[str]) -> None:
     """Run one worker."""
-    # Long environments do not fit into one message.
+    # Long environments do not fit into one message. A forked worker would stay in the server's
+    # cgroup, where the numbers of the GPUs that Slurm has bound this task to mean other GPUs.
     can_fork = fits(_description(arguments)) and not has_own_gpus(os.environ)
     channel = connect(arguments[0]) if can_fork else None
     if channel is None:
@@ -64,22 +65,6 @@ def main(arguments: list[str]) -> None:
 def script_of(arguments: list[str]) -> list[str]:
     """Return the user's script with its arguments; nothing for a worker of our trainer."""
     return arguments[arguments.index(SCRIPT) + 1 :] if SCRIPT in arguments else []
-
-
-def has_own_gpus(environment: Mapping[str, str]) -> bool:
-    """Return whether Slurm binds this task to GPUs.
-
-    A forked worker would stay in the server's cgroup, where the task's GPU numbers mean other GPUs.
-    """
-    bindings = environment.get("SLURM_TRES_BIND", "").split("+")
-    binding = next((one for one in bindings if "gpu" in one), environment.get("SLURM_GPU_BIND"))
-    return asks_gpus_per_task(environment) if not binding else not binding.endswith("none")
-
-
-def asks_gpus_per_task(environment: Mapping[str, str]) -> bool:
-    """Return whether the job has `--gpus-per-task` or the like, which implies such a binding."""
-    named = {"SLURM_GPUS_PER_TASK", "SLURM_NTASKS_PER_GPU"} & environment.keys()
-    return bool(named) or "gpu" in environment.get("SLURM_TRES_PER_TASK", "")
 
 
 def _begin(channel: socket.socket, arguments: list[str]) -> int | None:

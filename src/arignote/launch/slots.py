@@ -1,0 +1,56 @@
+"""How many of a run's processes each host takes."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from arignote.launch.hostfile import Host
+
+
+def fill(hosts: Sequence[Host], processes: int) -> tuple[Host, ...]:
+    """Fill the hosts one after the other, and return those in use with the slots that are taken."""
+    used = []
+    for host in hosts:
+        if taken := min(processes, host.slots):
+            used.append(Host(host.name, taken))
+            processes -= taken
+    return tuple(used)
+
+
+def distribute(
+    hosts: Sequence[Host],
+    workers: int,
+    servers: int = 0,
+    *,
+    room: Sequence[int] = (),
+    gpus: Sequence[int] = (),
+    spread: bool = False,
+) -> tuple[Host, ...]:
+    """Return the hosts in use, each with its number of processes. All processes must have room.
+
+    Workers fill one host after the other, as long as each gets a slot and a GPU of its own. Each
+    further worker goes to the host with the fewest workers per GPU, or per slot without GPUs.
+
+    Args:
+        room: the most processes that each host can take; by default its slots.
+        gpus: how many each host has, if the workers use them.
+        spread: give all hosts the same number of workers instead, as far as they have room.
+    """
+    slots = [host.slots for host in hosts]
+    room = room or slots
+    shares = [1] * len(hosts) if spread else gpus or slots
+    counts: list[int] = []
+    for own, share in zip(slots, shares, strict=True):
+        counts.append(min(own, share, workers - sum(counts)))
+
+    def below(limits: Sequence[int], first: int = 0) -> list[int]:
+        return [index for index in range(first, len(hosts)) if counts[index] < limits[index]]
+
+    for _ in range(workers - sum(counts)):
+        counts[min(below(room), key=lambda index: (counts[index] + 1) / shares[index])] += 1
+    # Servers have the last ranks, so one on an earlier host would move a worker to that host.
+    last = max(index for index, count in enumerate(counts) if count)
+    for _ in range(servers):
+        free = below(slots, last) or below(room, last) or below(room)
+        counts[free[0]] += 1
+    return tuple(Host(host.name, count) for host, count in zip(hosts, counts, strict=True) if count)
