@@ -20,7 +20,7 @@ _LOAD = 0.8
 """The part of a step during which the link is busy. The rest is left for steps that are faster."""
 _ENCODING = 0.15
 """The part of a step in which no message is under way yet, because it is being encoded."""
-_FIRST_BYTES, _MOST_BYTES, _ENOUGH_SECONDS, _ENOUGH_LATENCIES = 1 << 14, 1 << 25, 0.1, 8
+_FIRST_BYTES, _MOST_BYTES, _ENOUGH_SECONDS, _ENOUGH_LATENCIES = 1 << 14, 1 << 24, 0.1, 4
 _WHAT = "trickle's measurement of the link"
 
 
@@ -39,25 +39,27 @@ class Amount(NamedTuple):
 
 
 def measure(gathers: Gathers, most_bytes: int) -> Link:
-    """Time all-gathers of growing messages, up to the longest that may be sent; collective."""
+    """Time all-gathers of growing messages, not much beyond `most_bytes`; collective."""
     comm = gathers.comm
 
-    def seconds_for(size: int) -> float:
-        rows = torch.zeros(comm.size, size, dtype=torch.uint8, device="cpu")
+    def seconds_for(size: int) -> tuple[float, float]:
+        """Start two all-gathers; return the time of the first, and what the second adds."""
+        both = torch.zeros(2, comm.size, size, dtype=torch.uint8, device="cpu")
         comm.synchronize(_WHAT)
-        begun = time.perf_counter()
-        gathers.wait(gathers.start(rows), _WHAT)
+        begun, ends = time.perf_counter(), []
+        for gather in [gathers.start(rows) for rows in both]:
+            gathers.wait(gather, _WHAT)
+            ends.append(time.perf_counter() - begun)
         # Workers leave the synchronization at different times, which cancels in the mean.
-        (total,) = comm.allreduce_scalars([time.perf_counter() - begun], _WHAT)
-        return float(total) / comm.size
+        first, second = (comm.allreduce_scalars(ends, _WHAT) / comm.size).tolist()
+        return first, max(second - first, second / 8)
 
-    latency = min(seconds_for(1) for _ in range(2))
-    # TCP needs some round trips to reach its rate.
+    latency = min(seconds_for(1)[0] for _ in range(2))
+    # The first message takes the latency, TCP's slow start, and the burst that a shaper allows.
     enough, size = _ENOUGH_SECONDS + _ENOUGH_LATENCIES * latency, _FIRST_BYTES
-    while (seconds := seconds_for(size)) < enough and size < min(most_bytes, _MOST_BYTES):
+    while (seconds := seconds_for(size)[1]) < enough and size < min(2 * most_bytes, _MOST_BYTES):
         size *= 2 if seconds > enough / 3 else 4
-    seconds = min(seconds, seconds_for(size))
-    return Link(latency, size / max(seconds - latency, seconds / 8))
+    return Link(latency, size / seconds)
 
 
 def choose(
