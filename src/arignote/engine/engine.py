@@ -23,6 +23,7 @@ from arignote.config.exchange_spec import ExchangeSpec
 from arignote.config.rule_spec import RuleSpec
 from arignote.engine.events import EventLog
 from arignote.engine.logical import LogicalWorkers
+from arignote.engine.slow_link import LinkWatch, has_met
 from arignote.exchange.buffer_mean import BufferMean
 from arignote.exchange.exchange import open_exchange
 from arignote.recorder.phases import Recorder
@@ -87,6 +88,7 @@ class Engine:
 
     def __post_init__(self) -> None:
         self._stops_alone = self.rule.options.asynchronous or self.rule.comm.size == 1
+        self._link_watch = LinkWatch() if self.rule.comm.host_count > 1 else None
 
     @property
     def stopping(self) -> bool:
@@ -104,6 +106,8 @@ class Engine:
                 self.events.event("balance", step=rule.steps, logical_workers=counts)
         self.all_stop = self.all_stop or result.stop
         self._announce()
+        if self._link_watch is not None and has_met(rule, step_input):
+            self._watch_link(replica)
         rule.recorder.steps += 1
         rule.recorder.samples += round(step_input.samples)
         return result
@@ -115,6 +119,8 @@ class Engine:
         # With a two-level rule, only this host's workers have synchronized; `step` includes all.
         self.all_stop |= result.stop and rule.gradient_comm is rule.comm
         self._announce()
+        if rule.gradient_comm is rule.comm:
+            self._watch_link(replica)
         return result
 
     @cached_property
@@ -138,6 +144,16 @@ class Engine:
             self.events.event("traffic", **announcement)
             if self.prints and self.rule.comm.rank == 0:
                 logger.warning(announcement["message"])
+
+    def _watch_link(self, replica: Replica) -> None:
+        """After an exchange of all workers, say once if they mostly wait for it; collective."""
+        if self._link_watch is None:
+            return
+        in_own_loop = self.prints and not getattr(replica, "is_ddp", False)
+        line = self._link_watch.after_exchange(self.rule, in_own_loop=in_own_loop)
+        if line and self.rule.comm.rank == 0:
+            logger.warning(line)
+            self.events.event("warning", message=line)
 
     def consensus(self, replica: Replica) -> AbstractContextManager[None]:
         """Within the block, the replica holds what is validated and saved; collective."""

@@ -109,6 +109,7 @@ class Periodic(Lockstep):
     _agrees_in_rounds = True
     _is_within_host = False
     """Whether it is the inner one of two levels."""
+    _step_of_last_round = -1
 
     @abstractmethod
     def round(self, replica: Replica, weight: float | None) -> None:
@@ -160,6 +161,7 @@ class Periodic(Lockstep):
             self._agree_on_replaced(replica)
         self.round(replica, result.weight)
         self.recorder.exchanges += 1
+        self._step_of_last_round = self.steps
         self._samples = 0.0
         self.recorder.end("comm")
         return result

@@ -1,0 +1,145 @@
+"""Find out whether the workers mostly wait for the link between their hosts, and say what helps.
+
+No worker can tell alone, because to it a slow link looks like a slow worker. But the worker that
+comes last to an exchange waits for nobody, so the shortest wait of all workers is the link's.
+
+The workers compare their times after the 4th, 8th, 16th, ... exchange for which all of them have
+met anyway: a step of bsp, or a round of a rule with a period. Other rules are not watched.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from arignote.comm.link_rate import coarse, find_link_rate
+from arignote.recorder.phases import PHASES
+from arignote.rules.base import Rule, StepInput
+from arignote.rules.bsp import BSP
+from arignote.rules.periodic import Periodic
+from arignote.rules.two_level import TwoLevel
+
+_FIRST_COMPARISON = 4
+_KEPT = 32
+"""The workers compare at most this many of their last intervals."""
+_LEAST_SECONDS = 1.0
+"""A shorter training says little, and nobody minds its speed."""
+_MOSTLY = 0.5
+
+
+class Interval(NamedTuple):
+    """What one worker did from the end of one exchange to the end of the next."""
+
+    seconds: float
+    busy_seconds: float
+    """The part that it would also need alone: for its data, its gradients and its updates."""
+    held_seconds: float
+    """The part in which the link may have held it up."""
+    wire_bytes: float
+
+
+class Finding(NamedTuple):
+    """What the link did to all workers in one interval."""
+
+    share: float
+    """The part of the time in which even the last worker waited."""
+    speed: float
+    """The speed of all workers, divided by that of one host's workers alone."""
+    seconds: float
+    wire_bytes: float
+    """What all workers sent."""
+
+
+def typical(by_worker: Sequence[Sequence[Interval]], per_host: int) -> Finding:
+    """Return the interval with the median share, on which a validation or a save has no effect."""
+    findings = []
+    for intervals in zip(*by_worker, strict=True):
+        seconds = max(one.seconds for one in intervals) or math.inf
+        share = min(one.held_seconds for one in intervals) / seconds
+        on_one_host = sum(one.busy_seconds for one in intervals) / per_host
+        sent = sum(one.wire_bytes for one in intervals)
+        findings.append(Finding(share, on_one_host / seconds, seconds, sent))
+    return sorted(findings)[(len(findings) - 1) // 2]
+
+
+def has_met(rule: Rule, step_input: StepInput) -> bool:
+    """Return whether all workers have waited for each other in the step that `rule` has made."""
+    if isinstance(rule, BSP):
+        return not step_input.is_averaged
+    across_hosts = rule.outer if isinstance(rule, TwoLevel) else rule
+    return isinstance(across_hosts, Periodic) and across_hosts._step_of_last_round == rule.steps
+
+
+class LinkWatch:
+    """Follows one worker's phases, until it has found that the link is the problem."""
+
+    def __init__(self) -> None:
+        self._exchanges = 0
+        self._intervals: deque[Interval] = deque(maxlen=_KEPT)
+        self._before: Interval | None = None
+        self._watched_seconds = 0.0
+        self._has_found = False
+
+    def after_exchange(self, rule: Rule, *, in_own_loop: bool) -> str:
+        """Return the line for the user once, and otherwise an empty text; collective.
+
+        Args:
+            in_own_loop: whether the user names the rule in `attach`, and not with `--rule`.
+        """
+        if self._has_found:
+            return ""
+        self._note(rule)
+        count = self._exchanges
+        if count < _FIRST_COMPARISON or count.bit_count() > 1:
+            return ""
+        comm, own = rule.comm, [self._watched_seconds, list(self._intervals)]
+        watched, intervals = zip(*comm.allgather_object(own, "the workers' times"), strict=True)
+        hosts = [peer.host for peer in comm.peers]
+        per_host = max(map(hosts.count, set(hosts)))
+        finding = typical([[Interval(*one) for one in each] for each in intervals], per_host)
+        is_slow = min(watched) >= _LEAST_SECONDS and finding.share > _MOSTLY
+        self._has_found = is_slow and (_is_exact(rule) or _bytes_explain(finding, rule))
+        rule.recorder.end("sync")
+        return _line(finding, rule, per_host, in_own_loop) if self._has_found else ""
+
+    def _note(self, rule: Rule) -> None:
+        calc, comm, sync, wait = (rule.recorder.seconds[phase] for phase in PHASES)
+        # The small sum of bsp may queue behind the gradients. Before a round, the link is idle.
+        held = comm + sync if isinstance(rule, BSP) else comm
+        now = Interval(calc + comm + sync + wait, calc + wait, held, rule.recorder.wire_bytes)
+        # The first interval is left out, because it warms up.
+        if self._before is not None:
+            interval = Interval(*(a - b for a, b in zip(now, self._before, strict=True)))
+            self._intervals.append(interval)
+            self._watched_seconds += interval.seconds
+        self._before, self._exchanges = now, self._exchanges + 1
+
+
+def _is_exact(rule: Rule) -> bool:
+    return isinstance(rule, BSP) and rule.exchange.codec.lossless and not rule.options.delay
+
+
+def _bytes_explain(finding: Finding, rule: Rule) -> bool:
+    """Return whether the time can be the link's, and not that of compressing; collective."""
+    megabits = 8e-6 * finding.wire_bytes / rule.comm.host_count
+    # The link is the problem at this rate or below. The rate of a run is known only roughly.
+    critical_mbit = megabits / (_MOSTLY * finding.seconds)
+    return coarse(find_link_rate(rule.comm).mbit) <= coarse(critical_mbit)
+
+
+def _line(finding: Finding, rule: Rule, per_host: int, in_own_loop: bool) -> str:
+    name = "trickle" if per_host == 1 else "bsp/trickle"
+    option = f'attach(..., rule="{name}")' if in_own_loop else f"--rule {name}"
+    if not rule.exchange.codec.lossless:
+        option += " with the exchange auto"
+    if rule.exchange.tree is not None:
+        option += " without logical workers"
+    price = "the result is then no longer exact" if _is_exact(rule) else "it changes the result"
+    speed = f"{finding.speed:.2g}" if finding.speed < 10 else f"{finding.speed:.0f}"
+    return (
+        f"the workers wait for the link {finding.share:.0%} of the time, so "
+        f"{rule.comm.host_count} hosts have about {speed} times the speed of one machine: {option} "
+        f"sends only what the link carries while a step computes, but {price}"
+    )

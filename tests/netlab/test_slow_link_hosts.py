@@ -1,0 +1,45 @@
+"""Behind each door, a run on a slow link says so once."""
+
+from __future__ import annotations
+
+import shlex
+import sys
+
+import pytest
+
+ARIGNOTE = shlex.join([sys.executable, "-m", "arignote"])
+HOSTS = "--hosts h0:1,h1:1 --set launch.threads=1 --set launch.bind=false"
+SCRIPT = """
+import sys, torch
+torch.manual_seed(0)
+model = torch.nn.Conv1d(200, 200, 3)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+if sys.argv[1] == "ddp":
+    torch.distributed.init_process_group("gloo")
+    model = torch.nn.parallel.DistributedDataParallel(model)
+    torch.manual_seed(torch.distributed.get_rank())
+else:
+    import arignote
+    torch.manual_seed(arignote.attach(model, optimizer).rank)
+for step in range(9):
+    optimizer.zero_grad()
+    model(torch.randn(2, 200, 8)).square().mean().backward()
+    optimizer.step()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("command", "option"),
+    [
+        (f"train digits-cnn {HOSTS} --steps 17 --rule bsp:factors=off", "--rule trickle"),
+        (f"run {HOSTS} loop.py attach", 'attach(..., rule="trickle")'),
+        (f"run {HOSTS} --rule bsp loop.py ddp", "--rule trickle"),
+    ],
+    ids=["trainer", "attach", "ddp"],
+)
+def test_the_line_appears_once(netlab, command, option):
+    (netlab.folder / "loop.py").write_text(SCRIPT)
+    ended = netlab("2", "5mbit", "--", "sh", "-c", f"{ARIGNOTE} {command} 2>&1", timeout=280)
+    (line,) = [line for line in ended.out.splitlines() if "wait for the link" in line]
+    assert f"times the speed of one machine: {option} sends" in line
