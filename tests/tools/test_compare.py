@@ -41,7 +41,8 @@ def compare(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Any) -> Any
         (out / "config.toml").write_text(to_toml(settings))
         facts = {name: BEGIN[name] for name in ("model", "data", "exchange", "library")}
         facts |= {"rule": rule, "parameters": 1, "workers": 2, "steps": 30, "epochs": 3}
-        facts |= {"samples": 960, "images_per_second": 1234.0, "seconds": SECONDS}
+        facts |= {"samples": 960, "seconds": SECONDS}
+        facts["images_per_second"] = 617.0 * settings.launch.workers
         facts |= {"wire_bytes": 1, "weights_sha256": "", "status": "finished"}
         facts["metrics"] = {"loss": 1.0, "accuracy": found[-1]["accuracy"]}
         (out / "summary.json").write_text(json.dumps(facts))
@@ -63,6 +64,11 @@ def compare(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Any) -> Any
     return run
 
 
+def table_of(out: str) -> list[list[str]]:
+    lines = [line for line in out.splitlines() if line.startswith("|")]
+    return [[cell.strip() for cell in line[1:-1].split("|")] for line in lines]
+
+
 def test_the_table(compare: Any, tmp_path: Path) -> None:
     grid = ("--rules", "bsp,gosgd,ddp", "--exchanges", "asa:int8,asa,shm")
     code, out, started = compare(*grid, "--lr", "0.1,0.2", "--seeds", "2", "--target", "0.6")
@@ -70,11 +76,7 @@ def test_the_table(compare: Any, tmp_path: Path) -> None:
     assert len(set(started)) == len(started) == 5 * 2 * 2
     assert "impossible: gosgd, asa:int8, n = 2: gosgd exchanges weights, and int8 only" in out
     assert "impossible: gosgd, shm, n = 2: the same as with asa\n" in out
-    heads, _, *rows = [
-        [cell.strip() for cell in line[1:-1].split("|")]
-        for line in out.splitlines()
-        if line.startswith("|")
-    ]
+    heads, _, *rows = table_of(out)
     assert heads[3:] == ["accuracy", "samples/s", "seconds to 0.6", "MB to 0.6", "learning rate"]
     assert [row[0] for row in rows] == ["bsp", "bsp", "bsp", "gosgd", "ddp"]
     # It was reached in the second of three epochs, by both seeds.
@@ -121,3 +123,19 @@ def test_a_search_gives_every_row_as_many_trials(compare: Any) -> None:
 def test_a_search_without_optuna(compare: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("arignote.tools.search.find_spec", lambda name: None)
     assert "pip install optuna" in compare("--trials", "3")[1]
+
+
+def test_across_hosts_one_machine_is_the_baseline(compare: Any) -> None:
+    hosts = ("--hosts", "a:2,b:2")
+    code, out, started = compare(*hosts, "-n", "4", "--rules", "local-sgd", "--target", "0.6")
+    assert (code, started) == (0, ["bsp-auto-n2-seed0", "local-sgd-auto-n4-seed0"])
+    heads, _, *rows = table_of(out)
+    assert heads[4:7] == ["samples/s", "over one machine", "seconds to 0.6"]
+    assert [row[4:6] for row in rows] == [["1,234", "one machine"], ["2,468", "2.00"]]
+    # It is not trained twice, and not at all if every row fits on the first host.
+    again = compare(*hosts, "-n", "2,4", "--rules", "bsp", "--out", "named")
+    assert again[2] == ["bsp-auto-n2-seed0", "bsp-auto-n4-seed0"]
+    assert "2.00" in again[1]
+    _, out, started = compare(*hosts, "--rules", "local-sgd", "--out", "near")
+    assert started == ["local-sgd-auto-n2-seed0"]
+    assert "one machine" not in out

@@ -39,8 +39,9 @@ def compare(arguments: tuple[str, ...], rates: list[str] | None, **given: Any) -
     """Train MODEL with every combination, each from the same weights on as many samples.
 
     The other OPTIONS are those of `arignote train`. The rule `ddp` is torch's
-    DistributedDataParallel over gloo. If you start a comparison again, finished runs are kept, and
-    an interrupted one is resumed.
+    DistributedDataParallel over gloo. If a run uses several hosts, the first host also trains
+    alone, as the baseline. If you start a comparison again, finished runs are kept, and an
+    interrupted one is resumed.
     """
     from arignote.tools.compare import compare as run
 

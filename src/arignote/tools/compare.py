@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from itertools import count, product
 from pathlib import Path
@@ -15,6 +15,8 @@ from arignote.config.exchange_spec import AUTO
 from arignote.config.load import CONFIG_FILE, read_config
 from arignote.config.settings import Settings
 from arignote.launch.ending import failed
+from arignote.launch.hosts import fill
+from arignote.launch.placement import place
 from arignote.recorder.phases import PHASES
 from arignote.recorder.summary import Summary, markdown_table, metrics_text, read_summary
 from arignote.tools.search import require_optuna, search
@@ -91,7 +93,15 @@ def compare(
         for n, rule in product(workers, rules)
         for exchange in ([AUTO] if rule == DDP else exchanges)
     ]
-    settings, reasons = _check(cells, rates, lambda words: check([*arguments, *words]))
+
+    def check_cell(words: Sequence[str]) -> Settings:
+        return check([*arguments, *words])
+
+    settings, reasons = _check(cells, rates, check_cell)
+    baseline = _one_machine(settings.values())
+    if baseline is not None and baseline not in cells:
+        cells.insert(0, baseline)
+        settings, reasons = _check(cells, rates, check_cell)
     for cell, reason in reasons.items():
         sys.stdout.write(f"impossible: {cell}: {reason}\n")
     if trials:
@@ -110,7 +120,7 @@ def compare(
                 results.setdefault((cell, rate), []).append(result)
     if not results:
         raise failed("no run finished")
-    _print_table(results, seeds, target, with_rate=len(rates) > 1 or trials > 0)
+    _print_table(results, seeds, target, baseline, with_rate=len(rates) > 1 or trials > 0)
     if trials:
         sys.stdout.write(f"each row shows the best of {trials} trials with seed 0\n")
     elif len(rates) > 1:
@@ -203,6 +213,13 @@ def _check(
     return settings, reasons
 
 
+def _one_machine(settings: Iterable[Settings]) -> Cell | None:
+    """Return the cell that uses only the first host, if any of these runs uses several."""
+    placements = (place(each.launch) for each in settings)
+    hosts = max((fill(each.hosts, each.workers) for each in placements), key=len)
+    return Cell(hosts[0].slots, "bsp", AUTO) if len(hosts) > 1 else None
+
+
 def _refuse_others(folder: Path, settings: Settings) -> None:
     """Raise a UserError if `folder` has a run with other settings than these."""
     if not (folder / CONFIG_FILE).is_file():
@@ -237,10 +254,15 @@ def _print_table(
     results: dict[tuple[Cell, str], list[Result]],
     seeds: int,
     target: float | None,
+    baseline: Cell | None,
     *,
     with_rate: bool,
 ) -> None:
-    """Print a Markdown table with a row for each cell, at its best learning rate."""
+    """Print a Markdown table with a row for each cell, at its best learning rate.
+
+    Args:
+        baseline: the cell of one machine, with whose speed the others are compared.
+    """
     name, sign = _metric(next(iter(results.values()))[0].summary)
 
     def quality(rate_results: tuple[str, list[Result]]) -> tuple[float, ...]:
@@ -250,19 +272,30 @@ def _print_table(
         values = [sign * result.summary.metrics.get(name, 0.0) for result in found]
         return len(found), len(steps), -mean(steps or [0]), mean(values)
 
+    chosen = {}
+    for cell in dict.fromkeys(cell for cell, _ in results):
+        own = [(rate, found) for (other, rate), found in results.items() if other == cell]
+        chosen[cell] = max(own, key=quality)
+    speeds = {
+        cell: median(result.summary.images_per_second for result in best)
+        for cell, (_, best) in chosen.items()
+    }
+    # Its runs may have failed, and a model that loads its own data may not count its samples.
+    one_machine = 0.0 if baseline is None else speeds.get(baseline, 0.0)
     rows = [["rule", "exchange", "n", name, "samples/s"]]
+    if one_machine:
+        rows[0].append("over one machine")
     if target is not None:
         rows[0] += [f"seconds to {target:g}", f"MB to {target:g}"]
     if with_rate:
         rows[0].append("learning rate")
-    for cell in dict.fromkeys(cell for cell, _ in results):
-        own = [(rate, found) for (other, rate), found in results.items() if other == cell]
-        rate, best = max(own, key=quality)
+    for cell, (rate, best) in chosen.items():
         values = [r.summary.metrics[name] for r in best if name in r.summary.metrics]
-        speed = median(result.summary.images_per_second for result in best)
         form = "{:.2%}" if name == "accuracy" else "{:.4g}"
         row = [cell.rule, best[0].summary.exchange, str(cell.workers)]
-        row += [_spread(values, form, seeds), f"{speed:,.0f}"]
+        row += [_spread(values, form, seeds), f"{speeds[cell]:,.0f}"]
+        if one_machine:
+            row.append("one machine" if cell == baseline else f"{speeds[cell] / one_machine:.2f}")
         if target is not None:
             reached = [result.target[1:] for result in best if result.target]
             row += [_spread(values, "{:.3g}", seeds) for values in zip(*reached, strict=True)]
