@@ -55,11 +55,12 @@ def run(text, hosts, phases, steps=20, exchange="auto", mbit=10, door="trainer")
     ("door", "hosts", "option"),
     [
         ("trainer", "ab", "--rule trickle"),
-        ("ddp", "aabb", "--rule bsp/trickle"),
+        ("ddp", "aabb", "ARIGNOTE_RULE=bsp/trickle"),
         ("attach", "ab", 'attach(..., rule="trickle")'),
     ],
 )
-def test_one_line_with_the_speed_and_the_option(door, hosts, option):
+def test_one_line_with_the_speed_and_the_option(door, hosts, option, monkeypatch):
+    monkeypatch.delenv("ARIGNOTE_STARTED", raising=False)
     said, found, _ = run("bsp", hosts, lambda rank, step: SLOW_LINK, door=door)
     line = (
         "the workers wait for the link 90% of the time, so 2 hosts have about 0.2 times the speed "

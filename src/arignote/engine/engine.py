@@ -6,6 +6,7 @@ and restore the state of the rule. `state.py` stores that state, and `events.py`
 
 from __future__ import annotations
 
+import os
 import signal
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
@@ -17,11 +18,13 @@ from typing import Any
 import torch
 
 from arignote.base.accelerator import DeviceClock, is_gpu
+from arignote.base.control import RULE_VARIABLE
 from arignote.base.log import logger
 from arignote.comm.process_groups import ProcessGroups
 from arignote.config.exchange_spec import ExchangeSpec
 from arignote.config.rule_spec import RuleSpec
 from arignote.engine.events import EventLog
+from arignote.engine.few_rounds import defaults_need_long_run
 from arignote.engine.logical import LogicalWorkers
 from arignote.engine.slow_link import LinkWatch, has_met
 from arignote.exchange.buffer_mean import BufferMean
@@ -106,6 +109,9 @@ class Engine:
                 self.events.event("balance", step=rule.steps, logical_workers=counts)
         self.all_stop = self.all_stop or result.stop
         self._announce()
+        if self.prints and rule.steps == 1 and rule.comm.size > 1:
+            # Only the trainer knows how long its run will be.
+            self._warn(defaults_need_long_run(rule.options))
         if self._link_watch is not None and has_met(rule, step_input):
             self._watch_link(replica)
         rule.recorder.steps += 1
@@ -149,8 +155,15 @@ class Engine:
         """After an exchange of all workers, say once if they mostly wait for it; collective."""
         if self._link_watch is None:
             return
-        in_own_loop = self.prints and not getattr(replica, "is_ddp", False)
-        line = self._link_watch.after_exchange(self.rule, in_own_loop=in_own_loop)
+        option_form = "--rule {}"
+        if self.prints and not getattr(replica, "is_ddp", False):
+            option_form = 'attach(..., rule="{}")'
+        elif self.prints and "ARIGNOTE_STARTED" not in os.environ:
+            option_form = f"{RULE_VARIABLE}={{}}"  # Another launcher has started the script.
+        self._warn(self._link_watch.after_exchange(self.rule, option_form))
+
+    def _warn(self, line: str) -> None:
+        """Print and record `line` unless it is empty; a script may have no file of events."""
         if line and self.rule.comm.rank == 0:
             logger.warning(line)
             self.events.event("warning", message=line)

@@ -82,11 +82,11 @@ class LinkWatch:
         self._watched_seconds = 0.0
         self._has_found = False
 
-    def after_exchange(self, rule: Rule, *, in_own_loop: bool) -> str:
+    def after_exchange(self, rule: Rule, option_form: str) -> str:
         """Return the line for the user once, and otherwise an empty text; collective.
 
         Args:
-            in_own_loop: whether the user names the rule in `attach`, and not with `--rule`.
+            option_form: how this user chooses a rule, with `{}` for its name.
         """
         if self._has_found:
             return ""
@@ -102,7 +102,7 @@ class LinkWatch:
         is_slow = min(watched) >= _LEAST_SECONDS and finding.share > _MOSTLY
         self._has_found = is_slow and (_is_exact(rule) or _bytes_explain(finding, rule))
         rule.recorder.end("sync")
-        return _line(finding, rule, per_host, in_own_loop) if self._has_found else ""
+        return _line(finding, rule, per_host, option_form) if self._has_found else ""
 
     def _note(self, rule: Rule) -> None:
         calc, comm, sync, wait = (rule.recorder.seconds[phase] for phase in PHASES)
@@ -129,9 +129,8 @@ def _bytes_explain(finding: Finding, rule: Rule) -> bool:
     return coarse(find_link_rate(rule.comm).mbit) <= coarse(critical_mbit)
 
 
-def _line(finding: Finding, rule: Rule, per_host: int, in_own_loop: bool) -> str:
-    name = "trickle" if per_host == 1 else "bsp/trickle"
-    option = f'attach(..., rule="{name}")' if in_own_loop else f"--rule {name}"
+def _line(finding: Finding, rule: Rule, per_host: int, option_form: str) -> str:
+    option = option_form.format("trickle" if per_host == 1 else "bsp/trickle")
     if not rule.exchange.codec.lossless:
         option += " with the exchange auto"
     if rule.exchange.tree is not None:

@@ -8,6 +8,7 @@ from dataclasses import asdict, dataclass, field, replace
 from arignote.config.settings import Settings
 from arignote.engine.checkpoints import weights_sha256
 from arignote.engine.engine import Engine
+from arignote.engine.few_rounds import too_few_rounds, values_for
 from arignote.replica.base import checksum_of
 from arignote.rules.base import Rule, StepInput
 from arignote.trainer.rebuild import rebuild_if_outdated
@@ -106,15 +107,21 @@ class Trainer:
         task.close()
 
     def _warn_if_too_short(self) -> list[str]:
-        """Return a warning if the run ends before its workers exchange anything."""
-        task, period = self.task, self.rule.options.steps_apart
+        """Return a warning if the run has no round, or too few for the options of its rule."""
+        task, options = self.task, self.rule.options
         steps = task.n_epochs * -(-task.train_size // task.after(0, 1))
         steps = min(steps, self.settings.train.steps or steps)
-        if self.comm.size == 1 or period <= steps:
+        if self.comm.size == 1:
             return []
+        rule, period = self.settings.run.rule, options.steps_apart
+        if period <= steps:
+            warning = too_few_rounds(options, steps)
+            return [f"{rule}: {warning}"] if warning else []
+        values = values_for(options, steps)
+        example = f", such as {values}" if values else ""
         return [
-            f"{self.settings.run.rule}: workers exchange once in {period:,.0f} steps, but the run "
-            f"has only {steps:,}, so each trains on its own: use a shorter period"
+            f"{rule}: workers exchange once in {period:,.0f} steps, but the run has only "
+            f"{steps:,}, so each trains on its own: use a shorter period{example}"
         ]
 
     def _is_done(self) -> bool:
