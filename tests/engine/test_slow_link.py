@@ -126,6 +126,6 @@ def test_the_time_of_a_codec_is_not_that_of_a_fast_link():
     assert "--rule trickle with the exchange auto sends" in lines(10)[0][1]
 
 
-@pytest.mark.parametrize(("rule", "hosts"), [("bsp", "aa"), ("sgp", "ab")])
+@pytest.mark.parametrize(("rule", "hosts"), [("bsp", "aa"), ("sgp", "ab"), ("trickle", "ab")])
 def test_one_host_and_workers_that_never_meet_are_not_watched(rule, hosts):
     assert run(rule, hosts, lambda rank, step: SLOW_LINK)[0] == []

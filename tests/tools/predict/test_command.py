@@ -45,6 +45,27 @@ def test_json_has_one_best_row_for_each_number_of_workers(predict: Any) -> None:
     assert [row["workers"] for row in rows if row["best"]] == [3, 256, 512, 1000]
 
 
+def test_one_machine_is_the_baseline(predict: Any) -> None:
+    slow = ("--link", "100mbit,25ms")
+    out = predict("-n2", *slow, "--rules", "trickle").out
+    rows = [[cell.strip() for cell in line.split("|")] for line in out.splitlines() if "|" in line]
+    assert [[row[1], *row[-3:-1]] for row in rows[2:]] == [
+        ["trickle, auto", "2.00x", ""],
+        ["bsp, auto", "1.00x", "one machine"],
+        ["bsp, auto", "0.06x", "plain averaging"],
+    ]
+    assert (
+        "The speed over one machine's is 0.06x with plain averaging, 2.00x with trickle.\n" in out
+    )
+    assert "One machine alone is faster." in predict("-n2", *slow, "--rules", "bsp").out
+    # The baseline has all workers of one host, and no straggler.
+    hosts = ("-n", "4,8", "--nproc-per-node", "4", "--straggler", "2", "--json")
+    rows = json.loads(predict(*hosts, *slow).out)["rows"]
+    speeds = {(row["workers"], row["rule"]): row["over_one_machine"] for row in rows}
+    assert speeds[4, "bsp"] is None
+    assert speeds[8, "bsp/trickle"] == pytest.approx(1.0, abs=0.01)
+
+
 def test_impossible_combinations_are_listed(predict: Any) -> None:
     printed = predict("-n2", "--rules", "easgd,diloco", "--exchanges", "asa:int8")
     assert "impossible: easgd, asa:int8: easgd exchanges weights" in printed.err

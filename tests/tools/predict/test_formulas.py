@@ -14,6 +14,8 @@ from arignote.config.registry import RULES
 from arignote.config.rule_spec import RuleSpec
 from arignote.exchange.routes import asa
 from arignote.exchange.servers import remote as remote_server
+from arignote.rules.trickle.code import Code
+from arignote.rules.trickle.post import HEADER_BYTES
 from arignote.tools.bench.costs import variation
 from arignote.tools.predict import formulas
 from arignote.tools.predict.formulas import (
@@ -76,6 +78,26 @@ def test_sparseloco_sends_little_and_seldom() -> None:
     assert step("sparseloco:period=30,k=64", 3).comm == about(2 * 2 * 72 / 4096 / 30)
 
 
+def test_trickle_hides_transfer_and_latency_unless_its_options_forbid_it() -> None:
+    slow = Link(2e7, 0.3)
+    assert step("trickle", 2, link=slow) == Step(1.0, about(1e-4), 0.0)
+    wire = 1.0625e9 / 10 / 2e7
+    assert step("trickle:one_in=10", 2, link=slow).seconds == about(wire)
+    assert step("trickle:one_in=10", 3, link=slow).seconds == about(2 * wire)
+    assert step("trickle:one_in=10,delay=1", 2, link=slow).seconds == about(wire + 0.3)
+    costs = replace(COSTS, copy_seconds=0.1)
+    assert step("trickle:one_in=1000", 2, costs=costs).seconds == about(1.3)
+
+
+def test_the_workers_of_a_host_share_its_link_or_its_message() -> None:
+    link, one = Link(2e7, 0.0), 1.0625e9 / 10 / 2e7
+    assert step("trickle:one_in=10", 8, per_host=4, link=link).seconds == about(16 * one)
+    assert step("bsp/trickle:one_in=10", 8, per_host=4, link=link).seconds == about(one)
+    assert step("trickle:one_in=10", 4, per_host=4, link=link).seconds == about(1)
+    assert step("bsp/trickle", 8, per_host=4, link=link).limit == ""
+    assert step("trickle", 8, per_host=4, link=link).limit == "sends only one in 2,895"
+
+
 def test_with_hier_a_host_sends_as_much_as_one_worker() -> None:
     assert step("bsp", 8, per_host=4).comm == about(step("bsp", 2).comm)
     assert step("bsp", 8, "asa", per_host=4).comm == about(4 * step("bsp", 2).comm)
@@ -133,10 +155,15 @@ def test_the_request_for_the_next_batch_hides_behind_a_step() -> None:
 def test_every_rule_has_a_formula(rule: str) -> None:
     for workers, per_host in ((2, 1), (3, 2), (4, 4), (1024, 8)):
         slow, fast = (step(rule, workers, per_host=per_host, link=link) for link in (LINK, FREE))
-        assert slow.seconds >= fast.seconds == pytest.approx(1, rel=0.02)
+        # With trickle, each worker has a message for each other one in every step.
+        most = 0.11 if (rule, workers) == ("trickle", 1024) else 0.02
+        assert slow.seconds >= fast.seconds == pytest.approx(1, rel=most)
         assert min(slow.calc, slow.comm, slow.sync) >= 0
 
 
 def test_its_constants_are_those_of_the_exchange() -> None:
     assert formulas._CHUNKS_IN_FLIGHT == asa.AHEAD
     assert formulas._SERVER_CHUNK_ELEMENTS == remote_server.CHUNK_ELEMENTS
+    for one_in in (7, 127, 128, 1023):
+        sent = Code(one_in, [10**7], HEADER_BYTES).message_bytes
+        assert formulas.trickle_bytes(10**7, one_in) == about(sent)

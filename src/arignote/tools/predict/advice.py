@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from itertools import groupby, product
 from typing import Any
 
@@ -19,6 +19,7 @@ from arignote.tools.predict.formulas import (
     Step,
     can_shard,
     codec_of,
+    is_trickle,
     predict,
     require_formula,
 )
@@ -57,6 +58,16 @@ class Prediction:
     """The step time of a single worker, divided by the time of this step."""
     compression: float
     """The size of the vector in float32, divided by its size on the wire."""
+    one_machine: Prediction | None = None
+    """Plain averaging among the workers of one host; None if the cluster has only that host."""
+
+    @property
+    def over_one_machine(self) -> float | None:
+        """The samples in a second, divided by those of `one_machine`."""
+        alone = self.one_machine
+        if alone is None:
+            return None
+        return self.workers * self.efficiency / (alone.workers * alone.efficiency)
 
     @property
     def distance_from_plain(self) -> tuple[float, ...]:
@@ -84,7 +95,7 @@ def choices_of(
     route = "hier" if largest.hosts > 1 and largest.per_host > 1 else "asa"
     if not rules:
         rules = [entry.name for entry in RULES if entry.name not in _NOT_BY_DEFAULT]
-        rules += ["bsp:delay=1", *["bsp/diloco"] * (route == "hier")]
+        rules += ["bsp:delay=1", *["bsp/trickle", "bsp/diloco"] * (route == "hier")]
     all_exchanges = [AUTO, *(f"{route}:{entry.name}" for entry in CODECS if entry.name != "fp32")]
     found, impossible = [PLAIN], {}
     grid = product(map(RuleSpec, rules), map(ExchangeSpec, exchanges or all_exchanges))
@@ -116,12 +127,16 @@ def choices_of(
 def predictions(costs: Costs, cluster: Cluster, choices: Sequence[Choice]) -> list[Prediction]:
     """Return a prediction for each choice whose codec was measured."""
     alone, found = costs.compute_seconds + costs.local_update_seconds, []
+    one_machine = None
+    if cluster.hosts > 1:
+        one_host = replace(cluster, workers=cluster.local, straggler=1.0)
+        (one_machine,) = predictions(costs, one_host, [PLAIN])
     for choice in choices:
         if codec := costs.codecs.get(codec_of(choice.exchange)):
             step = predict(costs, cluster, choice.rule, choice.exchange)
-            compression = 4 * costs.parameters / codec.wire_bytes
+            efficiency, compression = alone / step.seconds, 4 * costs.parameters / codec.wire_bytes
             found.append(
-                Prediction(choice, cluster.workers, step, alone / step.seconds, compression)
+                Prediction(choice, cluster.workers, step, efficiency, compression, one_machine)
             )
     return found
 
@@ -148,6 +163,7 @@ def as_json(rows: Sequence[Prediction]) -> list[dict[str, Any]]:
             "seconds": row.step.seconds,
             **asdict(row.step),
             "efficiency": row.efficiency,
+            "over_one_machine": row.over_one_machine,
             "best": row in chosen,
         }
         for row in rows
@@ -158,27 +174,7 @@ def as_text(rows: Sequence[Prediction], batch_size: int) -> Iterator[str]:
     """Yield paragraphs with all choices for one number of workers, or the best for several."""
     groups = _by_workers(rows)
     if len(groups) == 1:
-        table = [
-            [
-                "rule, exchange",
-                "period",
-                "step",
-                "calc",
-                "comm",
-                "sync",
-                "samples/s",
-                "efficiency",
-                "",
-            ]
-        ]
-        for row in sorted(rows, key=lambda row: row.step.seconds):
-            step = row.step
-            times = map(milliseconds, (step.seconds, step.calc, step.comm, step.sync))
-            rate = f"{row.workers * batch_size / step.seconds:,.0f}"
-            what = str(row.choice), f"{row.choice.rule.options.steps_apart:g}"
-            note = "plain averaging" if row.choice == PLAIN else step.limit
-            table.append([*what, *times, rate, f"{row.efficiency:.0%}", note])
-        yield markdown_table(table)
+        yield _by_phase(rows, batch_size)
     else:
         table = [["n", "plain averaging", "best with bsp", "", "best of all", ""]]
         for group in groups:
@@ -186,10 +182,51 @@ def as_text(rows: Sequence[Prediction], batch_size: int) -> Iterator[str]:
             for row in (best([row for row in group if row.choice.rule == PLAIN.rule]), best(group)):
                 table[-1] += [str(row.choice), _brief(row)]
         yield markdown_table(table)
-        yield "Cells show a step and its efficiency. A single -n shows all choices, by phase."
+        yield (
+            "Cells show a step, its efficiency and, with several hosts, the speed over one "
+            "machine's. A single -n shows all choices, by phase."
+        )
     yield _verdict(groups[-1])
+    if rows[-1].one_machine is not None:
+        yield _against_one_machine(groups[-1])
     if rows[-1].workers > _MOST_MEASURED:
         yield f"The ± was measured with up to {_MOST_MEASURED} workers; beyond, it may be larger."
+
+
+def _by_phase(rows: Sequence[Prediction], batch_size: int) -> str:
+    """Return the table of all choices for one cluster and of one machine, the fastest first."""
+    alone = rows[0].one_machine
+    heads = ["rule, exchange", "period", "step", "calc", "comm", "sync", "samples/s", "efficiency"]
+    table = [[*heads, ""] if alone is None else [*heads, "over one machine", ""]]
+    shown = rows if alone is None else [*rows, alone]
+    for row in sorted(shown, key=lambda row: row.step.seconds / row.workers):
+        step = row.step
+        times = map(milliseconds, (step.seconds, step.calc, step.comm, step.sync))
+        rate = f"{row.workers * batch_size / step.seconds:,.0f}"
+        what = str(row.choice), f"{row.choice.rule.options.steps_apart:g}"
+        speeds = [rate, f"{row.efficiency:.0%}"]
+        if alone is not None:
+            speeds.append(_times(row.over_one_machine or 1.0))
+        note = "plain averaging" if row.choice == PLAIN else step.limit
+        table.append([*what, *times, *speeds, "one machine" if row is alone else note])
+    return markdown_table(table)
+
+
+def _against_one_machine(rows: Sequence[Prediction]) -> str:
+    """Say whether the other hosts pay: with plain averaging, with trickle and at best."""
+    plain, chosen = rows[0], best(rows)
+    trickling = [row for row in rows if is_trickle(row.choice.rule) and not row.step.limit]
+    shown = [plain, *sorted(trickling, key=lambda row: row.step.seconds)[:1], chosen]
+    speeds = {_name(row.choice): row.over_one_machine or 0.0 for row in shown}
+    parts = [f"{_times(speed)} with {name}" for name, speed in speeds.items()]
+    text = f"The speed over one machine's is {', '.join(parts)}."
+    return text if max(speeds.values()) > 1 else f"{text} One machine alone is faster."
+
+
+def _name(choice: Choice) -> str:
+    if choice == PLAIN:
+        return "plain averaging"
+    return str(choice.rule) if choice.exchange.is_auto else f"{choice.rule} and {choice.exchange}"
 
 
 def _verdict(rows: Sequence[Prediction]) -> str:
@@ -213,7 +250,12 @@ def _by_workers(rows: Sequence[Prediction]) -> list[list[Prediction]]:
 
 
 def _brief(row: Prediction) -> str:
-    return f"{milliseconds(row.step.seconds)}, {row.efficiency:.0%}"
+    text, speed = f"{milliseconds(row.step.seconds)}, {row.efficiency:.0%}", row.over_one_machine
+    return text if speed is None else f"{text}, {_times(speed)}"
+
+
+def _times(factor: float) -> str:
+    return f"{factor:.2f}x" if factor < 10 else f"{factor:,.0f}x"
 
 
 def _with_error(row: Prediction) -> str:

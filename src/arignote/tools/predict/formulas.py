@@ -5,6 +5,7 @@
     ring         2 (h-1)/h B/b + 2 (h-1) a    the same in a ring
     factors      (n-1) (F/b + a)              a worker's F bytes of rows go around the ring
     overlap      e_i = max(e_{i-1}, r_i) + t_i      bucket i is ready at r_i, and takes t_i
+    trickle      max(m M/b, (m M/b + a)/D)    at least, for m messages of M bytes, used D steps late
     server       at most b/B rounds a second, however many workers ask
 
     s  standard deviation of a step's computation       Costs.spread * compute_seconds
@@ -23,6 +24,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from statistics import NormalDist
 from typing import Any, NamedTuple
 
@@ -33,6 +35,8 @@ from arignote.config.exchange_spec import ExchangeSpec
 from arignote.config.registry import RULES
 from arignote.config.rule_spec import TWO_LEVEL, RuleSpec
 from arignote.exchange.by_link import Choice, bucket_elements, row_bytes
+from arignote.rules.trickle import amount
+from arignote.rules.trickle.post import HEADER_BYTES
 
 # These were fitted to runs on emulated hosts.
 _TCP_COPIES = 8.0
@@ -51,6 +55,11 @@ _ROUND_COPIES["sparseloco"] = 40.0
 """The time of a rule's other work in a round, as a multiple of the time to copy the weights."""
 _MIXING_COPIES = 2.0
 """The same multiple for rules that mix their weights with those of a server or a partner."""
+_TRICKLE_COPIES, _COPIES_PER_BYTE = 3.0, 2.0
+"""The same multiple for a step of trickle, and the weights that can be copied in the time that it
+takes to decode a byte of a message."""
+_SPARSEST = 127
+"""If the link makes trickle send less than one in so many weights, it cannot keep up."""
 _CHUNKS_IN_FLIGHT, _SERVER_CHUNK_ELEMENTS = 4, 1 << 20
 """The values of `exchange.routes.asa` and `exchange.servers.remote`; a test compares them."""
 
@@ -187,6 +196,18 @@ def expected_maximum(count: int) -> float:
     return NormalDist().inv_cdf((count - 0.375) / (count + 0.25))
 
 
+def is_trickle(rule: RuleSpec) -> bool:
+    """Return whether trickle is what the rule uses between hosts."""
+    across_hosts: RuleSpec = getattr(rule.options, "outer", rule)
+    return across_hosts.name == "trickle"
+
+
+def trickle_bytes(parameters: int, one_in: int) -> int:
+    """Return the size of a message: one or two bytes for a code, and four for every 64 codes."""
+    each = (1 if one_in < 128 else 2) + 4 / 64
+    return HEADER_BYTES + round(each * parameters / one_in)
+
+
 def require_formula(rule: RuleSpec) -> None:
     """Raise a UserError if it is not known what the rule sends in a step."""
     if "post-local" in str(rule):
@@ -207,11 +228,16 @@ def predict(costs: Costs, cluster: Cluster, rule: RuleSpec, exchange: ExchangeSp
     if rule.name == "bsp":
         return formulas.bsp(options)
     if rule.name == TWO_LEVEL:
-        outer = formulas.periodic(options.outer)
+        if is_trickle(rule):
+            outer = formulas.trickle(options.outer.options, per_sender=cluster.local)
+        else:
+            outer = formulas.periodic(options.outer)
         period = options.inner.options.steps_apart
         inside = formulas.within_host / period
         sync = max(outer.sync, formulas.waiting(cluster.local, period))
-        return Step(outer.calc, outer.comm + inside, sync)
+        return Step(outer.calc, outer.comm + inside, sync, outer.limit)
+    if is_trickle(rule):
+        return formulas.trickle(options, per_sender=1)
     if options.has_servers:
         return formulas.with_server(options.steps_apart)
     return formulas.gossip(rule) if options.asynchronous else formulas.periodic(rule)
@@ -387,6 +413,31 @@ class _Formulas:
         outer = _ROUND_COPIES.get(rule.name, 0.0) * self.costs.copy_seconds / period
         sync = self.waiting(workers, apart) + self.barrier() / apart
         return Step(self.calc, exposed / apart + outer, sync)
+
+    def trickle(self, options: Any, per_sender: int) -> Step:
+        """Return the step if groups of `per_sender` workers each send one message to all others."""
+        costs, cluster, link = self.costs, self.cluster, self.cluster.link
+        senders, here = -(-cluster.workers // per_sender), cluster.local // per_sender
+        if senders == 1:
+            return Step(self.calc)
+        remote = senders - here
+        encoding = _TRICKLE_COPIES * costs.copy_seconds
+        # The senders of a host share its link.
+        rate = link.bytes_per_second / (here * remote) if remote else math.inf
+        latency = link.latency_seconds if remote else 0.0
+        size_for = partial(trickle_bytes, costs.parameters)
+        fixed = amount.Amount(options.one_in, options.delay)
+        slowest = self.alone + self.lag + encoding
+        one_in, delay = amount.choose(amount.Link(latency, rate), slowest, size_for, fixed)
+        size = size_for(one_in)
+        decoding = _COPIES_PER_BYTE * costs.copy_seconds * senders * size / costs.parameters
+        calc = self.calc + encoding + decoding
+        busy = _BACKGROUND_SLOWDOWN * self.tcp(remote * size) + (senders - 1) * _PEER_SECONDS
+        sync = self.waiting(cluster.workers, delay)
+        shortest = max(size / rate, (encoding + decoding + size / rate + latency) / delay)
+        is_starved = one_in > _SPARSEST and not options.one_in
+        limit = f"sends only one in {one_in:,}" if is_starved else ""
+        return Step(calc, max(busy, shortest - calc - sync), sync, limit)
 
     def unsynchronized(self, comm: float, limit: str = "") -> Step:
         """Return the step if each worker takes batches at its own speed."""
