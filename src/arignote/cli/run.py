@@ -16,7 +16,7 @@ import click
 
 from arignote.base.errors import UserError
 from arignote.cli.options import devices_option, given_layers, torchrun_placement_options
-from arignote.cli.train import new_run_folder
+from arignote.cli.train import claim_folder, new_run_folder
 
 if TYPE_CHECKING:
     from arignote.config.settings import Settings
@@ -57,6 +57,7 @@ def run(script: str, arguments: tuple[str, ...], dry_run: bool, module: bool, **
     folder = Path(given["out"]) if given["out"] else None
     if folder is None and log != "none":
         folder = new_run_folder(script if module else Path(script).stem)
+        folder = folder if dry_run else claim_folder(folder)
     if folder is not None:
         variables[OUT_VARIABLE] = str(folder.resolve())
     if settings.restarts:

@@ -30,6 +30,7 @@ from pydantic import BaseModel, ConfigDict, ValidationError
 import arignote
 from arignote.base.devices import same_for_all
 from arignote.base.errors import UserError
+from arignote.base.limits import free_memory_bytes
 from arignote.base.topology import count_cores, describe_topology, nvidia_gpus
 from arignote.config.settings import Launch
 from arignote.launch.command import prepare
@@ -121,7 +122,7 @@ def collect_facts(*, with_torch: bool = False, others: Sequence[str] = ()) -> Ho
         topology=describe_topology(),
         memory_gib=round(psutil.virtual_memory().total / 2**30, 1),
         cores=count_cores(),
-        free_memory_gib=round(psutil.virtual_memory().available / 2**30, 1),
+        free_memory_gib=round(free_memory_bytes() / 2**30, 1),
         free_shared_memory_gib=shared_gib,
         gpus=nvidia_gpus(),
         gpu_problem=run_child([sys.executable, "-c", _TORCH]) if with_torch else "",

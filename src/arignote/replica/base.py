@@ -296,7 +296,8 @@ class FlatCopies:
             return
         joined = torch.cat([tensor.reshape(-1) for tensor in tensors])
         yield joined
-        for tensor, values in zip(tensors, joined.split([t.numel() for t in tensors]), strict=True):
+        parts = joined.split_with_sizes([tensor.numel() for tensor in tensors])
+        for tensor, values in zip(tensors, parts, strict=True):
             overwrite(tensor, values.view(tensor.shape))
 
     def publish(self) -> None:

@@ -82,8 +82,8 @@ class Post:
 
     def flags(self, flight: Flight) -> Flags:
         """Return what any sender has told in a flight that has arrived."""
-        told = self.messages(flight).numpy()[:, : len(Flags._fields)]
-        return Flags(*told.any(0).tolist())
+        told = self.messages(flight)[:, : len(Flags._fields)]
+        return Flags(*told.bool().any(0).tolist())
 
     def send(self, flight: Flight, flags: Flags, what: str) -> int:
         """Start a flight whose own row is written; return the bytes that this worker sends."""
