@@ -7,6 +7,7 @@ it does on a GPU, and code that lacks a wait computes wrong values. `runtime` st
 
 It shows neither speed nor a limit of memory, and it knows nothing of cuDNN, the driver or a real
 NCCL. With ARIGNOTE_SIMULATED_GPU_SKIP_WAITS=1, a stream does not wait for another one.
+ARIGNOTE_SIMULATED_GPU_CAPABILITY=8 gives GPUs that compute in bf16.
 """
 
 from __future__ import annotations

@@ -3,16 +3,20 @@
 As there, a collective follows the work on the caller's stream and runs on a stream of its own, and
 `wait` only orders streams. Without `asyncOp` it returns no work. Its input is sent at the call,
 because no other process could make this one's streams run.
+
+Where a real NCCL may deadlock, this one fails: if two workers launch the collectives of two groups
+in different orders, or if a collective may run beside that of another group on the same GPU.
 """
 
 from __future__ import annotations
 
 import functools
 import io
+import json
 import threading
 import time
+import uuid
 from collections import deque
-from itertools import count
 
 import numpy as np
 import torch
@@ -25,6 +29,8 @@ _PIECE = 1 << 22
 """The store refuses values of more than 8 MB."""
 _OPERATIONS = {"SUM": torch.add, "MAX": torch.maximum, "MIN": torch.minimum, "PRODUCT": torch.mul}
 _recent = deque(maxlen=8)
+_groups = {}
+"""The open groups of this process, by a name that is the same on all of their workers."""
 
 
 class Work(dist.Work):
@@ -57,7 +63,9 @@ def _reduce(parts, options):
 class ProcessGroupNCCL:
     def __init__(self, store, rank, size, timeout):
         self._store, self._rank, self._size = store, rank, size
-        self._seconds, self._calls, self._stream = timeout.total_seconds(), count(), None
+        self._seconds, self._calls, self._streams = timeout.total_seconds(), 0, {}
+        self._name = store.compare_set("name", "", uuid.uuid4().hex).decode()
+        _groups[self._name] = self
         machine.nccl_groups += 1
 
     def _start(self, source, targets, results, options):
@@ -66,44 +74,70 @@ class ProcessGroupNCCL:
             raise dist.DistBackendError(machine.nccl_error)
         if any(place(one) < 0 or not one.is_contiguous() for one in (source, *targets)):
             raise ValueError("Tensors must be CUDA and dense")
+        where = place(source)
+        if any((place(one), one.dtype) != (where, source.dtype) for one in targets):
+            raise ValueError("Tensors must have the same device and type")
+        if source.dtype == torch.int16:
+            raise TypeError("Input tensor data type is not supported for NCCL process group")
+        if self._name not in _groups:
+            raise dist.DistBackendError("NCCL communicator was aborted")
         machine.nccl_threads.add(threading.current_thread().name)
-        self._stream = self._stream or Stream(place(source))
-        current_stream(place(source)).run()
-        self._stream.run()
-        call = next(self._calls)
+        stream = self._streams.setdefault(where, Stream(where))
+        current_stream(where).run()
+        stream.run()
+        self._check_that_others_have_ended(where)
+        launches = {name: group._calls for name, group in list(_groups.items())}
+        call, self._calls = self._calls, self._calls + 1
+        facts = {"gpu": where, "values": [source.numel(), str(source.dtype)], "launches": launches}
         with plain():
-            self._send(call, put(source.clone(), HOST))
+            self._send(call, put(source.clone(), HOST), facts)
             aliases = [torch.ops.aten.alias(target) for target in targets]
 
         def finish():
-            parts = [self._receive(call, rank, source.dtype) for rank in range(self._size)]
+            parts = [self._receive(call, rank, source.dtype, facts) for rank in range(self._size)]
             for target, values in zip(aliases, results(parts), strict=True):
                 target.copy_(values.view(target.shape))
 
-        self._stream.add(finish)
-        work = Work(self._stream, targets)
+        stream.add(finish)
+        work = Work(stream, targets)
         if SKIP_WAITS and not call:
             # Otherwise the route finds its first sum wrong, and `auto` takes another.
-            self._stream.run()
+            stream.run()
         if options is None or options.asyncOp:
             return work
-        current_stream(place(source)).follow(self._stream)
+        current_stream(where).follow(stream)
         return None
 
-    def _send(self, call, host):
+    def _check_that_others_have_ended(self, where):
+        """All that the caller's stream waits for has just run, so the rest may run beside us."""
+        streams = [group._streams.get(where) for group in list(_groups.values())]
+        is_running = any(one is not None and one.finished < one.queued for one in streams)
+        assert not is_running, "two NCCL groups may run at once on one GPU"
+
+    def _check_facts(self, own, theirs, rank):
+        if rank != self._rank and theirs["gpu"] == own["gpu"]:
+            raise dist.DistBackendError("Duplicate GPU detected")
+        assert theirs["values"] == own["values"], f"worker {rank} has sent {theirs['values']}"
+        common = own["launches"].keys() & theirs["launches"].keys()
+        in_order = all(own["launches"][name] == theirs["launches"][name] for name in common)
+        assert in_order, f"worker {rank} has launched on its NCCL groups in another order"
+
+    def _send(self, call, host, facts):
         data = io.BytesIO(host.reshape(-1).view(torch.uint8).numpy().tobytes())
         pieces = list(iter(lambda: data.read(_PIECE), b""))
         for number, piece in enumerate(pieces):
             self._store.set(f"{call}/{self._rank}/{number}", piece)
-        self._store.set(f"{call}/{self._rank}", str(len(pieces)))
+        self._store.set(f"{call}/{self._rank}", json.dumps({"pieces": len(pieces), **facts}))
 
-    def _receive(self, call, rank, dtype):
+    def _receive(self, call, rank, dtype, facts):
         # `get` would keep other threads from the store while it waits.
         deadline = time.monotonic() + self._seconds
         while not self._store.check([f"{call}/{rank}"]):
             assert time.monotonic() < deadline, f"worker {rank} has not made collective {call}"
             time.sleep(0.0002)
-        pieces = range(int(self._store.get(f"{call}/{rank}")))
+        theirs = json.loads(self._store.get(f"{call}/{rank}"))
+        self._check_facts(facts, theirs, rank)
+        pieces = range(theirs["pieces"])
         data = b"".join(self._store.get(f"{call}/{rank}/{number}") for number in pieces)
         return torch.from_numpy(np.frombuffer(data, np.uint8).copy()).view(dtype)
 
@@ -137,11 +171,12 @@ class ProcessGroupNCCL:
         self._seconds = timeout.total_seconds()
 
     def shutdown(self):
-        if self._stream is not None:
-            self._stream.run()
+        for stream in self._streams.values():
+            stream.run()
         self.abort()
 
     def abort(self):
+        del _groups[self._name]
         machine.nccl_groups -= 1
 
 

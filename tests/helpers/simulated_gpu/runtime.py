@@ -11,11 +11,13 @@ from types import SimpleNamespace
 import torch
 
 from simulated_gpu import streams, tensors
-from simulated_gpu.streams import index_of, machine
+from simulated_gpu.streams import counts, index_of, machine
 
 
 def _register(address, size, flags):
-    if not machine.can_pin:
+    ranges = tensors.pinned_ranges.items()
+    overlaps = any(start < address + size and address < start + length for start, length in ranges)
+    if not machine.can_pin or not size or overlaps:
         machine.pending_error = "invalid argument"
         return 1
     tensors.pinned_ranges[address] = size
@@ -24,12 +26,16 @@ def _register(address, size, flags):
 
 def _share(storage):
     """Move the memory into a file, which other processes open through /proc."""
+    if getattr(storage, "gpu", tensors.HOST) < 0:
+        raise RuntimeError("_share_cuda_: only available on CUDA")
     # Work that is queued holds the storage, and so follows it.
     file, size = storage._share_fd_cpu_()
     return storage.gpu, os.getpid(), file, size
 
 
 def _open_shared(index, pid, file, size):
+    if pid == os.getpid():
+        raise RuntimeError("CUDA error: invalid device context")
     own = os.open(f"/proc/{pid}/fd/{file}", os.O_RDWR)
     storage = torch.UntypedStorage._new_shared_fd_cpu(own, size)
     os.close(own)
@@ -37,9 +43,21 @@ def _open_shared(index, pid, file, size):
     return storage
 
 
-def _random_state():
-    machine.contexts.add(index_of())
-    return torch.zeros(16, dtype=torch.uint8)
+def _random_state(device=None):
+    draws = machine.draws[index_of(device)]
+    return torch.tensor(list(draws.to_bytes(16, "little")), dtype=torch.uint8)
+
+
+def _set_random_state(state, device=None):
+    if state.dtype != torch.uint8 or not state.is_cpu or state.shape != (16,):
+        raise TypeError("RNG state must be a torch.ByteTensor of the right size")
+    counts["generators set"] += 1
+    machine.draws[index_of(device)] = int.from_bytes(bytes(state.tolist()), "little")
+
+
+def _of_device(answer):
+    """Return a function that refuses what is no GPU of this machine."""
+    return lambda device=None: answer(index_of(device))
 
 
 cuda = SimpleNamespace(
@@ -47,12 +65,13 @@ cuda = SimpleNamespace(
     device_count=lambda: machine.devices,
     set_device=streams.set_device,
     device=streams.on_device,
-    get_device_name=lambda index: "simulated GPU",
-    get_device_properties=lambda device: SimpleNamespace(uuid=f"GPU-{index_of(device)}"),
-    get_device_capability=lambda device: tuple(machine.capability),
-    mem_get_info=lambda index: (1 << 30, 1 << 30),
+    get_device_name=_of_device(lambda index: "simulated GPU"),
+    get_device_properties=_of_device(lambda index: SimpleNamespace(uuid=f"GPU-{index}")),
+    get_device_capability=_of_device(lambda index: tuple(machine.capability)),
+    mem_get_info=_of_device(lambda index: (1 << 30, 1 << 30)),
+    nccl=SimpleNamespace(version=lambda: (2, 0, 0)),
     get_rng_state=_random_state,
-    set_rng_state=lambda state: None,
+    set_rng_state=_set_random_state,
     current_stream=streams.current_stream,
     stream=streams.on_stream,
     Stream=streams.Stream,
@@ -79,6 +98,8 @@ def install():
     from arignote.compat.torch_backend import dispatch
 
     accelerator.torch = _Torch()
+    if major := os.environ.get("ARIGNOTE_SIMULATED_GPU_CAPABILITY"):
+        machine.capability = int(major), 0
     # The backend would take our dispatch mode for one of the script's.
     dispatch.count_dispatch_modes = lambda: torch._C._len_torch_dispatch_stack() - 1
     torch.UntypedStorage._share_cuda_ = _share

@@ -15,7 +15,7 @@ _PATIENCE = 500
 """An event that is asked so often is being polled, which is a way to wait."""
 
 counts = Counter()
-"""`waits` of the host for a device, and `bytes to host`, of all threads."""
+"""`waits` of the host for a device, `bytes to host` and `generators set`, of all threads."""
 
 
 @dataclass
@@ -34,6 +34,8 @@ class Machine:
     nccl_groups: int = 0
     nccl_threads: set[str] = field(default_factory=set)
     """The names of the threads that have called NCCL."""
+    draws: Counter[int] = field(default_factory=Counter)
+    """The random operations on each device, which stand for the state of its generator."""
 
 
 machine = Machine()
@@ -59,7 +61,11 @@ def plain():
 
 
 def index_of(device=None):
+    if not isinstance(device, int | None) and torch.device(device).type != "cuda":
+        raise ValueError(f"Expected a cuda device, but got: {device}")
     index = device if isinstance(device, int | None) else torch.device(device).index
+    if index is not None and not 0 <= index < machine.devices:
+        raise RuntimeError("CUDA error: invalid device ordinal")
     return this_thread.device if index is None else index
 
 
@@ -109,7 +115,7 @@ class Stream:
             self.follow(event.stream, event.position)
 
 
-_default = [Stream(index) for index in range(8)]
+_default = [Stream(index) for index in range(machine.devices)]
 
 
 def current_stream(device=None):
@@ -118,6 +124,8 @@ def current_stream(device=None):
 
 
 def set_device(device):
+    if not isinstance(device, int) and torch.device(device).index is None:
+        raise ValueError(f"Expected a torch.device with a specified index, but got: {device}")
     this_thread.device = index_of(device)
     machine.contexts.add(this_thread.device)
 
@@ -126,7 +134,7 @@ def set_device(device):
 def on_device(device):
     """Like torch's, this makes no context on the device to which it returns."""
     before = this_thread.device
-    set_device(device)
+    set_device(index_of(device))
     try:
         yield
     finally:
@@ -149,10 +157,13 @@ def on_stream(stream):
 class Event:
     def __init__(self, enable_timing=False):
         self.stream, self.position, self._asked = None, 0, 0
+        self._has_timing = enable_timing
 
     def record(self, stream=None):
-        self.stream = stream or current_stream()
-        self.position = self.stream.queued
+        stream = stream or current_stream()
+        if self.stream is not None and self.stream.index != stream.index:
+            raise RuntimeError("Event device does not match recording stream's device")
+        self.stream, self.position = stream, stream.queued
 
     def query(self):
         self._asked += 1
@@ -166,4 +177,10 @@ class Event:
 
     def elapsed_time(self, later):
         """A microsecond for each operation, which is no measurement."""
+        if not (self._has_timing and later._has_timing):
+            raise ValueError("Both events must be created with argument 'enable_timing=True'")
+        if any(event.stream.finished < event.position for event in (self, later)):
+            raise RuntimeError("Both events must be completed before calculating elapsed time")
+        if self.stream.index != later.stream.index:
+            raise RuntimeError("CUDA error: invalid resource handle")
         return (later.position - self.position) / 1000

@@ -23,6 +23,13 @@ _LIKE = ("zeros", "ones", "empty", "full", "rand", "randn")
 _COPIES = (aten.copy_.default, aten._foreach_copy_.default)
 _INDEXING = ("aten::index", "aten::index_put", "aten::index_put_", "aten::_index_put_impl_")
 _VIEWS = ("aten::_unsafe_view", "aten::set_", "aten::resize_", "aten::is_same_size")
+_NOT_DETERMINISTIC = {
+    *(f"aten::{name}_backward" for name in ("_adaptive_avg_pool2d", "_adaptive_avg_pool3d")),
+    *(f"aten::{name}_backward" for name in ("avg_pool3d", "adaptive_max_pool2d")),
+    *(f"aten::{name}_backward" for name in ("grid_sampler_2d", "upsample_bicubic2d")),
+    *("aten::nll_loss2d_forward", "aten::_ctc_loss_backward", "aten::histc"),
+}
+"""Some of the CUDA kernels that `torch.use_deterministic_algorithms` refuses."""
 _layouts = {}
 _from_dlpack = torch.from_dlpack
 
@@ -47,6 +54,8 @@ def is_pinned(tensor):
 
 
 def _pin(tensor):
+    if place(tensor) >= 0:
+        raise RuntimeError("Only dense CPU tensors can be pinned")
     tensor.untyped_storage().pinned = True
     return tensor
 
@@ -61,6 +70,12 @@ def _launch(where):
     if machine.pending_error:
         error, machine.pending_error = machine.pending_error, ""
         raise RuntimeError(f"CUDA error: {error}")
+
+
+def _draw(where, generator):
+    if generator is not None:
+        raise RuntimeError("Expected a 'cuda' device type for generator but found 'cpu'")
+    machine.draws[where] += 1
 
 
 def _tensors(value):
@@ -157,11 +172,15 @@ class Devices(TorchDispatchMode):
             if found == UNKNOWN:
                 put(tensor, where)
         _launch(where)
+        name = operator._schema.name
+        if name in _NOT_DETERMINISTIC and torch.are_deterministic_algorithms_enabled():
+            kernel = f"{name.removeprefix('aten::').lstrip('_')}_cuda"
+            raise RuntimeError(f"{kernel} does not have a deterministic implementation")
         if operator in _COPIES:
             for target, source in zip(_tensors(args[0]), _tensors(args[1]), strict=True):
                 _copy(target, source, *args[2:], **kwargs)
             return args[0] if operator is aten.copy_.default else None
-        if operator._schema.name in _INDEXING:
+        if name in _INDEXING:
             # Indices may come from the host. A mask must be counted before its result has a size.
             indices = _tensors(args[1])
             kind = "reads" if any(one.dtype == torch.bool for one in indices) else "queued"
@@ -177,6 +196,8 @@ class Devices(TorchDispatchMode):
             raise RuntimeError("indices should be either on cpu or on the device of the tensor")
         if kind == "queued":
             return _queue(operator, args, kwargs, where)
+        if kind == "random":
+            _draw(where, kwargs.get("generator"))
         # A random generator advances when the host makes the call, so that cannot be deferred.
         stream = current_stream(where)
         stream.synchronize() if kind == "reads" else stream.run()
@@ -263,6 +284,8 @@ def _factory(create, *, is_like=False, from_host=False):
             return put(create(*args, **kwargs), HOST).to(where).requires_grad_(needs_grad)
         if where >= 0:
             _launch(where)
+        if where >= 0 and create.__name__.startswith("rand"):
+            _draw(where, kwargs.get("generator"))
         with torch._C._DisableTorchDispatch():
             tensor = put(create(*args, **kwargs), where)
         return _pin(tensor) if pin_memory else tensor
@@ -288,9 +311,34 @@ def _dlpack(tensor, max_version=None, **_):
     """This is how mpi4py gets the address of a tensor."""
     if place(tensor) >= 0 and not machine.is_cuda_aware:
         raise BufferError("an MPI that is not CUDA-aware would crash on this pointer")
+    _check_export(tensor)
+    return (torch._C._to_dlpack_versioned if max_version else torch._C._to_dlpack)(tensor)
+
+
+def _check_export(tensor):
+    if tensor.requires_grad or tensor.is_conj() or tensor.layout != torch.strided:
+        raise BufferError("Can't export tensors that require gradient, are conjugate or sparse")
     if place(tensor) not in (HOST, UNKNOWN, index_of()):
         raise BufferError("Can't export tensors on a different CUDA device index")
-    return (torch._C._to_dlpack_versioned if max_version else torch._C._to_dlpack)(tensor)
+
+
+def _import(value):
+    if not isinstance(value, Tensor):
+        return _from_dlpack(value)
+    _check_export(value)
+    return put(_from_dlpack(torch._C._to_dlpack(value)), place(value))
+
+
+def _record_stream(tensor, stream):
+    if place(tensor) < 0:
+        raise NotImplementedError("Could not run 'aten::record_stream' with the 'CPU' backend")
+
+
+def _set_grad(tensor, gradient):
+    places = {place(tensor), place(tensor if gradient is None else gradient)} - {UNKNOWN}
+    if len(places) > 1 and not gradient.is_sparse:
+        raise RuntimeError("attempting to assign a gradient that is on another device")
+    Base.grad.__set__(tensor, gradient)
 
 
 def _device(tensor):
@@ -299,12 +347,19 @@ def _device(tensor):
 
 
 def _deepcopy(tensor, memo, original=Tensor.__deepcopy__):
-    return tensor.clone() if place(tensor) >= 0 else original(tensor, memo)
+    if place(tensor) < 0 or not tensor.is_leaf:
+        return original(tensor, memo)
+    return tensor.detach().clone().requires_grad_(tensor.requires_grad)
 
 
 def _group(lists, with_indices=False, original=torch._C._group_tensors_by_device_and_dtype):
-    groups = original(lists, with_indices).items()
-    return {(group[0][0][0].device, dtype): group for (_, dtype), group in groups}
+    found = {}
+    for device in dict.fromkeys(tensor.device for tensor in lists[0]):
+        rows = [row for row, tensor in enumerate(lists[0]) if tensor.device == device]
+        there = [[one[row] for row in rows] if one else one for one in lists]
+        for (_, dtype), (group, indices) in original(there, with_indices).items():
+            found[device, dtype] = group, [rows[index] for index in indices]
+    return found
 
 
 def install():
@@ -314,9 +369,10 @@ def install():
     Tensor.is_cpu = property(lambda tensor: place(tensor) < 0 and Base.is_cpu.__get__(tensor))
     Tensor.to, Tensor.numpy, Tensor.tolist, Tensor.__deepcopy__ = _to, _numpy, _tolist, _deepcopy
     Tensor.cpu = lambda tensor: tensor.to("cpu")
-    Tensor.cuda = lambda tensor, device=None: tensor.to(index_of(device))
+    Tensor.cuda = lambda tensor, device=None, **options: tensor.to(index_of(device), **options)
+    Tensor.grad = property(Base.grad.__get__, _set_grad, Base.grad.__delete__)
     Tensor.pin_memory = lambda tensor: _pin(tensor.clone())
-    Tensor.record_stream = lambda tensor, stream: None
+    Tensor.record_stream = _record_stream
     Tensor.__dlpack__, Tensor.__dlpack_device__ = _dlpack, lambda tensor: (1, 0)
     Tensor.new_tensor = lambda tensor, data, dtype=None: torch.tensor(
         data, dtype=dtype or tensor.dtype, device=tensor.device
@@ -325,7 +381,7 @@ def install():
         setattr(torch, name, _factory(getattr(torch, name), from_host=name.endswith("tensor")))
     for name in (f"{name}_like" for name in _LIKE):
         setattr(torch, name, _factory(getattr(torch, name), is_like=True))
-    torch.from_dlpack = lambda tensor: put(_from_dlpack(torch._C._to_dlpack(tensor)), place(tensor))
+    torch.from_dlpack = _import
     Devices().__enter__()
     run = threading.Thread.run
 
