@@ -11,7 +11,7 @@ import os
 import re
 import warnings
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import Any
 
 import numpy as np
@@ -57,7 +57,7 @@ def use(device: torch.device) -> None:
 
 def using(device: torch.device) -> AbstractContextManager[object]:
     """Return a context in which `device` is the default accelerator of this thread."""
-    return torch.cuda.device(device)
+    return torch.cuda.device(device) if is_gpu(device) else nullcontext()
 
 
 def make_deterministic() -> None:
@@ -249,14 +249,14 @@ class SideStream:
             return Mark(self._device)
 
 
-def random_state() -> torch.Tensor:
-    """Return the state of the current device's random generator."""
-    return torch.cuda.get_rng_state()
+def random_state(device: int | str = ACCELERATOR) -> torch.Tensor:
+    """Return the state of a device's random generator; by default, of the current one's."""
+    return torch.cuda.get_rng_state(device)
 
 
-def set_random_state(state: torch.Tensor) -> None:
+def set_random_state(state: torch.Tensor, device: int | str = ACCELERATOR) -> None:
     """Restore what `random_state` returned."""
-    torch.cuda.set_rng_state(state)
+    torch.cuda.set_rng_state(state, device)
 
 
 def lend(vector: torch.Tensor) -> dict[str, Any]:

@@ -11,6 +11,8 @@ import torch
 from arignote.base import accelerator
 from arignote.base.devices import ACCELERATOR
 
+_EVERY_GPU = f"every_{ACCELERATOR}"
+
 
 def seed_build(seed: int) -> None:
     """Seed all generators identically on every worker, before the model is built."""
@@ -45,6 +47,8 @@ def random_state() -> dict[str, Any]:
     }
     if accelerator.available():
         state[ACCELERATOR] = accelerator.random_state()
+        # A script's model need not be on the current device, or on only one.
+        state[_EVERY_GPU] = [*map(accelerator.random_state, range(accelerator.count()))]
     return state
 
 
@@ -56,4 +60,7 @@ def load_random_state(state: dict[str, Any]) -> None:
     version, internal, gauss = state["python"]
     random.setstate((version, tuple(internal), gauss))
     if ACCELERATOR in state and accelerator.available():
+        for index, saved in enumerate(state.get(_EVERY_GPU, [])[: accelerator.count()]):
+            accelerator.set_random_state(saved, index)
+        # This comes last, because the worker may have another GPU than when it saved.
         accelerator.set_random_state(state[ACCELERATOR])

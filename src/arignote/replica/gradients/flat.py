@@ -21,7 +21,7 @@ from collections.abc import MutableMapping, Sequence
 import torch
 from torch import nn
 
-from arignote.base import internals
+from arignote.base import accelerator, internals
 from arignote.base.errors import UserError
 from arignote.comm.base import Communicator
 from arignote.replica.base import Allocate, GradientListener, Place, lay_out, real
@@ -32,13 +32,19 @@ _LARGE = 1 << 16
 _WHAT = "the gradients of a step"
 
 
+def _with_own_storage(view: torch.Tensor) -> torch.Tensor:
+    """Return the same memory with a storage object of its own, whose users torch counts for us."""
+    # Torch only exports tensors of the current device.
+    with accelerator.using(view.device):
+        return torch.from_dlpack(view)  # type: ignore[attr-defined]
+
+
 class _Slot:
     """The place of one parameter's gradient."""
 
     def __init__(self, place: Place, *, may_be_kept: bool) -> None:
         self.parameter, self.vector, self.start = place.tensor, place.vector, place.start
-        # This tensor has a storage object of its own, whose users torch counts for us.
-        view = torch.from_dlpack(place.view) if may_be_kept else place.view  # type: ignore[attr-defined]
+        view = _with_own_storage(place.view) if may_be_kept else place.view
         self.view: torch.Tensor = torch.view_as_complex(view) if place.tensor.is_complex() else view
         self._storage, self._address = view.untyped_storage(), view.data_ptr()
         self._strides, self._may_be_kept = self.view.stride(), may_be_kept
