@@ -7,11 +7,13 @@ different buckets. So a bucket that is not ready (such as that of a layer that t
 use) blocks the following ones until `start_rest` is called.
 
 On a GPU, the thread has its own stream, on which a bucket only waits for its own gradients. Work
-queued after `Overlap.wait` runs after these exchanges, without blocking the host.
+queued after `Overlap.wait` runs after these exchanges, without blocking the host. With NCCL, the
+buckets wait for the end of backward unless `base/nccl_order.py` allows the overlap.
 """
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, TimeoutError
 from contextlib import contextmanager
@@ -19,7 +21,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from weakref import WeakKeyDictionary
 
-from arignote.base import accelerator
+from arignote.base import accelerator, nccl_order
 from arignote.base.accelerator import Mark, SideStream
 from arignote.base.errors import LostWorkerError, UserError
 from arignote.base.lazy import torch
@@ -80,6 +82,8 @@ class BackgroundExchange:
     def __init__(self, exchange: Exchange, vectors: Sequence[torch.Tensor] = ()) -> None:
         self._device = next((v.device for v in vectors if not v.is_cpu), torch.device("cpu"))
         self._stream = SideStream(self._device)
+        self.is_queued = exchange.route.is_queued and accelerator.is_gpu(self._device)
+        """Whether a job only launches collectives of NCCL, which need one order."""
         self._ends: WeakKeyDictionary[Future[int], Mark] = WeakKeyDictionary()
         self._main, exchange.has_thread = exchange.route.comm, True
         self._comm = self._main.split(0)
@@ -92,9 +96,22 @@ class BackgroundExchange:
     def start(self, job: Callable[[Exchange], int]) -> Future[int]:
         """Run `job`, which returns the number of bytes that this worker sent, in the thread.
 
-        If a job fails, the thread ends, and later jobs do not run.
+        If a job fails, the thread ends, and later jobs do not run. With NCCL, this returns when the
+        job has launched its collectives, so that the caller's next launch comes after them.
         """
+        future = self.submit(job)
+        if self.is_queued and nccl_order.has_unseen_group():
+            self.wait(future)
+        elif self.is_queued:
+            self._result(future)
+            nccl_order.running_exchanges[self] = self._ends[future].precede
+        return future
+
+    def submit(self, job: Callable[[Exchange], int]) -> Future[int]:
+        """Like `start`, but return at once. Nothing else may launch on NCCL before `wait`."""
         future: Future[int] = Future()
+        if self.is_queued:
+            nccl_order.follow_all()
         if accelerator.is_gpu(self._device):
             job = partial(self._on_stream, job, Mark(self._device), future)
         self._thread.submit(partial(self._run, job), future)
@@ -121,15 +138,18 @@ class BackgroundExchange:
         Raises:
             LostWorkerError: a worker did not respond.
         """
-        try:
-            with self.hurried():
-                # The job has deadlines of its own; this one only catches a dead thread.
-                sent = future.result(timeout=2 * self._main.timeout_seconds + 60)
-        except TimeoutError:
-            raise LostWorkerError("an exchange in the background did not end") from None
+        sent = self._result(future)
         if future in self._ends:
             self._ends[future].precede()
         return sent
+
+    def _result(self, future: Future[int]) -> int:
+        try:
+            with self.hurried():
+                # The job has deadlines of its own; this one only catches a dead thread.
+                return future.result(timeout=2 * self._main.timeout_seconds + 60)
+        except TimeoutError:
+            raise LostWorkerError("an exchange in the background did not end") from None
 
     @contextmanager
     def hurried(self) -> Iterator[None]:
@@ -175,6 +195,11 @@ class Overlap:
         self._weight: float | None = None
         self._rounds: list[Future[int]] = []
         """Started in this step: the sum of the samples, then the buckets, in order."""
+        self._starts_early = True
+        self._starting = threading.Lock()
+        """Autograd has a thread for each device of a model."""
+        if self._background.is_queued:
+            nccl_order.overlaps.add(self)
 
     def begin(self, samples: float) -> None:
         """Call this before the last backward of a step.
@@ -187,9 +212,10 @@ class Overlap:
                 "begin(samples) was called twice in a step: call it once, before the last backward"
             )
         self._begun = samples
+        self._starts_early = not self._background.is_queued or nccl_order.may_overlap()
         if self._factors is not None:
             self._factors.begin()
-        self._rounds = [self._background.start(partial(self._weigh, samples, self._what()))]
+        self._rounds = [self._background.submit(partial(self._weigh, samples, self._what()))]
 
     def ready(self, vector: int, start: int) -> None:
         """The gradient of the parameter at index `start` of `vector` is ready.
@@ -204,14 +230,17 @@ class Overlap:
                 "backward of a step"
             )
         bucket.arrived.add(start)
-        for following in self._buckets[len(self._rounds) - 1 :]:
-            if following.arrived != following.members:
-                break
-            self._start(following)
+        if not self._starts_early:
+            return
+        with self._starting:
+            for following in self._buckets[len(self._rounds) - 1 :]:
+                if following.arrived != following.members:
+                    break
+                self._start(following)
 
     def _start(self, bucket: Bucket) -> None:
         job = partial(self._average, bucket, self._what())
-        self._rounds.append(self._background.start(job))
+        self._rounds.append(self._background.submit(job))
 
     @contextmanager
     def meanwhile(self) -> Iterator[None]:
@@ -266,6 +295,7 @@ class Overlap:
         """Stop the thread, after the last exchange."""
         if self._factors is not None:
             self._factors.close()
+        nccl_order.overlaps.discard(self)
         self._background.close()
 
     def _weigh(self, samples: float, what: str, exchange: Exchange) -> int:

@@ -1,7 +1,8 @@
 """Hand the collectives of tensors on GPUs to torch's NCCL backend.
 
 That needs a GPU of its own for every member. Otherwise the tensors go through host memory, as do
-those that NCCL cannot reduce, and messages between two members: NCCL has no tags.
+those that NCCL cannot reduce, and messages between two members: NCCL has no tags. So do the
+collectives of a backward pass during which an attached module may launch (`base/nccl_order.py`).
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from arignote.base import accelerator, internals
+from arignote.base import accelerator, internals, nccl_order
 from arignote.base.internals import tree_leaves, tree_map_only
 from arignote.base.internals.backend import below_autograd, c10d, set_timeout
 from arignote.compat.torch_backend.work import Completed
@@ -55,6 +56,8 @@ class OnGPUs:
             return None
         if hasattr(options, "reduceOp") and not any(options.reduceOp == r for r in _REDUCTIONS):
             return None
+        if nccl_order.is_taken():
+            return None
         if not self._tried_to_open:
             self._tried_to_open, self._backend = True, self._open(tensors[0].device, seconds)
         if self._backend is None:
@@ -63,6 +66,7 @@ class OnGPUs:
         # NCCL only takes dense memory. In every method, the first argument holds the results.
         dense = tree_map_only(Tensor, Tensor.contiguous, list(arguments[:-1]))
         calls = [dense] if single == method else zip(*dense, strict=True)
+        nccl_order.follow_exchanges()
         # NCCL runs the calls in order, so the last work stands for all.
         work = [call(*one, options) for one in calls][-1]
         results = tree_leaves(arguments[0])
@@ -73,6 +77,9 @@ class OnGPUs:
                 with below_autograd():
                     result.copy_(copy)
                 work = None
+        # A work keeps its tensors alive, so we only note it if an exchange may have to follow it.
+        if work is not None and nccl_order.modules:
+            nccl_order.running_groups[self] = work.wait
         # Without `async_op`, NCCL works on the current stream, and returns no work.
         return Completed(results) if work is None else work
 
@@ -94,6 +101,7 @@ class OnGPUs:
     def close(self, *, abort: bool) -> None:
         """End the backend after its last operation, or at once with `abort`."""
         backend, self._backend = self._backend, None
+        nccl_order.running_groups.pop(self, None)
         if backend is not None:
             (backend.abort if abort else backend.shutdown)()
 

@@ -15,8 +15,9 @@ The collectives run in a private process group of torch.distributed, so the defa
 the user. The group needs no configuration (see `rendezvous`). NCCL chooses its network as it does
 for DDP, and torch's watchdog ends a worker whose collective does not finish in time.
 
-Two NCCL communicators that run at once may deadlock. So a thread shares the group of its route,
-and whoever starts jobs in that thread does not use the route until they have ended.
+Two NCCL communicators that run at once may deadlock (see `base/nccl_order.py`). So a thread shares
+the group of its route, and whoever starts jobs in that thread does not use the route until they
+have been launched.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from datetime import timedelta
 from operator import methodcaller
 from typing import Any
 
-from arignote.base import accelerator, internals
+from arignote.base import accelerator, internals, nccl_order
 from arignote.base.devices import ACCELERATOR
 from arignote.base.errors import ArignoteError, LostWorkerError, UserError
 from arignote.base.lazy import LazyModule, torch
@@ -66,6 +67,7 @@ class NCCL(Route):
         super().__init__(comm)
         self._group: Any = None
         self._store: Any = None
+        self._is_in_thread = False
         self._check_library()
 
     def _check_library(self) -> None:
@@ -107,7 +109,7 @@ class NCCL(Route):
     def for_thread(self, comm: Communicator) -> Route:
         other = copy.copy(self)
         # Without the store, it leaves the end of the group to this route.
-        other.comm, other._store = comm, None
+        other.comm, other._store, other._is_in_thread = comm, None, True
         return other
 
     def sum_(self, values: torch.Tensor, what: str) -> None:
@@ -157,6 +159,9 @@ class NCCL(Route):
         """Queue one collective; later work on the current stream waits for it, but not the host."""
         self.connect(device)
         try:
+            # A thread's job follows the other communicators from the moment of its start.
+            if not self._is_in_thread:
+                nccl_order.follow_all()
             call(self._group).wait()
         except RuntimeError as error:
             raise LostWorkerError(f"{self.name}: {what} has failed: {_cause(error)}") from error
@@ -175,6 +180,7 @@ class NCCL(Route):
 
     def _open(self, store: Any, address: str, device: torch.device) -> Any:
         """Open the group, and run a first allreduce so that NCCL connects now."""
+        nccl_order.follow_all()
         group = dist.ProcessGroupNCCL(store, self.comm.rank, self.comm.size, self._timeout())
         one = torch.ones(1, device=device)
         group.allreduce([one]).wait()

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from arignote.base import internals
+from arignote.base import internals, nccl_order
 from arignote.base.errors import UserError
 from arignote.comm.base import Communicator
 from arignote.replica.gradients import graph, products
@@ -130,6 +130,8 @@ class WatchedPasses(ABC):
         """Whether the last backward pass has only accumulated."""
         self._has_new = False
         replica.passes = weakref.ref(self)
+        if not all(parameter.is_cpu for parameter in replica.trained):
+            nccl_order.modules.add(self)
         self.hook_anew()
 
     @abstractmethod
@@ -273,6 +275,7 @@ class WatchedPasses(ABC):
 
     def close(self) -> None:
         """Let go of the parameters."""
+        nccl_order.modules.discard(self)
         self._nodes.clear()
 
 
