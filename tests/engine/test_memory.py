@@ -88,9 +88,36 @@ def test_with_too_little_memory_for_copies_a_run_goes_on_from_its_newest_checkpo
         memory.psutil, "virtual_memory", lambda: SimpleNamespace(available=next(free))
     )
     train(2, SMALL | {"train.steps": 14})
-    assert re.search(r"no longer copied to memory \(a copy takes .* MB, .* free\)", caplog.text)
+    assert re.search(r"no longer copied to memory \(a copy takes .* MB on .* free\)", caplog.text)
     again = train(2, SMALL, resume=True, recover=True)
     assert resumed(again) == ["step-00000014"]
+
+
+@pytest.mark.parametrize(
+    ("hosts", "weights", "own_part", "needed"),
+    [
+        ("aa", torch.zeros(500, 500), None, 1),
+        # Like a tensor on a GPU, this one is first copied to dense host memory.
+        ("aa", torch.zeros(500, 500).T, None, 2),
+        ("aa", None, torch.zeros(500, 500), 2),
+        # Each host writes its own part, and receives and writes that of the other.
+        ("ab", None, torch.zeros(500, 500), 3),
+    ],
+)
+def test_all_the_memory_of_a_copy_is_counted_before_any_is_taken(
+    monkeypatch: Any, tmp_path: Path, hosts: str, weights: Any, own_part: Any, needed: int
+) -> None:
+    def work(comm: Any) -> str:
+        store = CheckpointStore(tmp_path, comm, keep_last=1)
+        copies = MemoryStore(store, replaceable=True, recover=False)
+        return copies.save(1, State(weights, {}, own_part), 0.0)
+
+    monkeypatch.setattr(memory, "_free_bytes", lambda: needed * 10**6)
+    assert run_threads(thread_comms(2, hosts=list(hosts)), work) == ["", ""]
+    monkeypatch.setattr(memory, "_free_bytes", lambda: needed * 10**6 - 1)
+    monkeypatch.delattr(MemoryStore, "_exchange_own")
+    for problem in run_threads(thread_comms(2, hosts=list(hosts)), work):
+        assert problem.startswith(f"a copy takes {needed} MB on host a")
 
 
 @pytest.mark.parametrize("rule", ["bsp", "bsp:delay=1", "local-sgd:period=4"])

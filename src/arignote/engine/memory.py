@@ -12,6 +12,7 @@ import math
 import os
 import sys
 import time
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from itertools import chain
@@ -115,7 +116,7 @@ class MemoryStore:
         hosts = [peer.host for peer in comm.peers]
         self.first = hosts.index(hosts[comm.rank])
         self._on_host = [rank for rank, host in enumerate(hosts) if host == hosts[comm.rank]]
-        keepers = _keepers(hosts)
+        self._keepers = keepers = _keepers(hosts)
         self._keeper = keepers.get(comm.rank)
         self._kept = [rank for rank, keeper in keepers.items() if keeper == comm.rank]
         self._files = _files.get(comm.rank, ()) if replaceable else ()
@@ -146,16 +147,10 @@ class MemoryStore:
         """
         if self.first != self._comm.rank:
             state = State(None, None, state.own_part)
-        backups = self._exchange_own(state.own_part) if self._keeper is not None else {}
-        problem, new, old = "", self._files[self._turn], self._files[1 - self._turn]
-        # Measured before any worker writes; the old states stay until the new ones are complete.
-        free = _free_bytes()
-        size = sum(getattr(leaf, "nbytes", 0) for leaf in tree_leaves([*state, backups]))
-        sizes = self._comm.allgather_object(size, "copying the state")
-        needed = sum(sizes[rank] for rank in self._on_host)
-        if needed > free:
-            problem = f"a copy takes {needed / 1e6:,.0f} MB, {free / 1e6:,.0f} MB are free"
-        else:
+        new, old = self._files[self._turn], self._files[1 - self._turn]
+        problem = self._lack_of_memory(state)
+        if not problem:
+            backups = self._exchange_own(state.own_part) if self._keeper is not None else {}
             try:
                 save_state(_path(new), [step, *state, backups])
             except OSError as error:
@@ -179,6 +174,26 @@ class MemoryStore:
         for file in self._files if problem else [old]:
             os.truncate(file, 0)
         return problem
+
+    def _lack_of_memory(self, state: State) -> str:
+        """Return which host has too little memory for its copy; empty if none has. Collective."""
+        what = "copying the state"
+        # Measured before any worker writes; the old states stay until the new ones are complete.
+        own = [_free_bytes(), _bytes_of(state) + _gathered_bytes(state), _bytes_of(state.own_part)]
+        free, writing, own_parts = zip(*self._comm.allgather_object(own, what), strict=True)
+        needed = Counter[str]()
+        for rank, peer in enumerate(self._comm.peers):
+            needed[peer.host] += writing[rank]
+        for rank, keeper in self._keepers.items():
+            # The keeper receives it, and then writes it.
+            needed[self._comm.peers[keeper].host] += 2 * own_parts[rank]
+        for peer, left in zip(self._comm.peers, free, strict=True):
+            if needed[peer.host] > left:
+                return (
+                    f"a copy takes {needed[peer.host] / 1e6:,.0f} MB on host {peer.host}, "
+                    f"{left / 1e6:,.0f} MB are free"
+                )
+        return ""
 
     def _exchange_own(self, own: Any) -> dict[int, torch.Tensor]:
         """Send this worker's own state to its keeper; returns those that it keeps for others."""
@@ -268,6 +283,16 @@ class MemoryStore:
                 f"{store.folder} ({problem}): all hosts must see that folder, and it needs room"
             )
         return not problem
+
+
+def _bytes_of(state: Any) -> int:
+    return sum(getattr(leaf, "nbytes", 0) for leaf in tree_leaves(state))
+
+
+def _gathered_bytes(state: Any) -> int:
+    """Return the size of the tensors that are copied to dense host memory before any is written."""
+    tensors = [leaf for leaf in tree_leaves(state) if isinstance(leaf, torch.Tensor)]
+    return sum(one.nbytes for one in tensors if not (one.is_cpu and one.is_contiguous()))
 
 
 def _free_bytes() -> int:
