@@ -152,7 +152,8 @@ def export(run: str, out: str, checkpoint: str, trust: bool, force: bool) -> Non
         f"{_origin(result)} · {result['parameters']:,} parameters · takes {result['dtype']} "
         f"Nx{shape}"
     )
-    click.echo(f"export {result['out']} ({result['bytes'] / 1e6:,.1f} MB)")
+    files = " and ".join([result["out"], *result["beside"]])
+    click.echo(f"export {files} ({result['bytes'] / 1e6:,.1f} MB)")
 
 
 def _checked_settings(run: str, *, trust: bool) -> Settings:

@@ -106,6 +106,29 @@ def test_onnx(trained: Any, tmp_path: Path) -> None:
         )
 
 
+@pytest.mark.compiles
+def test_a_large_onnx_program_has_its_weights_beside_it(
+    trained: Any, tmp_path: Path, monkeypatch: Any
+) -> None:
+    import onnx
+
+    def save(program: Any, path: Path, external_data: bool) -> None:
+        torchs_save(program, path, external_data=True)  # as torch does above 1.5 GiB
+
+    torchs_save = torch.onnx.ONNXProgram.save
+    monkeypatch.setattr(torch.onnx.ONNXProgram, "save", save)
+    out, weights = tmp_path / "digits.onnx", tmp_path / "digits.onnx.data"
+    result = ask(trained.folder, out)
+    assert sorted(tmp_path.iterdir()) == [out, weights]
+    assert result["beside"] == [str(weights)]
+    assert result["bytes"] == out.stat().st_size + weights.stat().st_size
+    assert sum(len(one.raw_data) for one in onnx.load(out).graph.initializer) > 4 * 21_000
+    out.unlink()
+    with pytest.raises(UserError, match=r"digits\.onnx\.data exists: choose another name"):
+        ask(trained.folder, out)
+    assert list(tmp_path.iterdir()) == [weights]
+
+
 def test_tied_weights(make_run: Any, tmp_path: Path) -> None:
     (tmp_path / "tied.py").write_text(
         "from torch import nn\nfrom arignote import Model\n\n\nclass Tied(Model):\n"

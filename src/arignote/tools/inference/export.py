@@ -13,6 +13,7 @@ import warnings
 from collections.abc import Callable
 from importlib.util import find_spec
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import safetensors.torch
@@ -37,19 +38,24 @@ def export(run: str, checkpoint: str, out: str, *, force: bool = False) -> dict[
     """
     target = _checked_target(out, force=force)
     trained = load_trained(run, checkpoint, torch.device("cpu"))
-    # Rename the file when it is complete.
-    temporary = target.with_name(f".{target.stem}.partial{target.suffix}")
     try:
-        _WRITERS[target.suffix](trained, temporary)
-        temporary.replace(target)
+        # Files are moved when they are complete. They have their final names from the start,
+        # because a large ONNX program names the file with its weights.
+        with TemporaryDirectory(prefix=".partial-", dir=target.parent) as folder:
+            written = Path(folder, target.name)
+            _WRITERS[target.suffix](trained, written)
+            beside = [target.with_name(f.name) for f in Path(folder).iterdir() if f != written]
+            for file in beside:
+                _refuse_existing(file, force=force)
+            for file in (*beside, target):
+                Path(folder, file.name).replace(file)
     except OSError as error:
         raise UserError(f"{target} cannot be written: {error.strerror or error}") from None
-    finally:
-        temporary.unlink(missing_ok=True)
     return {
         **trained.checkpoint.origin(),
         "out": str(target),
-        "bytes": target.stat().st_size,
+        "beside": [str(file) for file in beside],
+        "bytes": sum(file.stat().st_size for file in (*beside, target)),
         "parameters": sum(p.numel() for p in trained.model.module.parameters()),
         "dtype": str(trained.input_dtype).removeprefix("torch."),
         "sample_shape": list(trained.card.sample_shape),
@@ -62,13 +68,17 @@ def _checked_target(out: str, *, force: bool) -> Path:
         raise UserError(f"{out} is a folder: name a file")
     if target.suffix not in _WRITERS:
         raise UserError(f"{out}: expected a file name that ends in {', '.join(_WRITERS)}")
-    if target.exists() and not force:
-        raise UserError(f"{target} exists: choose another name, or add --force")
+    _refuse_existing(target, force=force)
     if not target.parent.is_dir():
         raise UserError(f"no folder {str(target.parent)!r} for {target.name}: create it first")
     if target.suffix == ".onnx" and not (find_spec("onnx") and find_spec("onnxscript")):
         raise UserError(".onnx needs two more packages: pip install onnx onnxscript")
     return target
+
+
+def _refuse_existing(file: Path, *, force: bool) -> None:
+    if file.exists() and not force:
+        raise UserError(f"{file} exists: choose another name, or add --force")
 
 
 def _metadata(trained: TrainedModel) -> dict[str, str]:
@@ -107,6 +117,7 @@ def _write_onnx(trained: TrainedModel, path: Path) -> None:
     names: dict[str, Any] = {"input_names": ["inputs"], "output_names": ["outputs"]}
     program = _traced(trained, torch.onnx.export, dynamo=True, verbose=False, **names)
     program.model.metadata_props.update(_metadata(trained))
+    # Above 1.5 GiB, torch writes the weights to a second file anyway.
     program.save(path, external_data=False)
 
 
