@@ -7,7 +7,7 @@ from made_run import events, write_run
 
 from arignote.base.errors import UserError
 from arignote.recorder import loggers
-from arignote.recorder.events import EventTail
+from arignote.recorder.events import EventTail, append_event
 from arignote.recorder.loggers import logged, require_package
 
 
@@ -51,17 +51,52 @@ def test_weights_and_biases(tmp_path, capsys, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of SQLAlchemy, about MLflow's tables
 def test_mlflow(tmp_path, capsys, monkeypatch):
-    pytest.importorskip("mlflow")
-    monkeypatch.setenv("MLFLOW_ALLOW_FILE_STORE", "true")
-    monkeypatch.setenv("MLFLOW_TRACKING_URI", (tmp_path / "store").as_uri())
-    folder = write_run(tmp_path / "run", events())
+    monkeypatch.setenv("MLFLOW_DISABLE_TELEMETRY", "true")
+    mlflow = pytest.importorskip("mlflow")
+    # Without a URI, it takes its default store in the current folder.
+    monkeypatch.delenv("MLFLOW_TRACKING_URI", raising=False)
+    monkeypatch.chdir(tmp_path)
+    folder = write_run(tmp_path / "run", events()[:-1])
+    log("mlflow", folder)
+    [run] = mlflow.search_runs(output_format="list")
+    assert run.info.status == "FAILED"
     # A resumed run goes on in the same run of MLflow.
-    for _ in range(2):
-        log("mlflow", folder)
-    assert "ended" not in capsys.readouterr().err
-    [file] = (tmp_path / "store").glob("*/*/metrics/train/loss")
-    assert len(file.read_text().splitlines()) == 60
+    append_event(folder, "end", status="finished")
+    log("mlflow", folder)
+    assert "arignote:" not in capsys.readouterr().err
+    [run] = mlflow.search_runs(output_format="list")
+    assert run.info.status == "FINISHED"
+    assert len(mlflow.MlflowClient().get_metric_history(run.info.run_id, "train/loss")) == 60
+
+
+@pytest.mark.parametrize("status", ["finished", "stopped", "failed", None])
+def test_a_logger_outlives_failed_calls_and_learns_how_the_run_ended(
+    tmp_path, capsys, monkeypatch, status
+):
+    seen = []
+
+    class Flaky:
+        def __init__(self, run_folder, begin):
+            pass
+
+        def write(self, step, time, values):
+            if step in (2, 3):
+                raise ConnectionError("no\nanswer")
+            seen.append(step)
+
+        def close(self, status):
+            seen.append(status)
+
+    monkeypatch.setitem(loggers.LOGGERS, "wandb", Flaky)
+    *made, end = events()
+    log("wandb", write_run(tmp_path / "run", [*made, end | {"status": status}] if status else made))
+    assert (seen[:2], seen[-2:]) == ([1, 4], [30, status or "failed"])
+    assert capsys.readouterr().err.splitlines() == [
+        "arignote: --log wandb has lost values, and goes on: no answer",
+        "arignote: --log wandb has lost 6 values, which events.jsonl still has",
+    ]
 
 
 def test_a_logger_that_fails_does_not_end_the_run(tmp_path, capsys, monkeypatch):

@@ -22,6 +22,9 @@ from arignote.recorder.events import EVENTS_FILE, EventTail
 _POLL_SECONDS = 1.0
 _CLOSE_SECONDS = 60.0
 """How long the end of a run may be delayed until everything is sent."""
+_WANDB_EXIT_CODES = {"finished": 0, "stopped": 255}
+"""255 is what wandb itself reports after Ctrl-C."""
+_MLFLOW_STATUSES = {"finished": "FINISHED", "stopped": "KILLED"}
 
 
 class ScalarLogger(Protocol):
@@ -32,8 +35,8 @@ class ScalarLogger(Protocol):
     def write(self, step: int, time: float, values: dict[str, float]) -> None:
         """Log values by name; `time` is in seconds since 1970."""
 
-    def close(self) -> None:
-        """Send what is left."""
+    def close(self, status: str) -> None:
+        """Send what is left, and that the run has `finished`, `stopped` or `failed`."""
 
 
 class TensorBoard:
@@ -58,7 +61,7 @@ class TensorBoard:
             event.summary.value.add(tag=name, simple_value=value)
         self._writer.add_event(event)
 
-    def close(self) -> None:
+    def close(self, status: str) -> None:
         self._writer.close()
 
 
@@ -87,8 +90,8 @@ class WeightsAndBiases:
     def write(self, step: int, time: float, values: dict[str, float]) -> None:
         self._run.log(values, step=step)
 
-    def close(self) -> None:
-        self._run.finish()
+    def close(self, status: str) -> None:
+        self._run.finish(exit_code=_WANDB_EXIT_CODES.get(status, 1))
 
 
 class MLflow:
@@ -111,8 +114,8 @@ class MLflow:
     def write(self, step: int, time: float, values: dict[str, float]) -> None:
         self._mlflow.log_metrics(values, step=step)
 
-    def close(self) -> None:
-        self._mlflow.end_run()
+    def close(self, status: str) -> None:
+        self._mlflow.end_run(_MLFLOW_STATUSES.get(status, "FAILED"))
 
 
 LOGGERS: dict[str, type[ScalarLogger]] = {
@@ -150,22 +153,36 @@ def logged(name: str, run_folder: Path, tail: EventTail) -> Iterator[None]:
 
 def _pass_on(name: str, run_folder: Path, tail: EventTail, ended: threading.Event) -> None:
     target: ScalarLogger | None = None
-    is_last = False
+    is_last, status, lost = False, "failed", 0
     try:
         while not is_last:
             is_last = ended.wait(_POLL_SECONDS)
             for event in tail.new():
                 if event["event"] == "begin" and target is None:
                     target = LOGGERS[name](run_folder, event)
+                # A run that fails writes no end. After a resize, it goes on behind one.
+                if event["event"] in ("begin", "end"):
+                    status = event.get("status", "failed")
                 values = scalars(event)
-                if target is not None and values:
-                    target.write(event["step"], event["time"], values)
+                try:
+                    if target is not None and values:
+                        target.write(event["step"], event["time"], values)
+                except Exception as error:
+                    # The server may be back for the next values.
+                    if not lost:
+                        _say(f"--log {name} has lost values, and goes on: {error}")
+                    lost += len(values)
+        if lost:
+            _say(f"--log {name} has lost {lost:,} values, which {EVENTS_FILE} still has")
         if target is not None:
-            target.close()
+            target.close(status)
     except Exception as error:
         # A run is worth more than its log.
-        text = " ".join(str(error).split())
-        sys.stderr.write(f"arignote: --log {name} ended, the run goes on: {text}\n")
+        _say(f"--log {name} ended, the run goes on: {error}")
+
+
+def _say(text: str) -> None:
+    sys.stderr.write(f"arignote: {' '.join(text.split())}\n")
 
 
 def scalars(event: dict[str, Any]) -> dict[str, float]:
