@@ -5,6 +5,7 @@ All random numbers come from torch's global generator, which the trainer seeds.
 
 from __future__ import annotations
 
+import math
 from collections import OrderedDict
 from collections.abc import Iterable
 
@@ -43,12 +44,46 @@ def side_after(side: int, *windows: tuple[int, int, int]) -> int:
     return side
 
 
+class _LocalResponseNorm(nn.LocalResponseNorm):
+    """Torch's layer, with a backward pass that is deterministic on GPUs too."""
+
+    def forward(self, input: torch.Tensor) -> torch.Tensor:
+        if input.is_cpu:
+            return super().forward(input)
+        # Torch sums over the channels of images with AvgPool3d, and of sequences with AvgPool2d.
+        return super().forward(input.flatten(2)).reshape(input.shape)
+
+
+class _AdaptiveAvgPool(nn.AdaptiveAvgPool2d):
+    """Torch's layer, with a backward pass that is deterministic on GPUs too."""
+
+    output_size: tuple[int, int]
+
+    def forward(self, input: torch.Tensor) -> torch.Tensor:
+        if input.is_cpu:
+            return super().forward(input)
+        rows, columns = self.output_size
+        return _window_means(_window_means(input, -2, rows), -1, columns)
+
+
+def _window_means(values: torch.Tensor, axis: int, count: int) -> torch.Tensor:
+    """Return the means of `count` windows along `axis`, which overlap as in an adaptive pool."""
+    length = values.shape[axis]
+    if length == count:
+        return values
+    means = []
+    for index in range(count):
+        start, stop = index * length // count, math.ceil((index + 1) * length / count)
+        means.append(values.narrow(axis, start, stop - start).mean(axis, keepdim=True))
+    return torch.cat(means, axis)
+
+
 def local_response_norm() -> nn.LocalResponseNorm:
     """b_i = a_i / (2 + 1e-4 sum_j a_j^2) ** 0.75, j over the 5 channels around i.
 
     Krizhevsky et al. 2012, section 3.3. torch divides the sum by the number of channels.
     """
-    return nn.LocalResponseNorm(5, alpha=5 * 1e-4, beta=0.75, k=2.0)
+    return _LocalResponseNorm(5, alpha=5 * 1e-4, beta=0.75, k=2.0)
 
 
 def torchvision_layout(
@@ -58,7 +93,7 @@ def torchvision_layout(
     return nn.Sequential(
         OrderedDict[str, nn.Module](
             features=features,
-            avgpool=nn.AdaptiveAvgPool2d(pooled),
+            avgpool=_AdaptiveAvgPool(pooled),
             flatten=nn.Flatten(),
             classifier=classifier,
         )
