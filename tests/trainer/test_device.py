@@ -13,6 +13,7 @@ from arignote.base import accelerator
 from arignote.comm.location import Location
 from arignote.config.settings import Settings
 from arignote.trainer.device import (
+    explain_nondeterminism,
     explain_out_of_memory,
     wants_channels_last,
     with_device_defaults,
@@ -97,3 +98,12 @@ def test_an_error_of_a_full_device_becomes_one_line(gpu: torch.device) -> None:
     # A server, and a worker that is not connected yet, have no location.
     assert explain_out_of_memory(full, where, 3) is full
     assert explain_out_of_memory(full, [], 0) is full
+
+
+def test_a_missing_deterministic_kernel_names_both_settings_that_need_it() -> None:
+    refusal = RuntimeError("avg_pool3d_backward_cuda does not have a deterministic implementation")
+    assert str(explain_nondeterminism(refusal)) == (
+        "torch has no deterministic avg_pool3d_backward_cuda on this device, which "
+        "train.deterministic and --logical-workers need: use another layer, or train without "
+        "these two"
+    )

@@ -128,7 +128,7 @@ class Train(Section):
     """Stop after this many steps; 0: `epochs` decides."""
     precision: Literal["auto", "fp32", "bf16", "fp16", "fp64"] = "auto"
     """bf16 and fp16: autocast (fp16 with loss scaling); fp64: the whole model in float64; auto:
-    bf16 on GPUs that support it, else fp32."""
+    bf16 on GPUs that support it, unless the model has recurrent layers; else fp32."""
     augment: str = "none"
     """Random changes of training images, joined by `+`: `crop` or `resized-crop`, `mirror`,
     `color-jitter`, `randaugment`, and functions of your own, `FILE.py:NAME`; see

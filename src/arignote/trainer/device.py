@@ -3,6 +3,7 @@
 | setting | CPU | GPU |
 |---|---|---|
 | `train.precision = "auto"` | fp32 | bf16 from compute capability 8 on, else fp32 |
+| the same, for a model with `nn.LSTM`, `nn.GRU` or `nn.RNN` | fp32 | fp32 |
 | `train.channels_last` unset | on for models with 2-D convolutions | the same |
 | `optimizer.fused` unset | on, except for bsp on several workers | on, unless it is sharded |
 | `train.validation_batch_size = 0` | 256 | the batch size, at most 256 |
@@ -10,6 +11,9 @@
 A fused update needs one pass over the weights instead of several, but rounds the last elements of a
 tensor differently. Where bsp may shard the update over several workers, it must still give the same
 bits, so fusing is off there.
+
+Under autocast, cuDNN's recurrent layers compute in float16 even if bfloat16 is asked for. Without a
+loss scale, small gradients then become 0.
 """
 
 from __future__ import annotations
@@ -34,11 +38,14 @@ _ADVICE = (
 )
 
 
-def with_device_defaults(settings: Settings, device: torch.device, workers: int) -> Settings:
-    """`settings` with the values of the table above for `device`."""
+def with_device_defaults(
+    settings: Settings, device: torch.device, workers: int, module: nn.Module | None = None
+) -> Settings:
+    """`settings` with the values of the table above for `device`, and for `module` if it exists."""
     train, optimizer = settings.train, settings.optimizer
     if train.precision == "auto":
         fast = accelerator.is_gpu(device) and accelerator.computes_bf16(device)
+        fast = fast and not (module is not None and recurrent_layers(module))
         train = train.model_copy(update={"precision": "bf16" if fast else "fp32"})
     if not train.validation_batch_size:
         # What fits into a GPU for training also fits for validation.
@@ -54,6 +61,11 @@ def with_device_defaults(settings: Settings, device: torch.device, workers: int)
     return settings.model_copy(update={"train": train, "optimizer": optimizer})
 
 
+def recurrent_layers(module: nn.Module) -> list[nn.RNNBase]:
+    """Return the layers of `module` that cuDNN's recurrent kernels compute on a GPU."""
+    return [layer for layer in module.modules() if isinstance(layer, nn.RNNBase)]
+
+
 def wants_channels_last(settings: Settings, module: nn.Module) -> bool:
     """Whether `module` gets images in the memory format `torch.channels_last`."""
     if settings.train.channels_last is not None:
@@ -62,13 +74,13 @@ def wants_channels_last(settings: Settings, module: nn.Module) -> bool:
 
 
 def explain_nondeterminism(error: BaseException) -> BaseException:
-    """Turn torch's refusal under `train.deterministic` into a `UserError`; keep other errors."""
+    """Turn torch's refusal of a nondeterministic kernel into a `UserError`; keep other errors."""
     found = re.match(r"(.+?) does not have a deterministic implementation", str(error))
     if found is None or not isinstance(error, RuntimeError):
         return error
     return UserError(
-        f"train.deterministic is set, but torch has no deterministic {found[1]} on this device: "
-        "use another layer, or --set train.deterministic=false"
+        f"torch has no deterministic {found[1]} on this device, which train.deterministic and "
+        "--logical-workers need: use another layer, or train without these two"
     )
 
 

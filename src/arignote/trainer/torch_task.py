@@ -12,6 +12,7 @@ import numpy as np
 import torch
 from torch import nn
 
+from arignote.base import accelerator
 from arignote.base.errors import UserError
 from arignote.base.log import logger
 from arignote.base.seeds import load_random_state, random_state, seed_build, seed_worker
@@ -39,7 +40,7 @@ from arignote.replica.torch_replica import TorchReplica
 from arignote.rules.base import StepInput
 from arignote.trainer import modes
 from arignote.trainer.attributes import Attributes
-from arignote.trainer.device import with_device_defaults
+from arignote.trainer.device import recurrent_layers, with_device_defaults
 from arignote.trainer.feed import check_mixing, open_device_transform, open_feed
 from arignote.trainer.schedule import learning_rate_factor
 from arignote.trainer.scheduler import Sampler
@@ -85,6 +86,7 @@ class TorchTask(Task):
         super().__init__()
         self.model, self.comm, self.device, self.logical = model, comm, device, logical
         self.workers = workers = comm.size if logical is None else logical.count
+        given = settings
         self.settings = settings = with_device_defaults(settings, device, workers)
         self.n_epochs = settings.train.epochs
         self.best_by, self.higher_is_better = model.best_by, model.higher_is_better
@@ -101,10 +103,13 @@ class TorchTask(Task):
                 f"use at most {option} {self.train_size}"
             )
         self.sampler = Sampler(settings, comm, self.train_size, logical)
+        module = self._build().to(device)
+        self._cudnn_layers = recurrent_layers(module) if accelerator.is_gpu(device) else []
+        if self._cudnn_layers:
+            settings = with_device_defaults(given, device, workers, module)
+            self.settings = model.settings = settings
         precision = settings.train.precision
         self._autocast_type = {"bf16": torch.bfloat16, "fp16": torch.float16}.get(precision)
-        module = self._build()
-        module = module.to(device)
         model.module = module.double() if precision == "fp64" else module
         modes.begin_training(module)
         self.transform = open_device_transform(settings, self.dataset, module, device)
@@ -262,6 +267,10 @@ class TorchTask(Task):
     def _training_loss(self, batch: Batch) -> torch.Tensor:
         if not self.model.module.training:
             self._set_modes(self._in_eval)
+        if self.settings.train.deterministic and any(one.dropout for one in self._cudnn_layers):
+            # cuDNN's dropout has a state that no checkpoint holds. Whenever the generator was set,
+            # torch draws that state from it again.
+            accelerator.set_random_state(accelerator.random_state())
         return self.loss(batch)
 
     def loss(self, batch: Batch) -> torch.Tensor:
@@ -277,7 +286,13 @@ class TorchTask(Task):
             for c in classes
             if is_trivial
         ]
-        return [*self.sampler.warnings(), *trivial]
+        found = [*self.sampler.warnings(), *trivial]
+        if self._cudnn_layers and self.settings.train.precision == "bf16":
+            found.append(
+                "with bf16, cuDNN may compute recurrent layers in float16 without a loss scale, so "
+                "small gradients become 0: use --precision fp32 or fp16"
+            )
+        return found
 
     def describe_data(self) -> dict[str, Any]:
         return describe(self.dataset)

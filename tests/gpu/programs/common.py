@@ -14,7 +14,7 @@ def counted(most):
     """Keep in `most` the largest counts that the simulation has seen in such a block."""
     before = Counter(simulation.counts) if simulation else None
     yield
-    for name in ("waits", "bytes to host") if simulation else ():
+    for name in ("waits", "bytes to host", "generators set") if simulation else ():
         most[name] = max(most.get(name, 0), simulation.counts[name] - before[name])
 
 

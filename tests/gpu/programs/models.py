@@ -6,6 +6,7 @@ from torch import nn
 
 import arignote
 from arignote.models.digits import DigitsMLP
+from arignote.models.layers import local_response_norm, torchvision_layout
 
 
 class Tiny(DigitsMLP):
@@ -25,10 +26,20 @@ class Normalized(Tiny):
         return nn.Sequential(*layers, nn.Linear(16, 10))
 
 
+class Pooled(Tiny):
+    """It has the layers of AlexNet for which torch has no deterministic CUDA kernels."""
+
+    def build(self):
+        norm = local_response_norm()
+        norm.alpha = 1.0  # With AlexNet's, it would hardly matter which channels are summed.
+        features = nn.Sequential(nn.Conv2d(1, 6, 2, padding=1), norm)
+        return torchvision_layout(features, (3, 5), nn.Linear(6 * 3 * 5, 10))
+
+
 class Rows(nn.Module):
-    def __init__(self):
+    def __init__(self, **options):
         super().__init__()
-        self.lstm, self.last = nn.LSTM(4, 8, batch_first=True), nn.Linear(8, 10)
+        self.lstm, self.last = nn.LSTM(4, 8, batch_first=True, **options), nn.Linear(8, 10)
 
     def forward(self, images):
         # cuDNN wants the weights in a block that holds nothing else.
@@ -41,6 +52,11 @@ class Rows(nn.Module):
 class Recurrent(Tiny):
     def build(self):
         return Rows()
+
+
+class RecurrentWithDropout(Tiny):
+    def build(self):
+        return Rows(num_layers=2, dropout=0.5)
 
 
 class Weighted(Tiny):

@@ -69,6 +69,7 @@ def tried(given, groups, folder):
         found["fused"] = task.settings.optimizer.fused
         found["precision"] = task.settings.train.precision
         found["validation_batch_size"] = task.settings.train.validation_batch_size
+        found["warnings"] = task.warnings()
         found["bytes"] = sum(vector.nbytes for vector in task.replica.parameters)
     if simulation:
         found["nccl_threads"] = len(simulation.machine.nccl_threads)

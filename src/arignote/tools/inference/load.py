@@ -206,6 +206,7 @@ def load_trained(run: str, which: str, device: torch.device | None = None) -> Tr
             f"{type(model).__name__}.build() reads dataset.{error.name}, but a checkpoint stores "
             "only classes, vocabulary, sample_shape, mean and deviation"
         ) from None
+    model.settings = settings = with_device_defaults(saved.settings, device, 1, module)
     model.module = module.double() if settings.train.precision == "fp64" else module
     fit_buffers(module, saved.weights)
     weights = fitting_weights(saved.name, settings.run.model, saved.weights, module.state_dict())
