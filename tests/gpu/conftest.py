@@ -44,7 +44,9 @@ class GPUs:
     def count(self) -> int:
         return 4 if self.is_simulated else accelerator.count()
 
-    def arignote(self, *arguments: str, **variables: str) -> subprocess.CompletedProcess[str]:
+    def arignote(
+        self, *arguments: str, seconds: float = 220, **variables: str
+    ) -> subprocess.CompletedProcess[str]:
         environment = os.environ | variables
         if self.is_simulated:
             paths = [str(HERE / "simulated"), os.environ.get("PYTHONPATH", "")]
@@ -55,7 +57,7 @@ class GPUs:
             env=environment,
             capture_output=True,
             text=True,
-            timeout=220,
+            timeout=seconds,
             check=False,
         )
 

@@ -7,6 +7,7 @@ import pytest
 from arignote.engine.faults import VARIABLE, Fault, write_plan
 
 AWARE = {"machine": {"is_cuda_aware": True}}
+WITH_BF16 = {"train.precision": "auto", "machine": {"capability": [8, 0]}}
 SYNCHRONIZED = {"run.model": "Normalized", "train.batch_norm": "synchronized"}
 NCCL_ERROR = (
     "NCCL error in: NCCLUtils.cpp:94, unhandled system error\nLast error:\nno route to host"
@@ -19,6 +20,8 @@ QUICK = {
     "asa:fp16 on the device": {"run.exchange": "asa:fp16", **AWARE},
     "synchronized batch norm": SYNCHRONIZED,
     "recurrent": {"run.model": "Recurrent", "run.rule": "easgd-sync:period=2"},
+    "recurrent, by default": {"run.model": "RecurrentWithDropout", "train.steps": 4, **WITH_BF16},
+    "pooled": {"run.model": "Pooled", "train.steps": 4},
     "two levels": {"run.rule": "bsp/streaming-diloco:period=4,fragments=2"},
     "numpy": {"run.model": "InNumPy", "run.rule": "local-sgd:period=2"},
     "one worker on a CPU": {"launch.devices": ["cuda", "cpu"]},
@@ -48,7 +51,8 @@ SLOW = {
     "sharded ipc": {"run.exchange": "ipc", "run.rule": "bsp:sharded=on", "train.clip_norm": 0.1},
     "clipped and weighted": {"run.model": "Weighted", "train.clip_norm": 0.1},
     "muon": {"optimizer.name": "muon", "optimizer.learning_rate": 1e-3},
-    "bf16": {"train.precision": "auto", "machine": {"capability": [8, 0]}},
+    "bf16": WITH_BF16,
+    "recurrent, bf16": {"run.model": "Recurrent", "train.precision": "bf16"},
     "fp16": {"train.precision": "fp16"},
     "logical workers": {"run.model": "Normalized", "train.logical_workers": 5},
     "recurrent, bsp": {"run.model": "Recurrent"},
@@ -59,7 +63,15 @@ SLOW = {
 }
 ASYNCHRONOUS = ("parameter server", "asgd", "gosgd", "adpsgd")
 ONLY_SIMULATED = ("nccl fails", "only nccl, and it fails")
-ROUNDED = ("bf16", "fp16", "muon", "gan", "sparseloco", "through the host: asa:int8")
+ROUNDED = (
+    "bf16",
+    "recurrent, bf16",
+    "fp16",
+    "muon",
+    "gan",
+    "sparseloco",
+    "through the host: asa:int8",
+)
 """Here the last bit of one value may decide about a larger change."""
 
 
@@ -107,6 +119,20 @@ def test_the_defaults(gpus):
     assert found["phases"]["calc"] > 0
 
 
+def test_recurrent_layers_stay_in_fp32_and_draw_their_dropout_from_the_generator(gpus):
+    found = result(gpus, "recurrent, by default")
+    assert (found["precision"], found["warnings"]) == ("fp32", [])
+    if gpus.is_simulated:
+        assert found["generators set"] == 1
+        assert result(gpus, "recurrent")["generators set"] == 0
+
+
+@pytest.mark.slow
+def test_recurrent_layers_in_bf16_get_a_warning(gpus):
+    [warning] = result(gpus, "recurrent, bf16")["warnings"]
+    assert "in float16 without a loss scale" in warning
+
+
 # One wait reads the loss. Each further one precedes a call of MPI.
 WAITS = {
     **dict.fromkeys(("default", "two buckets", "sharded", "powersgd", "bf16"), 1),
@@ -129,8 +155,8 @@ WAITS = {
 def test_waits_and_copies_in_a_step(simulated, name):
     found, vectors = result(simulated, name), name == "asa" or name.startswith("through the host")
     assert found["waits"] == WAITS[name]
-    # The loss and the like, or the statistics of batch norm, take a few more bytes.
-    few = 700 if name == "synchronized, by MPI" else 32
+    # The loss with its terms and the like, or the statistics of batch norm, take a few more bytes.
+    few = {"synchronized, by MPI": 700, "clipped and weighted": 40}.get(name, 32)
     assert 0 < found["bytes to host"] - vectors * found["bytes"] <= few
 
 
@@ -180,10 +206,17 @@ def test_recovery_with_default_settings(gpus):
 
 
 @pytest.mark.slow
-def test_the_doctor_trains_over_every_route(gpus):
-    done = gpus.arignote("doctor", "--train", "-n", "2", "--json")
+@pytest.mark.timeout(600)
+def test_the_doctor_trains_over_every_route_and_with_the_defaults(gpus):
+    command = ("doctor", "--train", "-n", "2", "--json")
+    done = gpus.arignote(*command, seconds=580, ARIGNOTE_SIMULATED_GPU_CAPABILITY="8")
     assert done.returncode == 0, done.stdout + done.stderr
-    routes = json.loads(done.stdout)["routes"]
+    found = json.loads(done.stdout)
+    routes, runs = found["routes"], found["runs"]
+    assert found["machines"]["precision"] == "bf16" or not gpus.is_simulated
+    assert "during backward" in runs["train"]["how"]
+    assert runs["train with a restart"]["how"] == "from the copy in memory"
+    assert runs["a DDP script"]["difference"] < 1e-2
     tried = {route for route, found in routes.items() if found.get("resumes")}
     assert tried | {"nccl"} == routes.keys()
     assert "nccl" in tried or gpus.count < 2

@@ -1,18 +1,31 @@
 """`arignote doctor --train` on CPUs."""
 
-import pytest
+import sys
 
+import pytest
+from made_run import write_run
+
+from arignote.base.errors import ArignoteError, UserError
+from arignote.config.settings import Launch
+from arignote.launch.ending import failed
+from arignote.tools.doctor import self_test, whole_runs
+from arignote.tools.doctor.report_file import write_report
 from arignote.tools.doctor.self_test import Trial
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(600)
 def test_every_route_for_cpus_is_right(mpi_cli):
-    lines = mpi_cli("doctor", "--train").out.splitlines()
+    lines = mpi_cli("doctor", "--train", timeout=580).out.splitlines()
     results = dict(map(str.strip, line.split("|")[1:3]) for line in lines[4:12])
     right = dict.fromkeys(("auto", "shm", "asa", "ring", "hier", "allreduce"), "right")
     assert results == right | dict.fromkeys(("ipc", "nccl"), "not available")
     assert lines[-1] == "nothing is wrong"
-    assert list(mpi_cli.folder.iterdir()) == []
+    runs = dict(map(str.strip, line.split("|")[1:3]) for line in lines[-5:-2])
+    assert runs == dict.fromkeys(("train", "train with a restart", "a DDP script"), "right")
+    [report] = mpi_cli.folder.iterdir()
+    assert "\n".join(lines) in report.read_text()
+    assert "was killed by SIGKILL; the run went on from step 1" in report.read_text()
 
 
 def test_wrong_and_failed_routes_stand_out():
@@ -24,3 +37,62 @@ def test_wrong_and_failed_routes_stand_out():
     assert "| b | WRONG | 0e+00 | OTHER BITS |" in text
     assert "| c | FAILED |" in text
     assert text.endswith("problem: c has failed")
+
+
+def test_every_whole_run_is_tried_and_judged(monkeypatch, tmp_path):
+    def train(launch, folder, moved, *, kills):
+        if kills:
+            return {"difference": float("nan")}
+        sys.stderr.write("NCCL WARN no route\n")
+        raise failed("worker 1 was killed by SIGSEGV")
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(self_test, "_try_routes", lambda *_: {"moved": 1.0, "devices": ["cpu"]})
+    monkeypatch.setattr(whole_runs, "try_defaults", train)
+    monkeypatch.setattr(whole_runs, "try_ddp_script", lambda *_: None)
+    trial, details = self_test.try_training(Launch())
+    assert trial.problems == [
+        "train has failed: worker 1 was killed by SIGSEGV",
+        "train with a restart does not give the right weights",
+        "a DDP script has failed: it has no result",
+    ]
+    assert "| train with a restart | WRONG | nan |" in " ".join(trial.text().split())
+    assert details["Output of train"] == "NCCL WARN no route\nworker 1 was killed by SIGSEGV"
+
+
+@pytest.mark.parametrize(
+    ("kills", "code", "message"),
+    [
+        (False, 0, "it needed a restart: a crash"),
+        (True, 0, "no worker was killed"),
+        (False, 1, "exit code 1"),
+    ],
+)
+def test_a_whole_run_must_go_as_planned(monkeypatch, tmp_path, kills, code, message):
+    def train(settings, folder, resume):
+        write_run(folder, [{"event": "restart", "time": 0, "reason": "a crash"}])
+        return code
+
+    monkeypatch.setattr(whole_runs, "train", train)
+    with pytest.raises(ArignoteError, match=message):
+        whole_runs.try_defaults(Launch(workers=2), tmp_path / "own", 1.0, kills=kills)
+
+
+def test_the_report_has_no_secrets(monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    variables = {"NCCL_DEBUG": "WARN", "NCCL_AUTH_KEY": "abc", "HF_TOKEN": "hf_made_up"}
+    for name, value in (variables | {"MY_PLANS": "private", "HOME": "/home/ada"}).items():
+        monkeypatch.setenv(name, value)
+    output = "401 for hf_made_up at https://ada:word@example.org in /home/ada/train.py"
+    text = write_report("nothing is wrong", {"Output": output}).read_text()
+    assert "401 for *** at https://***@example.org in ~/train.py" in text
+    assert "NCCL_DEBUG=WARN" in text
+    assert not any(word in text for word in ("NCCL_AUTH_KEY", "HF_TOKEN", "private"))
+
+
+def test_a_report_that_cannot_be_written(monkeypatch, tmp_path):
+    (tmp_path / "gone").mkdir()
+    monkeypatch.chdir(tmp_path / "gone")
+    (tmp_path / "gone").rmdir()
+    with pytest.raises(UserError, match=r"cannot write arignote-doctor-.*\.md \(No such file"):
+        write_report("nothing is wrong", {})

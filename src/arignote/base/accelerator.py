@@ -12,6 +12,7 @@ import re
 import warnings
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -71,6 +72,17 @@ def make_deterministic() -> None:
 def name(index: int) -> str:
     """Return the product name of the accelerator with this index."""
     return torch.cuda.get_device_name(index)
+
+
+def versions() -> list[str]:
+    """Return lines with the versions of NCCL and of the driver, as far as they are known."""
+    lines = []
+    if torch.distributed.is_nccl_available():
+        nccl: Any = torch.cuda.nccl
+        lines.append(f"NCCL {'.'.join(map(str, nccl.version()))}")
+    with suppress(OSError):
+        lines += Path("/proc/driver/nvidia/version").read_text().splitlines()[:1]
+    return lines
 
 
 def identity(device: torch.device) -> str:

@@ -83,7 +83,7 @@ def _list_models() -> None:
 @click.option(
     "--train",
     is_flag=True,
-    help="Instead, train a tiny model over each route, compare it with one process, and resume it.",
+    help="Instead, train small models, compare them with one process, and write a report.",
 )
 @click.option("--json", "as_json", is_flag=True, help="One JSON object instead of a table.")
 def doctor(timeout: float, seconds: float, train: bool, as_json: bool, **given: Any) -> int:
@@ -140,11 +140,17 @@ def doctor(timeout: float, seconds: float, train: bool, as_json: bool, **given: 
 def _try_training(given: dict[str, Any], *, as_json: bool) -> int:
     from arignote.base.topology import count_gpus
     from arignote.config.load import resolve
+    from arignote.launch.hosts import allocation_layer
+    from arignote.tools.doctor.report_file import write_report
     from arignote.tools.doctor.self_test import try_training
 
     lowest = {"launch": {"workers": max(2, count_gpus() or 0)}}
-    trial = try_training(resolve([("", lowest), *given_layers(given, {})]).launch)
+    layers = given_layers(given, {})
+    allocated = allocation_layer([layer for _, layer in layers], {})
+    trial, details = try_training(resolve([("", lowest), ("", allocated), *layers]).launch)
     click.echo(json.dumps(vars(trial), indent=1) if as_json else trial.text())
+    file = write_report(trial.text(), details)
+    click.echo(f"arignote: {file} has these results and the details, for a bug report", err=True)
     return 1 if trial.problems else 0
 
 

@@ -7,6 +7,7 @@ TESTS = Path(__file__).parents[2]
 MODULES = {
     "arignote.trainer.worker",
     "arignote.launch.forkserver.server",
+    "arignote.tools.doctor.ddp_script",
     "arignote.tools.doctor.self_test_worker",
 }
 

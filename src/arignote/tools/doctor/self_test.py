@@ -1,11 +1,12 @@
-"""`arignote doctor --train`: run `self_test_worker.py` on the workers, and check the results."""
+"""`arignote doctor --train`: run `self_test_worker.py` and `whole_runs.py`, and check them."""
 
 from __future__ import annotations
 
 import io
 import json
 import sys
-from contextlib import redirect_stdout
+from collections.abc import Iterator
+from contextlib import contextmanager, redirect_stderr, redirect_stdout
 from dataclasses import dataclass, field
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -16,6 +17,7 @@ from arignote.config.settings import Launch
 from arignote.launch.command import prepare
 from arignote.launch.script import run_script
 from arignote.recorder.summary import markdown_table
+from arignote.tools.doctor import whole_runs
 
 TOLERANCE = 1e-4
 """Rounding errors stay far below this, and a missing gradient of one worker is far above it."""
@@ -23,11 +25,12 @@ TOLERANCE = 1e-4
 
 @dataclass
 class Trial:
-    """What the workers ran on, the result of each route, and what is wrong."""
+    """What the workers ran on, the results of the routes and the whole runs, and what is wrong."""
 
     machines: dict[str, Any] = field(default_factory=dict)
     routes: dict[str, dict[str, Any]] = field(default_factory=dict)
     problems: list[str] = field(default_factory=list)
+    runs: dict[str, dict[str, Any]] = field(default_factory=dict)
 
     def text(self) -> str:
         """Return the report as Markdown."""
@@ -40,7 +43,10 @@ class Trial:
         verdict = [f"problem: {problem}" for problem in self.problems] or ["nothing is wrong"]
         notes = [f"- {route}: {note}" for route, one in self.routes.items() for note in _notes(one)]
         table = markdown_table(rows).rstrip()
-        return "\n".join([" · ".join(facts), "", table, "", *notes, "", *verdict])
+        runs = [["run", "result", "difference to one process", "how"]]
+        runs += [[name, *_run_cells(found)] for name, found in self.runs.items()]
+        second = [markdown_table(runs).rstrip(), ""] if self.runs else []
+        return "\n".join([" · ".join(facts), "", table, "", *notes, "", *second, *verdict])
 
 
 def _is_right(found: dict[str, Any]) -> bool:
@@ -54,6 +60,13 @@ def _cells(found: dict[str, Any]) -> list[str]:
     return [result, f"{found['difference']:.0e}", "same bits" if found["resumes"] else "OTHER BITS"]
 
 
+def _run_cells(found: dict[str, Any]) -> list[str]:
+    if not found:
+        return ["FAILED", "", ""]
+    result = "right" if found["difference"] <= whole_runs.TOLERANCE else "WRONG"
+    return [result, f"{found['difference']:.0e}", found.get("how", "")]
+
+
 def _notes(found: dict[str, Any]) -> list[str]:
     """Return why a route is not available, or how it moves the memory of GPUs."""
     notes = found.get("notes", {})
@@ -61,16 +74,18 @@ def _notes(found: dict[str, Any]) -> list[str]:
     return [text for text in said if text]
 
 
-def try_training(settings: Launch) -> Trial:
-    """Train over each route on the workers of these settings.
+def try_training(settings: Launch) -> tuple[Trial, dict[str, str]]:
+    """Train over each route on the workers of these settings, and then as users do.
+
+    Returns:
+        The results, and further texts for a bug report by their headings.
 
     Raises:
         UserError: the workers cannot be started.
         KeyboardInterrupt: this process was asked to stop.
     """
     settings = settings.model_copy(update={"servers": 0, "restarts": 0})
-    trial, printed = Trial(), io.StringIO()
-    failure: ArignoteError | None = None
+    trial, details = Trial(), dict[str, str]()
     # All hosts must see the checkpoints, which rules out the folder for temporary files.
     try:
         temporary = TemporaryDirectory(prefix="arignote-doctor-", dir=Path.cwd())
@@ -79,34 +94,91 @@ def try_training(settings: Launch) -> Trial:
             f"cannot write to {Path.cwd()} ({error.strerror}): run this in a folder that all hosts "
             "can write to"
         ) from None
-    with temporary as folder, redirect_stdout(printed):
-        command = [
-            sys.executable,
-            "-m",
-            "arignote.tools.doctor.self_test_worker",
-            folder,
-            settings.model_dump_json(),
-        ]
-        try:
-            code = run_script(settings, prepare(settings, command))
-        except ArignoteError as error:
-            code, failure = 1, error
-    if code >= 128:
-        raise KeyboardInterrupt
-    for line in printed.getvalue().splitlines():
-        if line.startswith('{"route"'):
-            found = json.loads(line)
-            trial.routes[found.pop("route")] = found
-        elif line.startswith('{"workers"'):
-            trial.machines = json.loads(line)
-    if failure is not None and not trial.routes:
-        raise failure
+    with temporary as folder:
+        reference = _try_routes(settings, folder, trial, details)
+        if reference:
+            _try_whole_runs(settings, Path(folder), reference, trial, details)
+    return trial, details
+
+
+@dataclass
+class _Attempt:
+    """What a start of workers has printed, and how it has failed."""
+
+    output: str = ""
+    failure: ArignoteError | None = None
+
+    def results(self, key: str) -> list[dict[str, Any]]:
+        """Return the lines of JSON whose first key is `key`."""
+        lines = self.output.splitlines()
+        return [json.loads(line) for line in lines if line.startswith(f'{{"{key}"')]
+
+    def text(self) -> str:
+        """Return the output without those lines, and the failure."""
+        lines = [line for line in self.output.splitlines() if line and not line.startswith('{"')]
+        return "\n".join([*lines, str(self.failure or "")])
+
+
+@contextmanager
+def _attempt() -> Iterator[_Attempt]:
+    """Catch the output and the failure of the workers that the block starts."""
+    attempt, printed = _Attempt(), io.StringIO()
+    try:
+        with redirect_stdout(printed), redirect_stderr(printed):
+            yield attempt
+    except ArignoteError as error:
+        attempt.failure = error
+    attempt.output = printed.getvalue()
+
+
+def _try_routes(
+    settings: Launch, folder: str, trial: Trial, details: dict[str, str]
+) -> dict[str, Any]:
+    """Add the results of `self_test_worker.py`; return its facts about the reference, if any."""
+    module = "arignote.tools.doctor.self_test_worker"
+    command = [sys.executable, "-m", module, folder, settings.model_dump_json()]
+    with _attempt() as attempt:
+        whole_runs.check_exit(run_script(settings, prepare(settings, command)))
+    for found in attempt.results("route"):
+        trial.routes[found.pop("route")] = found
+    if attempt.failure is not None and attempt.failure.exit_code == 2 and not trial.routes:
+        sys.stderr.write(attempt.output)
+        raise attempt.failure
+    for found in attempt.results("workers"):
+        trial.machines = found
+    for found in attempt.results("software"):
+        details["Software of worker 0"] = found["software"]
+    details["Output of the routes"] = attempt.text()
     for route, found in trial.routes.items():
         if "difference" in found and not _is_right(found):
             trial.problems.append(f"{route} does not give the right weights: do not use it")
     if refusal := trial.routes.get("auto", {}).get("refused"):
         trial.problems.append(f"no route works: {refusal}")
-    if code:
+    if attempt.failure is not None:
         last = next(reversed(trial.routes), "the start")
-        trial.problems.append(f"{last} has failed: {failure or f'exit code {code}'}")
-    return trial
+        trial.problems.append(f"{last} has failed: {attempt.failure}")
+    return next(iter(attempt.results("moved")), {})
+
+
+def _try_whole_runs(
+    settings: Launch, folder: Path, reference: dict[str, Any], trial: Trial, details: dict[str, str]
+) -> None:
+    """Add the results of the runs in `whole_runs.py`; each is tried even if another has failed."""
+
+    def note(name: str, attempt: _Attempt, found: dict[str, Any]) -> None:
+        trial.runs[name], details[f"Output of {name}"] = found, attempt.text()
+        if attempt.failure is not None or not found:
+            trial.runs[name] = {}
+            trial.problems.append(f"{name} has failed: {attempt.failure or 'it has no result'}")
+        elif not found["difference"] <= whole_runs.TOLERANCE:
+            trial.problems.append(f"{name} does not give the right weights")
+
+    for name, kills in (("train", False), ("train with a restart", True)):
+        found: dict[str, Any] = {}
+        with _attempt() as attempt:
+            own = folder / ("killed" if kills else "undisturbed")
+            found = whole_runs.try_defaults(settings, own, reference["moved"], kills=kills)
+        note(name, attempt, found)
+    with _attempt() as attempt:
+        whole_runs.try_ddp_script(settings, reference["devices"])
+    note("a DDP script", attempt, next(iter(attempt.results("difference")), {}))

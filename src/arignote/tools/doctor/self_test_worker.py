@@ -2,13 +2,15 @@
 
 They train a tiny model over each route, once without a pause and once with a resume in the middle.
 Worker 0 also trains it alone, on the CPU, with the batches of all. It prints a line of JSON before
-and after each route, so that the launcher can name the one that crashes or hangs.
+and after each route, so that the launcher can name the one that crashes or hangs. Before that, it
+trains the reference for `whole_runs.py`.
 """
 
 from __future__ import annotations
 
 import json
 import os
+import platform
 import sys
 from collections.abc import Mapping
 from pathlib import Path
@@ -16,7 +18,8 @@ from typing import Any
 
 import torch
 
-from arignote.base import failure, log
+import arignote
+from arignote.base import accelerator, failure, log
 from arignote.base.control import die_with_parent, note_exits
 from arignote.base.errors import UserError
 from arignote.comm.location import locate
@@ -24,8 +27,10 @@ from arignote.comm.process_groups import ProcessGroups, form_groups, open_groups
 from arignote.comm.serial import SerialCommunicator
 from arignote.config.load import nest, resolve
 from arignote.config.model_source import find_model
-from arignote.config.settings import Launch
+from arignote.config.settings import Launch, Settings
 from arignote.engine.engine import StopFlag
+from arignote.tools.doctor import whole_runs
+from arignote.trainer.device import with_device_defaults
 from arignote.trainer.loop import Trainer
 from arignote.trainer.worker import build_trainer
 
@@ -63,8 +68,28 @@ def trainer_for(
 def weights_of(trainer: Trainer) -> torch.Tensor:
     """Train, and return all weights as one vector in host memory."""
     trainer.run()
+    return _weights_now(trainer)
+
+
+def _weights_now(trainer: Trainer) -> torch.Tensor:
     tensors = trainer.task.replica.named_tensors().values()
     return torch.cat([tensor.cpu().double().flatten() for tensor in tensors])
+
+
+def _train_reference(workers: int, folder: Path) -> float:
+    """Train the model of the whole runs alone on the CPU; return how far its weights move."""
+    alone = {"train.batch_size": whole_runs.BATCH * workers, "launch.devices": ["cpu"]}
+    given = whole_runs.settings_for(workers) | alone
+    trainer = trainer_for(given, form_groups(SerialCommunicator(), 0), folder)
+    initial = _weights_now(trainer)
+    return float((weights_of(trainer) - initial).norm())
+
+
+def _software(device: torch.device) -> str:
+    """Return the versions that a bug report needs."""
+    lines = [f"arignote {arignote.__version__}", f"Python {platform.python_version()}"]
+    lines += [platform.platform(), *(accelerator.versions() if accelerator.is_gpu(device) else ())]
+    return "\n".join([*lines, torch.__config__.show()])
 
 
 def _check(
@@ -113,16 +138,20 @@ def main(folder: Path, launch: Launch) -> None:
         given["run.data"] = f"synthetic:1x8x8,10,train={2 * _STEPS * _BATCH * comm.size}"
         where = locate(comm, launch)
         devices = sorted({one.name or one.processor for one in where})
-        hosts = len({one.host for one in where})
+        hosts, device = len({one.host for one in where}), torch.device(where[rank].device)
         say(
             workers=comm.size,
             hosts=hosts,
             devices=devices,
             torch=torch.__version__,
             mpi=comm.library,
+            precision=with_device_defaults(Settings(), device, comm.size).train.precision,
         )
+        say(software=_software(device))
         alone = None
         if rank == 0:
+            moved = _train_reference(comm.size, folder / whole_runs.REFERENCE)
+            say(moved=moved, devices=[one.device for one in where])
             one = given | {"train.batch_size": _BATCH * comm.size, "launch.devices": ["cpu"]}
             alone = weights_of(trainer_for(one, form_groups(SerialCommunicator(), 0), folder / "1"))
         for route in ROUTES:

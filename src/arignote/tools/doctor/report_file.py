@@ -1,0 +1,61 @@
+"""The file that `arignote doctor --train` writes, for users to attach to a bug report."""
+
+from __future__ import annotations
+
+import os
+import re
+import time
+from collections.abc import Mapping
+from pathlib import Path
+
+from arignote.base.errors import UserError
+from arignote.launch.variables import is_secret
+
+_SHOWN = (
+    *("NCCL_", "TORCH_NCCL_", "PYTORCH_", "CUDA_", "CUBLAS_", "CUDNN_", "HIP_", "ROCR_", "OMP_"),
+    *("OMPI_MCA_", "UCX_", "FI_", "I_MPI_", "MPICH_"),
+)
+"""The prefixes of the variables that change how GPUs and MPI work. The file has no others."""
+_LINES = 300
+"""Of a longer text, the file has the end."""
+_LEAST_SECRET = 6
+"""A shorter value would be found in many places that have nothing to do with it."""
+_ACCOUNT = re.compile(r"://[^/\s]*@")
+
+
+def write_report(results: str, details: Mapping[str, str]) -> Path:
+    """Write a new Markdown file in the current folder, and return its path.
+
+    Args:
+        details: texts by their headings, such as what a run has printed.
+
+    Raises:
+        UserError: the file cannot be written.
+    """
+    shown = {name: value for name, value in sorted(os.environ.items()) if name.startswith(_SHOWN)}
+    variables = [f"{name}={value}" for name, value in shown.items() if not is_secret(name, value)]
+    parts = ["# arignote doctor --train", results]
+    for heading, text in {**details, "Variables": "\n".join(variables)}.items():
+        if lines := text.strip().splitlines()[-_LINES:]:
+            parts += [f"## {heading}", "\n".join(["```text", *lines, "```"])]
+    path = Path(time.strftime("arignote-doctor-%Y%m%d-%H%M%S.md"))
+    try:
+        path.write_text(_without_secrets("\n\n".join(parts)) + "\n", encoding="utf-8")
+    except OSError as error:
+        raise UserError(
+            f"cannot write {path} ({error.strerror}): run this in another folder"
+        ) from None
+    return path
+
+
+def _without_secrets(text: str) -> str:
+    """Remove the values of secret variables, the accounts in URLs, and the home folder."""
+    secrets = [value for name, value in os.environ.items() if is_secret(name, value)]
+    # The shell's folders only look like a password by their name.
+    folders = {os.environ.get("PWD"), os.environ.get("OLDPWD")}
+    for value in sorted(set(secrets) - folders, key=len, reverse=True):
+        if len(value) >= _LEAST_SECRET:
+            text = text.replace(value, "***")
+    home = os.environ.get("HOME", "").rstrip("/")
+    text = text.replace(f"{home}/", "~/") if home else text
+    return _ACCOUNT.sub("://***@", text)

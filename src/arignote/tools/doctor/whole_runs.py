@@ -1,0 +1,109 @@
+"""Start the runs of `arignote doctor --train` as users start theirs, with the default settings.
+
+A run's `difference` is the distance of its weights from those of one process on a CPU, divided by
+the distance that the weights have moved in that process.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from safetensors.numpy import load_file
+
+from arignote.config.load import nest, resolve
+from arignote.config.settings import Launch
+from arignote.engine import faults
+from arignote.launch.ending import failed
+from arignote.launch.script import prepare_script, run_script
+from arignote.launch.script_rule import rule_variables
+from arignote.launch.train import train
+from arignote.recorder.events import read_events
+
+TOLERANCE = 0.05
+"""bf16 stays far below this. A lost step, or a missing gradient of one worker, is far above it."""
+REFERENCE = "reference"
+"""The folder of the run of one process."""
+BATCH = 4
+_STEPS, _KILLED_AT = 8, 4
+
+
+def settings_for(workers: int) -> dict[str, Any]:
+    """Return the settings by their dotted names. Whatever depends on the device is left unset."""
+    return {
+        "run.model": "arignote.tools.doctor.model:Probe",
+        "run.data": f"synthetic:3x16x16,10,train={_STEPS * BATCH * workers},validation={workers}",
+        "train.epochs": 1,
+        "train.batch_size": BATCH,
+        "train.timeout_seconds": 60,
+        "optimizer.learning_rate": 0.02,
+        "optimizer.momentum": 0.9,
+        "schedule.scaling": "none",
+    }
+
+
+def try_defaults(launch: Launch, folder: Path, moved: float, *, kills: bool) -> dict[str, Any]:
+    """Run `arignote train`, and return its `difference`, and `how` it has trained or gone on.
+
+    Args:
+        folder: a new folder beside `REFERENCE`.
+        moved: how far the weights have moved there.
+        kills: whether the last worker is killed in the middle.
+
+    Raises:
+        ArignoteError: the run has failed, or was not restarted as often as it should.
+        KeyboardInterrupt: this process was asked to stop.
+    """
+    # Synthetic images need no loaders, but images from files get them by default.
+    given = settings_for(launch.workers) | {"loading.loaders": 1}
+    launch = launch.model_copy(update={"restarts": 1})
+    settings = resolve([("", nest(given, "")), ("", {"launch": launch.model_dump()})])
+    run = folder / faults.RUN
+    folder.mkdir()
+    if kills:
+        kill = faults.Fault(0, launch.workers - 1, _KILLED_AT, "update", "before", "kill")
+        faults.write_plan(folder, [kill])
+        os.environ[faults.VARIABLE] = str(folder)
+    try:
+        check_exit(train(settings, run, resume=False))
+    finally:
+        os.environ.pop(faults.VARIABLE, None)
+    last = {event["event"]: event for event in read_events(run)}
+    if "restart" in last and not kills:
+        raise failed(f"it needed a restart: {last['restart']['reason']}")
+    if kills and not faults.happened(folder):
+        raise failed("no worker was killed, so no restart was tried")
+    how = [last["begin"]["exchange"], last.get("exchange", {}).get("update", "")]
+    if kills:
+        how = ["from the copy in memory" if "resume" in last else "from the beginning"]
+    distance = np.linalg.norm(_weights(run) - _weights(folder.with_name(REFERENCE)))
+    return {"difference": float(distance / moved), "how": "; ".join(filter(None, how))}
+
+
+def try_ddp_script(launch: Launch, devices: Sequence[str]) -> None:
+    """Run `ddp_script.py` as `arignote run --rule bsp` does; it prints its difference.
+
+    Raises:
+        ArignoteError: the run has failed.
+        KeyboardInterrupt: this process was asked to stop.
+    """
+    words = ["-m", "arignote.tools.doctor.ddp_script", *devices]
+    launched = prepare_script(launch, words, rule_variables("bsp", "auto", launch))
+    check_exit(run_script(launch, launched))
+
+
+def check_exit(code: int) -> None:
+    """Raise an error unless a run's exit code is 0; a KeyboardInterrupt if it was stopped."""
+    if code >= 128:
+        raise KeyboardInterrupt
+    if code:
+        raise failed(f"exit code {code}")
+
+
+def _weights(run: Path) -> np.ndarray[Any, Any]:
+    """Return the final weights of a run as one vector, without importing torch."""
+    tensors = load_file(max(run.glob("checkpoints/step-*/weights.safetensors")))
+    return np.concatenate([tensors[key].ravel() for key in sorted(tensors)])
