@@ -8,11 +8,13 @@ import time
 from collections.abc import Mapping
 from pathlib import Path
 
+from arignote.base.devices import ACCELERATOR
 from arignote.base.errors import UserError
 from arignote.launch.variables import is_secret
 
 _SHOWN = (
-    *("NCCL_", "TORCH_NCCL_", "PYTORCH_", "CUDA_", "CUBLAS_", "CUDNN_", "HIP_", "ROCR_", "OMP_"),
+    f"{ACCELERATOR.upper()}_",
+    *("NCCL_", "TORCH_NCCL_", "PYTORCH_", "CUBLAS_", "CUDNN_", "HIP_", "ROCR_", "OMP_"),
     *("OMPI_MCA_", "UCX_", "FI_", "I_MPI_", "MPICH_"),
 )
 """The prefixes of the variables that change how GPUs and MPI work. The file has no others."""
