@@ -7,8 +7,8 @@ folder, so an interrupted study goes on where it was. It takes some hours on two
 root (`scripts/netlab`), transformers, peft and torchft.
 
 Losses come from runs on this host, where `trickle` sends the amount that it has chosen at
-10 Mbit/s. Times come from two emulated hosts. A peer that would need more than `LONGEST_SECONDS` for
-one exchange is not timed: its time is calculated from its bytes, which favors it.
+10 Mbit/s. Times come from two emulated hosts. A peer that would need more than `LONGEST_SECONDS`
+for one exchange is not timed: its time is calculated from its bytes, which favors it.
 """
 
 from __future__ import annotations
@@ -55,8 +55,8 @@ TASKS = {
     "distilgpt2": Task("distilgpt2", 32, (1e-4, 2e-4, 4e-4), 8, "distilbert/distilgpt2"),
     "distilgpt2, LoRA": Task("lora", 32, (3e-3, 1e-2, 3e-2), 8, "distilbert/distilgpt2"),
     "ResNet-18": Task("resnet18", 128, (0.02, 0.05, 0.12), 16, "timm/resnet18.a1_in1k"),
-    "gpt-nano": Task("gpt-nano", 384, (5e-4, 1e-3, 2e-3), 16),
-    "gpt-nano, 4 workers": Task("gpt-nano", 384, (5e-4, 1e-3, 2e-3), 16, workers=4),
+    "gpt-nano": Task("gpt-nano", 384, (1e-3, 2e-3, 4e-3), 16),
+    "gpt-nano, 4 workers": Task("gpt-nano", 384, (1e-3, 2e-3, 4e-3), 16, workers=4),
 }
 
 

@@ -112,9 +112,9 @@ def test_all_the_memory_of_a_copy_is_counted_before_any_is_taken(
         copies = MemoryStore(store, replaceable=True, recover=False)
         return copies.save(1, State(weights, {}, own_part), 0.0)
 
-    monkeypatch.setattr(memory, "_free_bytes", lambda: needed * 10**6)
+    monkeypatch.setattr(memory, "free_memory_bytes", lambda: needed * 10**6)
     assert run_threads(thread_comms(2, hosts=list(hosts)), work) == ["", ""]
-    monkeypatch.setattr(memory, "_free_bytes", lambda: needed * 10**6 - 1)
+    monkeypatch.setattr(memory, "free_memory_bytes", lambda: needed * 10**6 - 1)
     monkeypatch.delattr(MemoryStore, "_exchange_own")
     for problem in run_threads(thread_comms(2, hosts=list(hosts)), work):
         assert problem.startswith(f"a copy takes {needed} MB on host a")
@@ -202,28 +202,3 @@ def test_a_lost_host_takes_nothing_with_it(train: Any, files: Any, rule: str, wo
     assert again.summary["samples"] == straight.summary["samples"]
     if rule == "bsp" and workers == 3:
         assert again.sha == straight.sha
-
-
-@pytest.mark.parametrize(
-    ("group", "folder", "limit", "used", "cached"),
-    [
-        ("0::/job/step", "job", "memory.max", "memory.current", "{0}_file 10\n"),
-        (
-            *("4:memory:/job\n0::/", "memory/job", "memory.limit_in_bytes"),
-            *("memory.usage_in_bytes", "total_{0}_file 10\n{0}_file 5\n"),
-        ),
-    ],
-)
-def test_free_memory_of_a_job(
-    monkeypatch: Any, tmp_path: Path, group: str, folder: str, limit: str, used: str, cached: str
-) -> None:
-    (tmp_path / "own").write_text(group)
-    job = tmp_path / folder
-    (job / "step").mkdir(parents=True)
-    (job / "step" / limit).write_text("max\n")
-    (job / limit).write_text("100\n")
-    (job / used).write_text("70\n")
-    (job / "memory.stat").write_text(cached.format("active") + cached.format("inactive"))
-    monkeypatch.setattr(memory, "_CGROUPS", tmp_path)
-    monkeypatch.setattr(memory, "_OWN_CGROUPS", tmp_path / "own")
-    assert memory._free_bytes() == 50

@@ -105,7 +105,11 @@ def doctor(timeout: float, seconds: float, train: bool, as_json: bool, **given: 
     for host, facts in found.hosts.items():
         click.echo(host if facts else f"{host} did not answer")
         if facts:
-            gpus = [f"{g['name']} ({g['free_gib']} of {g['gib']} GiB free)" for g in facts.gpus]
+            # Under MIG, and with unified memory, NVML tells no sizes.
+            gpus = [
+                g["name"] + (f" ({g['free_gib']} of {g['gib']} GiB free)" if g["gib"] else "")
+                for g in facts.gpus
+            ]
             rows = facts.software | {
                 "cores": facts.cores,
                 **facts.topology,

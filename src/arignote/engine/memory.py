@@ -19,12 +19,12 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import psutil
 import torch
 
 from arignote.base.errors import CheckpointError
 from arignote.base.files import memory_file
 from arignote.base.internals import tree_leaves
+from arignote.base.limits import free_memory_bytes
 from arignote.base.log import logger
 from arignote.engine.checkpoints import (
     COMMON,
@@ -40,7 +40,6 @@ _SHARE = 0.008
 """The share of the time for writing states; what follows a write brings it to about 1 %."""
 _FIRST_STEPS = 10
 """Steps between the first copy and the second. How long a step takes is only known afterwards."""
-_CGROUPS, _OWN_CGROUPS = Path("/sys/fs/cgroup"), Path("/proc/self/cgroup")
 _TAG = 4
 _MESSAGE_BYTES = 1 << 30
 _files: dict[int, Sequence[int]] = {}
@@ -179,7 +178,11 @@ class MemoryStore:
         """Return which host has too little memory for its copy; empty if none has. Collective."""
         what = "copying the state"
         # Measured before any worker writes; the old states stay until the new ones are complete.
-        own = [_free_bytes(), _bytes_of(state) + _gathered_bytes(state), _bytes_of(state.own_part)]
+        own = [
+            free_memory_bytes(),
+            _bytes_of(state) + _gathered_bytes(state),
+            _bytes_of(state.own_part),
+        ]
         free, writing, own_parts = zip(*self._comm.allgather_object(own, what), strict=True)
         needed = Counter[str]()
         for rank, peer in enumerate(self._comm.peers):
@@ -268,7 +271,7 @@ class MemoryStore:
         if folder:
             store = CheckpointStore(Path(folder), self._comm, keep_last=store.keep_last)
             Path(folder).mkdir(parents=True, exist_ok=True)
-        saved = self._comm.allgather_object(store.names(), "looking for checkpoints")[0]
+        saved = store.all_names()
         if store.path(number).name <= max(saved, default=""):
             return False
         files = {
@@ -280,7 +283,7 @@ class MemoryStore:
         if problem and self._comm.rank == 0:
             logger.warning(
                 f"the state in memory is lost, because the hosts that are left cannot save it in "
-                f"{store.folder} ({problem}): all hosts must see that folder, and it needs room"
+                f"{store.folder} ({problem}): it must be writable on all hosts, and needs room"
             )
         return not problem
 
@@ -293,28 +296,6 @@ def _gathered_bytes(state: Any) -> int:
     """Return the size of the tensors that are copied to dense host memory before any is written."""
     tensors = [leaf for leaf in tree_leaves(state) if isinstance(leaf, torch.Tensor)]
     return sum(one.nbytes for one in tensors if not (one.is_cpu and one.is_contiguous()))
-
-
-def _free_bytes() -> int:
-    """Return what the host has left, or less if a container or a Slurm job limits this process."""
-    free = psutil.virtual_memory().available
-    for line in _OWN_CGROUPS.read_text().splitlines() if _OWN_CGROUPS.exists() else ():
-        _, controllers, name = line.split(":", 2)
-        # Version 2 has one hierarchy, without a name; version 1 has one of its own for memory.
-        limit, used, prefix = "memory.max", "memory.current", ""
-        if controllers:
-            limit, used, prefix = "memory.limit_in_bytes", "memory.usage_in_bytes", "total_"
-        group = _CGROUPS / controllers / name.lstrip("/")
-        for folder in (group, *group.parents) if controllers in ("", "memory") else ():
-            # Most groups have no limit.
-            with suppress(OSError, ValueError):
-                left = int((folder / limit).read_text()) - int((folder / used).read_text())
-                lines = (folder / "memory.stat").read_text().splitlines()
-                counts = dict(line.split() for line in lines)
-                # The kernel drops cached files when it needs their memory.
-                cached = (counts[f"{prefix}{kind}_file"] for kind in ("active", "inactive"))
-                free = min(free, left + sum(map(int, cached)))
-    return free
 
 
 def _keepers(hosts: Sequence[str]) -> dict[int, int]:

@@ -17,8 +17,9 @@ After every H-th step of all workers:
 Sarfi et al., arXiv 2508.15706. The error takes the place of the outer momentum of diloco. A chunk
 is a tile of 64 x 64 where a matrix consists of whole tiles; other tensors are cut in the order of
 their elements. Q has four bins, 1.5 standard deviations wide around the mean, and decodes each to
-the mean of its members. Differences: the bins are those of a chunk, not of a tensor; an element
-takes 16 bits with its index, not 14; and workers with more samples weigh more.
+the mean of its members. Differences: the bins are those of a chunk, not of a tensor; the mean is a
+border between two bins, where the authors' code rounds to the nearest bin; an element takes 16 bits
+with its index, not 14; and workers with more samples weigh more.
 """
 
 from __future__ import annotations
