@@ -16,7 +16,8 @@ import click
 
 from arignote.base.errors import UserError
 from arignote.cli.options import devices_option, given_layers, torchrun_placement_options
-from arignote.cli.train import claim_folder, new_run_folder
+from arignote.cli.train import new_run_folder
+from arignote.launch.run_folder import claim_folder
 
 if TYPE_CHECKING:
     from arignote.config.settings import Settings

@@ -54,7 +54,9 @@ class Gathers:
                     gather.requests.append(comm.send(own, other, _TAG))
             self._open.append(gather)
             # On one host there is no network, and a wait copies the messages at once.
-            if comm.thread_multiple and comm.host_count > 1 and not self._is_polling:
+            may_poll = comm.thread_multiple and comm.host_count > 1
+            # Some versions of Python start no thread in an exit handler, where a script's run ends.
+            if may_poll and not self._is_polling and threading.main_thread().is_alive():
                 self._is_polling = True
                 self._thread = threading.Thread(target=self._poll, name="gathers", daemon=True)
                 self._thread.start()

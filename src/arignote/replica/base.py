@@ -115,6 +115,9 @@ class Replica(ABC):
         """
         yield self.parameters[vector][part]
 
+    def free_copies(self) -> None:
+        """Free `parameters` until their next use, if they are copies that `editing` can avoid."""
+
     @property
     def normalizes_steps(self) -> bool:
         """Whether the optimizer divides by the size of the gradient, as Adam does and SGD not."""
@@ -200,13 +203,18 @@ def is_aligned(tensor: torch.Tensor) -> bool:
     return tensor.data_ptr() % tensor.element_size() == 0
 
 
+def memory_of(tensor: torch.Tensor) -> memoryview:
+    """Return the bytes of a contiguous tensor on the CPU, which the caller must keep alive."""
+    # Not `.numpy()`, after which the storage could never be resized.
+    return memoryview((ctypes.c_char * tensor.nbytes).from_address(tensor.data_ptr()))
+
+
 def checksum_of(tensors: Iterable[torch.Tensor]) -> int:
     """Return a checksum of the bits of dense tensors."""
     digest = xxhash.xxh3_64()
     for tensor in tensors:
-        # Not `.numpy()`, after which the storage could never be resized.
         host = tensor.detach().cpu().contiguous()
-        digest.update(memoryview((ctypes.c_char * host.nbytes).from_address(host.data_ptr())))
+        digest.update(memory_of(host))
     return digest.intdigest()
 
 
@@ -253,18 +261,19 @@ class FlatCopies:
     """Flat copies of tensors, one vector per dtype, made on first use."""
 
     def __init__(self, tensors: Iterable[torch.Tensor], allocate: Allocate) -> None:
-        self._vectors, self._places = lay_out(tensors, allocate)
-        self._is_current = self._is_freed = False
-        self._within: dict[tuple[int, int, int], list[torch.Tensor]] = {}
+        self._tensors, self._allocate = list(tensors), allocate
+        self._vectors, self._places = lay_out(self._tensors, allocate)
+        self._is_current = False
+        self._starts = [(p.tensor, p.vector, p.start) for p in self._places if p.tensor.numel()]
+        self._within: dict[tuple[int, int], list[torch.Tensor]] = {}
 
     @property
     def vectors(self) -> tuple[torch.Tensor, ...]:
         """The copies, refreshed at the first use after `collect`."""
         if not self._is_current:
+            if not self._vectors:
+                self._vectors, self._places = lay_out(self._tensors, self._allocate)
             self._is_current = True
-            for vector in self._vectors if self._is_freed else ():
-                vector.untyped_storage().resize_(vector.nbytes)
-            self._is_freed = False
             with torch.no_grad():
                 for place in self._places:
                     place.view.copy_(real(place.tensor))
@@ -274,22 +283,20 @@ class FlatCopies:
         """Call this when the tensors have changed, to copy them again on the next use."""
         self._is_current = False
 
+    def free(self) -> None:
+        """Drop the copies, whose changes must have been published, until their next use."""
+        self._vectors, self._places, self._is_current = (), [], False
+
     @contextmanager
     def editing(self, vector: int, part: slice) -> Iterator[torch.Tensor]:
-        """Yield the tensors in a part of a vector as one, and free the copies until their next use.
-
-        The copies must be in memory of torch's own, and have no changes to publish.
-        """
-        if not self._is_freed:
-            self._is_current, self._is_freed = False, True
-            for flat in self._vectors:
-                if flat.untyped_storage().resizable():
-                    flat.untyped_storage().resize_(0)
-        key = vector, part.start, part.stop
-        if key not in self._within:
-            places = (p for p in self._places if p.vector == vector and p.tensor.numel())
-            self._within[key] = [p.tensor for p in places if part.start <= p.start < part.stop]
-        tensors = [real(tensor.data) for tensor in self._within[key]]
+        """Yield the tensors in a part of a vector as one, without the copies, which are freed."""
+        self.free()
+        if (vector, part.start) not in self._within:
+            inside = (
+                t for t, v, at in self._starts if v == vector and part.start <= at < part.stop
+            )
+            self._within[vector, part.start] = list(inside)
+        tensors = [real(tensor.data) for tensor in self._within[vector, part.start]]
         first = tensors[0]
         if len(tensors) == 1 and first.is_contiguous() and is_aligned(first):
             yield first.view(-1)

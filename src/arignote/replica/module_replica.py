@@ -17,7 +17,12 @@ from torch import nn
 
 from arignote.replica.base import Allocate, FlatCopies, shapes_of
 from arignote.replica.gradients.flat import FlatGradients
-from arignote.replica.torch_replica import BaseModuleReplica, is_normalizing, plain_vector
+from arignote.replica.torch_replica import (
+    BaseModuleReplica,
+    is_normalizing,
+    plain_vector,
+    refuse_shared_memory,
+)
 
 
 def layout_of(module: nn.Module) -> list[list[Any]]:
@@ -77,7 +82,9 @@ class ModuleReplica(BaseModuleReplica):
         self._allocate = allocate
         # Complex numbers come first in their vector, where they are aligned.
         self.trained.sort(key=lambda parameter: not parameter.is_complex())
-        self._in_place = in_place
+        self.in_place = in_place
+        if in_place:
+            refuse_shared_memory(self.trained)
         for_weights = plain_vector if in_place else allocate
         self.flat_weights = FlatCopies(self.trained, for_weights) if weights else None
         self._lay_out()
@@ -97,9 +104,13 @@ class ModuleReplica(BaseModuleReplica):
         return self.flat_weights.vectors
 
     def editing(self, vector: int, part: slice) -> AbstractContextManager[torch.Tensor]:  # type: ignore[override]
-        if self._in_place and self.flat_weights is not None:
+        if self.in_place and self.flat_weights is not None:
             return self.flat_weights.editing(vector, part)
         return super().editing(vector, part)
+
+    def free_copies(self) -> None:
+        if self.in_place and self.flat_weights is not None:
+            self.flat_weights.free()
 
     @property
     def normalizes_steps(self) -> bool:

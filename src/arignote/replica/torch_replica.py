@@ -63,6 +63,16 @@ def trained_parameters(
     return trained
 
 
+def refuse_shared_memory(parameters: Iterable[torch.Tensor]) -> None:
+    """Raise a UserError if two of the parameters begin at the same address."""
+    memory = [parameter.data_ptr() for parameter in parameters if parameter.numel()]
+    if len(set(memory)) < len(memory):
+        raise UserError(
+            "two parameters share their memory, and training would separate them: tie layers "
+            "by assigning the parameter itself, as in decoder.weight = encoder.weight"
+        )
+
+
 def is_normalizing(optimizer: torch.optim.Optimizer) -> bool:
     """Return whether its class, or a base of that, is known to normalize its steps."""
     return any(_NORMALIZING.search(kind.__name__) for kind in type(optimizer).__mro__)
@@ -209,12 +219,7 @@ class TorchReplica(BaseModuleReplica):
                 )
         if isinstance(optimizer, torch.optim.LBFGS):
             raise UserError("LBFGS evaluates the loss many times a step: use another optimizer")
-        memory = [parameter.data_ptr() for parameter in self.trained if parameter.numel()]
-        if len(set(memory)) < len(memory):
-            raise UserError(
-                "two parameters share their memory, and training would separate them: tie layers "
-                "by assigning the parameter itself, as in decoder.weight = encoder.weight"
-            )
+        refuse_shared_memory(self.trained)
         self.optimizer = optimizer
         self.scaler = scaler
         self.clip_norm = clip_norm

@@ -24,6 +24,9 @@ def restored(replica: Replica, vectors: Sequence[torch.Tensor]) -> Iterator[list
     try:
         yield own
     finally:
+        if own:
+            # If the block has made flat copies stale, they would not be published.
+            replica.prepare_parameters()
         for vector, kept in zip(vectors, own, strict=True):
             vector.copy_(kept)
         replica.publish_parameters()

@@ -151,6 +151,10 @@ class Lifecycle:
         else:
             self._replaced_weights.update(starts)
 
+    def _before_optimizers(self, replica: Replica) -> None:
+        """Called in a script before the first optimizer of a step; not collective."""
+        return
+
     def _any_has_replaced(self) -> bool:
         """Return whether any worker has `_replaced_weights`; collective."""
         own = StepInput(samples=0, checks=[bool(self._replaced_weights)])

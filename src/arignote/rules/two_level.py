@@ -139,6 +139,9 @@ class TwoLevel(Rule):
     def _agree_on_replaced(self, replica: Replica) -> bool:
         return self.outer._agree_on_replaced(replica)
 
+    def _before_optimizers(self, replica: Replica) -> None:
+        self.outer._before_optimizers(replica)
+
     @property
     def _looks_before_update(self) -> bool:
         return False
@@ -189,6 +192,11 @@ class TwoLevel(Rule):
         return {**self.outer.state_dict(), "inner": self.inner.state_dict()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
+        if ("amount" in state) != (self.options.outer.name == "trickle"):
+            raise UserError(
+                f"this state is not one of {self.options.outer.name} across hosts: resume with the "
+                "rule of the run, or with a rule of one level"
+            )
         self.outer.load_state_dict(state)
         self.inner.load_state_dict(state["inner"])
         self.steps = self.outer.steps

@@ -57,7 +57,8 @@ class _Remains(Replica):
     """The flat weights of a model that is gone, which a rule needs in order to finish."""
 
     def __init__(self, replica: ModuleReplica) -> None:
-        self.parameters = () if replica.flat_weights is None else replica.flat_weights.vectors
+        copies = None if replica.in_place else replica.flat_weights
+        self.parameters = () if copies is None else copies.vectors
         self.shapes = replica.shapes
 
     def named_tensors(self) -> dict[str, torch.Tensor]:

@@ -96,6 +96,8 @@ class ReplacedWeights:
         if runs_rule and is_in_step and asks_now and rule._any_has_replaced():
             rule._agree_on_replaced(replica)
             self._before = self._sample()
+        if not self._step_goes_on:
+            rule._before_optimizers(replica)
 
     def after_step(self, *, ran_rule: bool) -> None:
         """Note the weights that an optimizer's step and its exchange have left."""

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from arignote.rules.trickle import code as module
-from arignote.rules.trickle.code import COLUMNS, Code, Factors, Rows, Vectors
+from arignote.rules.trickle.code import COLUMNS, Code, Factors, Slots, Vectors
 
 PLAIN = Factors(1.0, 1.0, 1.0)
 
@@ -17,7 +17,7 @@ def encoded(values, height, dtype=torch.float32):
     wire = torch.zeros(1, code.message_bytes, dtype=torch.uint8)
     wide = torch.promote_types(dtype, torch.float32)
     vectors = Vectors(values.to(dtype, copy=True), *torch.zeros(2, len(values), dtype=wide))
-    code.advance(0, vectors, wire, Rows([], [], 0), PLAIN, [])
+    code.advance(0, vectors, wire, Slots([], [], 0), PLAIN, [])
     assert not wire[0, :8].any()
     decoded = torch.zeros(len(values))
     code.add_(decoded, 0, wire[0], 1.0)
@@ -80,12 +80,12 @@ def test_both_ways_make_the_same_step(height, monkeypatch):
     wire = torch.zeros(5, code.message_bytes, dtype=torch.uint8)
     for row in range(4):
         earlier = Vectors(randn(length, seed=row), *torch.zeros(2, length))
-        code.advance(1, earlier, wire, Rows([], [], row), PLAIN, [])
+        code.advance(1, earlier, wire, Slots([], [], row), PLAIN, [])
     found = []
     for kind in (torch.Tensor, Elsewhere):
         weights, before, common = randn(3, length, seed=9)
         vectors = Vectors(weights.as_subclass(kind), before, common)
-        rows = Rows(own=[1, 3], arrived=[0, 1, 2], new=4)
+        rows = Slots(own=[1, 3], arrived=[0, 1, 2], new=4)
         code.advance(1, vectors, wire, rows, Factors(1.3, 0.9, 1.4), [0.5, 0.2, 0.3])
         message = torch.zeros(length)
         code.add_(message, 1, wire[4], 1.0)

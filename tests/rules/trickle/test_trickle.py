@@ -15,17 +15,20 @@ from thread_communicator import run_threads, thread_comms
 from torch import nn
 
 from arignote.base.errors import UserError
+from arignote.comm.serial import SerialCommunicator
 from arignote.config.rule_spec import RuleSpec
 from arignote.exchange.exchange import open_exchange
 from arignote.recorder.phases import Recorder
 from arignote.replica.torch_replica import is_normalizing
 from arignote.rules import trickle
-from arignote.rules.trickle import SILENT_STEPS, stretch_for
+from arignote.rules.trickle import TRIAL_STEPS, stretch_for
 from arignote.script.replica import AttachedReplica
 
 
 def quantized(values, levels):
     """Fewer than 64 values are one row of one block, so all of them are candidates."""
+    if not values.any():
+        return values
     multiples = np.floor(np.abs(values) / np.abs(values).max() * (levels + 0.49) + 0.5)
     return np.sign(values) * multiples * (multiples @ np.abs(values)) / (multiples @ multiples)
 
@@ -39,11 +42,15 @@ def test_the_formula(workers, one_in, delay):
         steps = -rule_setup.RATE * np.array(
             [rule_setup.gradient(x[i], i, step) for i in range(workers)]
         )
-        unsent = unsent * (keep if step >= SILENT_STEPS else 1) + steps
-        if step >= SILENT_STEPS:
-            flights.append(ahead * np.array([quantized(u, 127 // one_in) for u in unsent]))
-            unsent = unsent - flights[-1]
-        if len(flights) > delay:
+        is_trial = step < TRIAL_STEPS
+        if step == TRIAL_STEPS:
+            unsent = unsent + flights.pop()
+        unsent = unsent * (1 if is_trial else keep) + steps
+        factor, levels = (1, 1) if is_trial else (ahead, 127 // one_in)
+        free = unsent * (sum(np.abs(flights)) == 0 if factor > 1 else 1)
+        flights.append(factor * np.array([quantized(u, levels) for u in free]))
+        unsent = unsent - flights[-1]
+        if len(flights) > (1 if is_trial else delay):
             z = z + flights.pop(0).mean(0)
     found = rule_setup.weights(f"trickle:one_in={one_in},delay={delay}", workers, 12)
     np.testing.assert_allclose(torch.stack(found), z + unsent + sum(flights), atol=1e-5)
@@ -71,10 +78,10 @@ def test_only_adam_gets_a_stretch(kind):
     def work(comm):
         run = Run(comm, "trickle:one_in=2,delay=1", kind=kind).train(60)
         run.end()
-        return torch.tensor(run.rule.recorder.notes["stretch"].largest)
+        return torch.tensor(run.rule._stretch)
 
     found = on_workers(work)
-    assert (found == 1).all() if kind is torch.optim.SGD else (found > 1.2).all()
+    assert (found == 1).all() if kind is torch.optim.SGD else (found > 1.1).all()
 
 
 @pytest.mark.parametrize("rule", ["trickle", "trickle:delay=2", "trickle:one_in=3"])
@@ -88,10 +95,10 @@ def test_the_choice_is_printed_once_and_repeats_the_bits(rule, caplog):
     assert torch.equal(chosen, on_workers(lambda comm: work(comm, printed)))
 
 
-@pytest.mark.parametrize("steps", [1, SILENT_STEPS, 4, 9])
+@pytest.mark.parametrize("steps", [1, TRIAL_STEPS, 4, 5, 9])
 def test_a_resumed_run_keeps_the_choice_and_the_bits(steps, monkeypatch):
     def work(comm):
-        rule = "trickle" if steps >= SILENT_STEPS else "trickle:one_in=7,delay=2"
+        rule = "trickle" if steps > TRIAL_STEPS else "trickle:one_in=7,delay=2"
         run = Run(comm, rule, kind=torch.optim.Adam).train(steps)
         parts = run.module.state_dict(), run.optimizer.state_dict(), run.replica.rule_state()
         weights, optimizer, state = copy.deepcopy(parts)
@@ -226,8 +233,8 @@ def test_a_mixed_module_with_a_scaler_that_skips_on_one_worker(segment, monkeypa
             scaler.step(optimizer)
             scaler.update()
             losses.append(loss.item())
-        copies = replica._replica.flat_weights._vectors
-        assert not any(vector.untyped_storage().nbytes() for vector in copies)
+        assert not replica._replica.flat_weights._vectors
+        assert all(weights.untyped_storage().resizable() for weights in module.parameters())
         assert sum(losses[-10:]) < 0.2 * sum(losses[:10])
         with replica.consensus():
             for name in ("unused", "frozen"):
@@ -240,7 +247,62 @@ def test_a_mixed_module_with_a_scaler_that_skips_on_one_worker(segment, monkeypa
     assert found.isfinite().all() and torch.equal(found[0], found[1])
 
 
+@pytest.mark.parametrize("keeps_step", [False, True])
+def test_what_a_script_does_after_the_step_is_not_stretched(keeps_step, monkeypatch):
+    def prune(module):
+        module[0].weight[0, 4:] = 0
+
+    def work(comm):
+        run = Run(comm, "trickle:one_in=31,delay=1", kind=torch.optim.Adam, keeps_step=keeps_step)
+        run.train(50, rate=0.005, after=prune).end()
+        return run.rule._before[0].abs().max()
+
+    monkeypatch.setattr(trickle, "stretch_for", lambda *_: 2.8)
+    assert on_workers(work, 2).max() < 2
+
+
+def test_a_state_from_within_the_consensus_resumes_there():
+    def work(comm):
+        run = Run(comm, "trickle:one_in=31,delay=1", kind=torch.optim.Adam).train(20)
+        own = flat(run.module)
+        with run.replica.consensus():
+            weights, state = copy.deepcopy((run.module.state_dict(), run.replica.rule_state()))
+            agreed = flat(run.module)
+            with pytest.raises(UserError, match=r"within replica.consensus\(\): leave"):
+                run.optimizer.step()
+        assert torch.equal(flat(run.module), own)
+        run.end()
+        resumed = Run(comm, "trickle", kind=torch.optim.Adam)
+        resumed.module.load_state_dict(weights)
+        resumed.replica.load_rule_state([state], same_workers=True)
+        return (resumed.train(1, rate=0).end()[0] - agreed).norm() / (own - agreed).norm()
+
+    assert on_workers(work).max() < 0.2
+
+
+@pytest.mark.parametrize("steps", [1, TRIAL_STEPS, TRIAL_STEPS + 1])
+def test_the_consensus_of_a_short_run_has_the_work_of_its_steps(steps):
+    def work(comm):
+        run = Run(comm, "trickle:one_in=1,delay=2")
+        first = flat(run.module)
+        return run.train(steps).end() - first
+
+    own, agreed = on_workers(work).mean(0)
+    assert torch.cosine_similarity(own, agreed, dim=0) > 0.5
+
+
+def test_a_worker_that_validates_early_is_reported():
+    def work(comm):
+        with pytest.raises(UserError, match="1 of 3 workers ended their loop"):
+            Run(comm, "trickle:one_in=2,delay=2").train(20 if comm.rank else 8).agreed()
+
+    run_threads(thread_comms(3), work)
+
+
 def test_what_is_refused():
+    rule, _ = rule_setup.make("bsp/trickle", SerialCommunicator())
+    with pytest.raises(UserError, match="not one of trickle across hosts"):
+        rule.load_state_dict(rule_setup.make("bsp/diloco", SerialCommunicator())[0].state_dict())
     with pytest.raises(UserError, match="one message for all its workers: use bsp/trickle"):
         _ = RuleSpec("local-sgd/trickle").options
     with pytest.raises(UserError, match="trickle compresses the steps itself, and got the codec"):

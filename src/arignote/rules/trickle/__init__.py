@@ -22,8 +22,9 @@ shorter, by up to sqrt(n) if they are all noise, and s gives it that length back
 from a few elements in the messages of step t - D. Because k < 1, the workers stay close to z with
 any learning rate.
 
-Nothing is sent in the first steps, which are timed in order to choose G and D. That is so with
-fixed options too, which therefore repeat the bits of a run that has chosen them.
+The mean weighs the workers alike, whatever their batches. The first steps are timed in order to
+choose G and D; they have G = 127, D = 1 and s = k = c = 1. That is so with fixed options too, which
+therefore repeat the bits of a run that has chosen them.
 
 The error feedback follows Stich et al., arXiv 1809.07599, and its decay SparseLoCo (arXiv
 2508.15706). The late mean is that of Overlap-Local-SGD (Wang et al., arXiv 2002.09539).
@@ -31,6 +32,7 @@ The error feedback follows Stich et al., arXiv 1809.07599, and its decay SparseL
 
 from __future__ import annotations
 
+import dataclasses
 import math
 import time
 from collections.abc import Iterator, Sequence
@@ -49,14 +51,17 @@ from arignote.rules.periodic import Lockstep
 from arignote.rules.replaced import Part
 from arignote.rules.trickle import amount
 from arignote.rules.trickle.amount import Amount
-from arignote.rules.trickle.code import MOST_ROWS, Code, Factors, Rows, Vectors, step_of
+from arignote.rules.trickle.code import MOST_HEIGHT, Code, Factors, Slots, Vectors, step_of
 from arignote.rules.trickle.post import HEADER_BYTES, SAMPLE_ELEMENTS, Flags, Flight, Post
 
 if TYPE_CHECKING:
     from arignote.config.settings import Settings
     from arignote.replica.base import Replica
 
-SILENT_STEPS = 3
+TRIAL_STEPS = 3
+_TRIAL = Amount(one_in=127, delay=1)
+_SAFE_STRETCH = 1.5
+"""If a script prunes or projects its weights, stretching that by more would diverge."""
 _SEGMENT_ELEMENTS = 1 << 20
 """Tensors that are shorter than this are encoded together, which saves calls."""
 
@@ -64,7 +69,7 @@ _SEGMENT_ELEMENTS = 1 << 20
 class TrickleOptions(RuleOptions):
     """Options of trickle."""
 
-    one_in: Annotated[int, Field(ge=0, le=MOST_ROWS)] = 0
+    one_in: Annotated[int, Field(ge=0, le=MOST_HEIGHT)] = 0
     """A message has one of so many weights; 0: as many as the link carries during a step."""
     delay: Annotated[int, Field(ge=0, le=64)] = 0
     """Steps until a message is used; 0: as many as it needs to arrive."""
@@ -97,7 +102,7 @@ def segments_of(parts: Sequence[Part]) -> list[Part]:
 
 
 def factors_for(one_in: int, stretch: float) -> Factors:
-    """Return s, k and c. The constants come from a search with a small GPT (docs/benchmarks)."""
+    """Return s, k and c. The constants come from a search with a small GPT."""
     root = math.sqrt(one_in)
     return Factors(stretch, keep=1 - 0.4 / root, overshoot=max(1.0, 2 - 2 / root))
 
@@ -112,7 +117,7 @@ def stretch_for(steps: torch.Tensor, shares: Sequence[float]) -> float:
 
 
 class Trickle(Lockstep):
-    """The workers send the largest parts of their steps in every step, and never wait for them."""
+    """The workers send the largest parts of their steps in every step, and use them later."""
 
     options_type = TrickleOptions
     options: TrickleOptions
@@ -143,18 +148,26 @@ class Trickle(Lockstep):
         wide = (torch.promote_types(vector.dtype, torch.float32) for vector in vectors)
         self._common = [v.to(dtype, copy=True) for v, dtype in zip(vectors, wide, strict=True)]
         self._before = [vector.clone() for vector in self._common]
-        self._begin_anew()
+        """The weights after the last step. For 16-bit weights, they also keep the lower bits."""
+        self._shown: Sequence[torch.Tensor] = ()
+        """Within `consensus`, what the replica holds."""
+        self._has_looked = self._is_finished = False
+        self._begin_trial()
+        replica.free_copies()
 
-    def _begin_anew(self) -> None:
+    def exchanged(self, replica: Replica) -> tuple[torch.Tensor, ...]:
+        return ()
+
+    def _begin_trial(self) -> None:
         self._amount: Amount | None = None
         self._stretch = 1.0
-        self._silent_steps, self._step_ended = 0, -math.inf
+        self._trial_steps, self._step_ended = 0, -math.inf
         self._fastest_seconds = math.inf
-        self._use(Amount(127, 0))
+        self._make_room(_TRIAL)
 
-    def _use(self, chosen: Amount) -> None:
-        self._code = self._code_for(chosen.one_in)
-        self._post.reserve(chosen.delay + 1, self._code.message_bytes)
+    def _make_room(self, sent: Amount) -> None:
+        self._code = self._code_for(sent.one_in)
+        self._post.reserve(sent.delay + 1, self._code.message_bytes)
 
     def _code_for(self, one_in: int) -> Code:
         return Code(one_in, [part.stop - part.start for part in self._segments], HEADER_BYTES)
@@ -176,30 +189,57 @@ class Trickle(Lockstep):
             replaced.write(self._common, starts)
             replaced.write(self._before, replaced.read(replica.parameters, starts))
 
+    def _before_optimizers(self, replica: Replica) -> None:
+        """Take note of the script's own changes, so that only the optimizer's are stretched."""
+        if self._shown:
+            raise UserError("optimizer.step() within replica.consensus(): leave that block first")
+        is_needed = self._stretch > _SAFE_STRETCH and not self._has_looked
+        self._has_looked = True
+        for part in self._segments if is_needed else ():
+            before = part.of(self._before)
+            with replica.editing(part.vector, slice(part.start, part.stop)) as weights:
+                is_wide = weights.dtype == before.dtype
+                before.copy_(weights if is_wide else before + step_of(weights, before))
+
+    def step(self, replica: Replica, step_input: StepInput) -> StepResult:
+        self._before_optimizers(replica)
+        self._has_looked = False
+        return super().step(replica, step_input)
+
     def _after_update(self, replica: Replica, step_input: StepInput) -> StepResult:
         if self._post.senders == 1:
             return self._alone(replica, step_input)
         if self._amount is None:
-            return self._silent_step(replica, step_input)
-        post, what, told = self._post, f"step {self.steps}", Flags()
-        if len(post.flights) == self._amount.delay:
-            post.wait(post.flights[0], what)
-            self.recorder.end("comm")
-            told = post.flags(post.flights[0])
-            if replica.normalizes_steps:
-                self._stretch = stretch_for(post.samples(post.flights[0]), post.shares)
+            return self._trial_step(replica, step_input)
+        is_due, stop = self._receive(replica, self._amount)
+        factors = factors_for(self._amount.one_in, self._stretch)
+        if is_due and replica.normalizes_steps:
+            # For the next step, before which we must know it.
+            self._stretch = stretch_for(
+                self._post.samples(self._post.flights[0]), self._post.shares
+            )
             self.recorder.note("stretch", self._stretch)
+        self._send(self._advance(replica, factors, is_due=is_due), step_input.stop)
+        return dataclasses.replace(step_input.alone(), stop=stop)
+
+    def _receive(self, replica: Replica, sent: Amount) -> tuple[bool, bool]:
+        """Wait for the messages that are due; return whether to add them, and whether to stop."""
+        post = self._post
+        if len(post.flights) < sent.delay:
+            return False, False
+        post.wait(post.flights[0], f"step {self.steps}")
+        self.recorder.end("comm")
+        told = post.flags(post.flights[0])
         if told.has_replaced:
             self._agree_on_replaced(replica)
-        factors = factors_for(self._amount.one_in, self._stretch)
-        flight = self._advance(replica, factors, is_due=len(post.flights) == self._amount.delay)
+        return len(post.flights) == sent.delay, told.stop
+
+    def _send(self, flight: Flight, stop: bool) -> None:
         self.recorder.end("calc")
-        own = Flags(step_input.stop, bool(self._replaced_weights))
-        self.recorder.sent(post.send(flight, own, what))
+        own = Flags(stop, bool(self._replaced_weights))
+        self.recorder.sent(self._post.send(flight, own, f"step {self.steps}"))
         self.recorder.exchanges += 1
         self.recorder.end("comm")
-        alone = step_input.alone()
-        return StepResult(alone.samples, None, alone.loss, stop=told.stop)
 
     def _alone(self, replica: Replica, step_input: StepInput) -> StepResult:
         """With one sender there is nothing to send, but a host's workers must stop together."""
@@ -216,7 +256,7 @@ class Trickle(Lockstep):
         flight = post.next_flight()
         arrived = [post.flights[0].first_row + q for q in range(post.senders)] if is_due else []
         own = [earlier.first_row + post.sender for earlier in post.flights]
-        rows = Rows(own, arrived, flight.first_row + post.sender)
+        slots = Slots(own, arrived, flight.first_row + post.sender)
         # Until the workers agree on replaced weights, z is still that of the old ones.
         pending = self._replaced_weights
         newer = replaced.read(replica.parameters, pending) if pending else {}
@@ -229,7 +269,7 @@ class Trickle(Lockstep):
                 some = slice(-passed % stride, None, stride)
                 samples.append(step_of(weights[some], before[some]).to("cpu", torch.bfloat16))
                 vectors = Vectors(weights, before, common)
-                self._code.advance(number, vectors, post.wire, rows, factors, post.shares)
+                self._code.advance(number, vectors, post.wire, slots, factors, post.shares)
             passed += len(before)
         sample = torch.cat(samples)
         post.samples(flight)[post.sender, : len(sample)] = sample
@@ -239,24 +279,25 @@ class Trickle(Lockstep):
             post.flights.popleft()
         return flight
 
-    def _silent_step(self, replica: Replica, step_input: StepInput) -> StepResult:
-        """Time a step whose message is not sent, and choose the amount after the last one."""
-        self._advance(replica, Factors(1.0, 1.0, 1.0), is_due=False)
-        before, self._step_ended = self._step_ended, time.perf_counter()
-        self._fastest_seconds = min(self._fastest_seconds, self._step_ended - before)
-        self._silent_steps += 1
-        self.recorder.end("calc")
-        if self._silent_steps < SILENT_STEPS or not self._has_times():
-            return step_input.alone()
+    def _trial_step(self, replica: Replica, step_input: StepInput) -> StepResult:
+        """Time a step, without its waits. After enough of them, choose the amount instead."""
+        computed = time.perf_counter() - self._step_ended
         result = self._send_signals(step_input).wait(f"step {self.steps}")
-        self._choose()
         self.recorder.end("sync")
+        is_due, _ = self._receive(replica, _TRIAL)
+        # A process that has just resumed has not seen a whole step yet.
+        has_time = math.isfinite(self._fastest_seconds) or all(dict(self.options).values())
+        if self._trial_steps >= TRIAL_STEPS and has_time:
+            self._choose()
+            self.recorder.end("sync")
+            self._after_update(replica, dataclasses.replace(step_input, stop=False))
+            return result
+        begun = time.perf_counter()
+        self._send(self._advance(replica, Factors(1.0, 1.0, 1.0), is_due=is_due), stop=False)
+        self._step_ended = time.perf_counter()
+        self._fastest_seconds = min(self._fastest_seconds, computed + self._step_ended - begun)
+        self._trial_steps += 1
         return result
-
-    def _has_times(self) -> bool:
-        """Return whether the amount can be chosen, which needs one whole step of this process."""
-        is_fixed = bool(self.options.one_in and self.options.delay)
-        return is_fixed or math.isfinite(self._fastest_seconds)
 
     def _choose(self) -> None:
         post, chosen = self._post, Amount(self.options.one_in, self.options.delay)
@@ -269,11 +310,11 @@ class Trickle(Lockstep):
             seconds, link = max(own for own, _ in found), amount.Link(*found[0][1])
             chosen = amount.choose(link, seconds, lambda n: self._code_for(n).message_bytes, chosen)
             reason = _facts(link, seconds, post)
-        self._take(chosen, reason)
+        self._settle_on(chosen, reason)
 
-    def _take(self, chosen: Amount, reason: str) -> None:
+    def _settle_on(self, chosen: Amount, reason: str) -> None:
         self._amount = chosen
-        self._use(chosen)
+        self._make_room(chosen)
         sent = (self._post.senders - 1) * self._code.message_bytes
         message = (
             f"trickle:one_in={chosen.one_in},delay={chosen.delay} ({reason}) · worker 0 sends "
@@ -281,59 +322,68 @@ class Trickle(Lockstep):
         )
         self.exchange.announcement = {"message": message, "step_bytes": sent}
 
+    def _meet(self, what: str) -> None:
+        """Wait for the messages under way, between two steps; collective."""
+        if self._amount is not None and not self._is_finished:
+            self._post.meet(what)
+        self._post.wait_for_all(what)
+
     @contextmanager
     def consensus(self, replica: Replica) -> Iterator[None]:
         """See `Rule.consensus`: z with the messages under way, for which nothing more is sent."""
-        post = self._post
-        if post.senders > 1 and self._amount is None:
-            with super().consensus(replica):
-                yield
-            return
-        post.wait_for_all("the averaging of what is validated and saved")
-        with restored(replica, replica.parameters if post.senders > 1 else ()) as own:
-            for number, part in enumerate(self._segments if own else ()):
+        post, outer = self._post, self._shown
+        self._meet(f"step {self.steps + 1}")
+        shown, segments = (replica.parameters, self._segments) if post.senders > 1 else ((), [])
+        with restored(replica, shown) as own:
+            for number, part in enumerate(segments):
                 values = part.of(self._common).clone()
                 for flight in post.flights:
                     for message, share in zip(post.messages(flight), post.shares, strict=True):
                         self._code.add_(values, number, message, share)
-                part.of(replica.parameters).copy_(values)
-            if own:
-                self._worker_means.note_distance(replica.parameters, own, "the workers' distance")
+                part.of(shown).copy_(values)
+            if segments and not outer:
+                means, apart = ([part.of(some) for part in segments] for some in (shown, own))
+                self._worker_means.note_distance(means, apart, "the workers' distance")
             replica.publish_parameters()
-            with self._worker_means.mean(replica, ()):
-                yield
+            self._shown = shown
+            try:
+                with self._worker_means.mean(replica, ()):
+                    yield
+            finally:
+                self._shown = outer
+        if not outer:
+            replica.free_copies()
 
     def finish(self, replica: Replica) -> None:
         """See `Rule.finish`; the messages under way stay, for `consensus`."""
-        post, what = self._post, f"step {self.steps + 1}"
-        if self._amount is not None:
-            post.send(post.next_flight(), Flags(leaving=True), what)
-            post.wait_for_all(what)
-            post.flights.pop()
+        self._meet(f"step {self.steps + 1}")
+        self._is_finished = True
         super().finish(replica)
-        post.gathers.close()
+        self._post.gathers.close()
 
     def common_state(self) -> Sequence[torch.Tensor]:
-        return self._common
+        # Within `consensus`, a script saves those weights, from which all workers then start.
+        return self._shown or self._common
 
     def state_dict(self) -> dict[str, Any]:
         """See `Rule.state_dict`; waits for the messages under way, and includes them."""
         post = self._post
-        post.wait_for_all("the state of trickle")
+        self._meet(f"step {self.steps + 1}")
+        flights = () if self._shown else post.flights
         return {
             **super().state_dict(),
-            "before": self._before,
-            "senders": post.firsts,
-            "silent_steps": self._silent_steps,
+            "before": list(self._shown or self._before),
+            "firsts": post.firsts,
+            "trial_steps": self._trial_steps,
             "amount": list(self._amount or ()),
             "stretch": self._stretch,
-            "flights": [post.messages(flight).clone() for flight in post.flights],
+            "flights": [post.messages(flight).clone() for flight in flights],
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         post = self._post
         self._drop_flights()
-        if state["senders"] != post.firsts:
+        if state["firsts"] != post.firsts:
             raise UserError(
                 "this state of bsp/trickle is from workers that were grouped into other hosts: "
                 "resume with as many workers on each host, or with another number of workers"
@@ -341,13 +391,14 @@ class Trickle(Lockstep):
         super().load_state_dict(state)
         for vector, saved in zip(self._before, state["before"], strict=True):
             vector.copy_(saved)
-        self._begin_anew()
-        self._silent_steps, self._stretch = int(state["silent_steps"]), float(state["stretch"])
-        if not state["amount"]:
-            return
-        stored = Amount(*state["amount"])
-        chosen = Amount(self.options.one_in or stored.one_in, self.options.delay or stored.delay)
-        self._take(chosen, "as when the run began" if chosen == stored else "as set")
+        self._begin_trial()
+        self._trial_steps, self._stretch = int(state["trial_steps"]), float(state["stretch"])
+        chosen = stored = Amount(*state["amount"] or _TRIAL)
+        if state["amount"]:
+            chosen = Amount(
+                self.options.one_in or stored.one_in, self.options.delay or stored.delay
+            )
+            self._settle_on(chosen, "as when the run began" if chosen == stored else "as set")
         # With another amount, the messages under way count as unsent again.
         for messages in state["flights"] if chosen == stored else ():
             flight = post.next_flight()
@@ -361,7 +412,7 @@ class Trickle(Lockstep):
         """See `Rule.merge_state_dicts`; other workers need another amount, and start from z."""
         self.steps = int(states[0]["steps"])
         self._drop_flights()
-        self._begin_anew()
+        self._begin_trial()
 
 
 def _facts(link: amount.Link, step_seconds: float, post: Post) -> str:

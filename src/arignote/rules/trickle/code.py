@@ -9,6 +9,9 @@ magnitude is sent, as a whole multiple of the block's unit:
 So a small G leaves more bits for the value. From G = 128 on, a code has two bytes. The unit is
 fitted by least squares, so subtracting a message never makes a block longer. Zeros stay zeros.
 
+With an overshoot, an element is not sent again while it is under way. Otherwise a weight that the
+script or a steep loss holds in place would swing between the workers, further each time.
+
 `advance` has all the arithmetic of a step. On CPUs it is one compiled pass, block by block in the
 cache. GPUs and 16-bit weights get the same from operations of torch. Both ways decode a message to
 the same bits, which keeps the common weights equal on all workers.
@@ -27,7 +30,7 @@ from arignote.base.jit import jit, magnitude
 from arignote.base.lazy import torch
 
 COLUMNS = 64
-MOST_ROWS = 8191
+MOST_HEIGHT = 8191
 """While the largest element of a column is sought, its row takes the low 13 bits of its key."""
 _UNIT_BYTES = 4
 _ROUNDING_MARGIN = 0.49
@@ -54,7 +57,7 @@ class Vectors(NamedTuple):
     """What the messages of all workers add up to."""
 
 
-class Rows(NamedTuple):
+class Slots(NamedTuple):
     """The messages of a step, as rows of the wire."""
 
     own: list[int]
@@ -124,7 +127,7 @@ class Code:
         number: int,
         vectors: Vectors,
         wire: torch.Tensor,
-        rows: Rows,
+        slots: Slots,
         factors: Factors,
         shares: Sequence[float],
     ) -> None:
@@ -136,12 +139,15 @@ class Code:
         """
         weights, before, _ = vectors
         if weights.is_cpu and weights.dtype == before.dtype:
-            _advance(
-                *(vector.numpy() for vector in vectors),
+            from arignote.replica.base import memory_of
+
+            dtype = np.float32 if weights.dtype == torch.float32 else np.float64
+            _one_pass(
+                *(np.frombuffer(memory_of(vector), dtype) for vector in vectors),
                 *(wire.view(dtype).numpy() for dtype in (torch.float32, self._dtype)),
                 *self._starts[number],
-                *(np.array(some, np.int64) for some in (rows.own, rows.arrived)),
-                rows.new,
+                *(np.array(some, np.int64) for some in (slots.own, slots.arrived)),
+                slots.new,
                 *(np.array(numbers, np.float32) for numbers in (factors, shares)),
                 *self._tables,
                 self.height,
@@ -152,14 +158,19 @@ class Code:
         for start in range(0, len(weights), chunk):
             now, old, common = (vector[start : start + chunk] for vector in vectors)
             unsent = old - common
-            for row in rows.own:
-                self.add_(unsent, number, wire[row], -1.0, start)
+            is_under_way = torch.zeros_like(unsent, dtype=torch.bool)
+            for row in slots.own:
+                sent = torch.zeros_like(unsent)
+                self.add_(sent, number, wire[row], 1.0, start)
+                unsent.sub_(sent)
+                is_under_way.logical_or_(sent)
             unsent.mul_(factors.keep).add_(step_of(now, old).mul_(factors.stretch))
-            units, codes = self._parts(wire[rows.new], number, slice(start, start + len(now)))
-            self._encode(unsent, factors.overshoot, units, codes)
-            for row, share in zip(rows.arrived, shares, strict=False):
+            units, codes = self._parts(wire[slots.new], number, slice(start, start + len(now)))
+            free = unsent.masked_fill(is_under_way, 0) if factors.overshoot > 1 else unsent
+            self._encode(free, factors.overshoot, units, codes)
+            for row, share in zip(slots.arrived, shares, strict=False):
                 self.add_(common, number, wire[row], share, start)
-            for row in rows.own[1 if rows.arrived else 0 :]:
+            for row in slots.own[1 if slots.arrived else 0 :]:
                 self.add_(unsent, number, wire[row], 1.0, start)
             now.copy_(torch.add(common, unsent, out=old))
 
@@ -171,8 +182,8 @@ class Code:
         )
         blocks = padded.view(-1, self.height, COLUMNS)
         marks = torch.arange(self.height, dtype=torch.int32, device=values.device)[:, None]
-        keys = blocks.abs().view(torch.int32).bitwise_or_(MOST_ROWS).sub_(marks)
-        rows = MOST_ROWS - (keys.amax(1) & MOST_ROWS)
+        keys = blocks.abs().view(torch.int32).bitwise_or_(MOST_HEIGHT).sub_(marks)
+        rows = MOST_HEIGHT - (keys.amax(1) & MOST_HEIGHT)
         picked = blocks.gather(1, rows[:, None].long())[:, 0]
         sizes = picked.abs()
         exact = sizes / sizes.amax(1, keepdim=True) * (self._levels + _ROUNDING_MARGIN)
@@ -198,6 +209,14 @@ def _add(values: Any, codes: Any, at: int, unit: Any, offsets: Any, multiples: A
 
 
 @jit
+def _hide(values: Any, codes: Any, at: int, offsets: Any) -> None:
+    """Set the elements to 0 that the block whose codes begin at `at` has sent."""
+    for column in range(COLUMNS):
+        code = np.uint16(codes[np.uint64(at + column)])
+        values[np.uint64(offsets[code] + column)] *= np.float32(code == 0)
+
+
+@jit
 def _encode_block(values: Any, levels: int, keys: Any, picked: Any, codes: Any) -> Any:
     """Write the codes of a whole block, and return its unit."""
     keys[:] = 0
@@ -205,10 +224,10 @@ def _encode_block(values: Any, levels: int, keys: Any, picked: Any, codes: Any) 
         first, mark = np.uint64(row * COLUMNS), np.int32(row)
         for column in range(COLUMNS):
             bits = magnitude(values[first + np.uint64(column)])
-            keys[column] = max(keys[column], np.int32(np.int32(bits | MOST_ROWS) - mark))
+            keys[column] = max(keys[column], np.int32(np.int32(bits | MOST_HEIGHT) - mark))
     largest_bits = np.int32(0)
     for column in range(COLUMNS):
-        keys[column] = MOST_ROWS - (keys[column] & MOST_ROWS)
+        keys[column] = MOST_HEIGHT - (keys[column] & MOST_HEIGHT)
         picked[column] = values[np.uint64(keys[column] * COLUMNS + column)]
     for column in range(COLUMNS):
         largest_bits = max(largest_bits, magnitude(picked[column]))
@@ -227,7 +246,7 @@ def _encode_block(values: Any, levels: int, keys: Any, picked: Any, codes: Any) 
 
 
 @jit
-def _advance(
+def _one_pass(
     weights: Any,
     before: Any,
     common: Any,
@@ -248,6 +267,7 @@ def _advance(
     stretch, keep, overshoot = factors[0], factors[1], factors[2]
     size = height * COLUMNS
     unsent = np.zeros(size, before.dtype)
+    free = np.zeros_like(unsent) if overshoot > 1 else unsent
     keys, picked = np.zeros(COLUMNS, np.int32), np.zeros(COLUMNS, np.float32)
     for block in range(-(-len(weights) // size)):
         part = slice(block * size, (block + 1) * size)
@@ -260,7 +280,12 @@ def _advance(
         for i in range(len(now)):
             unsent[i] = keep * unsent[i] + stretch * (now[i] - old[i])
         unsent[len(now) :] = 0
-        unit = _encode_block(unsent, levels, keys, picked, codes[new, at : at + COLUMNS])
+        if overshoot > 1:
+            for i in range(size):
+                free[i] = unsent[i]
+            for row in own:
+                _hide(free, codes[row], at, offsets)
+        unit = _encode_block(free, levels, keys, picked, codes[new, at : at + COLUMNS])
         units[new, unit_at] = unit * overshoot
         for sender, row in enumerate(arrived):
             _add(shared, codes[row], at, units[row, unit_at] * shares[sender], offsets, multiples)

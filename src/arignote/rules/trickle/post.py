@@ -29,6 +29,7 @@ class Flags(NamedTuple):
     stop: bool = False
     has_replaced: bool = False
     leaving: bool = False
+    """It makes no step now, but validates, saves or ends, and so sends only a header."""
 
 
 @dataclass
@@ -126,6 +127,12 @@ class Post:
                 f"{gone} of {self._comm.size} workers ended their loop while others are at {what}: "
                 "give every worker the same number of batches (replica.shard(loader) does)"
             )
+
+    def meet(self, what: str) -> None:
+        """Wait for all flights, and check that no sender has made more steps; collective."""
+        self.send(self.next_flight(), Flags(leaving=True), what)
+        self.wait_for_all(what)
+        self.flights.pop()
 
     def wait_for_all(self, what: str) -> None:
         """Wait until all flights have arrived; see `wait`."""
