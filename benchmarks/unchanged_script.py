@@ -11,6 +11,7 @@ bytes: each of two workers sends as many as the gradients have.
 from __future__ import annotations
 
 import json
+import os
 import shlex
 import socket
 import subprocess
@@ -53,9 +54,11 @@ def in_netlab(link: str, *command: str) -> list[str]:
     return [sys.executable, str(NETLAB), "2", link, "--", *command]
 
 
-def torchrun(link: str, script: list[str]) -> list[str]:
+def torchrun(link: str, script: list[str], variables: tuple[str, ...] = ()) -> list[str]:
     """Return the command that starts `script` with torchrun and a static rendezvous."""
-    run = ["env", "OMP_NUM_THREADS=1", sys.executable, "-m", "torch.distributed.run"]
+    # Our launcher passes PYTHONPATH on to other hosts, and ssh does not.
+    variables += ("OMP_NUM_THREADS=1", f"PYTHONPATH={os.environ.get('PYTHONPATH', '')}")
+    run = ["env", *variables, sys.executable, "-m", "torch.distributed.run"]
     if link == ONE_HOST:
         with socket.create_server(("127.0.0.1", 0)) as unused:
             port = unused.getsockname()[1]

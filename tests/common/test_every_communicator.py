@@ -1,4 +1,4 @@
-"""Every communicator passes the same checks: serial, threads, and MPI under both wheels."""
+"""Every communicator passes the same checks: serial, threads, gloo, and MPI under both wheels."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 import torch
 from thread_communicator import run_threads, thread_comms
+from torch_launch import run_workers
 
 from arignote.base.errors import LostWorkerError
 from arignote.comm.base import Communicator
@@ -84,6 +85,12 @@ def test_mpi(mpi_cli: Any, size: int) -> None:
     ended = mpi_cli("run", "-n", str(size), str(PROGRAMS / "mpi_checks.py"), timeout=220)
     library = "MPICH" if "ARIGNOTE_MPIRUN" in mpi_cli.environment else "Open MPI"
     assert re.search(rf"^checked with {size} workers, {library}.*: {WHAT[size]}$", ended.out, re.M)
+
+
+@pytest.mark.parametrize("size", [2, pytest.param(3, marks=pytest.mark.slow)])
+def test_gloo(cli: Any, size: int) -> None:
+    first, *_ = run_workers(cli, size, PROGRAMS / "mpi_checks.py")
+    assert re.search(rf"^checked with {size} workers, gloo.*: {WHAT[size]}$", first.stdout, re.M)
 
 
 def test_one_process_without_mpi(cli: Any) -> None:

@@ -118,16 +118,6 @@ def test_a_resumed_script_ends_with_the_same_bits(cli: Any, workers: str) -> Non
     assert ("was saved by 2 workers, now there are 1" in resumed.err) == (workers == "1")
 
 
-def test_torchrun_is_refused_in_one_line(cli: Any) -> None:
-    environment = cli.environment | {"RANK": "0", "WORLD_SIZE": "4"}
-    command = [sys.executable, RUN_ENDLESS[-1], "runs"]
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
-    assert done.returncode == 2
-    (line,) = done.stderr.splitlines()
-    assert line.startswith("arignote: error: started as one of 4 processes by torchrun")
-    assert "`arignote run -n 4 SCRIPT`" in line
-
-
 def trains(cli: Any) -> bool:
     """Whether both workers of `RUN_ENDLESS` do."""
     return all((cli.folder / f"trains-{rank}").exists() for rank in range(2))

@@ -103,11 +103,11 @@ def peers(folder: Path) -> list[dict[str, Any]]:
 def test_a_worker_in_an_endless_loop_is_named_soon(cli: Any, rule: str) -> None:
     (cli.folder / "mine.py").write_text(
         "import os, pathlib\n"
-        "from arignote.comm import mpi\n"
+        "from arignote.comm import diagnosis\n"
         "from arignote.models.digits import DigitsMLP\n"
         "class Mine(DigitsMLP):\n"
         "    def loss(self, batch):\n"
-        "        mpi.LONG_WAIT_SECONDS = 0.5\n"
+        "        diagnosis.LONG_WAIT_SECONDS = 0.5\n"
         "        rank, go = os.environ['OMPI_COMM_WORLD_RANK'], pathlib.Path('go')\n"
         "        while rank == '1' and not go.exists():\n"
         "            pass\n"

@@ -1,4 +1,4 @@
-"""What every communicator must do, over MPI (mpi_checks.py) or threads."""
+"""What every communicator must do, over MPI and gloo (mpi_checks.py) or threads."""
 
 from __future__ import annotations
 

@@ -10,7 +10,7 @@ import time
 import torch
 
 from arignote.base import failure, log
-from arignote.comm import mpi
+from arignote.comm import diagnosis
 from arignote.comm.process_groups import open_communicator
 
 how = sys.argv[1]
@@ -20,7 +20,7 @@ comm.timeout_seconds = 3.0
 log.set_up(comm.rank)
 if how.startswith("late"):
     comm.timeout_seconds = 60.0
-    mpi.LONG_WAIT_SECONDS = 0.5
+    diagnosis.LONG_WAIT_SECONDS = 0.5
 try:
     if comm.rank == 1:
         if how == "sleeps":

@@ -1,4 +1,4 @@
-"""All checks of communicators, messages and exchanges, over the MPI that started this process.
+"""All checks of communicators, messages and exchanges, over MPI or gloo, as it was started.
 
 In one program: to start the workers of three would take longer than what they do.
 """

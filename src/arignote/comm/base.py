@@ -1,7 +1,7 @@
 """The interface of a communicator, which connects all ranks of a run.
 
-Implementations: `serial` (one worker, no MPI), `mpi`, and threads in the tests. All methods are
-collective (every worker calls them, in the same order), except `send`, `receive`, `wait` and
+Implementations: `serial` (one worker, no MPI), `mpi`, `gloo`, and threads in the tests. All methods
+are collective (every worker calls them, in the same order), except `send`, `receive`, `wait` and
 `probe`. Use a communicator in one thread only; `split(0)` creates one for another thread.
 """
 
@@ -90,7 +90,9 @@ class Communicator(ABC):
     peers: tuple[Peer, ...]
     """All workers, by their rank in this communicator."""
     library: str
-    """Name and version of the MPI library."""
+    """Name and version of the library that carries the messages."""
+    uses_gloo: bool = False
+    """Whether that is torch's gloo, so that there may be no MPI."""
     timeout_seconds: float
     """How long to wait for others before raising an error that names the missing workers."""
     timeout_name: str = "train.timeout_seconds"
@@ -169,7 +171,7 @@ class Communicator(ABC):
 
         Raises:
             LostWorkerError: a worker did not contribute within `timeout_seconds`.
-            UserError: the workers called different collectives (checked over MPI).
+            UserError: the workers called different collectives (checked over MPI and gloo).
         """
         return self.iallreduce_scalars(values).wait(what)
 
@@ -228,6 +230,7 @@ class Communicator(ABC):
 
         It is on the CPU or, if the MPI library is CUDA-aware, on a GPU that has finished with it.
         Between two workers, messages with the same tag arrive in the order they were sent.
+        Tags are below 32768.
         """
 
     @abstractmethod
@@ -246,7 +249,8 @@ class Communicator(ABC):
     def probe(self, tag: int) -> int | None:
         """The source of a message with `tag` that is ready to be received; None if there is none.
 
-        Does not wait. If several sources have sent one, no source is passed over forever.
+        Does not wait. If several sources have sent one, no source is passed over forever. It
+        need not find a message of more than 4 kB.
         """
 
     @abstractmethod

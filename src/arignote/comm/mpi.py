@@ -11,12 +11,11 @@ import json
 import os
 import platform
 import time
-import zlib
 from array import array
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, NoReturn
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -24,8 +23,8 @@ import torch
 
 from arignote.base import control, failure
 from arignote.base.errors import LostWorkerError, UserError
-from arignote.base.log import logger
 from arignote.comm.base import Communicator, Peer, Request, ScalarsRequest
+from arignote.comm.diagnosis import ANSWER_AFTER_SECONDS, Diagnosing, checksum
 from arignote.comm.watchdog import StatusQueries, Watchdog
 
 NO_MPI = (
@@ -36,10 +35,6 @@ NO_MPI = (
 _SPIN_SECONDS = 0.0002
 _YIELD_SECONDS = 0.01
 _NAP_SECONDS = 0.0002
-_ANSWER_AFTER_SECONDS = 0.2
-LONG_WAIT_SECONDS = 20.0
-"""A wait is reported after this time, but not before _LONG_WAIT_STEPS steps would have passed."""
-_LONG_WAIT_STEPS = 10
 LARGEST_COUNT = 2**31 - 1
 """MPI counts in 32 bits, so longer buffers travel in pieces."""
 _PADDING = (0.0,) * 24
@@ -47,8 +42,13 @@ _PADDING = (0.0,) * 24
 reveals it; with different lengths, MPI would raise an error that does not help a user."""
 
 
-def join_mpi(*, expected_size: int | None, timeout_seconds: float) -> MPICommunicator:
+def join_mpi(
+    *, expected_size: int | None, timeout_seconds: float, by_srun: bool = False
+) -> MPICommunicator:
     """The communicator of all processes of the MPI job.
+
+    Args:
+        by_srun: whether the user has started the processes with srun.
 
     Raises:
         UserError: there is no MPI library, or the job's size is not what the launcher started.
@@ -59,6 +59,12 @@ def join_mpi(*, expected_size: int | None, timeout_seconds: float) -> MPICommuni
     except (ImportError, RuntimeError) as error:
         raise UserError(f"{NO_MPI} ({str(error).splitlines()[0]})") from None
     size = MPI.COMM_WORLD.Get_size()
+    if by_srun and size != expected_size:
+        raise UserError(
+            f"srun started {expected_size} tasks, but MPI_COMM_WORLD has size {size}: use `srun "
+            f"--mpi=pmix`, or the plugin of `srun --mpi=list` that suits {_library()}, or replace "
+            "srun by `arignote run`"
+        )
     if expected_size is not None and size != expected_size:
         raise UserError(
             f"{expected_size} workers were started but MPI_COMM_WORLD has size {size}: mpirun and "
@@ -78,7 +84,7 @@ def _library() -> str:
     return " ".join(first_line.split(",")[0].split())
 
 
-class MPICommunicator(Communicator):
+class MPICommunicator(Diagnosing):
     """The workers of an MPI communicator, of which it uses duplicates."""
 
     def __init__(self, comm: Any, timeout_seconds: float) -> None:
@@ -90,14 +96,11 @@ class MPICommunicator(Communicator):
         self.thread_multiple = MPI.Query_thread() == MPI.THREAD_MULTIPLE
         self.rank = comm.Get_rank()
         self._open: set[_Scalars] = set()
-        self._status: StatusQueries | None = None
-        self._long = self._reported = 0.0
-        """Start of the last long wait, and of the last one that this worker reported."""
         self._watchdog = Watchdog(self._on_expiry, on_wait=self._inside)
         # Duplicates, so that our messages never match those of the user.
         with self._watchdog.guard("the start of MPI", timeout_seconds):
             self._comm = comm.Dup()
-            self._status = StatusQueries(comm.Dup())
+            self._status = _MPIQueries(comm.Dup())
             everyone = self._comm.allgather(f"{platform.node()} {os.getpid()}")
         self.peers = tuple(
             Peer(rank, host, int(pid))
@@ -111,7 +114,7 @@ class MPICommunicator(Communicator):
         self, values: Sequence[float], what: str, call: str = ""
     ) -> npt.NDArray[np.float64]:
         """See `Communicator.allreduce_scalars`; also sends a checksum of `call`."""
-        return self._begin(_checksum(call or what), values).wait(what)
+        return self._begin(checksum(call or what), values).wait(what)
 
     def barrier(self, what: str) -> None:
         if not self._poll(self._comm.Ibarrier().Test, what):
@@ -163,7 +166,7 @@ class MPICommunicator(Communicator):
         mine = np.frombuffer(text, dtype=np.uint8)
         lengths = np.zeros(self.size, dtype=np.int64)
         lengths[self.rank] = len(mine)
-        request = self._begin(-_checksum(what), lengths.tolist())
+        request = self._begin(-checksum(what), lengths.tolist())
         lengths = request.wait(what).astype(np.int64)
         everything = np.empty(int(lengths.sum()), dtype=np.uint8)
         with self._watchdog.guard(what, self.timeout_seconds):
@@ -192,14 +195,7 @@ class MPICommunicator(Communicator):
             return not pending
 
         if not self._poll(all_done, what, [request.peer for request in requests]):
-            late, here = {request.peer for request in pending}, self._here(what)
-            silent = set(range(self.size)) - here.keys()
-            # In a ring, the worker that this one waits for may itself be waiting.
-            names = self._names(late & silent or silent or late)
-            raise LostWorkerError(
-                f"{names} did not finish {what} within {self.timeout_seconds:g} s: check that "
-                f"worker and the network to it, or raise {self.timeout_name}"
-            )
+            self._name_late({request.peer for request in pending}, what)
 
     def probe(self, tag: int) -> int | None:
         """Iprobe, which also lets MPI make progress."""
@@ -239,91 +235,20 @@ class MPICommunicator(Communicator):
             waited = time.monotonic() - begun
             if waited < _SPIN_SECONDS and not self.yield_when_idle:
                 continue
-            if waited > _ANSWER_AFTER_SECONDS:
+            if waited > ANSWER_AFTER_SECONDS:
                 self.still_waiting(what, begun, peers)
             if waited > self.timeout_seconds:
                 return False
             nap = max(_NAP_SECONDS, self.nap_seconds)
             time.sleep(0 if waited < _YIELD_SECONDS and not self.yield_when_idle else nap)
-        if self._reported == begun:
-            logger.warning(f"{what} continues after {time.monotonic() - begun:.0f} s")
+        self._waited(what, begun)
         return True
-
-    def still_waiting(self, what: str, begun: float, peers: Sequence[int] = ()) -> None:
-        waited = time.monotonic() - begun
-        if self._status is None or waited < _ANSWER_AFTER_SECONDS:
-            return
-        self._status.answer(what)
-        if not self._is_long(waited) or self._long == begun:
-            return
-        self._long = begun
-        here = self._here(what)
-        if self.rank != min(here):
-            return  # Only the lowest waiting rank reports.
-        self._reported = begun
-        missing = set(range(self.size)) - here.keys()
-        # The worker that this one waits for may itself be waiting.
-        late = missing & set(peers) or missing or set(peers)
-        since = time.strftime("%H:%M:%S", time.localtime(time.time() - waited))
-        if late:
-            logger.warning(f"waiting for {self._names(late)} at {what} since {since}")
-        else:
-            logger.warning(
-                f"waiting since {since}, though all workers respond: {self._places(here)}"
-            )
 
     def _inside(self, what: str, begun: float) -> None:
         """Called by the watchdog's thread while this worker is inside an MPI call."""
         # Only during long waits, because calls from a second thread slow MPI down.
         if self.thread_multiple and self._is_long(time.monotonic() - begun):
             self.still_waiting(what, begun)
-
-    def _is_long(self, waited: float) -> bool:
-        return waited > max(LONG_WAIT_SECONDS, _LONG_WAIT_STEPS * self.step_seconds())
-
-    def _here(self, what: str) -> dict[int, str]:
-        """What each worker is waiting for, by rank; only workers that respond."""
-        assert self._status is not None
-        return {self.rank: what, **self._status.ask(what)}
-
-    def _names(self, ranks: Iterable[int]) -> str:
-        return ", ".join(str(self.peers[rank]) for rank in sorted(ranks))
-
-    def _places(self, here: Mapping[int, str]) -> str:
-        """`worker 0 is at a mean, workers 1, 2 are at step 17`."""
-        by_place: dict[str, list[str]] = {}
-        for rank, what in sorted(here.items()):
-            by_place.setdefault(what, []).append(str(self.peers[rank].rank))
-        return ", ".join(
-            f"worker {ranks[0]} is at {what}"
-            if len(ranks) == 1
-            else f"workers {', '.join(ranks)} are at {what}"
-            for what, ranks in by_place.items()
-        )
-
-    def _mismatch(self, what: str) -> UserError:
-        """The error for workers that have called different collectives."""
-        return UserError(
-            f"{self._places(self._here(what))}: all workers must make the same calls in the same "
-            "order; look for a call that only some of them make, such as under `if rank == 0`, "
-            "in a loop that is longer on some workers, or a backward() of a constant loss"
-        )
-
-    def _name_missing(self, what: str) -> NoReturn:
-        here = self._here(what)
-        missing = set(range(self.size)) - here.keys()
-        if not missing and len(set(here.values())) > 1:
-            raise self._mismatch(what)
-        if not missing:
-            raise LostWorkerError(
-                f"all workers responded, but {what} timed out after {self.timeout_seconds:g} s: "
-                f"check the network between them, or raise {self.timeout_name}"
-            )
-        ranks = ", ".join(str(self.peers[rank].rank) for rank in sorted(here))
-        raise LostWorkerError(
-            f"{self._names(missing)} did not reach {what} within {self.timeout_seconds:g} s "
-            f"(waiting there: {ranks}): check that worker, or raise {self.timeout_name}"
-        )
 
     def _on_expiry(self, what: str) -> None:
         """Called by the watchdog's thread; workers that still run are waiting too, and respond."""
@@ -341,9 +266,31 @@ class MPICommunicator(Communicator):
         )
 
 
-def _checksum(text: str) -> int:
-    """Identifies a collective; larger than any number of values, which identifies other calls."""
-    return zlib.crc32(text.encode()) + (1 << 32)
+class _MPIQueries(StatusQueries):
+    """Status queries over an MPI communicator of their own."""
+
+    def __init__(self, comm: Any) -> None:
+        super().__init__(comm.Get_rank(), comm.Get_size())
+        self._comm = comm
+        self._sent: list[Any] = []
+
+    def _send(self, text: bytes, ranks: Sequence[int], tag: int) -> None:
+        self._sent = [request for request in self._sent if not request.Test()]
+        self._sent += [self._comm.Isend(text, rank, tag) for rank in ranks]
+
+    def _arrived(self, tag: int) -> list[tuple[int, bytes]]:
+        from mpi4py import MPI
+
+        found, status = [], MPI.Status()
+        while self._comm.Iprobe(MPI.ANY_SOURCE, tag, status):
+            text = bytearray(status.Get_count(MPI.BYTE))
+            self._comm.Recv(text, status.Get_source(), tag)
+            found.append((status.Get_source(), bytes(text)))
+        return found
+
+    def close(self) -> None:
+        super().close()
+        self._comm.Free()
 
 
 @dataclass(eq=False)

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from arignote.base import control
 from arignote.base.errors import UserError
+from arignote.comm.meeting import Meeting, find_meeting
 
 if TYPE_CHECKING:
     from arignote.comm.base import Communicator
@@ -21,6 +22,9 @@ SERVERS_VARIABLE = "ARIGNOTE_SERVERS"
 
 _SIZE_VARIABLES = ("OMPI_COMM_WORLD_SIZE", "PMI_SIZE", "MPI_LOCALNRANKS")
 """Set by mpirun and srun when a user starts the script with them."""
+_TASKS_VARIABLE = "SLURM_STEP_NUM_TASKS"
+TORCHRUN_VARIABLE = "TORCHELASTIC_RUN_ID"
+"""Set by torchrun, and by the launchers that are built on it."""
 
 
 @dataclass(frozen=True)
@@ -62,41 +66,63 @@ def form_groups(whole: Communicator, servers: int) -> ProcessGroups:
     return groups
 
 
-def open_groups(timeout_seconds: float) -> ProcessGroups:
+def open_groups(timeout_seconds: float, meeting: Meeting | None = None) -> ProcessGroups:
     """All ranks of the run; see `open_communicator`."""
     return form_groups(
-        open_communicator(timeout_seconds), int(os.environ.get(SERVERS_VARIABLE, "0"))
+        open_communicator(timeout_seconds, meeting), int(os.environ.get(SERVERS_VARIABLE, "0"))
     )
 
 
-def open_communicator(timeout_seconds: float) -> Communicator:
-    """All ranks that MPI started, or a single worker if no launcher was used.
+def started_by_mpi() -> bool:
+    """Return whether our launcher, mpirun, or srun with a PMI has started this process."""
+    if WORKERS_VARIABLE in os.environ:
+        return True
+    if TORCHRUN_VARIABLE in os.environ:
+        return False  # mpirun or srun may have started torchrun on each host.
+    sizes = [*_SIZE_VARIABLES, *([_TASKS_VARIABLE] if "PMIX_RANK" in os.environ else [])]
+    return any(int(os.environ.get(name, "1")) > 1 for name in sizes)
+
+
+def open_communicator(timeout_seconds: float, meeting: Meeting | None = None) -> Communicator:
+    """All ranks that MPI or a launcher of torch has started, or else a single worker.
+
+    Args:
+        meeting: how the workers meet without MPI, if the script has said so.
 
     Raises:
-        UserError: as `join_mpi`.
+        UserError: as `join_mpi` and `find_meeting`.
+        LostWorkerError: as `join_gloo`.
     """
-    expected = os.environ.get("SLURM_STEP_NUM_TASKS")
-    if WORKERS_VARIABLE in os.environ:
-        servers = int(os.environ.get(SERVERS_VARIABLE, "0"))
-        expected = str(int(os.environ[WORKERS_VARIABLE]) + servers)
-    if expected is None and any(int(os.environ.get(v, "1")) > 1 for v in _SIZE_VARIABLES):
-        started = None
-    elif expected is None and int(os.environ.get("WORLD_SIZE", "1")) > 1 and "RANK" in os.environ:
-        count = os.environ["WORLD_SIZE"]
-        raise UserError(
-            f"started as one of {count} processes by torchrun, which does not start MPI: use "
-            f"`arignote run -n {count} SCRIPT`, or mpirun"
-        )
-    elif expected is None or int(expected) == 1:
+    is_ours, is_mpi = WORKERS_VARIABLE in os.environ, started_by_mpi()
+    tasks = None if TORCHRUN_VARIABLE in os.environ else os.environ.get(_TASKS_VARIABLE)
+    expected = None if tasks is None else int(tasks)
+    if is_ours:
+        expected = int(os.environ[WORKERS_VARIABLE]) + int(os.environ.get(SERVERS_VARIABLE, "0"))
+    if not is_mpi:
+        # Some MPIs find the tasks of srun without any variable that we know.
+        meeting = meeting or find_meeting(may_use_mpi=(expected or 1) > 1)
+        if meeting is not None:
+            from arignote.comm.gloo import join_gloo
+
+            return join_gloo(meeting, timeout_seconds)
+    if expected == 1 or (expected is None and not is_mpi):
         from arignote.comm.serial import SerialCommunicator
 
         control.mark(control.JOINED)
         return SerialCommunicator()
-    else:
-        started = int(expected)
     from arignote.comm.mpi import join_mpi
 
-    return join_mpi(expected_size=started, timeout_seconds=timeout_seconds)
+    by_srun = expected is not None and not is_ours
+    return join_mpi(expected_size=expected, timeout_seconds=timeout_seconds, by_srun=by_srun)
+
+
+def require_mpi(comm: Communicator, feature: str, instead: str) -> None:
+    """Raise a UserError if the workers were started without MPI, which `feature` needs."""
+    if comm.uses_gloo:
+        raise UserError(
+            f"{feature} needs MPI, but the {comm.size} workers were started without it, as by "
+            f"torchrun: start them with `arignote run -n {comm.size} SCRIPT`, or {instead}"
+        )
 
 
 def leave_mpi() -> None:

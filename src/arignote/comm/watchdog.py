@@ -12,73 +12,66 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterator
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any
 
 _QUERY, _ANSWER = 1, 2
 _PATIENCE_SECONDS = 2.0
 
 
-class StatusQueries:
-    """Asks the other ranks what they are waiting for, over a communicator of its own.
+class StatusQueries(ABC):
+    """Asks the other ranks what they are waiting for, apart from all other messages.
 
     Used by the waiting thread, or by the watchdog's thread while the main thread is inside MPI.
     """
 
-    def __init__(self, comm: Any) -> None:
-        self._comm = comm
-        self._sent: list[Any] = []
+    def __init__(self, rank: int, size: int) -> None:
+        self._others = [other for other in range(size) if other != rank]
         self._answers: dict[int, str] = {}
         self._lock = threading.Lock()
+        self._is_closed = False
 
     def answer(self, what: str) -> None:
         """Reply to all queries since the last call that this worker is waiting at `what`."""
         with self._lock:
-            if self._comm is None:
+            if self._is_closed:
                 return
             # Answers first: their senders may have asked earlier, and this worker may stop here.
             self._answers |= {source: text.decode() for source, text in self._arrived(_ANSWER)}
-            for source, _ in self._arrived(_QUERY):
-                self._sent.append(self._comm.Isend(what.encode(), source, _ANSWER))
+            if askers := [source for source, _ in self._arrived(_QUERY)]:
+                self._send(what.encode(), askers, _ANSWER)
 
     def ask(self, what: str) -> dict[int, str]:
         """What the other workers are waiting for, by rank; only workers that reply in time."""
         with self._lock:
-            if self._comm is None:
+            if self._is_closed:
                 return {}
             # Late answers to an earlier query would be out of date.
             self._arrived(_ANSWER)
             self._answers = {}
             # Ask before answering: a worker that has all its answers may move on.
-            size, rank = self._comm.Get_size(), self._comm.Get_rank()
-            others = [other for other in range(size) if other != rank]
-            self._sent = [request for request in self._sent if not request.Test()]
-            self._sent += [self._comm.Isend(b"", other, _QUERY) for other in others]
+            self._send(b"", self._others, _QUERY)
         deadline = time.monotonic() + _PATIENCE_SECONDS
-        while len(self._answers) < len(others) and time.monotonic() < deadline:
+        while len(self._answers) < len(self._others) and time.monotonic() < deadline:
             time.sleep(0.01)
             self.answer(what)
         return dict(self._answers)
 
-    def _arrived(self, tag: int) -> list[tuple[int, bytes]]:
-        """(source, text) of all messages with this tag that have arrived."""
-        from mpi4py import MPI
-
-        found, status = [], MPI.Status()
-        while self._comm.Iprobe(MPI.ANY_SOURCE, tag, status):
-            text = bytearray(status.Get_count(MPI.BYTE))
-            self._comm.Recv(text, status.Get_source(), tag)
-            found.append((status.Get_source(), bytes(text)))
-        return found
-
     def close(self) -> None:
-        """Free the communicator."""
+        """Neither ask nor answer from now on."""
         # Receive queries that arrived while this worker was not waiting.
         self.answer("the end")
         with self._lock:
-            comm, self._comm = self._comm, None
-        comm.Free()
+            self._is_closed = True
+
+    @abstractmethod
+    def _send(self, text: bytes, ranks: Sequence[int], tag: int) -> None:
+        """Send `text` to each of these ranks, without waiting."""
+
+    @abstractmethod
+    def _arrived(self, tag: int) -> list[tuple[int, bytes]]:
+        """(source, text) of all messages with this tag that have arrived."""
 
 
 class Watchdog:

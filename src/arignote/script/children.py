@@ -1,6 +1,6 @@
-"""Tell a worker from its child processes, which inherit the variables that give it its MPI rank.
+"""Tell a worker from its child processes, which inherit the variables that give it its rank.
 
-A child that joined MPI under that rank would hang, or end the run. So the worker leaves its process
+A child that joined under that rank would hang, or end the run. So the worker leaves its process
 id in the environment, and a child behaves by what it is:
 
 - a process of `multiprocessing`, such as a loader's, has its worker's rank but cannot communicate,
@@ -18,12 +18,16 @@ from multiprocessing.util import register_after_fork
 from typing import NamedTuple
 
 from arignote.base.control import die_with_parent
+from arignote.comm.process_groups import TORCHRUN_VARIABLE
 
 _JOINED = "ARIGNOTE_JOINED"
 """Set by a worker when it joins: its process id, its job, and its `Identity`."""
 STARTED = "ARIGNOTE_STARTED"
 """Set by `launch/ranks.py` to the process id of the script that `arignote run` starts."""
-_JOB = ("ARIGNOTE_CONTROL", "PMIX_NAMESPACE", "PMI_FD", "PMI_PORT", "SLURM_STEP_ID", STARTED)
+_JOB = (
+    *("ARIGNOTE_CONTROL", "PMIX_NAMESPACE", "PMI_FD", "PMI_PORT", "SLURM_STEP_ID", STARTED),
+    "TORCHELASTIC_ERROR_FILE",
+)
 """Variables that change if a worker starts a whole run of its own."""
 
 
@@ -91,7 +95,8 @@ def identity_without_joining() -> Identity | None:
     """Return the identity of a child process; None if this process may be the worker itself."""
     if (parent := _joined_parent()) is not None:
         return parent if _is_of_multiprocessing() else Identity(0, 1, 0)
-    if os.environ.get(STARTED, str(os.getpid())) == str(os.getpid()):
+    is_under_torchrun = TORCHRUN_VARIABLE in os.environ and _is_of_multiprocessing()
+    if not is_under_torchrun and os.environ.get(STARTED, str(os.getpid())) == str(os.getpid()):
         return None
     # The script has not joined yet. It may do so later, or leave that to this process.
     return Identity(*(int(os.environ.get(n, "0")) for n in ("RANK", "WORLD_SIZE", "LOCAL_RANK")))

@@ -1,7 +1,8 @@
 """Functions for scripts: `arignote.rank`, `barrier`, `allreduce` and others.
 
-The first call joins the run that `arignote run`, mpirun or srun started. A script started with
-plain `python` is a run with one worker. All functions also work before `arignote.attach`.
+The first call joins the run that `arignote run`, mpirun, srun or torchrun started. A script
+started with plain `python` is a run with one worker. All functions also work before
+`arignote.attach`.
 """
 
 from __future__ import annotations
@@ -9,10 +10,12 @@ from __future__ import annotations
 import atexit
 import builtins
 import logging
+import multiprocessing.util
 import os
 import signal
 import sys
 from collections.abc import Callable
+from os import _exit
 from pathlib import Path
 from types import FrameType, TracebackType
 from typing import Any, NoReturn, TypeVar
@@ -24,8 +27,9 @@ from arignote.base.control import RUN_VARIABLE, die_with_parent
 from arignote.base.devices import DEVICES_VARIABLE
 from arignote.base.errors import ArignoteError, UserError
 from arignote.comm.location import found_devices, pick_device
+from arignote.comm.meeting import Meeting, default_group_size
 from arignote.comm.objects import allgather_over, broadcast_over
-from arignote.comm.process_groups import ProcessGroups, open_groups
+from arignote.comm.process_groups import ProcessGroups, open_groups, started_by_mpi
 from arignote.comm.serial import SerialCommunicator
 from arignote.engine import faults
 from arignote.recorder.events import OUT_VARIABLE
@@ -38,12 +42,17 @@ T = TypeVar("T")
 
 _JOIN_SECONDS = 300.0
 """How long the first call waits for the other workers."""
+_FIRST = 100
+"""The priority of a finalizer that runs before those of multiprocessing itself."""
 _LIBRARIES = str(Path(__file__).parents[2]), str(Path(torch.__file__).parents[1])
 """Folders of arignote and installed packages, as opposed to the user's code."""
 
 
 class Process:
     """This process as a member of the run, from the first call to the end of the script.
+
+    Args:
+        meeting: how the workers meet without MPI, if the script has said so.
 
     Attributes:
         groups: the workers, and the servers if there are any.
@@ -53,7 +62,7 @@ class Process:
         loops: the open loops over sharded loaders.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, meeting: Meeting | None = None) -> None:
         self.device: torch.device | None = None
         self.attachments: list[Attachment] = []
         self.attached = self.sharded = 0
@@ -64,7 +73,7 @@ class Process:
         """The argument that the script passed to `sys.exit`."""
         self._patches = [internals.patch_of_excepthook(self._uncaught).hold()]
         """They outlast `detach`, since an error must end all workers as long as the run goes on."""
-        self.groups = self._join()
+        self.groups = self._join(meeting)
         everyone, workers = self.groups.whole, self.groups.workers
         self._rank, self._size = everyone.rank, everyone.size
         self.identity = children.Identity(workers.rank, workers.size, workers.local_rank)
@@ -83,9 +92,13 @@ class Process:
                 atexit.register(self.leave)  # It writes the summary.
             return
         if not self.groups.is_server:
-            alone.watch(workers.rank, workers.size, has_joined=True)
+            alone.watch(workers.rank, workers.size, has_joined=not everyone.uses_gloo)
         self._patches.append(internals.patch_of_exit(self._exit).hold())
-        atexit.register(self.leave)
+        if everyone.uses_gloo and multiprocessing.parent_process() is not None:
+            # A process that multiprocessing has forked runs no exit handlers.
+            multiprocessing.util.Finalize(None, self._leave_as_child, exitpriority=_FIRST)
+        else:
+            atexit.register(self.leave)
         if self.groups.is_server:
             serve(self.groups)
             everyone.close()
@@ -93,7 +106,7 @@ class Process:
             self._undo_patches()
             sys.exit(0)
 
-    def _join(self) -> ProcessGroups:
+    def _join(self, meeting: Meeting | None) -> ProcessGroups:
         if children.is_run_of_its_own():
             launchers = control.CONTROL_VARIABLE, control.RELAY_VARIABLE, RUN_VARIABLE
             rule = control.RULE_VARIABLE, control.EXCHANGE_VARIABLE
@@ -107,7 +120,15 @@ class Process:
             die_with_parent()
             self._patches.append(control.note_exits())
             signal.signal(control.INTERRUPT, lambda *_: signal.raise_signal(signal.SIGINT))
-        return open_groups(_JOIN_SECONDS)
+        return open_groups(_JOIN_SECONDS, meeting)
+
+    def refuse_if_joined_too_early(self) -> None:
+        """Raise a UserError if this process took itself for the only worker, and is not."""
+        if self._size == 1 and not started_by_mpi() and (size := default_group_size()) > 1:
+            raise UserError(
+                f"torch.distributed has {size} workers, but this one has already begun a run of "
+                "its own: call init_process_group before any function of arignote"
+            )
 
     @property
     def replicas(self) -> list[Any]:
@@ -148,6 +169,18 @@ class Process:
             failure.report_and_exit(error, self._rank)
         self._undo_patches()
 
+    def _leave_as_child(self) -> None:
+        """End a worker that multiprocessing has started, which calls no `sys.excepthook`."""
+        if isinstance(error := sys.exc_info()[1], Exception):
+            failure.report_and_exit(error, self._rank)
+        if isinstance(self._status, int):
+            # `mp.spawn` has written the error to a file. The parent shows that of the worker which
+            # ends first, so this one must not wait for the others.
+            sys.stdout.flush()
+            sys.stderr.flush()
+            _exit(self._status)
+        self.leave()
+
     def _undo_patches(self) -> None:
         while self._patches:
             self._patches.pop().remove()
@@ -179,15 +212,15 @@ class Process:
 _process: Process | None = None
 
 
-def process() -> Process:
-    """The `Process` object; the first call joins the run.
+def process(meeting: Meeting | None = None) -> Process:
+    """The `Process` object; the first call joins the run, as `meeting` says if there is no MPI.
 
     Raises:
         UserError: this process is a worker's child, which cannot communicate.
     """
     global _process
     if _process is None and not children.is_helper():
-        _process = Process()
+        _process = Process(meeting)
     if _process is None or (_process.pid != os.getpid() and _process.identity.size > 1):
         raise UserError(
             "a child process of a worker, such as a loader's, cannot communicate: call only rank, "

@@ -29,7 +29,7 @@ from arignote.base.control import RULE_VARIABLE
 from arignote.base.errors import UserError
 from arignote.base.log import logger
 from arignote.comm.counter import open_counter
-from arignote.comm.process_groups import ProcessGroups
+from arignote.comm.process_groups import ProcessGroups, require_mpi
 from arignote.config.exchange_spec import ExchangeSpec, exchange_spec
 from arignote.config.rule_spec import RuleSpec, rule_spec
 from arignote.engine.batch_norm import sum_with, synchronized_class
@@ -499,6 +499,9 @@ def open_replica(
     name, options, here = spec.name, spec.options, process()
     how.check_rule(name, options.carries)
     groups = here.groups
+    if options.asynchronous:
+        require_mpi(groups.workers, f"the asynchronous rule {name}", "use a synchronous rule")
+    here.refuse_if_joined_too_early()
     if groups.servers and (not options.has_servers or here.attached):
         count = "1 server" if groups.servers == 1 else f"{groups.servers} servers"
         raise UserError(

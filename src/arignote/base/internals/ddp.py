@@ -131,6 +131,12 @@ def patches_of_process_group(around: Callable[..., None]) -> list[Patch]:
     return [Patch(owner, "init_process_group", wrap) for owner in owners]
 
 
+def default_store() -> Any:
+    """Return the store of the default process group."""
+    c10d: Any = torch.distributed.distributed_c10d
+    return c10d._get_default_store()
+
+
 def patch_of_optimizers(created: Callable[[Any], None]) -> Patch:
     """Return the patch that tells `created` of each new optimizer.
 

@@ -1,13 +1,16 @@
 """The door for scripts that use DistributedDataParallel and never name Arignote.
 
 `import torch` calls `install` through our entry point. With ARIGNOTE_RULE or ARIGNOTE_EXCHANGE, the
-script's process group then runs over MPI, and the engine takes over the exchange of every DDP
-module (`takeover.py`). The engine is only imported when the script gets that far.
+engine then takes over the exchange of every DDP module (`takeover.py`). Under MPI's launchers, the
+script's process group runs over MPI too; under torch's, it stays what the script asks for. The
+engine is only imported when the script gets that far.
 """
 
 from __future__ import annotations
 
+import atexit
 import inspect
+import itertools
 import multiprocessing
 import os
 import signal
@@ -36,7 +39,7 @@ _GPU_FILES = {
     "xpu": ("/dev/dri", "/dev/dxg"),
 }
 """For each build of torch, the files that show a GPU which it can use."""
-_START_THEM = "let `arignote run -n N` start the workers, as torchrun would"
+_START_THEM = "let `arignote run -n N` or torchrun start the workers"
 
 optimizers: weakref.WeakKeyDictionary[Any, None] = weakref.WeakKeyDictionary()
 """All optimizers of this process, in the order of their creation."""
@@ -44,6 +47,7 @@ takeovers: weakref.WeakSet[Any] = weakref.WeakSet()
 timeout = timedelta(minutes=30)
 """The timeout of the script's process group; gloo's default unless the script gives one."""
 _has_stepped: weakref.WeakSet[Any] = weakref.WeakSet()
+_group_numbers = itertools.count()
 
 
 def install() -> None:
@@ -104,7 +108,10 @@ def _refuse_spawned_worker() -> None:
         return
     from arignote.base import failure
 
-    error = UserError(f"--rule cannot take over workers that the script spawns: {_START_THEM}")
+    error = UserError(
+        "--rule cannot take over workers that the script spawns under a launcher of MPI: "
+        f"run `{RULE_VARIABLE}=RULE python SCRIPT`, or let `arignote run -n N` start them"
+    )
     if os.environ.get("ARIGNOTE_STARTED") != str(parent.pid):
         raise error
     failure.write_report(failure.describe(error, 0))
@@ -114,13 +121,18 @@ def _refuse_spawned_worker() -> None:
 
 
 def _init_process_group(original: Callable[..., None], *arguments: Any, **options: Any) -> None:
-    """Create the group over MPI, whatever backend and address the script names."""
+    """Join the run, and create the group. If there is MPI, it replaces the script's backend."""
     global timeout
+    from arignote.comm.gloo import GlooCommunicator
+    from arignote.comm.meeting import meeting_for
+    from arignote.comm.process_groups import started_by_mpi
     from arignote.script.process import process
 
     given = inspect.signature(original).bind(*arguments, **options).arguments
-    _refuse_spawned_worker()
-    workers = process().groups.workers
+    timeout = given.get("timeout") or timeout
+    if is_mpi := started_by_mpi():
+        _refuse_spawned_worker()
+    workers = process(None if is_mpi else meeting_for(given, timeout)).groups.workers
     for name, ours in (("world_size", workers.size), ("rank", workers.rank)):
         theirs = given.get(name, -1)
         theirs = int(os.environ.get(name.upper(), ours)) if theirs in (-1, None) else theirs
@@ -128,8 +140,25 @@ def _init_process_group(original: Callable[..., None], *arguments: Any, **option
             refuse(f"{name} {theirs} where the run has {ours}", _START_THEM)
     if not internals_ddp.can_take_over_ddp():
         refuse(f"the DDP of torch {torch.__version__}", "upgrade Arignote, or use an older torch")
-    timeout = given.get("timeout") or timeout
-    original("arignote", "mpi://", timeout=timeout)
+    if not isinstance(workers, GlooCommunicator):
+        original("arignote", "mpi://", timeout=timeout)
+        return
+    # torchrun's store outlives a restart, and gloo would find the dead workers' addresses there.
+    number = next(_group_numbers)
+    store = torch.distributed.PrefixStore(f"script/{number}", workers.store)
+    place = {"init_method": None, "store": store, "rank": workers.rank, "world_size": workers.size}
+    original(**given | place)
+    if number == 0 and workers.rank == 0:
+        atexit.register(_warn_if_unused, process())
+
+
+def _warn_if_unused(process: Any) -> None:
+    """Say what our launcher would say, if the rule had nothing to take over."""
+    if not process.attached and os.getpid() == process.pid:
+        sys.stderr.write(
+            f"arignote: {RULE_VARIABLE} or {EXCHANGE_VARIABLE} is set, but had no effect: the "
+            "script has wrapped no module in DistributedDataParallel\n"
+        )
 
 
 def _new_takeover(ddp: Any) -> Any:

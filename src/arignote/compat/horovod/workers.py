@@ -11,6 +11,7 @@ import torch.distributed as dist
 
 from arignote.base import internals
 from arignote.comm.base import Communicator
+from arignote.comm.process_groups import require_mpi
 from arignote.compat.horovod.coordinator import Coordinator
 from arignote.script.process import process
 
@@ -91,6 +92,7 @@ def init(comm: Any = None, process_sets: Any = None) -> None:
     # Handlers run in reverse order, and that of `init_process_group` must run before ours: it
     # records why this worker has ended, which the others then report.
     atexit.register(shutdown)
+    require_mpi(process().groups.workers, "hvd.init", "with mpirun")
     if not dist.is_initialized():
         dist.init_process_group("arignote", init_method="mpi://")
     # Horovod gets a group of its own, so that the script may use torch.distributed too.

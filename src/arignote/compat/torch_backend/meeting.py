@@ -9,6 +9,7 @@ from typing import Any
 
 from arignote.base.errors import LostWorkerError, UserError
 from arignote.comm.group import GroupCommunicator
+from arignote.comm.process_groups import require_mpi
 from arignote.script.process import process
 
 _TAGS = 32767
@@ -31,6 +32,7 @@ def connect(
         LostWorkerError: not all members create the group.
     """
     workers = process().groups.workers
+    require_mpi(workers, 'the backend "arignote"', 'use "gloo" or "nccl"')
     known = {str(peer): peer.rank for peer in workers.peers}
     members: list[str] = []
     if len(ranks) <= workers.size:

@@ -32,7 +32,9 @@ class Allreduce(Route):
     def connect(self, device: torch.device) -> None:
         """Check whether MPI can read the memory of the workers' GPUs."""
         what = "the start of allreduce"
-        if accelerator.is_gpu(device) and all(self.comm.allgather_object(cuda_aware(), what)):
+        if self.comm.uses_gloo:
+            self.device_reason = "gloo sends from the host's memory"
+        elif accelerator.is_gpu(device) and all(self.comm.allgather_object(cuda_aware(), what)):
             self.devices, self.device_reason = (CPU, ACCELERATOR), "MPI is CUDA-aware"
 
     def for_thread(self, comm: Communicator) -> Allreduce:

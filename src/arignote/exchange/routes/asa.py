@@ -44,7 +44,9 @@ class ASA(Route):
         """Check whether MPI can read the memory of the workers' GPUs."""
         if device.type != CPU:
             self.device_reason = "MPI is not CUDA-aware"
-            if all(self.comm.allgather_object(cuda_aware(), "the start of asa")):
+            if self.comm.uses_gloo:
+                self.device_reason = "gloo sends from the host's memory"
+            elif all(self.comm.allgather_object(cuda_aware(), "the start of asa")):
                 self.devices, self.device_reason = (CPU, ACCELERATOR), "MPI is CUDA-aware"
 
     def reads(self, vector: torch.Tensor, codec: Codec) -> bool:

@@ -1,0 +1,117 @@
+"""What a communicator says when a wait is long or fails, whichever library carries its messages."""
+
+from __future__ import annotations
+
+import time
+import zlib
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NoReturn
+
+from arignote.base.errors import LostWorkerError, UserError
+from arignote.base.log import logger
+from arignote.comm.base import Communicator
+from arignote.comm.watchdog import StatusQueries
+
+ANSWER_AFTER_SECONDS = 0.2
+LONG_WAIT_SECONDS = 20.0
+"""A wait is reported after this time, but not before _LONG_WAIT_STEPS steps would have passed."""
+_LONG_WAIT_STEPS = 10
+
+
+def checksum(text: str) -> int:
+    """Identifies a collective; larger than any number of values, which identifies other calls."""
+    return zlib.crc32(text.encode()) + (1 << 32)
+
+
+class Diagnosing(Communicator):
+    """A communicator that asks the other workers where they are, to name those that are late."""
+
+    _status: StatusQueries | None = None
+    _long = _reported = 0.0
+    """Start of the last long wait, and of the last one that this worker reported."""
+
+    def still_waiting(self, what: str, begun: float, peers: Sequence[int] = ()) -> None:
+        waited = time.monotonic() - begun
+        if self._status is None or waited < ANSWER_AFTER_SECONDS:
+            return
+        self._status.answer(what)
+        if not self._is_long(waited) or self._long == begun:
+            return
+        self._long = begun
+        here = self._here(what)
+        if self.rank != min(here):
+            return  # Only the lowest waiting rank reports.
+        self._reported = begun
+        missing = set(range(self.size)) - here.keys()
+        # The worker that this one waits for may itself be waiting.
+        late = missing & set(peers) or missing or set(peers)
+        since = time.strftime("%H:%M:%S", time.localtime(time.time() - waited))
+        if late:
+            logger.warning(f"waiting for {self._names(late)} at {what} since {since}")
+        else:
+            logger.warning(
+                f"waiting since {since}, though all workers respond: {self._places(here)}"
+            )
+
+    def _waited(self, what: str, begun: float) -> None:
+        """Report the end of a wait, if this worker has reported that it was long."""
+        if self._reported == begun:
+            logger.warning(f"{what} continues after {time.monotonic() - begun:.0f} s")
+
+    def _is_long(self, waited: float) -> bool:
+        return waited > max(LONG_WAIT_SECONDS, _LONG_WAIT_STEPS * self.step_seconds())
+
+    def _here(self, what: str) -> dict[int, str]:
+        """What each worker is waiting for, by rank; only workers that respond."""
+        assert self._status is not None
+        return {self.rank: what, **self._status.ask(what)}
+
+    def _names(self, ranks: Iterable[int]) -> str:
+        return ", ".join(str(self.peers[rank]) for rank in sorted(ranks))
+
+    def _places(self, here: Mapping[int, str]) -> str:
+        """`worker 0 is at a mean, workers 1, 2 are at step 17`."""
+        by_place: dict[str, list[str]] = {}
+        for rank, what in sorted(here.items()):
+            by_place.setdefault(what, []).append(str(self.peers[rank].rank))
+        return ", ".join(
+            f"worker {ranks[0]} is at {what}"
+            if len(ranks) == 1
+            else f"workers {', '.join(ranks)} are at {what}"
+            for what, ranks in by_place.items()
+        )
+
+    def _mismatch(self, what: str) -> UserError:
+        """The error for workers that have called different collectives."""
+        return UserError(
+            f"{self._places(self._here(what))}: all workers must make the same calls in the same "
+            "order; look for a call that only some of them make, such as under `if rank == 0`, "
+            "in a loop that is longer on some workers, or a backward() of a constant loss"
+        )
+
+    def _name_missing(self, what: str) -> NoReturn:
+        here = self._here(what)
+        missing = set(range(self.size)) - here.keys()
+        if not missing and len(set(here.values())) > 1:
+            raise self._mismatch(what)
+        if not missing:
+            raise LostWorkerError(
+                f"all workers responded, but {what} timed out after {self.timeout_seconds:g} s: "
+                f"check the network between them, or raise {self.timeout_name}"
+            )
+        ranks = ", ".join(str(self.peers[rank].rank) for rank in sorted(here))
+        raise LostWorkerError(
+            f"{self._names(missing)} did not reach {what} within {self.timeout_seconds:g} s "
+            f"(waiting there: {ranks}): check that worker, or raise {self.timeout_name}"
+        )
+
+    def _name_late(self, late: set[int], what: str) -> NoReturn:
+        """Raise the error for messages from or to the workers `late` that took too long."""
+        here = self._here(what)
+        silent = set(range(self.size)) - here.keys()
+        # In a ring, the worker that this one waits for may itself be waiting.
+        names = self._names(late & silent or silent or late)
+        raise LostWorkerError(
+            f"{names} did not finish {what} within {self.timeout_seconds:g} s: check that "
+            f"worker and the network to it, or raise {self.timeout_name}"
+        )

@@ -1,0 +1,356 @@
+"""The communicator over torch's gloo, for workers that torchrun or a similar launcher has started.
+
+A process has one group of gloo, apart from those of the script, and each communicator has its own
+channels in it (`gloo_messages`). The collectives consist of messages too. So they have deadlines,
+sum in the order of ranks, and notice workers that have made different calls.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any, NoReturn
+
+import numpy as np
+import numpy.typing as npt
+import torch
+
+from arignote.base.errors import LostWorkerError
+from arignote.comm.base import Communicator, Peer, Request, ScalarsRequest
+from arignote.comm.diagnosis import Diagnosing, checksum
+from arignote.comm.gloo_messages import SHORT_BYTES, Bytes, Inbox, Messages, Transfer
+from arignote.comm.meeting import Meeting, dist, first_line, meet
+from arignote.comm.watchdog import StatusQueries
+
+_GATHER, _VECTOR, _STATUS = 1 << 15, (1 << 15) + 1, (1 << 15) + 2
+"""Our own tags, which lie above those of the callers. Status queries add theirs to the last."""
+_TAGS = (1 << 15) + 8
+_CALL_BYTES = 8
+_CONNECT_SECONDS = 60.0
+"""The deadline for connecting, once all workers are known to take part."""
+_LOOK_SECONDS = 0.1
+"""How often a wait looks at the clock, at queries, and for workers that have ended."""
+
+
+def join_gloo(meeting: Meeting, timeout_seconds: float) -> GlooCommunicator:
+    """Return the communicator of all workers.
+
+    Raises:
+        UserError: as `meet`.
+        LostWorkerError: a worker did not come in time, or cannot be reached.
+    """
+    store, peers = meet(meeting, timeout_seconds)
+    rank, timeout = meeting.rank, timedelta(seconds=_CONNECT_SECONDS)
+    try:
+        group = dist.ProcessGroupGloo(dist.PrefixStore("gloo", store), rank, len(peers), timeout)
+    except RuntimeError as error:
+        raise LostWorkerError(
+            f"{peers[rank]} cannot connect to the other workers ({first_line(error)}): set "
+            "GLOO_SOCKET_IFNAME to the interface between the hosts, and open the firewall on it"
+        ) from None
+    messages = Messages(group)
+    numbers = [next(messages.numbers)] * len(peers)
+    communicator = GlooCommunicator(messages, rank, peers, numbers, timeout_seconds)
+    communicator.store = store
+    # Worker 0 may run the store, and must not end while the others still read it.
+    communicator.synchronize("the start of gloo")
+    return communicator
+
+
+class GlooCommunicator(Diagnosing):
+    """Some workers of a group of gloo.
+
+    Args:
+        peers: the members; their `rank` is that in the group.
+        numbers: the number that each member has given this communicator, for its channels.
+    """
+
+    uses_gloo = True
+    store: Any = None
+    """A part of torch's store that only this start of the workers uses; None after a split."""
+
+    def __init__(
+        self,
+        messages: Messages,
+        rank: int,
+        peers: tuple[Peer, ...],
+        numbers: Sequence[int],
+        timeout_seconds: float,
+    ) -> None:
+        self.rank, self.peers, self.timeout_seconds = rank, peers, timeout_seconds
+        self.library = f"gloo of torch {torch.__version__}"
+        self._messages, self._numbers = messages, numbers
+        self._last_probed = rank
+        self._status = _Queries(self)
+
+    def _channel(self, receiver: int, tag: int) -> int:
+        return self._numbers[receiver] * _TAGS + tag
+
+    def _post(self, data: Bytes, to: int, tag: int) -> None:
+        self._messages.post(data, self.peers[to].rank, self._channel(to, tag))
+
+    def _inbox(self, source: int, tag: int) -> Inbox:
+        return self._messages.inbox(self.peers[source].rank, self._channel(self.rank, tag))
+
+    def iallreduce_scalars(self, values: Sequence[float]) -> ScalarsRequest:
+        return self._begin_sum(len(values), values)
+
+    def allreduce_scalars(
+        self, values: Sequence[float], what: str, call: str = ""
+    ) -> npt.NDArray[np.float64]:
+        return self._begin_sum(checksum(call or what), values).wait(what)
+
+    def barrier(self, what: str) -> None:
+        self.synchronize(what, "a barrier")
+
+    def allgather_object(self, item: Any, what: str) -> list[Any]:
+        receipts = self._begin_gather(-checksum(what), json.dumps(item).encode())
+        return [json.loads(text) for text in self._finish_gather(receipts, what)]
+
+    def _begin_sum(self, call: int, values: Sequence[float]) -> _Scalars:
+        receipts = self._begin_gather(call, np.array(values, np.float64).tobytes())
+
+        def wait(what: str) -> npt.NDArray[np.float64]:
+            rows = self._finish_gather(receipts, what)
+            if len(set(map(len, rows))) > 1:
+                raise self._mismatch(what)
+            total = np.empty(len(rows[0]) // 8)
+            _sum_into(total, [np.frombuffer(row) for row in rows])
+            return total
+
+        return _Scalars(lambda: all(receipt.done() for receipt in receipts), wait)
+
+    def _begin_gather(self, call: int, own: bytes) -> list[_Receipt]:
+        """Send `own` to all, after a number that identifies the call; return what all will send."""
+        message = np.frombuffer(call.to_bytes(_CALL_BYTES, "little", signed=True) + own, np.uint8)
+        for other in self.others:
+            self._post(message, other, _GATHER)
+        inboxes = {other: self._inbox(other, _GATHER) for other in self.others}
+        inboxes[self.rank] = Inbox({0: message})
+        return [_Receipt(rank, inboxes[rank]) for rank in range(self.size)]
+
+    def _finish_gather(self, receipts: Sequence[_Receipt], what: str) -> list[bytes]:
+        if self._late(receipts, what):
+            self._name_missing(what)
+        messages = [receipt.message.tobytes() for receipt in receipts]
+        if len({message[:_CALL_BYTES] for message in messages}) > 1:
+            raise self._mismatch(what)
+        return [message[_CALL_BYTES:] for message in messages]
+
+    def allreduce_(self, vector: torch.Tensor, what: str) -> None:
+        """Each worker sums one part in the order of ranks, and sends it to all."""
+        parts = np.array_split(vector.numpy(), self.size)
+        own = parts[self.rank]
+        rows = np.empty((self.size, len(own)), own.dtype)
+        rows[self.rank] = own
+        others = self.others
+        self._swap({to: parts[to] for to in others}, {one: rows[one] for one in others}, what)
+        _sum_into(own, list(rows))
+        self._swap(dict.fromkeys(others, own), {one: parts[one] for one in others}, what)
+
+    def broadcast_(self, vector: torch.Tensor, what: str) -> None:
+        """In each round, the workers that have the vector pass it on to as many others."""
+        self.synchronize(what)
+        data, informed = _bytes(vector), 1
+        while informed < self.size:
+            if self.rank < informed and self.rank + informed < self.size:
+                self._swap({self.rank + informed: data}, {}, what)
+            elif informed <= self.rank < 2 * informed:
+                self._swap({}, {self.rank - informed: data}, what)
+            informed *= 2
+
+    def _swap(self, sends: Mapping[int, Any], receives: Mapping[int, Any], what: str) -> None:
+        """Send and receive contiguous vectors of NumPy, by the other's rank."""
+        requests = [self._receive(v.view(np.uint8), rank, _VECTOR) for rank, v in receives.items()]
+        requests += [self._send(v.view(np.uint8), rank, _VECTOR) for rank, v in sends.items()]
+        self.wait(requests, what)
+
+    def send(self, buffer: torch.Tensor, to: int, tag: int) -> Request:
+        return self._send(_bytes(buffer), to, tag)
+
+    def receive(self, buffer: torch.Tensor, source: int, tag: int) -> Request:
+        return self._receive(_bytes(buffer), source, tag)
+
+    def _send(self, data: Bytes, to: int, tag: int) -> Request:
+        if len(data) <= SHORT_BYTES:
+            self._post(data, to, tag)
+            return _Posted(to)
+        transfer = self._messages.send(data, self.peers[to].rank, self._channel(to, tag))
+        return _Long(to, transfer, self._messages)
+
+    def _receive(self, data: Bytes, source: int, tag: int) -> Request:
+        if len(data) <= SHORT_BYTES:
+            return _Receipt(source, self._inbox(source, tag), data)
+        channel = self._channel(self.rank, tag)
+        transfer = self._messages.receive(data, self.peers[source].rank, channel)
+        return _Long(source, transfer, self._messages)
+
+    def wait(self, requests: Sequence[Request], what: str) -> None:
+        self._messages.watch([one.transfer for one in requests if isinstance(one, _Long)])
+        if late := self._late(requests, what):
+            self._name_late(late, what)
+
+    def _late(self, requests: Sequence[Request], what: str) -> set[int]:
+        """Wait for the requests; return the peers of those that have missed the deadline.
+
+        Raises:
+            LostWorkerError: the peer of a request has ended.
+        """
+        pending, changed, begun = list(requests), self._messages.changed, time.monotonic()
+
+        def all_done() -> bool:
+            pending[:] = [request for request in pending if not request.done()]
+            return not pending
+
+        while True:
+            with changed:
+                if changed.wait_for(all_done, _LOOK_SECONDS):
+                    break
+            if any(self._is_lost(request) for request in pending):
+                self._name_gone(what)
+            peers = [request.peer for request in pending]
+            if time.monotonic() - begun > self.timeout_seconds:
+                return set(peers)
+            self.still_waiting(what, begun, peers)
+        self._waited(what, begun)
+        return set()
+
+    def _is_lost(self, request: Request) -> bool:
+        if isinstance(request, _Long):
+            return self._messages.is_lost(request.transfer)
+        return self.peers[request.peer].rank in self._messages.gone and not request.done()
+
+    def _name_gone(self, what: str) -> NoReturn:
+        # The others that have ended may only have noticed the first one's end.
+        gone = self._messages.gone
+        first = min((peer for peer in self.peers if peer.rank in gone), key=lambda p: gone[p.rank])
+        raise LostWorkerError(
+            f"{first} has ended or lost its connection, while {self.peers[self.rank].kind} "
+            f"{self.peers[self.rank].rank} waits at {what}: see the output of that worker"
+        )
+
+    def probe(self, tag: int) -> int | None:
+        """Look at each source in turn, beginning after the one that was found last."""
+        for step in range(1, self.size + 1):
+            source = (self._last_probed + step) % self.size
+            if self._inbox(source, tag).has_unclaimed:
+                self._last_probed = source
+                return source
+        return None
+
+    def split(self, color: int) -> Communicator:
+        number = next(self._messages.numbers)
+        notes = self.allgather_object([color, number], "the split of a communicator")
+        members = [rank for rank, (theirs, _) in enumerate(notes) if theirs == color]
+        part = GlooCommunicator(
+            self._messages,
+            members.index(self.rank),
+            tuple(self.peers[rank] for rank in members),
+            [notes[rank][1] for rank in members],
+            self.timeout_seconds,
+        )
+        part.step_seconds, part.timeout_name = self.step_seconds, self.timeout_name
+        part.link_rate = self.link_rate
+        return part
+
+    def close(self) -> None:
+        """End the connections, if this is the communicator that has opened them."""
+        if self.store is None:
+            return
+        if silent := self._messages.close(self.timeout_seconds):
+            raise LostWorkerError(
+                f"{self._names(silent)} did not answer at the end of the run within "
+                f"{self.timeout_seconds:g} s: check that worker and the network to it"
+            )
+
+
+class _Queries(StatusQueries):
+    """Status queries as short messages of a communicator."""
+
+    def __init__(self, comm: GlooCommunicator) -> None:
+        super().__init__(comm.rank, comm.size)
+        self._comm = comm
+
+    def _send(self, text: bytes, ranks: Sequence[int], tag: int) -> None:
+        for rank in ranks:
+            self._comm._post(np.frombuffer(text, np.uint8), rank, _STATUS + tag)
+
+    def _arrived(self, tag: int) -> list[tuple[int, bytes]]:
+        found = []
+        for source in self._others:
+            inbox = self._comm._inbox(source, _STATUS + tag)
+            while inbox.has_unclaimed:
+                found.append((source, inbox.messages.pop(inbox.claim()).tobytes()))
+        return found
+
+
+@dataclass
+class _Scalars:
+    """A pending allreduce of scalars."""
+
+    is_done: Callable[[], bool]
+    finish: Callable[[str], npt.NDArray[np.float64]]
+
+    def done(self) -> bool:
+        return self.is_done()
+
+    def wait(self, what: str) -> npt.NDArray[np.float64]:
+        return self.finish(what)
+
+
+@dataclass
+class _Posted:
+    """A short message, which was sent as a copy."""
+
+    peer: int
+
+    def done(self) -> bool:
+        return True
+
+
+class _Receipt:
+    """The next short message of an inbox, which is copied to `target` if there is one."""
+
+    message: Bytes
+
+    def __init__(self, peer: int, inbox: Inbox, target: Bytes | None = None) -> None:
+        self.peer, self._inbox, self._target = peer, inbox, target
+        self._number: int | None = inbox.claim()
+
+    def done(self) -> bool:
+        if self._number is not None and self._number in self._inbox.messages:
+            self.message, self._number = self._inbox.messages.pop(self._number), None
+            if self._target is not None:
+                self._target[: len(self.message)] = self.message
+        return self._number is None
+
+
+@dataclass
+class _Long:
+    """A message that travels in place."""
+
+    peer: int
+    transfer: Transfer
+    messages: Messages
+
+    def done(self) -> bool:
+        self.messages.watch([self.transfer])
+        return self.transfer.is_done
+
+
+def _bytes(buffer: torch.Tensor) -> Bytes:
+    """Return the memory of a contiguous tensor on the CPU."""
+    if not buffer.numel():
+        return np.empty(0, np.uint8)
+    return buffer.view(-1).view(torch.uint8).numpy()
+
+
+def _sum_into(total: npt.NDArray[Any], rows: Sequence[npt.NDArray[Any]]) -> None:
+    """Add the rows one after the other; an overflow or a NaN is a result like any other."""
+    total[:] = rows[0]
+    with np.errstate(all="ignore"):
+        for row in rows[1:]:
+            total += row

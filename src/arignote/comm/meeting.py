@@ -1,0 +1,203 @@
+"""How workers without MPI find each other: in the store that torch.distributed would use.
+
+torchrun keeps its store when it restarts the workers, and its hosts may count the restarts
+differently. So worker 0 gives each start a name, under which all keys of that start are new.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import platform
+import sys
+import time
+import uuid
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+from arignote.base.errors import LostWorkerError, UserError
+from arignote.base.internals.ddp import default_store
+from arignote.base.lazy import LazyModule
+from arignote.comm.base import Peer
+
+dist: Any = LazyModule("torch.distributed")
+_ADDRESS_VARIABLES = ("MASTER_ADDR", "MASTER_PORT")
+_NAMESPACES = ("pid", "net", "mnt", "user")
+"""Workers that differ in one of these cannot open each other's memory, sockets or files."""
+_NAP_SECONDS = 0.01
+
+
+@dataclass(frozen=True)
+class Meeting:
+    """A worker's place, and the way to the store, as in `init_process_group`."""
+
+    rank: int
+    size: int
+    init_method: str = "env://"
+    store: Any = None
+    timeout: timedelta | None = None
+    """How long to wait for the others, if the script has said so."""
+
+
+def default_group_size() -> int:
+    """Return the size of torch's default process group, or 0 if there is none."""
+    has_group = "torch" in sys.modules and dist.is_available() and dist.is_initialized()
+    return int(dist.get_world_size()) if has_group else 0
+
+
+def find_meeting(*, may_use_mpi: bool) -> Meeting | None:
+    """Return what the default process group or torchrun's variables say; None for one worker.
+
+    Raises:
+        UserError: the variables name several workers but no store, and MPI is no alternative.
+    """
+    if (size := default_group_size()) > 1:
+        return Meeting(dist.get_rank(), size, store=default_store())
+    if "RANK" not in os.environ or (size := _number("WORLD_SIZE", 1)) <= 1:
+        return None
+    missing = [name for name in _ADDRESS_VARIABLES if not os.environ.get(name)]
+    if missing and not may_use_mpi:
+        raise UserError(
+            f"WORLD_SIZE is {size}, but {missing[0]} is not set: start the workers with torchrun "
+            f"or `arignote run -n {size} SCRIPT`, or unset RANK to train alone"
+        )
+    return None if missing else Meeting(_number("RANK", 0), size)
+
+
+def meeting_for(given: Mapping[str, Any], timeout: timedelta) -> Meeting | None:
+    """Return the meeting that these arguments of `init_process_group` ask for; None if alone."""
+    rank, size = given.get("rank", -1), given.get("world_size", -1)
+    rank = _number("RANK", -1) if rank in (-1, None) else rank
+    size = _number("WORLD_SIZE", 1) if size in (-1, None) else size
+    init_method = given.get("init_method") or "env://"
+    if size <= 1 or init_method == "mpi://":
+        return None
+    return Meeting(rank, size, init_method, given.get("store"), timeout)
+
+
+def _number(variable: str, default: int) -> int:
+    try:
+        return int(os.environ.get(variable, default))
+    except ValueError:
+        raise UserError(f"{variable} is {os.environ[variable]!r}: expected a number") from None
+
+
+def meet(meeting: Meeting, seconds: float) -> tuple[Any, tuple[Peer, ...]]:
+    """Wait for all workers; return a part of the store that is new, and the workers.
+
+    Raises:
+        UserError: the rank or the address of the store is not valid.
+        LostWorkerError: the store cannot be reached, or a worker did not come in time.
+    """
+    rank, size, store = meeting.rank, meeting.size, meeting.store
+    if not 0 <= rank < size:
+        raise UserError(f"got rank {rank} among {size} workers: set RANK to 0 to {size - 1}")
+    timeout = meeting.timeout or timedelta(seconds=seconds)
+    try:
+        if store is None:
+            store = next(dist.rendezvous(meeting.init_method, rank, size, timeout=timeout))[0]
+        start = _Start(dist.PrefixStore("arignote", store), rank, size, timeout.total_seconds())
+        fresh = start.lead() if rank == 0 else start.follow()
+        notes = [json.loads(fresh.get(_key(other))) for other in range(size)]
+    except ValueError as error:
+        raise UserError(f"the workers cannot meet: {first_line(error)}") from None
+    except dist.DistError as error:
+        raise LostWorkerError(
+            f"worker {rank} cannot meet the others in torch's store ({first_line(error)}): check "
+            "that all workers were started, and that they reach MASTER_ADDR at MASTER_PORT"
+        ) from None
+    hosts = host_names([(note["name"], note["system"]) for note in notes])
+    return fresh, tuple(Peer(other, hosts[other], note["pid"]) for other, note in enumerate(notes))
+
+
+def first_line(error: Exception) -> str:
+    """Return the first line of an error of torch, which may go on with a C++ traceback."""
+    return str(error).strip().partition("\n")[0]
+
+
+def host_names(hosts: Sequence[tuple[str, str]]) -> list[str]:
+    """Return a name for each (host name, system); different systems get different names.
+
+    >>> host_names([("a", "x"), ("a", "y"), ("a", "x")])
+    ['a', 'a#2', 'a']
+    """
+    systems: dict[str, dict[str, int]] = defaultdict(dict)
+    names = []
+    for name, system in hosts:
+        number = systems[name].setdefault(system, len(systems[name]) + 1)
+        names.append(name if number == 1 else f"{name}#{number}")
+    return names
+
+
+def _system() -> str:
+    """Identify the machine and the container, since several may have the same host name."""
+    parts = []
+    with suppress(OSError):
+        parts.append(Path("/proc/sys/kernel/random/boot_id").read_text().strip())
+    for name in _NAMESPACES:
+        with suppress(OSError):
+            parts.append(str(Path("/proc/self/ns", name).readlink()))
+    return " ".join(parts)
+
+
+def _key(rank: int) -> str:
+    return f"worker/{rank}"
+
+
+class _Start:
+    """One start of the workers, in a store that may have the keys of earlier ones.
+
+    Each worker asks with a random word, and worker 0 answers that word with the name of this
+    start. An answer to the word of a dead worker does no harm.
+    """
+
+    def __init__(self, store: Any, rank: int, size: int, seconds: float) -> None:
+        self._store, self._rank, self._size, self._seconds = store, rank, size, seconds
+        self._deadline = time.monotonic() + seconds
+        self._note = json.dumps({"name": platform.node(), "system": _system(), "pid": os.getpid()})
+
+    def lead(self) -> Any:
+        """Tell the others the name of this start, and return its store when all have come."""
+        name = uuid.uuid4().hex
+        fresh, missing = dist.PrefixStore(name, self._store), list(range(1, self._size))
+        while missing := _absent(fresh, missing):
+            for rank in missing:
+                if self._store.check([f"question/{rank}"]):
+                    word = self._store.get(f"question/{rank}").decode()
+                    self._store.set(f"answer/{word}", name)
+            self._pause(missing)
+        fresh.set(_key(0), self._note)
+        return fresh
+
+    def follow(self) -> Any:
+        """Ask for the name of this start, and return its store when all have come."""
+        word = uuid.uuid4().hex
+        self._store.set(f"question/{self._rank}", word)
+        while not self._store.check([f"answer/{word}"]):
+            self._pause([0])
+        fresh = dist.PrefixStore(self._store.get(f"answer/{word}").decode(), self._store)
+        fresh.set(_key(self._rank), self._note)
+        missing = list(range(1, self._size))
+        # Worker 0 writes its note last.
+        while not fresh.check([_key(0)]):
+            missing = _absent(fresh, missing)
+            self._pause(missing or [0])
+        return fresh
+
+    def _pause(self, missing: Sequence[int]) -> None:
+        if time.monotonic() > self._deadline:
+            names = ", ".join(f"worker {rank}" for rank in missing)
+            raise LostWorkerError(
+                f"{names} did not join the run within {self._seconds:g} s: check that all "
+                f"{self._size} workers were started, with the same script and variables"
+            )
+        time.sleep(_NAP_SECONDS)
+
+
+def _absent(store: Any, ranks: Sequence[int]) -> list[int]:
+    return [rank for rank in ranks if not store.check([_key(rank)])]

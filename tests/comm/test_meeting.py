@@ -1,0 +1,116 @@
+"""Which communicator a process gets, and how workers without MPI find each other."""
+
+from __future__ import annotations
+
+import os
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+
+import pytest
+import torch.distributed as dist
+
+from arignote.base.errors import LostWorkerError, UserError
+from arignote.comm import gloo, mpi
+from arignote.comm.meeting import Meeting, host_names, meet
+from arignote.comm.process_groups import open_communicator
+from arignote.comm.serial import SerialCommunicator
+
+TORCH = {"RANK": "1", "WORLD_SIZE": "4", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "1"}
+TORCHRUN = TORCH | {"TORCHELASTIC_RUN_ID": "none"}
+SRUN = {"SLURM_STEP_NUM_TASKS": "2"}
+PMIX = SRUN | {"PMIX_RANK": "0"}
+MPIRUN = {"OMPI_COMM_WORLD_SIZE": "2"}
+
+
+@pytest.fixture
+def chosen(monkeypatch):
+    monkeypatch.setattr(gloo, "join_gloo", lambda meeting, _: f"gloo {meeting.rank}/{meeting.size}")
+    monkeypatch.setattr(mpi, "join_mpi", lambda expected_size, **_: f"mpi {expected_size}")
+
+    def choose(variables):
+        with monkeypatch.context() as patch:
+            patch.setattr(os, "environ", variables)
+            comm = open_communicator(1.0)
+        return "serial" if isinstance(comm, SerialCommunicator) else comm
+
+    return choose
+
+
+@pytest.mark.parametrize(
+    ("variables", "expected"),
+    [
+        ({}, "serial"),
+        ({"WORLD_SIZE": "4"}, "serial"),
+        (TORCH, "gloo 1/4"),
+        (TORCH | {"ARIGNOTE_WORKERS": "4"}, "mpi 4"),
+        (TORCH | {"ARIGNOTE_WORKERS": "1"}, "serial"),
+        (TORCH | MPIRUN, "mpi None"),
+        (TORCH | PMIX, "mpi 2"),
+        (TORCH | SRUN, "gloo 1/4"),
+        (SRUN, "mpi 2"),
+        (SRUN | {"RANK": "0", "WORLD_SIZE": "2"}, "mpi 2"),
+        (TORCHRUN | PMIX, "gloo 1/4"),
+        (TORCHRUN | MPIRUN, "gloo 1/4"),
+        (TORCHRUN | PMIX | {"RANK": "0", "WORLD_SIZE": "1"}, "serial"),
+    ],
+)
+def test_the_innermost_launcher_decides(chosen, variables, expected):
+    assert chosen(variables) == expected
+
+
+@pytest.mark.parametrize(
+    ("change", "words"),
+    [
+        ({"MASTER_ADDR": ""}, "WORLD_SIZE is 4, but MASTER_ADDR is not set"),
+        ({"RANK": "first"}, "RANK is 'first': expected a number"),
+    ],
+)
+def test_wrong_variables(chosen, change, words):
+    with pytest.raises(UserError, match=words):
+        chosen(TORCH | change)
+
+
+def start(store, ranks, seconds=60.0):
+    """Let some of three workers meet; return the future of each."""
+    with ThreadPoolExecutor(3) as pool:
+        return [pool.submit(meet, Meeting(rank, 3, store=store), seconds) for rank in ranks]
+
+
+def test_each_start_has_new_keys_and_names_who_is_missing():
+    store = dist.HashStore()
+    for _ in range(2):
+        parts, peers = zip(*(one.result() for one in start(store, [2, 1, 0])), strict=True)
+        assert [peer.rank for peer in peers[0]] == [0, 1, 2]
+        assert len({peer.host for peer in peers[0]}) == 1
+        assert not parts[0].check(["address"])
+        parts[1].set("address", "here")
+        assert parts[2].get("address") == b"here"
+    for ranks, missing in (([0], "worker 1, worker 2"), ([1, 2], "worker 0")):
+        for one in start(store, ranks, 0.1):
+            with pytest.raises(LostWorkerError, match=f"^{missing} did not join the run within"):
+                one.result()
+
+
+def test_a_store_that_cannot_be_used(monkeypatch):
+    with pytest.raises(UserError, match="got rank 3 among 3 workers"):
+        meet(Meeting(3, 3), 1.0)
+    with pytest.raises(UserError, match=r"the workers cannot meet: .*port number missing"):
+        meet(Meeting(1, 3, "tcp://127.0.0.1"), 1.0)
+
+    def unreachable(*_, **__):
+        raise dist.DistNetworkError("timed out\nand a traceback")
+
+    monkeypatch.setattr("arignote.comm.meeting.dist.rendezvous", unreachable)
+    with pytest.raises(LostWorkerError, match=r"\(timed out\): check .* MASTER_PORT$"):
+        meet(Meeting(1, 3, timeout=timedelta(seconds=1)), 1.0)
+
+
+def test_an_interface_that_does_not_exist(monkeypatch):
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "none0")
+    with pytest.raises(LostWorkerError, match=r"cannot connect .*none0.*set GLOO_SOCKET_IFNAME"):
+        gloo.join_gloo(Meeting(0, 1, store=dist.HashStore()), 1.0)
+
+
+def test_systems_with_one_host_name_get_different_names():
+    hosts = [("a", "x"), ("b", "y"), ("a", "z"), ("a", "x"), ("a", "z")]
+    assert host_names(hosts) == ["a", "b", "a#2", "a", "a#2"]

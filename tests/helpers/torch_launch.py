@@ -1,0 +1,88 @@
+"""Starts workers as torch's launchers do, on loopback, and where mpi4py cannot be imported."""
+
+from __future__ import annotations
+
+import socket
+import subprocess
+import sys
+from contextlib import ExitStack, contextmanager
+from tempfile import TemporaryFile
+
+TORCHRUN = (sys.executable, "-m", "torch.distributed.run")
+
+
+def free_port():
+    with socket.create_server(("127.0.0.1", 0)) as unused:
+        return unused.getsockname()[1]
+
+
+def hide_mpi(folder, path):
+    """Return a PYTHONPATH with which `import mpi4py` fails."""
+    hidden = folder / "no-mpi"
+    hidden.mkdir(exist_ok=True)
+    (hidden / "mpi4py.py").write_text("raise ImportError('there is no MPI here')\n")
+    return f"{hidden}:{path}"
+
+
+def environment_of(cli, **variables):
+    """Return the variables of a launcher that has neither MPI nor a GPU."""
+    return cli.environment | {
+        "PYTHONPATH": hide_mpi(cli.folder, cli.environment["PYTHONPATH"]),
+        "MASTER_ADDR": "127.0.0.1",
+        "MASTER_PORT": str(free_port()),
+        "GLOO_SOCKET_IFNAME": "lo",
+        "OMP_NUM_THREADS": "1",
+        "TMPDIR": str(cli.folder),
+        **variables,
+    }
+
+
+def run_launcher(cli, *command, code=0, **variables):
+    """Run a command that starts the workers itself."""
+    done = subprocess.run(
+        [*map(str, command)],
+        cwd=cli.folder,
+        env=environment_of(cli, **variables),
+        capture_output=True,
+        text=True,
+        timeout=220,
+        check=False,
+    )
+    assert done.returncode == code, f"exit code {done.returncode}\n{done.stdout}\n{done.stderr}"
+    return done
+
+
+@contextmanager
+def started_workers(cli, size, *arguments, prefixes=None, **variables):
+    """Yield for each worker a function that waits for its end; kill those that are left.
+
+    They get torchrun's variables, which is quicker than torchrun itself.
+    """
+    environment = environment_of(cli, WORLD_SIZE=str(size), **variables)
+
+    def start(rank, stack):
+        out, err = (stack.enter_context(TemporaryFile("w+")) for _ in range(2))  # noqa: SIM115
+        command = [*(prefixes or {}).get(rank, ()), sys.executable, *map(str, arguments)]
+        own = environment | {"RANK": str(rank), "LOCAL_RANK": str(rank)}
+        process = subprocess.Popen(command, cwd=cli.folder, env=own, stdout=out, stderr=err)
+        stack.enter_context(process)
+        stack.callback(process.kill)
+
+        def wait():
+            process.wait(220)
+            out.seek(0)
+            err.seek(0)
+            return subprocess.CompletedProcess(command, process.returncode, out.read(), err.read())
+
+        return wait
+
+    with ExitStack() as stack:
+        yield [start(rank, stack) for rank in range(size)]
+
+
+def run_workers(cli, size, *arguments, code=0, **options):
+    """Run the workers to their end, which must come with exit code `code` on all."""
+    with started_workers(cli, size, *arguments, **options) as waits:
+        ended = [wait() for wait in waits]
+    assert [one.returncode for one in ended] == [code] * size, "\n".join(e.stderr for e in ended)
+    return ended
