@@ -38,18 +38,14 @@ def main(links: tuple[str, ...], chosen: tuple[str, ...], seconds: float, starts
     echo_headings("model", "link", "MPI, ms", "gloo, ms", "ratio")
     for link in links or ("1gbit", "100mbit"):
         models, over_mpi, over_gloo = chosen or MODELS[link], Times(), Times()
-        script = [str(SCRIPT), str(seconds), *models]
-        variables = "ARIGNOTE_RULE=bsp", f"ARIGNOTE_LINK_MBIT={MBIT[link]}"
+        script, mbit = [str(SCRIPT), str(seconds), *models], MBIT[link]
+        variables = "ARIGNOTE_RULE=bsp", f"ARIGNOTE_LINK_MBIT={mbit}"
         for _ in range(starts):
-            over_mpi.add_start(
-                arignote_run(link, [f"--set=launch.link_mbit={MBIT[link]}", *script])
-            )
+            over_mpi.add_start(arignote_run(link, [f"--set=launch.link_mbit={mbit}", *script]))
             over_gloo.add_start(torchrun(link, script, variables))
         for model in models:
             mpi, gloo = (median(times.steps[model]) * 1e3 for times in (over_mpi, over_gloo))
-            echo_row(
-                model, f"{MBIT[link]:,} Mbit/s", f"{mpi:,.1f}", f"{gloo:,.1f}", f"{gloo / mpi:.2f}"
-            )
+            echo_row(model, f"{mbit:,} Mbit/s", f"{mpi:,.1f}", f"{gloo:,.1f}", f"{gloo / mpi:.2f}")
 
 
 if __name__ == "__main__":
