@@ -25,7 +25,7 @@ from unchanged_script import (
 )
 
 MBIT = {"100mbit": 100, "1gbit": 1000, "10gbit": 10_000}
-MODELS = {"100mbit": ("cnn", "alexnet"), "1gbit": ALL_MODELS, "10gbit": ALL_MODELS}
+MODELS = {"100mbit": ("mlp", "cnn"), "1gbit": ALL_MODELS, "10gbit": ALL_MODELS}
 
 
 @click.command()

@@ -174,6 +174,14 @@ def test_a_rule_without_ddp_is_reported(cli):
 
 
 @pytest.mark.slow
+def test_hosts_with_different_rules_are_refused(cli):
+    options = {"prefixes": {1: ("env", "ARIGNOTE_RULE=diloco")}, "ARIGNOTE_RULE": "bsp"}
+    line = f"arignote: error: {WORKER_1} has ARIGNOTE_RULE=diloco .* the same on all hosts\n"
+    for ended in run_workers(cli, 2, SCRIPTS / "gpt.py", code=2, **options):
+        assert re.fullmatch(line, ended.stderr)
+
+
+@pytest.mark.slow
 def test_a_worker_that_has_joined_alone_is_refused(cli):
     (cli.folder / "early.py").write_text(
         "import os, arignote, torch\n"

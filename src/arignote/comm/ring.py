@@ -22,6 +22,7 @@ WINDOW = 16
 """The number of messages that a worker has under way."""
 _EAGER_BYTES = 60_000
 """Over TCP, Open MPI sends up to 64 KiB at once."""
+_GLOO_BYTES = 1 << 20
 _LEAST_SLICE_BYTES = 1 << 14
 _TAG = 4
 
@@ -34,6 +35,12 @@ def ring_wins(vector_bytes: int, workers: int) -> bool:
 def message_bytes(link_mbit: int) -> int:
     """Return the size of a message. On a fast link, Python could not send enough short ones."""
     return _EAGER_BYTES * min(max(link_mbit // 1000, 1), 16) if link_mbit else 1 << 18
+
+
+def _plain_bytes(comm: Communicator, link_mbit: int) -> int:
+    """Return the size of a message without a codec, on which no bit of the result depends."""
+    # Gloo wakes several threads for each message. On a fast link, short ones would take a core.
+    return _GLOO_BYTES if comm.uses_gloo and link_mbit >= 1000 else message_bytes(link_mbit)
 
 
 class Pieces:
@@ -119,7 +126,7 @@ def ring_allreduce_(
         add_: reduces its second argument into its first.
         finish_: changes a piece that has been reduced over all workers, before it is passed on.
     """
-    pieces = Pieces(comm, vector.tensor_split(comm.size), message_bytes(link_mbit))
+    pieces = Pieces(comm, vector.tensor_split(comm.size), _plain_bytes(comm, link_mbit))
     last = comm.size - 2
 
     def inbox(hop: int, piece: int) -> torch.Tensor:
@@ -148,7 +155,7 @@ def ring_allgather_(
 
     The parts are contiguous and on the CPU. They may differ in size.
     """
-    pieces = Pieces(comm, [part.view(-1) for part in parts], message_bytes(link_mbit))
+    pieces = Pieces(comm, [part.view(-1) for part in parts], _plain_bytes(comm, link_mbit))
     return circulate(
         comm,
         comm.size - 1,

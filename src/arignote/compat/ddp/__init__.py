@@ -124,7 +124,7 @@ def _init_process_group(original: Callable[..., None], *arguments: Any, **option
     """Join the run, and create the group. If there is MPI, it replaces the script's backend."""
     global timeout
     from arignote.comm.gloo import GlooCommunicator
-    from arignote.comm.meeting import meeting_for
+    from arignote.comm.meeting import dist, meeting_for
     from arignote.comm.process_groups import started_by_mpi
     from arignote.script.process import process
 
@@ -143,13 +143,25 @@ def _init_process_group(original: Callable[..., None], *arguments: Any, **option
     if not isinstance(workers, GlooCommunicator):
         original("arignote", "mpi://", timeout=timeout)
         return
+    _refuse_different_variables(workers)
     # torchrun's store outlives a restart, and gloo would find the dead workers' addresses there.
     number = next(_group_numbers)
-    store = torch.distributed.PrefixStore(f"script/{number}", workers.store)
+    store = dist.PrefixStore(f"script/{number}", workers.store)
     place = {"init_method": None, "store": store, "rank": workers.rank, "world_size": workers.size}
     original(**given | place)
     if number == 0 and workers.rank == 0:
         atexit.register(_warn_if_unused, process())
+
+
+def _refuse_different_variables(workers: Any) -> None:
+    """Without our launcher, somebody has set the variables on each host."""
+    own = " ".join(f"{n}={os.environ.get(n, '')}" for n in (RULE_VARIABLE, EXCHANGE_VARIABLE))
+    settings = workers.allgather_object(own, "init_process_group")
+    for peer, theirs in zip(workers.peers, settings, strict=True):
+        if theirs != settings[0]:
+            raise UserError(
+                f"{peer} has {theirs}, but worker 0 has {settings[0]}: set the same on all hosts"
+            )
 
 
 def _warn_if_unused(process: Any) -> None:

@@ -1,0 +1,121 @@
+"""The communicator over gloo, with threads as workers."""
+
+from __future__ import annotations
+
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+import torch
+import torch.distributed as dist
+
+from arignote.base.errors import LostWorkerError, UserError
+from arignote.comm.base import Peer
+from arignote.comm.gloo import GlooCommunicator, join_gloo
+from arignote.comm.gloo_messages import SHORT_BYTES, Messages
+from arignote.comm.meeting import Meeting
+from arignote.comm.ring import ring_allreduce_
+
+sys.path.insert(0, str(Path(__file__).parents[1] / "worker_checks"))
+import comm_checks
+
+
+@pytest.fixture(autouse=True)
+def loopback(monkeypatch):
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+
+
+def on_threads(size, work):
+    with ThreadPoolExecutor(size) as pool:
+        return list(pool.map(work, range(size)))
+
+
+def on_workers(size, work):
+    store = dist.HashStore()
+
+    def worker(rank):
+        comm = join_gloo(Meeting(rank, size, store=store), 60.0)
+        try:
+            return work(comm)
+        finally:
+            comm.close()
+
+    return on_threads(size, worker)
+
+
+def test_the_contract_with_five_workers():
+    on_workers(5, lambda comm: [check(comm) for check in comm_checks.CHECKS])
+
+
+def test_what_does_not_fit_into_one_envelope():
+    def work(comm):
+        texts = [str(rank) * (40 * SHORT_BYTES * rank) for rank in range(3)]
+        assert comm.allgather_object(texts[comm.rank], "long texts") == texts
+        vector = torch.arange(100_000) + comm.rank
+        comm.broadcast_(vector, "a broadcast")
+        assert torch.equal(vector, torch.arange(100_000))
+
+    on_workers(3, work)
+
+
+def test_short_and_long_messages_keep_their_order_and_need_no_wait():
+    sizes = [SHORT_BYTES, SHORT_BYTES + 1, 0, 1, 3 * SHORT_BYTES] * 20
+
+    def work(comm):
+        sent = [torch.full((size,), turn, dtype=torch.uint8) for turn, size in enumerate(sizes)]
+        got = [torch.empty_like(one) for one in sent]
+        for one in sent:
+            comm.send(one, 1 - comm.rank, 0)
+        for request in [comm.receive(one, 1 - comm.rank, 0) for one in got]:
+            while not request.done():
+                time.sleep(0.001)
+        assert all(map(torch.equal, got, sent))
+        comm.synchronize("the end")
+
+    on_workers(2, work)
+
+
+def test_the_longer_messages_of_a_ring_on_a_fast_link_change_no_bit():
+    def work(comm):
+        slow = torch.randn(1_000_003, generator=torch.Generator().manual_seed(comm.rank))
+        fast = slow.clone()
+        for vector, mbit in ((slow, 100), (fast, 1000)):
+            ring_allreduce_(comm, vector, mbit, "a sum", add_=torch.Tensor.add_, finish_=id)
+        assert torch.equal(slow, fast)
+
+    on_workers(3, work)
+
+
+def test_sums_of_different_lengths_are_an_error():
+    def work(comm):
+        with pytest.raises(UserError, match="all workers must make the same calls"):
+            comm.allreduce_scalars([1.0] * (1 + comm.rank), "a mean")
+
+    on_workers(2, work)
+
+
+def test_a_worker_may_end_first_and_what_it_has_sent_arrives():
+    def work(comm):
+        if comm.rank == 1:
+            comm.wait([comm.send(torch.ones(1), 0, 0) for _ in range(100)], "its last words")
+            return
+        with pytest.raises(LostWorkerError, match=r"^worker 1 .* has ended .* at step 2: see"):
+            comm.synchronize("step 2")
+        got = torch.zeros(100, 1)
+        comm.wait([comm.receive(row, 1, 0) for row in got], "its last words")
+        assert got.all()
+
+    on_workers(2, work)
+
+
+def test_the_end_has_a_deadline():
+    store, timeout = dist.HashStore(), timedelta(seconds=60)
+    groups = on_threads(2, lambda rank: dist.ProcessGroupGloo(store, rank, 2, timeout))
+    peers = Peer(0, "a", 1), Peer(1, "b", 2)
+    comm = GlooCommunicator(Messages(groups[0]), 0, peers, [1, 1], 0.1)
+    comm.store = store
+    with pytest.raises(LostWorkerError, match=r"^worker 1 \(host b, pid 2\) did not answer at the"):
+        comm.close()
