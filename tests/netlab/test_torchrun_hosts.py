@@ -45,7 +45,8 @@ def test_an_unchanged_script_ends_as_with_ddp(netlab):
 
 
 def test_a_killed_worker_resumes_with_the_bits_of_mpi(netlab):
-    variants = "bsp:factors=on", "bsp:factors=off", "bsp@asa:int8", "local-sgd:period=4"
+    variants = ["trickle:one_in=8,delay=2", "bsp:factors=on", "bsp:factors=off", "bsp@asa:fp32"]
+    variants += ["bsp@asa:int8", "local-sgd:period=4"]
     run = sys.executable, "-m", "arignote", "run", "--hosts=h0:2,h1:1", "--set=launch.threads=1"
     run += "--set=launch.link_mbit=1000", "--set=launch.bind=false"
     over_mpi = netlab("2", "1gbit", "--", *run, LOOP, "plain", *variants, timeout=300)

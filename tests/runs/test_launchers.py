@@ -31,7 +31,7 @@ def two_by_torchrun(*options):
 
 def test_the_bits_of_mpi(cli):
     variants = ["bsp", "bsp@asa:fp32", "bsp:overlap=on@ring:fp32", "local-sgd:period=4"]
-    variants += ["streaming-diloco:period=8", "sgp"]
+    variants += ["streaming-diloco:period=8", "sgp", "trickle:one_in=8,delay=2"]
     over_mpi = cli("run", "-n", "2", "--set", "launch.threads=1", str(LOOP), "plain", *variants)
     first, second = run_workers(cli, 2, LOOP, "plain", *variants, ARIGNOTE_OUT="out")
     assert len(digests(first.stdout)) == len(variants)
@@ -99,7 +99,7 @@ def test_containers_with_one_name_are_two_hosts(cli):
 def test_every_synchronous_rule_in_a_ddp_script(cli):
     periodic = ("slowmo", "post-local", "sparseloco", "easgd-sync", "swap", "bsp/diloco")
     rules = [f"{rule}:period=4" for rule in periodic]
-    rules += ["streaming-diloco:period=8", "sgp", "bsp:scheme=weights"]
+    rules += ["streaming-diloco:period=8", "sgp", "bsp:scheme=weights", "trickle"]
     run_workers(cli, 2, SCRIPTS / "peculiar.py", *rules, ARIGNOTE_RULE="bsp")
 
 
