@@ -52,7 +52,7 @@ def test_the_contract_with_five_workers():
 
 def test_what_does_not_fit_into_one_envelope():
     def work(comm):
-        texts = [str(rank) * (40 * SHORT_BYTES * rank) for rank in range(3)]
+        texts = [str(rank) * (70 * SHORT_BYTES * rank) for rank in range(3)]
         assert comm.allgather_object(texts[comm.rank], "long texts") == texts
         vector = torch.arange(100_000) + comm.rank
         comm.broadcast_(vector, "a broadcast")

@@ -48,6 +48,8 @@ def chosen(monkeypatch):
         (TORCH | PMIX, "mpi 2"),
         (TORCH | SRUN, "gloo 1/4"),
         (SRUN, "mpi 2"),
+        (SRUN | {"PMI_SIZE": "2"}, "mpi 2"),
+        (MPIRUN | {"SLURM_STEP_NUM_TASKS": "1"}, "mpi None"),
         (SRUN | {"RANK": "0", "WORLD_SIZE": "2"}, "mpi 2"),
         (TORCHRUN | PMIX, "gloo 1/4"),
         (TORCHRUN | MPIRUN, "gloo 1/4"),

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 
 from arignote.base.lazy import torch
 from arignote.comm.base import Communicator, Request
-from arignote.comm.ring import message_bytes
+from arignote.comm.ring import plain_bytes
 
 _TAG = 1
 _LONGEST_NAP_SECONDS = 0.005
@@ -34,7 +34,7 @@ class Gathers:
     """
 
     def __init__(self, comm: Communicator, link_mbit: int) -> None:
-        self.comm, self._piece_bytes = comm, message_bytes(link_mbit)
+        self.comm, self._piece_bytes = comm, plain_bytes(comm, link_mbit)
         # A poll may take only one piece from each socket, and the rate may be higher than we know.
         self._nap_seconds = min(max(0.1 / max(link_mbit, 1), 0.0005), _LONGEST_NAP_SECONDS)
         self._open: deque[Gather] = deque()
@@ -54,7 +54,9 @@ class Gathers:
                     gather.requests.append(comm.send(own, other, _TAG))
             self._open.append(gather)
             # On one host there is no network, and a wait copies the messages at once.
-            if comm.thread_multiple and comm.host_count > 1 and not self._is_polling:
+            # Gloo has a thread of its own.
+            needs_polls = comm.host_count > 1 and not comm.uses_gloo
+            if needs_polls and comm.thread_multiple and not self._is_polling:
                 self._is_polling = True
                 self._thread = threading.Thread(target=self._poll, name="gathers", daemon=True)
                 self._thread.start()

@@ -34,8 +34,8 @@ Bytes: TypeAlias = npt.NDArray[np.uint8]
 
 SHORT_BYTES = 1 << 16
 """What fits into one envelope; as much as Open MPI sends at once over TCP."""
-_OPEN_RECEIVES = 32
-"""More than a ring has under way, so that its messages never wait for the receiver."""
+_OPEN_RECEIVES = 64
+"""So many envelopes may be under way to a worker: 4 MiB, as much as TCP buffers by default."""
 _HEADER = struct.Struct("<qi?3x")
 """The channel, the number of bytes in this envelope, and whether more envelopes follow."""
 _ENVELOPES, _GOODBYE = 0, -1

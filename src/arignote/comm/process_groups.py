@@ -20,7 +20,8 @@ WORKERS_VARIABLE = "ARIGNOTE_WORKERS"
 SERVERS_VARIABLE = "ARIGNOTE_SERVERS"
 """Set by our launcher to the number of parameter servers."""
 
-_SIZE_VARIABLES = ("OMPI_COMM_WORLD_SIZE", "PMI_SIZE", "MPI_LOCALNRANKS")
+_MPIRUN_VARIABLES = ("OMPI_COMM_WORLD_SIZE", "MPI_LOCALNRANKS")
+_SIZE_VARIABLES = (*_MPIRUN_VARIABLES, "PMI_SIZE")
 """Set by mpirun and srun when a user starts the script with them."""
 _TASKS_VARIABLE = "SLURM_STEP_NUM_TASKS"
 TORCHRUN_VARIABLE = "TORCHELASTIC_RUN_ID"
@@ -93,11 +94,7 @@ def open_communicator(timeout_seconds: float, meeting: Meeting | None = None) ->
         UserError: as `join_mpi` and `find_meeting`.
         LostWorkerError: as `join_gloo`.
     """
-    is_ours, is_mpi = WORKERS_VARIABLE in os.environ, started_by_mpi()
-    tasks = None if TORCHRUN_VARIABLE in os.environ else os.environ.get(_TASKS_VARIABLE)
-    expected = None if tasks is None else int(tasks)
-    if is_ours:
-        expected = int(os.environ[WORKERS_VARIABLE]) + int(os.environ.get(SERVERS_VARIABLE, "0"))
+    expected, is_mpi = _expected_size(), started_by_mpi()
     if not is_mpi:
         # Some MPIs find the tasks of srun without any variable that we know.
         meeting = meeting or find_meeting(may_use_mpi=(expected or 1) > 1)
@@ -112,8 +109,19 @@ def open_communicator(timeout_seconds: float, meeting: Meeting | None = None) ->
         return SerialCommunicator()
     from arignote.comm.mpi import join_mpi
 
-    by_srun = expected is not None and not is_ours
+    by_srun = expected is not None and WORKERS_VARIABLE not in os.environ
     return join_mpi(expected_size=expected, timeout_seconds=timeout_seconds, by_srun=by_srun)
+
+
+def _expected_size() -> int | None:
+    """Return how many processes our launcher or srun has started; None if neither has."""
+    if WORKERS_VARIABLE in os.environ:
+        return int(os.environ[WORKERS_VARIABLE]) + int(os.environ.get(SERVERS_VARIABLE, "0"))
+    # The tasks of srun may be other launchers, or their daemons.
+    has_inner_launcher = os.environ.keys() & {TORCHRUN_VARIABLE, *_MPIRUN_VARIABLES}
+    if has_inner_launcher or _TASKS_VARIABLE not in os.environ:
+        return None
+    return int(os.environ[_TASKS_VARIABLE])
 
 
 def require_mpi(comm: Communicator, feature: str, instead: str) -> None:

@@ -37,7 +37,7 @@ def message_bytes(link_mbit: int) -> int:
     return _EAGER_BYTES * min(max(link_mbit // 1000, 1), 16) if link_mbit else 1 << 18
 
 
-def _plain_bytes(comm: Communicator, link_mbit: int) -> int:
+def plain_bytes(comm: Communicator, link_mbit: int) -> int:
     """Return the size of a message without a codec, on which no bit of the result depends."""
     # Gloo wakes several threads for each message. On a fast link, short ones would take a core.
     return _GLOO_BYTES if comm.uses_gloo and link_mbit >= 1000 else message_bytes(link_mbit)
@@ -126,7 +126,7 @@ def ring_allreduce_(
         add_: reduces its second argument into its first.
         finish_: changes a piece that has been reduced over all workers, before it is passed on.
     """
-    pieces = Pieces(comm, vector.tensor_split(comm.size), _plain_bytes(comm, link_mbit))
+    pieces = Pieces(comm, vector.tensor_split(comm.size), plain_bytes(comm, link_mbit))
     last = comm.size - 2
 
     def inbox(hop: int, piece: int) -> torch.Tensor:
@@ -155,7 +155,7 @@ def ring_allgather_(
 
     The parts are contiguous and on the CPU. They may differ in size.
     """
-    pieces = Pieces(comm, [part.view(-1) for part in parts], _plain_bytes(comm, link_mbit))
+    pieces = Pieces(comm, [part.view(-1) for part in parts], plain_bytes(comm, link_mbit))
     return circulate(
         comm,
         comm.size - 1,

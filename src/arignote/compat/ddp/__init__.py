@@ -117,7 +117,8 @@ def _refuse_spawned_worker() -> None:
     failure.write_report(failure.describe(error, 0))
     # The parent is a worker of our launcher. It would answer its child's end with a traceback.
     os.kill(int(os.environ["ARIGNOTE_STARTED"]), signal.SIGKILL)
-    raise SystemExit(error.exit_code)
+    # The parent's death sends SIGINT, which would interrupt an exit handler with a traceback.
+    os._exit(error.exit_code)
 
 
 def _init_process_group(original: Callable[..., None], *arguments: Any, **options: Any) -> None:
