@@ -6,6 +6,7 @@ and restore the state of the rule. `state.py` stores that state, and `events.py`
 
 from __future__ import annotations
 
+import os
 import signal
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
@@ -17,12 +18,15 @@ from typing import Any
 import torch
 
 from arignote.base.accelerator import DeviceClock, is_gpu
+from arignote.base.control import RULE_VARIABLE
 from arignote.base.log import logger
 from arignote.comm.process_groups import ProcessGroups
 from arignote.config.exchange_spec import ExchangeSpec
 from arignote.config.rule_spec import RuleSpec
 from arignote.engine.events import EventLog
+from arignote.engine.few_rounds import defaults_need_long_run
 from arignote.engine.logical import LogicalWorkers
+from arignote.engine.slow_link import LinkWatch, has_met
 from arignote.exchange.buffer_mean import BufferMean
 from arignote.exchange.exchange import open_exchange
 from arignote.recorder.phases import Recorder
@@ -87,6 +91,7 @@ class Engine:
 
     def __post_init__(self) -> None:
         self._stops_alone = self.rule.options.asynchronous or self.rule.comm.size == 1
+        self._link_watch = LinkWatch() if self.rule.comm.host_count > 1 else None
 
     @property
     def stopping(self) -> bool:
@@ -104,6 +109,11 @@ class Engine:
                 self.events.event("balance", step=rule.steps, logical_workers=counts)
         self.all_stop = self.all_stop or result.stop
         self._announce()
+        if self.prints and rule.steps == 1 and rule.comm.size > 1:
+            # Only the trainer knows how long its run will be.
+            self._warn(defaults_need_long_run(rule.options))
+        if self._link_watch is not None and has_met(rule, step_input):
+            self._watch_link(replica)
         rule.recorder.steps += 1
         rule.recorder.samples += round(step_input.samples)
         return result
@@ -115,6 +125,8 @@ class Engine:
         # With a two-level rule, only this host's workers have synchronized; `step` includes all.
         self.all_stop |= result.stop and rule.gradient_comm is rule.comm
         self._announce()
+        if rule.gradient_comm is rule.comm:
+            self._watch_link(replica)
         return result
 
     @cached_property
@@ -138,6 +150,23 @@ class Engine:
             self.events.event("traffic", **announcement)
             if self.prints and self.rule.comm.rank == 0:
                 logger.warning(announcement["message"])
+
+    def _watch_link(self, replica: Replica) -> None:
+        """After an exchange of all workers, say once if they mostly wait for it; collective."""
+        if self._link_watch is None:
+            return
+        option_form = "--rule {}"
+        if self.prints and not getattr(replica, "is_ddp", False):
+            option_form = 'attach(..., rule="{}")'
+        elif self.prints and "ARIGNOTE_STARTED" not in os.environ:
+            option_form = f"{RULE_VARIABLE}={{}}"  # Another launcher has started the script.
+        self._warn(self._link_watch.after_exchange(self.rule, option_form))
+
+    def _warn(self, line: str) -> None:
+        """Print and record `line` unless it is empty; a script may have no file of events."""
+        if line and self.rule.comm.rank == 0:
+            logger.warning(line)
+            self.events.event("warning", message=line)
 
     def consensus(self, replica: Replica) -> AbstractContextManager[None]:
         """Within the block, the replica holds what is validated and saved; collective."""
