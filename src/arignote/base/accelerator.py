@@ -11,7 +11,8 @@ import os
 import re
 import warnings
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -57,7 +58,7 @@ def use(device: torch.device) -> None:
 
 def using(device: torch.device) -> AbstractContextManager[object]:
     """Return a context in which `device` is the default accelerator of this thread."""
-    return torch.cuda.device(device)
+    return torch.cuda.device(device) if is_gpu(device) else nullcontext()
 
 
 def make_deterministic() -> None:
@@ -71,6 +72,17 @@ def make_deterministic() -> None:
 def name(index: int) -> str:
     """Return the product name of the accelerator with this index."""
     return torch.cuda.get_device_name(index)
+
+
+def versions() -> list[str]:
+    """Return lines with the versions of NCCL and of the driver, as far as they are known."""
+    lines = []
+    if torch.distributed.is_nccl_available():
+        nccl: Any = torch.cuda.nccl
+        lines.append(f"NCCL {'.'.join(map(str, nccl.version()))}")
+    with suppress(OSError):
+        lines += Path("/proc/driver/nvidia/version").read_text().splitlines()[:1]
+    return lines
 
 
 def identity(device: torch.device) -> str:
@@ -249,14 +261,14 @@ class SideStream:
             return Mark(self._device)
 
 
-def random_state() -> torch.Tensor:
-    """Return the state of the current device's random generator."""
-    return torch.cuda.get_rng_state()
+def random_state(device: int | str = ACCELERATOR) -> torch.Tensor:
+    """Return the state of a device's random generator; by default, of the current one's."""
+    return torch.cuda.get_rng_state(device)
 
 
-def set_random_state(state: torch.Tensor) -> None:
+def set_random_state(state: torch.Tensor, device: int | str = ACCELERATOR) -> None:
     """Restore what `random_state` returned."""
-    torch.cuda.set_rng_state(state)
+    torch.cuda.set_rng_state(state, device)
 
 
 def lend(vector: torch.Tensor) -> dict[str, Any]:
