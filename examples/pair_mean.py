@@ -4,7 +4,7 @@
 
     arignote train digits-cnn -n 4 --rule examples/pair_mean.py:PairMean:period=4
 
-CONTRIBUTING.md explains this file line by line.
+docs/extending.md explains this file line by line.
 """
 
 from __future__ import annotations

@@ -50,16 +50,16 @@ def test_the_page_of_models_says_the_same(entry):
 
 
 def test_the_page_of_data_has_them_all():
-    page = (Path(__file__).parents[2] / "docs" / "datasets.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[2] / "docs" / "data-reference.md").read_text(encoding="utf-8")
     table = page.split("\n## ")[0]
     rows = {line.split(":")[0].split("`")[1] for line in table.splitlines() if line[:3] == "| `"}
     assert rows == {entry.name for entry in registry.DATA}
 
 
-def test_contributing_shows_the_example_of_a_rule():
+def test_the_page_on_extending_shows_the_example_of_a_rule():
     root = Path(__file__).parents[2]
     _, code = (root / "examples/pair_mean.py").read_text().split("annotations\n\n")
-    assert code in (root / "CONTRIBUTING.md").read_text()
+    assert code in (root / "docs/extending.md").read_text()
 
 
 def test_parsing_survives_other_parsers_that_a_garbage_collection_lets_run():

@@ -1,4 +1,4 @@
-"""examples/pair_mean.py, the rule of CONTRIBUTING.md, with real workers."""
+"""examples/pair_mean.py, the rule of docs/extending.md, with real workers."""
 
 from __future__ import annotations
 

@@ -133,12 +133,9 @@ class Train(Section):
     """bf16 and fp16: autocast (fp16 with loss scaling); fp64: the whole model in float64; auto:
     bf16 on GPUs that support it, else fp32."""
     augment: str = "none"
-    """Random changes of training images, joined by `+`: `crop` or `resized-crop`, `mirror`,
-    `color-jitter`, `randaugment`, and functions of your own, `FILE.py:NAME`; see
-    [Data sets](datasets.md#augmentation)."""
+    """The [random changes](data-reference.md#augmentation) of training images, joined by `+`."""
     mix: str = "none"
-    """Mix each training image and its target with another one: `mixup[:alpha=0.2]` or
-    `cutmix[:alpha=1.0]`; see [Data sets](datasets.md#mixing)."""
+    """[Mix](data-reference.md#mixing) each training image with another: `mixup` or `cutmix`."""
     channels_last: bool | None = None
     """Store images with channels innermost in memory, which speeds up most convolutions; unset: if
     the model has convolutions."""
@@ -214,8 +211,8 @@ class Optimizer(Section):
     decay_all: bool = True
     """False: no weight decay for biases and normalization parameters."""
     fused: bool | None = None
-    """Use torch's fused update (not for rmsprop and muon); unset: yes, except with bsp on several
-    workers."""
+    """Use torch's fused update (not for rmsprop and muon); unset: true, except with fp16, and with
+    bsp on several workers that use CPUs or `sharded=on`."""
     bias_rate_factor: Positive = 1.0
     """Factor of the learning rate for biases (2 in Caffe and Theano-MPI)."""
 
