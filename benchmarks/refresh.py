@@ -113,10 +113,8 @@ def comparison(groups: dict[str, list[dict[str, Any]]], peer: str, unit: str | N
         cells = {row["name"]: cell(row, peer, unit) for row in rows}
         lines.append([label, *(cells.get(name, "") for name in names)])
     what = f"rate in {unit}" if unit else "time"
-    return (
-        f"{markdown_table(lines)}\n\nA cell shows the median {what}. The number in brackets is its "
-        f"ratio to that of `{peer}`; {'higher' if unit else 'lower'} is faster."
-    )
+    legend = f"A cell shows the median {what}, and in brackets its ratio to `{peer}`."
+    return f"{markdown_table(lines)}\n\n{legend}"
 
 
 def cell(row: dict[str, Any], peer: str, unit: str | None) -> str:

@@ -265,14 +265,10 @@ def test_commands_in_the_benchmark_pages_pass_their_checks(
     # A module that is first imported below would keep the replaced function for later tests.
     import_module("arignote.tools.predict.calibration")
     monkeypatch.setattr("arignote.launch.script.prepare_bench", would_start)
-    monkeypatch.setattr("arignote.launch.placement.WORKER_GIB", 1e-6)  # One run has 64 workers.
     for folder in ("examples", "tests"):
         Path(folder).symlink_to(ROOT / folder)
-    Path("tinyshakespeare.txt").write_text("To be, or not to be. " * 500)
     Path("arrays").mkdir()
     for split in ("train", "test"):
-        Path(f"cifar10/{split}/cat").mkdir(parents=True)
-        Image.new("RGB", (32, 32)).save(f"cifar10/{split}/cat/0.jpg")
         np.save(f"arrays/x_{split}.npy", np.zeros((8, 32, 32, 3), np.uint8))
         np.save(f"arrays/y_{split}.npy", np.arange(8) % 2)
     tables, lines = refresh.find_tables(), [x for p in BENCHMARK_PAGES for x in command_lines(p)]
@@ -334,7 +330,6 @@ SHORTENED = {
     "straggler": "--seconds=0.2",
     "parameter-server": "--elements=1000 --seconds=0.1",
     "loader": "--images=8 --batch-size=2 --size=32 --seconds=0.1",
-    "start": "--rounds=1",
 }
 """Tables that a few more arguments make quick."""
 
