@@ -78,3 +78,13 @@ def test_the_trainer_warns_before_it_begins(train, workers, rule, end):
 def test_a_script_hears_in_its_first_step_what_the_defaults_need(rule, line, caplog):
     run_threads(thread_comms(2), lambda comm: Run(comm, rule).train(3).end())
     assert [line in text for text in caplog.messages] == ([True] if line else [])
+
+
+def test_a_script_gets_values_for_its_length_at_the_end(caplog):
+    def work(comm):
+        Run(comm, "diloco:period=10,outer_momentum=0.9").train(30).replica._attachment.close(comm)
+
+    run_threads(thread_comms(2), work)
+    (line,) = caplog.messages
+    assert line.startswith("a run of 30 steps has 3 rounds")
+    assert line.endswith("give the rule period=3,outer_momentum=0.5")

@@ -19,6 +19,7 @@ from arignote.base import internals
 from arignote.base.log import logger
 from arignote.comm.base import Communicator
 from arignote.comm.counter import BatchCounter
+from arignote.engine.few_rounds import too_few_rounds
 from arignote.replica.base import Replica
 from arignote.replica.module_replica import ModuleReplica
 from arignote.rules.base import Rule
@@ -85,8 +86,10 @@ class WeakReplica:
 
 
 def _warn_if_too_short(rule: Rule) -> None:
-    """Warn if the workers have trained, but not long enough for an exchange; collective."""
+    """Warn if the workers have trained, but not long enough for their rule; collective."""
     comm, options = rule.comm, rule.options
+    if comm.size > 1 and comm.rank == 0 and (warning := too_few_rounds(options, rule.steps)):
+        logger.warning(warning)
     if comm.size == 1 or options.steps_apart <= 1:
         return
     if comm.host_count == 1 and hasattr(options, "inner"):

@@ -25,6 +25,7 @@ from typing import Any, NoReturn
 
 import torch
 from torch.nn.modules.module import register_module_module_registration_hook
+from torch.nn.parameter import is_lazy
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from arignote.base import internals
@@ -87,9 +88,23 @@ def _mention_rule_at_first_wrapper() -> None:
                 "arignote: this script uses DistributedDataParallel; with `arignote run --rule "
                 "bsp` it gets the same result by Arignote's exchanges\n"
             )
+            if os.environ.get("LOCAL_WORLD_SIZE") != os.environ["WORLD_SIZE"]:
+                _mention_traffic(child)
 
     if os.environ.get("ARIGNOTE_STARTED") == str(pid):
         register_module_module_registration_hook(mention)
+
+
+def _mention_traffic(module: Any) -> None:
+    """Say what DDP sends between hosts. We cannot time the script's own backend."""
+    trained = (p for p in module.parameters() if p.requires_grad and not is_lazy(p))
+    megabytes = sum(p.numel() * p.element_size() for p in trained) / 1e6
+    if megabytes >= 1:
+        sys.stderr.write(
+            f"arignote: DDP averages {megabytes:,.0f} MB of gradients between the hosts in each "
+            f"step, which takes {megabytes * 8:,.0f} ms or more at 1 Gbit/s; with `--rule bsp`, "
+            "the run says if it mostly waits for the link, and what would help\n"
+        )
 
 
 def refuse(feature: str, advice: str = "run the script without --rule") -> NoReturn:

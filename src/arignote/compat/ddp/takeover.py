@@ -191,4 +191,6 @@ def _description(replica: AttachedReplica) -> str:
             "; a worker validates and saves its own weights, which lack the others' work since the "
             f"last round (one in {rule.options.steps_apart:,.0f} steps)"
         )
+    elif rule.weights_are_local and replica.size > 1:
+        text += "; a worker validates and saves its own weights, which lack the others' last steps"
     return text

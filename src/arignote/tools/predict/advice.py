@@ -25,7 +25,7 @@ from arignote.tools.predict.formulas import (
 )
 
 ERROR = 0.25
-"""About nine of ten predictions had at most this relative error (`benchmarks/prediction.py`)."""
+"""The relative error that we allow for; see docs/benchmarks/prediction.md."""
 _MOST_MEASURED = 4
 _TIE = 0.02
 """Choices that are this close to the fastest count as equally fast."""
