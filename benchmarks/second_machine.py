@@ -54,8 +54,8 @@ class Task:
 TASKS = {
     "distilgpt2": Task("distilgpt2", 32, (1e-4, 2e-4, 4e-4), 8, "distilbert/distilgpt2"),
     "distilgpt2, LoRA": Task("lora", 32, (3e-3, 1e-2, 3e-2), 8, "distilbert/distilgpt2"),
-    "ResNet-18": Task("resnet18", 128, (0.02, 0.05, 0.12), 16, "timm/resnet18.a1_in1k"),
-    "gpt-nano": Task("gpt-nano", 384, (2e-3, 4e-3, 8e-3), 16),
+    "ResNet-18": Task("resnet18", 128, (0.008, 0.02, 0.05), 16, "timm/resnet18.a1_in1k"),
+    "gpt-nano": Task("gpt-nano", 384, (4e-3, 8e-3, 1.6e-2), 16),
     "gpt-nano, 4 workers": Task("gpt-nano", 384, (2e-3, 4e-3, 8e-3), 16, workers=4),
 }
 

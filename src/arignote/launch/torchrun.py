@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from arignote.base.errors import UserError
+from arignote.base.limits import within_cpu_quota
 from arignote.base.topology import allowed_cpus, count_gpus, why_no_gpu
 from arignote.config.settings import Launch
 from arignote.launch.hosts import is_here
@@ -32,7 +33,7 @@ def workers_per_host(text: str) -> int:
         raise UserError(f"--nproc-per-node {text} cannot count AMD's GPUs: give their number")
     if text == "gpu" and not gpus:
         raise UserError(f"--nproc-per-node gpu finds no GPU: {why_no_gpu()}; give a number, or cpu")
-    return gpus or len(allowed_cpus())
+    return gpus or within_cpu_quota(len(allowed_cpus()))
 
 
 def check_nodes(text: str) -> None:
