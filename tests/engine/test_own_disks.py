@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import json
 import shutil
 from pathlib import Path
 
@@ -10,7 +11,7 @@ import pytest
 import torch
 from thread_communicator import run_threads, thread_comms
 
-from arignote.base.errors import CheckpointError
+from arignote.base.errors import CheckpointError, UserError
 from arignote.engine import checkpoints, transfer
 from arignote.engine.checkpoints import CheckpointStore, damage
 from arignote.engine.state import newest_state
@@ -59,7 +60,7 @@ class Hosts:
     def steps(self, host):
         """Return the steps on a disk, which must hold sound checkpoints and nothing unfinished."""
         assert not list((self.root / host).rglob(".*"))
-        found = sorted((self.root / host / "checkpoints").iterdir())
+        found = sorted((self.root / host).glob("checkpoints/step-*"))
         assert not any(map(damage, found))
         return [int(path.name.removeprefix("step-")) for path in found]
 
@@ -153,18 +154,82 @@ def test_a_disk_that_fills_during_a_copy_leaves_no_part_anywhere(hosts, monkeypa
     assert [hosts.steps(host) for host in "abc"] == [[1], [], [1]]
 
 
-def test_a_run_moves_to_another_disk_but_no_new_one_begins_over_it(train, tmp_path, monkeypatch):
-    settings = {"run.data": "synthetic:1x8x8,10,train=64,validation=16", "train.epochs": 3}
-    straight = train(2, settings, folder="straight")
-    other = tmp_path / "other"
+def test_no_disk_changes_if_one_has_no_room_for_the_manifest(hosts, monkeypatch):
+    for step in (1, 2):
+        hosts.save("abc", step)
+    real = Path.write_bytes
+
+    def full(path, content):
+        if path.name == "manifest.json" and path.is_relative_to(hosts.root / "b"):
+            raise OSError(errno.ENOSPC, "No space left on device")
+        return real(path, content)
+
+    monkeypatch.setattr(Path, "write_bytes", full)
+    assert hosts.save("abc", 3) == "worker 1: [Errno 28] No space left on device"
+    assert [hosts.steps(host) for host in "abc"] == [[1, 2]] * 3
+
+
+def test_no_disk_gets_ahead_of_that_of_worker_0(hosts, monkeypatch):
+    real = checkpoints._rename
+
+    def rename(hidden, final):
+        if final.is_relative_to(hosts.root / "a"):
+            raise OSError(errno.EIO, "Input/output error")
+        real(hidden, final)
+
+    monkeypatch.setattr(checkpoints, "_rename", rename)
+    assert "Input/output error" in hosts.save("ab", 1)
+    assert hosts.steps("b") == []
+
+
+@pytest.mark.parametrize("saves_first", [False, True])
+def test_a_new_host_gets_the_best_checkpoint_too(hosts, saves_first):
+    hosts.save("ab", 1)
+    hosts.run("ab", lambda store: store.note_best(1, 0.5, "error"))
+    hosts.save("ab", 2)
+    # A spare host begins with a checkpoint of what the others have in memory.
+    hosts.save("ac" if saves_first else "ab", 3)
+    assert hosts.load("ac") == [(3, 0), (3, 1)]
+    assert hosts.steps("c") == [1, 3]
+
+
+def test_copies_of_a_released_run_at_different_steps_are_one_training(hosts):
+    hosts.save("ab", 1)
+    hosts.save("a", 2)
+    for path in hosts.root.rglob("manifest.json"):
+        manifest = json.loads(path.read_text())
+        del manifest["origin"]
+        path.write_text(json.dumps(manifest))
+    assert hosts.load("ab") == [(2, 0), (2, 0)]
+    assert hosts.save("ab", 3) == ""
+
+
+SMALL = {"run.data": "synthetic:1x8x8,10,train=64,validation=16", "train.epochs": 3}
+
+
+def give_worker_1(other, monkeypatch):
+    """Let worker 1 of the fixture `train` have the folder `other`."""
 
     def on_own_disks(run_folder, comm, *, records, **options):
         folder = other if comm.rank else run_folder
         records = {name: folder / name for name in records}
         return CheckpointStore(folder, comm, records=records, **options)
 
+    monkeypatch.setattr("arignote.trainer.worker.CheckpointStore", on_own_disks)
+
+
+def test_a_run_does_not_begin_if_a_host_cannot_write(train, tmp_path, monkeypatch):
+    (tmp_path / "file").touch()
+    give_worker_1(tmp_path / "file/runs/x", monkeypatch)
+    with pytest.raises(UserError, match=r"cannot be written on host b \(.*file: Not a directory"):
+        train(2, SMALL, hosts="ab")
+
+
+def test_a_run_moves_to_another_disk_but_no_older_one_replaces_it(train, tmp_path, monkeypatch):
+    settings = SMALL
+    straight = train(2, settings, folder="straight")
     with monkeypatch.context() as patch:
-        patch.setattr("arignote.trainer.worker.CheckpointStore", on_own_disks)
+        give_worker_1(tmp_path / "other", patch)
         train(2, settings, stop_at=2)
         best = [(tmp_path / run / "checkpoints/best.json").read_text() for run in ("run", "other")]
         assert best[0] == best[1]
@@ -173,6 +238,10 @@ def test_a_run_moves_to_another_disk_but_no_new_one_begins_over_it(train, tmp_pa
     resumed = train(2, settings, folder="other", resume=True)
     assert resumed.sha == straight.sha
     assert [event["epoch"] for event in resumed.events if event["event"] == "epoch"] == [1, 2, 3]
+    give_worker_1(tmp_path / "other", monkeypatch)
+    message = r"on host b, but only step-00000002 on host a: resume it with a command on host b"
+    with pytest.raises(CheckpointError, match=message):
+        train(2, settings, resume=True, hosts="ab")
 
 
 def test_a_shared_record_stays_the_file_that_its_writer_has_open(hosts):

@@ -144,18 +144,36 @@ class CheckpointStore:
             problem = self._other_trainings(origins)
             if not problem and sum(owners) > 1:
                 problem = self._fill(hidden, own=states, files=files)
-
-            def complete() -> None:
-                if self.is_owner:
-                    text = json.dumps({**manifest, "origin": origin}, indent=1)
-                    _write(hidden / MANIFEST, text.encode())
-                    _rename(hidden, final)
-                    self._prune(newest=step)
-
-            problem = problem or self._try(complete)[1]
+            problem = problem or self._complete(hidden, step, {**manifest, "origin": origin})
         if problem and self.is_owner:
             shutil.rmtree(hidden, ignore_errors=True)
         return problem
+
+    def _complete(self, hidden: Path, step: int, manifest: Mapping[str, Any]) -> str:
+        """Turn the hidden folders into checkpoints, if all have room for the manifest; collective.
+
+        Worker 0 is the first, so others only get ahead of it in a part of the run that it misses.
+        """
+        final, is_first = self.path(step), self.comm.rank == 0
+
+        def write_manifest() -> None:
+            if self.is_owner:
+                _write(hidden / MANIFEST, json.dumps(manifest, indent=1).encode())
+
+        def rename_first() -> None:
+            if is_first:
+                _rename(hidden, final)
+
+        def rename_others_and_prune() -> None:
+            if self.is_owner:
+                if not is_first:
+                    _rename(hidden, final)
+                self._prune(newest=step)
+
+        for stage in (write_manifest, rename_first, rename_others_and_prune):
+            if problem := self._try(stage)[1]:
+                return problem
+        return ""
 
     def _try(self, work: Callable[[], object]) -> tuple[tuple[Any, ...], str]:
         """Run `work` on every worker; returns their results, and the first failure or nothing."""
@@ -199,12 +217,10 @@ class CheckpointStore:
         return copy_files(self.comm, offers, wants)
 
     def _origin(self) -> str:
-        """Return what tells the training in this worker's folder from others; empty if none is."""
+        """Return what tells the training in this worker's folder from others; empty if unknown."""
         for name in reversed(self.names()):
             with suppress(*_UNREADABLE):
-                manifest = _read_manifest(self.folder / name)
-                files = manifest["files"]
-                return str(manifest.get("origin") or _first_origin(files))
+                return str(_read_manifest(self.folder / name)["origin"])
         return ""
 
     def _other_trainings(self, origins: Sequence[str]) -> str:
@@ -250,29 +266,37 @@ class CheckpointStore:
         """The newest undamaged checkpoint, and what is wrong with each newer one; collective.
 
         Only those of steps later than `after` are considered. If some workers do not see the
-        checkpoint, it is copied to their folders, and `warn` is told so.
+        checkpoint or the best one, it is copied to their folders, and `warn` is told so.
 
         Raises:
             UserError: the checkpoint has a newer format.
             CheckpointError: the hosts hold different trainings, or one cannot take the checkpoint.
         """
-        # This holds for -1 too, because "-" sorts before all digits.
-        later = [name for name in self.names() if name > self.path(after).name]
-        every = self.comm.allgather_object([later, self._origin()], _CHOOSING)
-        names, origins = zip(*every, strict=True)
+        own = [self.names(), self._origin(), self.best()[0]]
+        names, origins, bests = zip(*self.comm.allgather_object(own, _CHOOSING), strict=True)
         if conflict := self._other_trainings(origins):
             raise CheckpointError(conflict)
+        # This holds for -1 too, because "-" sorts before all digits.
+        later = [name for name in set().union(*names) if name > self.path(after).name]
         problems = []
-        for name in sorted(set().union(*names), reverse=True):
+        for name in sorted(later, reverse=True):
             digests, problem = self._inspect(self.folder / name)
             if not any(digests):
                 problems += [problem] if problem else []
                 continue
-            source = next(rank for rank, digest in enumerate(digests) if digest)
-            if lacking := [r for r, digest in enumerate(digests) if digest != digests[source]]:
-                warn(self._spread(self.folder / name, source, lacking))
+            best = bests[_first_sound(digests)]
+            has_best = [best in theirs for theirs in names]
+            if best != name and any(has_best) and not all(has_best):
+                self._share(best, self._inspect(self.folder / best)[0], warn)
+            self._share(name, digests, warn)
             return name, problems
         return None, problems
+
+    def _share(self, name: str, digests: Sequence[str], warn: Callable[[str], None]) -> None:
+        """Copy a checkpoint to the folders that lack it, if any has it undamaged; collective."""
+        source = _first_sound(digests)
+        if lacking := [rank for rank, digest in enumerate(digests) if digest != digests[source]]:
+            warn(self._spread(self.folder / name, source, lacking))
 
     def _inspect(self, checkpoint: Path) -> tuple[list[str], str]:
         """Check a checkpoint once in each folder that has it; collective.
@@ -352,6 +376,11 @@ class CheckpointStore:
         """
         ranks = [self.comm.rank] if workers == self.comm.size else range(workers)
         return [self.load(name, worker_file(rank)) for rank in ranks]
+
+
+def _first_sound(digests: Sequence[str]) -> int:
+    """Return the first worker that has a sound checkpoint according to `_inspect`, or else 0."""
+    return next((rank for rank, digest in enumerate(digests) if digest), 0)
 
 
 def _hidden_name(checkpoint: Path) -> str:

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import errno
 import math
+import os
+import tempfile
 import time
 from dataclasses import asdict, dataclass, field
 from functools import cached_property
+from pathlib import Path
 from typing import Any
 
-from arignote.base.errors import CheckpointError, RunFolderError
+from arignote.base.errors import CheckpointError, RunFolderError, UserError
 from arignote.base.seeds import load_random_state, random_state
 from arignote.config.defaults import defaults_of, exchange_name_today, with_defaults
 from arignote.config.load import to_stored
@@ -174,13 +178,15 @@ class Saver:
         """Load the newest state and return its position; None for a new run.
 
         Raises:
-            CheckpointError: there is no undamaged one, or it is from another model; or a new run
-                would replace the checkpoints on another host.
+            CheckpointError: there is no undamaged one, or it is from another model; or another
+                host has a newer one than that of worker 0.
+            UserError: a worker cannot write to the run's folder.
         """
+        self._refuse_unwritable_folder()
+        self._refuse_run_of_other_hosts()
         # Keep no reference to the state in memory once it is loaded: it may be large.
         copy, self.memory.found = self.memory.found, None
         if not self.resuming and copy is None:
-            self._refuse_run_of_other_hosts()
             return None
         if self.resuming or copy is None:
             saved = newest_state(self.store, copy, self.memory.found_at, self.engine.events.warn)
@@ -211,15 +217,39 @@ class Saver:
         self.validated_at = step if common.get("is_validated") else -1
         return Position(**common["position"])
 
-    def _refuse_run_of_other_hosts(self) -> None:
-        """The launcher has taken this for a new run, but it sees only the folder of worker 0."""
+    def _refuse_unwritable_folder(self) -> None:
+        """One such host would prevent every checkpoint; the launcher has only checked its own."""
         comm, folder = self.store.comm, self.store.folder.parent
-        has_saved = comm.allgather_object(bool(self.store.names()), "looking for checkpoints")
-        if any(has_saved) and not has_saved[0]:
+        own = _why_unwritable(folder) if comm.rank else ""
+        for rank, reason in enumerate(comm.allgather_object(own, "checking the run's folder")):
+            if reason:
+                raise UserError(
+                    f"run folder {folder} cannot be written on host {comm.peers[rank].host} "
+                    f"({reason}): make it writable there, or choose another --out"
+                )
+
+    def _refuse_run_of_other_hosts(self) -> None:
+        """Refuse a run that has gone on without the folder of worker 0.
+
+        The launcher sees only that folder. Its settings, events and best checkpoint would replace
+        the newer ones of the other hosts.
+        """
+        comm, folder = self.store.comm, self.store.folder.parent
+        own = max(self.store.names(), default="")
+        newest = comm.allgather_object(own, "looking for checkpoints")
+        ahead = newest.index(max(newest))
+        if not ahead:
+            return
+        here, there = comm.peers[0].host, comm.peers[ahead].host
+        if not newest[0]:
             raise CheckpointError(
-                f"{folder} already holds a run on host {comm.peers[has_saved.index(True)].host}: "
+                f"{folder} already holds a run on host {there}: "
                 "resume it with a command on that host, delete it there, or choose another --out"
             )
+        raise CheckpointError(
+            f"{folder} has {newest[ahead]} on host {there}, but only {newest[0]} on host {here}: "
+            f"resume it with a command on host {there}, or delete it there"
+        )
 
     def _load_own(self, saved: Saved) -> list[str]:
         """Load this worker's state; return descriptions of what has changed."""
@@ -310,6 +340,18 @@ class Saver:
             rate = ", and the learning rate with it" if scaled else ""
             changes.append(f"global batch {new_batch} instead of {old_batch}{rate}")
         return changes
+
+
+def _why_unwritable(folder: Path) -> str:
+    """Return why `folder` cannot be created or written; empty if it can. Nothing is left behind."""
+    existing = next(path for path in (folder, *folder.parents) if os.path.lexists(path))
+    try:
+        tempfile.TemporaryFile(dir=existing).close()
+    except OSError as error:
+        # A full disk may have room again at the next checkpoint.
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+            return f"{existing}: {error.strerror}"
+    return ""
 
 
 def _copy(saved: Any, vectors: Any) -> None:
