@@ -1,5 +1,6 @@
 """Who finds a fork server. Each test has its own /tmp, and a stand-in for the server's program."""
 
+import fcntl
 import os
 import subprocess
 import sys
@@ -11,7 +12,7 @@ import pytest
 
 from arignote.base import fork_server
 from arignote.base.channel import peer_of
-from arignote.base.fork_server import connect, start_server
+from arignote.base.fork_server import LAUNCHER_VARIABLE, connect, end_server, start_server
 
 CLIENT = """
 import sys
@@ -62,14 +63,40 @@ def test_a_container_on_the_same_network_does_not_find_the_server(servers, tempo
     assert subprocess.check_output([*container, *client], text=True) == "not found\n"
 
 
-def test_another_folder_at_the_same_path_has_another_server(servers, temporary, tmp_path):
+def test_a_server_belongs_to_a_launcher_whatever_its_folder(
+    servers, temporary, tmp_path, monkeypatch
+):
     run = tmp_path / "run"
-    for name, count in (("first", 1), ("second", 2)):
-        run.mkdir()
-        for _ in range(2):
-            connect(str(run)).close()
-        assert len(servers) == count
-        run.rename(tmp_path / name)
+    monkeypatch.setenv(LAUNCHER_VARIABLE, "one")
+    connect(str(run)).close()
+    # Other hosts get the folder with the first checkpoint.
+    run.mkdir()
+    connect(str(run)).close()
+    assert len(servers) == 1
+    monkeypatch.setenv(LAUNCHER_VARIABLE, "another")
+    connect(str(run)).close()
+    assert len(servers) == 2
+
+
+def test_the_folder_goes_with_the_last_server(servers, temporary):
+    first, last = (start_server(name, os.environ) for name in ("first", "last"))
+    end_server(first, "first", os.environ)
+    assert list(temporary.glob("*/*")) == [fork_server._address("last")]
+    end_server(last, "last", os.environ)
+    assert not list(temporary.iterdir())
+
+
+def test_a_server_starts_if_the_folder_goes_while_it_waits(servers, temporary, monkeypatch):
+    def flock_after_removal(file, how):
+        monkeypatch.setattr(fcntl, "flock", flock)
+        fork_server.remove_sockets()
+        assert not list(temporary.iterdir())
+        flock(file, how)
+
+    flock = fcntl.flock
+    monkeypatch.setattr(fcntl, "flock", flock_after_removal)
+    start_server("run", os.environ)
+    assert fork_server._address("run").is_socket()
 
 
 def test_the_sockets_of_killed_servers_are_removed(servers, temporary):

@@ -11,6 +11,7 @@ import hashlib
 import os
 import platform
 import socket
+import stat
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping
@@ -18,11 +19,12 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from arignote.base.channel import peer_of
-from arignote.base.control import is_own_folder
 
 FORK_SERVER = "arignote.launch.forkserver.server"
 SHARED_SERVER = "ARIGNOTE_FORK_SERVER"
 """This variable holds the process id and the name of a server for several runs in a row."""
+LAUNCHER_VARIABLE = "ARIGNOTE_LAUNCHER_ID"
+"""It tells apart the runs of containers that share /tmp and have their folders at the same path."""
 FILES_VARIABLE = "ARIGNOTE_MEMORY_FILES"
 """It tells a script which of its open files hold copies of its state, as JSON by rank."""
 DYING_SECONDS = 60.0
@@ -59,11 +61,12 @@ def _address(run_folder: str) -> Path:
     Raises:
         OSError: there is no private folder for it.
     """
-    name = os.environ.get(SHARED_SERVER, "").partition(" ")[2] or run_folder
-    # Containers that share /tmp may have different folders at the same path.
-    with suppress(OSError):
-        name += f" {Path(name).stat().st_ino}"
-    return _private_folder() / _digest(name)
+    return _private_folder() / _socket_name(run_folder, os.environ)
+
+
+def _socket_name(run_folder: str, environment: Mapping[str, str]) -> str:
+    shared = environment.get(SHARED_SERVER, "").partition(" ")[2]
+    return _digest(shared or run_folder + environment.get(LAUNCHER_VARIABLE, ""))
 
 
 def _private_folder() -> Path:
@@ -77,10 +80,24 @@ def _private_folder() -> Path:
     for parent in filter(None, (_TEMPORARY, os.environ.get("TMPDIR"))):
         folder = Path(parent, name)
         with suppress(OSError):
-            folder.mkdir(mode=0o700)
-        if is_own_folder(folder) and not folder.stat().st_mode & 0o077:
-            return folder
+            if _is_private(_create(folder)):
+                return folder
     raise PermissionError(f"{Path(_TEMPORARY, name)} is no private folder of this user")
+
+
+def _create(folder: Path) -> os.stat_result:
+    """Create `folder` unless it exists, and return its status."""
+    while True:
+        with suppress(FileExistsError):
+            folder.mkdir(mode=0o700)
+        # A server that ends may remove it at any time.
+        with suppress(FileNotFoundError):
+            return folder.lstat()
+
+
+def _is_private(status: os.stat_result) -> bool:
+    is_own = stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid()
+    return is_own and not status.st_mode & 0o077
 
 
 def _digest(text: str) -> str:
@@ -88,18 +105,27 @@ def _digest(text: str) -> str:
 
 
 @contextmanager
-def _locked(folder: Path) -> Iterator[None]:
-    """Keep other processes from creating or removing sockets in `folder`."""
-    file = os.open(folder, os.O_RDONLY)
-    try:
-        fcntl.flock(file, fcntl.LOCK_EX)
-        yield
-    finally:
-        os.close(file)
+def _locked_folder() -> Iterator[Path]:
+    """Yield the private folder, and keep other processes from changing or removing it."""
+    while True:
+        folder = _private_folder()
+        try:
+            file = os.open(folder, os.O_RDONLY)
+        except FileNotFoundError:
+            continue
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX)
+            # The last holder of the lock may have removed the folder.
+            locked = os.fstat(file)
+            if _is_private(locked) and os.path.samestat(locked, _create(folder)):
+                yield folder
+                return
+        finally:
+            os.close(file)
 
 
 def _remove_dead_sockets(folder: Path) -> None:
-    """Remove the files of servers that have ended; most are killed, and cannot do it themselves."""
+    """Remove the files of servers that have ended; a killed one cannot do it itself."""
     for path in folder.iterdir():
         # A socket of another type is turned away with another error, and the server never sees it.
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as probe, suppress(OSError):
@@ -107,6 +133,25 @@ def _remove_dead_sockets(folder: Path) -> None:
                 probe.connect(str(path))
             except ConnectionRefusedError:
                 path.unlink()
+
+
+def remove_sockets(*names: str) -> None:
+    """Remove these sockets and those of servers that have ended, and the folder with the last."""
+    with suppress(OSError), _locked_folder() as folder:
+        for name in names:
+            (folder / name).unlink(missing_ok=True)
+        _remove_dead_sockets(folder)
+        folder.rmdir()
+
+
+def end_server(
+    server: subprocess.Popen[bytes], run_folder: str, environment: Mapping[str, str]
+) -> None:
+    """End what `start_server` has returned for these arguments, and remove its socket."""
+    server.kill()
+    server.wait()
+    # By name, because the server's child goes on listening for a moment.
+    remove_sockets(_socket_name(run_folder, environment))
 
 
 def start_server(
@@ -121,7 +166,7 @@ def start_server(
         OSError: there is one already, or no private folder for its socket.
     """
     try:
-        address = _address(run_folder)
+        _private_folder()
     except OSError as error:
         if lasts:
             sys.stderr.write(
@@ -130,9 +175,9 @@ def start_server(
             )
         raise
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
-        with _locked(address.parent):
-            _remove_dead_sockets(address.parent)
-            listener.bind(str(address))
+        with _locked_folder() as folder:
+            _remove_dead_sockets(folder)
+            listener.bind(str(folder / _socket_name(run_folder, environment)))
             listener.listen(socket.SOMAXCONN)
         number = listener.fileno()
         command = [sys.executable, "-m", FORK_SERVER, str(number)]

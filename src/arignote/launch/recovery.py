@@ -17,7 +17,7 @@ from pathlib import Path
 
 from arignote.base.control import RUN_VARIABLE
 from arignote.base.errors import ArignoteError, UserError
-from arignote.base.fork_server import SHARED_SERVER, start_server
+from arignote.base.fork_server import SHARED_SERVER, end_server, start_server
 from arignote.config.settings import Launch
 from arignote.launch.command import Launched
 from arignote.launch.ending import failed, reason
@@ -39,6 +39,8 @@ class ForkServer:
     def __init__(self, name: str) -> None:
         self._name = name
         self._process: subprocess.Popen[bytes] | None = None
+        self._environment: dict[str, str] = {}
+        """That with which the server on this host was started."""
         self._srun: subprocess.Popen[str] | None = None
         """The job step with a fork server on each node."""
         self._can_have_step = "SLURM_NNODES" in os.environ and shutil.which("srun") is not None
@@ -53,8 +55,9 @@ class ForkServer:
         if SHARED_SERVER in os.environ:
             return int(os.environ[SHARED_SERVER].partition(" ")[0])
         if self._process is None or self._process.poll() is not None:
+            self._environment = launched.environment
             try:
-                self._process = start_server(self._name, launched.environment, lasts=True)
+                self._process = start_server(self._name, self._environment, lasts=True)
             except OSError:
                 return None  # A stub has started one, because ours had died.
         return self._process.pid
@@ -85,8 +88,7 @@ class ForkServer:
                 with self._srun:
                     self._srun.kill()
         if self._process is not None:
-            self._process.kill()
-            self._process.wait()
+            end_server(self._process, self._name, self._environment)
 
 
 def without_lost_hosts(settings: Launch) -> Launch:

@@ -6,6 +6,7 @@ import json
 import os
 import sys
 import time
+import uuid
 from functools import partial
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from arignote.base.devices import ACCELERATOR
 from arignote.base.errors import UserError
 from arignote.base.failure import Report
 from arignote.base.files import user_path
+from arignote.base.fork_server import LAUNCHER_VARIABLE
 from arignote.config.data_spec import parse_data_spec
 from arignote.config.load import SETTINGS_VARIABLE, to_stored_toml
 from arignote.config.logical import check_logical, launch_for
@@ -42,6 +44,8 @@ from arignote.recorder.loggers import logged, require_package
 
 _PAUSES = (0.0, 0.0, 1.0, 2.0, 5.0)
 """Seconds to wait before each restart from the same step; after the last one the run ends."""
+_LAUNCHER_ID = uuid.uuid4().hex
+"""It is the same for all starts, so that new workers find the fork servers of the old ones."""
 
 
 def train(
@@ -182,7 +186,8 @@ def prepare_run(
 
     Args:
         recover: the workers go on from the state in memory, if there is one.
-        sends_settings: other hosts get them in a variable, which is too long for `--dry-run`.
+        sends_settings: other hosts get them in a variable, and all get the launcher's id;
+            `--dry-run` shows neither.
 
     Raises:
         UserError: the placement does not fit, or there is no MPI.
@@ -193,7 +198,7 @@ def prepare_run(
     command += ["--resume"] if resume else []
     command += ["--recover"] if recover else []
     command += [] if settings.launch.restarts == 0 else [REPLACEABLE]
-    variables = {}
+    variables = {LAUNCHER_VARIABLE: _LAUNCHER_ID} if sends_settings else {}
     if sends_settings and not all(is_here(host.name) for host in placement.hosts):
         # As JSON it is one line of ASCII, which every launcher passes on.
         variables[SETTINGS_VARIABLE] = json.dumps(to_stored_toml(settings))

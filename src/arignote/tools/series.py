@@ -15,7 +15,7 @@ from typing import IO
 
 from arignote.base.control import die_with_parent
 from arignote.base.errors import UserError
-from arignote.base.fork_server import SHARED_SERVER, start_server
+from arignote.base.fork_server import SHARED_SERVER, end_server, start_server
 from arignote.config.settings import Launch
 from arignote.launch.command import prepare
 from arignote.launch.ending import failed
@@ -41,7 +41,7 @@ def one_fork_server() -> Iterator[dict[str, str]]:
         # Without a folder for its socket, the runs start their workers without it.
         with suppress(OSError):
             server = stack.enter_context(start_server(name, environment, lasts=True))
-            stack.callback(server.kill)
+            stack.callback(end_server, server, name, environment)
             variables[SHARED_SERVER] = f"{server.pid} {name}"
         yield variables
 

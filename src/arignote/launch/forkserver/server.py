@@ -31,7 +31,7 @@ import torch
 
 from arignote.base.channel import Message, channel_pair, peer_of, receive, send
 from arignote.base.control import die_with_parent
-from arignote.base.fork_server import DYING_SECONDS
+from arignote.base.fork_server import DYING_SECONDS, remove_sockets
 from arignote.base.internals import COMPILER_MODULE
 from arignote.engine.memory import reserve
 from arignote.exchange.routes.shm import mean_of_rows
@@ -73,6 +73,8 @@ def main(file: int, launcher: int | None = None) -> None:
             while received := receive(from_server):
                 reserve(received[0]["run"], received[0]["rank"], received[1])
         if not os.waitpid(server, 0)[1]:
+            listener.close()
+            remove_sockets()
             return
         wait_seconds = _RESTART_SECONDS
 

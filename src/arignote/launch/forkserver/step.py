@@ -10,7 +10,7 @@ import os
 import signal
 import sys
 
-from arignote.base.fork_server import start_server
+from arignote.base.fork_server import end_server, start_server
 
 READY = "ready"
 """The line that it prints once workers can connect."""
@@ -21,10 +21,11 @@ def main(run_folder: str) -> None:
     # Slurm sends these signals to all steps, but the workers need the server while they save.
     for number in (signal.SIGTERM, signal.SIGUSR1):
         signal.signal(number, signal.SIG_IGN)
-    start_server(run_folder, os.environ, lasts=True)
+    server = start_server(run_folder, os.environ, lasts=True)
     sys.stdout.write(f"{READY}\n")
     sys.stdout.flush()
     sys.stdin.read()
+    end_server(server, run_folder, os.environ)
 
 
 if __name__ == "__main__" and os.environ["SLURM_LOCALID"] == "0":
