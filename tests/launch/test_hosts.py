@@ -357,13 +357,24 @@ class TestGpus:
         found = placed(WHOLE | {"SLURM_CLUSTER_NAME": "c"})
         assert (found.hosts, found.gpus) == ((Host("n1", 4), Host("n2", 2)), (4, 2))
 
+    @pytest.mark.parametrize(
+        ("visible", "workers"), [("2", 1), ("2,3", 2), ("", 1), ("0,1,2,3", 4)]
+    )
+    def test_a_job_script_may_choose_some(self, placed, visible, workers):
+        node = {"SLURM_JOB_NODELIST": "n1", "SLURM_JOB_CPUS_PER_NODE": "16"}
+        job = ONE_EACH | node | {"SLURM_TASKS_PER_NODE": "1", "CUDA_VISIBLE_DEVICES": visible}
+        assert placed(job | {"SLURMD_NODENAME": "n1"}).workers == workers
+        # On a login node, the variable is about other GPUs.
+        assert placed(job | {"SLURMD_NODENAME": None}).workers == 4
+
     def test_waste_is_reported(self, placed):
         assert placed(UNEVEN).warning.startswith(
             "7 workers on n1 share 4 GPUs, while 3 of the job's GPUs on other hosts are idle: ask"
         )
         assert placed(UNEVEN, devices="cpu").warning == ""
-        with pytest.raises(UserError, match="per-node 4, but Slurm job 12 has 1 slot on n2: use"):
-            placed(UNEVEN, per_node=4)
+        assert placed(UNEVEN, per_node=4).hosts == (Host("n1", 7), Host("n2", 1))
+        with pytest.raises(UserError, match="10 workers but Slurm job 12 has 8 slots: use -n 8"):
+            placed(UNEVEN, per_node=5)
         one_core = placed(ONE_EACH | {"SLURM_CPUS_PER_TASK": "1"})
         assert one_core.warning.startswith("4 workers on n1 share 1 core: ask Slurm for more")
 

@@ -90,3 +90,8 @@ def number_of(devices: Sequence[str], rank: int, *, neighbors: Sequence[int], vi
         return int(number)
     alike = [other for other in neighbors if device_of(devices, other) == ACCELERATOR]
     return alike.index(rank) % visible
+
+
+def count_visible(listed: str) -> int:
+    """Return how many GPUs a value of the variable `VISIBLE` lists."""
+    return len([name for name in listed.split(",") if name.strip() not in ("", "-1")])

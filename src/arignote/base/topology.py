@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from arignote.base.devices import VISIBLE, VISIBLE_OF_AMD
+from arignote.base.devices import VISIBLE, VISIBLE_OF_AMD, count_visible
 from arignote.base.limits import within_cpu_quota
 
 _SYSTEM = Path("/sys/devices/system")
@@ -204,7 +204,7 @@ def count_gpus() -> int | None:
     visible = os.environ.get(VISIBLE)
     if visible is None:
         return count
-    return min(count, len([name for name in visible.split(",") if name.strip() not in ("", "-1")]))
+    return min(count, count_visible(visible))
 
 
 def why_no_gpu(reason: str = "") -> str:

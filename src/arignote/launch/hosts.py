@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from arignote.base.devices import ACCELERATOR, count_workers
+from arignote.base.devices import ACCELERATOR, VISIBLE, count_visible, count_workers
 from arignote.base.errors import UserError, quantity
 from arignote.base.files import read_text
 from arignote.config.load import section_of
@@ -190,6 +190,10 @@ def _slurm(environment: Mapping[str, str]) -> Allocation | None:
     tasks_given = bool(tasks or "SLURM_NTASKS_PER_NODE" in environment) and not is_shell
     groups = gpus_of_nodes(environment)
     by_name = {name: count for group, count in groups.items() for name in expand_nodes(group)}
+    here = environment.get("SLURMD_NODENAME", "")
+    if here in by_name and VISIBLE in environment and not tasks_given:
+        # A job script may give each of several runs its own GPUs.
+        by_name[here] = min(by_name[here], count_visible(environment[VISIBLE]))
     gpus = tuple(by_name.get(name, 0) for name in names)
     return Allocation("Slurm", job, hosts, cores, tasks_given, gpus if all(gpus) else ())
 

@@ -139,17 +139,9 @@ def launch_layer(
 def _per_host_layer(count: int, named: Sequence[Host]) -> dict[str, Any]:
     """Return the settings for `count` workers on each named host, or on each allocated one.
 
-    Raises:
-        UserError: an allocated host has no room for them.
+    If an allocated host has no room for them, the others take the rest.
     """
     allocation = None if named else find_allocation()
-    if allocation and (room := min(allocation.room)) < count:
-        name = allocation.hosts[allocation.room.index(room)].name
-        raise UserError(
-            f"got --nproc-per-node {count}, but {allocation.scheduler} job {allocation.job} has "
-            f"{quantity(room, 'slot')} on {name}: use fewer workers, or ask "
-            f"{allocation.scheduler} for {count} tasks on each host"
-        )
     hosts = len(allocation.hosts if allocation else named) or 1
     layer: dict[str, Any] = {"workers": count * hosts}
     if hosts > 1:
