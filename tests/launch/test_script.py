@@ -10,7 +10,7 @@ import pytest
 from arignote.base.errors import ArignoteError
 from arignote.config.settings import Launch
 from arignote.launch.command import prepare
-from arignote.launch.script import run_script
+from arignote.launch.script import run_recorded, run_script
 
 
 def run(tmp_path, text, *arguments):
@@ -58,3 +58,14 @@ def test_a_report(tmp_path):
     with pytest.raises(ArignoteError, match=r"^no such thing$") as caught:
         run(tmp_path, text)
     assert caught.value.exit_code == 2
+
+
+def test_the_hosts_keep_their_order_without_a_shared_folder(tmp_path, monkeypatch):
+    # The script may keep its own checkpoint on the host of worker 0.
+    started, settings = [], Launch(workers=2, hosts=["b:1", "a:1"])
+    monkeypatch.setattr("arignote.launch.hostcheck.is_here", lambda host: host == "a")
+    monkeypatch.setattr("arignote.launch.hostcheck._may_see", lambda *_: False)
+    monkeypatch.setattr("arignote.launch.script.prepare_script", lambda *_: None)
+    monkeypatch.setattr("arignote.launch.script.run_script", lambda one, *_: started.append(one))
+    run_recorded(settings, prepare(Launch(), []), tmp_path, "none", ["train.py"])
+    assert started == [settings]

@@ -90,7 +90,8 @@ def test_a_spare_host_replaces_a_lost_one(netlab):
 @pytest.mark.slow
 def test_worker_0_must_see_the_folder_of_the_launcher(netlab):
     command = f"{ARIGNOTE} train digits-mlp --hosts h1 --out disk/run"
-    ended = on_own_disks(netlab, command, code=1, h0="a", h1="b")
+    ended = on_own_disks(netlab, command, code=2, h0="a", h1="b")
+    assert len(ended.err.splitlines()) == 1
     assert re.search("h1 does not see the launcher's folder .*: run the command on the", ended.err)
 
 
@@ -98,7 +99,7 @@ def test_worker_0_must_see_the_folder_of_the_launcher(netlab):
 @pytest.mark.timeout(600)
 def test_a_script_and_its_curves_go_on_where_worker_0_has_a_new_disk(netlab):
     (netlab.folder / "mine.py").write_text(SCRIPT)
-    run = f"{ARIGNOTE} run --hosts h1,h0 --out"
+    run = f"{ARIGNOTE} run --hosts h0,h1 --out"
     straight = f"{run} straight mine.py unused 0"
     on_own_disks(netlab, f"{straight}\n{run} disk/out mine.py disk/saved 11", h0="a", h1="b")
     resumed = on_own_disks(netlab, f"{run} disk/out mine.py disk/saved 0", h0="c", h1="b")

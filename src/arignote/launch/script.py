@@ -19,7 +19,7 @@ from arignote.launch import ranks
 from arignote.launch.command import Launched, prepare
 from arignote.launch.ending import failed, raise_report, who
 from arignote.launch.forkserver.stub import REPLACEABLE, SCRIPT
-from arignote.launch.hostcheck import check_hosts, with_first_host_at
+from arignote.launch.hostcheck import check_hosts
 from arignote.launch.hosts import is_here
 from arignote.launch.placement import STUB, Placement, place
 from arignote.launch.recovery import Recovery
@@ -129,8 +129,6 @@ def run_recorded(
         raise UserError(f"{folder} is a run of `arignote train`: choose another --out")
     with only_launcher(folder), logged(log, folder, EventTail(folder, from_end=True)):
         (folder / EVENTS_FILE).touch()
-        if words is not None and (moved := with_first_host_at(folder, settings)) != settings:
-            settings, launched = moved, prepare_script(moved, words, launched.variables)
         sys.stderr.write(f"arignote: run folder {folder}\n")
         tail, asked = EventTail(folder, from_end=True), list[int]()
         code = 1
