@@ -103,3 +103,15 @@ def test_a_run_that_has_saved_is_resumed_with_its_settings(submit, tmp_path):
     assert words[3:] == [
         *("train", "--set", "launch.grace_seconds=115", "--out", "old", "--auto-resume"),
     ]
+
+
+def test_jobs_of_the_same_second_get_different_folders(submit, monkeypatch):
+    monkeypatch.setattr("time.strftime", lambda _: "1200")
+    folders = [command(submit("digits-mlp"))[-2] for _ in range(2)]
+    assert folders == ["runs/digits-mlp-1200", "runs/digits-mlp-1200-2"]
+
+
+def test_a_refused_job_leaves_no_folder(submit, tmp_path):
+    with pytest.raises(SystemExit, match="2"):
+        main(["submit", "digits-mlp", "--time", "1\n2"])
+    assert not list(tmp_path.glob("runs/*"))

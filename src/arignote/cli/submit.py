@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -50,7 +51,7 @@ def submit(nodes: int | None, limit: str | None, save_before: int, **given: Any)
     """
     from arignote.config.settings import Launch
     from arignote.launch.batch import script
-    from arignote.launch.run_folder import newest_step
+    from arignote.launch.run_folder import claim_folder, newest_step
     from arignote.launch.train import check
 
     out = Path(given["out"]) if given["out"] else None
@@ -73,7 +74,9 @@ def submit(nodes: int | None, limit: str | None, save_before: int, **given: Any)
     # The devices, memory and data of the nodes are unknown here.
     elsewhere = {"launch": launch.model_copy(update={"hosts": somewhere, "hostfile": ""})}
     check(settings.model_copy(update=elsewhere), resume=resumed is not None)
-    run_folder = out or new_run_folder(run_name(settings))
+    more = old.sbatch_options(given)
+    # Jobs with the same folder would refuse or continue each other's run.
+    run_folder = out or claim_folder(new_run_folder(run_name(settings)))
     command = [sys.executable, "-m", "arignote", "train", *_train_options(given)]
     if launch.grace_seconds == Launch.model_fields["grace_seconds"].default:
         grace = min(save_before - _SPARE_SECONDS, _LONGEST_GRACE_SECONDS)
@@ -88,9 +91,14 @@ def submit(nodes: int | None, limit: str | None, save_before: int, **given: Any)
         "time": limit,
         "cpus-per-task": launch.threads,
     }
-    more = old.sbatch_options(given)
-    text = script(command, run_folder, options, save_before_seconds=save_before, more=more)
-    old.deliver(text, run_folder, given)
+    try:
+        text = script(command, run_folder, options, save_before_seconds=save_before, more=more)
+        old.deliver(text, run_folder, given)
+    except UserError:
+        if out is None:
+            with suppress(OSError):
+                run_folder.rmdir()
+        raise
 
 
 def _train_options(given: dict[str, Any]) -> list[str]:
