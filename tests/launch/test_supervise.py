@@ -441,3 +441,20 @@ failure.write_report(failure.describe(error, 0))
 def test_an_error_of_torch_counts_unless_it_has_a_cause(screen, monkeypatch, mark, is_reported):
     monkeypatch.setattr(Supervisor, "_reasons_to_end", lambda *_: {})
     assert (run(screen, NOTICES + RELAYS, mark).report is not None) == is_reported
+
+
+def test_the_control_folder_avoids_a_tmpdir_that_shows_another_owner(screen, tmp_path, monkeypatch):
+    real = control.is_own_folder
+    monkeypatch.setattr(control, "is_own_folder", lambda p: p.parent != tmp_path and real(p))
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    run(screen, f"import os; print(os.environ['{control.CONTROL_VARIABLE}'])")
+    assert screen.out[0].startswith("/tmp/arignote-")
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_mistake_that_only_another_host_sees_is_the_report(screen):
+    code = "import sys; print('arignote: error: no folder', file=sys.stderr); sys.exit({})"
+    report = run(screen, code.format(2)).report
+    assert (report.message, report.exit_code, screen.err) == ("no folder", 2, [])
+    # Such an error may pass, so it must not prevent a restart.
+    assert run(screen, code.format(1)).report is None

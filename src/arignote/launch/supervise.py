@@ -19,6 +19,7 @@ from typing import IO
 import psutil
 
 from arignote.base import control, failure
+from arignote.base.errors import UserError
 from arignote.base.fork_server import DYING_SECONDS, FORK_SERVER
 from arignote.config.settings import Launch
 from arignote.launch.cause import RunEnd, WorkerEnd, find_cause
@@ -126,7 +127,7 @@ class Supervisor:
         """Start the processes, watch them, and return once none is left."""
         with (
             stop_signals(self._asked),
-            tempfile.TemporaryDirectory(prefix="arignote-") as folder,
+            _control_folder() as folder,
             closing(Leftovers(Path(folder))) as self._leftovers,
         ):
             return self._run(Path(folder))
@@ -307,11 +308,18 @@ class Supervisor:
             has_launcher=flavor.has_launcher,
             named=flavor.death("\n".join(self._output.noise)),
             names_first_failure=flavor.names_first_failure,
-            report=failure.read(folder),
+            report=failure.read(folder) or self._refusal_elsewhere(process.returncode),
             asked_to_stop=bool(self._asked),
             script_joined=self._script and (folder / control.JOINED).exists(),
             workers_vanished=not (self._workers_left or self._screen.ended),
         )
+
+    def _refusal_elsewhere(self, exit_code: int) -> failure.Report | None:
+        """Return the user's mistake that only workers on other hosts have seen, and printed."""
+        if self._script or exit_code != UserError.exit_code or not self._output.errors:
+            return None
+        message = self._output.errors[0].removeprefix(failure.ERROR_PREFIX)
+        return failure.describe(UserError(message), 0)
 
     def _missing(self, folder: Path) -> str:
         """Name the workers that have not begun to join, if all run on this host."""
@@ -331,6 +339,16 @@ class Supervisor:
             # An unknown message is better than none.
             for line in self._output.noise:
                 self._screen.line(line, error=True)
+
+
+def _control_folder() -> tempfile.TemporaryDirectory[str]:
+    """Create a temporary folder that workers accept as their user's (see `control.folder`)."""
+    folder = tempfile.TemporaryDirectory(prefix="arignote-")
+    if control.is_own_folder(Path(folder.name)):
+        return folder
+    # TMPDIR shows another owner, as on NFS with root_squash.
+    folder.cleanup()
+    return tempfile.TemporaryDirectory(prefix="arignote-", dir="/tmp")
 
 
 def _is_alive(process: psutil.Process) -> bool:
