@@ -134,3 +134,19 @@ def test_a_folder_that_is_not_private_is_not_used(servers, temporary, fault, mon
     monkeypatch.setenv("TMPDIR", str(temporary / "t"))
     connect("run").close()
     assert len(servers) == 1
+
+
+@pytest.mark.slow
+def test_a_server_that_ends_by_itself_leaves_nothing(temporary, tmp_path, monkeypatch):
+    (tmp_path / "impatient.py").write_text(
+        "import sys\n"
+        "from arignote.base import fork_server\n"
+        "from arignote.launch.forkserver import server\n"
+        f"fork_server._TEMPORARY = {str(temporary)!r}\n"
+        "server.IMPORTED, server._IDLE_SECONDS = (), 0.0\n"
+        "server.main(int(sys.argv[1]))\n"
+    )
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    monkeypatch.setattr(fork_server, "FORK_SERVER", "impatient")
+    assert start_server("run", os.environ).wait(120) == 0
+    assert not list(temporary.iterdir())
