@@ -49,7 +49,7 @@ PERIODIC = [
     "sparseloco:period=3,k=7,error_decay=0.3",
     "swap:period=3",
     "trickle:one_in=1,delay=1",
-    "trickle:one_in=15,delay=3",
+    "trickle:one_in=3,delay=3",
     "bsp/trickle:one_in=7,delay=1",
     "bsp/diloco:period=3,outer_momentum=0.3",
     "local-sgd:period=2/slowmo:period=4,beta=0.3",
