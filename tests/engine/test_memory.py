@@ -8,7 +8,6 @@ import shutil
 from collections.abc import Iterator
 from itertools import chain, repeat
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -84,9 +83,7 @@ def test_with_too_little_memory_for_copies_a_run_goes_on_from_its_newest_checkpo
 ) -> None:
     # The first copies of both workers fit, and no others.
     free = chain([10**12] * 2, repeat(1000))
-    monkeypatch.setattr(
-        memory.psutil, "virtual_memory", lambda: SimpleNamespace(available=next(free))
-    )
+    monkeypatch.setattr(memory, "free_memory_bytes", lambda: next(free))
     train(2, SMALL | {"train.steps": 14})
     assert re.search(r"no longer copied to memory \(a copy takes .* MB on .* free\)", caplog.text)
     again = train(2, SMALL, resume=True, recover=True)
