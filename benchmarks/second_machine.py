@@ -140,26 +140,30 @@ class Study:
         """Return the learning rate with which DDP ends at the lowest loss."""
         return min(task.rates, key=lambda rate: last(self.run(task, DDP, rate, SEEDS[0]))["loss"])
 
+    def whole_run(self, task: Task, method: str) -> Result:
+        """Return a timed run of all steps, for `trickle` across the slower link."""
+        mbit = 0 if method == ONE else LINKS_MBIT[0]
+        return self.run(task, method, self.best_rate(task), SEEDS[0], mbit=mbit)
+
     def step_seconds(self, task: Task, method: str, mbit: int) -> tuple[float, bool]:
-        """Return the mean time of a step, and whether it was measured."""
+        """Return the time of a step, and whether it was measured."""
         rate, seed = self.best_rate(task), SEEDS[0]
-        if method in (ONE, TRICKLE):
-            whole = self.run(task, method, rate, seed, mbit=0 if method == ONE else mbit)
-            return mean(whole["seconds"][WARM_UP_STEPS:]), True
+        if method == ONE or (method, mbit) == (TRICKLE, LINKS_MBIT[0]):
+            return fastest(self.whole_run(task, method), task.period), True
         period = task.period if method in (DILOCO, TORCHFT) else 1
         line = 8e-6 * self.run(task, DDP, rate, seed)["bytes"] / mbit
-        if line > LONGEST_SECONDS and method != POWERSGD:
+        if line > LONGEST_SECONDS and method not in (POWERSGD, TRICKLE):
             alone = self.step_seconds(task, ONE, 0)[0]
             return (max(alone, line) if method == DDP else alone + line / period), False
-        counted = max(period, 3)
-        short = self.run(task, method, rate, seed, mbit=mbit, steps=WARM_UP_STEPS + counted)
-        return mean(short["seconds"][WARM_UP_STEPS:]), True
+        stretch = 3 if method in (DDP, POWERSGD) else task.period
+        # Short steps cost little, so they get more chances to meet a fast moment.
+        steps = 2 + stretch * (1 if task.model else 4) + (task.period if method == TRICKLE else 0)
+        return fastest(self.run(task, method, rate, seed, mbit=mbit, steps=steps), stretch), True
 
     def chosen_rule(self, task: Task) -> str:
         """Return `trickle` with the amount that it chooses on the slower link."""
         pair = next(one for one in TASKS.values() if one.name == task.name)
-        whole = self.run(pair, TRICKLE, self.best_rate(pair), SEEDS[0], mbit=LINKS_MBIT[0])
-        one_in, delay = whole["choice"]
+        one_in, delay = self.whole_run(pair, TRICKLE)["choice"]
         # Each worker sends to all others, so more of them must send less.
         fewer = 2 ** (task.workers - 2).bit_length()
         return f"trickle:one_in={one_in * fewer},delay={delay}"
@@ -172,6 +176,12 @@ def _result_of(command: list[str]) -> Result:
     lines = (line for line in done.stdout.splitlines() if line.startswith('{"seconds"'))
     choices = re.findall(r"trickle:one_in=(\d+),delay=(\d+)", done.stdout + done.stderr)
     return {**json.loads(next(lines)), "choice": [int(n) for n in choices[-1]] if choices else []}
+
+
+def fastest(result: Result, steps: int) -> float:
+    """Return the mean step in the fastest stretch of so many, since the machine's speed drifts."""
+    seconds = result["seconds"][WARM_UP_STEPS:]
+    return min(mean(seconds[first : first + steps]) for first in range(len(seconds) - steps + 1))
 
 
 def last(result: Result) -> dict[str, float]:
@@ -234,10 +244,19 @@ def echo_task(study: Study, title: str, peer_seeds: int) -> None:
 def main(data: Path, folder: Path, peer_seeds: int) -> None:
     """Print quality, speed over one machine's, and the time to one machine's loss over its own."""
     folder.mkdir(parents=True, exist_ok=True)
-    links = [f"{what} at {mbit} Mbit/s" for what in ("speed", "time") for mbit in LINKS_MBIT]
+    study = Study(data, folder)
+    links = [f"{what}, {mbit} Mbit/s" for what in ("speed", "time") for mbit in LINKS_MBIT]
     echo_headings("task", "method", "loss or accuracy by seed", "beside DDP", *links)
     for title in TASKS:
-        echo_task(Study(data, folder), title, peer_seeds)
+        echo_task(study, title, peer_seeds)
+    click.echo()
+    echo_headings(
+        "a whole run", "one machine, s", f"`trickle` at {LINKS_MBIT[0]} Mbit/s, s", "speed"
+    )
+    for title, task in TASKS.items():
+        if task.workers == 2:
+            alone, ours = (sum(study.whole_run(task, one)["seconds"]) for one in (ONE, TRICKLE))
+            echo_row(title, f"{alone:.1f}", f"{ours:.1f}", f"{2 * alone / ours:.2f}")
 
 
 if __name__ == "__main__":

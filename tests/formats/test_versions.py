@@ -238,7 +238,8 @@ def test_the_frozen_defaults_name_every_option_and_setting(unpacked):
     """One that is missing there would follow its default in old runs."""
     members = {"rule": RULES, "codec": CODECS, "data": DATA}
     names = {family: [entry.name for entry in each] for family, each in members.items()}
-    names["rule"].remove("sparseloco")  # No run of these formats can have it.
+    for later in ("sparseloco", "trickle"):  # No run of these formats can have them.
+        names["rule"].remove(later)
     for family, each in (names | {"augment": STEPS, "mix": MIXES}).items():
         for name in each:
             # The version of a reader is stored beside the options.

@@ -296,16 +296,22 @@ class FlatCopies:
                 t for t, v, at in self._starts if v == vector and part.start <= at < part.stop
             )
             self._within[vector, part.start] = list(inside)
-        tensors = [real(tensor.data) for tensor in self._within[vector, part.start]]
-        first = tensors[0]
-        if len(tensors) == 1 and first.is_contiguous() and is_aligned(first):
-            yield first.view(-1)
+        tensors = self._within[vector, part.start]
+        if not all(tensor.is_contiguous() and not tensor.is_complex() for tensor in tensors):
+            reals = [real(tensor.data) for tensor in tensors]
+            joined = torch.cat([tensor.reshape(-1) for tensor in reals])
+            yield joined
+            parts = joined.split_with_sizes([tensor.numel() for tensor in reals])
+            for tensor, values in zip(reals, parts, strict=True):
+                overwrite(tensor, values.view(tensor.shape))
             return
-        joined = torch.cat([tensor.reshape(-1) for tensor in tensors])
+        flats = [tensor.data.view(-1) for tensor in tensors]
+        if len(flats) == 1 and is_aligned(flats[0]):
+            yield flats[0]
+            return
+        joined = torch.cat(flats)
         yield joined
-        parts = joined.split_with_sizes([tensor.numel() for tensor in tensors])
-        for tensor, values in zip(tensors, parts, strict=True):
-            overwrite(tensor, values.view(tensor.shape))
+        torch.split_with_sizes_copy(joined, [flat.numel() for flat in flats], out=flats)
 
     def publish(self) -> None:
         """Copy the vectors back into the tensors, if they were read."""
