@@ -14,6 +14,7 @@ for one exchange is not timed: its time is calculated from its bytes, which favo
 from __future__ import annotations
 
 import json
+import os
 import re
 import shlex
 import socket
@@ -44,7 +45,7 @@ class Task:
     name: str
     steps: int
     rates: tuple[float, ...]
-    """DDP tries these with the first seed, and all methods use its best one."""
+    """DDP tries these, and all methods use its best one."""
     period: int
     """Of both kinds of DiLoCo."""
     model: str = ""
@@ -62,7 +63,9 @@ TASKS = {
 
 def with_torchrun(script: list[str], workers: int, is_across: bool) -> list[str]:
     """Return the command that starts `script` with torchrun, on this host or on two."""
-    run = ["env", "OMP_NUM_THREADS=1", sys.executable, "-m", "torch.distributed.run"]
+    # A peer may lie outside the environment, and ssh passes no variable on.
+    path = f"PYTHONPATH={os.environ.get('PYTHONPATH', '')}"
+    run = ["env", path, "OMP_NUM_THREADS=1", sys.executable, "-m", "torch.distributed.run"]
     if is_across:
         run = ["env", "GLOO_SOCKET_IFNAME=eth0", *run, "--nnodes=2", "--master-addr=h0"]
         first, second = (shlex.join([*run, f"--node-rank={rank}", *script]) for rank in range(2))
@@ -100,10 +103,9 @@ class Study:
         """Return the result of a run: with `mbit` a timed one, and across hosts unless it is 0."""
         steps, rule = how.get("steps", task.steps), how.get("rule", "trickle")
         workers = 1 if method == ONE else task.workers
-        name = (
-            f"{task.name} {workers} {rule if method == TRICKLE else method} {rate} {seed} {steps}"
-        )
-        name += "" if mbit is None else f" timed {mbit}"
+        # A time does not depend on the rate.
+        kind = f"{rate} {seed} {steps}" if mbit is None else f"{steps} timed {mbit}"
+        name = f"{task.name} {workers} {rule if method == TRICKLE else method} {kind}"
         path = self.folder / (re.sub(r"[^\w.=-]+", "_", name) + ".json")
         if not path.exists():
             script = [str(SCRIPT), task.name, str(self.data), str(steps), str(rate), str(seed)]
@@ -138,16 +140,22 @@ class Study:
 
     def best_rate(self, task: Task) -> float:
         """Return the learning rate with which DDP ends at the lowest loss."""
-        return min(task.rates, key=lambda rate: last(self.run(task, DDP, rate, SEEDS[0]))["loss"])
+
+        def loss(rate: float, seeds: tuple[int, ...]) -> float:
+            return mean(last(self.run(task, DDP, rate, seed))["loss"] for seed in seeds)
+
+        best = sorted(task.rates, key=lambda rate: loss(rate, SEEDS[:1]))
+        # From scratch, one seed says little about a rate near the limit.
+        return best[0] if task.model else min(best[:2], key=lambda rate: loss(rate, SEEDS))
 
     def whole_run(self, task: Task, method: str) -> Result:
         """Return a timed run of all steps, for `trickle` across the slower link."""
         mbit = 0 if method == ONE else LINKS_MBIT[0]
-        return self.run(task, method, self.best_rate(task), SEEDS[0], mbit=mbit)
+        return self.run(task, method, task.rates[1], SEEDS[0], mbit=mbit)
 
     def step_seconds(self, task: Task, method: str, mbit: int) -> tuple[float, bool]:
         """Return the time of a step, and whether it was measured."""
-        rate, seed = self.best_rate(task), SEEDS[0]
+        rate, seed = task.rates[1], SEEDS[0]
         if method == ONE or (method, mbit) == (TRICKLE, LINKS_MBIT[0]):
             return fastest(self.whole_run(task, method), task.period), True
         period = task.period if method in (DILOCO, TORCHFT) else 1

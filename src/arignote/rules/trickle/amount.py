@@ -10,16 +10,16 @@ from typing import NamedTuple
 from arignote.base.lazy import torch
 from arignote.comm.gathers import Gathers
 
-LADDER = (7, 10, 15, 21, 31, 42, 63, 90, 127, 361, 511, 723, 1023, 1447, 2047, 2895, 4095, 8191)
+LADDER = (15, 21, 31, 42, 63, 90, 127, 361, 511, 723, 1023, 1447, 2047, 2895, 4095, 8191)
 """The values of `one_in` that are chosen; each sends about 0.7 of the bytes of the one before.
 
-More than one in 7 costs processor time, and did not lower the loss."""
+More than one in 15 costs processor time, and did not lower the loss."""
 LONGEST_DELAY = 8
 """With a still longer latency, the workers rather wait."""
 _LOAD = 0.8
 """The part of a step during which the link is busy. The rest is left for steps that are faster."""
-_ENCODING = 0.15
-"""The part of a step in which no message is under way yet, because it is being encoded."""
+_SLACK = 0.5
+"""Steps that a message may be late: for its encoding, and because the workers' steps vary."""
 _FIRST_BYTES, _MOST_BYTES, _ENOUGH_SECONDS, _ENOUGH_LATENCIES = 1 << 14, 1 << 24, 0.1, 4
 _WHAT = "trickle's measurement of the link"
 
@@ -76,5 +76,5 @@ def choose(
     fitting = (one_in for one_in in LADDER if bytes_for(one_in) <= budget)
     one_in = fixed.one_in or next(fitting, min(LADDER, key=bytes_for))
     transfer = bytes_for(one_in) / link.bytes_per_second
-    steps = (link.latency_seconds + transfer) / max(step_seconds, transfer) + _ENCODING
+    steps = (link.latency_seconds + transfer) / max(step_seconds, transfer) + _SLACK
     return Amount(one_in, fixed.delay or min(math.ceil(steps), LONGEST_DELAY))
