@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import doctest
 import json
 import re
@@ -395,11 +396,35 @@ def test_nothing_advises_an_extra_from_the_package_index() -> None:
 
 
 def test_the_readme_and_the_site_list_every_page() -> None:
-    site, index = (ROOT / "zensical.toml").read_text(), ROOT / "docs/benchmarks/README.md"
+    """The README of each folder of docs/ lists the pages of that folder."""
+    site = (ROOT / "zensical.toml").read_text()
     for page in (*PAGES[1:], *BENCHMARK_PAGES):
-        path = page.relative_to(ROOT)
+        path, index = page.relative_to(ROOT), page.with_name("README.md")
         assert f'"{path}"' in site
-        assert f"({path})" in README or f"({page.name})" in index.read_text(), path
+        assert page == index or f"({page.name})" in index.read_text(), path
+    assert "(benchmarks/README.md)" in (ROOT / "docs/README.md").read_text()
+
+
+def texts_in(file: Path) -> Iterator[str]:
+    """The strings of a source file, without docstrings, and with `...` for each formatted value."""
+    for node in ast.walk(ast.parse(file.read_text())):
+        if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant):
+            node.value.value = ""
+        elif isinstance(node, ast.JoinedStr):
+            yield "".join(p.value if isinstance(p, ast.Constant) else "..." for p in node.values)
+        elif isinstance(node, ast.Constant) and isinstance(node.value, str):
+            yield node.value
+
+
+def test_the_page_of_errors_quotes_real_messages() -> None:
+    entries = re.findall(r"^- .*", (ROOT / "docs/errors.md").read_text(), re.M)
+    texts = {text for file in (ROOT / "src").rglob("*.py") for text in texts_in(file)}
+    assert entries
+    for entry in entries:
+        beginning = entry.split("`")[1]
+        # A name at the beginning may come from the caller.
+        forms = (beginning, beginning.removeprefix("... "))
+        assert any(text.startswith(forms) for text in texts), beginning
 
 
 def test_the_site_has_every_public_name() -> None:
