@@ -86,7 +86,7 @@ def test_scripts_train_as_one_process_does(cli: Any) -> None:
 
 @pytest.mark.slow
 def test_coming_from_ddp(cli: Any) -> None:
-    page = (ROOT / "docs/from-ddp.md").read_text()
+    page = (ROOT / "docs/loop-reference.md").read_text()
     (diff,) = re.findall(r"<!-- diff -->\n```diff\n(.*?)```", page, re.DOTALL)
     lines = diff.splitlines()
     for name, mark in (("old.py", "-"), ("new.py", "+")):

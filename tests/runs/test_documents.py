@@ -96,6 +96,8 @@ writer, epoch, epochs, accuracy = SummaryWriter("log"), 0, 2, 0.5
 parameters = list(model.parameters())
 """
 """What the readers of our fragments have."""
+ATTACH = "replica = arignote.attach(model, optimizer)\nloader = replica.shard(loader)\n"
+"""What a page assumes if it uses a replica without making one."""
 FORWARD = """\
 optimizer.zero_grad()
 images = texts = models[0](real + arignote.rank())
@@ -106,7 +108,8 @@ logits, targets, loss = images.view(4, 6, 2), labels.view(4, 6), loss_fn(images,
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "page", ["README", "docs/own-loop", "docs/frameworks", "docs/from-horovod"]
+    "page",
+    ["README", "docs/own-loop", "docs/loop-reference", "docs/frameworks", "docs/from-horovod"],
 )
 def test_fragments(cli: Any, page: str) -> None:
     text = (ROOT / f"{page}.md").read_text()
@@ -115,6 +118,8 @@ def test_fragments(cli: Any, page: str) -> None:
         re.sub(r"^(-.*\n|[+ ])", "", c, flags=re.M) if d == "diff" else FORWARD + c
         for d, c in fragments
     )
+    if "arignote.attach(" not in code and "replica." in code:
+        code = ATTACH + code
     (cli.folder / "fragments.py").write_text(f"{SETUP}{code}\narignote.print('done')\n")
     assert cli("run", "-n", "2", "fragments.py").out.endswith("done\n")
 
