@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import doctest
 import json
 import re
@@ -96,6 +97,8 @@ writer, epoch, epochs, accuracy = SummaryWriter("log"), 0, 2, 0.5
 parameters = list(model.parameters())
 """
 """What the readers of our fragments have."""
+ATTACH = "replica = arignote.attach(model, optimizer)\nloader = replica.shard(loader)\n"
+"""What a page assumes if it uses a replica without making one."""
 FORWARD = """\
 optimizer.zero_grad()
 images = texts = models[0](real + arignote.rank())
@@ -106,7 +109,8 @@ logits, targets, loss = images.view(4, 6, 2), labels.view(4, 6), loss_fn(images,
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "page", ["README", "docs/own-loop", "docs/frameworks", "docs/from-horovod"]
+    "page",
+    ["README", "docs/own-loop", "docs/loop-reference", "docs/frameworks", "docs/from-horovod"],
 )
 def test_fragments(cli: Any, page: str) -> None:
     text = (ROOT / f"{page}.md").read_text()
@@ -115,6 +119,8 @@ def test_fragments(cli: Any, page: str) -> None:
         re.sub(r"^(-.*\n|[+ ])", "", c, flags=re.M) if d == "diff" else FORWARD + c
         for d, c in fragments
     )
+    if "arignote.attach(" not in code and "replica." in code:
+        code = ATTACH + code
     (cli.folder / "fragments.py").write_text(f"{SETUP}{code}\narignote.print('done')\n")
     assert cli("run", "-n", "2", "fragments.py").out.endswith("done\n")
 
@@ -395,11 +401,35 @@ def test_nothing_advises_an_extra_from_the_package_index() -> None:
 
 
 def test_the_readme_and_the_site_list_every_page() -> None:
-    site, index = (ROOT / "zensical.toml").read_text(), ROOT / "docs/benchmarks/README.md"
+    """The README of each folder of docs/ lists the pages of that folder."""
+    site = (ROOT / "zensical.toml").read_text()
     for page in (*PAGES[1:], *BENCHMARK_PAGES):
-        path = page.relative_to(ROOT)
+        path, index = page.relative_to(ROOT), page.with_name("README.md")
         assert f'"{path}"' in site
-        assert f"({path})" in README or f"({page.name})" in index.read_text(), path
+        assert page == index or f"({page.name})" in index.read_text(), path
+    assert "(benchmarks/README.md)" in (ROOT / "docs/README.md").read_text()
+
+
+def texts_in(file: Path) -> Iterator[str]:
+    """The strings of a source file, without docstrings, and with `...` for each formatted value."""
+    for node in ast.walk(ast.parse(file.read_text())):
+        if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant):
+            node.value.value = ""
+        elif isinstance(node, ast.JoinedStr):
+            yield "".join(p.value if isinstance(p, ast.Constant) else "..." for p in node.values)
+        elif isinstance(node, ast.Constant) and isinstance(node.value, str):
+            yield node.value
+
+
+def test_the_page_of_errors_quotes_real_messages() -> None:
+    entries = re.findall(r"^- .*", (ROOT / "docs/errors.md").read_text(), re.M)
+    texts = {text for file in (ROOT / "src").rglob("*.py") for text in texts_in(file)}
+    assert entries
+    for entry in entries:
+        beginning = entry.split("`")[1]
+        # A name at the beginning may come from the caller.
+        forms = (beginning, beginning.removeprefix("... "))
+        assert any(text.startswith(forms) for text in texts), beginning
 
 
 def test_the_site_has_every_public_name() -> None:
