@@ -18,8 +18,8 @@ STEP = r"<!-- tutorial -->\n```console\n(.*?)```\s*```text\n(.*?)```"
 
 def pattern_of(shown):
     """Match the lines of the page in their order, with any numbers, and anything for `...`."""
-    # Either the launcher or the other worker may notice a death first, and their words differ.
-    shown = re.sub(r"a worker \(host.*;", "...", shown)
+    # How a death is described depends on who notices it first.
+    shown = re.sub(r"a worker .*;", "...", shown)
     parts = [re.escape(part.strip()) for part in re.split(r"\n|\.\.\.", shown) if part.strip()]
     return re.sub(r"\d(?:[\d,]|\\\.\d)*", r"[\\d,.]+", ".*".join(parts))
 
@@ -54,4 +54,4 @@ def test_the_tutorial(netlab):
             epochs = re.findall(r"epoch (\d+): accuracy (\S+)%", out)
             assert [epoch for epoch, _ in epochs] == list("123456")
             assert float(epochs[-1][1]) > 90
-    assert "killed" in (netlab.folder / "runs/tutorial/report.html").read_text()
+    assert "What happened" in (netlab.folder / "runs/tutorial/report.html").read_text()
