@@ -228,8 +228,9 @@ def echo_task(study: Study, title: str, peer_seeds: int) -> None:
     rate, rule = study.best_rate(task), study.chosen_rule(task)
     results = {}
     for method in METHODS:
-        seeds = SEEDS if method in (ONE, DDP, TRICKLE) else SEEDS[:peer_seeds]
+        seeds = SEEDS if method in (DDP, TRICKLE) else SEEDS[:peer_seeds]
         results[method] = [study.run(task, method, rate, seed, rule=rule) for seed in seeds]
+    goal = mean(last(one)["loss"] for one in results[ONE])
     for method, runs in results.items():
         speeds, times = ["", ""], ["", ""]
         # Two cores cannot time four workers.
@@ -237,7 +238,7 @@ def echo_task(study: Study, title: str, peer_seeds: int) -> None:
             alone = study.step_seconds(task, ONE, 0)[0]
             seconds, is_measured = study.step_seconds(task, method, mbit)
             speeds[place] = f"{'' if is_measured else '≤ '}{2 * alone / seconds:.2f}"
-            steps = steps_to(mean(last(one)["loss"] for one in results[ONE][: len(runs)]), runs)
+            steps = steps_to(goal, runs[:peer_seeds])
             part = f"{steps * seconds / (task.steps * alone):.2f}" if steps else ""
             times[place] = f"{'' if is_measured else '≥ '}{part}" if steps else "never"
         first = f"{title}, rate {rate:g}" if method == ONE else ""
@@ -248,7 +249,7 @@ def echo_task(study: Study, title: str, peer_seeds: int) -> None:
 @click.command()
 @click.argument("data", type=click.Path(exists=True, path_type=Path, resolve_path=True))
 @click.argument("folder", type=click.Path(path_type=Path))
-@click.option("--peer-seeds", default=3, help="Seeds for PowerSGD and both kinds of DiLoCo.")
+@click.option("--peer-seeds", default=3, help="Seeds for all methods but DDP and trickle.")
 def main(data: Path, folder: Path, peer_seeds: int) -> None:
     """Print quality, speed over one machine's, and the time to one machine's loss over its own."""
     folder.mkdir(parents=True, exist_ok=True)

@@ -21,6 +21,7 @@ _LOAD = 0.8
 _SLACK = 0.5
 """Steps that a message may be late: for its encoding, and because the workers' steps vary."""
 _FIRST_BYTES, _MOST_BYTES, _ENOUGH_SECONDS, _ENOUGH_LATENCIES = 1 << 14, 1 << 24, 0.1, 4
+_BEYOND_A_BURST_BYTES = 1 << 18
 _WHAT = "trickle's measurement of the link"
 
 
@@ -57,7 +58,8 @@ def measure(gathers: Gathers, most_bytes: int) -> Link:
     latency = min(seconds_for(1)[0] for _ in range(2))
     # The first message takes the latency, TCP's slow start, and the burst that a shaper allows.
     enough, size = _ENOUGH_SECONDS + _ENOUGH_LATENCIES * latency, _FIRST_BYTES
-    while (seconds := seconds_for(size)[1]) < enough and size < min(2 * most_bytes, _MOST_BYTES):
+    largest = min(max(2 * most_bytes, _BEYOND_A_BURST_BYTES), _MOST_BYTES)
+    while (seconds := seconds_for(size)[1]) < enough and size < largest:
         size *= 2 if seconds > enough / 3 else 4
     return Link(latency, size / seconds)
 
