@@ -90,6 +90,20 @@ def test_the_report_has_no_secrets(monkeypatch, tmp_path):
     assert not any(word in text for word in ("NCCL_AUTH_KEY", "HF_TOKEN", "private"))
 
 
+def test_the_report_has_only_the_names_of_commands(monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    commands = {
+        "OMPI_MCA_plm_rsh_agent": "sshpass -p made-up ssh",
+        "I_MPI_HYDRA_BOOTSTRAP_EXEC_EXTRA_ARGS": "-pabc",
+        "OMPI_MCA_any_other": "login --with made-up",
+    }
+    for name, value in (commands | {"I_MPI_HYDRA_BOOTSTRAP": "ssh"}).items():
+        monkeypatch.setenv(name, value)
+    text = write_report("", {"Output": "cannot run sshpass -p made-up ssh"}).read_text()
+    expected = {"cannot run ***", "I_MPI_HYDRA_BOOTSTRAP=ssh", *(f"{n}=***" for n in commands)}
+    assert expected <= set(text.splitlines())
+
+
 def test_a_report_that_cannot_be_written(monkeypatch, tmp_path):
     (tmp_path / "gone").mkdir()
     monkeypatch.chdir(tmp_path / "gone")

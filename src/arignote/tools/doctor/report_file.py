@@ -18,6 +18,10 @@ _SHOWN = (
     *("OMPI_MCA_", "UCX_", "FI_", "I_MPI_", "MPICH_"),
 )
 """The prefixes of the variables that change how GPUs and MPI work. The file has no others."""
+_COMMAND_NAME = re.compile(
+    r"_(agent|exec|args|argv|cmd|command|debugger|gtool)(_|$)", re.IGNORECASE
+)
+_OPTION = re.compile(r"\s-")
 _LINES = 300
 """Of a longer text, the file has the end."""
 _LEAST_SECRET = 6
@@ -35,7 +39,11 @@ def write_report(results: str, details: Mapping[str, str]) -> Path:
         UserError: the file cannot be written.
     """
     shown = {name: value for name, value in sorted(os.environ.items()) if name.startswith(_SHOWN)}
-    variables = [f"{name}={value}" for name, value in shown.items() if not is_secret(name, value)]
+    variables = [
+        f"{name}={'***' if _holds_command(name, value) else value}"
+        for name, value in shown.items()
+        if not is_secret(name, value)
+    ]
     parts = ["# arignote doctor --train", results]
     for heading, text in {**details, "Variables": "\n".join(variables)}.items():
         if lines := text.strip().splitlines()[-_LINES:]:
@@ -50,9 +58,15 @@ def write_report(results: str, details: Mapping[str, str]) -> Path:
     return path
 
 
+def _holds_command(name: str, value: str) -> bool:
+    """Return whether a variable holds a command or its arguments, which may have a password."""
+    return name.startswith(_SHOWN) and bool(_COMMAND_NAME.search(name) or _OPTION.search(value))
+
+
 def _without_secrets(text: str) -> str:
-    """Remove the values of secret variables, the accounts in URLs, and the home folder."""
+    """Remove secret values and commands of variables, the accounts in URLs, and the home folder."""
     secrets = [value for name, value in os.environ.items() if is_secret(name, value)]
+    secrets += [value for name, value in os.environ.items() if _holds_command(name, value)]
     # The shell's folders only look like a password by their name.
     folders = {os.environ.get("PWD"), os.environ.get("OLDPWD")}
     for value in sorted(set(secrets) - folders, key=len, reverse=True):
