@@ -8,6 +8,7 @@ from datetime import timedelta
 
 import pytest
 import torch.distributed as dist
+from torch_launch import pretend_process_group
 
 from arignote.base.errors import LostWorkerError, UserError
 from arignote.comm import gloo, mpi
@@ -16,7 +17,10 @@ from arignote.comm.process_groups import open_communicator
 from arignote.comm.serial import SerialCommunicator
 
 TORCH = {"RANK": "1", "WORLD_SIZE": "4", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "1"}
-TORCHRUN = TORCH | {"TORCHELASTIC_RUN_ID": "none"}
+TORCHRUN = TORCH | {"TORCHELASTIC_RUN_ID": "none", "GROUP_WORLD_SIZE": "2"}
+ONE_EACH = TORCHRUN | {"WORLD_SIZE": "2"}
+STANDALONE = TORCHRUN | {"RANK": "0", "WORLD_SIZE": "1", "GROUP_WORLD_SIZE": "1"}
+ONE_TASK = {"SLURM_STEP_NUM_TASKS": "1"}
 SRUN = {"SLURM_STEP_NUM_TASKS": "2"}
 PMIX = SRUN | {"PMIX_RANK": "0"}
 MPIRUN = {"OMPI_COMM_WORLD_SIZE": "2"}
@@ -53,11 +57,29 @@ def chosen(monkeypatch):
         (SRUN | {"RANK": "0", "WORLD_SIZE": "2"}, "mpi 2"),
         (TORCHRUN | PMIX, "gloo 1/4"),
         (TORCHRUN | MPIRUN, "gloo 1/4"),
-        (TORCHRUN | PMIX | {"RANK": "0", "WORLD_SIZE": "1"}, "serial"),
+        (TORCHRUN | PMIX | {"LOCAL_WORLD_SIZE": "1"}, "gloo 1/4"),
+        (STANDALONE, "serial"),
+        (STANDALONE | PMIX, "mpi 2"),
+        (STANDALONE | MPIRUN, "mpi None"),
+        (STANDALONE | SRUN, "mpi 2"),
+        (ONE_EACH | PMIX, "mpi 2"),
+        (ONE_EACH | MPIRUN, "mpi None"),
+        (ONE_EACH | SRUN, "gloo 1/2"),
+        (ONE_EACH | SRUN | {"PMI_SIZE": "2", "PMI_FD": "9"}, "gloo 1/2"),
+        (ONE_EACH | ONE_TASK, "gloo 1/2"),
+        (TORCHRUN | ONE_TASK, "gloo 1/4"),
     ],
 )
-def test_the_innermost_launcher_decides(chosen, variables, expected):
+def test_the_launchers_decide(chosen, capsys, variables, expected):
     assert chosen(variables) == expected
+    assert capsys.readouterr().err == ""
+
+
+def test_the_only_task_of_srun_is_alone_unless_it_has_a_process_group(chosen, capsys, monkeypatch):
+    assert chosen(TORCH | ONE_TASK) == "serial"
+    assert "WORLD_SIZE is 4, but srun has started one task" in capsys.readouterr().err
+    pretend_process_group(monkeypatch, 2, 3)
+    assert chosen(TORCH | ONE_TASK) == "gloo 2/3"
 
 
 @pytest.mark.parametrize(
@@ -89,7 +111,8 @@ def test_each_start_has_new_keys_and_names_who_is_missing():
         assert parts[2].get("address") == b"here"
     for ranks, missing in (([0], "worker 1, worker 2"), ([1, 2], "worker 0")):
         for one in start(store, ranks, 0.1):
-            with pytest.raises(LostWorkerError, match=f"^{missing} did not join the run within"):
+            words = f"^{missing} did not join the run within .* all of them make the first call"
+            with pytest.raises(LostWorkerError, match=words):
                 one.result()
 
 

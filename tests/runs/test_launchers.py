@@ -157,6 +157,22 @@ def test_ddp_scripts_that_start_their_workers(cli, script):
 
 
 @pytest.mark.slow
+def test_the_place_of_a_worker_in_the_url(cli):
+    code = (
+        "import os, sys, torch.distributed as d\n"
+        "rank, size, port = map(os.environ.pop, ('RANK', 'WORLD_SIZE', 'MASTER_PORT'))\n"
+        "url = f'tcp://127.0.0.1:{port}' + sys.argv[1].format(rank, size)\n"
+        "d.init_process_group('gloo', url)\n"
+        "print(d.get_rank(), d.get_world_size())\n"
+        "d.destroy_process_group()\n"
+    )
+    ended = run_workers(cli, 2, "-c", code, "?rank={}&world_size={}", ARIGNOTE_RULE="bsp")
+    assert [one.stdout for one in ended] == ["0 2\n", "1 2\n"]
+    (ended,) = run_workers(cli, 1, "-c", code, "", code=2, ARIGNOTE_RULE="bsp")
+    assert re.fullmatch(r".* uses tcp://\S+ without a world_size: pass rank .*\n", ended.stderr)
+
+
+@pytest.mark.slow
 def test_accelerate_launch(cli):
     launch = sys.executable, "-m", "accelerate.commands.launch", "--multi_gpu", "--num_processes=2"
     port = f"--main_process_port={free_port()}"

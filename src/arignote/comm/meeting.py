@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
+from urllib.parse import parse_qsl, urlencode
 
 from arignote.base.errors import LostWorkerError, UserError
 from arignote.base.internals.ddp import default_store
@@ -50,6 +51,11 @@ def default_group_size() -> int:
     return int(dist.get_world_size()) if has_group else 0
 
 
+def size_in_variables() -> int:
+    """Return the number of workers that torchrun's variables name."""
+    return _number("WORLD_SIZE", 1) if "RANK" in os.environ else 1
+
+
 def find_meeting(*, may_use_mpi: bool) -> Meeting | None:
     """Return what the default process group or torchrun's variables say; None for one worker.
 
@@ -58,7 +64,7 @@ def find_meeting(*, may_use_mpi: bool) -> Meeting | None:
     """
     if (size := default_group_size()) > 1:
         return Meeting(dist.get_rank(), size, store=default_store())
-    if "RANK" not in os.environ or (size := _number("WORLD_SIZE", 1)) <= 1:
+    if (size := size_in_variables()) <= 1:
         return None
     missing = [name for name in _ADDRESS_VARIABLES if not os.environ.get(name)]
     if missing and not may_use_mpi:
@@ -67,6 +73,22 @@ def find_meeting(*, may_use_mpi: bool) -> Meeting | None:
             f"or `arignote run -n {size} SCRIPT`, or unset RANK to train alone"
         )
     return None if missing else Meeting(_number("RANK", 0), size)
+
+
+def with_place_from_url(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the arguments of `init_process_group`, with the rank and size moved out of the URL.
+
+    >>> with_place_from_url({"init_method": "tcp://a:1?rank=1&world_size=2&use_libuv=0"})
+    {'init_method': 'tcp://a:1?use_libuv=0', 'rank': 1, 'world_size': 2}
+    """
+    arguments = dict(given)
+    address, _, query = (given.get("init_method") or "").partition("?")
+    fields = dict(parse_qsl(query))
+    for name in ("rank", "world_size"):
+        if name in fields and given.get(name) in (-1, None):
+            arguments[name] = int(fields.pop(name))
+            arguments["init_method"] = f"{address}?{urlencode(fields)}" if fields else address
+    return arguments
 
 
 def meeting_for(given: Mapping[str, Any], timeout: timedelta) -> Meeting | None:
@@ -194,7 +216,8 @@ class _Start:
             names = ", ".join(f"worker {rank}" for rank in missing)
             raise LostWorkerError(
                 f"{names} did not join the run within {self._seconds:g} s: check that all "
-                f"{self._size} workers were started, with the same script and variables"
+                f"{self._size} workers were started, with the same script and variables, and that "
+                "all of them make the first call of arignote"
             )
         time.sleep(_NAP_SECONDS)
 

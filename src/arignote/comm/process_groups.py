@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from arignote.base import control
 from arignote.base.errors import UserError
-from arignote.comm.meeting import Meeting, find_meeting
+from arignote.comm.meeting import Meeting, default_group_size, find_meeting, size_in_variables
 
 if TYPE_CHECKING:
     from arignote.comm.base import Communicator
@@ -24,7 +24,7 @@ _MPIRUN_VARIABLES = ("OMPI_COMM_WORLD_SIZE", "MPI_LOCALNRANKS")
 _SIZE_VARIABLES = (*_MPIRUN_VARIABLES, "PMI_SIZE")
 """Set by mpirun and srun when a user starts the script with them."""
 _TASKS_VARIABLE = "SLURM_STEP_NUM_TASKS"
-TORCHRUN_VARIABLE = "TORCHELASTIC_RUN_ID"
+_TORCHRUN_VARIABLE = "TORCHELASTIC_RUN_ID"
 """Set by torchrun, and by the launchers that are built on it."""
 
 
@@ -78,10 +78,36 @@ def started_by_mpi() -> bool:
     """Return whether our launcher, mpirun, or srun with a PMI has started this process."""
     if WORKERS_VARIABLE in os.environ:
         return True
-    if TORCHRUN_VARIABLE in os.environ:
-        return False  # mpirun or srun may have started torchrun on each host.
+    if _torchrun_hides_mpi():
+        return False
     sizes = [*_SIZE_VARIABLES, *([_TASKS_VARIABLE] if "PMIX_RANK" in os.environ else [])]
     return any(int(os.environ.get(name, "1")) > 1 for name in sizes)
+
+
+def _torchrun_hides_mpi() -> bool:
+    """Return whether torchrun has started workers that cannot be the ranks of mpirun or srun.
+
+    If each torchrun starts a single worker, that worker inherits a rank of its own. But torchrun
+    closes the descriptor PMI_FD, without which MPICH does not find the others.
+    """
+    if _TORCHRUN_VARIABLE not in os.environ or (size := size_in_variables()) == 1:
+        return False
+    # Unlike LOCAL_WORLD_SIZE, the number of torchruns is the same on all hosts.
+    return os.environ.get("GROUP_WORLD_SIZE") != str(size) or "PMI_FD" in os.environ
+
+
+def meeting_without_mpi() -> Meeting | None:
+    """Return how this process meets the other workers; None if it uses MPI or is alone.
+
+    Raises:
+        UserError: as `find_meeting`.
+    """
+    # The only task of srun inherits what the batch script has exported for its other steps.
+    is_only_task = os.environ.get(_TASKS_VARIABLE) == "1" and _TORCHRUN_VARIABLE not in os.environ
+    if started_by_mpi() or (is_only_task and default_group_size() <= 1):
+        return None
+    # Some MPIs find the tasks of srun without any variable that we know.
+    return find_meeting(may_use_mpi=(_expected_size() or 1) > 1)
 
 
 def open_communicator(timeout_seconds: float, meeting: Meeting | None = None) -> Communicator:
@@ -96,8 +122,7 @@ def open_communicator(timeout_seconds: float, meeting: Meeting | None = None) ->
     """
     expected, is_mpi = _expected_size(), started_by_mpi()
     if not is_mpi:
-        # Some MPIs find the tasks of srun without any variable that we know.
-        meeting = meeting or find_meeting(may_use_mpi=(expected or 1) > 1)
+        meeting = meeting or meeting_without_mpi()
         if meeting is not None:
             from arignote.comm.gloo import join_gloo
 
@@ -105,6 +130,11 @@ def open_communicator(timeout_seconds: float, meeting: Meeting | None = None) ->
     if expected == 1 or (expected is None and not is_mpi):
         from arignote.comm.serial import SerialCommunicator
 
+        if not is_mpi and (size := size_in_variables()) > 1:
+            sys.stderr.write(
+                f"arignote: WORLD_SIZE is {size}, but srun has started one task, so this worker "
+                f"runs alone; if it is one of {size}, unset {_TASKS_VARIABLE}\n"
+            )
         control.mark(control.JOINED)
         return SerialCommunicator()
     from arignote.comm.mpi import join_mpi
@@ -118,7 +148,7 @@ def _expected_size() -> int | None:
     if WORKERS_VARIABLE in os.environ:
         return int(os.environ[WORKERS_VARIABLE]) + int(os.environ.get(SERVERS_VARIABLE, "0"))
     # The tasks of srun may be other launchers, or their daemons.
-    has_inner_launcher = os.environ.keys() & {TORCHRUN_VARIABLE, *_MPIRUN_VARIABLES}
+    has_inner_launcher = _torchrun_hides_mpi() or os.environ.keys() & _MPIRUN_VARIABLES
     if has_inner_launcher or _TASKS_VARIABLE not in os.environ:
         return None
     return int(os.environ[_TASKS_VARIABLE])

@@ -18,17 +18,20 @@ from multiprocessing.util import register_after_fork
 from typing import NamedTuple
 
 from arignote.base.control import die_with_parent
-from arignote.comm.process_groups import TORCHRUN_VARIABLE
+from arignote.comm.meeting import size_in_variables
+from arignote.comm.process_groups import meeting_without_mpi, started_by_mpi
 
 _JOINED = "ARIGNOTE_JOINED"
-"""Set by a worker when it joins: its process id, its job, and its `Identity`."""
+"""Set by a worker when it joins: its process id, its job, its torchrun, and its `Identity`."""
 STARTED = "ARIGNOTE_STARTED"
 """Set by `launch/ranks.py` to the process id of the script that `arignote run` starts."""
-_JOB = (
-    *("ARIGNOTE_CONTROL", "PMIX_NAMESPACE", "PMI_FD", "PMI_PORT", "SLURM_STEP_ID", STARTED),
-    "TORCHELASTIC_ERROR_FILE",
-)
-"""Variables that change if a worker starts a whole run of its own."""
+_JOB = ("ARIGNOTE_CONTROL", "PMIX_NAMESPACE", "PMI_FD", "PMI_PORT", "SLURM_STEP_ID", STARTED)
+"""Variables that change if a worker starts a whole run of its own with a launcher of MPI."""
+_TORCHRUN = "TORCHELASTIC_ERROR_FILE"
+"""A variable that changes if a worker starts torchrun."""
+_PLACE = ("RANK", "WORLD_SIZE", "LOCAL_RANK")
+UNKNOWN = -1
+"""The local rank of a worker that only learns it by joining."""
 
 
 class Identity(NamedTuple):
@@ -39,13 +42,14 @@ class Identity(NamedTuple):
     local_rank: int
 
 
-def _job() -> int:
-    return zlib.crc32(repr([os.environ.get(name) for name in _JOB]).encode())
+def _checksum(*variables: str) -> int:
+    return zlib.crc32(repr([os.environ.get(name) for name in variables]).encode())
 
 
 def announce(identity: Identity) -> None:
     """Let the children of this process know that it is the worker."""
-    os.environ[_JOINED] = " ".join(map(str, (os.getpid(), _job(), *identity)))
+    numbers = os.getpid(), _checksum(*_JOB), _checksum(_TORCHRUN), *identity
+    os.environ[_JOINED] = " ".join(map(str, numbers))
 
 
 def prepare_forks(*, has_launcher: bool) -> None:
@@ -71,8 +75,13 @@ def _joined_parent() -> Identity | None:
     """Return the identity of the worker whose child this process is, if that has joined its run."""
     if _JOINED not in os.environ:
         return None
-    pid, job, *identity = map(int, os.environ[_JOINED].split())
-    return Identity(*identity) if pid != os.getpid() and job == _job() else None
+    pid, job, torchrun, *identity = map(int, os.environ[_JOINED].split())
+    if pid == os.getpid() or job != _checksum(*_JOB):
+        return None
+    # The workers of a new torchrun may only meet over gloo. In MPI, they have their parent's rank.
+    if torchrun != _checksum(_TORCHRUN) and size_in_variables() > 1 and not started_by_mpi():
+        return None
+    return Identity(*identity)
 
 
 def _is_of_multiprocessing() -> bool:
@@ -95,8 +104,12 @@ def identity_without_joining() -> Identity | None:
     """Return the identity of a child process; None if this process may be the worker itself."""
     if (parent := _joined_parent()) is not None:
         return parent if _is_of_multiprocessing() else Identity(0, 1, 0)
-    is_under_torchrun = TORCHRUN_VARIABLE in os.environ and _is_of_multiprocessing()
-    if not is_under_torchrun and os.environ.get(STARTED, str(os.getpid())) == str(os.getpid()):
-        return None
     # The script has not joined yet. It may do so later, or leave that to this process.
-    return Identity(*(int(os.environ.get(n, "0")) for n in ("RANK", "WORLD_SIZE", "LOCAL_RANK")))
+    if os.environ.get(STARTED, str(os.getpid())) != str(os.getpid()):
+        return Identity(*(int(os.environ.get(name, "0")) for name in _PLACE))
+    if not _is_of_multiprocessing() or (meeting := meeting_without_mpi()) is None:
+        return None
+    # After `mp.spawn`, the variables may describe the parent, and not the process group.
+    rank, size, local_rank = (os.environ.get(name, "") for name in _PLACE)
+    is_known = (rank, size) == (str(meeting.rank), str(meeting.size)) and local_rank.isdecimal()
+    return Identity(meeting.rank, meeting.size, int(local_rank) if is_known else UNKNOWN)

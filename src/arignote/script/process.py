@@ -248,7 +248,14 @@ def size() -> int:
 
 def local_rank() -> int:
     """This worker's rank among the workers on its host."""
-    return _identity().local_rank
+    if (known := _identity().local_rank) != children.UNKNOWN:
+        return known
+    if torch.utils.data.get_worker_info() is not None:
+        raise UserError(
+            "a loader's process cannot know its local rank before its worker has joined the run: "
+            "call arignote.local_rank() in the worker first"
+        )
+    return process().identity.local_rank
 
 
 def is_main() -> bool:
