@@ -222,14 +222,15 @@ def quality(results: list[Result], of_ddp: list[Result]) -> list[str]:
     return [", ".join(f"{score:.3f}" for score in own), f"{100 * (ours / ddp - 1):+.1f} %"]
 
 
-def echo_task(study: Study, title: str, peer_seeds: int) -> None:
+def echo_task(study: Study, title: str, seeds: int, peer_seeds: int) -> None:
     """Print the rows of one task."""
     task = TASKS[title]
     rate, rule = study.best_rate(task), study.chosen_rule(task)
+    counts = {ONE: max(1, peer_seeds), DDP: seeds, TRICKLE: seeds}
     results = {}
     for method in METHODS:
-        seeds = SEEDS if method in (DDP, TRICKLE) else SEEDS[:peer_seeds]
-        results[method] = [study.run(task, method, rate, seed, rule=rule) for seed in seeds]
+        own_seeds = SEEDS[: counts.get(method, peer_seeds)]
+        results[method] = [study.run(task, method, rate, seed, rule=rule) for seed in own_seeds]
     goal = mean(last(one)["loss"] for one in results[ONE])
     for method, runs in results.items():
         speeds, times = ["", ""], ["", ""]
@@ -238,26 +239,33 @@ def echo_task(study: Study, title: str, peer_seeds: int) -> None:
             alone = study.step_seconds(task, ONE, 0)[0]
             seconds, is_measured = study.step_seconds(task, method, mbit)
             speeds[place] = f"{'' if is_measured else '≤ '}{2 * alone / seconds:.2f}"
-            steps = steps_to(goal, runs[:peer_seeds])
+            if not runs:
+                continue
+            steps = steps_to(goal, runs[: counts[ONE]])
             part = f"{steps * seconds / (task.steps * alone):.2f}" if steps else ""
             times[place] = f"{'' if is_measured else '≥ '}{part}" if steps else "never"
         first = f"{title}, rate {rate:g}" if method == ONE else ""
         name = f"`{rule}`" if method == TRICKLE else method
-        echo_row(first, name, *quality(runs, results[DDP]), *speeds, *times)
+        if runs or any(speeds):
+            scores = quality(runs, results[DDP]) if runs else ["", ""]
+            echo_row(first, name, *scores, *speeds, *times)
 
 
 @click.command()
 @click.argument("data", type=click.Path(exists=True, path_type=Path, resolve_path=True))
 @click.argument("folder", type=click.Path(path_type=Path))
-@click.option("--peer-seeds", default=3, help="Seeds for all methods but DDP and trickle.")
-def main(data: Path, folder: Path, peer_seeds: int) -> None:
+@click.option("--seeds", default=3, help="For DDP and trickle.")
+@click.option(
+    "--peer-seeds", default=3, help="For the other methods; with 0, peers are only timed."
+)
+def main(data: Path, folder: Path, seeds: int, peer_seeds: int) -> None:
     """Print quality, speed over one machine's, and the time to one machine's loss over its own."""
     folder.mkdir(parents=True, exist_ok=True)
     study = Study(data, folder)
     links = [f"{what}, {mbit} Mbit/s" for what in ("speed", "time") for mbit in LINKS_MBIT]
     echo_headings("task", "method", "loss or accuracy by seed", "beside DDP", *links)
     for title in TASKS:
-        echo_task(study, title, peer_seeds)
+        echo_task(study, title, seeds, peer_seeds)
     click.echo()
     echo_headings(
         "a whole run", "one machine, s", f"`trickle` at {LINKS_MBIT[0]} Mbit/s, s", "speed"
