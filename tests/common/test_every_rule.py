@@ -104,7 +104,7 @@ def test_the_description_says_how_vectors_are_sent(variant: str, workers: int) -
     elif variant.startswith("sparseloco"):
         assert description == "7 of 4,096 changes in 2 bits"
     elif variant.startswith("trickle"):
-        assert description == "the largest parts of the steps"
+        assert description == "compressed steps"
     elif RuleSpec(variant).options.has_servers:
         assert description == "a parameter server in shared memory"
     else:

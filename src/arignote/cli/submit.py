@@ -47,7 +47,8 @@ def submit(nodes: int | None, limit: str | None, save_before: int, **given: Any)
     """Print the sbatch script that trains MODEL: `arignote submit MODEL -n 8 | sbatch`.
 
     Takes the options of train; -n is the number of tasks. The run in --out continues if it has
-    saved anything, whenever the job starts.
+    saved anything, whenever the job starts. The script asks for no GPUs, because sites differ in
+    how: give sbatch an option such as --gres=gpu:4.
     """
     from arignote.config.settings import Launch
     from arignote.launch.batch import script

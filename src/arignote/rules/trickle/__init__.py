@@ -70,7 +70,7 @@ class TrickleOptions(RuleOptions):
     """Options of trickle."""
 
     one_in: Annotated[int, Field(ge=0, le=MOST_HEIGHT)] = 0
-    """A message has one of so many weights; 0: as many as the link carries during a step."""
+    """A message has one of so many weights; 0: what the link carries, at most one in 15."""
     delay: Annotated[int, Field(ge=0, le=64)] = 0
     """Steps until a message is used; 0: as many as it needs to arrive."""
 
@@ -126,7 +126,7 @@ class Trickle(Lockstep):
 
     @property
     def description(self) -> str:
-        return "the largest parts of the steps" if self.comm.size > 1 else super().description
+        return "compressed steps" if self.comm.size > 1 else super().description
 
     @property
     def _looks_before_update(self) -> bool:
