@@ -17,7 +17,6 @@ import click
 from arignote.base.errors import UserError
 from arignote.cli.options import devices_option, given_layers, torchrun_placement_options
 from arignote.cli.train import new_run_folder
-from arignote.launch.run_folder import claim_folder
 
 if TYPE_CHECKING:
     from arignote.config.settings import Settings
@@ -47,6 +46,7 @@ def run(script: str, arguments: tuple[str, ...], dry_run: bool, module: bool, **
     Everything after SCRIPT goes to the script.
     """
     from arignote.base.control import RULE_VARIABLE, RUN_VARIABLE
+    from arignote.launch.run_folder import claim_folder
     from arignote.launch.script import prepare_script, run_recorded, run_script
     from arignote.launch.script_rule import rule_variables
     from arignote.recorder.events import OUT_VARIABLE

@@ -39,5 +39,5 @@ def test_the_ends():
 
 def test_an_option_fixes_its_part():
     link = Link(0.5, 1.25e6)
-    assert choose(link, 1.0, bytes_for, Amount(4000, 0)) == (4000, 1)
+    assert choose(link, 2.0, bytes_for, Amount(4000, 0)) == (4000, 1)
     assert choose(link, 1.0, bytes_for, Amount(0, 5)) == (90, 5)
