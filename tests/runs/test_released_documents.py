@@ -28,6 +28,7 @@ from arignote.cli import main
 from arignote.launch import resize, train
 from arignote.launch.placement import place
 from arignote.tools.doctor import checks as doctor
+from arignote.tools.doctor import self_test
 
 ROOT = Path(__file__).parents[2]
 RELEASES = ("ca5bfa8", "b4032a4", "e36254d8")
@@ -58,7 +59,8 @@ PLACEHOLDERS = {
 }
 SHORTER = {
     r"^train .*(--data|--rule)": "--steps=2 --batch-size=2",
-    r"^(bench|predict)": "--seconds=0.1",
+    r"^bench": "--seconds=0.1",
+    r"^predict": "--seconds=1",
     r"^bench exchange": "--elements=1000,10000",
     r"^bench step": "--model=digits-mlp",
     r"^bench loader": "--batch-size=2 --images=8",
@@ -269,8 +271,13 @@ def only_check(folder: Path, monkeypatch, line: str) -> None:
         reached.append(place(settings))
         return doctor.Diagnosis(hosts={}, mpi={}, advice=[])
 
+    def try_training(settings):
+        reached.append(place(settings))
+        raise SystemExit(0)
+
     monkeypatch.chdir(folder)
     monkeypatch.setattr(doctor, "examine", examine)
+    monkeypatch.setattr(self_test, "try_training", try_training)
     monkeypatch.setattr(train, "train", lambda settings, *_, **__: reached.append(settings))
     monkeypatch.setattr(resize, "ask", lambda _, launch, **__: reached.append(launch))
     if re.search("--devices cuda|my_transforms", line) and "--hosts" not in line:
@@ -283,6 +290,7 @@ def only_check(folder: Path, monkeypatch, line: str) -> None:
 
 SETUP = """\
 import torch
+import torch.nn.functional as F
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import clip_grad_norm_
@@ -298,8 +306,15 @@ dataset = data = TensorDataset(real, labels)
 loader, loss_fn, loss_of = DataLoader(data, 4), nn.CrossEntropyLoss(), nn.CrossEntropyLoss()
 epoch, epochs, accuracy, loss = 0, 2, 0.5, torch.tensor(1.0)
 writer = type("Writer", (), {"add_scalar": print})
+parameters = list(model.parameters())
 """
 """What the readers of the fragments have."""
+FORWARD = """\
+optimizer.zero_grad()
+images = texts = models[0](real + arignote.rank())
+logits, targets, loss = images.view(4, 6, 2), labels.view(4, 6), loss_fn(images, labels)
+"""
+"""The fragments of 0.2.0 about an own loop each follow a forward pass."""
 
 
 @pytest.mark.parametrize(("release", "page"), released_examples() if HAS_HISTORY else NO_HISTORY)
@@ -314,6 +329,8 @@ def test_fragments(cli, folder_of, release, page):
         elif "rule.wait()" in code:
             command = [sys.executable, "-c", code]
             subprocess.run(command, cwd=cli.folder, env=cli.environment, check=True)
+        elif (release, page) == ("e36254d8", "docs/own-loop.md"):
+            script += FORWARD + code
         else:
             script += re.sub(r"^(-.*\n|[+ ])", "", code, flags=re.M) if language == "diff" else code
     if script:
