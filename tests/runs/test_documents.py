@@ -470,6 +470,18 @@ def test_every_option_that_the_readme_names_exists() -> None:
     assert named - known == set()
 
 
+def test_the_headline_figures_are_those_of_their_pages() -> None:
+    rows = re.findall(r"^\| \[.*?\]\((\S+)#(\S+)\)(.*)", README, re.M)
+    assert 1 <= len(rows) <= 4
+    for path, anchor, text in rows:
+        sections = re.split(r"^## ", (ROOT / path).read_text(), flags=re.M)
+        (section,) = (one for one in sections if one.lower().replace(" ", "-").startswith(anchor))
+        figures = re.findall(r"\*\*(.*?)\*\*", text)
+        assert figures
+        for figure in figures:
+            assert re.search(rf"(?<![\d.]){re.escape(figure)}(?!\d)", section), figure
+
+
 def anchors(page: Path) -> set[str]:
     headings = re.findall(r"^#+ (.*)", page.read_text(), re.M)
     return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
