@@ -252,7 +252,7 @@ def echo_task(study: Study, title: str, seeds: int, peer_seeds: int) -> None:
 
 
 @click.command()
-@click.argument("data", type=click.Path(exists=True, path_type=Path, resolve_path=True))
+@click.argument("data", type=click.Path(path_type=Path, resolve_path=True))
 @click.argument("folder", type=click.Path(path_type=Path))
 @click.option("--seeds", default=3, help="For DDP and trickle.")
 @click.option(
