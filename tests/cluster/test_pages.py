@@ -15,7 +15,7 @@ NAMES = {
     "node1:4": "h1:1",
     "node2:4": "h2:1",
     "/shared/": "",
-    "--partition=gpu": "--partition=lab --wait",
+    "--partition=gpu --gres=gpu:4": "--partition=lab --wait",
     "my_model.py:MyNet": "net.py:Net --steps 4",
     "arignote ": f"{sys.executable} -m arignote ",
 }
