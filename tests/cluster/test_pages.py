@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shutil
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -33,6 +34,7 @@ def commands(page: str, pattern: str) -> list[str]:
 @pytest.mark.timeout(900)
 def test_clusters(user: Any) -> None:
     (user.folder / "hosts.txt").write_text("h1 slots=1\nh2 slots=1\n")
+    shutil.copy(DOCS.parent / "examples/ddp_digits.py", user.folder / "train.py")
     # There is no LSF or PBS here.
     for command in commands("clusters.md", "(?!bsub|qsub)"):
         user.run("rm", "-rf", "runs")
