@@ -35,6 +35,7 @@ def commands(page: str, pattern: str) -> list[str]:
 def test_clusters(user: Any) -> None:
     (user.folder / "hosts.txt").write_text("h1 slots=1\nh2 slots=1\n")
     shutil.copy(DOCS.parent / "examples/ddp_digits.py", user.folder / "train.py")
+    user.environment |= {"HF_TOKEN": "made-up", "MY_DATA": "data"}
     # There is no LSF or PBS here.
     for command in commands("clusters.md", "(?!bsub|qsub)"):
         user.run("rm", "-rf", "runs")
