@@ -73,8 +73,15 @@ def test_which_optimizers_are_stretched(name):
     assert is_normalizing(optimizer) == ("SGD" not in name)
 
 
-@pytest.mark.parametrize("kind", [torch.optim.SGD, torch.optim.Adam])
-def test_only_adam_gets_a_stretch(kind):
+def muon(parameters, rate):
+    return torch.optim.Muon([p for p in parameters if p.ndim == 2], rate)
+
+
+@pytest.mark.parametrize("kind", [torch.optim.SGD, torch.optim.Adam, muon])
+def test_only_normalizing_optimizers_get_a_stretch(kind):
+    if kind is muon and not hasattr(torch.optim, "Muon"):
+        pytest.skip("this torch has no Muon")
+
     def work(comm):
         run = Run(comm, "trickle:one_in=2,delay=1", kind=kind).train(60)
         run.end()
@@ -112,6 +119,34 @@ def test_a_resumed_run_keeps_the_choice_and_the_bits(steps, monkeypatch):
     choices = iter([trickle.Amount(7, 2)] * 3)  # Only the first run may choose.
     monkeypatch.setattr(trickle.amount, "choose", lambda *_: next(choices))
     assert not on_workers(work).any()
+
+
+@pytest.mark.parametrize("steps", range(1, TRIAL_STEPS + 1))
+def test_a_run_that_resumes_before_the_choice_makes_it_in_the_same_step(steps, monkeypatch):
+    def work(comm):
+        run = Run(comm, "trickle").train(steps)
+        weights, state = copy.deepcopy((run.module.state_dict(), run.replica.rule_state()))
+        wanted = run.train(9).end()
+        resumed = Run(comm, "trickle", 2)
+        resumed.module.load_state_dict(weights)
+        resumed.replica.load_rule_state([state], same_workers=True)
+        return resumed.train(9).end() - wanted
+
+    monkeypatch.setattr(trickle.amount, "choose", lambda *_: trickle.Amount(7, 2))
+    assert not on_workers(work).any()
+
+
+@pytest.mark.parametrize(
+    ("rule", "one_in", "warnings"),
+    [("trickle", 127, 0), ("trickle", 361, 1), ("trickle:one_in=361", 361, 0)],
+)
+def test_a_link_that_carries_very_little_gets_a_warning(
+    rule, one_in, warnings, monkeypatch, caplog
+):
+    monkeypatch.setattr(trickle.amount, "choose", lambda *_: trickle.Amount(one_in, 2))
+    on_workers(lambda comm: Run(comm, rule).train(6).end())
+    assert f"trickle:one_in={one_in},delay=2 (chosen" in caplog.text
+    assert caplog.text.count("accumulate gradients") == warnings
 
 
 def test_validating_and_saving_change_no_bit():

@@ -285,7 +285,7 @@ class Trickle(Lockstep):
         result = self._send_signals(step_input).wait(f"step {self.steps}")
         self.recorder.end("sync")
         is_due, _ = self._receive(replica, _TRIAL)
-        # A process that has just resumed has not seen a whole step yet.
+        # A process that resumes after each step never sees a whole one.
         has_time = math.isfinite(self._fastest_seconds) or all(dict(self.options).values())
         if self._trial_steps >= TRIAL_STEPS and has_time:
             self._choose()
@@ -311,6 +311,11 @@ class Trickle(Lockstep):
             chosen = amount.choose(link, seconds, lambda n: self._code_for(n).message_bytes, chosen)
             reason = _facts(link, seconds, post)
         self._settle_on(chosen, reason)
+        if chosen.one_in > amount.SPARSEST and not self.options.one_in:
+            self.exchange.announcement["message"] += (
+                " · that is so little that the loss may end far above that of bsp: accumulate "
+                "gradients, because a longer step can send more"
+            )
 
     def _settle_on(self, chosen: Amount, reason: str) -> None:
         self._amount = chosen
@@ -370,11 +375,13 @@ class Trickle(Lockstep):
         post = self._post
         self._meet(f"step {self.steps + 1}")
         flights = () if self._shown else post.flights
+        is_timing = self._amount is None and math.isfinite(self._fastest_seconds)
         return {
             **super().state_dict(),
             "before": list(self._shown or self._before),
             "firsts": post.firsts,
             "trial_steps": self._trial_steps,
+            "trial_seconds": self._fastest_seconds if is_timing else 0.0,
             "amount": list(self._amount or ()),
             "stretch": self._stretch,
             "flights": [post.messages(flight).clone() for flight in flights],
@@ -393,6 +400,7 @@ class Trickle(Lockstep):
             vector.copy_(saved)
         self._begin_trial()
         self._trial_steps, self._stretch = int(state["trial_steps"]), float(state["stretch"])
+        self._fastest_seconds = float(state.get("trial_seconds") or math.inf)
         chosen = stored = Amount(*state["amount"] or _TRIAL)
         if state["amount"]:
             chosen = Amount(

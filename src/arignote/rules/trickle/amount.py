@@ -14,6 +14,8 @@ LADDER = (15, 21, 31, 42, 63, 90, 127, 361, 511, 723, 1023, 1447, 2047, 2895, 40
 """The values of `one_in` that are chosen; each sends about 0.7 of the bytes of the one before.
 
 More than one in 15 costs processor time, and did not lower the loss."""
+SPARSEST = 127
+"""If the link needs a larger `one_in`, it cannot keep up: most of a step fades unsent."""
 LONGEST_DELAY = 8
 """With a still longer latency, the workers rather wait."""
 _LOAD = 0.8

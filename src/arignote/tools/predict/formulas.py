@@ -58,8 +58,6 @@ _MIXING_COPIES = 2.0
 _TRICKLE_COPIES, _COPIES_PER_BYTE = 3.0, 2.0
 """The same multiple for a step of trickle, and the weights that can be copied in the time that it
 takes to decode a byte of a message."""
-_SPARSEST = 127
-"""If the link makes trickle send less than one in so many weights, it cannot keep up."""
 _CHUNKS_IN_FLIGHT, _SERVER_CHUNK_ELEMENTS = 4, 1 << 20
 """The values of `exchange.routes.asa` and `exchange.servers.remote`; a test compares them."""
 
@@ -435,7 +433,7 @@ class _Formulas:
         busy = _BACKGROUND_SLOWDOWN * self.tcp(remote * size) + (senders - 1) * _PEER_SECONDS
         sync = self.waiting(cluster.workers, delay)
         shortest = max(size / rate, (encoding + decoding + size / rate + latency) / delay)
-        is_starved = one_in > _SPARSEST and not options.one_in
+        is_starved = one_in > amount.SPARSEST and not options.one_in
         limit = f"sends only one in {one_in:,}" if is_starved else ""
         return Step(calc, max(busy, shortest - calc - sync), sync, limit)
 
