@@ -150,7 +150,8 @@ def run(rule, job, is_reference):
         stack.enter_context(patch.dict(os.environ))
         stack.enter_context(patch.object(sys, "argv", [script, *arguments]))
         if not is_reference:
-            os.environ["ARIGNOTE_RULE"] = rule if rule == "bsp" else f"{rule}:period={PERIOD}"
+            is_complete = rule == "bsp" or ":" in rule
+            os.environ["ARIGNOTE_RULE"] = rule if is_complete else f"{rule}:period={PERIOD}"
         elif rule != "bsp":
             use_plain_rounds(stack, rule, job)
         noted = note_collectives(stack) if job == "trainer" else []

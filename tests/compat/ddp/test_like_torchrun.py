@@ -6,6 +6,7 @@ import json
 from pathlib import Path
 
 import pytest
+import torch
 from unchanged_runs import DRIVER, FRAMEWORKS, PLAIN, RULES, check_against_torchrun, names
 
 VARIANTS = ("trainer-checkpointing", "lightning-manual", "lightning-twice")
@@ -42,6 +43,18 @@ def test_frameworks_and_the_compiler(cli):
     # The Trainer saves after steps 4 and 8, and ends with step 11.
     assert steps_with_collectives("diloco") <= {0, 4, 8, 11}
     assert steps_with_collectives("bsp") >= set(range(11))
+
+
+@pytest.mark.slow
+def test_the_frameworks_trickle_without_collectives_in_their_steps(cli):
+    rule = "trickle:one_in=3,delay=2"
+    jobs = names([rule], FRAMEWORKS)
+    ended = cli("run", "-n", "2", "--rule", "bsp", DRIVER, *jobs, timeout=200)
+    assert ended.err.count(f"{rule} (as set)") >= len(jobs) // 2
+    for job in jobs:
+        assert all(w.isfinite().all() for w in torch.load(cli.folder / job / "weights.pt").values())
+    steps = json.loads((cli.folder / rule / "trainer/collectives.json").read_text())
+    assert set(steps) <= {0, 4, 8, 11}
 
 
 @pytest.mark.slow
