@@ -55,7 +55,9 @@ def test_errors_name_their_cause(cli):
         f"LostWorkerError: {WORKER_1} has ended or lost its connection, while .* at step 6",
         f"LostWorkerError: {WORKER_1} has ended or lost its connection, while .* at step 7",
     ]
-    for pattern, line in zip(expected, first.stdout.splitlines(), strict=True):
+    # In older versions of torch, gloo says that it has connected.
+    lines = [line for line in first.stdout.splitlines() if not line.startswith("[Gloo]")]
+    for pattern, line in zip(expected, lines, strict=True):
         assert re.match(pattern, line), line
     assert re.fullmatch(f".* waiting for {WORKER_1} at step 4 since .*\n", first.stderr)
 
