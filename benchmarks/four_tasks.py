@@ -42,8 +42,19 @@ class Progress:
     def __init__(self, args: argparse.Namespace, model: nn.Module, score: Callable[[], Scores]):
         self._args, self._model, self._score = args, model, score
         self.seconds: list[float] = []
+        self.forward_seconds: list[float] = []
+        """The processor time of each forward pass, which shows how fast the machine is just now."""
         self.scores: dict[int, Scores] = {}
+        model.register_forward_pre_hook(self._begin_forward)
+        model.register_forward_hook(self._end_forward)
         self.begin()
+
+    def _begin_forward(self, *_: Any) -> None:
+        self._forward_begun = time.thread_time()
+
+    def _end_forward(self, *_: Any) -> None:
+        if self._model.training:
+            self.forward_seconds.append(time.thread_time() - self._forward_begun)
 
     def begin(self) -> None:
         """Start the clock of the next step."""
@@ -64,19 +75,29 @@ class Progress:
     def report(self) -> None:
         """Print the results."""
         trained = sum(p.nbytes for p in self._model.parameters() if p.requires_grad)
-        line = json.dumps({"seconds": self.seconds, "scores": self.scores, "bytes": trained})
+        times = {"seconds": self.seconds, "forward_seconds": self.forward_seconds}
+        line = json.dumps({**times, "scores": self.scores, "bytes": trained})
         if RANK == 0:
             sys.stdout.write(f"{line}\n")
 
 
-def add_powersgd(wrapper: DistributedDataParallel) -> None:
+def add_powersgd(args: argparse.Namespace, wrapper: DistributedDataParallel) -> None:
     """Let DDP compress with PowerSGD of rank 4, from the first step on."""
     from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook as hook
+
+    # DDP refuses a hook whose annotations are strings.
+    def compress(state, bucket):
+        future = hook.powerSGD_hook(state, bucket)
+        # On one host, the hook's later collectives race with DDP's own, and gloo aborts.
+        # A timed run does not validate, and must not be slowed by this wait.
+        if args.validations:
+            future.wait()
+        return future
 
     state = hook.PowerSGDState(None, matrix_approximation_rank=4, start_powerSGD_iter=2)
     # Torch waits two steps for DDP to rebuild its buckets, which these wrappers never do.
     state.start_powerSGD_iter = 0
-    wrapper.register_comm_hook(state, hook.powerSGD_hook)
+    wrapper.register_comm_hook(state, compress)
 
 
 def add_torchft(args: argparse.Namespace, model: nn.Module, optimizer: Any, stack: ExitStack):
@@ -111,7 +132,9 @@ def add_torchft(args: argparse.Namespace, model: nn.Module, optimizer: Any, stac
     # It would exchange frozen parameters too.
     trained = nn.ParameterList(p for p in model.parameters() if p.requires_grad)
     outer = torch.optim.SGD(trained, lr=0.7, momentum=args.outer_momentum, nesterov=True)
-    stack.enter_context(DiLoCo(manager, [trained], optimizer, outer, args.period, pin_memory=False))
+    # Without a bucket, each tensor would wait for its own round trips.
+    options = {"pin_memory": False, "use_bucketization": True}
+    stack.enter_context(DiLoCo(manager, [trained], optimizer, outer, args.period, **options))
 
 
 def own_rows(count: int, args: argparse.Namespace, *, of_all: bool = False) -> torch.Tensor:
@@ -150,7 +173,7 @@ def fine_tune(args: argparse.Namespace, stack: ExitStack) -> Progress:
     class Follow(transformers.TrainerCallback):
         def on_train_begin(self, *_: Any, **__: Any) -> None:
             if args.peer == "powersgd":
-                add_powersgd(trainer.model_wrapped)
+                add_powersgd(args, trainer.model_wrapped)
             if args.peer == "torchft":
                 add_torchft(args, model, trainer.optimizer.optimizer, stack)
             progress.begin()
@@ -219,6 +242,8 @@ def pretrain(args: argparse.Namespace, stack: ExitStack) -> Progress:
     """Train gpt-nano from scratch on characters, with AdamW."""
     from arignote.models.language import Decoder
 
+    # Subnormal numbers slow the later backward passes by up to a half, and each run differently.
+    torch.set_flush_denormal(not args.validations)
     text = torch.frombuffer(bytearray((args.data / "input.txt").read_bytes()), dtype=torch.uint8)
     alphabet, tokens = text.unique(return_inverse=True)
     rows = tokens.unfold(0, TOKENS + 1, TOKENS)
@@ -251,7 +276,7 @@ def loop(
         one_bucket = {"bucket_cap_mb": 1000, "find_unused_parameters": True}
         wrapper = DistributedDataParallel(model, **(one_bucket if args.peer else {}))
     if args.peer == "powersgd":
-        add_powersgd(wrapper)
+        add_powersgd(args, wrapper)
     warm_up = max(1, args.steps // 20)
     schedule = torch.optim.lr_scheduler.LambdaLR(
         optimizer, lambda step: min((step + 1) / warm_up, 1 - step / args.steps)

@@ -6,9 +6,10 @@ DATA is the folder that `four_tasks.py` describes. The results of all runs are k
 folder, so an interrupted study goes on where it was. It takes some hours on two cores, and needs
 root (`scripts/netlab`), transformers, peft and torchft.
 
-Losses come from runs on this host, where `trickle` sends the amount that it has chosen at
-10 Mbit/s. Times come from two emulated hosts. A peer that would need more than `LONGEST_SECONDS`
-for one exchange is not timed: its time is calculated from its bytes, which favors it.
+Losses come from runs on this host, where `trickle` sends the amount that it has chosen in a first
+run at 10 Mbit/s. Times come from two emulated hosts. A peer that would need more than
+`LONGEST_SECONDS` for one exchange is not timed: its time is calculated from its bytes, which
+favors it.
 """
 
 from __future__ import annotations
@@ -34,7 +35,10 @@ SEEDS, LINKS_MBIT, ROUND_TRIP = (0, 1, 2), (10, 100), "50ms"
 OUTER_MOMENTUM, WARM_UP_STEPS, LONGEST_SECONDS = 0.6, 2, 20
 ONE, DDP, TRICKLE = "one machine", "DDP", "`trickle`"
 POWERSGD, DILOCO, TORCHFT = "DDP, PowerSGD", "`diloco`", "torchft's DiLoCo"
-METHODS = ONE, DDP, TRICKLE, DILOCO, POWERSGD, TORCHFT
+IN_HOSTS = "`bsp/trickle`"
+METHODS = ONE, DDP, TRICKLE, IN_HOSTS, DILOCO, POWERSGD, TORCHFT
+UNSETTLED_STEPS = 6
+"""In the first steps, `trickle` compiles its pass and chooses its amount."""
 Result = dict[str, Any]
 
 
@@ -77,7 +81,7 @@ def with_torchrun(script: list[str], workers: int, is_across: bool) -> list[str]
 
 def with_rule(script: list[str], rule: str, workers: int, is_across: bool) -> list[str]:
     """Return the command that starts `script` with one of our rules."""
-    where = "--hosts=h0:1,h1:1" if is_across else f"-n{workers}"
+    where = f"--hosts=h0:{workers // 2},h1:{workers // 2}" if is_across else f"-n{workers}"
     # Emulated hosts share their cores, so both would bind their worker to the same one.
     settings = "--set=launch.threads=1", "--set=launch.bind=false"
     return [sys.executable, "-m", "arignote", "run", f"--rule={rule}", where, *settings, *script]
@@ -105,12 +109,15 @@ class Study:
         workers = 1 if method == ONE else task.workers
         # A time does not depend on the rate.
         kind = f"{rate} {seed} {steps}" if mbit is None else f"{steps} timed {mbit}"
-        name = f"{task.name} {workers} {rule if method == TRICKLE else method} {kind}"
+        label = rule if method in (TRICKLE, IN_HOSTS) else method
+        name = f"{task.name} {workers} {label} {kind}"
         path = self.folder / (re.sub(r"[^\w.=-]+", "_", name) + ".json")
         if not path.exists():
             script = [str(SCRIPT), task.name, str(self.data), str(steps), str(rate), str(seed)]
             if mbit is not None:
-                script.append(f"--validations={int(steps == task.steps)}")
+                script.append("--validations=0")
+            if method == IN_HOSTS:
+                mbit = LINKS_MBIT[0]  # On one host, all workers would be one sender.
             command = self._command(task, method, rule, script, bool(mbit))
             if mbit:
                 link = "2", f"{mbit}mbit", f"--delay={ROUND_TRIP}"
@@ -130,7 +137,7 @@ class Study:
             script = [*script, f"--model={snapshot_download(task.model, allow_patterns=files)}"]
         if method == DILOCO:
             rule = f"diloco:period={task.period},outer_momentum={OUTER_MOMENTUM}"
-        if method in (DILOCO, TRICKLE):
+        if method in (DILOCO, TRICKLE, IN_HOSTS):
             return with_rule(script, rule, task.workers, is_across)
         outer = f"--period={task.period}", f"--outer-momentum={OUTER_MOMENTUM}"
         peer = {POWERSGD: ["--peer=powersgd"], TORCHFT: ["--peer=torchft", *outer]}.get(method, [])
@@ -148,33 +155,36 @@ class Study:
         # From scratch, one seed says little about a rate near the limit.
         return best[0] if task.model else min(best[:2], key=lambda rate: loss(rate, SEEDS))
 
-    def whole_run(self, task: Task, method: str) -> Result:
-        """Return a timed run of all steps, for `trickle` across the slower link."""
-        mbit = 0 if method == ONE else LINKS_MBIT[0]
-        return self.run(task, method, task.rates[1], SEEDS[0], mbit=mbit)
+    def whole_run(self, task: Task, method: str, mbit: int) -> Result:
+        """Return a timed run of all steps, of one machine or of `trickle`."""
+        rule = self.chosen_rule(task, TRICKLE) if mbit == LINKS_MBIT[0] else "trickle"
+        return self.run(task, method, task.rates[1], SEEDS[0], mbit=mbit, rule=rule)
 
     def step_seconds(self, task: Task, method: str, mbit: int) -> tuple[float, bool]:
         """Return the time of a step, and whether it was measured."""
         rate, seed = task.rates[1], SEEDS[0]
-        if method == ONE or (method, mbit) == (TRICKLE, LINKS_MBIT[0]):
-            return fastest(self.whole_run(task, method), task.period), True
+        if method in (ONE, TRICKLE):
+            run, alone = self.whole_run(task, method, mbit), self.whole_run(task, ONE, 0)
+            return mean(run["seconds"][UNSETTLED_STEPS:]) / slowdown(run, alone), True
         period = task.period if method in (DILOCO, TORCHFT) else 1
         line = 8e-6 * self.run(task, DDP, rate, seed)["bytes"] / mbit
-        if line > LONGEST_SECONDS and method not in (POWERSGD, TRICKLE):
+        if line > LONGEST_SECONDS and method != POWERSGD:
             alone = self.step_seconds(task, ONE, 0)[0]
             return (max(alone, line) if method == DDP else alone + line / period), False
         stretch = 3 if method in (DDP, POWERSGD) else task.period
         # Short steps cost little, so they get more chances to meet a fast moment.
-        steps = 2 + stretch * (1 if task.model else 4) + (task.period if method == TRICKLE else 0)
+        steps = WARM_UP_STEPS + stretch * (1 if task.model else 4)
         return fastest(self.run(task, method, rate, seed, mbit=mbit, steps=steps), stretch), True
 
-    def chosen_rule(self, task: Task) -> str:
-        """Return `trickle` with the amount that it chooses on the slower link."""
+    def chosen_rule(self, task: Task, method: str) -> str:
+        """Return `trickle` or `bsp/trickle`, with the amount that two hosts choose at 10 Mbit/s."""
         pair = next(one for one in TASKS.values() if one.name == task.name)
-        one_in, delay = self.whole_run(pair, TRICKLE)["choice"]
+        first = self.run(pair, TRICKLE, pair.rates[1], SEEDS[0], mbit=LINKS_MBIT[0])
+        one_in, delay = first["choice"]
+        if method == IN_HOSTS:
+            return f"bsp/trickle:one_in={one_in},delay={delay}"
         # Each worker sends to all others, so more of them must send less.
-        fewer = 2 ** (task.workers - 2).bit_length()
-        return f"trickle:one_in={one_in * fewer},delay={delay}"
+        return f"trickle:one_in={one_in * (task.workers - 1)},delay={delay}"
 
 
 def _result_of(command: list[str]) -> Result:
@@ -190,6 +200,12 @@ def fastest(result: Result, steps: int) -> float:
     """Return the mean step in the fastest stretch of so many, since the machine's speed drifts."""
     seconds = result["seconds"][WARM_UP_STEPS:]
     return min(mean(seconds[first : first + steps]) for first in range(len(seconds) - steps + 1))
+
+
+def slowdown(result: Result, other: Result) -> float:
+    """Return how much slower the machine was than in another run, by the same forward passes."""
+    own, theirs = (mean(run["forward_seconds"][UNSETTLED_STEPS:]) for run in (result, other))
+    return own / theirs
 
 
 def last(result: Result) -> dict[str, float]:
@@ -216,21 +232,20 @@ def quality(results: list[Result], of_ddp: list[Result]) -> list[str]:
     """Return the cells with the score of each seed, and with their distance from DDP's."""
     name = "accuracy" if "accuracy" in last(results[0]) else "loss"
     own, theirs = ([last(result)[name] for result in runs] for runs in (results, of_ddp))
-    ours, ddp = mean(own), mean(theirs[: len(own)])
+    ours, ddp = mean(own), mean(theirs)
     if name == "accuracy":
         return [", ".join(f"{score:.1f}" for score in own) + " %", f"{ours - ddp:+.1f} points"]
     return [", ".join(f"{score:.3f}" for score in own), f"{100 * (ours / ddp - 1):+.1f} %"]
 
 
-def echo_task(study: Study, title: str, seeds: int, peer_seeds: int) -> None:
+def echo_task(study: Study, title: str) -> None:
     """Print the rows of one task."""
     task = TASKS[title]
-    rate, rule = study.best_rate(task), study.chosen_rule(task)
-    counts = {ONE: max(1, peer_seeds), DDP: seeds, TRICKLE: seeds}
-    results = {}
+    rate, results = study.best_rate(task), {}
     for method in METHODS:
-        own_seeds = SEEDS[: counts.get(method, peer_seeds)]
-        results[method] = [study.run(task, method, rate, seed, rule=rule) for seed in own_seeds]
+        if method != IN_HOSTS or task.workers > 2:
+            rule = study.chosen_rule(task, method)
+            results[method] = [study.run(task, method, rate, seed, rule=rule) for seed in SEEDS]
     goal = mean(last(one)["loss"] for one in results[ONE])
     for method, runs in results.items():
         speeds, times = ["", ""], ["", ""]
@@ -239,41 +254,35 @@ def echo_task(study: Study, title: str, seeds: int, peer_seeds: int) -> None:
             alone = study.step_seconds(task, ONE, 0)[0]
             seconds, is_measured = study.step_seconds(task, method, mbit)
             speeds[place] = f"{'' if is_measured else '≤ '}{2 * alone / seconds:.2f}"
-            if not runs:
-                continue
-            steps = steps_to(goal, runs[: counts[ONE]])
+            steps = steps_to(goal, runs)
             part = f"{steps * seconds / (task.steps * alone):.2f}" if steps else ""
             times[place] = f"{'' if is_measured else '≥ '}{part}" if steps else "never"
         first = f"{title}, rate {rate:g}" if method == ONE else ""
-        name = f"`{rule}`" if method == TRICKLE else method
-        if runs or any(speeds):
-            scores = quality(runs, results[DDP]) if runs else ["", ""]
-            echo_row(first, name, *scores, *speeds, *times)
+        name = f"`{study.chosen_rule(task, method)}`" if method in (TRICKLE, IN_HOSTS) else method
+        echo_row(first, name, *quality(runs, results[DDP]), *speeds, *times)
 
 
 @click.command()
 @click.argument("data", type=click.Path(path_type=Path, resolve_path=True))
 @click.argument("folder", type=click.Path(path_type=Path))
-@click.option("--seeds", default=3, help="For DDP and trickle.")
-@click.option(
-    "--peer-seeds", default=3, help="For the other methods; with 0, peers are only timed."
-)
-def main(data: Path, folder: Path, seeds: int, peer_seeds: int) -> None:
+def main(data: Path, folder: Path) -> None:
     """Print quality, speed over one machine's, and the time to one machine's loss over its own."""
     folder.mkdir(parents=True, exist_ok=True)
     study = Study(data, folder)
     links = [f"{what}, {mbit} Mbit/s" for what in ("speed", "time") for mbit in LINKS_MBIT]
     echo_headings("task", "method", "loss or accuracy by seed", "beside DDP", *links)
     for title in TASKS:
-        echo_task(study, title, seeds, peer_seeds)
+        echo_task(study, title)
     click.echo()
-    echo_headings(
-        "a whole run", "one machine, s", f"`trickle` at {LINKS_MBIT[0]} Mbit/s, s", "speed"
-    )
+    ours = f"`trickle` at {LINKS_MBIT[0]} Mbit/s, s"
+    echo_headings("a whole run", "one machine, s", ours, "speed", "time of its forward pass")
     for title, task in TASKS.items():
         if task.workers == 2:
-            alone, ours = (sum(study.whole_run(task, one)["seconds"]) for one in (ONE, TRICKLE))
-            echo_row(title, f"{alone:.1f}", f"{ours:.1f}", f"{2 * alone / ours:.2f}")
+            alone = study.whole_run(task, ONE, 0)
+            run = study.whole_run(task, TRICKLE, LINKS_MBIT[0])
+            one, two = sum(alone["seconds"]), sum(run["seconds"])
+            ratios = 2 * one / two, slowdown(run, alone)
+            echo_row(title, f"{one:.1f}", f"{two:.1f}", *(f"{ratio:.2f}" for ratio in ratios))
 
 
 if __name__ == "__main__":
