@@ -65,6 +65,11 @@ _SAFE_STRETCH = 1.5
 _SEGMENT_ELEMENTS = 1 << 20
 """Tensors that are shorter than this are encoded together, which saves calls."""
 
+_TOO_LITTLE = (
+    " · that is so little that the loss may end far above that of bsp: accumulate gradients, "
+    "because a longer step can send more"
+)
+
 
 class TrickleOptions(RuleOptions):
     """Options of trickle."""
@@ -310,20 +315,16 @@ class Trickle(Lockstep):
             seconds, link = max(own for own, _ in found), amount.Link(*found[0][1])
             chosen = amount.choose(link, seconds, lambda n: self._code_for(n).message_bytes, chosen)
             reason = _facts(link, seconds, post)
-        self._settle_on(chosen, reason)
-        if chosen.one_in > amount.SPARSEST and not self.options.one_in:
-            self.exchange.announcement["message"] += (
-                " · that is so little that the loss may end far above that of bsp: accumulate "
-                "gradients, because a longer step can send more"
-            )
+        is_starved = chosen.one_in > amount.SPARSEST and not self.options.one_in
+        self._settle_on(chosen, reason, _TOO_LITTLE if is_starved else "")
 
-    def _settle_on(self, chosen: Amount, reason: str) -> None:
+    def _settle_on(self, chosen: Amount, reason: str, warning: str = "") -> None:
         self._amount = chosen
         self._make_room(chosen)
         sent = (self._post.senders - 1) * self._code.message_bytes
         message = (
             f"trickle:one_in={chosen.one_in},delay={chosen.delay} ({reason}) · worker 0 sends "
-            f"{size_text(sent)} in a step"
+            f"{size_text(sent)} in a step{warning}"
         )
         self.exchange.announcement = {"message": message, "step_bytes": sent}
 
