@@ -206,7 +206,9 @@ def test_commands_for_one_machine(cli: Any) -> None:
             briefly += ONE_STEP if re.match("train .*--data", line) else ()
             briefly += SHORTENED["loader"].split() if line.startswith("bench loader") else ()
             briefly += ["--epochs=1"] if line.startswith("compare") else ()
-            cli(*shlex.split(line), *briefly, timeout=300)
+            # A script that gets its rule from the command line is one for DDP.
+            command = re.sub(r"(--rule \S+) train\.py", r"\1 examples/ddp_digits.py", line)
+            cli(*shlex.split(command), *briefly, timeout=300)
 
 
 def command_lines(page: Path) -> Iterator[str]:
