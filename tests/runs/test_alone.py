@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -45,7 +46,8 @@ def slow(*values):
 )
 def test_workers_that_never_exchange(cli, before, after, warns):
     (cli.folder / "train.py").write_text(SCRIPT.format(before=before, after=after))
-    assert cli("run", "-n", "2", "train.py").err.count("never exchanged anything") == warns
+    printed = cli("run", "-n", "2", "train.py").err
+    assert len(re.findall(r"never exchanged anything.* --rule bsp.*\.attach", printed)) == warns
 
 
 def test_accelerate_on_cpus(cli):

@@ -39,9 +39,9 @@ class _Watch:
             return
         sys.stderr.write(
             f"arignote: the {self.workers} workers made optimizer steps but never exchanged "
-            "anything, so each has trained a model of its own: pass the model and its optimizer to "
-            'arignote.attach, or call dist.init_process_group("arignote") first and use '
-            "DistributedDataParallel or a framework\n"
+            "anything, so each has trained a model of its own: start a script for the Trainer or "
+            "Accelerate with --rule bsp, and in a plain loop pass the model and its optimizer to "
+            "arignote.attach\n"
         )
 
     def _may_have_used_torch(self) -> bool:

@@ -41,6 +41,21 @@ def test_two_runs_side_by_side(tmp_path):
         assert text in page
 
 
+def test_a_script_without_epochs_has_a_speed_and_phases(tmp_path):
+    made = [event for event in events() if event["event"] not in ("epoch", "validation")]
+    made[1]["epochs"] = None
+    for event in made[2:-1]:
+        seconds = {"calc": 0.3, "comm": 0.15, "sync": 0.05, "wait": 0.0}
+        event["seconds"] = {phase: each * event["step"] for phase, each in seconds.items()}
+        event |= {"epoch": 0, "loss": None, "samples_done": 16 * event["step"]}
+    write_report([write_run(tmp_path / "ddp", made)], tmp_path / "page.html")
+    page = (tmp_path / "page.html").read_text()
+    assert "<dt>Speed</dt><dd>32/s</dd>" in page
+    assert "<th>Exchanging</th><td>30.0% of the time</td>" in page
+    assert "<th>Waiting for other workers</th><td>10.0% of the time</td>" in page
+    assert "epoch 0" not in page
+
+
 def test_texts_from_a_run_cannot_become_code(tmp_path):
     made = events(**dict.fromkeys(["model", "data", "rule", "exchange", "sample_name"], HOSTILE))
     made.insert(2, {"event": "warning", "time": 1, "message": HOSTILE})

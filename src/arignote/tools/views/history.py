@@ -11,6 +11,7 @@ from typing import Literal
 
 from arignote.base.errors import UserError
 from arignote.recorder.events import EVENTS_FILE, stream_events
+from arignote.recorder.phases import PHASES
 from arignote.tools.views.series import Event as Event
 from arignote.tools.views.series import Series
 
@@ -94,6 +95,17 @@ class History:
         """The newest step or epoch; zeros if there is none."""
         nothing = {"step": 0, "epoch": 0.0, "elapsed": 0.0, "sent": 0}
         return max(self.steps[-1:] + self.epochs[-1:], key=lambda e: e["step"], default=nothing)
+
+    @property
+    def spent(self) -> tuple[float, dict[str, float]]:
+        """The samples, and the seconds by phase, of all finished epochs.
+
+        A DDP script never tells of an epoch. Until one ends, an event `step` has the sums so far.
+        """
+        if self.epochs:
+            return self.epochs.total("samples"), {name: self.epochs.total(name) for name in PHASES}
+        seconds = self.newest.get("seconds", {})
+        return self.newest.get("samples_done", 0), {name: seconds.get(name, 0) for name in PHASES}
 
     def add(self, event: Event) -> None:
         """Add the next event."""

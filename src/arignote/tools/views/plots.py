@@ -149,17 +149,19 @@ def _curve(
 
 
 def _phases(axes: Axes, histories: Sequence[History]) -> None:
-    """Draw the mean seconds of an epoch by phase, as one stacked bar per run."""
+    """Draw the mean seconds of an epoch by phase, as one stacked bar per run.
+
+    A run that tells of no epoch counts as one.
+    """
     names = list(map(_label, histories))
     left = [0.0] * len(names)
     for phase, color in _PHASE_COLORS.items():
         seconds = [
-            history.epochs.total(phase) / max(1, history.epochs.total("count"))
-            for history in histories
+            history.spent[1][phase] / max(1, history.epochs.total("count")) for history in histories
         ]
         axes.barh(names, seconds, left=left, label=phase, height=0.6, color=color)
         left = [before + more for before, more in zip(left, seconds, strict=True)]
-    axes.set(xlabel="seconds per epoch")
+    axes.set(xlabel="seconds per epoch" if any(h.epochs for h in histories) else "seconds")
     axes.invert_yaxis()
     axes.grid(visible=False, axis="y")
     axes.tick_params(axis="y", length=0)

@@ -15,7 +15,6 @@ from arignote.base.errors import UserError
 from arignote.base.topology import format_ranges
 from arignote.config.load import CONFIG_FILE, read_file
 from arignote.recorder.events import EVENTS_FILE
-from arignote.recorder.phases import PHASES
 from arignote.tools.views.curves import chart_data
 from arignote.tools.views.history import History, duration, read_histories, refuse_damage
 
@@ -72,14 +71,16 @@ def _page(histories: Sequence[History], settings: Sequence[Mapping[str, str]]) -
 
 def _overview(index: int, history: History) -> str:
     begin, now = history.begin, history.newest
-    samples, seconds = history.epochs.total("samples"), sum(map(history.epochs.total, PHASES))
+    samples, by_phase = history.spent
+    seconds = sum(by_phase.values())
     rate = f"{samples / seconds:,.0f}/s" if samples and seconds else "–"
     of_all = f" of {begin['epochs']}" if begin["epochs"] else ""
+    epoch = f"epoch {now['epoch']:.3g}{of_all}" if now["epoch"] or of_all else ""
     sent = _bytes(now["sent"]) if history.counts_bytes else "–"
     cells = [
         ("Accuracy", *_best(history, "accuracy", max, "{:.2%}")),
         ("Validation loss", *_best(history, "loss", min, "{:.4g}")),
-        ("Time", duration(now["elapsed"]), f"epoch {now['epoch']:.3g}{of_all}"),
+        ("Time", duration(now["elapsed"]), epoch),
         ("Speed", rate, _sample_name(history)),
         ("Sent by worker 0", sent, f"in {now['step']:,} steps"),
     ]
@@ -100,7 +101,7 @@ def _best(history: History, name: str, better: Any, form: str) -> tuple[str, str
     """Return the last and the best value of a metric as text."""
     known = [event for event in history.validations if event.get(name) is not None]
     if not known:
-        return "–", "no validation"
+        return "–", "not recorded"
     best = better(known, key=lambda event: event[name])
     return form.format(known[-1][name]), f"best {form.format(best[name])}"
 
@@ -137,7 +138,7 @@ def _timeline(index: int, history: History) -> str:
 def _facts(history: History) -> dict[str, str]:
     """Return the facts about a run's exchange and hardware."""
     begin, now = history.begin, history.newest
-    seconds = {phase: history.epochs.total(phase) for phase in PHASES}
+    _, seconds = history.spent
     total, steps = sum(seconds.values()), max(1, now["step"])
     where = history.facts.get("placement", {}).get("workers", [])
     exchange = history.facts.get("exchange", {})
