@@ -34,8 +34,8 @@ MODELS = {"100mbit": ("mlp", "cnn"), "1gbit": ALL_MODELS, "10gbit": ALL_MODELS}
 @click.option("--seconds", default=1.5, show_default=True, help="For each model in each start.")
 @click.option("--starts", default=2, show_default=True, help="Of each launcher on each link.")
 def main(links: tuple[str, ...], chosen: tuple[str, ...], seconds: float, starts: int) -> None:
-    """Print the median step under both launchers."""
-    echo_headings("model", "link", "MPI, ms", "gloo, ms", "ratio")
+    """Print the median step over gloo, and its ratio to that over MPI."""
+    echo_headings("model", "link", "gloo, ms", "ratio to MPI")
     for link in links or ("1gbit", "100mbit"):
         models, over_mpi, over_gloo = chosen or MODELS[link], Times(), Times()
         script, mbit = [str(SCRIPT), str(seconds), *models], MBIT[link]
@@ -45,7 +45,7 @@ def main(links: tuple[str, ...], chosen: tuple[str, ...], seconds: float, starts
             over_gloo.add_start(torchrun(link, script, variables))
         for model in models:
             mpi, gloo = (median(times.steps[model]) * 1e3 for times in (over_mpi, over_gloo))
-            echo_row(model, f"{mbit:,} Mbit/s", f"{mpi:,.1f}", f"{gloo:,.1f}", f"{gloo / mpi:.2f}")
+            echo_row(model, f"{mbit:,} Mbit/s", f"{gloo:,.1f}", f"{gloo / mpi:.2f}")
 
 
 if __name__ == "__main__":
