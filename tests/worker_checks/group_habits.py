@@ -181,6 +181,23 @@ def check_profile_has_the_collectives():
     assert {f"{dist.get_backend()}:{name}" for name in ("all_reduce", "broadcast")} <= names
 
 
+@only_ours
+def check_an_operation_may_outlast_the_profile():
+    """Torch would write the end of its record into memory that the profiler has freed."""
+    for _ in range(5):
+        tensor = own()
+        time.sleep(0.05 * RANK)
+        with torch.autograd.profiler.profile() as profile:
+            work = dist.all_reduce(tensor, async_op=True)
+        assert "arignote:all_reduce" in {event.name for event in profile.function_events}
+        del profile
+        zeros = [bytearray(2**power) for power in range(9, 19) for _ in range(6)]
+        work.get_future().wait()
+        dist.barrier()
+        equal(tensor, TOTAL)
+        assert all(block.count(0) == len(block) for block in zeros)
+
+
 # Arguments
 
 

@@ -97,11 +97,6 @@ def schema_of(overload: Any) -> Any:
     return overload._schema
 
 
-def end_record_with(record: Any, future: Any) -> None:
-    """Let a record of the profiler last until `future` is done."""
-    record._call_end_callbacks_on_future(future)
-
-
 def patch_of_join(for_cpp: Callable[[Any], Any]) -> Patch:
     """Return the patch by which DDP keeps `for_cpp(work)` from a forward pass under `join`."""
 

@@ -11,7 +11,7 @@ from torch.autograd import profiler
 
 from arignote.base.internals import backend, tree_leaves
 from arignote.base.internals.backend import c10d, is_profiling
-from arignote.compat.torch_backend.work import Completed, Queued
+from arignote.compat.torch_backend.work import Completed
 
 _KINDS = {
     "all_reduce": "allreduce",
@@ -44,10 +44,10 @@ def start(method: Callable[..., Completed], kind: str, group: Any, *arguments: A
         work = method(group, *arguments)
     else:
         call = _call_pre_hooks(group, kind, arguments)
-        with profiler.record_function(f"arignote:{kind}") as record:
+        # The record ends with the call, even if the operation goes on: if another thread ended it
+        # after the profiler has stopped, torch would write into freed memory.
+        with profiler.record_function(f"arignote:{kind}"):
             work = method(group, *arguments)
-            if isinstance(work, Queued):
-                backend.end_record_with(record, work.get_future())
         for hook in list(group.post_hooks.values()):
             hook(SimpleNamespace(**call, work=work))
     if type(work) is not Completed and backend.wants_works():
