@@ -10,7 +10,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from arignote.launch import leftovers
+from arignote.base import segments
 from arignote.launch.leftovers import Leftovers
 
 # Not a name of an MPI: tests that run at the same time look for those.
@@ -19,13 +19,13 @@ NAME = "arignote_test_segment."
 LAUNCHER = """
 import os, sys
 from arignote.config.settings import Launch
+from arignote.base import segments
 from arignote.base.fork_server import FORK_SERVER
-from arignote.launch import leftovers
 from arignote.launch.command import Launched
 from arignote.launch.flavors.base import Direct
 from arignote.launch.script import run_script
 
-leftovers._NAMES = (sys.argv[1],)
+segments._NAMES = (sys.argv[1],)
 worker = (
     "import mmap, os, sys, time\\n"
     "file = open('/dev/shm/' + sys.argv[1] + str(os.getpid()), 'w+b')\\n"
@@ -56,7 +56,7 @@ def test_nothing_is_left_of_a_killed_launcher(tmp_path, wait_until):
 
 
 def test_only_segments_of_an_mpi_are_removed(tmp_path, monkeypatch):
-    monkeypatch.setattr(leftovers, "_NAMES", (NAME,))
+    monkeypatch.setattr(segments, "_NAMES", (NAME,))
     mine, other = (Path("/dev/shm", f"{name}{os.getpid()}") for name in (NAME, "arignote_other."))
     left = Leftovers(tmp_path)
     try:
@@ -77,4 +77,4 @@ def test_only_segments_of_an_mpi_are_removed(tmp_path, monkeypatch):
 
 
 def test_segments_of_a_process_that_has_ended():
-    assert leftovers.mapped_segments(2**22 + 1) == set()
+    assert segments.mapped_segments(2**22 + 1) == set()

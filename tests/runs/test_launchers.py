@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 import torch
@@ -216,13 +217,16 @@ def test_a_worker_that_has_joined_alone_is_refused(cli):
 def test_srun_without_a_pmi(cli):
     task = {"SLURM_STEP_ID": "0", "SLURM_STEP_NUM_TASKS": "2", "SLURM_PROCID": "0"}
     code = "import arignote; print(arignote.size())"
-    alone = subprocess.run(
-        [sys.executable, "-c", code],
-        env=cli.environment | task | {"TMPDIR": str(cli.folder)},
-        capture_output=True,
-        text=True,
-        check=False,
-    )
+    with TemporaryDirectory(dir="/dev/shm") as shared:
+        places = {"TMPDIR": str(cli.folder), "OMPI_MCA_btl_sm_backing_directory": shared}
+        alone = subprocess.run(
+            [sys.executable, "-c", code],
+            env=cli.environment | task | places,
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+        assert not list(Path(shared).iterdir())
     assert alone.returncode == 2
     assert re.fullmatch(r".*srun started 2 tasks, .*`srun --mpi=pmix`.*\n", alone.stderr)
     assert [one.stdout for one in run_workers(cli, 2, "-c", code, **task)] == ["2\n"] * 2

@@ -20,7 +20,7 @@ import psutil
 import pytest
 
 import arignote
-from arignote.launch.leftovers import mapped_segments
+from arignote.base.segments import mapped_segments
 
 ROOT = Path(__file__).parents[2]
 NOTEBOOK = ROOT / "examples/notebook.ipynb"

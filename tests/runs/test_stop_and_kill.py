@@ -16,7 +16,7 @@ import pytest
 sys.path.insert(0, str(Path(__file__).parent))
 from long_run import LONG, finish, start
 
-from arignote.launch.leftovers import mapped_segments
+from arignote.base.segments import mapped_segments
 from arignote.recorder.events import read_events
 
 

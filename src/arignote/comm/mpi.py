@@ -23,6 +23,7 @@ import torch
 
 from arignote.base import control, failure
 from arignote.base.errors import LostWorkerError, UserError
+from arignote.base.segments import mapped_segments
 from arignote.comm.base import Communicator, Peer, Request, ScalarsRequest
 from arignote.comm.diagnosis import ANSWER_AFTER_SECONDS, Diagnosing, checksum
 from arignote.comm.watchdog import StatusQueries, Watchdog
@@ -59,6 +60,10 @@ def join_mpi(
     except (ImportError, RuntimeError) as error:
         raise UserError(f"{NO_MPI} ({str(error).splitlines()[0]})") from None
     size = MPI.COMM_WORLD.Get_size()
+    if size == 1:
+        # Open MPI leaves the segment of a process that no launcher of its own has started.
+        for segment in mapped_segments(os.getpid()):
+            segment.unlink(missing_ok=True)
     if by_srun and size != expected_size:
         raise UserError(
             f"srun started {expected_size} tasks, but MPI_COMM_WORLD has size {size}: use `srun "

@@ -16,10 +16,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from arignote.base.control import CONTROL_VARIABLE
+from arignote.base.segments import SHARED, mapped_segments
 
-_NAMES = ("mpich_shm_", "sm_segment.", "vader_segment.")
-"""How MPIs name their segments; no other file is touched."""
-_SHARED = Path("/dev/shm")
 _FOLDER_VARIABLE = "OMPI_MCA_btl_sm_backing_directory"
 _AFTER_DEATH = f"""
 while read -r segment; do set -- "$@" "$segment"; done
@@ -33,17 +31,6 @@ rm -rf "$@"
 """
 
 
-def mapped_segments(pid: int) -> set[Path]:
-    """The MPI segments that process `pid` maps; none if it has ended."""
-    found: set[Path] = set()
-    with suppress(OSError):
-        for line in Path(f"/proc/{pid}/maps").read_text(errors="replace").splitlines():
-            _, slash, name = line.partition(f" {_SHARED}/")
-            if slash and Path(name).name.startswith(_NAMES):
-                found.add(_SHARED / name.removesuffix(" (deleted)"))
-    return found
-
-
 class Leftovers:
     """The segments of one run, and a shell that removes them if this process is killed.
 
@@ -55,7 +42,7 @@ class Leftovers:
 
     def __init__(self, control_folder: Path) -> None:
         self._segments: set[Path] = set()
-        self._folder = _SHARED / f"{control_folder.name}-segments"
+        self._folder = SHARED / f"{control_folder.name}-segments"
         self._shell = subprocess.Popen(
             ["/bin/sh", "-c", _AFTER_DEATH, "sh", str(control_folder), str(self._folder)],
             stdin=subprocess.PIPE,

@@ -1,0 +1,21 @@
+"""The files in which an MPI shares memory between the processes of a host."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+
+_NAMES = ("mpich_shm_", "sm_segment.", "vader_segment.")
+"""How MPIs name their segments; no other file is touched."""
+SHARED = Path("/dev/shm")
+
+
+def mapped_segments(pid: int) -> set[Path]:
+    """The MPI segments that process `pid` maps; none if it has ended."""
+    found: set[Path] = set()
+    with suppress(OSError):
+        for line in Path(f"/proc/{pid}/maps").read_text(errors="replace").splitlines():
+            _, slash, name = line.partition(f" {SHARED}/")
+            if slash and Path(name).name.startswith(_NAMES):
+                found.add(SHARED / name.removesuffix(" (deleted)"))
+    return found
