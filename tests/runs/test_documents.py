@@ -198,7 +198,7 @@ ELSEWHERE = r"--host|^resize|^submit|/shared|my_transforms"
 def test_commands_for_one_machine(cli: Any) -> None:
     write_example_files(cli.folder)
     run_page(cli, ROOT / "README.md")
-    for name in "abc":
+    for name in ("a", "b", "c", "first"):
         shutil.copytree(cli.folder / "runs/mine", cli.folder / "runs" / name)
     for line in unmarked_commands():
         if not re.search(ELSEWHERE, line):
