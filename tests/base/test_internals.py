@@ -21,6 +21,8 @@ import arignote
 from arignote.base import internals
 from arignote.base.errors import UserError
 from arignote.base.internals import backend
+from arignote.comm.gloo import join_gloo
+from arignote.comm.meeting import Meeting
 from arignote.replica.buffers import buffers_of
 from arignote.replica.gradients import products
 from arignote.replica.gradients.passes import OwnPasses
@@ -224,6 +226,11 @@ STOPS = [
         lambda: buffers_of(nn.Tanh()),
     ),
     ("GradScaler", (torch.amp.GradScaler, "step", lambda *_: None), lambda: attach("local-sgd")),
+    (
+        "its profiler",
+        (torch._C._autograd, "_enable_record_function", None),
+        lambda: join_gloo(Meeting(0, 1, store=dist.HashStore()), 5.0),
+    ),
     ("its process groups", (backend, "below_autograd", torch.no_grad), group),
 ]
 

@@ -61,6 +61,23 @@ def test_what_does_not_fit_into_one_envelope():
     on_workers(3, work)
 
 
+def test_no_record_of_the_profiler_outlives_a_call():
+    """Gloo ends a record in the thread that waits, and so writes to a freed profile."""
+
+    def work(comm):
+        with torch.autograd.profiler.profile(enabled=comm.rank == 0) as profile:
+            for size in (1, 100_000):
+                vector = torch.ones(size)
+                ring_allreduce_(comm, vector, 0, "a sum", add_=torch.Tensor.add_, finish_=id)
+                assert vector.tolist() == [2] * size
+            torch.eye(2)
+        return profile
+
+    names = {event.name for event in on_workers(2, work)[0].function_events}
+    assert "aten::eye" in names
+    assert not [name for name in names if name.startswith("gloo")]
+
+
 def test_short_and_long_messages_keep_their_order_and_need_no_wait():
     sizes = [SHORT_BYTES, SHORT_BYTES + 1, 0, 1, 3 * SHORT_BYTES] * 20
 

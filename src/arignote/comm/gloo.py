@@ -18,6 +18,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
+from arignote.base import internals
 from arignote.base.errors import LostWorkerError
 from arignote.comm.base import Communicator, Peer, Request, ScalarsRequest
 from arignote.comm.diagnosis import Diagnosing, checksum
@@ -39,9 +40,10 @@ def join_gloo(meeting: Meeting, timeout_seconds: float) -> GlooCommunicator:
     """Return the communicator of all workers.
 
     Raises:
-        UserError: as `meet`.
+        UserError: as `meet`, or this torch is too new.
         LostWorkerError: a worker did not come in time, or cannot be reached.
     """
+    internals.require("its profiler", "training without MPI")
     store, peers = meet(meeting, timeout_seconds)
     rank, timeout = meeting.rank, timedelta(seconds=_CONNECT_SECONDS)
     try:

@@ -28,6 +28,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
+from arignote.base.internals import unprofiled
 from arignote.comm.jobs import JobThread
 
 Bytes: TypeAlias = npt.NDArray[np.uint8]
@@ -125,7 +126,7 @@ class Messages:
                 has_more = start + SHORT_BYTES < len(data)
                 _HEADER.pack_into(envelope.data, 0, channel, len(part), has_more)
                 envelope[_HEADER.size :] = part
-                self._sent.append(self._group.send([torch.from_numpy(envelope)], to, _ENVELOPES))
+                self._sent.append(_begin(self._group.send, envelope, to, _ENVELOPES))
             if len(self._sent) >= _SENT_AT_ONCE:
                 sent, self._sent = self._sent, []
                 self._in_background(lambda: [_has_ended_well(work) for work in sent])
@@ -141,7 +142,7 @@ class Messages:
     def _start(self, call: Callable[..., Any], data: Bytes, other: int, channel: int) -> Transfer:
         transfer = Transfer(other, None)
         with suppress(RuntimeError):
-            transfer.work = call([torch.from_numpy(data)], other, channel)
+            transfer.work = _begin(call, data, other, channel)
         self._open.add(transfer)
         return transfer
 
@@ -201,7 +202,7 @@ class Messages:
         envelope = np.empty(_HEADER.size + SHORT_BYTES, np.uint8)
         # If the connection is closed, what has arrived before must still be read.
         with suppress(RuntimeError):
-            work = self._group.recv([torch.from_numpy(envelope)], source, _ENVELOPES)
+            work = _begin(self._group.recv, envelope, source, _ENVELOPES)
             self._receives[source].append((work, envelope))
 
     def _file(self, message: Bytes, source: int, channel: int) -> None:
@@ -236,13 +237,18 @@ class Messages:
         # only way to wake them all now is a wait that times out.
         for other in self._others:
             with suppress(RuntimeError):
-                nothing = torch.from_numpy(np.empty(1, np.uint8))
-                self._group.recv([nothing], other, _ENVELOPES).wait(timedelta(milliseconds=1))
+                work = _begin(self._group.recv, np.empty(1, np.uint8), other, _ENVELOPES)
+                work.wait(timedelta(milliseconds=1))
         for waiter in self._waiters:
             waiter.stop()
         for thread in (*self._listeners, *self._waiters):
             thread.join(_GRACE_SECONDS)
         return silent
+
+
+def _begin(call: Callable[..., Any], data: Bytes, other: int, tag: int) -> Any:
+    """Return the request of gloo's `send` or `recv`, which may outlast a script's profile."""
+    return unprofiled(call, [torch.from_numpy(data)], other, tag)
 
 
 def _has_ended_well(work: Any) -> bool:

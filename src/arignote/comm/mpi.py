@@ -13,6 +13,7 @@ import platform
 import time
 from array import array
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -63,7 +64,8 @@ def join_mpi(
     if size == 1:
         # Open MPI leaves the segment of a process that no launcher of its own has started.
         for segment in mapped_segments(os.getpid()):
-            segment.unlink(missing_ok=True)
+            with suppress(OSError):
+                segment.unlink()
     if by_srun and size != expected_size:
         raise UserError(
             f"srun started {expected_size} tasks, but MPI_COMM_WORLD has size {size}: use `srun "

@@ -17,6 +17,7 @@ from arignote.base.internals.autograd import (
     has_tensor_hooks,
     is_for_chosen_inputs,
     is_in_backward,
+    unprofiled,
     will_run,
 )
 from arignote.base.internals.compiler import COMPILER_MODULE, not_compiled
@@ -94,6 +95,7 @@ __all__ = [
     "tree_map",
     "tree_map_only",
     "tree_unflatten",
+    "unprofiled",
     "users_of",
     "will_run",
     "works",

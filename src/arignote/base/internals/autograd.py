@@ -1,4 +1,4 @@
-"""Autograd's engine, and the hooks on parameters."""
+"""Autograd's engine, its profiler, and the hooks on parameters."""
 
 from __future__ import annotations
 
@@ -49,6 +49,23 @@ def has_tensor_hooks(parameter: torch.Tensor) -> bool:
 def has_later_hooks(parameter: torch.Tensor) -> bool:
     """Return whether the accumulation is followed by more hooks than ours, or we cannot tell."""
     return not works("hooks") or len(parameter._post_accumulate_grad_hooks or ()) > 1
+
+
+def unprofiled(call: Callable[..., Any], *arguments: Any) -> Any:
+    """Return the result of a call of which the profiler makes no record.
+
+    If a record ends after the profiler has stopped, torch writes into memory that it has freed.
+    """
+    _core()._autograd._enable_record_function(False)
+    try:
+        return call(*arguments)
+    finally:
+        _core()._autograd._enable_record_function(True)
+
+
+@assumption("its profiler")
+def _records_can_be_turned_off() -> bool:
+    return bool(unprofiled(abs, -1) == 1)
 
 
 @assumption("autograd's engine")
