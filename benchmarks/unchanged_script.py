@@ -44,7 +44,7 @@ class Setting:
 
 SETTINGS = {
     "100mbit": Setting("two hosts, 100 Mbit/s", 1e8, ("cnn", "alexnet"), 3),
-    "1gbit": Setting("two hosts, 1 Gbit/s", 1e9, ALL_MODELS, 3),
+    "1gbit": Setting("two hosts, 1 Gbit/s", 1e9, ALL_MODELS, 2, starts=7),
     ONE_HOST: Setting("one host", None, ALL_MODELS, 1, starts=3),
 }
 
