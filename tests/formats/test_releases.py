@@ -24,10 +24,12 @@ from arignote.tools.views.history import read_histories
 
 ALL = [(version, name) for version in (1, 2) for name in stored.cases(version) if name != "pair"]
 # Other tests resume today's format all the time, so only the heavy checks repeat these cases.
-ALL += [pytest.param(v, n, marks=pytest.mark.slow) for v in (3, "3-0.2.0") for n in stored.cases(3)]
-ALL += [("3-0.2.0", name) for name in ("logical", "sparseloco", "best-accuracy")]
+OF_FORMAT_3 = (3, "3-0.2.0", "3-0.3.0")
+ALL += [pytest.param(v, n, marks=pytest.mark.slow) for v in OF_FORMAT_3 for n in stored.cases(3)]
+ALL += [(v, n) for v in OF_FORMAT_3[1:] for n in ("logical", "sparseloco", "best-accuracy")]
+ALL += [("3-0.3.0", name) for name in ("trickle", "two-level-trickle")]
 VERSIONS = pytest.mark.parametrize(
-    "version", [1, 2, *(pytest.param(v, marks=pytest.mark.slow) for v in (3, "3-0.2.0"))]
+    "version", [1, 2, *(pytest.param(v, marks=pytest.mark.slow) for v in OF_FORMAT_3)]
 )
 
 
@@ -70,17 +72,22 @@ def expected(name, version):
 
 @pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="needs torch 2.9")
 @pytest.mark.parametrize(
-    ("name", "matrices"),
-    [("muon-regression", [(8, 16), (4, 8), (2, 4)]), ("muon-bottleneck", [(8, 16)])],
+    ("version", "name", "matrices"),
+    [
+        ("3-0.2.0", "muon-regression", [(8, 16), (4, 8), (2, 4)]),
+        ("3-0.2.0", "muon-bottleneck", [(8, 16)]),
+        ("3-0.3.0", "muon-regression", [(8, 16), (4, 8)]),
+        ("3-0.3.0", "muon-bottleneck", [(8, 16), (3, 8)]),
+    ],
 )
-def test_a_stored_run_keeps_its_division_between_muon_and_adamw(release, name, matrices):
+def test_a_stored_run_keeps_its_division_between_muon_and_adamw(release, version, name, matrices):
     run = Path("stopped", name)
-    release("3-0.2.0", str(run))
+    release(version, str(run))
     assert matrices_of_muon(run) == matrices
     assert resume(run) == (stored.STOP, [])
     assert matrices_of_muon(run) == matrices
     # Muon multiplies in bfloat16, which each kind of processor rounds in its own way.
-    stored.assert_close(stored.final_weights(run), expected(name, "3-0.2.0"), atol=1e-3)
+    stored.assert_close(stored.final_weights(run), expected(name, version), atol=1e-3)
 
 
 def matrices_of_muon(run):
@@ -91,12 +98,13 @@ def matrices_of_muon(run):
 
 
 @pytest.mark.parametrize(("name", "is_replaced"), [("best", False), ("best-loss", True)])
-def test_a_resumed_run_chooses_the_best_checkpoint_of_the_release(release, name, is_replaced):
+@pytest.mark.parametrize("version", OF_FORMAT_3[1:])
+def test_a_resumed_run_chooses_the_same_best_checkpoint(release, version, name, is_replaced):
     run = Path("stopped", name)
-    release("3-0.2.0", str(run))
+    release(version, str(run))
     before = load_trained(str(run), "best").checkpoint.weights
     assert resume(run) == (stored.STOP, [])
-    stored.assert_close(stored.final_weights(run), expected(name, "3-0.2.0"))
+    stored.assert_close(stored.final_weights(run), expected(name, version))
     then = json.loads(Path(f"expected/{name}.json").read_text())["name"]
     best = load_trained(str(run), "best").checkpoint.weights
     torch.testing.assert_close(best, load_trained(str(run), then).checkpoint.weights)

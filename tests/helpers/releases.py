@@ -6,7 +6,7 @@ from typing import Any
 
 import stored
 
-COMMITS = {1: "ca5bfa8", 2: "b4032a4", 3: "90e22e8", "3-0.2.0": "e36254d8"}
+COMMITS = {1: "ca5bfa8", 2: "b4032a4", 3: "90e22e8", "3-0.2.0": "e36254d8", "3-0.3.0": "a5c4da92"}
 """By what follows `format-` in the archive's name. 3 is format 3 as it was before its release."""
 NEWEST = list(COMMITS)[-1]
 
@@ -25,6 +25,11 @@ ADDED: dict[str, dict[str, dict[str, Any]]] = {
     },
 }
 """The cases of an archive besides `stored.cases`."""
+ADDED["3-0.3.0"] = ADDED["3-0.2.0"] | {
+    # With fixed options, the amount does not depend on timing.
+    "trickle": {"run.rule": "trickle:one_in=5,delay=2"},
+    "two-level-trickle": {"run.rule": "bsp/trickle:one_in=5,delay=2", "hosts": "aabb"},
+}
 
 
 def cases(release: int | str) -> dict[str, dict[str, Any]]:

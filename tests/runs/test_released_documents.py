@@ -25,13 +25,13 @@ import torch
 from PIL import Image
 
 from arignote.cli import main
-from arignote.launch import resize, train
+from arignote.launch import resize, script, train
 from arignote.launch.placement import place
 from arignote.tools.doctor import checks as doctor
 from arignote.tools.doctor import self_test
 
 ROOT = Path(__file__).parents[2]
-RELEASES = ("ca5bfa8", "b4032a4", "e36254d8")
+RELEASES = ("ca5bfa8", "b4032a4", "e36254d8", "a5c4da92")
 PAGE = r"README\.md|CONTRIBUTING\.md|docs/[\w-]+\.md"
 pytestmark = pytest.mark.slow
 
@@ -271,13 +271,16 @@ def only_check(folder: Path, monkeypatch, line: str) -> None:
         reached.append(place(settings))
         return doctor.Diagnosis(hosts={}, mpi={}, advice=[])
 
-    def try_training(settings):
+    def stop(settings, *_):
         reached.append(place(settings))
         raise SystemExit(0)
 
     monkeypatch.chdir(folder)
+    for name in re.findall(r'"([A-Z_]+)"', line):
+        monkeypatch.setenv(name, "made-up")
     monkeypatch.setattr(doctor, "examine", examine)
-    monkeypatch.setattr(self_test, "try_training", try_training)
+    monkeypatch.setattr(self_test, "try_training", stop)
+    monkeypatch.setattr(script, "prepare_script", stop)
     monkeypatch.setattr(train, "train", lambda settings, *_, **__: reached.append(settings))
     monkeypatch.setattr(resize, "ask", lambda _, launch, **__: reached.append(launch))
     if re.search("--devices cuda|my_transforms", line) and "--hosts" not in line:

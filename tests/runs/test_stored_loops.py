@@ -1,4 +1,4 @@
-"""What an own loop has saved with version 0.2.0; test_stored.py has the earlier releases."""
+"""What an own loop has saved since version 0.2.0; test_stored.py has the earlier releases."""
 
 import pytest
 import stored
@@ -6,10 +6,11 @@ from safetensors.torch import load_file
 
 
 @pytest.mark.slow
-def test_an_own_loop_resumes_to_the_weights_of_the_release(cli):
-    stored.unpack("3-0.2.0", cli.folder)
+@pytest.mark.parametrize(("version", "loops"), [("3-0.2.0", 4), ("3-0.3.0", 5)])
+def test_an_own_loop_resumes_to_the_weights_of_the_release(cli, version, loops):
+    stored.unpack(version, cli.folder)
     cli("run", "-n", "2", "--set", "launch.threads=1", "loop.py", "resume")
     undisturbed = sorted((cli.folder / "whole").iterdir())
-    assert len(undisturbed) == 4
+    assert len(undisturbed) == loops
     for then in undisturbed:
         stored.assert_close(load_file(cli.folder / "resume" / then.name), load_file(then))

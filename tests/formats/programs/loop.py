@@ -19,6 +19,8 @@ CASES = {
     "diloco": ("diloco:period=3", "auto"),
     "onebit": ("bsp", "asa:onebit"),
 }
+if not arignote.__version__.startswith(("0.1.", "0.2.")):
+    CASES["trickle"] = ("trickle:one_in=5,delay=2", "auto")
 STOP = 8
 
 
