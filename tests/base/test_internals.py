@@ -22,7 +22,7 @@ from arignote.base import internals
 from arignote.base.errors import UserError
 from arignote.base.internals import backend
 from arignote.comm.gloo import join_gloo
-from arignote.comm.meeting import Meeting
+from arignote.comm.rendezvous import Rendezvous
 from arignote.replica.buffers import buffers_of
 from arignote.replica.gradients import products
 from arignote.replica.gradients.passes import OwnPasses
@@ -229,7 +229,7 @@ STOPS = [
     (
         "its profiler",
         (torch._C._autograd, "_enable_record_function", None),
-        lambda: join_gloo(Meeting(0, 1, store=dist.HashStore()), 5.0),
+        lambda: join_gloo(Rendezvous(0, 1, store=dist.HashStore()), 5.0),
     ),
     ("its process groups", (backend, "below_autograd", torch.no_grad), group),
 ]

@@ -16,7 +16,7 @@ from arignote.base.errors import LostWorkerError, UserError
 from arignote.comm.base import Peer
 from arignote.comm.gloo import GlooCommunicator, join_gloo
 from arignote.comm.gloo_messages import SHORT_BYTES, Messages
-from arignote.comm.meeting import Meeting
+from arignote.comm.rendezvous import Rendezvous
 from arignote.comm.ring import ring_allreduce_
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "worker_checks"))
@@ -37,7 +37,7 @@ def on_workers(size, work):
     store = dist.HashStore()
 
     def worker(rank):
-        comm = join_gloo(Meeting(rank, size, store=store), 60.0)
+        comm = join_gloo(Rendezvous(rank, size, store=store), 60.0)
         try:
             return work(comm)
         finally:

@@ -18,10 +18,10 @@ def free_port():
 
 def pretend_process_group(monkeypatch, rank, size):
     """Let this process seem to be a member of torch's default process group."""
-    monkeypatch.setattr("arignote.comm.meeting.dist.is_initialized", lambda: True)
-    monkeypatch.setattr("arignote.comm.meeting.dist.get_rank", lambda: rank)
-    monkeypatch.setattr("arignote.comm.meeting.dist.get_world_size", lambda: size)
-    monkeypatch.setattr("arignote.comm.meeting.default_store", lambda: None)
+    monkeypatch.setattr("arignote.comm.rendezvous.dist.is_initialized", lambda: True)
+    monkeypatch.setattr("arignote.comm.rendezvous.dist.get_rank", lambda: rank)
+    monkeypatch.setattr("arignote.comm.rendezvous.dist.get_world_size", lambda: size)
+    monkeypatch.setattr("arignote.comm.rendezvous.default_store", lambda: None)
 
 
 def hide_mpi(folder, path):

@@ -23,7 +23,7 @@ from arignote.base.errors import LostWorkerError
 from arignote.comm.base import Communicator, Peer, Request, ScalarsRequest
 from arignote.comm.diagnosis import Diagnosing, checksum
 from arignote.comm.gloo_messages import SHORT_BYTES, Bytes, Inbox, Messages, Transfer
-from arignote.comm.meeting import Meeting, dist, first_line, meet
+from arignote.comm.rendezvous import Rendezvous, dist, first_line, wait_for_workers
 from arignote.comm.watchdog import StatusQueries
 
 _GATHER, _VECTOR, _STATUS = 1 << 15, (1 << 15) + 1, (1 << 15) + 2
@@ -36,16 +36,16 @@ _LOOK_SECONDS = 0.1
 """How often a wait looks at the clock, at queries, and for workers that have ended."""
 
 
-def join_gloo(meeting: Meeting, timeout_seconds: float) -> GlooCommunicator:
+def join_gloo(rendezvous: Rendezvous, timeout_seconds: float) -> GlooCommunicator:
     """Return the communicator of all workers.
 
     Raises:
-        UserError: as `meet`, or this torch is too new.
+        UserError: as `wait_for_workers`, or this torch is too new.
         LostWorkerError: a worker did not come in time, or cannot be reached.
     """
     internals.require("its profiler", "training without MPI")
-    store, peers = meet(meeting, timeout_seconds)
-    rank, timeout = meeting.rank, timedelta(seconds=_CONNECT_SECONDS)
+    store, peers = wait_for_workers(rendezvous, timeout_seconds)
+    rank, timeout = rendezvous.rank, timedelta(seconds=_CONNECT_SECONDS)
     try:
         group = dist.ProcessGroupGloo(dist.PrefixStore("gloo", store), rank, len(peers), timeout)
     except RuntimeError as error:

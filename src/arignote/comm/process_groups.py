@@ -10,7 +10,12 @@ from typing import TYPE_CHECKING
 
 from arignote.base import control
 from arignote.base.errors import UserError
-from arignote.comm.meeting import Meeting, default_group_size, find_meeting, size_in_variables
+from arignote.comm.rendezvous import (
+    Rendezvous,
+    default_group_size,
+    find_rendezvous,
+    size_in_variables,
+)
 
 if TYPE_CHECKING:
     from arignote.comm.base import Communicator
@@ -67,10 +72,10 @@ def form_groups(whole: Communicator, servers: int) -> ProcessGroups:
     return groups
 
 
-def open_groups(timeout_seconds: float, meeting: Meeting | None = None) -> ProcessGroups:
+def open_groups(timeout_seconds: float, rendezvous: Rendezvous | None = None) -> ProcessGroups:
     """All ranks of the run; see `open_communicator`."""
     return form_groups(
-        open_communicator(timeout_seconds, meeting), int(os.environ.get(SERVERS_VARIABLE, "0"))
+        open_communicator(timeout_seconds, rendezvous), int(os.environ.get(SERVERS_VARIABLE, "0"))
     )
 
 
@@ -96,37 +101,37 @@ def _torchrun_hides_mpi() -> bool:
     return os.environ.get("GROUP_WORLD_SIZE") != str(size) or "PMI_FD" in os.environ
 
 
-def meeting_without_mpi() -> Meeting | None:
-    """Return how this process meets the other workers; None if it uses MPI or is alone.
+def rendezvous_without_mpi() -> Rendezvous | None:
+    """Return the rendezvous of this process; None if it uses MPI or is alone.
 
     Raises:
-        UserError: as `find_meeting`.
+        UserError: as `find_rendezvous`.
     """
     # The only task of srun inherits what the batch script has exported for its other steps.
     is_only_task = os.environ.get(_TASKS_VARIABLE) == "1" and _TORCHRUN_VARIABLE not in os.environ
     if started_by_mpi() or (is_only_task and default_group_size() <= 1):
         return None
     # Some MPIs find the tasks of srun without any variable that we know.
-    return find_meeting(may_use_mpi=(_expected_size() or 1) > 1)
+    return find_rendezvous(may_use_mpi=(_expected_size() or 1) > 1)
 
 
-def open_communicator(timeout_seconds: float, meeting: Meeting | None = None) -> Communicator:
+def open_communicator(timeout_seconds: float, rendezvous: Rendezvous | None = None) -> Communicator:
     """All ranks that MPI or a launcher of torch has started, or else a single worker.
 
     Args:
-        meeting: how the workers meet without MPI, if the script has said so.
+        rendezvous: how the workers find each other without MPI, if the script has said so.
 
     Raises:
-        UserError: as `join_mpi` and `find_meeting`.
+        UserError: as `join_mpi` and `find_rendezvous`.
         LostWorkerError: as `join_gloo`.
     """
     expected, is_mpi = _expected_size(), started_by_mpi()
     if not is_mpi:
-        meeting = meeting or meeting_without_mpi()
-        if meeting is not None:
+        rendezvous = rendezvous or rendezvous_without_mpi()
+        if rendezvous is not None:
             from arignote.comm.gloo import join_gloo
 
-            return join_gloo(meeting, timeout_seconds)
+            return join_gloo(rendezvous, timeout_seconds)
     if expected == 1 or (expected is None and not is_mpi):
         from arignote.comm.serial import SerialCommunicator
 

@@ -18,8 +18,8 @@ from multiprocessing.util import register_after_fork
 from typing import NamedTuple
 
 from arignote.base.control import die_with_parent
-from arignote.comm.meeting import size_in_variables
-from arignote.comm.process_groups import meeting_without_mpi, started_by_mpi
+from arignote.comm.process_groups import rendezvous_without_mpi, started_by_mpi
+from arignote.comm.rendezvous import size_in_variables
 
 _JOINED = "ARIGNOTE_JOINED"
 """Set by a worker when it joins: its process id, its job, its torchrun, and its `Identity`."""
@@ -107,9 +107,12 @@ def identity_without_joining() -> Identity | None:
     # The script has not joined yet. It may do so later, or leave that to this process.
     if os.environ.get(STARTED, str(os.getpid())) != str(os.getpid()):
         return Identity(*(int(os.environ.get(name, "0")) for name in _PLACE))
-    if not _is_of_multiprocessing() or (meeting := meeting_without_mpi()) is None:
+    if not _is_of_multiprocessing() or (rendezvous := rendezvous_without_mpi()) is None:
         return None
     # After `mp.spawn`, the variables may describe the parent, and not the process group.
     rank, size, local_rank = (os.environ.get(name, "") for name in _PLACE)
-    is_known = (rank, size) == (str(meeting.rank), str(meeting.size)) and local_rank.isdecimal()
-    return Identity(meeting.rank, meeting.size, int(local_rank) if is_known else UNKNOWN)
+    is_known = (rank, size) == (
+        str(rendezvous.rank),
+        str(rendezvous.size),
+    ) and local_rank.isdecimal()
+    return Identity(rendezvous.rank, rendezvous.size, int(local_rank) if is_known else UNKNOWN)

@@ -27,9 +27,9 @@ from arignote.base.control import RUN_VARIABLE, die_with_parent
 from arignote.base.devices import DEVICES_VARIABLE
 from arignote.base.errors import ArignoteError, UserError
 from arignote.comm.location import found_devices, pick_device
-from arignote.comm.meeting import Meeting, default_group_size
 from arignote.comm.objects import allgather_over, broadcast_over
 from arignote.comm.process_groups import ProcessGroups, open_groups, started_by_mpi
+from arignote.comm.rendezvous import Rendezvous, default_group_size
 from arignote.comm.serial import SerialCommunicator
 from arignote.engine import faults
 from arignote.recorder.events import OUT_VARIABLE
@@ -52,7 +52,7 @@ class Process:
     """This process as a member of the run, from the first call to the end of the script.
 
     Args:
-        meeting: how the workers meet without MPI, if the script has said so.
+        rendezvous: how the workers find each other without MPI, if the script has said so.
 
     Attributes:
         groups: the workers, and the servers if there are any.
@@ -62,7 +62,7 @@ class Process:
         loops: the open loops over sharded loaders.
     """
 
-    def __init__(self, meeting: Meeting | None = None) -> None:
+    def __init__(self, rendezvous: Rendezvous | None = None) -> None:
         self.device: torch.device | None = None
         self.attachments: list[Attachment] = []
         self.attached = self.sharded = 0
@@ -73,7 +73,7 @@ class Process:
         """The argument that the script passed to `sys.exit`."""
         self._patches = [internals.patch_of_excepthook(self._uncaught).hold()]
         """They outlast `detach`, since an error must end all workers as long as the run goes on."""
-        self.groups = self._join(meeting)
+        self.groups = self._join(rendezvous)
         everyone, workers = self.groups.whole, self.groups.workers
         self._rank, self._size = everyone.rank, everyone.size
         self.identity = children.Identity(workers.rank, workers.size, workers.local_rank)
@@ -106,7 +106,7 @@ class Process:
             self._undo_patches()
             sys.exit(0)
 
-    def _join(self, meeting: Meeting | None) -> ProcessGroups:
+    def _join(self, rendezvous: Rendezvous | None) -> ProcessGroups:
         if children.is_run_of_its_own():
             launchers = control.CONTROL_VARIABLE, control.RELAY_VARIABLE, RUN_VARIABLE
             rule = control.RULE_VARIABLE, control.EXCHANGE_VARIABLE
@@ -120,7 +120,7 @@ class Process:
             die_with_parent()
             self._patches.append(control.note_exits())
             signal.signal(control.INTERRUPT, lambda *_: signal.raise_signal(signal.SIGINT))
-        return open_groups(_JOIN_SECONDS, meeting)
+        return open_groups(_JOIN_SECONDS, rendezvous)
 
     def refuse_if_joined_too_early(self) -> None:
         """Raise a UserError if this process took itself for the only worker, and is not."""
@@ -212,15 +212,15 @@ class Process:
 _process: Process | None = None
 
 
-def process(meeting: Meeting | None = None) -> Process:
-    """The `Process` object; the first call joins the run, as `meeting` says if there is no MPI.
+def process(rendezvous: Rendezvous | None = None) -> Process:
+    """The `Process` object; the first call joins the run, through `rendezvous` without MPI.
 
     Raises:
         UserError: this process is a worker's child, which cannot communicate.
     """
     global _process
     if _process is None and not children.is_helper():
-        _process = Process(meeting)
+        _process = Process(rendezvous)
     if _process is None or (_process.pid != os.getpid() and _process.identity.size > 1):
         raise UserError(
             "a child process of a worker, such as a loader's, cannot communicate: call only rank, "

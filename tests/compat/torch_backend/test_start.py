@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 
 from arignote.compat.torch_backend.group import Group
-from arignote.compat.torch_backend.meeting import announce
+from arignote.compat.torch_backend.group_rendezvous import announce
 from arignote.launch.ranks import tasks_here, variables
 
 MASTER = ("a", "1", "4")

@@ -140,8 +140,8 @@ def _init_process_group(original: Callable[..., None], *arguments: Any, **option
     """Join the run, and create the group. If there is MPI, it replaces the script's backend."""
     global timeout
     from arignote.comm.gloo import GlooCommunicator
-    from arignote.comm.meeting import dist, meeting_for, with_place_from_url
     from arignote.comm.process_groups import started_by_mpi
+    from arignote.comm.rendezvous import dist, rendezvous_for, with_place_from_url
     from arignote.script.process import process
 
     given = with_place_from_url(inspect.signature(original).bind(*arguments, **options).arguments)
@@ -153,7 +153,7 @@ def _init_process_group(original: Callable[..., None], *arguments: Any, **option
     if not has_size and url not in (None, "env://", "mpi://"):
         # A rendezvous handler of the script's own may know of other workers.
         refuse(f"{url} without a world_size", "pass rank and world_size to init_process_group")
-    workers = process(None if is_mpi else meeting_for(given, timeout)).groups.workers
+    workers = process(None if is_mpi else rendezvous_for(given, timeout)).groups.workers
     for name, ours in (("world_size", workers.size), ("rank", workers.rank)):
         theirs = given.get(name, -1)
         theirs = int(os.environ.get(name.upper(), ours)) if theirs in (-1, None) else theirs

@@ -21,7 +21,7 @@ from arignote.comm.group import GroupCommunicator
 from arignote.compat.torch_backend.adapt import adapt_torch
 from arignote.compat.torch_backend.collectives import Collectives
 from arignote.compat.torch_backend.dispatch import NamedGroup, placeholder, register_kernels
-from arignote.compat.torch_backend.meeting import connect
+from arignote.compat.torch_backend.group_rendezvous import connect
 from arignote.compat.torch_backend.monitor import monitored_barrier
 from arignote.compat.torch_backend.on_gpus import OnGPUs
 from arignote.compat.torch_backend.work import WorkQueue

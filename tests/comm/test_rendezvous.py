@@ -12,8 +12,8 @@ from torch_launch import pretend_process_group
 
 from arignote.base.errors import LostWorkerError, UserError
 from arignote.comm import gloo, mpi
-from arignote.comm.meeting import Meeting, host_names, meet
 from arignote.comm.process_groups import open_communicator
+from arignote.comm.rendezvous import Rendezvous, host_names, wait_for_workers
 from arignote.comm.serial import SerialCommunicator
 
 TORCH = {"RANK": "1", "WORLD_SIZE": "4", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "1"}
@@ -28,7 +28,9 @@ MPIRUN = {"OMPI_COMM_WORLD_SIZE": "2"}
 
 @pytest.fixture
 def chosen(monkeypatch):
-    monkeypatch.setattr(gloo, "join_gloo", lambda meeting, _: f"gloo {meeting.rank}/{meeting.size}")
+    monkeypatch.setattr(
+        gloo, "join_gloo", lambda rendezvous, _: f"gloo {rendezvous.rank}/{rendezvous.size}"
+    )
     monkeypatch.setattr(mpi, "join_mpi", lambda expected_size, **_: f"mpi {expected_size}")
 
     def choose(variables):
@@ -95,9 +97,12 @@ def test_wrong_variables(chosen, change, words):
 
 
 def start(store, ranks, seconds=60.0):
-    """Let some of three workers meet; return the future of each."""
+    """Start the rendezvous on some of three workers; return the future of each."""
     with ThreadPoolExecutor(3) as pool:
-        return [pool.submit(meet, Meeting(rank, 3, store=store), seconds) for rank in ranks]
+        return [
+            pool.submit(wait_for_workers, Rendezvous(rank, 3, store=store), seconds)
+            for rank in ranks
+        ]
 
 
 def test_each_start_has_new_keys_and_names_who_is_missing():
@@ -118,22 +123,24 @@ def test_each_start_has_new_keys_and_names_who_is_missing():
 
 def test_a_store_that_cannot_be_used(monkeypatch):
     with pytest.raises(UserError, match="got rank 3 among 3 workers"):
-        meet(Meeting(3, 3), 1.0)
-    with pytest.raises(UserError, match=r"the workers cannot meet: .*port number missing"):
-        meet(Meeting(1, 3, "tcp://127.0.0.1"), 1.0)
+        wait_for_workers(Rendezvous(3, 3), 1.0)
+    with pytest.raises(
+        UserError, match=r"the rendezvous of the workers failed: .*port number missing"
+    ):
+        wait_for_workers(Rendezvous(1, 3, "tcp://127.0.0.1"), 1.0)
 
     def unreachable(*_, **__):
         raise dist.DistNetworkError("timed out\nand a traceback")
 
-    monkeypatch.setattr("arignote.comm.meeting.dist.rendezvous", unreachable)
+    monkeypatch.setattr("arignote.comm.rendezvous.dist.rendezvous", unreachable)
     with pytest.raises(LostWorkerError, match=r"\(timed out\): check .* MASTER_PORT$"):
-        meet(Meeting(1, 3, timeout=timedelta(seconds=1)), 1.0)
+        wait_for_workers(Rendezvous(1, 3, timeout=timedelta(seconds=1)), 1.0)
 
 
 def test_an_interface_that_does_not_exist(monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "none0")
     with pytest.raises(LostWorkerError, match=r"cannot connect .*none0.*set GLOO_SOCKET_IFNAME"):
-        gloo.join_gloo(Meeting(0, 1, store=dist.HashStore()), 1.0)
+        gloo.join_gloo(Rendezvous(0, 1, store=dist.HashStore()), 1.0)
 
 
 def test_systems_with_one_host_name_get_different_names():

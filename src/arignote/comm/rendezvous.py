@@ -1,4 +1,4 @@
-"""How workers without MPI find each other: in the store that torch.distributed would use.
+"""The rendezvous of workers without MPI, in the store that torch.distributed would use.
 
 torchrun keeps its store when it restarts the workers, and its hosts may count the restarts
 differently. So worker 0 gives each start a name, under which all keys of that start are new.
@@ -34,8 +34,8 @@ _NAP_SECONDS = 0.01
 
 
 @dataclass(frozen=True)
-class Meeting:
-    """A worker's place, and the way to the store, as in `init_process_group`."""
+class Rendezvous:
+    """A worker's rank, the world size and the way to the store, as in `init_process_group`."""
 
     rank: int
     size: int
@@ -56,14 +56,14 @@ def size_in_variables() -> int:
     return _number("WORLD_SIZE", 1) if "RANK" in os.environ else 1
 
 
-def find_meeting(*, may_use_mpi: bool) -> Meeting | None:
+def find_rendezvous(*, may_use_mpi: bool) -> Rendezvous | None:
     """Return what the default process group or torchrun's variables say; None for one worker.
 
     Raises:
         UserError: the variables name several workers but no store, and MPI is no alternative.
     """
     if (size := default_group_size()) > 1:
-        return Meeting(dist.get_rank(), size, store=default_store())
+        return Rendezvous(dist.get_rank(), size, store=default_store())
     if (size := size_in_variables()) <= 1:
         return None
     missing = [name for name in _ADDRESS_VARIABLES if not os.environ.get(name)]
@@ -72,7 +72,7 @@ def find_meeting(*, may_use_mpi: bool) -> Meeting | None:
             f"WORLD_SIZE is {size}, but {missing[0]} is not set: start the workers with torchrun "
             f"or `arignote run -n {size} SCRIPT`, or unset RANK to train alone"
         )
-    return None if missing else Meeting(_number("RANK", 0), size)
+    return None if missing else Rendezvous(_number("RANK", 0), size)
 
 
 def with_place_from_url(given: Mapping[str, Any]) -> dict[str, Any]:
@@ -91,15 +91,15 @@ def with_place_from_url(given: Mapping[str, Any]) -> dict[str, Any]:
     return arguments
 
 
-def meeting_for(given: Mapping[str, Any], timeout: timedelta) -> Meeting | None:
-    """Return the meeting that these arguments of `init_process_group` ask for; None if alone."""
+def rendezvous_for(given: Mapping[str, Any], timeout: timedelta) -> Rendezvous | None:
+    """Return the rendezvous that these arguments of `init_process_group` ask for; None if alone."""
     rank, size = given.get("rank", -1), given.get("world_size", -1)
     rank = _number("RANK", -1) if rank in (-1, None) else rank
     size = _number("WORLD_SIZE", 1) if size in (-1, None) else size
     init_method = given.get("init_method") or "env://"
     if size <= 1 or init_method == "mpi://":
         return None
-    return Meeting(rank, size, init_method, given.get("store"), timeout)
+    return Rendezvous(rank, size, init_method, given.get("store"), timeout)
 
 
 def _number(variable: str, default: int) -> int:
@@ -109,28 +109,28 @@ def _number(variable: str, default: int) -> int:
         raise UserError(f"{variable} is {os.environ[variable]!r}: expected a number") from None
 
 
-def meet(meeting: Meeting, seconds: float) -> tuple[Any, tuple[Peer, ...]]:
+def wait_for_workers(rendezvous: Rendezvous, seconds: float) -> tuple[Any, tuple[Peer, ...]]:
     """Wait for all workers; return a part of the store that is new, and the workers.
 
     Raises:
         UserError: the rank or the address of the store is not valid.
         LostWorkerError: the store cannot be reached, or a worker did not come in time.
     """
-    rank, size, store = meeting.rank, meeting.size, meeting.store
+    rank, size, store = rendezvous.rank, rendezvous.size, rendezvous.store
     if not 0 <= rank < size:
         raise UserError(f"got rank {rank} among {size} workers: set RANK to 0 to {size - 1}")
-    timeout = meeting.timeout or timedelta(seconds=seconds)
+    timeout = rendezvous.timeout or timedelta(seconds=seconds)
     try:
         if store is None:
-            store = next(dist.rendezvous(meeting.init_method, rank, size, timeout=timeout))[0]
+            store = next(dist.rendezvous(rendezvous.init_method, rank, size, timeout=timeout))[0]
         start = _Start(dist.PrefixStore("arignote", store), rank, size, timeout.total_seconds())
         fresh = start.lead() if rank == 0 else start.follow()
         notes = [json.loads(fresh.get(_key(other))) for other in range(size)]
     except ValueError as error:
-        raise UserError(f"the workers cannot meet: {first_line(error)}") from None
+        raise UserError(f"the rendezvous of the workers failed: {first_line(error)}") from None
     except dist.DistError as error:
         raise LostWorkerError(
-            f"worker {rank} cannot meet the others in torch's store ({first_line(error)}): check "
+            f"worker {rank} cannot reach torch's rendezvous store ({first_line(error)}): check "
             "that all workers were started, and that they reach MASTER_ADDR at MASTER_PORT"
         ) from None
     hosts = host_names([(note["name"], note["system"]) for note in notes])
