@@ -8,26 +8,54 @@ from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import numpy as np
 import torch
 
 from arignote.base.errors import ArignoteError
 from arignote.base.seeds import load_random_state, random_state
+from arignote.comm.base import Communicator
 from arignote.comm.objects import allgather_over
-from arignote.data.base import Batch, map_batch, tensors_in
+from arignote.config.settings import Settings
+from arignote.data.base import Batch, Dataset, map_batch, tensors_in
 from arignote.data.loading.pool import SampleRequest
 from arignote.data.sharding import worker_slice
+from arignote.engine.logical import LogicalWorkers
 from arignote.models.base import Model
 from arignote.trainer import own_metrics
+from arignote.trainer.attributes import Attributes
+from arignote.trainer.feed import DeviceTransform, Feed
 from arignote.trainer.own_metrics import Accumulated, Leftovers, NotWholeError, Piece
-
-if TYPE_CHECKING:
-    from arignote.trainer.torch_task import TorchTask
+from arignote.trainer.scores import Scores
 
 _WHAT = "the end of the validation"
 _TOP = {"error": 1, "error_top5": 5}
+
+
+class ValidatedTask(Protocol):
+    """The part of a task that `Validation` uses; `TorchTask` implements it."""
+
+    model: Model
+    settings: Settings
+    device: torch.device
+    comm: Communicator
+    logical: LogicalWorkers | None
+    workers: int
+    dataset: Dataset
+    feed: Feed
+    transform: DeviceTransform
+    scores: Scores
+    attributes: Attributes
+
+    def loss(self, batch: Batch) -> torch.Tensor:
+        """Call the model's `loss`; `scores` then has the outputs of the module."""
+
+    def report_bad_input(self, loss: float, batch: Batch, request: SampleRequest) -> None:
+        """If a loss is not finite because of a bad sample, warn once and name the sample."""
+
+    def warn(self, message: str) -> None:
+        """Give a warning, unless it was given before."""
 
 
 @dataclass
@@ -52,7 +80,7 @@ class Validation:
         classes: how often each class occurred in the last validation.
     """
 
-    def __init__(self, task: TorchTask) -> None:
+    def __init__(self, task: ValidatedTask) -> None:
         self._task, self._model = task, task.model
         self.classes = Counter[str]()
         self._has_own = type(task.model).metrics is not Model.metrics

@@ -13,20 +13,18 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import torch
+from torch import nn
 
 from arignote.base import internals, nccl_order
 from arignote.base.errors import UserError
 from arignote.comm.base import Communicator
 from arignote.replica.gradients import graph, products
-from arignote.replica.gradients.factors import accumulator_of
+from arignote.replica.gradients.factors import Passes, accumulator_of
 from arignote.replica.gradients.flat import FlatGradients
 from arignote.replica.gradients.weighted import Term, WeightedSum, weigh
-
-if TYPE_CHECKING:
-    from arignote.replica.module_replica import ModuleReplica
 
 
 class OwnPasses:
@@ -104,6 +102,24 @@ class Pass:
     """The ids of the parameters whose gradient it has multiplied by the share."""
 
 
+class WatchedReplica(Protocol):
+    """The part of a script's replica that `WatchedPasses` uses; `ModuleReplica` implements it."""
+
+    module: nn.Module
+    trained: list[nn.Parameter]
+    flat_gradients: FlatGradients | None
+    passes: Callable[[], Passes | None]
+
+    def optimized(self) -> list[nn.Parameter]:
+        """Return the tensors that the optimizers update."""
+
+    def missing(self) -> list[nn.Parameter]:
+        """Return the tensors that are trained now, but are not in the flat vectors yet."""
+
+    def to_train(self) -> list[nn.Parameter]:
+        """Return the parameters that the flat vectors will hold once they are rebuilt."""
+
+
 class WatchedPasses(ABC):
     """The backward passes that a script runs. Its door says in `plan` what each one means.
 
@@ -115,7 +131,7 @@ class WatchedPasses(ABC):
     node_hooks = 1
 
     def __init__(
-        self, replica: ModuleReplica, weighted: WeightedSum, handles: list[Any], *, averages: bool
+        self, replica: WatchedReplica, weighted: WeightedSum, handles: list[Any], *, averages: bool
     ) -> None:
         internals.require("autograd's engine", "the exchange in backward()")
         internals.require("its reentrant checkpoints", "the exchange in backward()")
