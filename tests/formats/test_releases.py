@@ -27,7 +27,8 @@ ALL = [(version, name) for version in (1, 2) for name in stored.cases(version) i
 OF_FORMAT_3 = (3, "3-0.2.0", "3-0.3.0")
 ALL += [pytest.param(v, n, marks=pytest.mark.slow) for v in OF_FORMAT_3 for n in stored.cases(3)]
 ALL += [(v, n) for v in OF_FORMAT_3[1:] for n in ("logical", "sparseloco", "best-accuracy")]
-ALL += [("3-0.3.0", name) for name in ("trickle", "two-level-trickle")]
+TRICKLE = ("trickle", "two-level-trickle", "trickle-adamw", "trickle-three")
+ALL += [("3-0.3.0", name) for name in TRICKLE]
 VERSIONS = pytest.mark.parametrize(
     "version", [1, 2, *(pytest.param(v, marks=pytest.mark.slow) for v in OF_FORMAT_3)]
 )
@@ -55,6 +56,15 @@ def test_a_stopped_run_resumes_to_the_undisturbed_weights(release, version, name
             # Its specs now spell out the options whose defaults have changed.
             missing = {key for key in missing if not key.endswith((".staleness", ".reader"))}
         assert missing == set(), "see docs/formats.md"
+
+
+@pytest.mark.parametrize(("name", "senders"), [("trickle-adamw", 2), ("trickle-three", 3)])
+def test_the_stored_runs_of_trickle_have_a_stretch_and_messages_in_flight(unpacked, name, senders):
+    checkpoint = stored.newest_checkpoint(unpacked["3-0.3.0"] / "stopped" / name)
+    state = load_state(checkpoint / "worker-00000.safetensors")["rule"]
+    _, delay = state["amount"]
+    assert state["stretch"] > 1.1
+    assert [len(messages) for messages in state["flights"]] == [senders] * delay
 
 
 def expected(name, version):

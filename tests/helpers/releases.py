@@ -11,6 +11,12 @@ COMMITS = {1: "ca5bfa8", 2: "b4032a4", 3: "90e22e8", "3-0.2.0": "e36254d8", "3-0
 NEWEST = list(COMMITS)[-1]
 
 _MUON = {"optimizer.name": "muon", "optimizer.learning_rate": 0.01}
+_ADAMW = {
+    "optimizer.name": "adamw",
+    "optimizer.momentum": 0.0,
+    "optimizer.learning_rate": 0.01,
+    "optimizer.weight_decay": 0.1,
+}
 _BEST = {"checkpoint.keep_best": True, "checkpoint.every_epochs": 1}
 ADDED: dict[str, dict[str, dict[str, Any]]] = {
     "3-0.2.0": {
@@ -29,6 +35,9 @@ ADDED["3-0.3.0"] = ADDED["3-0.2.0"] | {
     # With fixed options, the amount does not depend on timing.
     "trickle": {"run.rule": "trickle:one_in=5,delay=2"},
     "two-level-trickle": {"run.rule": "bsp/trickle:one_in=5,delay=2", "hosts": "aabb"},
+    # AdamW's steps are stretched, by more than 1.5 only with more than two senders.
+    "trickle-adamw": {"run.rule": "trickle:one_in=15,delay=2", **_ADAMW},
+    "trickle-three": {"run.rule": "trickle:one_in=5,delay=3", "launch.workers": 3, **_ADAMW},
 }
 
 
