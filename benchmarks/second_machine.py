@@ -250,13 +250,14 @@ def echo_task(study: Study, title: str) -> None:
     for method, runs in results.items():
         speeds, times = ["", ""], ["", ""]
         # Two cores cannot time four workers.
-        for place, mbit in enumerate(LINKS_MBIT if task.workers == 2 and method != ONE else ()):
-            alone = study.step_seconds(task, ONE, 0)[0]
-            seconds, is_measured = study.step_seconds(task, method, mbit)
-            speeds[place] = f"{'' if is_measured else '≤ '}{2 * alone / seconds:.2f}"
-            steps = steps_to(goal, runs)
-            part = f"{steps * seconds / (task.steps * alone):.2f}" if steps else ""
-            times[place] = f"{'' if is_measured else '≥ '}{part}" if steps else "never"
+        if task.workers == 2 and method != ONE:
+            for column, mbit in enumerate(LINKS_MBIT):
+                alone = study.step_seconds(task, ONE, 0)[0]
+                seconds, is_measured = study.step_seconds(task, method, mbit)
+                speeds[column] = f"{'' if is_measured else '≤ '}{2 * alone / seconds:.2f}"
+                steps = steps_to(goal, runs)
+                part = f"{steps * seconds / (task.steps * alone):.2f}" if steps else ""
+                times[column] = f"{'' if is_measured else '≥ '}{part}" if steps else "never"
         first = f"{title}, rate {rate:g}" if method == ONE else ""
         name = f"`{study.chosen_rule(task, method)}`" if method in (TRICKLE, IN_HOSTS) else method
         echo_row(first, name, *quality(runs, results[DDP]), *speeds, *times)

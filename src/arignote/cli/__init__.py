@@ -61,8 +61,9 @@ def _refuse_empty(context: click.Context, parameter: click.Parameter, value: Any
 
 def _parameters(command: click.Command) -> Iterator[click.Parameter]:
     yield from command.params
-    for member in command.commands.values() if isinstance(command, click.Group) else ():
-        yield from _parameters(member)
+    if isinstance(command, click.Group):
+        for member in command.commands.values():
+            yield from _parameters(member)
 
 
 for parameter in _parameters(arignote):

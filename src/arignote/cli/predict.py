@@ -85,8 +85,9 @@ def predict(
         given["rules"], given["exchanges"], clusters[-1], settings
     )
     calibration = read_calibration(Path(run), settings) if run else None
-    for warning in calibration.warnings if calibration else ():
-        click.echo(f"arignote: {warning}", err=True)
+    if calibration:
+        for warning in calibration.warnings:
+            click.echo(f"arignote: {warning}", err=True)
     codecs = (codec_of(choice.exchange) for choice in choices)
     costs, refused = measure_costs(settings, codecs, given["seconds"])
     costs = calibration.apply(costs) if calibration else costs

@@ -94,8 +94,9 @@ def circulate(
         flights.append(_Flight(hop, piece, room, message, requests))
 
     try:
-        for piece in range(min(pieces, WINDOW) if hops else 0):
-            launch(0, piece, first(piece))
+        if hops:
+            for piece in range(min(pieces, WINDOW)):
+                launch(0, piece, first(piece))
         while flights:
             comm.wait(flights[0].requests, what)
             hop, piece, received, message, _ = flights.popleft()

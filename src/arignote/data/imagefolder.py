@@ -61,11 +61,12 @@ def list_images(folder: Path, options: ImageFolderOptions | None = None) -> Enco
     options = options or ImageFolderOptions()
     folders = Folders(image_suffixes(options.reader), options)
     paths, labels, classes, reading = folders.list_labeled(folder)
-    for split in paths if options.skip_bad else ():
-        listed = set(paths[split])
-        paths[split], labels[split] = _without_bad(paths[split], labels[split], options.reader)
-        bad = sorted(listed.difference(paths[split]))
-        reading = replace(reading, left_out=(*(reading.left_out or ()), *bad))
+    if options.skip_bad:
+        for split in paths:
+            listed = set(paths[split])
+            paths[split], labels[split] = _without_bad(paths[split], labels[split], options.reader)
+            bad = sorted(listed.difference(paths[split]))
+            reading = replace(reading, left_out=(*(reading.left_out or ()), *bad))
     return EncodedSplits({s: ImageFiles(paths[s]) for s in paths}, labels, classes, reading)
 
 

@@ -123,8 +123,10 @@ class TreeSum:
 
     def all_gather_(self, what: str) -> int:
         """Give all processes the whole mean after `reduce_scatter_`, and return the bytes sent."""
+        if self._comm.size == 1:
+            return 0
         sent = 0
-        for vector in self._gradients if self._comm.size > 1 else ():
+        for vector in self._gradients:
             if self._is_shared(vector):
                 sent += self._route.all_gather_(vector, what)
                 continue

@@ -266,8 +266,11 @@ def expand_nodes(text: str) -> list[str]:
     for part in re.findall(r"(?:[^,\[\]]|\[[^\]]*\])+", text):
         expanded = [""]
         for plain, ranges in re.findall(r"([^\[\]]+)|\[([^\]]*)\]", part):
-            tails = [plain] if plain else []
-            for one in [] if plain else ranges.split(","):
+            if plain:
+                expanded = [name + plain for name in expanded]
+                continue
+            tails: list[str] = []
+            for one in ranges.split(","):
                 match = re.fullmatch(r"(\d+)(?:-(\d+))?", one)
                 if match is None:
                     raise error

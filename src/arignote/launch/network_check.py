@@ -44,7 +44,9 @@ def missing_interfaces(hosts: Mapping[str, Addresses], arguments: Sequence[str])
         if (name := variable.partition("_MCA_")[2]) and name in arguments[:-1]:
             setting, value = name, arguments[arguments.index(name) + 1]
         # NCCL's ^docker names the interfaces to avoid.
-        for host, addresses in hosts.items() if value and value[0] != "^" else ():
+        if not value or value.startswith("^"):
+            continue
+        for host, addresses in hosts.items():
             if not any(_has(addresses, part.strip(), setting) for part in value.split(",")):
                 yield (
                     f"{host} has no interface {value}, which {setting} names: name one of "
@@ -69,14 +71,15 @@ def slow_links(rates: Mapping[tuple[str, str], float]) -> Iterator[str]:
     for pair, rate in rates.items():
         best |= {host: max(best.get(host, 0), rate) for host in pair}
     slow = set()
-    for host, rate in best.items() if len(best) > 2 else ():
-        usual = median(other for name, other in best.items() if name != host)
-        if rate < usual / 2:
-            slow.add(host)
-            yield (
-                f"{host} reaches at most {rate:.0f} Mbit/s, the other hosts {usual:.0f}: check its "
-                "cable, switch port and interface, and look for other traffic"
-            )
+    if len(best) > 2:
+        for host, rate in best.items():
+            usual = median(other for name, other in best.items() if name != host)
+            if rate < usual / 2:
+                slow.add(host)
+                yield (
+                    f"{host} reaches at most {rate:.0f} Mbit/s, the other hosts {usual:.0f}: check "
+                    "its cable, switch port and interface, and look for other traffic"
+                )
     rest = {pair: rate for pair, rate in rates.items() if slow.isdisjoint(pair)}
     for (first, second), rate in rest.items():
         usual = min(best[first], best[second])

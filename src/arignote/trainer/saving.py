@@ -308,7 +308,9 @@ class Saver:
             then, now = card.get(key, ()), self.task.data_card().get(key, ())
             # A class may get a new name, but no name may get a new number.
             numbers = {text: number for number, text in enumerate(now)}
-            for number, text in enumerate(then if len(numbers) == len(now) else ()):
+            if len(numbers) != len(now):
+                continue  # A name that occurs twice has no single number.
+            for number, text in enumerate(then):
                 if numbers.get(text, number) != number:
                     raise CheckpointError(
                         f"{text!r} is {what} {number} in checkpoint {name}, but {numbers[text]} in "

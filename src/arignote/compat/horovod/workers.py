@@ -100,7 +100,9 @@ def init(comm: Any = None, process_sets: Any = None) -> None:
     global_process_set.ranks = list(range(size()))
     _sets.clear()
     _sets[0] = global_process_set
-    for given in () if isinstance(process_sets, str) else process_sets or ():
+    if not process_sets or isinstance(process_sets, str):
+        return
+    for given in process_sets:
         process_set = given if isinstance(given, ProcessSet) else ProcessSet(given)
         if any(process_set.ranks == other.ranks for other in _sets.values()):
             # Horovod leaves a duplicate unregistered here, and refuses it later.

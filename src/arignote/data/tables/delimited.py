@@ -125,7 +125,8 @@ def _find_header(
         if names:
             fitting = sum(len(row) == len(names) for row in rows.values())
             found.append(((fitting,), layout(tuple(names), int(bool(stated)))))
-        for place in () if names else list(rows)[:_LONGEST_TITLE]:
+            continue
+        for place in list(rows)[:_LONGEST_TITLE]:
             # A spreadsheet may have wrapped a name within its cell.
             wrapped = reader(lines[place : place + 3])
             header = [clean_name(cell) for cell in next(wrapped)]

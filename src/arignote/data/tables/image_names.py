@@ -48,8 +48,10 @@ def named_images(rows: Rows, column: str) -> ImageFiles:
 def _find_image(folder: Path, name: str) -> str:
     """Return the path of an image whose name may lack its suffix, or an empty text."""
     name = user_path(name.replace("\\", "/").replace("\0", ""))
+    if not name:
+        return ""
     spellings = (name, unicodedata.normalize("NFC", name), unicodedata.normalize("NFD", name))
-    for suffix in ("", *SUFFIXES, ".JPG", ".JPEG") if name else ():
+    for suffix in ("", *SUFFIXES, ".JPG", ".JPEG"):
         for spelling in dict.fromkeys(spellings):
             if os.path.isfile(path := str(folder / (spelling + suffix))):  # noqa: PTH113
                 return path

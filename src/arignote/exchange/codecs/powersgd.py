@@ -212,8 +212,10 @@ def orthogonalize_on_device(p: torch.Tensor) -> None:
     for k in range(p.shape[1]):
         column, earlier = wide[:, k], wide[:, :k]
         before = column.square().sum()
-        for _ in range(2 if k else 0):
-            column.sub_(earlier @ (column @ earlier))
+        if k > 0:
+            # The second pass removes what rounding has left of the earlier columns.
+            for _ in range(2):
+                column.sub_(earlier @ (column @ earlier))
         after = column.square().sum()
         column.mul_(after.rsqrt().masked_fill_(after <= DEPENDENT * before, 0))
     p.copy_(wide.masked_fill_(~wide.isfinite().all(), torch.nan))

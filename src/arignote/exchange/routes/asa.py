@@ -247,5 +247,7 @@ class _Round:
     def _finish(self, number: int) -> None:
         """Wait for the means of the other slices' chunks, and decode them."""
         self.comm.wait(self.gathered.pop(number), self.what)
-        for rank in self._owners(number) if not self.codec.lossless else ():
+        if self.codec.lossless:
+            return  # The means have arrived in the vector itself.
+        for rank in self._owners(number):
             self.codec.decode(self._mean_wire(rank, number), self.vector[self._chunk(rank, number)])

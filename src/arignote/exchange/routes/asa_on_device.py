@@ -60,8 +60,10 @@ class RoundOnDevice:
         lossless, parts, mean = self._codec.lossless, self._parts, self._encoded(self._own)
         arriving = {r: parts[r] if lossless else self._wire(parts[r]) for r in self._others}
         sent = self._transfer(dict.fromkeys(self._others, mean), arriving, _GATHER)
+        if lossless:
+            return sent
         # All workers must continue with the same values, so the owner decodes its mean too.
-        for rank, wire in () if lossless else (arriving | {self._comm.rank: mean}).items():
+        for rank, wire in (arriving | {self._comm.rank: mean}).items():
             if len(wire):
                 self._codec.decode(wire, parts[rank])
         return sent

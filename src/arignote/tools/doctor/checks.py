@@ -104,8 +104,9 @@ def examine(settings: Launch, *, timeout_seconds: float, link_seconds: float = 0
         for link in mpi.pop("links", [])
     ]
     clocks = mpi.pop("clocks", [])
-    for name, ahead in zip(names, clocks, strict=False) if len(names) > 1 else ():
-        facts[name].clock_seconds = ahead
+    if len(names) > 1:
+        for name, ahead in zip(names, clocks, strict=False):
+            facts[name].clock_seconds = ahead
     advice += _mismatches(facts, slots, settings.threads or 1)
     addresses = {name: one.addresses for name, one in facts.items()}
     advice += missing_interfaces(addresses, settings.mpirun_arguments)
