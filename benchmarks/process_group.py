@@ -94,7 +94,7 @@ PARTS = {"all_reduce": all_reduce, "ddp": ddp}
 @click.option("--seconds", default=12.0, show_default=True, help="For each size or model.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def main(parts: tuple[str, ...], seconds: float, as_json: bool) -> None:
-    """Time allreduces and steps of DDP over both backends."""
+    """Time all-reduces and steps of DDP over both backends."""
     dist.init_process_group("arignote", "mpi://")
     both = {"arignote": dist.group.WORLD, "gloo": dist.new_group(backend="gloo")}
     rows = [row for name in parts or PARTS for row in PARTS[name](both, seconds)]

@@ -6,10 +6,10 @@ DATA is the folder that `four_tasks.py` describes. The results of all runs are k
 folder, so an interrupted study goes on where it was. It takes some hours on two cores, and needs
 root (`scripts/netlab`), transformers, peft and torchft.
 
-Losses come from runs on this host, where `trickle` sends the amount that it has chosen in a first
-run at 10 Mbit/s. Times come from two emulated hosts. A peer that would need more than
-`LONGEST_SECONDS` for one exchange is not timed: its time is calculated from its bytes, which
-favors it.
+Losses come from runs on this host, where `trickle` uses the compression ratio that it has chosen in
+a first run at 10 Mbit/s. Times come from two emulated hosts. A peer that would need more than
+`LONGEST_SECONDS` for one exchange is not timed: its time is calculated from its bytes, which favors
+it.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ POWERSGD, DILOCO, TORCHFT = "DDP, PowerSGD", "`diloco`", "torchft's DiLoCo"
 IN_HOSTS = "`bsp/trickle`"
 METHODS = ONE, DDP, TRICKLE, IN_HOSTS, DILOCO, POWERSGD, TORCHFT
 UNSETTLED_STEPS = 6
-"""In the first steps, `trickle` compiles its pass and chooses its amount."""
+"""In the first steps, `trickle` compiles its pass and chooses its compression ratio."""
 Result = dict[str, Any]
 
 
@@ -177,7 +177,7 @@ class Study:
         return fastest(self.run(task, method, rate, seed, mbit=mbit, steps=steps), stretch), True
 
     def chosen_rule(self, task: Task, method: str) -> str:
-        """Return `trickle` or `bsp/trickle`, with the amount that two hosts choose at 10 Mbit/s."""
+        """Return `trickle` or `bsp/trickle`, with the options chosen by two hosts at 10 Mbit/s."""
         pair = next(one for one in TASKS.values() if one.name == task.name)
         first = self.run(pair, TRICKLE, pair.rates[1], SEEDS[0], mbit=LINKS_MBIT[0])
         one_in, delay = first["choice"]

@@ -178,7 +178,7 @@ def test_another_processor_is_named_at_a_resume(train, settings, monkeypatch, ca
     monkeypatch.setattr("arignote.comm.location.processor_name", lambda: "Other")
     train(1, settings, resume=True)
     assert "goes on with processor: Other" in caplog.text
-    assert "so its bits may differ" in caplog.text
+    assert "so it may not be bitwise reproducible" in caplog.text
 
 
 DRAWS = """

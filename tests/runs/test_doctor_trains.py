@@ -33,8 +33,8 @@ def test_wrong_and_failed_routes_stand_out():
     routes = {"a": found | {"difference": float("nan")}, "b": found | {"resumes": False}, "c": {}}
     text = Trial(routes=routes, problems=["c has failed"]).text()
     text = " ".join(text.split())
-    assert "| a | WRONG | nan | same bits |" in text
-    assert "| b | WRONG | 0e+00 | OTHER BITS |" in text
+    assert "| a | WRONG | nan | bitwise identical |" in text
+    assert "| b | WRONG | 0e+00 | DIFFERENT |" in text
     assert "| c | FAILED |" in text
     assert text.endswith("problem: c has failed")
 

@@ -62,7 +62,7 @@ def using(device: torch.device) -> AbstractContextManager[object]:
 
 
 def make_deterministic() -> None:
-    """Let torch choose only algorithms that give the same bits in every run."""
+    """Let torch choose only algorithms that give bitwise identical results in every run."""
     # cuBLAS reads this when it starts, and torch refuses matrix products without it.
     os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
     torch.backends.cudnn.benchmark = False

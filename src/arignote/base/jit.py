@@ -1,6 +1,6 @@
 """Loops over large arrays, compiled by Numba, so no C compiler is needed.
 
-With `jit`, sums and products are rounded separately (no fused multiply-add), so the bits do not
+With `jit`, sums and products are rounded separately (no fused multiply-add), so the results do not
 depend on the machine. Numba caches compiled loops on disk; without a writable folder, each process
 compiles them.
 """

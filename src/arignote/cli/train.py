@@ -51,7 +51,7 @@ def _completes(registry: Registry) -> Any:
     "--logical-workers",
     type=int,
     metavar="K",
-    help="Train as K workers, with the same bits for any -n.",
+    help="Train as K workers; the result is bitwise identical for any -n.",
 )
 @click.option("--epochs", type=int, help="Passes over the data set.")
 @click.option("--steps", type=int, help="Stop after so many steps.")

@@ -51,7 +51,7 @@ class LinkRate:
 
     def resume(self, stored: int, *, same_workers: bool) -> bool:
         """Take the rate of a checkpoint, unless the user has set one; return whether it changed."""
-        # With other workers the bits change anyway, so a run without a rate may get one.
+        # With other workers the rounding changes anyway, so a run without a rate may get one.
         if self.source == "set" or stored == self.mbit or not (stored or same_workers):
             return False
         self.mbit, self.source = stored, "stored"
@@ -69,7 +69,7 @@ class Request(Protocol):
 
 
 class ScalarsRequest(Protocol):
-    """A pending nonblocking allreduce of scalars, to which this worker has contributed."""
+    """A pending nonblocking all-reduce of scalars, to which this worker has contributed."""
 
     def done(self) -> bool:
         """Whether all workers have contributed; does not wait."""

@@ -1,17 +1,18 @@
 """A sum over all workers that autograd can differentiate any number of times.
 
-Each worker calls backward on its own loss L_i, and its gradients are multiplied by a share w_i
-afterwards, when they are averaged. So the workers together differentiate sum_i w_i L_i. If a worker
-uses y = sum_j x_j, and g_i = dL_i/dy, the gradient that worker j must pass on to x_j is
+Each worker calls backward on its own loss L_i, and its gradients are multiplied by a loss weight
+w_i (`share` in the code) afterwards, when they are averaged. So the workers together differentiate
+sum_i w_i L_i. If a worker uses y = sum_j x_j, and g_i = dL_i/dy, the gradient that worker j must
+pass on to x_j is
 
     sum_i w_i g_i / w_j
 
 That is again a sum over all workers, which gives the higher derivatives. A worker with w_j = 0 adds
 nothing, not even a NaN, and passes on zeros.
 
-The shares do not apply to a derivative that becomes part of the loss, such as a force or a gradient
-penalty: `torch.autograd.grad(outputs.sum(), inputs, create_graph=True)` means the plain sum of the
-outputs of all workers. There, every w_i that is not 0 is taken as 1.
+The weights do not apply to a derivative that becomes part of the loss, such as a force or a
+gradient penalty: `torch.autograd.grad(outputs.sum(), inputs, create_graph=True)` means the plain
+sum of the outputs of all workers. There, every w_i that is not 0 is taken as 1.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """All-gathers that cross the network while the worker computes, several at a time.
 
-Each worker sends its row to every other one directly, so the latency counts once. MPI moves data
-only inside its calls, so a thread polls the open requests, and sleeps between the polls.
+Each worker sends its message to every other one directly, so the latency counts once. MPI moves
+data only inside its calls, so a thread polls the open requests, and sleeps between the polls.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ class Gathers:
         return gather
 
     def wait(self, gather: Gather, what: str) -> None:
-        """Wait until the rows have arrived, and this worker's own has left.
+        """Wait until the others' messages have arrived, and this worker's own has left.
 
         Raises:
             LostWorkerError: a worker did not respond before the deadline.

@@ -291,7 +291,7 @@ class _Queries(StatusQueries):
 
 @dataclass
 class _Scalars:
-    """A pending allreduce of scalars."""
+    """A pending all-reduce of scalars."""
 
     is_done: Callable[[], bool]
     finish: Callable[[str], npt.NDArray[np.float64]]

@@ -140,7 +140,7 @@ def bind(cpus: frozenset[int], children: Sequence[int] = ()) -> None:
 
 
 def computed_with(locations: Sequence[Location]) -> dict[str, str]:
-    """Everything besides the settings that can change the last bits of a run's weights."""
+    """Everything besides the settings that can change the rounding of a run's weights."""
     found: dict[str, dict[str, None]] = {}
     for one in locations:
         if one.name:

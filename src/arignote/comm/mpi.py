@@ -1,8 +1,8 @@
 """The communicator over MPI, using mpi4py, which loads the site's MPI library at run time.
 
-Every collective starts with a small nonblocking allreduce that we poll. So it can time out, and the
-waiting workers can find out which ones are missing (`comm.watchdog`). Then follows MPI's blocking
-call, which is the fastest, guarded by a watchdog.
+Every collective starts with a small nonblocking all-reduce that we poll. So it can time out, and
+the waiting workers can find out which ones are missing (`comm.watchdog`). Then follows MPI's
+blocking call, which is the fastest, guarded by a watchdog.
 """
 
 from __future__ import annotations
@@ -40,8 +40,8 @@ _NAP_SECONDS = 0.0002
 LARGEST_COUNT = 2**31 - 1
 """MPI counts in 32 bits, so longer buffers travel in pieces."""
 _PADDING = (0.0,) * 24
-"""Pads small allreduces to the same length. If workers call different collectives, the first number
-reveals it; with different lengths, MPI would raise an error that does not help a user."""
+"""Pads small all-reduces to the same length. If workers call different collectives, the first
+number reveals it; with different lengths, MPI would raise an error that does not help a user."""
 
 
 def join_mpi(
@@ -138,7 +138,7 @@ class MPICommunicator(Diagnosing):
         return request
 
     def _finish(self, request: _Scalars, what: str) -> npt.NDArray[np.float64]:
-        """Poll the allreduce until it is complete.
+        """Poll the all-reduce until it is complete.
 
         Raises:
             UserError: other workers have called a different collective.
@@ -156,7 +156,7 @@ class MPICommunicator(Diagnosing):
         return np.frombuffer(request.total, count=request.count, offset=8)
 
     def allreduce_(self, vector: torch.Tensor, what: str) -> None:
-        """MPI's own Allreduce, in place; see `Communicator.allreduce_`."""
+        """Call MPI_Allreduce in place; see `Communicator.allreduce_`."""
         with self._watchdog.guard(what, self.timeout_seconds):
             for piece in _pieces(vector.numpy() if vector.is_cpu else vector):
                 self._comm.Allreduce(self._mpi.IN_PLACE, piece)
@@ -302,7 +302,7 @@ class _MPIQueries(StatusQueries):
 
 @dataclass(eq=False)
 class _Scalars:
-    """A pending allreduce of scalars, with the memory that it reads and writes."""
+    """A pending all-reduce of scalars, with the memory that it reads and writes."""
 
     mine: array[float]
     total: array[float]
@@ -360,6 +360,6 @@ class RawMean:
         self._scale = np.float32(1 / comm.Get_size())
 
     def __call__(self) -> None:
-        """One allreduce and one multiplication."""
+        """One all-reduce and one multiplication."""
         self._allreduce(self._in_place, self._buffer)
         np.multiply(self._array, self._scale, out=self._array)

@@ -1,12 +1,12 @@
 """Collectives on a ring, in which each worker sends only to the next one.
 
-    allreduce    2 (p-1) hops; slice s is summed in the order s, s+1, ..., s-1, and then passed on
+    all-reduce   2 (p-1) hops; slice s is summed in the order s, s+1, ..., s-1, and then passed on
     all-gather   p-1 hops
 
 Patarasuk and Yuan 2009. Each link carries one flow in each direction, so no two senders compete for
 a receiver. Messages are short enough for MPI to send them without asking the receiver first. A
 piece is passed on as soon as it has arrived, which keeps the same number of messages under way from
-the first hop to the last. The size of the messages does not change the bits of a sum.
+the first hop to the last. The size of the messages does not change how a sum is rounded.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _TAG = 4
 
 
 def ring_wins(vector_bytes: int, workers: int) -> bool:
-    """Whether the bytes of an allreduce take longer than the latency of a ring's further hops."""
+    """Whether the bytes of an all-reduce take longer than the latency of a ring's extra hops."""
     return workers == 2 or vector_bytes >= workers * _LEAST_SLICE_BYTES
 
 
@@ -59,7 +59,7 @@ class Pieces:
         return self.leaving(hop + 1, piece)
 
 
-class _Flight(NamedTuple):
+class _PendingHop(NamedTuple):
     hop: int
     piece: int
     inbox: torch.Tensor
@@ -85,21 +85,21 @@ def circulate(
         arrived: gets the hop, the piece and its message, and returns the message to pass on.
     """
     left, right = (comm.rank - 1) % comm.size, (comm.rank + 1) % comm.size
-    flights: deque[_Flight] = deque()
+    pending: deque[_PendingHop] = deque()
     sent = 0
 
     def launch(hop: int, piece: int, message: torch.Tensor) -> None:
         room = inbox(hop, piece)
         requests = [comm.receive(room, left, _TAG), comm.send(message, right, _TAG)]
-        flights.append(_Flight(hop, piece, room, message, requests))
+        pending.append(_PendingHop(hop, piece, room, message, requests))
 
     try:
         if hops:
             for piece in range(min(pieces, WINDOW)):
                 launch(0, piece, first(piece))
-        while flights:
-            comm.wait(flights[0].requests, what)
-            hop, piece, received, message, _ = flights.popleft()
+        while pending:
+            comm.wait(pending[0].requests, what)
+            hop, piece, received, message, _ = pending.popleft()
             sent += message.nbytes
             message = arrived(hop, piece, received)
             if hop + 1 < hops:
@@ -107,7 +107,7 @@ def circulate(
             elif piece + WINDOW < pieces:
                 launch(0, piece + WINDOW, first(piece + WINDOW))
     except BaseException:
-        comm.abandon(flights)
+        comm.abandon(pending)
         raise
     return sent
 

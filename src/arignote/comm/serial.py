@@ -17,7 +17,7 @@ from arignote.comm.base import Communicator, Peer, Request, ScalarsRequest
 
 @dataclass
 class _Scalars:
-    """A completed allreduce."""
+    """A completed all-reduce."""
 
     values: npt.NDArray[np.float64]
 

@@ -205,7 +205,7 @@ class CodecState:
             mean = partial(_average, self._prepared_exchange(layout, vector), vector)
             return self._run(mean, vector).then(lambda done: done.value()[0])
         # A new DDP model has other buckets in its first step than the model that was saved. To
-        # compute the same bits, this one pass waits for all gradients, and uses the saved buckets.
+        # stay bitwise identical, this pass waits for all gradients, and uses the saved buckets.
         released: Any = torch.futures.Future()
         sizes = [parameter.numel() for parameter in bucket.parameters()]
         self._held_buckets.append((layout, vector.split(sizes), released))

@@ -16,7 +16,7 @@ _OPTIONS = {"scheme": "weights", "overlap": "on", "factors": "on", "delay": 1}
 
 
 def check_logical(settings: Settings) -> None:
-    """Raise a UserError if a run with logical workers could not have the same bits everywhere."""
+    """Raise a UserError unless logical workers can give bitwise identical results everywhere."""
     count, workers, run = settings.train.logical_workers, settings.launch.workers, settings.run
     if not count:
         return
@@ -30,7 +30,7 @@ def check_logical(settings: Settings) -> None:
             f"--logical-workers is for an arignote.Model, but {run.model} loads its own data and "
             "updates itself: leave it out"
         )
-    prefix = "--logical-workers promises the same bits with any number of workers, which"
+    prefix = "--logical-workers promises bitwise identical results for any -n, which"
     if run.rule.name != "bsp":
         raise UserError(f"{prefix} the rule {run.rule} cannot give: use bsp")
     for name, value in _OPTIONS.items():
@@ -66,7 +66,7 @@ def at_most_logical(settings: Settings) -> Settings:
 
 
 def launch_for(settings: Settings) -> Launch:
-    """Return `launch`, with one thread by default, since their number changes the bits."""
+    """Return `launch`, with one thread by default, since their number changes the rounding."""
     launch = settings.launch
     is_fixed = launch.threads or not settings.train.logical_workers
     return launch if is_fixed else launch.model_copy(update={"threads": 1})

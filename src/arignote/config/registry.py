@@ -25,8 +25,8 @@ RULES = Registry(
     slowmo            rules.slowmo:SlowMo           local-sgd with momentum across rounds
     diloco            rules.diloco:DiLoCo           long periods; the mean change feeds an outer Nesterov optimizer
     streaming-diloco  rules.diloco:StreamingDiLoCo  diloco by fragments, sent while the workers compute
-    sparseloco        rules.sparseloco:SparseLoCo   long periods; only the largest changes are sent, in two bits each
-    trickle           rules.trickle:Trickle         every step, in the background: as much of each worker's step as the link carries
+    sparseloco        rules.sparseloco:SparseLoCo   long periods; top-k of the changes, quantized to two bits, with error feedback
+    trickle           rules.trickle:Trickle         every step, in the background: top-k of each worker's update, as much as the link carries
     swap              rules.swap:Swap               every period, random pairs swap weights (for GANs)
     two-level         rules.two_level:TwoLevel      INNER/OUTER, such as bsp/diloco: one rule within a host, another across hosts
     """,
@@ -37,9 +37,9 @@ ROUTES = Registry(
     "route",
     """
     name       target                               summary
-    allreduce  exchange.routes.allreduce:Allreduce  the MPI library's own allreduce over the whole flat vector
-    asa        exchange.routes.asa:ASA              alltoall - sum in fp32 - allgather, by chunks both ways at once; takes every codec
-    ring       exchange.routes.ring:Ring            each worker adds its values and passes them to the next: fills a slow link
+    allreduce  exchange.routes.allreduce:Allreduce  the MPI library's own all-reduce over the whole flat vector
+    asa        exchange.routes.asa:ASA              all-to-all, sum in fp32, all-gather, in pipelined chunks; takes every codec
+    ring       exchange.routes.ring:Ring            ring all-reduce: each worker sends only to the next, which fills a slow link
     shm        exchange.routes.shm:SharedMemory     one host: each worker sums its slice of everybody's vector in place
     hier       exchange.routes.hier:Hierarchical    several hosts: shm inside each, ring or asa between them, each byte crossing once
     nccl       exchange.routes.nccl:NCCL            GPUs: NVIDIA's library, inside a host and between hosts
@@ -54,10 +54,10 @@ CODECS = Registry(
     fp32      exchange.codecs.fp32:FP32          full precision, nothing lost
     fp16      exchange.codecs.fp16:FP16          half precision, scaled block by block
     bf16      exchange.codecs.bf16:BF16          the upper half of each float32
-    int8      exchange.codecs.int8:INT8          a byte each, rounded at random
-    onebit    exchange.codecs.onebit:OneBit      signs and a scale a block; what is lost is sent later
-    topk      exchange.codecs.topk:TopK          topk[,k=0.01,momentum=0]: the largest elements; the rest is sent later
-    powersgd  exchange.codecs.powersgd:PowerSGD  powersgd[,rank=4]: layers as products of thin matrices; the rest is sent later
+    int8      exchange.codecs.int8:INT8          one byte per element, with stochastic rounding
+    onebit    exchange.codecs.onebit:OneBit      signs and one scale per block, with error feedback
+    topk      exchange.codecs.topk:TopK          topk[,k=0.01,momentum=0]: top-k sparsification, with error feedback
+    powersgd  exchange.codecs.powersgd:PowerSGD  powersgd[,rank=4]: a low-rank approximation of each layer, with error feedback
     """,
     base="arignote.exchange.base:Codec",
 )

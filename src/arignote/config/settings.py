@@ -86,8 +86,8 @@ class Launch(Section):
     ethernet_tuning: bool = True
     """Tune Open MPI's TCP transport if a job spans several hosts."""
     link_mbit: Annotated[int, Field(ge=0, le=10**8)] = 0
-    """The rate between hosts in Mbit/s, from which buckets and factors follow; 0: that of the
-    checkpoint, or else measured and rounded to a power of ten."""
+    """The rate between hosts in Mbit/s, from which the buckets and the use of sufficient factors
+    follow; 0: that of the checkpoint, or else measured and rounded to a power of ten."""
     environment: list[str] = []
     """Names of further environment variables to forward to other hosts."""
     fork_workers: bool = True
@@ -120,8 +120,8 @@ class Train(Section):
     batch_size: Annotated[int, Field(ge=1, le=10**9)] = 32
     """Samples per worker and step."""
     logical_workers: Annotated[int, Field(ge=0, le=2**16)] = 0
-    """Train as this many workers, with the same bits on any number of processes up to it; see
-    [Runs](runs.md#logical-workers). 0: each process is one worker."""
+    """Train as this many workers, with bitwise identical results on any number of processes up to
+    it; see [Runs](runs.md#logical-workers). 0: each process is one worker."""
     balance: bool = False
     """Give faster workers larger parts of a batch (synchronous rules only); results then depend on
     measured times."""
@@ -154,8 +154,8 @@ class Train(Section):
     """Samples per worker in a batch of the validation; 0: 256, but on a GPU at most
     `batch_size`."""
     deterministic: bool = False
-    """Use only algorithms that give the same bits in every run; without it, runs on GPUs may differ
-    in their last digits."""
+    """Use only algorithms that give bitwise identical results in every run; without it, runs on
+    GPUs may differ in their last digits."""
     timeout_seconds: Positive = 300.0
     """How long a worker waits for others before an error names who did not respond."""
     on_nan: Literal["stop", "continue"] = "stop"

@@ -1,13 +1,13 @@
-"""Base classes of routes and codecs.
+"""Base classes of routes (all-reduce algorithms) and codecs (compressors).
 
 One round, for a vector x of n elements and weights w_i (their mean over the p workers is 1):
 
     x <- (w_0 x_0 + w_1 x_1 + ... + w_{p-1} x_{p-1}) * (1/p)
 
-The routes shm and asa round after each product and each sum, in this order, so both give the same
-bits no matter how the vector is split. hier first sums within each host, ring starts each slice
-at another worker, and MPI and NCCL choose their own order; with two workers, the order does not
-matter.
+The routes shm and asa round after each product and each sum, in this order, so their results are
+bitwise identical no matter how the vector is split. hier first sums within each host, ring starts
+each slice at another worker, and MPI and NCCL choose their own order; with two workers, the order
+does not matter.
 """
 
 from __future__ import annotations
@@ -49,8 +49,8 @@ class Codec(ABC):
     averages them and encodes the mean for all workers. So most codecs only define `encode` and
     `decode`.
 
-    Values are float32, on the CPU (but see `on_devices`), 1-D and contiguous. A wire is the
-    uint8 tensor that is sent: its size depends only on the number of elements, its contents only on
+    Values are float32, on the CPU (but see `on_devices`), 1-D and contiguous. `wire` is the message
+    buffer, a uint8 tensor: its size depends only on the number of elements, its contents only on
     the arguments of `encode`.
     """
 
@@ -63,7 +63,7 @@ class Codec(ABC):
     block: ClassVar[int] = 1
     """Elements that are encoded together; vectors are split at multiples of it."""
     chunk: ClassVar[int] = 1 << 16
-    """Elements per message, a multiple of `block`. With a small wire, more save time."""
+    """Elements per message, a multiple of `block`. At a high compression ratio, more save time."""
     worker_rows: int = 0
     """Vectors of state that a worker keeps for its own values, such as error feedback."""
     owner_rows: int = 0
@@ -88,10 +88,10 @@ class Codec(ABC):
 
     @abstractmethod
     def wire_bytes(self, elements: int) -> int:
-        """Size of the wire for `elements` values of one worker."""
+        """Size of the message for `elements` values of one worker."""
 
     def mean_wire_bytes(self, elements: int, workers: int) -> int:
-        """Size of the wire for the mean over `workers`."""
+        """Size of the message for the mean over `workers`."""
         return self.wire_bytes(elements)
 
     @abstractmethod
@@ -128,7 +128,7 @@ class Codec(ABC):
 class BlockCodec(Codec):
     """A codec with one float32 scale per block of elements.
 
-    The wire holds the scales, then `bits` bits per element, then zeros up to a multiple of four
+    The message holds the scales, then `bits` bits per element, then zeros up to a multiple of four
     bytes.
     """
 
@@ -169,11 +169,11 @@ class Route(ABC):
     needs_sync: ClassVar[bool] = True
     """Whether all workers must synchronize before each exchange, which `Exchange` sees to."""
     splittable: bool = False
-    """Whether exchanging a vector in parts gives the same bits (with a lossless codec)."""
+    """Whether exchanging a vector in parts is bitwise identical (with a lossless codec)."""
     between_hosts: ClassVar[str] = ""
     """What to use instead between hosts, if this route works within one host only."""
     follows_link: ClassVar[bool] = False
-    """Whether the link rate may choose ways that change the last bits of a mean."""
+    """Whether the link rate may choose algorithms that round a mean differently."""
     is_queued: ClassVar[bool] = False
     """Whether its operations are only queued on the device, so that the host does not wait."""
     shares_memory: ClassVar[bool] = False

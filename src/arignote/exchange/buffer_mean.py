@@ -1,4 +1,4 @@
-"""Average a model's buffers over the workers, and keep the bits of values that are equal.
+"""Average a model's buffers over the workers, and leave equal values bitwise unchanged.
 
     x <- sum_i w_i x_i / n      where the x_i differ
     x <- x                      where they are equal on all workers

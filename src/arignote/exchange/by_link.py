@@ -1,4 +1,4 @@
-"""What follows from the link rate: the size of the buckets, and which layers travel as factors.
+"""The link rate decides the size of the buckets, and which layers send sufficient factors.
 
 These are functions of sizes alone, so a run can be repeated, and `arignote predict` can use them.
 """
@@ -15,7 +15,7 @@ _BUCKET_SECONDS = 0.01
 LEAST_ELEMENTS = 1 << 15
 """Smaller weights save less time than the workers need to agree on them."""
 THREAD_FLOPS = 40e9
-"""What we assume of a thread. A measured speed would let the bits depend on timings."""
+"""What we assume of a thread. A measured speed would let the result depend on timings."""
 _SEARCH_SECONDS = 1e-9
 """The time for each element of an embedding, to find the used rows and to clear the others."""
 

@@ -1,4 +1,4 @@
-"""Send the factors of a layer's gradient where that is faster than averaging the gradient.
+"""Send the sufficient factors of a layer's gradient where that is faster than an all-reduce.
 
     dense layer   dW = sum_i (w_i / p) dY_i^T X_i      all workers gather X and dY, and multiply
     embedding     dW = sum_i (w_i / p) dW_i            all workers gather the rows that are not 0
@@ -6,10 +6,10 @@
 
     w_i  a worker's weight in the mean          X_i, dY_i  see `replica.gradients.factors`
 
-Sufficient factors: Xie et al., arXiv 1511.08486. With r rows on each of p workers, a worker sends
-(p-1) r (in + out) numbers instead of 2 (p-1)/p in out. The result is the same mean, except for
-rounding. Differences: it is chosen for each layer and step, and the workers of a host divide the
-product.
+Sufficient factors: Xie et al., arXiv 1511.08486. X and dY have one row for each sample or token.
+With r rows on each of p workers, a worker sends (p-1) r (in + out) numbers instead of
+2 (p-1)/p in out. The result is the same mean, except for rounding. Differences: it is chosen for
+each layer and step, and the workers of a host divide the product.
 
 A worker learns only during backward how many rows it has, and whether the gradient has other
 sources. So the workers compare that before each bucket, and if one of them cannot send the factors
@@ -41,7 +41,7 @@ _NO_FACTORS = -1
 
 
 def reason_products_differ(comm: Communicator) -> str:
-    """Say why a matrix product may have other bits on some worker; collective."""
+    """Say why a matrix product may not be bitwise identical on all workers; collective."""
     from arignote.replica.base import checksum_of
 
     matrix = torch.arange(1 << 15, dtype=torch.float32, device="cpu").view(128, 256)
@@ -68,7 +68,7 @@ class _Counts(NamedTuple):
 
 
 class _Layer:
-    """A weight whose gradient may travel as rows.
+    """A weight whose gradient may travel as sufficient factors, or as the rows of an embedding.
 
     Args:
         factors: records the products with the weight, if these may travel.
@@ -79,7 +79,7 @@ class _Layer:
         self, place: Place, flat: torch.Tensor, factors: DenseFactors | None, most_table_rows: float
     ) -> None:
         weight, _, self.vector, self.start = place
-        self.place = flat[self.start : self.start + weight.numel()].view(weight.shape)
+        self.gradient = flat[self.start : self.start + weight.numel()].view(weight.shape)
         self.factors, self._most_table_rows = factors, most_table_rows
         if factors is not None:
             factors.is_table = most_table_rows > 0
@@ -102,65 +102,65 @@ class _Layer:
         table_rows = 0
         if self._most_table_rows:
             # The values show which rows were used, whatever the sources of the gradient were.
-            values = self.place[: 0 if is_blank else None].numpy()
+            values = self.gradient[: 0 if is_blank else None].numpy()
             self._used = torch.from_numpy(np.flatnonzero(values.any(axis=1)))
             table_rows = (
                 len(self._used) if len(self._used) <= self._most_table_rows else _NO_FACTORS
             )
-        # A script may change its threads at any time, and with them the bits of a product.
+        # A script may change its threads at any time, and with them the rounding of a product.
         alike = (base + 2 * self.threads) % (1 << 52)
         return _Counts(_NO_FACTORS if rows is None else sum(map(len, rows)), table_rows, alike)
 
     def gather_table(self, counts: list[int], scale: float, route: Route, what: str) -> int:
-        """Replace an embedding's place by the mean, and return the bytes that this worker sent."""
+        """Replace an embedding's gradient by the mean, and return the bytes that were sent."""
         if not self._most_table_rows:
             return 0
-        comm, place = route.comm, self.place
+        comm, gradient = route.comm, self.gradient
         indices = self._used.new_empty(sum(counts)).split_with_sizes(counts)
-        rows = place.new_empty(sum(counts), place.shape[1]).split_with_sizes(counts)
+        rows = gradient.new_empty(sum(counts), gradient.shape[1]).split_with_sizes(counts)
         indices[comm.rank].copy_(self._used)
-        torch.index_select(place, 0, self._used, out=rows[comm.rank]).mul_(scale)
+        torch.index_select(gradient, 0, self._used, out=rows[comm.rank]).mul_(scale)
         sent = sum(ring_allgather_(comm, one, route.link.mbit, what) for one in (indices, rows))
-        place.zero_()
+        gradient.zero_()
         for theirs, values in zip(indices, rows, strict=True):
-            place.index_add_(0, theirs, values)
+            gradient.index_add_(0, theirs, values)
         return sent
 
     def gather_products(self, counts: list[int], scale: float, route: Route, what: str) -> int:
         """Exchange the factors of all workers, and return the bytes that this one sent."""
         if self._most_table_rows and not any(counts):
             return 0
-        self.gathered = self.place.new_empty(sum(counts), sum(self.place.shape))
+        self.gathered = self.gradient.new_empty(sum(counts), sum(self.gradient.shape))
         parts, rows = self.gathered.split_with_sizes(counts), self._offer.rows
         if rows:
             own = torch.cat(tuple(rows), out=parts[route.comm.rank])
-            own[:, self.place.shape[1] :] *= scale
+            own[:, self.gradient.shape[1] :] *= scale
         return ring_allgather_(route.comm, parts, route.link.mbit, what)
 
     def write_own(self) -> None:
-        """Make sure that the place holds this worker's gradient."""
+        """Make sure that the view of the flat vector holds this worker's gradient."""
         from arignote.replica.gradients.factors import product
 
         offer = self._offer
         if offer.missing:
-            product(offer.missing, self.place, add=not offer.is_blank)
+            product(offer.missing, self.gradient, add=not offer.is_blank)
 
     def multiply(self, blocks: Sequence[slice], route: Route) -> None:
         """Compute some blocks of rows of the mean, for all workers that share memory."""
         assert self.gathered is not None
-        inputs, gradients = self.gathered.split_with_sizes(self.place.shape[::-1], dim=1)
+        inputs, gradients = self.gathered.split_with_sizes(self.gradient.shape[::-1], dim=1)
         has_base = self._offer.base != 0 or self._most_table_rows > 0
         for block in (block for block in blocks if block.stop > block.start):
-            part = self.place[block].addmm_(gradients[:, block].t(), inputs, beta=int(has_base))
+            part = self.gradient[block].addmm_(gradients[:, block].t(), inputs, beta=int(has_base))
             route.spread(part.view(-1))
 
 
 class Factors:
-    """The layers of a replica whose gradients may travel as factors.
+    """The layers of a replica whose gradients may travel as sufficient factors.
 
     Args:
         always: wherever that is exact, and not only where it is faster.
-        dense: whether all workers compute the same bits for a matrix product.
+        dense: whether all workers compute bitwise identical matrix products.
         by_class: see `Replica.layer_places`.
 
     Attributes:
@@ -173,7 +173,8 @@ class Factors:
         self._route, comm = route, route.comm
         hosts = Counter(peer.host for peer in comm.peers)
         sharing = hosts if route.shares_memory else dict.fromkeys(hosts, 1)
-        # All hosts cut a product alike, however many workers they have, and so get the same bits.
+        # All hosts cut a product alike, however many workers they have, so that their results are
+        # bitwise identical.
         self._blocks, here = max(sharing.values()), sharing[comm.peers[comm.rank].host]
         self._own_blocks = slice(comm.local_rank % here, None, here)
         choice = Choice(
@@ -234,7 +235,7 @@ class Factors:
             else:
                 sent += layer.gather_table(table_rows, scale, exchange.route, what)
                 sent += layer.gather_products(product_rows, scale, exchange.route, what)
-                borders += [layer.start, layer.start + layer.place.numel()]
+                borders += [layer.start, layer.start + layer.gradient.numel()]
                 self._running_count += 1
         ranges = zip(borders[::2], [*borders[1::2], part.stop], strict=True)
         return sent, [slice(start, stop) for start, stop in ranges if stop > start]
@@ -243,7 +244,9 @@ class Factors:
         """Compute the means of the dense layers whose factors `exchange` has gathered."""
         for layer in self._within(vector, part):
             if layer.gathered is not None and not layer.is_multiplied:
-                layer.multiply(cut(len(layer.place), self._blocks)[self._own_blocks], self._route)
+                layer.multiply(
+                    cut(len(layer.gradient), self._blocks)[self._own_blocks], self._route
+                )
                 layer.is_multiplied = True
 
     def end(self, what: Callable[[], str]) -> None:

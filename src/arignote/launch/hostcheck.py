@@ -319,7 +319,7 @@ def with_first_host_at(folder: Path, settings: Launch) -> Launch:
     """Return the settings with this host first, if the first one does not see the run's folder.
 
     Worker 0 writes the events that the launcher follows. With a shared folder the order stays,
-    because the bits may depend on it.
+    because the rounding may depend on it.
     """
     names = _hosts_to_ask(settings) if settings.check_hosts else []
     # A list of devices belongs to the order that the user has given.

@@ -2,7 +2,7 @@
 
 Nothing is repaired: the remaining processes are ended, and new workers go on from the newest state.
 That is quick, because a process on each host has imported torch, and holds a recent state in memory
-(`forkserver`). The steps since then are repeated, and give the same bits.
+(`forkserver`). The steps since then are repeated, and give bitwise identical results.
 """
 
 from __future__ import annotations

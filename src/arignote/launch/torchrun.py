@@ -57,7 +57,7 @@ def unknown_option(word: str) -> UserError:
     name = word.partition("=")[0]
     dashed = name.replace("_", "-")
     if dashed.startswith(_FOR_SEVERAL_HOSTS):
-        return UserError(f"{name} is how torchrun's hosts meet: leave it out; {_USE_HOSTS}")
+        return UserError(f"{name} is for torchrun's rendezvous: leave it out; {_USE_HOSTS}")
     if dashed == "--max-restarts":
         return UserError(f"{name} is torchrun's option: write --restarts N")
     return UserError(

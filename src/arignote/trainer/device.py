@@ -9,8 +9,8 @@
 | `train.validation_batch_size = 0` | 256 | the batch size, at most 256 |
 
 A fused update needs one pass over the weights instead of several, but rounds the last elements of a
-tensor differently. Where bsp may shard the update over several workers, it must still give the same
-bits, so fusing is off there.
+tensor differently. Where bsp may shard the update over several workers, the result must stay
+bitwise identical, so fusing is off there.
 
 Under autocast, cuDNN's recurrent layers compute in float16 even if bfloat16 is asked for. Without a
 loss scale, small gradients then become 0.

@@ -3,7 +3,7 @@
     data set   --load-->   host memory   --copy, transform-->   device
 
 Either the worker loads its batches itself, or loader processes do so ahead of time
-(`data.loading.pool`). Both give the same bits.
+(`data.loading.pool`). Their batches are bitwise identical.
 """
 
 from __future__ import annotations
@@ -279,7 +279,7 @@ class DeviceTransform:
         inputs, targets = (tensor.to(self.device, non_blocking=True) for tensor in batch)
         if self.statistics is not None:
             mean, deviation = self.statistics
-            # Gives the same bits as `data.images.normalize`.
+            # The result is bitwise identical to that of `data.images.normalize`.
             inputs = inputs.permute(0, 3, 1, 2).float().sub_(mean).div_(deviation)
         inputs, targets = self._widened(inputs), self._widened(targets)
         if self.channels_last and inputs.ndim == 4:

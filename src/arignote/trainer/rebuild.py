@@ -1,7 +1,7 @@
 """Go on with other trained parameters, after a model has frozen or unfrozen layers.
 
-Flat vectors, codecs and rules all have a place for each trained parameter. So the rule ends, and a
-new one starts from the weights that the workers agree on, without the old one's momentum or error
+Flat vectors, codecs and rules all reserve memory for each trained parameter. So the rule ends, and
+a new one starts from the weights that the workers agree on, without the old one's momentum or error
 feedback. The optimizer keeps its state.
 """
 

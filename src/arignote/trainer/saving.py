@@ -296,7 +296,8 @@ class Saver:
         for name, old in before.items():
             if (now := self.computed_with.get(name, old)) != old:
                 self.engine.events.warn(
-                    f"the run goes on with {name}: {now} instead of {old}, so its bits may differ"
+                    f"the run goes on with {name}: {now} instead of {old}, so it may not be "
+                    "bitwise reproducible"
                 )
 
     def _check_meanings(self, card: Any, stored: stored_settings.Stored, name: str) -> None:

@@ -202,8 +202,8 @@ def build_trainer(
     kinds = sorted({f"{one.name or one.processor} with torch {one.torch_version}" for one in where})
     if logical is not None and len(kinds) > 1:
         rule.warnings.append(
-            f"the workers compute on {' and on '.join(kinds)}, so the bits of this run may differ "
-            "from those on one kind of machine"
+            f"the workers compute on {' and on '.join(kinds)}, so this run may not be bitwise "
+            "identical to a run on one kind of machine"
         )
     engine = Engine(rule, event_log, stop, logical=logical)
     saver = Saver(store, settings, task, engine, computed_with(where), memory, resuming=resume)

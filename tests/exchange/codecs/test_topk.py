@@ -118,5 +118,5 @@ def test_momentum_correction_against_numpy(k: float) -> None:
 def test_a_mean_that_is_not_sparse_is_refused() -> None:
     codec = TopK(TopKOptions(k=0.01))
     wire = torch.empty(codec.mean_wire_bytes(1000, 2), dtype=torch.uint8)
-    with pytest.raises(ValueError, match="1000 nonzero elements, but the wire has room for 20"):
+    with pytest.raises(ValueError, match="1000 nonzero elements, but the message has room for 20"):
         codec.encode(torch.ones(1000), wire, torch.zeros(0, 1000), 1)

@@ -53,7 +53,7 @@ class Operation:
 
     key: Key
     tensors: list[Tensor]
-    """A grouped operation has several tensors. Allreduce and broadcast change them in place."""
+    """A grouped operation has several tensors. All-reduce and broadcast work in place."""
     arguments: dict[str, Any]
     """These arguments must be equal on all members."""
     lengths: Sequence[Any] = ()
@@ -260,13 +260,13 @@ class Coordinator:
     def _reduce(
         self, operations: list[Operation], ranks: Ranks, op: int, factors: tuple[float, float]
     ) -> None:
-        """Execute allreduces and reduce-scatters that are ready together."""
+        """Execute all-reduces and reduce-scatters that are ready together."""
         for tensors in by_dtype(tensor for one in operations for tensor in one.tensors):
             allreduce_(tensors, op, factors, self._groups[ranks])
         for operation in operations:
             result = operation.tensors
             if operation.kind == "reducescatter":
-                # An allreduce sends twice the bytes, but takes any length and gives the same sums.
+                # An all-reduce sends twice the bytes, but takes any length and gives the same sums.
                 here = ranks.index(self._rank)
                 result = [one.tensor_split(len(ranks))[here].clone() for one in result]
             self._finish(operation, result)

@@ -46,7 +46,8 @@ class PowerSGDOptions(Options):
 
 # Loops over one matrix. Q and low_Q (Q of the last round) are stored transposed, r x m, so that all
 # loops run along rows. They handle four of the r columns at a time, so up to rank 4 each pass reads
-# and writes a matrix once: 1.5 times as fast as BLAS. They also give the same bits on any machine.
+# and writes a matrix once: 1.5 times as fast as BLAS. Their results are also bitwise identical on
+# any machine.
 
 LANES = 64
 """Number of partial sums in a dot product."""

@@ -141,7 +141,7 @@ def write_pairs(places: Any, taken: Any, wire: torch.Tensor, elements: int) -> N
     Unused pairs repeat the element at index 0.
 
     Raises:
-        ValueError: there are more values than the wire has room for.
+        ValueError: there are more values than the message has room for.
     """
     if wire.numel() == 4 * elements:
         dense = wire.numpy().view(np.float32)
@@ -150,7 +150,7 @@ def write_pairs(places: Any, taken: Any, wire: torch.Tensor, elements: int) -> N
         return
     slots = wire.numel() // 8
     if places.size > slots:
-        raise ValueError(f"{places.size} nonzero elements, but the wire has room for {slots}")
+        raise ValueError(f"{places.size} nonzero elements, but the message has room for {slots}")
     indices, values = wire.numpy().view(np.int32).reshape(2, slots)
     indices[: places.size], indices[places.size :] = places, 0
     values = values.view(np.float32)

@@ -1,9 +1,9 @@
-"""allreduce: the MPI library's own allreduce of the whole flat vector.
+"""allreduce: the MPI library's own all-reduce of the whole flat vector.
 
-Theano-MPI's `ar`. An optimal allreduce sends 2 (p-1)/p * n values per worker (Rabenseifner;
+Theano-MPI's `ar`. An optimal all-reduce sends 2 (p-1)/p * n values per worker (Rabenseifner;
 Patarasuk and Yuan 2009). The library chooses the algorithm, so this lower bound is what we report;
-it also chooses the order of summation. With two workers, the bits equal those of the other routes;
-with more, the last digit may differ.
+it also chooses the order of summation. With two workers, the result is bitwise identical to that of
+the other routes; with more, the last digit may differ.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""asa: reduce-scatter + all-gather (alltoall, sum, allgather), pipelined in chunks.
+"""asa: reduce-scatter + all-gather (all-to-all, sum, all-gather), pipelined in chunks.
 
-Worker r owns the r-th of p slices. All workers send it their values of that slice (alltoall). It
-sums them in float32, in the order of ranks, and sends the mean to all workers (allgather):
+Worker r owns the r-th of p slices. All workers send it their values of that slice (all-to-all). It
+sums them in float32, in the order of ranks, and sends the mean to all workers (all-gather):
 
-    sends 2 (p-1)/p * n values per worker, encoded: the minimum for any allreduce
+    sends 2 (p-1)/p * n values per worker, encoded: the minimum for any all-reduce
 
 These are Theano-MPI's asa32 and asa16 (arXiv 1605.08325, section 3.2), for any p and n. While one
 chunk is summed and sent back, the next ones are still arriving, so both directions stay busy.

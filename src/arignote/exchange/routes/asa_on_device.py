@@ -1,9 +1,9 @@
-"""asa for a vector on a GPU: alltoall, sum and allgather through a CUDA-aware MPI.
+"""asa for a vector on a GPU: all-to-all, sum and all-gather through a CUDA-aware MPI.
 
 This is the exchange of Theano-MPI (arXiv 1605.08325, section 3.2). MPI moves device memory, and the
 GPU converts and sums. The slices and the order of summation are those of `asa` in host memory, so
-the bits are the same. MPI knows nothing of streams, so the host waits for the device before each of
-the two calls. There are no chunks, because each would cost another wait.
+the results are bitwise identical. MPI knows nothing of streams, so the host waits for the device
+before each of the two calls. There are no chunks, because each would cost another wait.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ them in the order of ranks, and writes the mean back into all of them:
 
     reads n and writes n elements per worker over NVLink or PCIe, not over the network
 
-This is `shm` for GPUs, and gives the same bits.
+This is `shm` for GPUs, and the results of both are bitwise identical.
 """
 
 from __future__ import annotations

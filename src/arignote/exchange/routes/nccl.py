@@ -1,6 +1,6 @@
 """nccl: NVIDIA's collectives between GPUs, within a host and between hosts.
 
-One allreduce of the whole flat vector, directly from the GPUs' memory. NCCL chooses the order of
+One all-reduce of the whole flat vector, directly from the GPUs' memory. NCCL chooses the order of
 summation, so the last digit may differ from other routes:
 
     sends 2 (p-1)/p * n values per worker, in the codec's format
@@ -179,7 +179,7 @@ class NCCL(Route):
                 )
 
     def _open(self, store: Any, address: str, device: torch.device) -> Any:
-        """Open the group, and run a first allreduce so that NCCL connects now."""
+        """Open the group, and run a first all-reduce so that NCCL connects now."""
         nccl_order.follow_all()
         group = dist.ProcessGroupNCCL(store, self.comm.rank, self.comm.size, self._timeout())
         one = torch.ones(1, device=device)

@@ -4,8 +4,9 @@
     sends 2 (p-1)/p * n values per worker, as asa does
 
 A ring fills a slow link better than asa, where several workers send to one at the same time (see
-`comm.ring`). From three workers on, its bits are not those of asa, and depend on how a vector is
-cut into buckets. A codec rounds the sum at every hop, so its error grows with the workers.
+`comm.ring`). From three workers on, it rounds differently from asa, in a way that depends on how a
+vector is cut into buckets. A codec rounds the sum at every hop, so its error grows with the
+workers.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from arignote.exchange.routes.asa import ASA
 
 
 class Ring(ASA):
-    """A ring allreduce; it shares the buffers of asa."""
+    """A ring all-reduce; it shares the buffers of asa."""
 
     name = "ring"
     codecs = ("fp32", "fp16", "bf16", "int8", "powersgd")  # type: ignore[assignment]

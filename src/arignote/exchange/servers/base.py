@@ -5,8 +5,8 @@
 
 `server_update` is elementwise and runs wherever the weights are. On one host without dedicated
 servers, the weights are in shared memory, and each worker updates them itself
-(`SharedParameterServer`). Otherwise they are on servers (`exchange.servers.remote`). Both give the
-same bits.
+(`SharedParameterServer`). Otherwise they are on servers (`exchange.servers.remote`). The results
+are bitwise identical.
 
 Row 0 of a server holds the weights. A rule may keep its state in further rows of the same length.
 """
@@ -93,7 +93,7 @@ class ParameterServer(ABC):
             push: returns the payload, which must not change before `pull`.
             pull: reads the reply from the array.
             fused: for weights in shared memory, does the work of `push`, `server_update` and
-                `pull` in one pass over the weights, with the same bits.
+                `pull` in one pass over the weights, with a bitwise identical result.
 
         Raises:
             LostWorkerError: there was no reply within the communicator's deadline.

@@ -250,7 +250,7 @@ def _codec_case(codec: str, task: TorchTask, vectors: list[torch.Tensor]) -> tup
 
 
 def _vectors_sent(codec: str, workers: int) -> int:
-    """How many encoded vectors all workers send; a mean of topk is as large as all its parts."""
+    """How many encoded vectors all workers send; a top-k mean is as large as all its parts."""
     return (workers - 1) * (1 + (workers if codec.partition(",")[0] == "topk" else 1))
 
 

@@ -282,7 +282,7 @@ def gloo_group(comm: Communicator) -> Iterator[None]:
 
 
 def least_sent_bytes(elements: int, workers: int) -> int:
-    """Return the fewest bytes that a worker can send in a float32 allreduce: 2 (p-1)/p * 4n."""
+    """Return the fewest bytes that a worker can send in a float32 all-reduce: 2 (p-1)/p * 4n."""
     return 2 * (workers - 1) * 4 * elements // workers
 
 

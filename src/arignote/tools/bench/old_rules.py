@@ -107,7 +107,7 @@ def straggler(options: dict[str, Any]) -> Rows:
 
 
 def centre(options: dict[str, Any]) -> Rows:
-    """Measure a parameter server's throughput and cost per step, and compare with an allreduce."""
+    """Measure a parameter server's throughput and cost per step; compare with an all-reduce."""
     comm, elements, seconds = process().groups.workers, options["elements"], options["seconds"]
     period, step_seconds = options["period"], options["step_seconds"]
     # Every step has a round, so one step stands for a period.

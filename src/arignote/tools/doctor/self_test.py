@@ -57,7 +57,8 @@ def _cells(found: dict[str, Any]) -> list[str]:
     if "difference" not in found:
         return ["not available" if found else "FAILED", "", ""]
     result = "right" if _is_right(found) else "WRONG"
-    return [result, f"{found['difference']:.0e}", "same bits" if found["resumes"] else "OTHER BITS"]
+    resume = "bitwise identical" if found["resumes"] else "DIFFERENT"
+    return [result, f"{found['difference']:.0e}", resume]
 
 
 def _run_cells(found: dict[str, Any]) -> list[str]:

@@ -57,7 +57,7 @@ class Prediction:
     efficiency: float
     """The step time of a single worker, divided by the time of this step."""
     compression: float
-    """The size of the vector in float32, divided by its size on the wire."""
+    """The compression ratio: the size of the vector in float32, divided by its encoded size."""
     one_machine: Prediction | None = None
     """Plain averaging among the workers of one host; None if the cluster has only that host."""
 

@@ -15,7 +15,7 @@
     b  bytes per second of a host's link, each way      Link.bytes_per_second
     a  its latency                                      Link.latency_seconds
 
-Encoding and summing take time on a worker's own cores, so they hide behind the wire but never
+Encoding and summing take time on a worker's own cores, so they hide behind the transfer but never
 behind computation. The switch is no bottleneck. All results are means over a long run.
 """
 
@@ -290,7 +290,7 @@ class _Formulas:
             self.follows_link and ring_wins(int(size), members)
         )
         sharing = workers - (hosts - 1) * local if self.hierarchical else local
-        # The mean of topk has the elements of all members.
+        # A top-k mean has the elements of all members.
         dense = part * 4 * self.costs.parameters
         mean = min(size * members, dense) if self.exchange.codec == "topk" else size
         sent = senders * (members - senders) / members * (size + mean)
@@ -359,7 +359,7 @@ class _Formulas:
         return busy + remote * self.tcp(size), busy + remote * wire
 
     def barrier(self) -> float:
-        """Return the time of the small allreduce with which all workers synchronize."""
+        """Return the time of the small all-reduce with which all workers synchronize."""
         return 2 * math.ceil(math.log2(self.cluster.hosts)) * self.cluster.link.latency_seconds
 
     def bsp(self, options: Any) -> Step:
@@ -381,7 +381,7 @@ class _Formulas:
             return Step(compute + update / cluster.workers, duration, sync)
         buckets = self.buckets(options)
         too_small = options.overlap == "auto" and len(buckets) == 1 and not buckets[0].factor_bytes
-        # Within a host there is no wire, so overlap hides nothing.
+        # Within a host there is no network, so overlap hides nothing.
         if options.overlap == "off" or one_host or too_small:
             return Step(compute + update, duration, sync)
         end = used = 0.0
