@@ -1,7 +1,11 @@
-"""Arignote: data-parallel deep-learning training over MPI, synchronous or not.
+"""Arignote: data-parallel training for PyTorch over slow links, under torchrun or MPI.
 
-`attach` for a loop that you have, `Model` for our trainer, `TorchData` for data sets that you have;
-`BSP`, `EASGD`, `ASGD`, `GOSGD` to start a run from Python.
+It runs unchanged scripts for DistributedDataParallel (DDP), the Hugging Face Trainer, Accelerate
+and Lightning. Such a script does not import this package. Start it with
+`arignote run --rule trickle train.py`, or set `ARIGNOTE_RULE=trickle` and keep torchrun.
+
+There are two more entry points. `attach` makes a plain training loop parallel, and
+`arignote train` supplies the loop for a `Model`.
 """
 
 from __future__ import annotations

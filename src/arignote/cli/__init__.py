@@ -37,7 +37,16 @@ _NO_ARGUMENTS: Any = getattr(click.exceptions, "NoArgsIsHelpError", ())
 @click.version_option(__version__, prog_name="arignote")
 @click.pass_context
 def arignote(context: click.Context) -> None:
-    """Data-parallel deep-learning training over MPI, synchronous or not."""
+    """Run unchanged DDP, Hugging Face Trainer, Accelerate and Lightning scripts over slow links,
+    under MPI or torchrun:
+
+    \b
+        arignote run --hosts a:1,b:1 --rule trickle train.py
+        ARIGNOTE_RULE=trickle torchrun ... train.py
+
+    `run` also starts a plain PyTorch loop that calls arignote.attach. If you have only a model,
+    `train` supplies the loop.
+    """
     if context.invoked_subcommand not in _ON_ANY_SYSTEM:
         require_linux()
 

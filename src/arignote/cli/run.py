@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 @click.command(
     context_settings={"ignore_unknown_options": True, "allow_interspersed_args": False},
-    short_help="Start a Python script of your own as workers.",
+    short_help="Start a DDP script, or a loop of your own, as workers.",
 )
 @torchrun_placement_options
 @devices_option
