@@ -81,6 +81,7 @@ class ArrayReplica(Replica):
         self._is_current = False
 
     def publish_parameters(self) -> None:
+        # If nobody has read the copies since the model's update, they are older than its arrays.
         if not self._is_current:
             return
         params = list(self._model.params)
@@ -110,12 +111,17 @@ class ArrayReplica(Replica):
     def learning_rate(self) -> float:
         """The value of the model's `shared_lr`, or NaN if it has none."""
         shared = getattr(self._model, "shared_lr", None)
-        return math.nan if shared is None else float(shared.get_value())
+        if shared is None:
+            return math.nan
+        return float(shared.get_value())
 
     def _shared_state(self) -> list[Any]:
         """Return the shared variables in which Theano-MPI's models keep the rate and momentum."""
-        rate = [self._model.shared_lr] if hasattr(self._model, "shared_lr") else []
-        return [*rate, *getattr(self._model, "vels", [])]
+        variables = []
+        if hasattr(self._model, "shared_lr"):
+            variables.append(self._model.shared_lr)
+        variables.extend(getattr(self._model, "vels", []))
+        return variables
 
     def optimizer_state(self) -> dict[str, Any]:
         """Return `shared_lr`, `vels` and the result of `state_dict`, if the model has them."""
@@ -133,7 +139,10 @@ class ArrayReplica(Replica):
 
 def _as_tensor(array: Any, index: int) -> torch.Tensor:
     """Return a tensor that shares the memory of `array`, which is `params[index]`."""
-    value = array.get_value(borrow=True) if hasattr(array, "get_value") else array
+    value = array
+    if hasattr(array, "get_value"):
+        # Without `borrow`, a shared variable would return a copy.
+        value = array.get_value(borrow=True)
     if isinstance(value, torch.Tensor):
         tensor = value.detach()
     elif isinstance(value, np.ndarray) and value.flags.writeable:

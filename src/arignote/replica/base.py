@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from arignote.comm.shared_memory import CommonVector
 
 Allocate: TypeAlias = Callable[[int, torch.dtype, torch.device], torch.Tensor]
-"""(elements, dtype, device) -> a zeroed vector; a route's `allocate`."""
+"""Returns a zeroed vector for (elements, dtype, device), as a route's `allocate` does."""
 
 
 class GradientListener(Protocol):
@@ -35,7 +35,7 @@ class Shards(NamedTuple):
     """How workers divide the update of the flat vectors. Each sequence has an item per vector."""
 
     slices: Sequence[slice]
-    """What this worker updates."""
+    """The slices that this worker updates."""
     common: Sequence[CommonVector]
     """These replace the parameter vectors; empty if each worker keeps its own."""
     rows: Sequence[Any]
@@ -77,18 +77,19 @@ class Replica(ABC):
         return math.nan
 
     def named_buffers(self) -> dict[str, torch.Tensor]:
-        """The model's own tensors behind `buffers`, in the same order on all workers."""
+        """Return the model's own tensors behind `buffers`, in the same order on all workers."""
         return {str(number): vector for number, vector in enumerate(self.buffers)}
 
     def buffer_state(self) -> dict[str, torch.Tensor]:
-        """All of this worker's buffers and counters, by name."""
+        """Return all of this worker's buffers and counters, by name."""
         return {str(number): one for number, one in enumerate((*self.buffers, *self.counters))}
 
     def load_buffer_state(self, state: Mapping[str, torch.Tensor] | Sequence[torch.Tensor]) -> None:
         """Restore all or a part of what `buffer_state` returned; formats 1 and 2 have a list."""
         own = self.buffer_state()
-        named = state if isinstance(state, Mapping) else dict(zip(own, state, strict=True))
-        for name, saved in named.items():
+        if not isinstance(state, Mapping):
+            state = dict(zip(own, state, strict=True))
+        for name, saved in state.items():
             own[name].copy_(saved)
 
     def fit_buffers(self, tensors: Mapping[str, torch.Tensor]) -> None:
@@ -120,7 +121,7 @@ class Replica(ABC):
 
     @property
     def normalizes_steps(self) -> bool:
-        """Whether the optimizer divides by the size of the gradient, as Adam does and SGD not."""
+        """Whether the optimizer divides by the size of the gradient, as Adam does, unlike SGD."""
         return False
 
     def update(self) -> None:
@@ -154,7 +155,7 @@ class Replica(ABC):
         return False
 
     def reason_not_to_shard(self) -> str:
-        """Why `update` cannot be sharded over the workers; empty if it can."""
+        """Return why `update` cannot be sharded over the workers, or an empty string if it can."""
         return "the model updates itself"
 
     @property
@@ -168,7 +169,7 @@ class Replica(ABC):
 
     @abstractmethod
     def named_tensors(self) -> dict[str, torch.Tensor]:
-        """Weights and buffers by name, as stored in checkpoints."""
+        """Return the weights and buffers by name, as checkpoints store them."""
 
     @abstractmethod
     def load_named_tensors(self, tensors: dict[str, torch.Tensor]) -> None:
@@ -176,7 +177,7 @@ class Replica(ABC):
 
     @abstractmethod
     def optimizer_state(self) -> dict[str, Any]:
-        """The optimizer's state: a nested structure of tensors and plain values."""
+        """Return the optimizer's state, as a nested structure of tensors and plain values."""
 
     @abstractmethod
     def load_optimizer_state(self, state: dict[str, Any]) -> None:
@@ -184,7 +185,7 @@ class Replica(ABC):
 
 
 class Place(NamedTuple):
-    """The place of a tensor in flat vectors."""
+    """Where a tensor is in the flat vectors. DDP calls such a view a bucket view."""
 
     tensor: torch.Tensor
     view: torch.Tensor
@@ -195,7 +196,9 @@ class Place(NamedTuple):
 
 def real(tensor: torch.Tensor) -> torch.Tensor:
     """Return `tensor`, or a view of its real and imaginary parts if it is complex."""
-    return torch.view_as_real(tensor.detach()) if tensor.is_complex() else tensor
+    if tensor.is_complex():
+        return torch.view_as_real(tensor.detach())
+    return tensor
 
 
 def is_aligned(tensor: torch.Tensor) -> bool:
@@ -205,7 +208,7 @@ def is_aligned(tensor: torch.Tensor) -> bool:
 
 def memory_of(tensor: torch.Tensor) -> memoryview:
     """Return the bytes of a contiguous tensor on the CPU, which the caller must keep alive."""
-    # Not `.numpy()`, after which the storage could never be resized.
+    # After a call of `.numpy()`, the storage could never be resized.
     return memoryview((ctypes.c_char * tensor.nbytes).from_address(tensor.data_ptr()))
 
 
@@ -227,7 +230,7 @@ def by_dtype(tensors: Iterable[torch.Tensor]) -> list[list[torch.Tensor]]:
 
 
 def shapes_of(tensors: Iterable[torch.Tensor]) -> tuple[tuple[torch.Size, ...], ...]:
-    """`Replica.shapes` for these parameters."""
+    """Return `Replica.shapes` for these parameters."""
     return tuple(tuple(real(tensor).shape for tensor in group) for group in by_dtype(tensors))
 
 
@@ -239,15 +242,18 @@ def lay_out(
     Args:
         keep_strides: the views also have the memory format of their tensors (channels_last).
     """
-    vectors, places = [], []
+    vectors = []
+    places = []
     for number, group in enumerate(by_dtype(tensors)):
         parts = [real(tensor) for tensor in group]
         elements = sum(part.numel() for part in parts)
-        vector, start = allocate(elements, parts[0].dtype, parts[0].device), 0
+        vector = allocate(elements, parts[0].dtype, parts[0].device)
+        start = 0
         vectors.append(vector)
         for tensor, part in zip(group, parts, strict=True):
             view = vector[start : start + part.numel()]
             if keep_strides:
+                # A meta tensor has the dense strides of that format, and takes no memory.
                 strides = real(torch.empty_like(tensor, device="meta")).stride()
                 view = view.as_strided(part.shape, strides)
             else:
@@ -261,11 +267,14 @@ class FlatCopies:
     """Flat copies of tensors, one vector per dtype, made on first use."""
 
     def __init__(self, tensors: Iterable[torch.Tensor], allocate: Allocate) -> None:
-        self._tensors, self._allocate = list(tensors), allocate
+        self._tensors = list(tensors)
+        self._allocate = allocate
         self._vectors, self._places = lay_out(self._tensors, allocate)
         self._is_current = False
         self._starts = [(p.tensor, p.vector, p.start) for p in self._places if p.tensor.numel()]
+        """Where each tensor begins. Unlike `_places`, this keeps no vector alive after `free`."""
         self._within: dict[tuple[int, int], list[torch.Tensor]] = {}
+        """The tensors in each part that `editing` has seen, by its vector and its start."""
 
     @property
     def vectors(self) -> tuple[torch.Tensor, ...]:
@@ -285,19 +294,23 @@ class FlatCopies:
 
     def free(self) -> None:
         """Drop the copies, whose changes must have been published, until their next use."""
-        self._vectors, self._places, self._is_current = (), [], False
+        self._vectors = ()
+        self._places = []
+        self._is_current = False
 
     @contextmanager
     def editing(self, vector: int, part: slice) -> Iterator[torch.Tensor]:
         """Yield the tensors in a part of a vector as one, without the copies, which are freed."""
         self.free()
         if (vector, part.start) not in self._within:
-            inside = (
-                t for t, v, at in self._starts if v == vector and part.start <= at < part.stop
-            )
-            self._within[vector, part.start] = list(inside)
+            self._within[vector, part.start] = [
+                tensor
+                for tensor, number, start in self._starts
+                if number == vector and part.start <= start < part.stop
+            ]
         tensors = self._within[vector, part.start]
         if not all(tensor.is_contiguous() and not tensor.is_complex() for tensor in tensors):
+            # These tensors have no flat real view, so each is copied out and back on its own.
             reals = [real(tensor.data) for tensor in tensors]
             joined = torch.cat([tensor.reshape(-1) for tensor in reals])
             yield joined
@@ -307,6 +320,7 @@ class FlatCopies:
             return
         flats = [tensor.data.view(-1) for tensor in tensors]
         if len(flats) == 1 and is_aligned(flats[0]):
+            # A single tensor needs no copy at all.
             yield flats[0]
             return
         joined = torch.cat(flats)
@@ -322,7 +336,8 @@ class FlatCopies:
 
 def overwrite(tensor: torch.Tensor, values: torch.Tensor) -> None:
     """Copy `values` into `tensor`, unless it has them already: an expanded tensor is read-only."""
-    if 0 not in tensor.stride() or not torch.equal(tensor, values.to(tensor.device)):
+    is_expanded = 0 in tensor.stride()
+    if not is_expanded or not torch.equal(tensor, values.to(tensor.device)):
         # With `.data`, autograd does not complain if it has saved this buffer for a later backward
         # pass, which does not use its values.
         tensor.data.copy_(values)

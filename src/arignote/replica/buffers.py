@@ -20,7 +20,8 @@ def _registered(module: nn.Module) -> Iterator[tuple[str, nn.Module, str]]:
     require("the buffers of modules", "keeping them equal on all workers")
     for prefix, owner in module.named_modules():
         for key in own_buffers(owner):
-            yield f"{prefix}.{key}" if prefix else key, owner, key
+            name = f"{prefix}.{key}" if prefix else key
+            yield name, owner, key
 
 
 def buffers_of(module: nn.Module, *, persistent: bool | None = None) -> dict[str, torch.Tensor]:
@@ -29,13 +30,14 @@ def buffers_of(module: nn.Module, *, persistent: bool | None = None) -> dict[str
     Args:
         persistent: return only those that are in the state dict, or only those that are not.
     """
-    found = {
-        name: buffer
-        for name, owner, key in _registered(module)
-        if (buffer := own_buffers(owner)[key]) is not None
-        and buffer.layout == torch.strided
-        and persistent in (None, is_persistent(owner, key))
-    }
+    found = {}
+    for name, owner, key in _registered(module):
+        buffer = own_buffers(owner)[key]
+        if buffer is None or buffer.layout != torch.strided:
+            continue
+        if persistent is None or persistent == is_persistent(owner, key):
+            found[name] = buffer
+    # In reverse order, the first name of a shared buffer overwrites its other names.
     first = {id(found[name]): name for name in sorted(found, reverse=True)}
     return {name: found[name] for name in sorted(first.values())}
 
@@ -50,7 +52,7 @@ def fit_buffers(module: nn.Module, saved: Mapping[str, torch.Tensor]) -> None:
     for name, owner, key in _registered(module):
         buffer = own_buffers(owner)[key]
         if name in saved and (buffer is None or buffer.shape != saved[name].shape):
-            device = (next(module.parameters()) if buffer is None else buffer).device
+            device = next(module.parameters()).device if buffer is None else buffer.device
             own_buffers(owner)[key] = saved[name].to(device, copy=True)
 
 
@@ -76,10 +78,9 @@ def from_vectors(module: nn.Module, saved: Sequence[torch.Tensor]) -> dict[str, 
     names = {id(buffer): name for name, buffer in module.named_buffers()}
     floats = by_dtype(b for b in module.buffers() if b.is_floating_point() and b.numel())
     others = [[b] for b in module.buffers() if not (b.is_floating_point() and b.numel())]
-    return {
-        names[id(buffer)]: part.view(buffer.shape)
-        for group, vector in zip([*floats, *others], saved, strict=True)
-        for buffer, part in zip(
-            group, torch.split(vector.flatten(), [b.numel() for b in group]), strict=True
-        )
-    }
+    loaded = {}
+    for group, vector in zip([*floats, *others], saved, strict=True):
+        parts = torch.split(vector.flatten(), [buffer.numel() for buffer in group])
+        for buffer, part in zip(group, parts, strict=True):
+            loaded[names[id(buffer)]] = part.view(buffer.shape)
+    return loaded

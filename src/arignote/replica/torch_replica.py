@@ -39,12 +39,13 @@ _NORMALIZING = re.compile("Ada(?!pt)|Muon|Lion|Lamb|LAMB|RMS|SOAP|Shampoo")
 def trained_parameters(
     module: nn.Module, optimizers: Iterable[torch.optim.Optimizer]
 ) -> list[nn.Parameter]:
-    """The parameters of `module` that require a gradient.
+    """Return the parameters of `module` that require a gradient.
 
     Raises:
         UserError: there is nothing to train, or an optimizer has tensors of another module.
     """
-    if any(map(nn.parameter.is_lazy, (*module.parameters(), *module.buffers()))):
+    tensors = [*module.parameters(), *module.buffers()]
+    if any(nn.parameter.is_lazy(tensor) for tensor in tensors):
         raise UserError(
             "a layer is lazy and has no weights yet: run one batch through the module first"
         )
@@ -52,8 +53,8 @@ def trained_parameters(
     if not trained:
         raise UserError("the module has no parameter with requires_grad: nothing to train")
     own = {id(parameter) for parameter in module.parameters()}
-    for group in (group for optimizer in optimizers for group in optimizer.param_groups):
-        for parameter in group["params"]:
+    for optimizer in optimizers:
+        for parameter in _optimized(optimizer):
             if id(parameter) not in own:
                 raise UserError(
                     f"the optimizer updates a tensor of shape {tuple(parameter.shape)} that is not "
@@ -105,7 +106,7 @@ class BaseModuleReplica(Replica):
         self.constants = tuple(p for p in module.parameters() if not p.requires_grad)
         self._flat_buffers: FlatCopies | None = None
         self.passes: Callable[[], Passes | None] = lambda: None
-        """A weak reference to what follows the backward passes."""
+        """A weak reference to the object that tracks the backward passes."""
 
     @property
     def buffers(self) -> tuple[torch.Tensor, ...]:  # type: ignore[override]
@@ -132,8 +133,9 @@ class BaseModuleReplica(Replica):
         return {name: buffer.detach() for name, buffer in buffers.buffers_of(self.module).items()}
 
     def load_buffer_state(self, state: Mapping[str, torch.Tensor] | Sequence[torch.Tensor]) -> None:
-        named = state if isinstance(state, Mapping) else buffers.from_vectors(self.module, state)
-        buffers.load_buffers(self.module, named)
+        if not isinstance(state, Mapping):
+            state = buffers.from_vectors(self.module, state)
+        buffers.load_buffers(self.module, state)
         self._flat_buffers = None
 
     def fit_buffers(self, tensors: Mapping[str, torch.Tensor]) -> None:
@@ -155,7 +157,12 @@ class BaseModuleReplica(Replica):
         assert self.flat_gradients is not None
         # The rule outlives a model that the script drops, and must not keep all of it alive.
         this = weakref.ref(self)
-        factors = DenseFactors(weight, most_rows, lambda: one.passes() if (one := this()) else None)
+
+        def passes() -> Passes | None:
+            replica = this()
+            return replica.passes() if replica else None
+
+        factors = DenseFactors(weight, most_rows, passes)
         self.flat_gradients.factors[id(weight)] = factors
         return factors
 
@@ -166,7 +173,8 @@ class BaseModuleReplica(Replica):
             self.flat_weights.collect()
 
     def publish_parameters(self) -> None:
-        flat, self._flat_buffers = self._flat_buffers, None
+        flat = self._flat_buffers
+        self._flat_buffers = None
         if flat is not None:
             flat.publish()
         if self.flat_weights is not None:
@@ -179,7 +187,7 @@ class BaseModuleReplica(Replica):
         self.collect_parameters()
 
     def named_tensors(self) -> dict[str, torch.Tensor]:
-        """The module's state dict."""
+        """Return the module's state dict."""
         return {name: tensor.detach() for name, tensor in self.module.state_dict().items()}
 
 
@@ -225,9 +233,11 @@ class TorchReplica(BaseModuleReplica):
         self.clip_norm = clip_norm
         # cuDNN needs the weights of a recurrent layer in a block of memory with its own layout.
         is_recurrent = any(isinstance(layer, nn.RNNBase) for layer in module.modules())
-        stay = is_recurrent and not all(parameter.is_cpu for parameter in self.trained)
-        self.flat_weights = FlatCopies(self.trained, allocate) if stay else None
-        self._vectors = () if stay else flatten(self.trained, allocate)
+        self._vectors: tuple[torch.Tensor, ...] = ()
+        if is_recurrent and not all(parameter.is_cpu for parameter in self.trained):
+            self.flat_weights = FlatCopies(self.trained, allocate)
+        else:
+            self._vectors = flatten(self.trained, allocate)
         self.flat_gradients = FlatGradients(self.trained, allocate, as_in_torch=False)
         self.gradients = self.flat_gradients.vectors
         self.own_passes = OwnPasses(self.flat_gradients)
@@ -237,7 +247,9 @@ class TorchReplica(BaseModuleReplica):
     @property
     def parameters(self) -> tuple[torch.Tensor, ...]:  # type: ignore[override]
         """The vectors of which the parameters are views; copies for recurrent models on a GPU."""
-        return self._vectors if self.flat_weights is None else self.flat_weights.vectors
+        if self.flat_weights is None:
+            return self._vectors
+        return self.flat_weights.vectors
 
     @property
     def learning_rate(self) -> float:
@@ -249,7 +261,9 @@ class TorchReplica(BaseModuleReplica):
 
     def backward(self, loss: torch.Tensor, samples: float) -> None:
         """Run the backward pass of a step, whose batch has `samples`."""
-        self.own_passes.backward(loss if self.scaler is None else self.scaler.scale(loss), samples)
+        if self.scaler is not None:
+            loss = self.scaler.scale(loss)
+        self.own_passes.backward(loss, samples)
 
     def collect_gradients(self) -> None:
         self.own_passes.end()
@@ -260,9 +274,9 @@ class TorchReplica(BaseModuleReplica):
         Raises:
             UserError: a layer was frozen or unfrozen since the replica was built.
         """
-        if any(p.requires_grad for p in self.constants) or not all(
-            p.requires_grad for p in self.trained
-        ):
+        has_unfrozen = any(parameter.requires_grad for parameter in self.constants)
+        has_frozen = not all(parameter.requires_grad for parameter in self.trained)
+        if has_unfrozen or has_frozen:
             raise UserError(
                 "a layer was frozen or unfrozen within an epoch: do so in build() or "
                 "on_epoch_end(), or use arignote.attach in a loop of your own"
@@ -288,7 +302,9 @@ class TorchReplica(BaseModuleReplica):
     def update(self) -> None:
         """Unscale and clip the gradients, then run the optimizer, or its shard."""
         if self._shard is not None:
-            factor = self._shard.clipping_factor(self.clip_norm) if self.clip_norm else 1.0
+            factor = 1.0
+            if self.clip_norm:
+                factor = self._shard.clipping_factor(self.clip_norm)
             self._shard.step(average=self.update_averages, factor=factor)
             return
         if self.scaler is not None:
@@ -299,6 +315,7 @@ class TorchReplica(BaseModuleReplica):
             self.scaler.step(self.optimizer)
             self.scaler.update()
         elif internals.has_step_hooks(self.optimizer):
+            # The update in one pass would not call the hooks.
             self.optimizer.step()
         else:
             one_pass.step(self.optimizer)
@@ -329,6 +346,7 @@ class TorchReplica(BaseModuleReplica):
     def shard(self, shards: Shards) -> None:
         places = self.flat_gradients.places
         if shards.common:
+            # The workers of this host share one copy of the weights, so the parameters move there.
             self._vectors = tuple(one.private_view for one in shards.common)
             for tensor, view, vector, start in places.values():
                 part = self.parameters[vector][start : start + tensor.numel()]
@@ -338,30 +356,36 @@ class TorchReplica(BaseModuleReplica):
         )
 
     def optimizer_state(self) -> dict[str, Any]:
-        """The state of the optimizer (collective if it is sharded) and of the scaler."""
-        scaler = {} if self.scaler is None else self.scaler.state_dict()
+        """Return the state of the optimizer and of the scaler; collective if it is sharded."""
+        scaler = {}
+        if self.scaler is not None:
+            scaler = self.scaler.state_dict()
         kind = type(self.optimizer).__name__
         whole = (self._shard or self.optimizer).state_dict()
         return {"optimizer": whole, "kind": kind, "scaler": scaler}
 
     def take_over(self, old: TorchReplica, state: dict[str, Any]) -> None:
         """Go on from the `optimizer_state` of a replica that trained other parameters."""
+        # A state dict numbers its parameters, and the two optimizers number them differently.
         saved = state["optimizer"]["state"]
-        before = {id(p): saved[i] for i, p in enumerate(_optimized(old.optimizer)) if i in saved}
+        before = {
+            id(parameter): saved[index]
+            for index, parameter in enumerate(_optimized(old.optimizer))
+            if index in saved
+        }
         now = self.optimizer.state_dict()
         for index, parameter in enumerate(_optimized(self.optimizer)):
             if id(parameter) in before and parameter.requires_grad:
                 now["state"][index] = before[id(parameter)]
         self.optimizer.load_state_dict(now)
-        for group in self.optimizer.param_groups if type(self.optimizer) is torch.optim.SGD else ():
-            # Fused SGD fails if only some parameters have a momentum yet.
-            for parameter in group["params"] if group["fused"] and group["momentum"] else ():
-                own = self.optimizer.state[parameter]
-                own.setdefault("momentum_buffer", torch.zeros_like(parameter))
-        self.scaler, self.was_rebuilt = old.scaler, True
+        if type(self.optimizer) is torch.optim.SGD:
+            _fill_momentum_buffers(self.optimizer)
+        self.scaler = old.scaler
+        self.was_rebuilt = True
         for parameter in self.constants:
             # It must neither keep the old vectors alive, nor be updated with an old gradient.
-            parameter.grad, parameter.data = None, parameter.data.clone()
+            parameter.grad = None
+            parameter.data = parameter.data.clone()
 
     def load_optimizer_state(self, state: dict[str, Any]) -> None:
         """Restore the buffers of the optimizer; its hyperparameters keep their current values.
@@ -369,14 +393,17 @@ class TorchReplica(BaseModuleReplica):
         Raises:
             CheckpointError: the state belongs to a different optimizer or other parameter groups.
         """
-        before, now = state["optimizer"], self.optimizer.state_dict()
+        before = state["optimizer"]
+        now = self.optimizer.state_dict()
         kind = type(self.optimizer).__name__
-        sizes = [[len(group["params"]) for group in s["param_groups"]] for s in (before, now)]
-        if state["kind"] != kind or sizes[0] != sizes[1]:
+        saved_sizes = [len(group["params"]) for group in before["param_groups"]]
+        sizes = [len(group["params"]) for group in now["param_groups"]]
+        if state["kind"] != kind or saved_sizes != sizes:
             raise CheckpointError(
-                f"the checkpoint's optimizer is {state['kind']} over {sizes[0]} parameters, but "
-                f"this one is {kind} over {sizes[1]}: resume with the optimizer settings of the run"
+                f"the checkpoint's optimizer is {state['kind']} over {saved_sizes} parameters, but "
+                f"this one is {kind} over {sizes}: resume with the optimizer settings of the run"
             )
+        # Only these optimizers are known to keep state in the shape of the parameter.
         if kind in ELEMENTWISE:
             _check_shapes(before["state"], self.optimizer)
         if self._shard is not None:
@@ -389,6 +416,15 @@ class TorchReplica(BaseModuleReplica):
 
 def _optimized(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
     return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+
+def _fill_momentum_buffers(optimizer: torch.optim.SGD) -> None:
+    """Add the missing momentum buffers, because fused SGD fails if only some exist."""
+    for group in optimizer.param_groups:
+        if group["fused"] and group["momentum"]:
+            for parameter in group["params"]:
+                state = optimizer.state[parameter]
+                state.setdefault("momentum_buffer", torch.zeros_like(parameter))
 
 
 def _check_shapes(state: dict[int, dict[str, Any]], optimizer: torch.optim.Optimizer) -> None:

@@ -1,10 +1,10 @@
-"""Keep the gradient of a weight as its factors, instead of computing it.
+"""Keep the gradient of a weight as its sufficient factors, instead of computing it.
 
     dW = dY^T X       X: the inputs of a product with W, dY: the gradient of its outputs
 
 Both have one row for each sample or token. `products.py` brings them to the weight. If the gradient
 has other sources too, the product is computed and added, as torch would have done. The exception is
-an embedding that is also the head of a model: its own part has few rows, and travels beside them.
+an embedding that is also the head of a model: its own part has few rows, and is sent with them.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class Passes(Protocol):
     """The number of hooks that this object registers on a gradient's accumulation node."""
 
     def running_pass(self) -> tuple[float | None, bool]:
-        """Return the factor on this pass's gradients, and whether they are exchanged next."""
+        """Return the loss weight of this pass, and whether its gradients are exchanged next."""
 
     def accumulated(self, parameter: Tensor) -> None:
         """Run the post-accumulate hook, which torch skips for a gradient that stays in factors."""
@@ -44,7 +44,7 @@ class Offer(NamedTuple):
     missing: Sequence[Tensor] = ()
     """The matrices of `rows` whose product is not included in `.grad`."""
     is_blank: bool = False
-    """Whether `.grad` is None, in which case the weight's place holds nothing from this step."""
+    """Whether `.grad` is None, so that the weight's bucket view holds nothing from this step."""
 
 
 _WHOLE = Offer(None)
@@ -52,6 +52,7 @@ _WHOLE = Offer(None)
 
 def accumulator_of(parameter: Tensor) -> Any:
     """Return the node that accumulates the gradient of `parameter`, even if that is frozen."""
+    # Torch offers the node only as an input of another node, so we make one with a view.
     required = parameter.requires_grad
     with torch.enable_grad():
         view: Any = parameter.requires_grad_(True).view_as(parameter)
@@ -69,11 +70,16 @@ def layers_of(
     """
     kinds: dict[int, set[str]] = defaultdict(set)
     for layer in module.modules():
-        is_table = isinstance(layer, nn.Embedding | nn.EmbeddingBag)
-        kind = "dense" if isinstance(layer, nn.Linear) else "table" if is_table else ""
+        if isinstance(layer, nn.Linear):
+            kind = "dense"
+        elif isinstance(layer, nn.Embedding | nn.EmbeddingBag):
+            kind = "table"
+        else:
+            kind = ""
         for name, parameter in layer.named_parameters(recurse=False):
             kinds[id(parameter)].add(kind if name == "weight" else "")
         if isinstance(layer, nn.MultiheadAttention):
+            # Attention uses this weight itself, without calling the `nn.Linear` that holds it.
             kinds[id(layer.out_proj.weight)].add("")
     matrices = [place for place in places if _is_plain_matrix(place.tensor)]
     if not by_class:
@@ -97,8 +103,11 @@ def _is_plain_matrix(weight: Tensor) -> bool:
 
 def product(rows: Sequence[Tensor], out: Tensor, *, add: bool = False) -> Tensor:
     """Write dY^T X of the matrices [X, dY] to `out`, or add it."""
-    matrix, inputs = rows[0] if len(rows) == 1 else torch.cat(tuple(rows)), out.shape[1]
-    return out.addmm_(matrix[:, inputs:].t(), matrix[:, :inputs], beta=int(add))
+    matrix = rows[0] if len(rows) == 1 else torch.cat(tuple(rows))
+    in_features = out.shape[1]
+    x = matrix[:, :in_features]
+    dy = matrix[:, in_features:]
+    return out.addmm_(dy.t(), x, beta=int(add))
 
 
 class DenseFactors:
@@ -117,25 +126,31 @@ class DenseFactors:
     def __init__(
         self, weight: Tensor, most_rows: float, passes: Callable[[], Passes | None]
     ) -> None:
-        self.weight, self.most_rows, self._passes = weight, most_rows, passes
+        self.weight = weight
+        self.most_rows = most_rows
+        self._passes = passes
         self.offer: Offer | None = None
-        self.is_table = self._skips_hook = False
+        self.is_table = False
+        self._skips_hook = False
+        """Whether torch has nothing to accumulate, and so skips the post-accumulate hooks."""
         self.deferred: Offer | None = None
         """The gradient that backward has left as factors, until `seal`."""
         self._held: list[Tensor] = []
         """The rows whose product is `.grad`, as long as that has the checksum `_held_checksum`."""
         self._held_checksum: int | None = None
         self._is_mixed = False
+        """Whether `.grad` has a part that `_held` does not describe."""
         self._node = accumulator_of(weight)
         # A strong reference would form a cycle that Python's garbage collector cannot see.
         this = weakref.ref(self)
 
         def before(gradients: Sequence[Tensor | None]) -> tuple[Tensor | None] | None:
-            return one._before(gradients[0]) if (one := this()) else None
+            factors = this()
+            return factors._before(gradients[0]) if factors else None
 
         def after(*_: object) -> None:
-            if one := this():
-                one._after()
+            if factors := this():
+                factors._after()
 
         self._hooks = [self._node.register_prehook(before), self._node.register_hook(after)]
         products.recorders[id(weight)] = self
@@ -151,13 +166,20 @@ class DenseFactors:
         """Set `offer`; call this when the gradient of a step is complete."""
         if self.offer is None:
             is_whole = self._is_mixed and self.weight.grad is not None and not self.is_table
-            self.offer = self.deferred or (_WHOLE if is_whole else self._describe_gradient())
-            self.deferred, self._held = None, []
+            if self.deferred is not None:
+                self.offer = self.deferred
+            elif is_whole:
+                self.offer = _WHOLE
+            else:
+                self.offer = self._describe_gradient()
+            self.deferred = None
+            self._held = []
         return self.offer
 
     def reset(self) -> None:
         """Begin a new step, when no backward pass is running and the offer has been exchanged."""
-        self.offer, self._is_mixed = None, False
+        self.offer = None
+        self._is_mixed = False
 
     def rows_wanted(self) -> float:
         """See `products.Recorder`; none if a hook of the user's would miss the gradient."""
@@ -166,8 +188,11 @@ class DenseFactors:
             return 0.0
         # Torch drops the hooks of a node whose parameter moves to another device or dtype.
         before, after = (list(hook.hooks_dict_ref() or ()) for hook in self._hooks)
-        ours = before[:1] == [self._hooks[0].id] and len(before + after) == 2 + passes.node_hooks
-        return self.most_rows if ours else 0.0
+        runs_first = before[:1] == [self._hooks[0].id]
+        has_only_our_hooks = len(before + after) == 2 + passes.node_hooks
+        if runs_first and has_only_our_hooks:
+            return self.most_rows
+        return 0.0
 
     def _split(self, gradient: Any) -> tuple[list[Tensor], Tensor | None]:
         """Return the matrices [X, dY] of a gradient, and its other part."""
@@ -186,31 +211,46 @@ class DenseFactors:
             return None
         new, rest = self._split(gradient)
         has_only_rows = rest is None or (self.is_table and not rest.is_sparse)
-        share, is_last, earlier = None, False, _WHOLE
+        share = None
+        is_last = False
+        earlier = _WHOLE
         if new and has_only_rows and passes is not None and self.offer is None:
             share, is_last = passes.running_pass()
             earlier = self._describe_gradient()
-        rows = [*(earlier.rows or ()), *(new if share != 0 else ())]
+        rows = list(earlier.rows or ())
+        # A worker without a batch of its own has a loss weight of 0, and contributes no rows.
+        if share != 0:
+            rows += new
         fits_as_rows = earlier.rows is not None and sum(map(len, rows)) <= self.most_rows
         if fits_as_rows and is_last and share != 0:
+            # The exchange follows at once, so this worker need not compute the product.
             is_blank = self.weight.grad is None and rest is None
-            self.deferred, self._skips_hook = Offer(rows, earlier.base, new, is_blank), rest is None
+            self.deferred = Offer(rows, earlier.base, new, is_blank)
+            self._skips_hook = rest is None
         else:
+            # The script may read `.grad` before the exchange, so it must hold the product.
             self._is_mixed = not fits_as_rows or earlier.base != 0 or self.is_table
-            self._held, self._held_checksum = [] if self._is_mixed else rows, None
+            self._held = [] if self._is_mixed else rows
+            self._held_checksum = None
             if new:
                 total = product(new, self.weight.new_empty(self.weight.shape))
-                rest = total if rest is None else total.add_(rest)
+                if rest is not None:
+                    total.add_(rest)
+                rest = total
         if share is not None:
+            # The hook that applies the loss weight never sees the factors, so dY is scaled here.
             for matrix in new:
                 matrix[:, self.weight.shape[1] :] *= share
         return (rest,)
 
     def _after(self) -> None:
-        passes, skips_hook, self._skips_hook = self._passes(), self._skips_hook, False
+        passes = self._passes()
+        skips_hook = self._skips_hook
+        self._skips_hook = False
         if skips_hook and self.deferred is not None and passes is not None:
             passes.accumulated(self.weight)
         elif self._held and self._held_checksum is None and self.weight.grad is not None:
+            # The checksum will show whether the script has changed `.grad` since.
             self._held_checksum = checksum_of([self.weight.grad])
 
     def _describe_gradient(self) -> Offer:
@@ -222,4 +262,7 @@ class DenseFactors:
             return _WHOLE
         if self._held and self._held_checksum in (None, checksum_of([gradient])):
             return Offer(self._held)
-        return Offer([], checksum_of([gradient]) | 1 if gradient.count_nonzero() else 0)
+        if not gradient.count_nonzero():
+            return Offer([])
+        # A base of 0 means that there is no rest, so the checksum is made odd.
+        return Offer([], checksum_of([gradient]) | 1)

@@ -3,13 +3,13 @@
 If `.grad` were a view of the vector during backward, it would have to be zeroed first, and then
 read and added to: two extra passes over all gradients. So `.grad` is None before a step.
 
-Each gradient is copied to its place in a flat vector while it is still in the cache, and is
-averaged there. Usually `.grad` is then a view of that memory, which saves a copy. A script
+Each gradient is copied to its bucket view, its part of a flat vector, while it is still in the
+cache, and is averaged there. Usually `.grad` is then that view, which saves a copy. A script
 expects it to behave as in torch, so there three kinds of gradient get a tensor of their own:
 
 - a sparse one, which gets the indices that any worker has used,
 - one with a graph (`create_graph=True`), which keeps the graph of this worker,
-- one whose place still holds an earlier gradient that the script has kept.
+- one whose bucket view still holds an earlier gradient that the script has kept.
 """
 
 from __future__ import annotations
@@ -40,22 +40,34 @@ def _with_own_storage(view: torch.Tensor) -> torch.Tensor:
 
 
 class _Slot:
-    """The place of one parameter's gradient."""
+    """The bucket view of one parameter's gradient, and what it holds in this step."""
 
     def __init__(self, place: Place, *, may_be_kept: bool) -> None:
-        self.parameter, self.vector, self.start = place.tensor, place.vector, place.start
-        view = _with_own_storage(place.view) if may_be_kept else place.view
-        self.view: torch.Tensor = torch.view_as_complex(view) if place.tensor.is_complex() else view
-        self._storage, self._address = view.untyped_storage(), view.data_ptr()
-        self._strides, self._may_be_kept = self.view.stride(), may_be_kept
-        del view
-        is_counted = may_be_kept and internals.works("users of a storage")
-        self._own_users = internals.users_of(self._storage) if is_counted else None
+        self.parameter = place.tensor
+        self.vector = place.vector
+        self.start = place.start
+        view = place.view
+        if may_be_kept:
+            view = _with_own_storage(view)
+        self._storage = view.untyped_storage()
+        self._address = view.data_ptr()
+        if place.tensor.is_complex():
+            view = torch.view_as_complex(view)
+        self.view: torch.Tensor = view
+        self._strides = view.stride()
+        self._may_be_kept = may_be_kept
+        self._own_users: int | None = None
+        """How many users the storage has without the script; None if they are not counted."""
+        if may_be_kept and internals.works("users of a storage"):
+            self._own_users = internals.users_of(self._storage)
         self._kept: torch.Tensor | None = None
         """The earlier gradient, which is put back after the exchange."""
-        self.is_filled = self.is_shown = False
+        self.is_filled = False
+        """Whether the view holds this step's gradient."""
+        self.is_shown = False
+        """Whether `.grad` is the view, so that the script will see the mean without a copy."""
         self.has_second = False
-        """Whether `.grad` holds only what has arrived since the exchange of this place began."""
+        """Whether `.grad` holds only what has arrived since the exchange of this view began."""
         self.published: torch.Tensor | None = None
         """The last mean, if it has memory of its own."""
 
@@ -66,7 +78,7 @@ class _Slot:
         return internals.users_of(self._storage) > self._own_users
 
     def holds(self, gradient: torch.Tensor) -> bool:
-        """Return whether `gradient` is a view of this place."""
+        """Return whether `gradient` has the memory and the strides of this bucket view."""
         return (
             not gradient.is_sparse
             and gradient.data_ptr() == self._address
@@ -79,16 +91,22 @@ class _Slot:
         Args:
             is_blank: there is no gradient yet, and the exchange will write it from its factors.
         """
-        gradient, view = self.parameter.grad, self.view
-        self.is_filled, self.published = True, None
+        gradient = self.parameter.grad
+        view = self.view
+        self.is_filled = True
+        self.published = None
         self.is_shown = gradient is not None and self.holds(gradient)
         if self.is_shown:
             return
         if self._kept is None and self._is_kept():
+            # The script's old gradient lives in this memory, so `show` must restore it.
             self._kept = view.clone()
         if is_blank:
             self.is_shown = self._kept is None
-            self.parameter.grad = view.detach() if self.is_shown else torch.empty_like(view)
+            if self.is_shown:
+                self.parameter.grad = view.detach()
+            else:
+                self.parameter.grad = torch.empty_like(view)
         elif gradient is None:
             view.data.zero_()
         elif gradient.is_sparse:
@@ -96,7 +114,8 @@ class _Slot:
         else:
             self._copy(gradient)
             if self._kept is None and not gradient.requires_grad:
-                self.parameter.grad, self.is_shown = view.detach(), True
+                self.parameter.grad = view.detach()
+                self.is_shown = True
 
     def _copy(self, gradient: torch.Tensor) -> None:
         view = self.view
@@ -114,7 +133,8 @@ class _Slot:
             used: whether any worker has a gradient. If not, `.grad` is None, which optimizers skip.
             indices: the indices of a sparse gradient, of shape (sparse dimensions, entries).
         """
-        own, view = self.parameter.grad, self.view
+        own = self.parameter.grad
+        view = self.view
         if not used:
             mean = None
         elif indices is not None:
@@ -123,12 +143,16 @@ class _Slot:
                 indices, values, view.shape, is_coalesced=True, check_invariants=False
             )
         elif own is not None and own.requires_grad and not own.is_sparse:
+            # The difference is zero, so the result has the mean's values and this worker's graph.
             with torch.enable_grad():
                 mean = view + (own - own.detach())
         else:
             mean = view.detach() if self._kept is None else view.clone()
-        self.parameter.grad = mean
-        self.published = None if mean is None or self.holds(mean) else mean
+            self.parameter.grad = mean
+            if mean is None or self.holds(mean):
+                self.published = None
+            else:
+                self.published = mean
         if self._kept is not None:
             view.data.copy_(self._kept)
             self._kept = None
@@ -138,8 +162,8 @@ class FlatGradients:
     """Flat gradient vectors of `parameters`, one for each real dtype.
 
     Args:
-        as_in_torch: whether a script sees the gradients. Otherwise every `.grad` is the view of its
-            place after `collect`, a missing gradient is zero, and `publish` is not needed.
+        as_in_torch: whether a script sees the gradients. Otherwise every `.grad` is its bucket view
+            after `collect`, a missing gradient is zero, and `publish` is not needed.
     """
 
     def __init__(
@@ -154,8 +178,9 @@ class FlatGradients:
         self.vectors, places = lay_out(parameters, allocate, keep_strides=as_in_torch)
         self.places = {id(place.tensor): place for place in places}
         self._slots = {key: _Slot(p, may_be_kept=as_in_torch) for key, p in self.places.items()}
-        for place in () if as_in_torch else places:
-            place.tensor.grad = place.view
+        if not as_in_torch:
+            for place in places:
+                place.tensor.grad = place.view
 
     def zero(self) -> None:
         """Set all gradients to None, so that the next backward overwrites them."""
@@ -164,7 +189,8 @@ class FlatGradients:
 
     def holds(self, parameter: torch.Tensor) -> bool:
         """Return whether the parameter's `.grad` is one that `publish` has set, or None."""
-        slot, gradient = self._slots.get(id(parameter)), parameter.grad
+        slot = self._slots.get(id(parameter))
+        gradient = parameter.grad
         return (
             slot is None or gradient is None or gradient is slot.published or slot.holds(gradient)
         )
@@ -179,9 +205,13 @@ class FlatGradients:
 
         That happens if reentrant checkpoints share a weight.
         """
-        slot = self._slots.get(id(parameter)) if self.listener is not None else None
+        if self.listener is None:
+            return
+        slot = self._slots.get(id(parameter))
         if slot is not None and slot.is_filled and not slot.has_second:
-            parameter.grad, slot.has_second = None, True
+            # Backward must not add to memory that is in flight, so it starts a new gradient.
+            parameter.grad = None
+            slot.has_second = True
 
     def arrived(self, parameter: torch.Tensor, *, is_last: bool = True) -> None:
         """Copy a gradient that backward has just computed, while it is still in the cache.
@@ -206,12 +236,16 @@ class FlatGradients:
             self.listener.ready(slot.vector, slot.start)
 
     def _fill(self, slot: _Slot) -> None:
-        factors = self.factors.get(id(slot.parameter)) if self.factors else None
-        slot.fill(is_blank=factors is not None and factors.seal().is_blank)
+        is_blank = False
+        if self.factors:
+            factors = self.factors.get(id(slot.parameter))
+            is_blank = factors is not None and factors.seal().is_blank
+        slot.fill(is_blank=is_blank)
 
     def some_values(self, parameter: torch.Tensor) -> torch.Tensor:
         """Return a few values of this worker's gradient or factors. Call this before `arrived`."""
-        factors, gradient = self.factors.get(id(parameter)), parameter.grad
+        factors = self.factors.get(id(parameter))
+        gradient = parameter.grad
         if factors is not None and factors.deferred is not None:
             return factors.deferred.missing[-1][0]
         if gradient is None or gradient.is_sparse:
@@ -256,21 +290,29 @@ class FlatGradients:
                 if not slot.is_shown:
                     slot.show()
         else:
-            own = [slot.parameter.grad for slot in slots]
-            flags: list[float] = [g is not None for g in own]
-            flags += [g.sparse_dim() if g is not None and g.is_sparse else 0 for g in own]
-            flags += [g is not None and g.is_sparse for g in own]
-            flags += [slot.has_second for slot in slots]
-            sums = comm.allreduce_scalars(flags, _WHAT).reshape(4, -1).T.tolist()
-            for slot, (workers, dimensions, sparse, second) in zip(slots, sums, strict=True):
-                if second:
-                    _add_second_gradients(slot, comm)
-                elif 0 < workers == sparse:
-                    slot.show(indices=_used_indices(slot, int(dimensions / sparse), comm))
-                elif not slot.is_shown:
-                    slot.show(used=workers > 0)
+            _publish_incomplete(slots, comm)
         for slot in slots:
             slot.is_filled = slot.has_second = False
+
+
+def _publish_incomplete(slots: Sequence[_Slot], comm: Communicator) -> None:
+    """Set each `.grad` to the mean, if some gradients are missing, sparse or late; collective."""
+    # One all-reduce tells every worker which kind of gradient the others have for each parameter.
+    own = [slot.parameter.grad for slot in slots]
+    flags: list[float] = [g is not None for g in own]
+    flags += [g.sparse_dim() if g is not None and g.is_sparse else 0 for g in own]
+    flags += [g is not None and g.is_sparse for g in own]
+    flags += [slot.has_second for slot in slots]
+    sums = comm.allreduce_scalars(flags, _WHAT).reshape(4, -1).T.tolist()
+    for slot, (workers, dimensions, sparse, second) in zip(slots, sums, strict=True):
+        if second:
+            _add_second_gradients(slot, comm)
+        elif 0 < workers == sparse:
+            # As in torch, a sum of gradients is only sparse if all of them are.
+            sparse_dim = int(dimensions / sparse)
+            slot.show(indices=_used_indices(slot, sparse_dim, comm))
+        elif not slot.is_shown:
+            slot.show(used=workers > 0)
 
 
 def _refuse_sparse(gradient: torch.Tensor | None) -> None:
@@ -283,10 +325,10 @@ def _refuse_sparse(gradient: torch.Tensor | None) -> None:
 
 def _add_second_gradients(slot: _Slot, comm: Communicator) -> None:
     """Add the mean of the gradients that arrived after the exchange had begun; collective."""
-    own = slot.parameter.grad if slot.has_second else None
+    own = slot.parameter.grad
     wide = torch.promote_types(slot.view.dtype, torch.float32)
     total = torch.zeros(slot.view.shape, dtype=wide, device="cpu")
-    if own is not None:
+    if slot.has_second and own is not None:
         total.copy_(own.detach().to_dense())
     comm.allreduce_(real(total).view(-1), _WHAT)
     slot.view.data.add_(total.div_(comm.size).to(slot.view))
@@ -297,6 +339,7 @@ def _used_indices(slot: _Slot, dimensions: int, comm: Communicator) -> torch.Ten
     """Return the indices that the sparse gradient of any worker has; collective."""
     used = torch.zeros(slot.view.shape[:dimensions])
     if slot.parameter.grad is not None:
-        used[tuple(internals.sparse_parts(slot.parameter.grad)[0].cpu())] = 1
+        indices = internals.sparse_parts(slot.parameter.grad)[0]
+        used[tuple(indices.cpu())] = 1
     comm.allreduce_(used.view(-1), _WHAT)
     return used.nonzero().T.to(slot.view.device)

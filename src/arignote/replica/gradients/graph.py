@@ -48,7 +48,9 @@ def _backward(
     weighted.mark_other_terms(tensors)
     is_first_inner = _postponed is None and internals.is_in_backward()
     callbacks: list[Callable[[], None]] = []
-    hooks = [] if create_graph else products.delay(tensors)
+    hooks = []
+    if not create_graph:
+        hooks = products.delay(tensors)
     try:
         if is_first_inner:
             _postponed = callbacks
@@ -58,6 +60,7 @@ def _backward(
             _postponed = None
         for hook in hooks:
             hook.remove()
+    # The inner pass has ended, so these callbacks are now queued in the outer one.
     for callback in callbacks:
         internals.at_end_of_pass(callback)
 
@@ -68,6 +71,7 @@ watch = internals.patch_of_backward(_backward).hold
 
 @internals.assumption("its reentrant checkpoints")
 def _inner_passes_are_seen() -> bool:
+    """Check that a callback from within a reentrant checkpoint runs after the outer pass."""
     seen: list[str] = []
 
     def segment(inputs: torch.Tensor) -> torch.Tensor:
@@ -76,7 +80,8 @@ def _inner_passes_are_seen() -> bool:
             outputs.register_hook(lambda _: at_end_of_backward(lambda: seen.append("end")))  # type: ignore[no-untyped-call]
         return outputs
 
-    inputs, holder = torch.ones(1, device="cpu", requires_grad=True), watch()
+    inputs = torch.ones(1, device="cpu", requires_grad=True)
+    holder = watch()
     inputs.register_hook(lambda _: seen.append("outer"))  # type: ignore[no-untyped-call]
     try:
         CheckpointFunction.apply(segment, False, inputs).backward()  # type: ignore[no-untyped-call]

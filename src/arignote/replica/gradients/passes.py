@@ -2,8 +2,8 @@
 
 Our trainer runs the pass itself (`OwnPasses`). A script runs it when it likes, so `WatchedPasses`
 finds its beginning and its end: it begins with the first gradient, or with a weighted loss. Each
-gradient is multiplied by the share of this worker's batch before it is accumulated, and is handed
-to the exchange afterwards. A callback at the end of the pass waits for the means.
+gradient is multiplied by this worker's loss weight (`share`) before it is accumulated, and is
+handed to the exchange afterwards. A callback at the end of the pass waits for the means.
 """
 
 from __future__ import annotations
@@ -34,11 +34,20 @@ class OwnPasses:
 
     def __init__(self, gradients: FlatGradients) -> None:
         internals.require("autograd's engine", "the exchange in backward()")
-        self._gradients, self._is_last = gradients, False
+        self._gradients = gradients
+        self._is_last = False
         places = gradients.places
-        self._direct = {k: p.view for k, p in places.items() if products.can_write_directly(p.view)}
+        self._direct = {
+            key: place.view
+            for key, place in places.items()
+            if products.can_write_directly(place.view)
+        }
+        """The bucket views into which backward writes directly, by the id of the weight."""
         hook = partial(_after, weakref.ref(self), False)
-        self._handles = [p.tensor.register_post_accumulate_grad_hook(hook) for p in places.values()]  # type: ignore[no-untyped-call]
+        self._handles = [
+            place.tensor.register_post_accumulate_grad_hook(hook)  # type: ignore[no-untyped-call]
+            for place in places.values()
+        ]
 
     def begin(self, samples: float) -> None:
         """Announce the last backward pass of a step, whose exchange may begin while it runs."""
@@ -55,9 +64,13 @@ class OwnPasses:
         gradients = self._gradients
         # The gradients of an empty batch are dropped, so none of them may be sent.
         may_send = gradients.listener is not None and samples > 0
+        # An inner pass may add to a gradient that has already been sent.
         if may_send and not graph.has_inner_backward(loss):
             self.begin(samples)
-        watching = graph.watch() if self._direct or gradients.factors else None
+        watching = None
+        if self._direct or gradients.factors:
+            # Both need delayed products, which `graph` sets up before the pass runs.
+            watching = graph.watch()
         products.direct_places.update(self._direct)
         try:
             loss.backward()  # type: ignore[no-untyped-call]
@@ -79,7 +92,8 @@ class OwnPasses:
         """Leave the gradients where torch computes them."""
         while self._handles:
             self._handles.pop().remove()
-        self._direct, self._gradients.copies = {}, False
+        self._direct = {}
+        self._gradients.copies = False
 
 
 @dataclass(eq=False)
@@ -87,7 +101,7 @@ class Pass:
     """One backward pass. Only torch's callback refers to it, so it disappears if the pass fails."""
 
     share: float | None
-    """The factor on its gradients; None means 1."""
+    """The loss weight, by which its gradients are multiplied; None means 1."""
     syncs: bool
     """Whether it ends in an exchange."""
     more_follow: bool
@@ -99,7 +113,7 @@ class Pass:
     accumulates: bool = False
     """Whether it has reached a parameter, which `torch.autograd.grad` never does."""
     scaled: set[int] = field(default_factory=set)
-    """The ids of the parameters whose gradient it has multiplied by the share."""
+    """The ids of the parameters whose gradient it has multiplied by the loss weight."""
 
 
 class WatchedReplica(Protocol):
@@ -121,11 +135,11 @@ class WatchedReplica(Protocol):
 
 
 class WatchedPasses(ABC):
-    """The backward passes that a script runs. Its door says in `plan` what each one means.
+    """The backward passes that a script runs. The entry point describes each one in `plan`.
 
     Args:
         averages: whether this worker's gradients are exchanged.
-        handles: gets the handles of all hooks.
+        handles: the list to which the handles of all hooks are added.
     """
 
     node_hooks = 1
@@ -135,8 +149,10 @@ class WatchedPasses(ABC):
     ) -> None:
         internals.require("autograd's engine", "the exchange in backward()")
         internals.require("its reentrant checkpoints", "the exchange in backward()")
-        self._replica, self._averages = replica, averages
-        self.weighted, self._handles = weighted, handles
+        self._replica = replica
+        self._averages = averages
+        self.weighted = weighted
+        self._handles = handles
         self._nodes: dict[int, Any] = {}
         """Autograd's accumulation node of each parameter. Torch frees nodes that nobody holds."""
         self._running: Callable[[], Pass | None] = lambda: None
@@ -145,6 +161,7 @@ class WatchedPasses(ABC):
         self.has_unsynced = False
         """Whether the last backward pass has only accumulated."""
         self._has_new = False
+        """Whether this pass trains parameters that are not in the flat vectors yet."""
         replica.passes = weakref.ref(self)
         if not all(parameter.is_cpu for parameter in replica.trained):
             nccl_order.modules.add(self)
@@ -177,12 +194,14 @@ class WatchedPasses(ABC):
         this = weakref.ref(self)
         for parameter in parameters:
             # Not a hook on the parameter itself, which torch.autograd.grad would call too.
-            node, old = accumulator_of(parameter), self._nodes.get(id(parameter))
+            node = accumulator_of(parameter)
+            old = self._nodes.get(id(parameter))
             self._nodes[id(parameter)] = node
             if node is not old:
                 hook = partial(_before, this, weakref.ref(parameter))
                 self._handles.append(node.register_prehook(hook))
             if old is None:
+                # Torch refuses a hook on a frozen parameter, which may be trained again later.
                 required = parameter.requires_grad
                 register: Any = parameter.requires_grad_(True).register_post_accumulate_grad_hook
                 self._handles.append(register(partial(_after, this, self._averages)))
@@ -206,7 +225,9 @@ class WatchedPasses(ABC):
         self._running = weakref.ref(running)
         graph.at_end_of_backward(partial(self._end, running))
         self._hook_new(running)
-        parameters = self._replica.to_train() if self._has_new else self._replica.trained
+        parameters = self._replica.trained
+        if self._has_new:
+            parameters = self._replica.to_train()
         self.weighted.begin_pass(
             parameters, running.mixing, running.share, more_follow=running.more_follow
         )
@@ -214,8 +235,9 @@ class WatchedPasses(ABC):
 
     def _hook_new(self, running: Pass) -> None:
         """Hook the parameters that were unfrozen or added since the last pass."""
-        needs_them = self._averages or self.weighted.is_used
-        missing = self._replica.missing() if needs_them else []
+        missing = []
+        if self._averages or self.weighted.is_used:
+            missing = self._replica.missing()
         self._has_new = bool(missing)
         unhooked = [parameter for parameter in missing if id(parameter) not in self._nodes]
         for parameter in unhooked:
@@ -254,9 +276,12 @@ class WatchedPasses(ABC):
     def running_pass(self) -> tuple[float | None, bool]:
         """See `factors.Passes`."""
         running = self._accumulating()
-        return running.share, running.syncs and not (self._has_new or self.weighted.notes_others)
+        # New parameters wait for a new layout, and `weighted.note` needs dense gradients.
+        is_sent_next = running.syncs and not (self._has_new or self.weighted.notes_others)
+        return running.share, is_sent_next
 
     def _accumulating(self) -> Pass:
+        """Return the running pass, and note that it has reached a parameter."""
         running = self._running() or self._begin()
         if not running.accumulates:
             running.accumulates = True
@@ -264,10 +289,12 @@ class WatchedPasses(ABC):
             if running.syncs:
                 self.is_exchanging = True
                 if not self._has_new and self._replica.flat_gradients is not None:
+                    # The hooks have applied the loss weight, so all workers count equally.
                     self._replica.flat_gradients.begin(1)
         return running
 
     def _end(self, running: Pass) -> None:
+        """Exchange the gradients if the pass syncs; torch calls this when the pass is over."""
         self._running = lambda: None
         if running.syncs and running.accumulates:
             self.is_exchanging = False
@@ -296,7 +323,7 @@ class WatchedPasses(ABC):
 
 
 def scale_gradient(parameter: torch.Tensor, share: float | None) -> None:
-    """Multiply a gradient that no hook has seen by the share of its batch."""
+    """Multiply a gradient that no hook has seen by the loss weight of its batch."""
     if parameter.grad is not None and share is not None:
         parameter.grad = _scaled(parameter.grad, share)
 
@@ -305,8 +332,11 @@ def _scaled(gradient: torch.Tensor, share: float) -> torch.Tensor:
     values = gradient.detach()
     # A worker without a batch of its own contributes nothing, not even a NaN.
     scaled = values * share if share else torch.zeros_like(values)
-    # A backward pass through this gradient is multiplied by the share itself.
-    return scaled + (gradient - values) if gradient.requires_grad else scaled
+    if not gradient.requires_grad:
+        return scaled
+    # The difference is zero, but keeps the graph. That stays unscaled, because a backward pass
+    # through this gradient applies the loss weight itself.
+    return scaled + (gradient - values)
 
 
 def _before(
@@ -314,14 +344,21 @@ def _before(
     parameter: weakref.ref[torch.Tensor],
     gradients: Sequence[torch.Tensor | None],
 ) -> tuple[torch.Tensor] | None:
-    owner, tensor = this(), parameter()
-    changed = None if owner is None or tensor is None else owner.before(tensor, gradients[0])
-    return None if changed is None or changed is gradients[0] else (changed,)
+    """Run before autograd accumulates a gradient. A result of None leaves it unchanged."""
+    owner = this()
+    tensor = parameter()
+    if owner is None or tensor is None:
+        return None
+    changed = owner.before(tensor, gradients[0])
+    if changed is None or changed is gradients[0]:
+        return None
+    return (changed,)
 
 
 def _after(
     this: Callable[[], OwnPasses | WatchedPasses | None], averages: bool, parameter: torch.Tensor
 ) -> None:
+    """Run after autograd has accumulated the gradient of `parameter`."""
     owner = this()
     if owner is not None:
         owner.accumulated(parameter)

@@ -8,7 +8,7 @@ that has only the two factors. Autograd transposes it, casts it and adds it up a
 operation that we do not know computes it first, so no way through the graph can change the result.
 
 At the weight, the factors are either kept for the exchange (`factors.py`), or multiplied directly
-into the flat vector. That saves three passes over the memory, and has the bits of torch.
+into the flat vector. That saves three passes over the memory, and is bitwise identical to torch.
 """
 
 from __future__ import annotations
@@ -28,9 +28,14 @@ MIN_DIRECT_ELEMENTS = 1 << 20
 _ALIGNMENT = 64
 """torch aligns its tensors to this many bytes. BLAS may round differently at other addresses."""
 _PRODUCTS = ("MmBackward0", "AddmmBackward0")
-_ON_THE_WAY = (
-    *("TBackward0", "TransposeBackward0", "PermuteBackward0", "ToCopyBackward0"),
-    *("SplitBackward0", "SplitWithSizesBackward0", "SliceBackward0"),
+_INTERMEDIATE_NODES = (
+    "TBackward0",
+    "TransposeBackward0",
+    "PermuteBackward0",
+    "ToCopyBackward0",
+    "SplitBackward0",
+    "SplitWithSizesBackward0",
+    "SliceBackward0",
 )
 """The nodes that may lie between a product and its weight."""
 
@@ -46,9 +51,9 @@ class Recorder(Protocol):
 
 
 recorders: weakref.WeakValueDictionary[int, Recorder] = weakref.WeakValueDictionary()
-"""By the id of the weight."""
+"""The recorder of each weight, by the id of the weight."""
 direct_places: weakref.WeakValueDictionary[int, Tensor] = weakref.WeakValueDictionary()
-"""The places into which gradients are multiplied, by the id of the weight."""
+"""The bucket views into which gradients are multiplied, by the id of the weight."""
 
 
 def can_write_directly(place: Tensor) -> bool:
@@ -64,9 +69,12 @@ def can_write_directly(place: Tensor) -> bool:
 
 
 def _plain(value: Any) -> Any:
+    """Return `value` with ordinary tensors in place of our wrappers, also in lists and tuples."""
     if isinstance(value, Product | _Upstream):
         return value.values()
-    return type(value)(map(_plain, value)) if type(value) in (list, tuple) else value
+    if type(value) in (list, tuple):
+        return type(value)(map(_plain, value))
+    return value
 
 
 class Product(Tensor):
@@ -86,16 +94,21 @@ class Product(Tensor):
         pairs: list[Pair], rest: Tensor | None, dtype: torch.dtype, is_for_rows: bool
     ) -> Product:
         """Return the sum of the products of `pairs`, plus `rest`."""
-        shape = len(pairs[0][0]), pairs[0][1].shape[1]
+        left, right = pairs[0]
+        shape = (len(left), right.shape[1])
         product = internals.tensor_without_memory(Product, shape, dtype)
-        product.pairs, product.rest, product.is_for_rows = pairs, rest, is_for_rows
+        product.pairs = pairs
+        product.rest = rest
+        product.is_for_rows = is_for_rows
         return product
 
     def values(self) -> Tensor:
         """Compute the matrix. From now on this tensor stands for it, and may change it in place."""
         while self.pairs:
             term = torch.mm(*self.pairs.pop()).to(self.dtype)
-            self.rest = term if self.rest is None else term.add_(self.rest)
+            if self.rest is not None:
+                term.add_(self.rest)
+            self.rest = term
         assert self.rest is not None
         return self.rest
 
@@ -106,11 +119,15 @@ class Product(Tensor):
     def __torch_dispatch__(  # type: ignore[override]
         cls, operator: Any, types: Any, args: Any = (), kwargs: Any = None
     ) -> Any:
-        delayed = _delayed(operator, args, kwargs or {})
+        kwargs = kwargs or {}
+        delayed = _delayed(operator, args, kwargs)
         if delayed is not None:
             return delayed
-        result = operator(*_plain(args), **{k: _plain(v) for k, v in (kwargs or {}).items()})
-        return args[0] if isinstance(args[0], cls) and result is args[0].rest else result
+        result = operator(*_plain(args), **{key: _plain(value) for key, value in kwargs.items()})
+        if isinstance(args[0], cls) and result is args[0].rest:
+            # An in-place operator must return its argument, which is the wrapper.
+            return args[0]
+        return result
 
 
 def _has_factors(value: Any) -> bool:
@@ -126,25 +143,31 @@ def _delayed(operator: Any, args: Any, kwargs: dict[str, Any]) -> Product | None
     """Return the result of an operator as factors, or None if it must be computed."""
     first = args[0]
     if _transposes(operator, args) and _has_factors(first):
+        # (A B)^T = B^T A^T
         pairs = [(right.t(), left.t()) for left, right in first.pairs]
         rest = None if first.rest is None else first.rest.t()
         return Product.of(pairs, rest, first.dtype, first.is_for_rows)
     if operator is _aten.add.Tensor and not kwargs:
         return _sum(*args)
     if operator is _aten.cat.default:
-        return _concatenated(first, args[1] if len(args) > 1 else 0)
+        dim = args[1] if len(args) > 1 else 0
+        return _concatenated(first, dim)
     if not has_rows(first) or first.rest is not None:
         return None
     if operator is internals.cast_operator() and kwargs.get("device", first.device) == first.device:
         return Product.of(list(first.pairs), None, kwargs.get("dtype", first.dtype), True)
     if operator is _aten.slice_backward.default and args[5] == 1:
+        # The product used a slice of the weight with step 1, so the other gradients are zero.
         _, shape, dim, start, stop, _ = args
+        # The start of a slice may be negative.
         start = slice(start, stop).indices(shape[dim])[0]
         return Product.of(_padded(first, dim, start, shape[dim]), None, first.dtype, True)
     return None
 
 
 def _transposes(operator: Any, args: Any) -> bool:
+    """Return whether `operator` swaps the two dimensions of a matrix."""
+    # A dimension may be given as a negative number, and `% 2` turns that into 0 or 1.
     if operator is _aten.permute.default:
         return bool(args[1][0] % 2)
     if operator is _aten.transpose.int:
@@ -153,8 +176,10 @@ def _transposes(operator: Any, args: Any) -> bool:
 
 
 def _sum(*terms: Any) -> Product | None:
+    """Return the sum of `terms` as factors, or None if it must be computed."""
     delayed = [term for term in terms if has_rows(term)]
     alike = {(term.shape, term.dtype) if torch.is_tensor(term) else None for term in terms}
+    # Terms that differ in shape or dtype would have to be broadcast or promoted.
     if not delayed or len(alike) > 1:
         return None
     rests = [term.rest if has_rows(term) else _plain(term) for term in terms]
@@ -165,10 +190,12 @@ def _sum(*terms: Any) -> Product | None:
 
 
 def _concatenated(parts: Sequence[Any], dim: int) -> Product | None:
-    """The projections of attention are parts of one weight."""
+    """Concatenate `parts` as factors, as for attention, whose projections share one weight."""
     if not all(has_rows(part) and part.rest is None for part in parts):
         return None
-    pairs, start, length = [], 0, sum(part.shape[dim] for part in parts)
+    pairs = []
+    start = 0
+    length = sum(part.shape[dim] for part in parts)
     for part in parts:
         pairs += _padded(part, dim, start, length)
         start += part.shape[dim]
@@ -177,14 +204,16 @@ def _concatenated(parts: Sequence[Any], dim: int) -> Product | None:
 
 def _padded(part: Product, dim: int, start: int, length: int) -> list[Pair]:
     """Return the factors of a matrix of zeros that has `part` at `start` of dimension `dim`."""
-    around, pad = (start, length - start - part.shape[dim]), torch.nn.functional.pad
+    around = (start, length - start - part.shape[dim])
+    pad = torch.nn.functional.pad
+    # The columns of a product come from its right factor, and its rows from the left one.
     if dim % 2:
         return [(left, pad(right, around)) for left, right in part.pairs]
     return [(pad(left, (0, 0, *around)), right) for left, right in part.pairs]
 
 
 class _Use(NamedTuple):
-    """What is wanted of one product with a weight."""
+    """How one product uses a weight, and in which form its gradient is wanted."""
 
     weight_is_right: bool
     most_rows: float
@@ -201,7 +230,9 @@ class _Upstream(Tensor):
     @staticmethod
     def of(gradient: Tensor, use: _Use, is_transposed: bool) -> _Upstream:
         upstream = internals.tensor_without_memory(_Upstream, gradient.shape, gradient.dtype)
-        upstream.gradient, upstream.use, upstream.is_transposed = gradient, use, is_transposed
+        upstream.gradient = gradient
+        upstream.use = use
+        upstream.is_transposed = is_transposed
         return upstream
 
     def values(self) -> Tensor:
@@ -216,7 +247,7 @@ class _Upstream(Tensor):
         plain = _plain(args)
         if operator is _aten.mm.default and type(plain[0]) is type(plain[1]) is Tensor:
             is_left = isinstance(args[0], cls)
-            own = args[0 if is_left else 1]
+            own = args[0] if is_left else args[1]
             # The gradient of the right operand is the product that sums over the rows of dY.
             is_for_weight = (is_left == own.is_transposed) == own.use.weight_is_right
             is_for_rows = 0 < plain[0].shape[1] <= own.use.most_rows
@@ -227,13 +258,15 @@ class _Upstream(Tensor):
 
 def nodes_of(roots: Any) -> set[Any]:
     """Return the nodes that a backward pass from `roots` may run."""
-    roots = roots if isinstance(roots, Sequence) else [roots]
+    if not isinstance(roots, Sequence):
+        roots = [roots]
     return nodes_below(getattr(root, "grad_fn", None) for root in roots)
 
 
 def nodes_below(first: Iterable[Any]) -> set[Any]:
     """Return these nodes of autograd, and all to which they pass gradients."""
-    nodes, waiting = set[Any](), list(first)
+    nodes = set[Any]()
+    waiting = list(first)
     while waiting:
         node = waiting.pop()
         if node is not None and node not in nodes:
@@ -251,15 +284,20 @@ def delay(roots: Any) -> list[Any]:
     for node in nodes_of(roots):
         if type(node).__name__ not in _PRODUCTS:
             continue
+        # The two matrices are the last inputs, because `addmm` takes its bias first.
         left, right = (_accumulator(operand) for operand, _ in node.next_functions[-2:])
         for accumulator in filter(None, (right, left)):
             weight = accumulator.variable
-            recorder, place = recorders.get(id(weight)), direct_places.get(id(weight))
-            most_rows = 0.0 if recorder is None else recorder.rows_wanted()
+            recorder = recorders.get(id(weight))
+            place = direct_places.get(id(weight))
+            most_rows = 0.0
+            if recorder is not None:
+                most_rows = recorder.rows_wanted()
             # A user's hook should get an ordinary tensor, and may keep it.
             if (most_rows or place is not None) and not _has_users_hooks(weight):
                 hooks += _hook(node, _Use(accumulator is right, most_rows, place is not None))
-                direct |= {} if place is None else {accumulator: place}
+                if place is not None:
+                    direct[accumulator] = place
                 break
     for accumulator, place in direct.items():
         write = functools.partial(_write, accumulator.variable, place)
@@ -269,8 +307,9 @@ def delay(roots: Any) -> list[Any]:
 
 def _accumulator(node: Any) -> Any:
     """Return the node of the weight that an operand is a part or a view of, if it is one."""
-    while type(node).__name__ in _ON_THE_WAY:
+    while type(node).__name__ in _INTERMEDIATE_NODES:
         node = node.next_functions[0][0]
+    # Only the nodes that accumulate the gradient of a leaf have a `variable`.
     return node if hasattr(node, "variable") else None
 
 
@@ -279,40 +318,49 @@ def _has_users_hooks(weight: Tensor) -> bool:
 
 
 def _hook(node: Any, use: _Use) -> list[Any]:
+    """Hook the node of a product, so that it gets its dY as an `_Upstream`."""
+
     def wrap(gradients: Sequence[Tensor | None]) -> tuple[Tensor] | None:
         gradient = gradients[0]
         if type(gradient) is not Tensor or gradient.layout != torch.strided:
             return None
-        rows = gradient.shape[0 if use.weight_is_right else 1]
+        rows = gradient.shape[0] if use.weight_is_right else gradient.shape[1]
         is_wanted = use.is_direct or rows <= use.most_rows
         is_real = gradient.is_cpu and gradient.is_floating_point()
-        return (_Upstream.of(gradient, use, False),) if is_wanted and is_real else None
+        if is_wanted and is_real:
+            return (_Upstream.of(gradient, use, is_transposed=False),)
+        return None
 
     def unwrap(results: Sequence[Tensor | None], _: object) -> tuple[Any, ...] | None:
         # The gradient of the term that `addmm` adds may be dY itself.
-        return (results[0].values(), *results[1:]) if isinstance(results[0], _Upstream) else None
+        if isinstance(results[0], _Upstream):
+            return (results[0].values(), *results[1:])
+        return None
 
     return [node.register_prehook(wrap), node.register_hook(unwrap)]
 
 
 def _write(weight: Tensor, place: Tensor, gradients: Sequence[Any]) -> tuple[Tensor] | None:
-    """Compute a gradient in its place, unless that holds an earlier one."""
+    """Compute a gradient in its bucket view, unless that holds an earlier one."""
     gradient = gradients[0]
     if not _has_factors(gradient) or gradient.is_for_rows or weight.grad is not None:
-        return (gradient.values(),) if isinstance(gradient, Product) else None
+        if isinstance(gradient, Product):
+            return (gradient.values(),)
+        return None
     # Autograd keeps a gradient without copying it only if nothing else refers to the tensor.
     return (torch.mm(*gradient.pairs[0], out=place.detach()),)
 
 
 @functools.cache
 def _can_delay() -> bool:
-    """Return whether this torch lets us delay a product; otherwise gradients travel whole."""
+    """Return whether this torch lets us delay a product; otherwise whole gradients are sent."""
 
     def check() -> bool:
         weight = torch.ones(2, 3, device="cpu", requires_grad=True)
-        inputs, bias = torch.arange(12.0, device="cpu").view(4, 3), torch.ones(2, device="cpu")
+        inputs = torch.arange(12.0, device="cpu").view(4, 3)
+        bias = torch.ones(2, device="cpu")
         outputs = torch.addmm(bias, inputs, weight.t())
-        _hook(outputs.grad_fn, _Use(True, 4, False))
+        _hook(outputs.grad_fn, _Use(weight_is_right=True, most_rows=4, is_direct=False))
         (gradient,) = torch.autograd.grad(outputs, weight, torch.ones_like(outputs))
         is_delayed = has_rows(gradient) and type(outputs.grad_fn).__name__ in _PRODUCTS
         return is_delayed and torch.equal(_plain(gradient), inputs.sum(0).expand(2, 3))

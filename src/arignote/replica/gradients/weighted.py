@@ -62,7 +62,8 @@ class _Weigh(torch.autograd.Function):
 
     @staticmethod
     def forward(context: Any, loss: torch.Tensor, term: Term) -> torch.Tensor:
-        context.term, term.node = term, weakref.ref(context)
+        context.term = term
+        term.node = weakref.ref(context)
         context.save_for_backward(loss)
         return term.value.clone()
 
@@ -73,7 +74,9 @@ class _Weigh(torch.autograd.Function):
         if term.on_backward is not None:
             term.on_backward(term, *context.saved_tensors)
         # With a count of 0 the loss may be 0/0, and even a gradient of zeros would become NaN.
-        return gradient * term.factor if term.count else None, None
+        if not term.count:
+            return None, None
+        return gradient * term.factor, None
 
 
 def weigh(loss: Any, count: Any) -> tuple[torch.Tensor, Term]:
@@ -83,7 +86,9 @@ def weigh(loss: Any, count: Any) -> tuple[torch.Tensor, Term]:
         UserError: `loss` or `count` is not a single number, or `count` is negative.
     """
     if not isinstance(loss, torch.Tensor) or loss.numel() != 1:
-        got = f"shape {tuple(loss.shape)}" if hasattr(loss, "shape") else type(loss).__name__
+        got = type(loss).__name__
+        if hasattr(loss, "shape"):
+            got = f"shape {tuple(loss.shape)}"
         raise UserError(
             f"weighted: got a loss of {got}, expected a tensor of one element: pass the mean loss "
             "of the batch"
@@ -91,28 +96,37 @@ def weigh(loss: Any, count: Any) -> tuple[torch.Tensor, Term]:
     try:
         number = float(count.detach() if isinstance(count, torch.Tensor) else count)
     except (TypeError, ValueError, RuntimeError):
+        # The check below reports this together with the other bad counts.
         number = math.nan
     if not 0 <= number < math.inf:
         shape = tuple(getattr(count, "shape", ()))
+        got = f"shape {shape}" if shape else f"{count}"
         raise UserError(
-            f"weighted: got a count of {f'shape {shape}' if shape else count}, expected one number "
-            "of at least 0, such as (targets != -100).sum()"
+            f"weighted: got a count of {got}, expected one number of at least 0, such as "
+            "(targets != -100).sum()"
         )
-    term = Term(number, loss.detach() if number else torch.zeros_like(loss))
+    # A mean over no items is NaN, which must not reach the script's sums.
+    value = loss.detach() if number else torch.zeros_like(loss)
+    term = Term(number, value)
     # The clone keeps our node from being the root of a backward pass, which `will_run` misses.
     return _Weigh.apply(loss, term).clone(), term  # type: ignore[no-untyped-call]
 
 
 def set_factors(terms: Iterable[Term], counts: float, rows: float, own_rows: float) -> None:
-    """Let each term count by its part of `counts`, in a mean that weights a worker by its rows.
+    """Weight each term by its part of `counts`, in a mean that weights workers by their samples.
 
     Args:
-        counts, rows: the sums over all workers, or both their means.
+        counts, rows: the counts and the samples of all workers, both as sums or both as means.
+        own_rows: the samples of this worker.
     """
     for term in terms:
-        # A worker without rows only repeats another worker's batch.
-        term.count = term.count if own_rows else 0.0
-        term.factor = term.count / counts * rows / own_rows if term.count else 0.0
+        if not own_rows:
+            # A worker without samples only repeats another worker's batch.
+            term.count = 0.0
+        if term.count:
+            term.factor = term.count / counts * rows / own_rows
+        else:
+            term.factor = 0.0
 
 
 def padding_warning(remedy: str, skipped: int = IGNORE_INDEX) -> str:
@@ -139,14 +153,18 @@ def mark_other_terms(roots: Any) -> None:
     """Tell each term below `roots` whether the backward pass from them has other terms."""
     if not _waiting:
         return
-    roots = roots if isinstance(roots, Sequence) else [roots]
+    if not isinstance(roots, Sequence):
+        roots = [roots]
     waiting = [getattr(root, "grad_fn", None) or root for root in roots]
-    seen, terms, has_others = set(), [], False
+    seen = set()
+    terms = []
+    has_others = False
     while waiting:
         node = waiting.pop()
         if internals.function_of(node) is _Weigh:
             terms.append(node.term)
         elif hasattr(node, "variable") or not hasattr(node, "next_functions"):
+            # The search has reached a leaf without passing a weighted term.
             has_others = True
         elif node not in seen:
             seen.add(node)
@@ -166,10 +184,17 @@ class WeightedSum:
         self._reaches_others = reaches_others
         self._alive: weakref.WeakSet[Term] = weakref.WeakSet()
         self._counted: weakref.WeakSet[Term] = weakref.WeakSet()
-        self._steps = self._most_passes = self._passes = 0
+        self._steps = 0
+        self._passes = 0
+        """The number of backward passes with weighted losses in this step."""
+        self._most_passes = 0
+        """The largest number of such passes that a step has had."""
         self._parameters: Sequence[torch.Tensor] = ()
         self._share = 1.0
-        self._splits = self.notes_others = False
+        self._splits = False
+        """Whether the running pass computes the gradient of its weighted terms separately."""
+        self.notes_others = False
+        """Whether the gradients of the running pass are added to P."""
         self.is_used = False
         self.terms: list[Term] = []
         """The terms of the running backward pass."""
@@ -178,8 +203,11 @@ class WeightedSum:
     def reset(self) -> None:
         """Begin a new step."""
         if self._passes:
-            self._steps, self._most_passes = self._steps + 1, max(self._most_passes, self._passes)
-        self._passes, self._divisor, self._is_agreed = 0, 0.0, True
+            self._steps = self._steps + 1
+            self._most_passes = max(self._most_passes, self._passes)
+        self._passes = 0
+        self._divisor = 0.0
+        self._is_agreed = True
         self._others: dict[torch.Tensor, torch.Tensor] | None = {}
         """P for each parameter, or None if a pass had other terms that were not separated."""
         self._cannot_run_twice = False
@@ -187,6 +215,7 @@ class WeightedSum:
         """A parameter that had a gradient after the last pass, and whether that was not zero."""
         self._counted.clear()
         self._values: list[tuple[torch.Tensor, float]] = []
+        """For each term of this step, its part of the script's loss, and the factor on it."""
 
     def add(self, term: Term) -> None:
         """Register a term that a later backward pass may run."""
@@ -206,7 +235,7 @@ class WeightedSum:
 
         Args:
             comm: pass it if gradients mix in or after this pass. The call is then collective.
-            share: the factor by which the caller multiplies each gradient; None means 1.
+            share: the loss weight by which the caller multiplies each gradient; None means 1.
             more_follow: whether the step is known to have another pass.
 
         Raises:
@@ -216,7 +245,8 @@ class WeightedSum:
             self.reset()
         self.terms = [term for term in self._alive if internals.will_run(term.node())]
         is_mixed = not self.terms or any(term.has_others for term in self.terms)
-        self._parameters, self._share = parameters, 1.0 if share is None else share
+        self._parameters = parameters
+        self._share = 1.0 if share is None else share
         new = [term for term in self.terms if term not in self._counted]
         if new:
             self._count_pass(new)
@@ -235,26 +265,33 @@ class WeightedSum:
         if comm is not None and not self._is_agreed:
             divisor = float(comm.allreduce_scalars([divisor], COUNTS)[0]) / comm.size
             self._is_agreed = True
+        # The gradients so far were divided by the old divisor, unless this is the first pass.
         if self._divisor not in (0, divisor):
             self._rescale(self._divisor / divisor)
         self._divisor = divisor
 
     def _count_pass(self, terms: list[Term]) -> None:
         if not self._passes:
-            found = ((p, p.grad) for p in self._parameters if p.grad is not None)
-            self._others = {p: g.detach().clone() for p, g in found if _is_nonzero(g)}
+            # Whatever `.grad` holds before the first weighted pass comes from other terms.
+            self._others = {
+                parameter: parameter.grad.detach().clone()
+                for parameter in self._parameters
+                if parameter.grad is not None and _is_nonzero(parameter.grad)
+            }
         elif self._reaches_others():
             raise UserError(
                 "weighted losses are accumulated over two modules that were attached separately: "
                 "attach them as one, with arignote.attach(nn.ModuleList([first, second]), ...)"
             )
-        self._passes, self._is_agreed = self._passes + 1, False
+        self._passes = self._passes + 1
+        self._is_agreed = False
         for term in terms:
             self._counted.add(term)
             if not self._share:
                 term.count = 0.0  # This worker only repeats another worker's batch.
 
     def _rescale(self, ratio: float) -> None:
+        """Apply the last formula of this module, with `ratio` as r."""
         if self._others is None and self._cannot_run_twice:
             raise UserError(
                 "accumulating a weighted loss together with other terms needs a second backward "
@@ -281,7 +318,7 @@ class WeightedSum:
             return
         trained = [parameter for parameter in self._parameters if parameter.requires_grad]
         # This pass must equal the running one, even where that sums over the workers (batch norm).
-        # So the share is applied afterwards, and a count of 0 sends no NaN to the others.
+        # So the loss weight is applied afterwards, and a count of 0 sends no NaN to the others.
         with torch.enable_grad():
             alone = _Weigh.apply(loss, Term(term.count, term.value, term.factor))  # type: ignore[no-untyped-call]
         slope = torch.as_tensor(term.slope)
@@ -290,8 +327,10 @@ class WeightedSum:
         except RuntimeError:
             # Compiled graphs and reentrant checkpoints cannot run twice. That only matters if
             # another pass follows, and `_rescale` reports it then.
-            self._others, self._cannot_run_twice = None, True
+            self._others = None
+            self._cannot_run_twice = True
             return
+        # The running pass adds its whole gradient to P, so the weighted part is subtracted here.
         for parameter, gradient in zip(trained, found, strict=True):
             if gradient is not None and self._share:
                 self.note(parameter, gradient * -self._share)
@@ -300,20 +339,28 @@ class WeightedSum:
         """Add to P, if necessary, a `gradient` that backward is about to accumulate."""
         if not self.notes_others or self._others is None:
             return
-        new, old = gradient.detach(), self._others.get(parameter)
+        new = gradient.detach()
+        old = self._others.get(parameter)
         if old is None:
             self._others[parameter] = new.clone()
+        elif old.is_sparse:
+            # Torch can add a sparse tensor to a dense one, but not the other way around.
+            self._others[parameter] = new + old
         else:
-            self._others[parameter] = new + old if old.is_sparse else old + new
+            self._others[parameter] = old + new
 
     def end_pass(self, zeroed: Iterable[torch.Tensor]) -> None:
         """End the pass, and choose one of `zeroed` to detect when the script clears gradients."""
-        self.terms, self.notes_others = [], False
+        self.terms = []
+        self.notes_others = False
         if self._passes:
+            # The smallest gradient is the cheapest to check again before the next pass.
             having = sorted((p for p in zeroed if p.grad is not None), key=torch.numel)
             nonzero = next((p for p in having if _is_nonzero(p.grad)), None)
-            if having:
-                self._watched_parameter = (having[0], False) if nonzero is None else (nonzero, True)
+            if nonzero is not None:
+                self._watched_parameter = (nonzero, True)
+            elif having:
+                self._watched_parameter = (having[0], False)
 
     def _were_cleared(self) -> bool:
         """Return whether `.grad` was cleared, as after a manual update or a scaler's skip."""
@@ -326,11 +373,14 @@ class WeightedSum:
         """Return what this worker's `loss` adds to the sum over the workers, counts included."""
         plain = loss - sum(float(value) for value, _ in self._values)
         weighted = sum(float(value) * factor for value, factor in self._values if factor)
-        return (plain * share if share else 0.0) + weighted
+        # The loss of a worker without a batch of its own may be NaN, and 0 * NaN is NaN.
+        plain_part = plain * share if share else 0.0
+        return plain_part + weighted
 
 
 def _is_nonzero(gradient: torch.Tensor | None) -> bool:
     if gradient is None:
         return False
-    values = internals.sparse_parts(gradient)[1] if gradient.is_sparse else gradient
-    return bool(values.count_nonzero())
+    if gradient.is_sparse:
+        _, gradient = internals.sparse_parts(gradient)
+    return bool(gradient.count_nonzero())

@@ -45,6 +45,7 @@ def _scale(x: Any, factor: Any) -> None:
 def _sgd(
     rows: Any, start: int, weights: Any, buffer: Any, is_new: bool, nesterov: bool, numbers: Any
 ) -> None:
+    """Apply SGD to `weights`, whose gradients begin at `start` in each of `rows`."""
     scale, rate, momentum, undamped, decay = numbers
     mean = np.empty(BLOCK, weights.dtype)
     for low in range(0, weights.size, BLOCK):
@@ -56,6 +57,7 @@ def _sgd(
         if momentum != 0:
             v = buffer[low : low + BLOCK]
             if is_new:
+                # Torch starts the momentum with the first gradient, without dampening.
                 for i in range(v.size):
                     v[i] = g[i]
             else:
@@ -73,6 +75,7 @@ def _moments(g: Any, first: Any, second: Any, numbers: Any) -> None:
     """Update Adam's moments: first.lerp_(g, 1 - beta1), second.addcmul_(g, g, value=1 - beta2)."""
     weight, rest, value = numbers
     for i in range(g.size):
+        # Torch's lerp chooses between these two forms, which round differently.
         if abs(weight) < 0.5:
             first[i] += weight * (g[i] - first[i])
         else:
@@ -91,7 +94,8 @@ def _adam(
     for low in range(0, weights.size, BLOCK):
         x = weights[low : low + BLOCK]
         g = mean[: x.size]
-        m, v = first[low : low + BLOCK], second[low : low + BLOCK]
+        m = first[low : low + BLOCK]
+        v = second[low : low + BLOCK]
         mean_of_block(rows, start + low, scale, g)
         if decoupled:
             _scale(x, decay)
@@ -110,7 +114,7 @@ def _move(x: Any, first: Any, root: Any, numbers: Any) -> None:
 
 
 def supports(optimizer: torch.optim.Optimizer) -> bool:
-    """Whether `update` is for this optimizer, with its current options."""
+    """Return whether `update` supports this optimizer, with its current options."""
     kind = type(optimizer)
     return (
         kind in (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW)
@@ -122,13 +126,15 @@ def supports(optimizer: torch.optim.Optimizer) -> bool:
 
 @cache
 def _rounds_like_torch(kind: type[torch.optim.Optimizer]) -> bool:
-    """Whether both give the same bits here: other processors or versions of torch may not."""
+    """Return whether `update` is bitwise identical to this version of torch on this processor."""
     options: dict[str, Any] = {"lr": 0.1, "weight_decay": 0.01}
     if kind is torch.optim.SGD:
         options |= {"momentum": 0.9, "nesterov": True}
     random = torch.Generator().manual_seed(0)
+    # This size covers a full block and a partial one.
     theirs = torch.randn(BLOCK + 3, generator=random)
-    mine, state = theirs.clone(), dict[str, Any]()
+    mine = theirs.clone()
+    state = dict[str, Any]()
     optimizer = kind([theirs], **options)
     for _ in range(3):
         theirs.grad = torch.randn(theirs.shape, generator=random)
@@ -139,7 +145,7 @@ def _rounds_like_torch(kind: type[torch.optim.Optimizer]) -> bool:
 
 @lru_cache(maxsize=8)
 def _rounded(dtype: np.dtype[Any], *numbers: float) -> tuple[Any, ...]:
-    """`numbers` in `dtype`; in a step, they are the same for all tensors of a group."""
+    """Return `numbers` in `dtype`. The tensors of a group share them, so they are cached."""
     return tuple(map(dtype.type, numbers))
 
 
@@ -172,14 +178,15 @@ def step(optimizer: torch.optim.Optimizer) -> None:
         optimizer.step()
         return
     for group, parameter in trained:
-        state, rows = optimizer.state.get(parameter, {}), _flat(parameter.grad)[None]
+        state = optimizer.state.get(parameter, {})
+        rows = _flat(parameter.grad)[None]
         update(type(optimizer), group, parameter, state, rows, 0)
         if state:
             optimizer.state[parameter] = state
 
 
 def _is_plain(parameter: torch.Tensor, state: Mapping[str, Any]) -> bool:
-    """Whether the compiled loops, which check no bounds, can update it and its state in place."""
+    """Return whether the compiled loops, which check no bounds, can update it and its state."""
     return parameter.dtype in (torch.float32, torch.float64) and all(
         torch.is_tensor(value)
         and value.is_cpu
@@ -204,15 +211,19 @@ def update(
         group: the hyperparameters.
         tensor: contiguous, on the CPU, in float32 or float64.
         rows: the gradients of the workers, of shape (workers, elements); contiguous.
-        start: where that of `tensor` begins in a row.
+        start: where the gradient of `tensor` begins in a row.
         factor: multiplies the mean, to clip it.
     """
     weights = _flat(tensor)
-    rounded, scale = partial(_rounded, weights.dtype), factor / len(rows)
-    rate, decay = float(group["lr"]), float(group["weight_decay"])
+    rounded = partial(_rounded, weights.dtype)
+    scale = factor / len(rows)
+    rate = float(group["lr"])
+    decay = float(group["weight_decay"])
     if kind is torch.optim.SGD:
         momentum = float(group["momentum"])
-        buffer, is_new = weights, "momentum_buffer" not in state
+        # Without momentum the loop ignores the buffer, but it still needs an array of this type.
+        buffer = weights
+        is_new = "momentum_buffer" not in state
         if momentum:
             if is_new:
                 state["momentum_buffer"] = torch.empty_like(tensor)
@@ -222,12 +233,16 @@ def update(
         return
     if not state:
         state["step"] = torch.tensor(0.0)
-        state["exp_avg"], state["exp_avg_sq"] = torch.zeros_like(tensor), torch.zeros_like(tensor)
+        state["exp_avg"] = torch.zeros_like(tensor)
+        state["exp_avg_sq"] = torch.zeros_like(tensor)
     state["step"] += 1
-    count, (beta1, beta2) = state["step"].item(), group["betas"]
+    count = state["step"].item()
+    (beta1, beta2) = group["betas"]
     decoupled = kind is torch.optim.AdamW or group.get("decoupled_weight_decay", False)
     weight = weights.dtype.type(1 - beta1)
-    first, second = _flat(state["exp_avg"]), _flat(state["exp_avg_sq"])
+    first = _flat(state["exp_avg"])
+    second = _flat(state["exp_avg_sq"])
+    # AdamW multiplies the weights by this number. Adam adds this multiple of them to the gradient.
     shrink = 1 - rate * decay if decoupled else decay
     numbers = rounded(scale, shrink, weight, 1 - weight, beta2, 1 - beta2)
     _adam(rows, start, weights, first, second, decoupled, numbers)

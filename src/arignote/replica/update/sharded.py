@@ -3,9 +3,9 @@
 An elementwise optimizer treats every element alike, so it can also update slices of parameters. We
 create another instance of the user's optimizer class, with the same parameter groups, for this
 worker's part of each parameter. The parts are split into pieces that fit into the cache. This
-divides the optimizer's memory and time by the number of workers, and gives the same bits as without
-sharding, unless gradients are clipped: their norm is then rounded differently. For the most common
-optimizers, `one_pass` runs instead of torch's update.
+divides the optimizer's memory and time by the number of workers. The result is bitwise identical to
+that without sharding, unless gradients are clipped: their norm is then rounded differently. For the
+most common optimizers, `one_pass` runs instead of torch's update.
 
 This is stage 1 of ZeRO (Rajbhandari et al. 2020, arXiv 1910.02054), with two differences: the
 slices are those of the exchange's reduce-scatter, and checkpoints contain the whole state, so that
@@ -32,8 +32,17 @@ PIECE = 1 << 16
 """The number of elements in a piece. Its update should fit into a core's private cache."""
 
 ELEMENTWISE = (
-    *("SGD", "Adam", "AdamW", "RMSprop", "Adagrad", "Adadelta"),
-    *("Adamax", "NAdam", "RAdam", "ASGD", "Rprop"),
+    "SGD",
+    "Adam",
+    "AdamW",
+    "RMSprop",
+    "Adagrad",
+    "Adadelta",
+    "Adamax",
+    "NAdam",
+    "RAdam",
+    "ASGD",
+    "Rprop",
 )
 """Optimizers of torch.optim whose update of an element depends on that element alone."""
 _SCALARS = ("step", "eta", "mu", "mu_product")
@@ -44,7 +53,7 @@ def is_elementwise(optimizer: torch.optim.Optimizer) -> bool:
     """Return whether this is one of torch's elementwise optimizers, and not a subclass.
 
     Fused ones are excluded: they round the last elements of a tensor differently, so slicing would
-    change the bits.
+    change the result.
     """
     kind = type(optimizer)
     known = kind.__name__ in ELEMENTWISE and getattr(torch.optim, kind.__name__) is kind
@@ -85,16 +94,18 @@ class ShardedOptimizer:
     ) -> None:
         self.optimizer = optimizer
         self._vectors = [one.common for one in shards.common] or vectors
-        self._gradients, self._places, self._shards = gradients, places, shards
+        self._gradients = gradients
+        self._places = places
+        self._shards = shards
         self._groups = [self._cut(group["params"]) for group in optimizer.param_groups]
+        own_groups = [
+            {**_hyperparameters(group), "params": [piece.tensor for piece in pieces]}
+            for group, pieces in zip(optimizer.param_groups, self._groups, strict=True)
+        ]
+        # `defaults` may have keys that the constructor does not take.
         known = inspect.signature(type(optimizer).__init__).parameters
-        self._own = type(optimizer)(
-            [
-                {**_hyperparameters(group), "params": [piece.tensor for piece in pieces]}
-                for group, pieces in zip(optimizer.param_groups, self._groups, strict=True)
-            ],
-            **{key: value for key, value in optimizer.defaults.items() if key in known},
-        )
+        defaults = {key: value for key, value in optimizer.defaults.items() if key in known}
+        self._own = type(optimizer)(own_groups, **defaults)
         # The optimizer may already have state: from a checkpoint, or, for Adagrad, initially.
         self._take_state(optimizer)
         optimizer.register_load_state_dict_post_hook(self._take_state)
@@ -120,7 +131,9 @@ class ShardedOptimizer:
                 pieces.append(_Piece(dummy, parameter, slice(0, 1), None, 0))
             _, _, number, start = self._places[id(parameter)]
             own = self._shards.slices[number]
-            low, high = max(start, own.start), min(start + parameter.numel(), own.stop)
+            # This range is empty if the parameter lies outside of this worker's slice.
+            low = max(start, own.start)
+            high = min(start + parameter.numel(), own.stop)
             for begin in range(low, high, PIECE):
                 end = min(begin + PIECE, high)
                 tensor = nn.Parameter(self._vectors[number][begin:end].detach())
@@ -146,6 +159,7 @@ class ShardedOptimizer:
             average: whether the gradients still have to be averaged.
             factor: multiplies gradients that are averaged already.
         """
+        # The user's optimizer never steps, and a scheduler would warn about that.
         internals.mark_as_stepped(self.optimizer)
         if len(self.optimizer.param_groups) != len(self._groups):
             raise UserError(
@@ -159,8 +173,9 @@ class ShardedOptimizer:
         if self._in_one_pass:
             self._update_in_one_pass(average, factor)
             return
-        for part in self._own_gradients() if factor != 1 else ():
-            part.mul_(factor)
+        if factor != 1:
+            for part in self._own_gradients():
+                part.mul_(factor)
         self._own.step()
 
     def _update_in_one_pass(self, average: bool, factor: float) -> None:
@@ -169,8 +184,10 @@ class ShardedOptimizer:
                 if average and vector is not None:
                     rows = self._shards.rows[vector]
                 else:
+                    # The mean of a single row is that row, so the same loop applies.
                     assert tensor.grad is not None
-                    rows, start = tensor.grad.numpy()[None], 0
+                    rows = tensor.grad.numpy()[None]
+                    start = 0
                 state = self._own.state[tensor]
                 one_pass.update(type(self.optimizer), group, tensor, state, rows, start, factor)
 
@@ -190,10 +207,12 @@ class ShardedOptimizer:
 
         This overwrites the gradient vectors, which are used as buffers.
         """
+        # The dummy of each group shows which keys the state of its parameters has.
         dummies = [
             self._own.state.get(pieces[0].tensor, {}) if pieces else {} for pieces in self._groups
         ]
         keys = {key for dummy in dummies for key in dummy if key not in _SCALARS}
+        # Each key takes a collective call, so all workers must use the same order.
         flat = {key: self._flat(key) for key in sorted(keys)}
         state: dict[int, dict[str, Any]] = {}
         index = 0
@@ -202,12 +221,12 @@ class ShardedOptimizer:
                 if dummy and id(parameter) in self._places:
                     _, _, number, start = self._places[id(parameter)]
                     part = slice(start, start + parameter.numel())
-                    state[index] = {
-                        key: copy.deepcopy(value)
-                        if key in _SCALARS
-                        else flat[key][number][part].view(parameter.shape)
-                        for key, value in dummy.items()
-                    }
+                    state[index] = {}
+                    for key, value in dummy.items():
+                        if key in _SCALARS:
+                            state[index][key] = copy.deepcopy(value)
+                        else:
+                            state[index][key] = flat[key][number][part].view(parameter.shape)
                 index += 1
         return {**self.optimizer.state_dict(), "state": state}
 
@@ -227,14 +246,21 @@ class ShardedOptimizer:
         owners = [p for group in self.optimizer.param_groups for p in group["params"]]
         whole = {id(owner): state["state"].get(i, {}) for i, owner in enumerate(owners)}
         self._own.state.clear()
-        for tensor, owner, part, _, _ in (piece for pieces in self._groups for piece in pieces):
-            if whole[id(owner)]:
-                self._own.state[tensor] = {
-                    key: copy.deepcopy(value)
-                    if key in _SCALARS
-                    else value.reshape(-1)[part].to(tensor.device, copy=True)
-                    for key, value in whole[id(owner)].items()
-                }
+        for pieces in self._groups:
+            for piece in pieces:
+                if saved := whole[id(piece.owner)]:
+                    self._own.state[piece.tensor] = _state_of_piece(saved, piece)
+
+
+def _state_of_piece(whole: Mapping[str, Any], piece: _Piece) -> dict[str, Any]:
+    """Return a copy of the part of a parameter's optimizer state that belongs to `piece`."""
+    state = {}
+    for key, value in whole.items():
+        if key in _SCALARS:
+            state[key] = copy.deepcopy(value)
+        else:
+            state[key] = value.reshape(-1)[piece.part].to(piece.tensor.device, copy=True)
+    return state
 
 
 def _hyperparameters(group: dict[str, Any]) -> dict[str, Any]:
