@@ -37,7 +37,8 @@ if TYPE_CHECKING:
     from arignote.comm.messages import PeerMessage
     from arignote.exchange.vector_messages import Array, VectorMailbox
 
-_REQUEST, _ANSWER = 0.0, 1.0
+_REQUEST = 0.0
+_ANSWER = 1.0
 
 
 @jit
@@ -69,7 +70,7 @@ class ADPSGD(Gossip):
     """The worker whose answer is still to come."""
 
     def send_due(self, box: VectorMailbox) -> None:
-        """Ask, if it is time and the last answer has arrived."""
+        """Send a request, if it is time and the last answer has arrived."""
         if self.steps % self.options.period:
             return
         to = self.pick(box)
@@ -98,11 +99,13 @@ class ADPSGD(Gossip):
             self.recorder.exchanges += 1
             return
         if self.asked == message.source:
+            # The two requests have crossed, and only that of the lower rank counts.
             if self.comm.rank < message.source:
                 return
             self.asked = None
         for other, own in zip(theirs, mine, strict=True):
             half_difference_(other, own, own.dtype.type(0.5))
+        # Both workers must move by the same d, so this one uses what the codec makes of it.
         changes = self.send(box, message.source, [_ANSWER, steps], theirs)
         for own, change in zip(mine, changes, strict=True):
             own += change

@@ -81,7 +81,7 @@ def push_(payload: Array, weights: Array, share: float) -> None:
 
 
 class Push:
-    """The server's part. With compensation, its state is MS (if adaptive) and then each b_i."""
+    """The update on the server. With compensation, its state is MS (if adaptive) and each b_i."""
 
     loops: Sequence[Any] = (push_,)
 
@@ -89,7 +89,11 @@ class Push:
         self._options = options
 
     def state_rows(self, workers: int) -> int:
-        return {"none": 0, "constant": workers, "adaptive": 1 + workers}[self._options.compensation]
+        if self._options.compensation == "none":
+            return 0
+        if self._options.compensation == "adaptive":
+            return 1 + workers
+        return workers
 
     def server_update(
         self,
@@ -100,23 +104,31 @@ class Push:
         staleness: int,
         round_trip: Callable[[], None] | None,
     ) -> None:
-        """`numbers`: with compensation, the learning rate and the row of `state` that is b_i.
+        """Add the update D in `payload` to `weights`, and leave the new weights in `payload`.
 
-        A third one is the staleness from before a resume, of which this server knows nothing.
+        Args:
+            numbers: with compensation, the learning rate and the row of `state` that is b_i. A
+                third number is the staleness from before a resume, which this server has not seen.
         """
-        staleness += int(numbers[2]) if len(numbers) > 2 else 0
+        if len(numbers) > 2:
+            staleness += int(numbers[2])
+        # Scalars get the dtype of the weights, so that no operation is rounded in a wider one.
         number = weights.dtype.type
-        share = number(1 / (1 + staleness) if self._options.staleness == "divide" else 1)
+        share = number(1)
+        if self._options.staleness == "divide":
+            share = number(1 / (1 + staleness))
         if self._options.compensation == "none":
             push_(payload, weights, share)
             return
-        rate, pulled = numbers[0], state[int(numbers[1])]
+        rate = numbers[0]
+        pulled = state[int(numbers[1])]
         move = share * payload
         if rate > 0:
             # With g = -D / eta, eta lambda g*g is (lambda / eta) D*D.
             factor = number(self._options.strength / rate)
             if self._options.compensation == "adaptive":
-                squares, decay = state[0], number(self._options.decay)
+                squares = state[0]
+                decay = number(self._options.decay)
                 squares *= decay
                 squares += (number(1) - decay) * (payload / number(rate)) ** 2
                 factor = factor / np.sqrt(squares + number(1e-7))
@@ -127,6 +139,7 @@ class Push:
             # The worker receives rounded weights.
             round_trip()
         pulled[:] = payload
+        # The reply is encoded again when it is sent, so it starts from the exact weights.
         payload[:] = weights
 
 
@@ -153,7 +166,7 @@ class ASGD(ParameterServerRule):
                 "compensation=none"
             )
         self._adaptive = self.options.compensation == "adaptive"
-        self._row = self._adaptive + self.comm.rank
+        self._row = int(self._adaptive) + self.comm.rank
         """The row of the server's state that holds this worker's b_i."""
         super().start(replica)
 
@@ -163,6 +176,7 @@ class ASGD(ParameterServerRule):
         self._seen = [0] * len(self._pulled)
         """For each vector, the updates that the server had after this worker's last one."""
         self._carried = self._seen.copy()
+        """For each vector, the staleness from before a resume, which the next push reports."""
         super().adopt(replica)
 
     def _restart_from(self, replica: Replica, starts: replaced.Values) -> None:
@@ -173,6 +187,7 @@ class ASGD(ParameterServerRule):
     def _write_pulled(self) -> None:
         if self.options.compensation != "none":
             for server, pulled in zip(self._servers, self._pulled, strict=False):
+                # Row 0 holds the server's weights, and its state follows.
                 server.write(pulled, 1 + self._row)
 
     def update(self, replica: Replica, step_input: StepInput) -> None:
@@ -182,7 +197,8 @@ class ASGD(ParameterServerRule):
         super().update(replica, step_input)
 
     def exchange_with_server(self, number: int, vector: torch.Tensor) -> None:
-        own, pulled = vector.numpy(), self._pulled[number].numpy()
+        own = vector.numpy()
+        pulled = self._pulled[number].numpy()
 
         def push(place: slice) -> Array:
             # In place, because the reply replaces these weights.
@@ -193,13 +209,22 @@ class ASGD(ParameterServerRule):
             own[place] = weights
             pulled[place] = weights
 
-        carried, self._carried[number] = self._carried[number], 0
-        numbers = [*(self._numbers or (0, 0)), carried] if carried else self._numbers
-        self._seen[number] += 1 + self.push_pull(number, numbers, push, pull)
+        carried = self._carried[number]
+        self._carried[number] = 0
+        numbers = self._numbers
+        if carried:
+            # The server expects the carried staleness as the third number.
+            first_two = numbers or [0, 0]
+            numbers = [*first_two, carried]
+        staleness = self.push_pull(number, numbers, push, pull)
+        self._seen[number] += 1 + staleness
 
     def state_dict(self) -> dict[str, Any]:
-        squares = self._read(everywhere=False, row=1) if self._adaptive else []
+        squares = []
+        if self._adaptive:
+            squares = self._read(everywhere=False, row=1)
         everyone = self.comm.allgather_object(self._seen, "the staleness of the workers")
+        # The worker that pushed last has seen all of the server's updates.
         staleness = [
             carried + max(seen) - seen[self.comm.rank]
             for carried, *seen in zip(self._carried, *everyone, strict=True)

@@ -4,7 +4,7 @@ A rule defines `step`, in which `replica.parameters` are this worker's weights a
 It has four methods to work with:
 
     self.local_step(replica, input)  updates the weights with this worker's own gradient
-    self.synchronize(input)          tells all workers each other's samples, losses and signals
+    self.synchronize(input)          all-reduces the samples, losses and control flags
     self.average(vectors)            replaces vectors by their means over all workers
     self.sendrecv(vector, partner)   sends a vector to one worker, and returns the one it sends back
 
@@ -32,7 +32,7 @@ __all__ = ["Rule", "RuleOptions", "StepInput", "StepResult", "host_of", "on_host
 
 
 class Rule(Lifecycle, ABC):
-    """Decides when workers exchange, and how they use what they receive."""
+    """A synchronization strategy: when workers exchange, and how they use what they receive."""
 
     @abstractmethod
     def step(self, replica: Replica, step_input: StepInput) -> StepResult:
@@ -75,7 +75,7 @@ class Rule(Lifecycle, ABC):
         """Replace each vector by its mean over all workers; collective.
 
         Args:
-            weight: that of this worker, where the mean over the workers is 1; None means 1.
+            weight: this worker's weight in the mean. The weights average to 1, and None means 1.
         """
         what = f"the round of step {self.steps}"
         for vector in vectors:
@@ -86,7 +86,7 @@ class Rule(Lifecycle, ABC):
     ) -> torch.Tensor:
         """Send `vector` to worker `partner`, and return the one received from `source`.
 
-        As MPI_Sendrecv: each worker that is sent a vector must receive it in the same call.
+        As with MPI_Sendrecv, each worker that is sent a vector must receive it in the same call.
         `vector` does not change. With itself as partner, a worker gets its own vector back.
 
         Args:
@@ -97,7 +97,8 @@ class Rule(Lifecycle, ABC):
         """
         from arignote.exchange.vector_messages import sendrecv
 
-        codec, what = self.exchange.codec, f"the round of step {self.steps}"
+        codec = self.exchange.codec
+        what = f"the round of step {self.steps}"
         received, sent = sendrecv(vector, partner, self.comm, codec, what, source)
         self.recorder.sent(sent)
         return received
@@ -105,8 +106,11 @@ class Rule(Lifecycle, ABC):
 
 def host_of(vector: torch.Tensor) -> torch.Tensor:
     """Return `vector` if it is on the CPU in float32 or float64, or else such a copy."""
-    wide = vector.dtype in (torch.float32, torch.float64)
-    return vector.detach().to("cpu", vector.dtype if wide else torch.float32)
+    dtype = vector.dtype
+    if dtype not in (torch.float32, torch.float64):
+        # NumPy has no bfloat16, and our compiled loops have no float16.
+        dtype = torch.float32
+    return vector.detach().to("cpu", dtype)
 
 
 @contextmanager

@@ -1,4 +1,4 @@
-"""The weights that are validated and saved, which the model holds only for a while."""
+"""The consensus: the averaged model that is validated and saved, and held only for a while."""
 
 from __future__ import annotations
 
@@ -36,7 +36,9 @@ class Consensus:
     """Averages the weights and buffers of one rule's workers."""
 
     def __init__(self, comm: Communicator, exchange: Exchange, recorder: Recorder) -> None:
-        self._comm, self._exchange, self._recorder = comm, exchange, recorder
+        self._comm = comm
+        self._exchange = exchange
+        self._recorder = recorder
         self._buffer_mean: BufferMean | None = None
 
     @contextmanager
@@ -46,7 +48,7 @@ class Consensus:
         """Within the block, `weights` and the buffers are means over the workers; collective.
 
         Args:
-            weight: that of this worker's `weights`, as `Rule.average` takes it.
+            weight: this worker's weight in the mean, as `Rule.average` takes it.
         """
         from arignote.exchange.buffer_mean import BufferMean
 
@@ -58,13 +60,15 @@ class Consensus:
         own_buffers = {name: buffer.detach().clone() for name, buffer in buffers.items()}
         with restored(replica, weights) as own:
             self._comm.synchronize(what)
+            # A lossy codec would put its error into the model that is validated and saved.
             exchange = self._exchange.lossless()
             for vector in weights:
                 exchange.mean_(vector, weight=weight, what=what, synchronized=True)
             if weights:
                 self.note_distance(weights, own, what)
             replica.publish_parameters()
-            self._buffer_mean = self._buffer_mean or BufferMean(self._comm)
+            if self._buffer_mean is None:
+                self._buffer_mean = BufferMean(self._comm)
             try:
                 self._buffer_mean.average(buffers, what)
                 yield
@@ -75,8 +79,10 @@ class Consensus:
         self, means: Sequence[torch.Tensor], own: Sequence[torch.Tensor], what: str
     ) -> None:
         """Record the consensus distance: the root mean square of |x_i - mean|, over |mean|."""
-        apart = sum(float((x - m).square().sum()) for x, m in zip(own, means, strict=True))
-        length = sum(float(m.square().sum()) for m in means)
-        (total,) = self._comm.allreduce_scalars([apart / self._comm.size], what)
-        if length > 0:
-            self._recorder.note("consensus_distance", math.sqrt(total / length))
+        squared_distance = sum(
+            float((x - m).square().sum()) for x, m in zip(own, means, strict=True)
+        )
+        squared_norm = sum(float(m.square().sum()) for m in means)
+        (total,) = self._comm.allreduce_scalars([squared_distance / self._comm.size], what)
+        if squared_norm > 0:
+            self._recorder.note("consensus_distance", math.sqrt(total / squared_norm))

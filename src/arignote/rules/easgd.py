@@ -58,7 +58,7 @@ if TYPE_CHECKING:
     from arignote.rules.replaced import Values
 
 _CHUNK_ELEMENTS = 2048
-"""Small enough for the innermost cache, where what was just written is read again."""
+"""A chunk fits into the innermost cache, where what was just written is read again."""
 
 
 Rate = Annotated[float, Field(gt=0, le=1)]
@@ -75,7 +75,7 @@ def pull_center_(payload: Array, center: Array, rate: float) -> None:
 
 @jit_measure
 def square(vector: Array) -> Any:
-    """The sum of the squares of a few numbers; shape (n,)."""
+    """Return the sum of the squares of a few numbers; shape (n,)."""
     total = vector[0] * vector[0]
     for i in range(1, vector.size):
         total += vector[i] * vector[i]
@@ -85,41 +85,45 @@ def square(vector: Array) -> Any:
 @jit
 def pull_worker_(own: Array, difference: Array, rate: float) -> tuple[float, float]:
     """own <- own + rate * difference; returns the squared norms of the difference and of `own`."""
-    apart, length = 0.0, 0.0
+    squared_distance = 0.0
+    squared_norm = 0.0
     for start in range(0, own.size, _CHUNK_ELEMENTS):
-        x, d = own[start : start + _CHUNK_ELEMENTS], difference[start : start + _CHUNK_ELEMENTS]
+        x = own[start : start + _CHUNK_ELEMENTS]
+        d = difference[start : start + _CHUNK_ELEMENTS]
         for i in range(x.size):
             x[i] += rate * d[i]
-        apart += square(d)
-        length += square(x)
-    return apart, length
+        squared_distance += square(d)
+        squared_norm += square(x)
+    return squared_distance, squared_norm
 
 
 @jit
 def exchange_(
-    own: Array, center: Array, own_rate: float, center_rate: float, room: Array
+    own: Array, center: Array, own_rate: float, center_rate: float, scratch: Array
 ) -> tuple[float, float]:
-    """`pull_center_` and `pull_worker_` in one pass, with the same bits and result.
+    """Do `pull_center_` and `pull_worker_` in one pass, with a bitwise identical result.
 
     Args:
         own, center: shape (n,).
-        room: scratch memory, shape (_CHUNK_ELEMENTS,).
+        scratch: temporary memory, shape (_CHUNK_ELEMENTS,).
     """
-    apart, length = 0.0, 0.0
-    for start in range(0, own.size, room.size):
-        x, c = own[start : start + room.size], center[start : start + room.size]
-        d = room[: x.size]
+    squared_distance = 0.0
+    squared_norm = 0.0
+    for start in range(0, own.size, scratch.size):
+        x = own[start : start + scratch.size]
+        c = center[start : start + scratch.size]
+        d = scratch[: x.size]
         for i in range(x.size):
             d[i] = x[i] - c[i]
             c[i] += center_rate * d[i]
             x[i] += own_rate * d[i]
-        apart += square(d)
-        length += square(x)
-    return apart, length
+        squared_distance += square(d)
+        squared_norm += square(x)
+    return squared_distance, squared_norm
 
 
 class Elastic:
-    """The server's part."""
+    """The update on the server, which moves the center variable."""
 
     loops: Sequence[Any] = (pull_center_, square, pull_worker_, exchange_)
 
@@ -140,6 +144,7 @@ class Elastic:
             pull_center_(payload, weights, rate)
             return
         payload -= weights
+        # The center must move by the same rounded difference as the worker does.
         round_trip()
         weights += rate * payload
 
@@ -165,7 +170,8 @@ class EASGDSyncOptions(RuleOptions):
                 "it counts the epochs of `arignote train`: leave it out",
                 stacklevel=1,
             )
-        return (self.server_alpha or default) * self.server_decay ** (epoch or 0)
+        rate = self.server_alpha or default
+        return rate * self.server_decay ** (epoch or 0)
 
 
 class EASGDOptions(EASGDSyncOptions):
@@ -197,7 +203,7 @@ class EASGD(ParameterServerRule):
     options: EASGDOptions
     _velocities: Sequence[torch.Tensor] = ()
     _has_restarted = False
-    """Whether this worker has replaced weights since the workers last met."""
+    """Whether this worker has replaced weights since the workers last read the center together."""
 
     @staticmethod
     def server_side(options: Any) -> ServerSide:
@@ -213,8 +219,9 @@ class EASGD(ParameterServerRule):
         return bool(self._velocities)
 
     def _restart_from(self, replica: Replica, starts: Values) -> None:
-        for part in starts if self._velocities else ():
-            part.of(self._velocities).zero_()
+        if self._velocities:
+            for part in starts:
+                part.of(self._velocities).zero_()
         self._has_restarted = True
         super()._restart_from(replica, starts)
 
@@ -230,37 +237,44 @@ class EASGD(ParameterServerRule):
 
     def update(self, replica: Replica, step_input: StepInput) -> None:
         self._beta = self.options.server_rate(self.options.alpha, step_input.epoch)
-        before = [vector.clone() for vector in replica.parameters] if self._velocities else ()
+        before = []
+        if self._velocities:
+            before = [vector.clone() for vector in replica.parameters]
         self.local_step(replica, step_input)
         if step_input.samples:
             for v, old, vector in zip(self._velocities, before, replica.parameters, strict=False):
+                # The optimizer has moved the weights by -eta g, which is vector - old.
                 v.mul_(self.options.momentum).add_(vector).sub_(old)
                 vector.add_(v, alpha=self.options.momentum)
         self.recorder.end("calc")
 
     def exchange_with_server(self, number: int, vector: torch.Tensor) -> None:
         own = vector.numpy()
-        lead = self._velocities[number].cpu() if self._velocities else None
+        velocity = self._velocities[number].cpu() if self._velocities else None
         momentum = self.options.momentum
         alpha = own.dtype.type(-self.options.alpha)
         beta = self._beta
-        room = np.empty(_CHUNK_ELEMENTS, dtype=own.dtype)
-        squares = np.zeros(2)
+        scratch = np.empty(_CHUNK_ELEMENTS, dtype=own.dtype)
+        squares = np.zeros(2)  # The squared norms of x_i - c and of x_i.
 
         def push(place: slice) -> Array:
-            if lead is None:
+            if velocity is None:
                 return own[place]
             # The force acts on x, and the replica holds y = x + delta v.
-            ahead: Array = momentum * lead[place].to(vector.dtype).numpy()
+            ahead: Array = momentum * velocity[place].to(vector.dtype).numpy()
             return own[place] - ahead
 
         def pull(place: slice, difference: Array) -> None:
             squares[:] += pull_worker_(own[place], difference, alpha)
 
         def fused(place: slice, center: Array) -> None:
-            squares[:] += exchange_(own[place], center, alpha, own.dtype.type(beta), room)
+            squares[:] += exchange_(own[place], center, alpha, own.dtype.type(beta), scratch)
 
-        self.push_pull(number, [beta], push, pull, fused if lead is None else None)
+        if velocity is None:
+            self.push_pull(number, [beta], push, pull, fused)
+        else:
+            # The fused loop knows nothing of the velocity.
+            self.push_pull(number, [beta], push, pull)
         if squares[1] > 0:
             self.recorder.note("consensus_distance", math.sqrt(squares[0] / squares[1]))
 
@@ -269,7 +283,7 @@ class EASGD(ParameterServerRule):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         super().load_state_dict(state)
-        # Without strict: a resumed run may have another `momentum`.
+        # The lengths may differ, because a resumed run may have another `momentum`.
         for velocity, saved in zip(self._velocities, state["velocities"], strict=False):
             velocity.copy_(saved)
 
@@ -299,7 +313,7 @@ class EASGDSync(Periodic):
         self._center = [vector.clone() for vector in replica.parameters]
 
     def round(self, replica: Replica, weight: float | None) -> None:
-        """c + beta sum_i (x_i - c) = c + n beta (mean - c), in which all workers weigh alike."""
+        """Move the center to c + n beta (mean - c), with a mean in which all weigh alike."""
         for mean, vector in zip(self._means, replica.parameters, strict=True):
             mean.copy_(vector)
         self.average(self._means)
@@ -309,12 +323,13 @@ class EASGDSync(Periodic):
 
     @contextmanager
     def consensus(self, replica: Replica) -> Iterator[None]:
-        """Inside, the replica holds the center variable."""
+        """Within the block, the replica holds the center variable."""
         with restored(replica, replica.parameters) as own:
             for vector, center in zip(replica.parameters, self._center, strict=True):
                 vector.copy_(center)
             replica.publish_parameters()
             self._worker_means.note_distance(replica.parameters, own, "the consensus distance")
+            # The center variable has no buffers, so those are averaged over the workers.
             with self._worker_means.mean(replica, ()):
                 yield
 

@@ -10,7 +10,7 @@ probability p:
     w_i  how much of the consensus it holds; 1/n at the start     GOSGD.weight
     p    probability of a push after a step                       options.p
 
-    consensus: sum_i w_i x_i, with sum_i w_i = 1 at all times, including messages under way
+    consensus: sum_i w_i x_i, with sum_i w_i = 1 at all times, including messages in flight
 
 Blot, Picard, Cord, Thome, arXiv 1611.09726; Blot, Picard, Thome, Cord, arXiv 1804.01852.
 Differences: a push is skipped, and counted, if it would have to wait because two messages of this
@@ -39,7 +39,7 @@ LEAST_WEIGHT = 1e-30
 
 
 def mixed_in(weight: float, theirs: float) -> tuple[float, float]:
-    """(the part of a message of weight `theirs` in the mix, the weight after it)."""
+    """Return the part that a message of weight `theirs` has in the mix, and the new weight."""
     return theirs / (weight + theirs), weight + theirs
 
 
@@ -65,7 +65,7 @@ class GOSGD(Gossip):
     loops = (mix_, keep_rest_)
 
     weight = 1.0
-    """w_i."""
+    """How much of the consensus this worker holds (w_i)."""
 
     def start(self, replica: Replica) -> None:
         super().start(replica)
@@ -74,7 +74,7 @@ class GOSGD(Gossip):
     def receive(
         self, box: VectorMailbox, message: PeerMessage, theirs: list[Array], mine: list[Array]
     ) -> None:
-        """Mix it in; staleness: how many steps apart sender (then) and receiver (now) are."""
+        """Mix the message in. Its staleness is how many steps apart the two workers are."""
         weight, steps, *_ = message.numbers
         part, self.weight = mixed_in(self.weight, weight)
         mix(mine, theirs, part)
@@ -101,6 +101,7 @@ class GOSGD(Gossip):
         self.recorder.exchanges += 1
 
     def share(self) -> float:
+        # `Rule.average` expects weights whose mean over the workers is 1.
         (total,) = self.comm.allreduce_scalars([self.weight], "the sum of the weights of all")
         return float(self.weight * self.comm.size / total)
 
@@ -113,4 +114,5 @@ class GOSGD(Gossip):
 
     def merge_state_dicts(self, states: Sequence[dict[str, Any]]) -> None:
         super().merge_state_dicts(states)
+        # The number of workers has changed, and all of them start from the consensus.
         self.weight = 1 / self.comm.size

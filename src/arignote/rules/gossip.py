@@ -4,7 +4,7 @@
 the functions and the mailbox only.
 
 Workers wait for messages only where all of them sync (validation, checkpoint, end): there they
-first receive all that are under way, so that a saved state has none. A run that saves more often
+first receive all that are in flight, so that a saved state has none. A run that saves more often
 therefore mixes some messages earlier, and does not train the same, step by step.
 
 A worker whose script has replaced weights begins a new generation, and each message names its
@@ -33,7 +33,9 @@ if TYPE_CHECKING:
 
 _STREAM = 0x6055
 """Separates the generators of these rules from all others."""
-_YIELD_SECONDS, _NAP_SECONDS = 0.01, 0.0005
+_YIELD_SECONDS = 0.01
+"""For this long, a waiting worker only yields its core. After that, it sleeps between polls."""
+_NAP_SECONDS = 0.0005
 
 
 @jit
@@ -58,23 +60,29 @@ def keep_rest_(mine: Array, arrives: Array) -> None:
 
 
 def mix(mine: Sequence[Array], theirs: Sequence[Array], part: float) -> None:
-    """`mix_` for all vectors."""
+    """Apply `mix_` to all vectors."""
     for own, other in zip(mine, theirs, strict=True):
         mix_(own, other, own.dtype.type(part))
 
 
 def keep_rest(mine: Sequence[Array], arrives: Sequence[Array]) -> None:
-    """`keep_rest_` for all vectors."""
+    """Apply `keep_rest_` to all vectors."""
     for own, other in zip(mine, arrives, strict=True):
         keep_rest_(own, other)
 
 
 def keep_newer(mine: Sequence[Array], own: int, theirs: Sequence[Array], other: int) -> int:
     """Overwrite the weights of the older generation with the newer ones; return the newer."""
-    older, newer = (mine, theirs) if own < other else (theirs, mine)
-    for old, new in zip(older, newer, strict=True) if own != other else ():
-        old[:] = new
+    if own < other:
+        _overwrite(mine, theirs)
+    elif other < own:
+        _overwrite(theirs, mine)
     return max(own, other)
+
+
+def _overwrite(targets: Sequence[Array], sources: Sequence[Array]) -> None:
+    for target, source in zip(targets, sources, strict=True):
+        target[:] = source
 
 
 def catch_up(generation: int, replica: Replica, comm: Communicator, what: str) -> int:
@@ -83,18 +91,23 @@ def catch_up(generation: int, replica: Replica, comm: Communicator, what: str) -
     newest = max(generations)
     if min(generations) < newest:
         own = replaced.read(replica.parameters, replaced.parts_of(replica))
-        means, _ = replaced.means_of(own if generation == newest else {}, replica, comm)
-        replaced.write(replica.parameters, own if generation == newest else means)
+        if generation == newest:
+            # This worker contributes to the mean for the others, but keeps its own weights.
+            replaced.means_of(own, replica, comm)
+            weights = own
+        else:
+            weights, _ = replaced.means_of({}, replica, comm)
+        replaced.write(replica.parameters, weights)
         replica.publish_parameters()
     return int(newest)
 
 
 def own_stream(seed: int, rank: int, steps: int = 0) -> np.random.Generator:
-    """A generator that only this worker draws from.
+    """Return a random generator that only this worker draws from.
 
     Args:
-        seed: of the run.
-        steps: at which it begins.
+        seed: the seed of the run.
+        steps: the step at which the generator begins.
     """
     words = np.random.SeedSequence((_STREAM, seed, rank, steps))
     return np.random.Generator(np.random.PCG64(words))
@@ -103,7 +116,7 @@ def own_stream(seed: int, rank: int, steps: int = 0) -> np.random.Generator:
 def open_mailbox(
     rule: Rule, replica: Replica, name: str, loops: Sequence[Any]
 ) -> VectorMailbox | None:
-    """A mailbox for the weights, with `loops` compiled; None for a single worker. Collective."""
+    """Compile `loops`, and return a mailbox for the weights, or None for one worker; collective."""
     if rule.comm.size == 1:
         rule.warnings.append(f"{name} with one worker is plain SGD")
         return None
@@ -118,7 +131,7 @@ class Gossip(Rule):
     """A rule whose workers step alone and send each other messages."""
 
     name: ClassVar[str]
-    """For warnings."""
+    """The rule's name, for warnings."""
     weights_are_local = True
     averages = False
     _restarts_alone = True
@@ -132,7 +145,7 @@ class Gossip(Rule):
 
     @abstractmethod
     def send_due(self, box: VectorMailbox) -> None:
-        """After a step, and after the messages that had arrived: send one, if it is time."""
+        """Send a message if it is time. This runs after a step has received its messages."""
 
     @abstractmethod
     def receive(
@@ -153,7 +166,7 @@ class Gossip(Rule):
         self._generation += 1
 
     def share(self) -> float | None:
-        """This worker's part in the mean of the weights, relative to 1; None: all alike."""
+        """Return this worker's weight in the consensus, where 1 is the mean; None means 1."""
         return None
 
     def start(self, replica: Replica) -> None:
@@ -181,28 +194,35 @@ class Gossip(Rule):
         return arrives
 
     def pick(self, box: VectorMailbox) -> int | None:
-        """Another worker that still trains, each as likely; None: there is none."""
+        """Return a random other worker that still trains, or None if there is none."""
         rank = self.comm.rank
         others = [r for r in range(self.comm.size) if r != rank and r not in box.gone]
-        return others[self._random.integers(len(others))] if others else None
+        if not others:
+            return None
+        return others[self._random.integers(len(others))]
 
     def _receive_all(self, box: VectorMailbox) -> None:
         # While too many answers are still leaving, further requests wait for the next step.
-        while not (self.answered and box.full) and (message := box.next()) is not None:
+        while not (self.answered and box.full):
+            message = box.next()
+            if message is None:
+                break
             self._receive(message)
 
     def _receive(self, message: PeerMessage) -> None:
         assert self._box is not None
-        theirs, generation = self._box.open(message), int(message.numbers[2])
+        theirs = self._box.open(message)
+        generation = int(message.numbers[2])
         with on_host(self._replica.parameters) as mine:
             if self.has_weights(message):
                 self._generation = keep_newer(mine, self._generation, theirs, generation)
             elif generation != self._generation:
+                # This change was computed for other weights, so it must not move these.
                 theirs = [np.zeros_like(change) for change in theirs]
             self.receive(self._box, message, theirs, mine)
 
     def drain(self, what: str, *, leaving: bool = False) -> None:
-        """Receive all messages, so that none is under way; collective."""
+        """Receive all messages, so that none is in flight; collective."""
         box = self._box
         if box is None:
             return
@@ -213,11 +233,12 @@ class Gossip(Rule):
             self._receive_all(box)
             waited = time.monotonic() - begun
             if waited > self.comm.timeout_seconds:
-                break
+                break  # The wait below reports who is missing.
             self.comm.still_waiting(what, begun)
             time.sleep(0 if waited < _YIELD_SECONDS else _NAP_SECONDS)
         signals.wait(what)
         self._generation = catch_up(self._generation, self._replica, self.comm, what)
+        # Receiving a request sends an answer, which takes a second round.
         box.drain(self._receive, what, rounds=2 if self.answered else 1)
         self._replica.publish_parameters()
 

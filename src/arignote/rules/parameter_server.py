@@ -27,18 +27,18 @@ class ParameterServerRule(Rule):
     """A rule with a parameter server, which holds the weights to validate and save."""
 
     name: ClassVar[str]
-    """In the registry: servers load the rule by it."""
+    """The rule's name in the registry, by which the servers load it."""
     weights_are_local = True
     averages = False
     _restarts_alone = True
 
     _servers: Sequence[ParameterServer] = ()
-    """One for each parameter vector."""
+    """One server for each parameter vector."""
 
     @staticmethod
     @abstractmethod
     def server_side(options: Any) -> ServerSide:
-        """The part of the rule that runs where the server's weights are."""
+        """Return the part of the rule that runs where the server's weights are."""
 
     @abstractmethod
     def exchange_with_server(self, number: int, vector: torch.Tensor) -> None:
@@ -55,11 +55,16 @@ class ParameterServerRule(Rule):
         if not self.groups.servers and self.groups.one_host:
             return "a parameter server in shared memory"
         count = self.groups.servers
-        where = "worker 0" if not count else "a server" if count == 1 else f"{count} servers"
+        if not count:
+            where = "worker 0"
+        elif count == 1:
+            where = "a server"
+        else:
+            where = f"{count} servers"
         return f"messages to {where} in {self.exchange.codec}"
 
     def update(self, replica: Replica, step_input: StepInput) -> None:
-        """The worker's own step, before it uses the server."""
+        """Make the worker's own step, before it uses the server."""
         self.local_step(replica, step_input)
 
     def start(self, replica: Replica) -> None:
@@ -103,6 +108,7 @@ class ParameterServerRule(Rule):
                 host = host_of(vector)
                 self.exchange_with_server(number, host)
                 if host.data_ptr() != vector.data_ptr():
+                    # `host_of` has made a copy, on another device or in another dtype.
                     vector.copy_(host)
             self.recorder.exchanges += 1
             self.recorder.end("comm")
@@ -118,7 +124,7 @@ class ParameterServerRule(Rule):
         pull: Pull,
         fused: Pull | None = None,
     ) -> int:
-        """`ParameterServer.push_pull` of parameter vector `number`; returns its staleness."""
+        """Call `ParameterServer.push_pull` for parameter vector `number`; return the staleness."""
         what = f"the exchange of step {self.steps} with the parameter server"
         done = self._servers[number].push_pull(numbers, push, pull, what, fused)
         self.recorder.sent(done.wire_bytes)
@@ -129,9 +135,10 @@ class ParameterServerRule(Rule):
 
     @contextmanager
     def consensus(self, replica: Replica) -> Iterator[None]:
-        """Inside, the replica holds the server's weights."""
+        """Within the block, the replica holds the server's weights."""
         with restored(replica, replica.parameters):
             self._read_into(replica)
+            # The server has no buffers, so those are averaged over the workers.
             with self._worker_means.mean(replica, ()):
                 yield
 
@@ -143,9 +150,11 @@ class ParameterServerRule(Rule):
 
     def _read(self, *, everywhere: bool, row: int = 0) -> list[torch.Tensor]:
         """Read the server's weights, or another `row`, on worker 0 or `everywhere`; collective."""
+        # The two barriers keep every worker from pushing while another one reads.
         self.comm.synchronize(_WHAT)
-        reads = everywhere or self.comm.rank == 0
-        weights = [server.read(row) for server in self._servers if reads]
+        weights = []
+        if everywhere or self.comm.rank == 0:
+            weights = [server.read(row) for server in self._servers]
         self.comm.synchronize(_WHAT)
         return weights
 
@@ -166,7 +175,7 @@ class ParameterServerRule(Rule):
 
 
 def serve(groups: ProcessGroups) -> None:
-    """All that a server does; collective."""
+    """Run a server process until the workers have finished; collective."""
     from arignote.exchange.servers import remote as remote_server
 
     def find(description: Any, codec: str) -> tuple[ServerSide, Codec]:

@@ -3,15 +3,15 @@
 A subclass of `Periodic` defines `round`, in which all workers exchange and change
 `replica.parameters`; see `examples/pair_mean.py`.
 
-A round begins with a synchronization, which also tells every worker if one has received a signal
-to stop. Between the rounds of a long period workers must not wait for such a signal, but must not
-miss it either:
+A round begins with an all-reduce of the control flags, which also tells every worker if one has
+received a signal to stop. Between the rounds of a long period workers must not wait for such a
+signal, but must not miss it either:
 
 1. worker 1 receives a signal at step 20, and stops,
 2. worker 0 comes to the round of step 50, and waits there until the deadline.
 
-So every SIGNAL_STEPS steps the workers start a non-blocking sum, and read it as many steps later.
-By then all have contributed, and all learn of the signal at the same step.
+So every SIGNAL_STEPS steps the workers start a non-blocking all-reduce, and read it as many steps
+later. By then all have contributed, and all learn of the signal at the same step.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class Lockstep(Rule):
     _samples = 0.0
     """This worker's samples since the last round."""
     _signals: Signals | None = None
-    """The non-blocking sum that was started last."""
+    """The all-reduce of the control flags that is in flight."""
     _rule_within_host: Rule | None = None
 
     def step_with(self, inner: Rule) -> None:
@@ -86,9 +86,12 @@ class Lockstep(Rule):
         return result
 
     def _read_signals(self) -> StepResult | None:
-        """Wait for the sum that was started last, if there is one."""
-        signals, self._signals = self._signals, None
-        return None if signals is None else signals.wait(f"step {self.steps}")
+        """Wait for the all-reduce of the control flags, if one is in flight."""
+        signals = self._signals
+        if signals is None:
+            return None
+        self._signals = None
+        return signals.wait(f"step {self.steps}")
 
     def finish(self, replica: Replica) -> None:
         self._read_signals()
@@ -116,8 +119,8 @@ class Periodic(Lockstep):
         """Exchange, and change `replica.parameters`; all workers call it after the same step.
 
         Args:
-            weight: this worker's samples since the last round / their mean over the workers, as
-                `average` takes it; None: all equal.
+            weight: this worker's samples since the last round, divided by their mean over the
+                workers, as `average` takes it. It is None if all workers had as many.
         """
 
     def is_due(self, replica: Replica) -> bool:
@@ -150,7 +153,7 @@ class Periodic(Lockstep):
         if not self.is_due(replica):
             return super()._after_update(replica, step_input)
         replica.prepare_parameters()
-        # The last contribution of a worker that has ended its loop went into this sum.
+        # The last contribution of a worker that has ended its loop went into this all-reduce.
         signals = self._read_signals()
         stop = step_input.stop or (signals is not None and signals.stop)
         has_replaced = bool(self._replaced_weights)
@@ -158,6 +161,7 @@ class Periodic(Lockstep):
         result = self._send_signals(own).wait(f"step {self.steps}")
         self.recorder.end("sync")
         if result.checks[0]:
+            # The script has replaced weights on at least one worker.
             self._agree_on_replaced(replica)
         self.round(replica, result.weight)
         self.recorder.exchanges += 1

@@ -1,9 +1,9 @@
 """Weights that the script has replaced between two steps, and how the workers agree on them.
 
-A rule would take loaded weights for the result of a step. So the door tells it which tensors are
-new (`Lifecycle._weights_replaced`), and the rule starts these anew from their new values. If only
-some workers have replaced a tensor, the others take theirs. If they have replaced it by different
-values, the mean counts.
+A rule would take loaded weights for the result of a step. So the entry point tells it which tensors
+are new (`Lifecycle._weights_replaced`), and the rule starts these anew from their new values. If
+only some workers have replaced a tensor, the others take theirs. If they have replaced it by
+different values, the mean counts.
 """
 
 from __future__ import annotations
@@ -68,6 +68,7 @@ def means_of(own: Values, replica: Replica, comm: Communicator) -> tuple[Values,
     """
     from arignote.replica.base import checksum_of
 
+    # Checksums show who has which part, and whether the values are equal, without sending them.
     checksums = [[*part, checksum_of([value])] for part, value in own.items()]
     holders: dict[Part, dict[int, int]] = {}
     for rank, theirs in enumerate(comm.allgather_object(checksums, _WHAT)):
@@ -77,16 +78,18 @@ def means_of(own: Values, replica: Replica, comm: Communicator) -> tuple[Values,
         part: _mean(own.get(part), part.of(replica.parameters), holders[part], comm)
         for part in sorted(holders)
     }
-    return means, [part for part in means if len(holders[part]) < comm.size]
+    lacking = [part for part in means if len(holders[part]) < comm.size]
+    return means, lacking
 
 
 def _mean(
     own: torch.Tensor | None, like: torch.Tensor, checksums: Mapping[int, int], comm: Communicator
 ) -> torch.Tensor:
+    """Return the mean of one part over the workers that have it, whose `checksums` are given."""
     are_equal = len(set(checksums.values())) == 1
     if are_equal and own is not None and len(checksums) == comm.size:
         return own
-    # Equal values must keep their bits, so only one worker adds them.
+    # The mean of equal values must be bitwise identical to them, so only one worker adds them.
     senders = [min(checksums)] if are_equal else list(checksums)
     wide = torch.promote_types(like.dtype, torch.float32)
     total = torch.zeros(like.shape, dtype=wide, device="cpu")
@@ -108,7 +111,8 @@ def share(starts: Values, replica: Replica, comm: Communicator) -> Values:
     agreed, lacking = means_of(starts, replica, comm)
     if lacking:
         trained = read(replica.parameters, (part for part in lacking if part in starts))
-        write(replica.parameters, means_of(trained, replica, comm)[0])
+        means, _ = means_of(trained, replica, comm)
+        write(replica.parameters, means)
         replica.publish_parameters()
         if comm.rank == 0:
             logger.warning(
@@ -120,7 +124,9 @@ def share(starts: Values, replica: Replica, comm: Communicator) -> Values:
 
 def is_clipping(old: Array, new: Array) -> bool:
     """Return whether `new` is `old`, clipped to a lower bound, an upper bound, or both."""
-    raised, lowered = new[new > old], new[new < old]
+    raised = new[new > old]
+    lowered = new[new < old]
+    # Clipping raises values only to the lower bound, and lowers them only to the upper one.
     low = raised.min() if len(raised) else -np.inf
     high = lowered.max() if len(lowered) else np.inf
     return bool(low < high and np.ptp(new) > 0 and np.array_equal(old.clip(low, high), new))

@@ -18,8 +18,8 @@ workers with more samples weigh more, and the last line is computed as
 
     x <- x' + (1 - alpha) (x_old - x') - alpha gamma beta u_before
 
-which is the same, and with alpha = 1 and beta = 0 is `local-sgd` bit for bit. A gamma that never
-changes cancels out: what is left is BMUF (Chen and Huo 2016).
+which is the same, and with alpha = 1 and beta = 0 is bitwise identical to `local-sgd`. A gamma that
+never changes cancels out: what is left is BMUF (Chen and Huo 2016).
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ def slow_step_(
     beta: float,
     rate: float,
 ) -> None:
-    """The formulas above; `weights` holds x' and becomes x, as does `old`; `momentum` is u."""
+    """Apply the formulas above: `weights` (x') and `old` both become x, and `momentum` is u."""
     change = old.sub_(weights)
     # Zero terms are left out, because adding 0 would turn -0 into 0.
     if alpha != 1:
@@ -67,7 +67,7 @@ class SlowMoOptions(PeriodicOptions):
 
 
 class SlowMo(Periodic):
-    """The mean of all weights and a step of slow momentum, every period."""
+    """Averages the weights every period, and then makes a step with the slow momentum."""
 
     options_type = SlowMoOptions
     options: SlowMoOptions
@@ -83,9 +83,11 @@ class SlowMo(Periodic):
     def round(self, replica: Replica, weight: float | None) -> None:
         rate = replica.learning_rate
         if math.isnan(rate) or rate == 0:
+            # The formula divides by the learning rate, and any constant one cancels out.
             rate = 1.0
         self.average(replica.parameters, weight)
-        alpha, beta = self.options.alpha, self.options.beta
+        alpha = self.options.alpha
+        beta = self.options.beta
         for vector, old, momentum in zip(
             replica.parameters, self._old, self._momentum, strict=True
         ):

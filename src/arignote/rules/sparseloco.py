@@ -1,4 +1,4 @@
-"""SparseLoCo: long periods alone; then only the largest changes are sent, in two bits each.
+"""SparseLoCo: long periods alone, then top-k sparsification with 2-bit values and error feedback.
 
 After every H-th step of all workers:
 
@@ -9,12 +9,12 @@ After every H-th step of all workers:
 
     x_i    a worker's weights                                   replica.parameters
     w_i    its samples since the last round / their mean
-    e_i    what it has not sent yet, which decays with beta     options.error_decay
+    e_i    its error feedback, which decays with beta           options.error_decay
     H, k   steps between rounds; elements sent per chunk        options.period, options.k
     alpha  the outer learning rate                              options.outer_learning_rate
     c      the workers, or those that sent this element         options.merge
 
-Sarfi et al., arXiv 2508.15706. The error takes the place of the outer momentum of diloco. A chunk
+Sarfi et al., arXiv 2508.15706. Error feedback replaces the outer momentum of diloco. A chunk
 is a tile of 64 x 64 where a matrix consists of whole tiles; other tensors are cut in the order of
 their elements. Q has four bins, 1.5 standard deviations wide around the mean, and decodes each to
 the mean of its members. Differences: the bins are those of a chunk, not of a tensor; the mean is a
@@ -24,6 +24,7 @@ with its index, not 14; and workers with more samples weigh more.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
@@ -42,9 +43,10 @@ if TYPE_CHECKING:
 
 _SIDE = 64
 CHUNK = _SIDE * _SIDE
-_BINS, _BIN_WIDTH = 4, 1.5
+_BINS = 4
+_BIN_WIDTH = 1.5
 _MEANS = 2 * _BINS
-"""The numbers of int16 that the float32 means of a chunk's bins take."""
+"""How many int16 elements of a message hold the float32 means of a chunk's bins."""
 
 
 class SparseLoCoOptions(PeriodicOptions):
@@ -70,6 +72,7 @@ class SparseLoCoOptions(PeriodicOptions):
 
     def wire_bytes(self, elements: int) -> float:
         """Return the size of one worker's message in a round, for large tensors."""
+        # Each chunk takes k codes and the means of its bins, all as elements of two bytes.
         return 2 * (self.k + _MEANS) * elements / CHUNK
 
 
@@ -85,24 +88,40 @@ def encode(chunks: torch.Tensor, k: int) -> torch.Tensor:
     """Return the message for `chunks` of shape (n, 4096), as int16 of shape (n, k + 8)."""
     indices = chunks.abs().topk(k, dim=1, sorted=False).indices
     values = chunks.gather(1, indices).float()
-    center, width = values.mean(1, keepdim=True), values.std(1, correction=0, keepdim=True)
+    center = values.mean(1, keepdim=True)
+    width = values.std(1, correction=0, keepdim=True)
+    # If all values of a chunk are equal, its width is 0 and the quotient is NaN.
     steps = ((values - center) / (_BIN_WIDTH * width)).nan_to_num(0.0)
     bins = (steps.floor() + _BINS // 2).clamp(0, _BINS - 1).long()
     members = torch.nn.functional.one_hot(bins, _BINS)
+    # An empty bin has no members to divide by.
     means = (values[..., None] * members).sum(1) / members.sum(1).clamp(min=1)
-    return torch.cat([(bins * CHUNK + indices).short(), means.view(torch.int16)], 1)
+    # A code has the index in its low 12 bits, and the bin in the next two.
+    codes = (bins * CHUNK + indices).short()
+    return torch.cat([codes, means.view(torch.int16)], 1)
 
 
 def decode(message: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
     """Return the indices and the values of a message, both of shape (n, k)."""
     codes = message[:, :-_MEANS].long()
+    # The copy aligns the means, which a view as float32 requires.
     means = message[:, -_MEANS:].flatten().clone().view(torch.float32).view(-1, _BINS)
-    return codes % CHUNK, means.gather(1, codes // CHUNK)
+    indices = codes % CHUNK
+    bins = codes // CHUNK
+    return indices, means.gather(1, bins)
 
 
 def count_chunks(shapes: Sequence[torch.Size]) -> int:
     """Return the number of chunks of a vector; each tensor begins a new one."""
-    return sum(-(-shape.numel() // CHUNK) for shape in shapes)
+    return sum(math.ceil(shape.numel() / CHUNK) for shape in shapes)
+
+
+def _has_whole_tiles(shape: torch.Size) -> bool:
+    """Return whether a tensor, as a matrix with `shape[0]` rows, consists of whole tiles."""
+    if len(shape) < 2 or not shape.numel():
+        return False
+    columns = shape.numel() // shape[0]
+    return shape[0] % _SIDE == 0 and columns % _SIDE == 0
 
 
 def _pairs(
@@ -110,12 +129,11 @@ def _pairs(
 ) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
     """Yield views of each tensor, in `vector` and in `chunks`, whose elements correspond."""
     first = 0
-    for part, shape in zip(
-        vector.split_with_sizes([s.numel() for s in shapes]), shapes, strict=True
-    ):
+    parts = vector.split_with_sizes([shape.numel() for shape in shapes])
+    for part, shape in zip(parts, shapes, strict=True):
         own = chunks[first:].view(-1)[: len(part)]
         first += count_chunks([shape])
-        if len(shape) > 1 and len(part) and shape[0] % _SIDE == len(part) // shape[0] % _SIDE == 0:
+        if _has_whole_tiles(shape):
             tiles = part.view(shape[0] // _SIDE, _SIDE, -1, _SIDE).transpose(1, 2)
             yield tiles, own.view(tiles.shape)
         else:
@@ -123,7 +141,7 @@ def _pairs(
 
 
 class SparseLoCo(Periodic):
-    """The workers gather each other's largest changes every period, and keep the rest for later."""
+    """The workers all-gather their top-k changes every period, and keep the rest for later."""
 
     options_type = SparseLoCoOptions
     options: SparseLoCoOptions
@@ -144,12 +162,11 @@ class SparseLoCo(Periodic):
         _refuse_codec(self.exchange.codec.name)
         super().start(replica)
         self._old = [vector.clone() for vector in replica.parameters]
-        self._errors = [
-            old.new_zeros(
-                count_chunks(shapes), CHUNK, dtype=torch.promote_types(old.dtype, torch.float32)
-            )
-            for old, shapes in zip(self._old, replica.shapes, strict=True)
-        ]
+        self._errors: list[torch.Tensor] = []
+        """The error feedback of each vector, in chunks."""
+        for old, shapes in zip(self._old, replica.shapes, strict=True):
+            dtype = torch.promote_types(old.dtype, torch.float32)
+            self._errors.append(old.new_zeros(count_chunks(shapes), CHUNK, dtype=dtype))
 
     def adopt(self, replica: Replica) -> None:
         for old, vector in zip(self._old, replica.parameters, strict=True):
@@ -161,6 +178,7 @@ class SparseLoCo(Periodic):
         errors = [error for layout in layouts for _, error in _pairs(*layout)]
         for part, error in zip(replaced.parts_of(replica), errors, strict=True):
             if part in starts:
+                # The error feedback belongs to the weights that were replaced.
                 error.zero_()
 
     def round(self, replica: Replica, weight: float | None) -> None:
@@ -174,8 +192,11 @@ class SparseLoCo(Periodic):
             is_real = torch.zeros_like(error, dtype=torch.bool)
             for _, chunked in _pairs(vector, is_real, shapes):
                 chunked.fill_(True)
-            error.mul_(self.options.error_decay).add_(work.mul_(1.0 if weight is None else weight))
+            if weight is not None:
+                work.mul_(weight)
+            error.mul_(self.options.error_decay).add_(work)
             message = encode(error, self.options.k)
+            # The error keeps all that the others do not receive, including the quantization error.
             indices, values = decode(message)
             error.scatter_add_(1, indices, -values.to(error.dtype)).mul_(is_real)
             self._merge(self._gather(message), out=work)
@@ -186,7 +207,8 @@ class SparseLoCo(Periodic):
     def _gather(self, message: torch.Tensor) -> Sequence[torch.Tensor]:
         everyone = torch.empty(self.comm.size, *message.shape, dtype=message.dtype, device="cpu")
         everyone[self.comm.rank] = message
-        what, link_mbit = f"the round of step {self.steps}", self.exchange.link.mbit
+        what = f"the round of step {self.steps}"
+        link_mbit = self.exchange.link.mbit
         self.recorder.sent(ring_allgather_(self.comm, everyone.unbind(), link_mbit, what))
         return everyone.to(message.device).unbind()
 
@@ -198,7 +220,11 @@ class SparseLoCo(Periodic):
             out.scatter_add_(1, indices, values.to(out.dtype))
             if senders is not None:
                 senders.scatter_add_(1, indices, (values != 0).to(out.dtype))
-        out.div_(len(messages) if senders is None else senders.clamp_(min=1))
+        if senders is None:
+            out.div_(len(messages))
+        else:
+            # An element that nobody has sent is 0, and must not become 0 / 0.
+            out.div_(senders.clamp_(min=1))
         out.mul_(self.options.outer_learning_rate)
 
     def common_state(self) -> Sequence[torch.Tensor]:

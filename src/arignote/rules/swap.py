@@ -20,7 +20,7 @@ by the same group. As there, optimizer states stay with the worker. Differences:
 - batch-norm statistics travel with the weights on which they were measured.
 
 Each worker validates its own weights, and the reported figures are means over the workers. The
-common weights of a checkpoint are worker 0's. Each worker's own are saved beside them, for a run
+global model of a checkpoint is worker 0's. Each worker's own weights are saved beside it, for a run
 that resumes with as many workers; with more or fewer, all start from worker 0's.
 """
 
@@ -54,7 +54,7 @@ class Swap(Periodic):
     _follows_script = False  # Its workers are meant to have different weights.
 
     def exchanged(self, replica: Replica) -> tuple[torch.Tensor, ...]:
-        """The weights, never gradients."""
+        """Return the weights, because this rule never exchanges gradients."""
         return replica.parameters
 
     def round(self, replica: Replica, weight: float | None) -> None:
@@ -64,5 +64,5 @@ class Swap(Periodic):
 
     @contextmanager
     def consensus(self, replica: Replica) -> Iterator[None]:
-        """Each worker's own weights: the mean of the critics of different generators is useless."""
+        """Keep each worker's own weights, because a mean of different critics is useless."""
         yield

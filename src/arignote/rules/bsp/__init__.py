@@ -20,7 +20,8 @@ gradient, and has weight 0 in the mean.
 Each worker keeps its own batch-norm statistics while training; their means over the workers are
 validated and saved. With `arignote.attach`, they are averaged in every step.
 
-Across hosts, the mean gradient of a large layer is computed from its factors (`exchange.factors`).
+Across hosts, the mean gradient of a large layer is computed from its sufficient factors
+(`exchange.factors`).
 
 With delay=1, workers exchange the gradients of a step while they compute the next one, and apply
 them one step late:
@@ -73,13 +74,13 @@ class BSP(Rule):
 
     @property
     def exchanges_weights(self) -> bool:  # type: ignore[override]
-        """In scheme weights."""
+        """Whether the scheme is `weights`, which `auto` chooses for a model without gradients."""
         scheme = self.options.scheme
         return scheme == "weights" or (scheme == "auto" and not self._shows_gradients)
 
     @property
     def exchanges_gradients(self) -> bool:  # type: ignore[override]
-        """In scheme gradient."""
+        """Whether the scheme is `gradient`."""
         return not self.exchanges_weights
 
     @property
@@ -94,11 +95,11 @@ class BSP(Rule):
             UserError: the model shows no gradients, and the scheme, the codec or another option
                 needs them; or an option that the exchange, the model or this MPI does not support.
         """
-        options, comm = self.options, self.comm
+        options = self.options
+        comm = self.comm
         self._shows_gradients = bool(replica.gradients)
-        if not self._shows_gradients and (
-            self.exchanges_gradients or options.required or options.delay
-        ):
+        needs_gradients = self.exchanges_gradients or options.required or options.delay
+        if needs_gradients and not self._shows_gradients:
             raise UserError(
                 "this model shows no gradients, so bsp cannot average them: use "
                 "--rule bsp:scheme=weights"
@@ -131,8 +132,11 @@ class BSP(Rule):
         by_itself = one_host and not options.required and not self.exchange.is_on_gpus
         if options.wants("sharded", by_itself=by_itself, reason_not=why_not):
             return Sharded(self, replica)
-        says_why = one_host and why_not and not self.exchange.is_on_gpus
-        return Replicated(self, replica, options, f": {why_not}" if says_why else "")
+        note = ""
+        if why_not and one_host and not self.exchange.is_on_gpus:
+            # Sharding is the default here, so the report says why it is not used.
+            note = f": {why_not}"
+        return Replicated(self, replica, options, note)
 
     def step(self, replica: Replica, step_input: StepInput) -> StepResult:
         result = self._update.step(replica, step_input)
@@ -160,11 +164,11 @@ class BSP(Rule):
         super().finish(replica)
 
     def common_state(self) -> Sequence[torch.Tensor]:
-        """The means that are not applied yet."""
+        """Return the mean gradients that have not been applied yet."""
         return self._update.unapplied()
 
     def state_dict(self) -> dict[str, Any]:
-        # The exchange that is under way also changes the state of the codec.
+        # Wait for the exchange in flight, because it also changes the state of the codec.
         self._update.unapplied()
         return super().state_dict()
 

@@ -36,7 +36,7 @@ class BSPOptions(RuleOptions):
 
     @property
     def required(self) -> list[str]:
-        """The options that are `on`, all of which need gradients."""
+        """The options that are set to `on`, all of which need gradients."""
         return [name for name in ("sharded", "overlap", "factors") if getattr(self, name) == "on"]
 
     @model_validator(mode="after")
@@ -61,12 +61,18 @@ class BSPOptions(RuleOptions):
             raise UserError("bsp:delay=1 does not work with train.precision=fp16: use bf16")
 
     def wants(self, option: str, *, by_itself: bool, reason_not: str) -> bool:
-        """Whether to enable a feature whose option is auto, on or off.
+        """Return whether to enable a feature whose option is auto, on or off.
+
+        Args:
+            by_itself: whether `auto` enables it where it is possible.
+            reason_not: why it is not possible; empty if it is.
 
         Raises:
-            UserError: it is `on`, and there is a `reason_not` to.
+            UserError: the option is `on`, but the feature is not possible.
         """
         value = getattr(self, option)
         if value == "on" and reason_not:
             raise UserError(f"bsp:{option}=on is not possible: {reason_not}; use {option}=auto")
-        return bool(value == "on" or (value == "auto" and by_itself and not reason_not))
+        if value == "auto":
+            return by_itself and not reason_not
+        return bool(value == "on")

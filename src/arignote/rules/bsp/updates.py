@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from arignote.exchange.overlap import Overlap
     from arignote.replica.base import Replica
 
-_PART = 1 << 18
-"""Elements that are copied at a time."""
+_SWAP_ELEMENTS = 1 << 18
+"""The number of elements that `_swap` copies at a time."""
 
 
 class Update(ABC):
@@ -38,8 +38,10 @@ class Update(ABC):
     """The thread that exchanges gradients, if there is one."""
 
     def __init__(self, rule: Rule) -> None:
-        self.rule, self.comm = rule, rule.comm
-        self.exchange, self.recorder = rule.exchange, rule.recorder
+        self.rule = rule
+        self.comm = rule.comm
+        self.exchange = rule.exchange
+        self.recorder = rule.recorder
 
     @abstractmethod
     def step(self, replica: Replica, step_input: StepInput) -> StepResult:
@@ -79,11 +81,10 @@ class Update(ABC):
     ) -> None:
         """Replace each vector by its mean, weighted by the workers' samples."""
         for vector in vectors:
-            self.recorder.sent(
-                self.exchange.mean_(
-                    vector, weight=result.weight, what=self.what(), synchronized=synchronized
-                )
+            wire_bytes = self.exchange.mean_(
+                vector, weight=result.weight, what=self.what(), synchronized=synchronized
             )
+            self.recorder.sent(wire_bytes)
         self.recorder.end("comm")
 
     def shard(self, replica: Replica, rows: Sequence[Any] = ()) -> bool:
@@ -94,7 +95,8 @@ class Update(ABC):
         """
         from arignote.replica.base import Shards
 
-        route, what = self.exchange.route, "the gathering of the optimizer's state"
+        route = self.exchange.route
+        what = "the gathering of the optimizer's state"
 
         def gather(vector: torch.Tensor) -> None:
             # Others may still read what was gathered before.
@@ -128,15 +130,18 @@ class Replicated(Update):
 
     def __init__(self, rule: Rule, replica: Replica, options: BSPOptions, note: str = "") -> None:
         super().__init__(rule)
-        self._options, self._note, comm = options, note, self.comm
+        self._options = options
+        self._note = note
+        comm = self.comm
         self._factors: Factors | None = None
         if comm.size == 1:
             replica.disable_flat_gradients()
             return
         self._across_hosts = comm.host_count > 1
-        self._one_thread = (
-            "" if comm.thread_multiple else f"{comm.library} only supports one thread"
-        )
+        self._one_thread = ""
+        """Why no thread can exchange during backward; empty if one can."""
+        if not comm.thread_multiple:
+            self._one_thread = f"{comm.library} only supports one thread"
         self.plan(replica)
 
     def plan(self, replica: Replica) -> None:
@@ -144,7 +149,8 @@ class Replicated(Update):
 
         if self.comm.size == 1:
             return
-        options, exchange = self._options, self.exchange
+        options = self._options
+        exchange = self.exchange
         # NCCL cannot serve a thread and synchronized batch norm at once.
         is_taken = exchange.route.is_queued and replica.has_synchronized_layers
         by_itself = (self._across_hosts or exchange.is_on_gpus) and not is_taken
@@ -166,11 +172,14 @@ class Replicated(Update):
         )
 
     def _open_factors(self, replica: Replica, overlaps: bool) -> str:
-        """Set `_factors`; return a note if dense layers cannot send theirs."""
+        """Set `_factors`; return a note if dense layers cannot send their sufficient factors."""
         from arignote.exchange.factors import Factors, reason_products_differ
 
-        options, route, codec = self._options, self.exchange.route, self.exchange.codec
-        self._factors, reason = None, self._one_thread
+        options = self._options
+        route = self.exchange.route
+        codec = self.exchange.codec
+        self._factors = None
+        reason = self._one_thread
         if not codec.lossless:
             reason = f"factors are exact, and do not go with the codec {codec}"
         elif self.exchange.is_mixed or not all(vector.is_cpu for vector in replica.gradients):
@@ -187,12 +196,18 @@ class Replicated(Update):
             dense=dense,
             by_class=self.exchange.factors_by_class,
         )
-        self._factors = factors if factors.layers else None
-        return f"; dense layers send no factors, because {differ}" if differ else ""
+        if factors.layers:
+            self._factors = factors
+        if differ:
+            return f"; dense layers send no factors, because {differ}"
+        return ""
 
     def step(self, replica: Replica, step_input: StepInput) -> StepResult:
-        averaged = step_input.is_averaged
-        result = step_input.alone() if averaged else self.average_gradients(replica, step_input)
+        if step_input.is_averaged:
+            # In a user's own loop, the gradients were averaged at the end of backward.
+            result = step_input.alone()
+        else:
+            result = self.average_gradients(replica, step_input)
         replica.update()
         replica.collect_parameters()
         return result
@@ -205,7 +220,8 @@ class Replicated(Update):
             result = self.synchronize(step_input)
             self.average(replica.gradients, result, synchronized=True)
         else:
-            # The small sum waits on the link behind the buckets, which leaves time for products.
+            # The control flags queue behind the buckets on the link, which leaves time to multiply
+            # the sufficient factors.
             signals = Signals(self.comm, step_input, stop_on_nan=self.rule.stop_on_nan)
             with self.overlap.meanwhile():
                 self.recorder.end("calc")
@@ -226,19 +242,19 @@ class Sharded(Update):
     def __init__(self, rule: Rule, replica: Replica) -> None:
         super().__init__(rule)
         route = self.exchange.route
-        rows = [rows for vector in replica.gradients if (rows := route.rows(vector)) is not None]
-        common = self.shard(replica, rows)
-        weights = "one copy of the weights for all" if common else "each worker updates its part"
-        passes = (
-            "averaged and applied in one pass"
-            if replica.update_averages
-            else "averaged, then applied (one pass is for SGD, Adam and AdamW without clipping)"
-        )
+        readable = [route.rows(vector) for vector in replica.gradients]
+        is_shared = self.shard(replica, [rows for rows in readable if rows is not None])
+        weights = "one copy of the weights for all" if is_shared else "each worker updates its part"
+        if replica.update_averages:
+            passes = "averaged and applied in one pass"
+        else:
+            passes = "averaged, then applied (one pass is for SGD, Adam and AdamW without clipping)"
         self.exchange.report["update"] = f"{weights}; gradients are {passes}"
 
     def step(self, replica: Replica, step_input: StepInput) -> StepResult:
         replica.collect_gradients()
-        result, what = self.synchronize(step_input), self.what()
+        result = self.synchronize(step_input)
+        what = self.what()
         for vector in replica.gradients:
             self.exchange.make_readable(vector, result.weight, what, synchronized=True)
             if not replica.update_averages:
@@ -253,7 +269,8 @@ class FixedOrder(Update):
     def __init__(self, rule: Rule, replica: Replica, options: BSPOptions) -> None:
         super().__init__(rule)
         assert self.exchange.tree is not None
-        self._tree, vectors = self.exchange.tree, [*replica.gradients, *replica.parameters]
+        self._tree = self.exchange.tree
+        vectors = [*replica.gradients, *replica.parameters]
         why_not = self.exchange.reason_not_to_shard(vectors) or replica.reason_not_to_shard()
         if replica.clip_norm:
             why_not = "a norm that is summed over slices would depend on the number of workers"
@@ -293,7 +310,8 @@ class Delayed(Update):
         from arignote.exchange.overlap import Overlap, buckets_of
 
         super().__init__(rule)
-        comm, allocate = self.comm, self.exchange.route.allocate
+        comm = self.comm
+        allocate = self.exchange.route.allocate
         if not comm.thread_multiple:
             raise UserError(
                 f"bsp:delay=1 is not possible: {comm.library} only supports one thread; leave it "
@@ -319,6 +337,7 @@ class Delayed(Update):
         for new, means in zip(replica.gradients, self._late, strict=True):
             _swap(new, means)
         self.overlap.start_rest(step_input.samples)
+        # After the swap, `replica.gradients` holds the means of the step before.
         if self._has_late:
             replica.update()
         self._has_late = True
@@ -345,14 +364,15 @@ class Delayed(Update):
 
     def restore(self, unapplied: Sequence[torch.Tensor]) -> None:
         self._has_late = bool(unapplied)
-        for vector, saved in zip(self._late if unapplied else (), unapplied, strict=True):
-            vector.copy_(saved)
+        if unapplied:
+            for vector, saved in zip(self._late, unapplied, strict=True):
+                vector.copy_(saved)
 
 
 def _swap(some: torch.Tensor, other: torch.Tensor) -> None:
     """Swap their values, in parts that fit into the cache."""
-    for start in range(0, some.numel(), _PART):
-        part = slice(start, start + _PART)
+    for start in range(0, some.numel(), _SWAP_ELEMENTS):
+        part = slice(start, start + _SWAP_ELEMENTS)
         kept = some[part].clone()
         some[part] = other[part]
         other[part] = kept
