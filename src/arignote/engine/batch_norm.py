@@ -38,11 +38,19 @@ from arignote.rules.base import Rule
 _WHAT = "synchronized batch norm"
 
 Share = Callable[[], float]
-"""Returns the factor by which this worker's gradients are multiplied when they are averaged."""
+"""Returns the loss weight, by which this worker's gradients are multiplied in their mean."""
+
+
+def _channel_shape(x: Tensor) -> list[int]:
+    """Return the shape (1, -1, 1, ...) in which a value for each channel broadcasts to `x`."""
+    shape = [1] * x.ndim
+    if x.ndim > 1:
+        shape[1] = -1
+    return shape
 
 
 class _Normalize(torch.autograd.Function):
-    """x (N, C, *) -> (x^, s (C,), mean (C,), biased variance (C,), count), over all workers."""
+    """Maps x (N, C, *) to x^, s (C,), mean (C,), biased variance (C,) and count of all workers."""
 
     @staticmethod
     def forward(
@@ -54,13 +62,17 @@ class _Normalize(torch.autograd.Function):
         share: Share | None,
     ) -> tuple[Tensor, ...]:
         axes = [axis for axis in range(x.ndim) if axis != 1]
-        shape = [-1 if axis == 1 else 1 for axis in range(x.ndim)]
-        own = x.numel() // max(1, x.shape[1]) if counts else 0
+        shape = _channel_shape(x)
+        own = 0
+        if counts:
+            own = x.numel() // max(1, x.shape[1])
 
         def total(sums: Tensor) -> Tensor:
+            # A worker whose batch does not count must still take part in the all-reduce.
             return allreduce(sums if counts else torch.zeros_like(sums))
 
         wide = x.double()
+        # The count is appended to the sums, which saves an all-reduce.
         first = total(torch.cat([wide.sum(axes), wide.new_full((1,), own)]))
         count = first[-1].clone()
         mean = first[:-1] / count
@@ -69,10 +81,16 @@ class _Normalize(torch.autograd.Function):
         scale = (variance + eps).rsqrt()
         normal = (centered * scale.view(shape)).to(x.dtype)
         ctx.save_for_backward(normal, scale)
-        ctx.axes, ctx.shape = axes, shape
-        # On a GPU the count stays there, so that the host need not wait for it.
-        ctx.count = float(count) if x.is_cpu else 1.0
-        ctx.rest = None if x.is_cpu else count.clamp(min=1)
+        ctx.axes = axes
+        ctx.shape = shape
+        if x.is_cpu:
+            ctx.count = float(count)
+            ctx.count_on_device = None
+        else:
+            # On a GPU the count stays there, so that the host need not wait for it. Backward
+            # then divides by it after the all-reduce.
+            ctx.count = 1.0
+            ctx.count_on_device = count.clamp(min=1)
         by_count = own / ctx.count if own else 0.0
         ctx.over = SumOverWorkers(allreduce, share or (lambda: by_count))
         ctx.mark_non_differentiable(mean, variance, count)
@@ -82,12 +100,16 @@ class _Normalize(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, grad: Tensor | None, of_scale: Tensor | None, *_: Any) -> Any:
         normal, scale = ctx.saved_tensors
-        g = (torch.zeros_like(normal) if grad is None else grad).double()
+        if grad is None:
+            grad = torch.zeros_like(normal)
+        g = grad.double()
         along = (g * normal).sum(ctx.axes)
         if of_scale is not None:
             along = along + of_scale * scale
         sums = ctx.over.backward(ctx, torch.stack([g.sum(ctx.axes), along]), ctx.count)
-        first, second = sums if ctx.rest is None else sums / ctx.rest
+        if ctx.count_on_device is not None:
+            sums = sums / ctx.count_on_device
+        first, second = sums
         inner = g - first.view(ctx.shape) - normal * second.view(ctx.shape)
         return (inner * scale.view(ctx.shape)).to(normal.dtype), None, None, None, None
 
@@ -105,7 +127,7 @@ def batch_norm_over_workers(
     Args:
         allreduce: returns the sum of a float64 tensor over all workers.
         counts: whether this worker's batch is part of the statistics.
-        share: None means that the share is proportional to the size of `x`.
+        share: returns this worker's loss weight. None means that it is proportional to `x`'s size.
     """
     normal: Tensor
     normal, _, mean, variance, count = _Normalize.apply(  # type: ignore[no-untyped-call]
@@ -116,6 +138,7 @@ def batch_norm_over_workers(
         layer.num_batches_tracked.add_(1)
         rate: Any = layer.momentum
         if rate is None:
+            # As in torch, a layer without momentum keeps the plain mean of all batches.
             rate = layer.num_batches_tracked.double().reciprocal().to(layer.running_mean)
         unbiased = variance * count / (count - 1).clamp(min=1)
         layer.running_mean.lerp_(mean.to(layer.running_mean), rate)
@@ -123,10 +146,12 @@ def batch_norm_over_workers(
     if not layer.affine:
         # Backward needs `normal` as it is, and the next layer may work in place.
         return normal.clone()
-    shape = [-1 if axis == 1 else 1 for axis in range(x.ndim)]
+    shape = _channel_shape(x)
     bias: Tensor | None = layer.bias
     scaled = normal * layer.weight.view(shape)
-    return scaled if bias is None else scaled + bias.view(shape)
+    if bias is None:
+        return scaled
+    return scaled + bias.view(shape)
 
 
 class SynchronizedBatchNorm(nn.SyncBatchNorm):
@@ -136,7 +161,7 @@ class SynchronizedBatchNorm(nn.SyncBatchNorm):
     counts: bool = True
     """Whether this worker's batch counts; if False, it adds zeros to the sums."""
     share: Share | None = None
-    """See `batch_norm_over_workers`. A batch whose share is 0 in forward does not count either."""
+    """See `batch_norm_over_workers`. A batch with a loss weight of 0 does not count either."""
 
     sum_on_device: Callable[[], Callable[[Tensor, str], None] | None] | None = None
     """See `Rule.sum_on_device`."""
@@ -147,22 +172,23 @@ class SynchronizedBatchNorm(nn.SyncBatchNorm):
         """Normalize (N, C, ...) by channel; collective in training."""
         if not self.training:
             return super().forward(input)
-        comm, share = self.comm, self.share
+        comm = self.comm
+        share = self.share
         counts = self.counts and (share is None or share() != 0)
 
-        sum_ = self.sum_on_device() if self.sum_on_device and not input.is_cpu else None
+        sum_ = None
+        if self.sum_on_device and not input.is_cpu:
+            sum_ = self.sum_on_device()
 
         def allreduce(values: Tensor) -> Tensor:
             if sum_ is not None:
+                # This all-reduce works in place.
                 values = values.clone(memory_format=torch.contiguous_format)
                 sum_(values, _WHAT)
                 return values
             total = comm.allreduce_scalars(values.flatten().tolist(), _WHAT)
-            return (
-                torch.tensor(total, device="cpu")
-                .to(values.device, non_blocking=True)
-                .view(values.shape)
-            )
+            on_host = torch.tensor(total, device="cpu")
+            return on_host.to(values.device, non_blocking=True).view(values.shape)
 
         return batch_norm_over_workers(self, input, allreduce, counts=counts, share=share)
 
@@ -175,7 +201,7 @@ class SynchronizedBatchNorm(nn.SyncBatchNorm):
         return object.__new__, (self.plain_class,), state
 
     def __deepcopy__(self, memo: dict[int, Any]) -> SynchronizedBatchNorm:
-        """A copy, such as a teacher, is synchronized over the same workers."""
+        """Return a copy, such as a teacher, that is synchronized over the same workers."""
         clone = memo[id(self)] = object.__new__(type(self))
         clone.__setstate__(copy.deepcopy(self.__getstate__(), memo))  # type: ignore[no-untyped-call]
         return clone
@@ -209,7 +235,10 @@ def sum_with(module: nn.Module, rule: Rule) -> None:
 
     def sum_on_device() -> Callable[[Tensor, str], None] | None:
         found = weak()
-        return found.sum_on_device() if found and hasattr(found, "exchange") else None
+        # Closing an attached replica removes the exchange from its rule.
+        if found and hasattr(found, "exchange"):
+            return found.sum_on_device()
+        return None
 
     for layer in module.modules():
         if isinstance(layer, SynchronizedBatchNorm):
@@ -221,4 +250,6 @@ def synchronize_batch_norm(module: nn.Module, comm: Communicator) -> None:
     """Turn torch's batch-norm layers in `module`, but not subclasses of them, into ours."""
     for layer in module.modules():
         if type(layer) in (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d):
-            layer.__class__, layer.comm = SynchronizedBatchNorm, comm  # type: ignore[assignment]
+            # The layer changes its class in place, so that all references to it stay valid.
+            layer.__class__ = SynchronizedBatchNorm
+            layer.comm = comm  # type: ignore[assignment]

@@ -49,17 +49,21 @@ from arignote.formats import FORMAT, require_known
 from arignote.formats.checkpoint import renamed
 
 FOLDER = "checkpoints"
-WEIGHTS, COMMON = "weights.safetensors", "common.safetensors"
-MANIFEST, BEST = "manifest.json", "best.json"
+WEIGHTS = "weights.safetensors"
+COMMON = "common.safetensors"
+MANIFEST = "manifest.json"
+BEST = "best.json"
 _HIDDEN = ".saving-"
-_SAVING, _CHOOSING = "saving a checkpoint", "the choice of a checkpoint"
-_STRUCTURE, _CHECKSUM = "structure", "xxh3"
+_SAVING = "saving a checkpoint"
+_CHOOSING = "the choice of a checkpoint"
+_STRUCTURE = "structure"
+_CHECKSUM = "xxh3"
 _UNREADABLE = (OSError, ValueError, KeyError, TypeError, RecursionError)
 """What reading a damaged JSON file may raise."""
 
 
 def worker_file(rank: int) -> str:
-    """The name of a worker's own file."""
+    """Return the name of a worker's own file."""
     return f"worker-{rank:05d}.safetensors"
 
 
@@ -86,27 +90,29 @@ class CheckpointStore:
         has_originals: bool = False,
     ) -> None:
         self.folder = run_folder / FOLDER
-        self.comm, self.keep_last = comm, keep_last
-        self._records, self._has_originals = dict(records or {}), has_originals
+        self.comm = comm
+        self.keep_last = keep_last
+        self._records = dict(records or {})
+        self._has_originals = has_originals
         self.is_owner = comm.rank == 0
 
     def path(self, step: int) -> Path:
-        """The folder of the checkpoint of `step`."""
+        """Return the folder of the checkpoint of `step`."""
         return self.folder / f"step-{step:08d}"
 
     def names(self) -> list[str]:
-        """The complete checkpoints in the folder that this worker sees, oldest first."""
+        """Return the complete checkpoints in the folder that this worker sees, oldest first."""
         if not self.folder.is_dir():
             return []
         return sorted(path.name for path in self.folder.iterdir() if path.name.startswith("step-"))
 
     def all_names(self) -> list[str]:
-        """The complete checkpoints that any worker sees, oldest first; collective."""
+        """Return the complete checkpoints that any worker sees, oldest first; collective."""
         every = self.comm.allgather_object(self.names(), "looking for checkpoints")
         return sorted(set().union(*every))
 
     def save(self, step: int, weights: dict[str, torch.Tensor], common: Any, own: Any) -> str:
-        """Save a checkpoint; collective. Returns what went wrong; empty if nothing did.
+        """Save a checkpoint, and return what went wrong, or an empty string; collective.
 
         `weights` and `common` are taken from worker 0, `own` from each worker. A failure leaves
         older checkpoints as they were.
@@ -120,31 +126,40 @@ class CheckpointStore:
         """Like `save`, for a run with that many `workers`; collective.
 
         Args:
-            states: those that this worker writes, by the names of their files; if it is bytes, the
-                content of the file.
+            states: the states that this worker writes, by the names of their files. A state that
+                is bytes is the content of its file.
         """
         final = self.path(step)
-        created, problem = self._try(lambda: None if self.comm.rank else self._create(final))
+
+        def create() -> str | None:
+            return self._create(final) if self.comm.rank == 0 else None
+
+        created, problem = self._try(create)
         if problem:
             return problem
+        # All workers use the name that worker 0 has chosen.
         hidden = self.folder / created[0]
         self.is_owner = self.comm.rank == 0
 
         def write() -> list[Any]:
             self.is_owner = self.is_owner or self._claim(hidden)
             digests = {name: _write(hidden / name, state) for name, state in states.items()}
-            return [digests, self.is_owner, self._origin() if self.is_owner else ""]
+            origin = self._origin() if self.is_owner else ""
+            return [digests, self.is_owner, origin]
 
         written, problem = self._try(write)
         if not problem:
             digests, owners, origins = zip(*written, strict=True)
             files = {name: digest for own_files in digests for name, digest in own_files.items()}
+            # A training keeps the origin of its first checkpoint.
             origin = next(filter(None, origins), "") or _first_origin(files)
             manifest = {"format": FORMAT, "step": step, "workers": workers, "files": files}
             problem = self._other_trainings(origins)
             if not problem and sum(owners) > 1:
+                # There are several disks, and each has only the files of its own workers so far.
                 problem = self._fill(hidden, own=states, files=files)
-            problem = problem or self._complete(hidden, step, {**manifest, "origin": origin})
+            if not problem:
+                problem = self._complete(hidden, step, {**manifest, "origin": origin})
         if problem and self.is_owner:
             shutil.rmtree(hidden, ignore_errors=True)
         return problem
@@ -154,7 +169,8 @@ class CheckpointStore:
 
         Worker 0 is the first, so others only get ahead of it in a part of the run that it misses.
         """
-        final, is_first = self.path(step), self.comm.rank == 0
+        final = self.path(step)
+        is_first = self.comm.rank == 0
 
         def write_manifest() -> None:
             if self.is_owner:
@@ -171,13 +187,15 @@ class CheckpointStore:
                 self._prune(newest=step)
 
         for stage in (write_manifest, rename_first, rename_others_and_prune):
-            if problem := self._try(stage)[1]:
+            _, problem = self._try(stage)
+            if problem:
                 return problem
         return ""
 
     def _try(self, work: Callable[[], object]) -> tuple[tuple[Any, ...], str]:
-        """Run `work` on every worker; returns their results, and the first failure or nothing."""
-        result, problem = None, ""
+        """Run `work` on every worker, and return their results and the first failure, if any."""
+        result = None
+        problem = ""
         try:
             result = work()
         except OSError as error:
@@ -188,7 +206,7 @@ class CheckpointStore:
 
     def _create(self, final: Path) -> str:
         """On worker 0: create the hidden folder for a checkpoint, and return its name."""
-        # Without its parents: if the user has deleted the run's folder, it must not reappear.
+        # No parents are created: if the user has deleted the run's folder, it must not reappear.
         self.folder.mkdir(exist_ok=True)
         name = _hidden_name(final)
         self._claim(self.folder / name)
@@ -201,6 +219,7 @@ class CheckpointStore:
             hidden.mkdir()
         except FileExistsError:
             return False
+        # Other hidden folders are what interrupted saves have left.
         for unfinished in set(self.folder.glob(f"{_HIDDEN}*")) - {hidden}:
             shutil.rmtree(unfinished, ignore_errors=True)
         return True
@@ -235,8 +254,11 @@ class CheckpointStore:
         )
 
     def _prune(self, newest: int) -> None:
-        """Keep the last ones and the best. Delete those newer than `newest`, too: they are damaged,
-        or belong to a future that the run has abandoned."""
+        """Delete all checkpoints but the last ones and the best.
+
+        Those newer than `newest` are deleted too, because they are damaged, or belong to a future
+        that the run has abandoned.
+        """
         past = [name for name in self.names() if name <= self.path(newest).name]
         keep = {*past[-self.keep_last :], self.best()[0]}
         for name in self.names():
@@ -244,7 +266,7 @@ class CheckpointStore:
                 shutil.rmtree(self.folder / name, ignore_errors=True)
 
     def best(self) -> tuple[str, float, str]:
-        """The best checkpoint so far, its validation result, and the metric if that is stored.
+        """Return the best checkpoint so far, its validation result, and the metric, if stored.
 
         If there is none, the result is ("", NaN, "").
         """
@@ -263,7 +285,7 @@ class CheckpointStore:
         self._prune(newest=step)
 
     def newest_sound(self, after: int, warn: Callable[[str], None]) -> tuple[str | None, list[str]]:
-        """The newest undamaged checkpoint, and what is wrong with each newer one; collective.
+        """Return the newest undamaged checkpoint, and the damage of each newer one; collective.
 
         Only those of steps later than `after` are considered. If some workers do not see the
         checkpoint or the best one, it is copied to their folders, and `warn` is told so.
@@ -282,7 +304,8 @@ class CheckpointStore:
         for name in sorted(later, reverse=True):
             digests, problem = self._inspect(self.folder / name)
             if not any(digests):
-                problems += [problem] if problem else []
+                if problem:
+                    problems.append(problem)
                 continue
             best = bests[_first_sound(digests)]
             has_best = [best in theirs for theirs in names]
@@ -311,13 +334,16 @@ class CheckpointStore:
             status = checkpoint.lstat()
             identity = [status.st_ino, status.st_mtime_ns]
         identities = self.comm.allgather_object(identity, _CHOOSING)
+        # Of the workers that see the same folder, only the first one reads its files.
         checkers = [identities.index(theirs) for theirs in identities]
         digest = problem = refusal = ""
         if identity is not None and checkers[self.comm.rank] == self.comm.rank:
             try:
                 problem = damage(checkpoint) or ""
-                digest = "" if problem else file_sha256(checkpoint / MANIFEST)
+                if not problem:
+                    digest = file_sha256(checkpoint / MANIFEST)
             except UserError as error:
+                # All workers raise this error below, so that none waits for this one.
                 refusal = str(error)
         if problem and len(set(checkers)) > 1:
             problem += f" on host {self.comm.peers[self.comm.rank].host}"
@@ -333,20 +359,30 @@ class CheckpointStore:
         Raises:
             CheckpointError: one of them cannot take it.
         """
-        rank, peers = self.comm.rank, self.comm.peers
-        files = [*_read_manifest(checkpoint)["files"], MANIFEST] if rank == source else []
+        rank = self.comm.rank
+        peers = self.comm.peers
+        files = []
+        if rank == source:
+            files = [*_read_manifest(checkpoint)["files"], MANIFEST]
         offers = {name: checkpoint / name for name in files}
         every = self.comm.allgather_object([files, _hidden_name(checkpoint)], _CHOOSING)
-        files, hidden = every[source][0], self.folder / every[source][1]
+        files, hidden_name = every[source]
+        hidden = self.folder / hidden_name
         owners, problem = self._try(lambda: rank in lacking and self._claim(hidden))
+
+        def rename() -> None:
+            if owners[rank]:
+                _rename(hidden, checkpoint)
+
         wants = {name: hidden / name for name in files if owners[rank]}
         if rank == source:
             offers |= self._records
         elif owners[rank] and not (rank == 0 and self._has_originals):
             wants |= self._records
-        problem = problem or copy_files(self.comm, offers, wants)
         if not problem:
-            _, problem = self._try(lambda: _rename(hidden, checkpoint) if owners[rank] else None)
+            problem = copy_files(self.comm, offers, wants)
+        if not problem:
+            _, problem = self._try(rename)
         hosts = ", ".join(dict.fromkeys(peers[other].host for other in lacking))
         lack = f"{checkpoint} is missing or differs on host {hosts}"
         if problem:
@@ -359,7 +395,7 @@ class CheckpointStore:
         return f"{lack}, so it was copied from host {peers[source].host}"
 
     def load(self, name: str, part: str) -> Any:
-        """The state in one file of a checkpoint.
+        """Return the state in one file of a checkpoint.
 
         Raises:
             CheckpointError: the file is gone or damaged.
@@ -374,8 +410,9 @@ class CheckpointStore:
 
         If the number of workers has changed, return the states of all `workers` that saved.
         """
-        ranks = [self.comm.rank] if workers == self.comm.size else range(workers)
-        return [self.load(name, worker_file(rank)) for rank in ranks]
+        if workers == self.comm.size:
+            return [self.load(name, worker_file(self.comm.rank))]
+        return [self.load(name, worker_file(rank)) for rank in range(workers)]
 
 
 def _first_sound(digests: Sequence[str]) -> int:
@@ -399,6 +436,7 @@ def _write(path: Path, state: Any) -> str:
 
 
 def _rename(hidden: Path, final: Path) -> None:
+    """Put a finished folder in place, so that it survives a power failure."""
     flush(hidden)
     shutil.rmtree(final, ignore_errors=True)
     hidden.rename(final)
@@ -415,7 +453,7 @@ def _first_origin(files: Mapping[str, str]) -> str:
 
 
 def damage(checkpoint: Path, needed: Collection[str] | None = None) -> str | None:
-    """What is wrong with a checkpoint, or with its files `needed`; None if it is sound.
+    """Return what is wrong with a checkpoint, or with its files `needed`; None if it is sound.
 
     Raises:
         UserError: it has a newer format. That is no damage: a run that went on from an older
@@ -426,11 +464,14 @@ def damage(checkpoint: Path, needed: Collection[str] | None = None) -> str | Non
         manifest = _read_manifest(checkpoint)
         if "format" in manifest:
             require_known(operator.index(manifest["format"]), checkpoint)
-        files, workers = dict(manifest["files"]), manifest["workers"]
+        files = dict(manifest["files"])
+        workers = manifest["workers"]
     except _UNREADABLE:
         return f"{problem} its {MANIFEST} cannot be read"
-    expected = {WEIGHTS, COMMON, *(worker_file(rank) for rank in range(len(files) - 2))}
-    if set(files) != expected or workers != len(files) - 2:
+    # Besides the weights and the common state, there is one file for each worker.
+    worker_files = len(files) - 2
+    expected = {WEIGHTS, COMMON, *(worker_file(rank) for rank in range(worker_files))}
+    if set(files) != expected or workers != worker_files:
         return f"{problem} its {MANIFEST} does not name its files"
     for name, digest in files.items():
         if needed is not None and name not in needed:
@@ -452,14 +493,15 @@ def fitting_weights(
     """Return the weights of a checkpoint under today's names, if they fit a model's tensors.
 
     Args:
-        name: of the checkpoint.
-        model: that it was saved from.
+        name: the name of the checkpoint.
+        model: the model that it was saved from.
 
     Raises:
         CheckpointError: a name or a shape differs.
     """
     theirs = renamed(theirs, ours)
-    there, here = ({key: tuple(t.shape) for key, t in each.items()} for each in (theirs, ours))
+    there = {key: tuple(tensor.shape) for key, tensor in theirs.items()}
+    here = {key: tuple(tensor.shape) for key, tensor in ours.items()}
     for key in sorted(here.keys() | there.keys()):
         if here.get(key) != there.get(key):
             raise CheckpointError(
@@ -470,7 +512,7 @@ def fitting_weights(
 
 
 def weights_sha256(tensors: Mapping[str, torch.Tensor]) -> str:
-    """A digest that is equal exactly if the tensors are, bit by bit.
+    """Return a digest that is equal exactly if the tensors are bitwise identical.
 
     It covers name, dtype, shape and row-major content of each tensor, sorted by name.
     """
@@ -503,7 +545,7 @@ def pack(state: Any) -> tuple[dict[str, torch.Tensor], str]:
 
 
 def _pack(value: Any, tensors: dict[str, torch.Tensor]) -> Any:
-    # Not a closure: a recursive one is a reference cycle, which would keep all tensors alive.
+    # This is no closure, because a recursive one is a reference cycle that keeps the tensors alive.
     if hasattr(value, "__dlpack__") and not isinstance(value, torch.Tensor):
         value = from_dlpack(value)
     if isinstance(value, torch.Tensor):
@@ -511,7 +553,7 @@ def _pack(value: Any, tensors: dict[str, torch.Tensor]) -> Any:
         tensors[key] = value.detach().cpu().contiguous()
         return {"tensor": key}
     if isinstance(value, dict):
-        # As pairs: JSON would turn the integer keys of an optimizer into text.
+        # A dict is stored as pairs, because JSON would turn an optimizer's integer keys into text.
         return {"dict": [[_pack(part, tensors) for part in pair] for pair in value.items()]}
     if isinstance(value, (list, tuple)):
         kind = "tuple" if isinstance(value, tuple) else "list"
@@ -522,7 +564,7 @@ def _pack(value: Any, tensors: dict[str, torch.Tensor]) -> Any:
 
 
 def _unpack(value: Any, tensors: Mapping[str, torch.Tensor]) -> Any:
-    """The inverse of `pack`, except that the JSON is already parsed."""
+    """Undo `pack`, given its parsed JSON and its tensors."""
     if not isinstance(value, dict):
         return value
     ((kind, content),) = value.items()
@@ -551,21 +593,27 @@ def write_state(file: IO[bytes], state: Any) -> None:
     header: dict[str, Any] = {"__metadata__": metadata}
     end = 0
     for key, tensor in tensors.items():
-        begin, end = end, end + tensor.nbytes
-        dtype, shape = _dtype_name(tensor.dtype), list(tensor.shape)
+        begin = end
+        end += tensor.nbytes
+        dtype = _dtype_name(tensor.dtype)
+        shape = list(tensor.shape)
         header[key] = {"dtype": dtype, "shape": shape, "data_offsets": [begin, end]}
     text = json.dumps(header).encode()
+    # The header is padded to a multiple of 8 bytes, so that the data after it is aligned.
     text += b" " * (-len(text) % 8)
     file.write(len(text).to_bytes(8, "little") + text)
     for tensor in tensors.values():
         content = tensor.flatten().view(torch.uint8).numpy().data
+        # An unbuffered file may take only a part of the bytes in one call.
         while content:
-            content = content[file.write(content) :]
+            written = file.write(content)
+            content = content[written:]
 
 
 @cache
 def _dtype_name(dtype: torch.dtype) -> str:
-    """The name of a data type in safetensors files."""
+    """Return the name of a data type in safetensors files."""
+    # We read it from the header of an empty file, which begins after 8 bytes for its length.
     file = safetensors.torch.save({"it": torch.empty(0, dtype=dtype)})
     return str(json.loads(file[8:])["it"]["dtype"])
 
@@ -578,7 +626,7 @@ def load_state(path: Path) -> Any:
     """
     try:
         with safetensors.safe_open(path, framework="pt") as file:
-            # Copied, because the tensors are mapped from a file that may be deleted.
+            # The tensors are copied, because they are mapped from a file that may be deleted.
             tensors = {key: file.get_tensor(key).clone() for key in file.keys()}  # noqa: SIM118
             metadata = file.metadata()
         structure = metadata[_STRUCTURE]

@@ -35,11 +35,15 @@ class EventLog:
     def __init__(
         self, run_folder: Path | None, rule: Rule, /, *, every_seconds: float, **facts: Any
     ) -> None:
-        self._rule, self.comm, self.recorder = rule, rule.comm, rule.recorder
-        self._folder = None if rule.comm.rank else run_folder
+        self._rule = rule
+        self.comm = rule.comm
+        self.recorder = rule.recorder
+        self._folder = run_folder if rule.comm.rank == 0 else None
+        """The folder to which this worker writes, if it writes at all."""
         self._run_folder = run_folder
         self._file: EventFile | None = None
-        self._every_seconds, self._facts = every_seconds, facts
+        self._every_seconds = every_seconds
+        self._facts = facts
 
     def open(self, **values: Any) -> None:
         """Write the event `start`; earlier events are ignored."""
@@ -72,8 +76,11 @@ class EventLog:
             # A host with its own disk may have had worker 0 in an earlier part of the run.
             with suppress(OSError):
                 (self._run_folder / SUMMARY_FILE).unlink()
-        self._last_time, self._due, self._last_consumed = since or time.monotonic(), 0.0, consumed
-        self._steps_before, self._seconds_before = self.recorder.steps, dict(self.recorder.seconds)
+        self._last_time = since or time.monotonic()
+        self._due = 0.0
+        self._last_consumed = consumed
+        self._steps_before = self.recorder.steps
+        self._seconds_before = dict(self.recorder.seconds)
         self._facts |= {"exchange": self._rule.description, "library": self.comm.library}
         self._facts["workers"] = self.comm.size
         self.event("begin", **values, wire_bytes=self.recorder.wire_bytes, **self._facts)
@@ -99,7 +106,8 @@ class EventLog:
             return
         self._due = moment + self._every_seconds
         rate = samples_each * (consumed - self._last_consumed) / (moment - self._last_time)
-        self._last_time, self._last_consumed = moment, consumed
+        self._last_time = moment
+        self._last_consumed = consumed
         self.event(
             "step",
             step=step,
@@ -114,12 +122,12 @@ class EventLog:
 
     def gather_epoch(self, **values: Any) -> None:
         """Write an `epoch` event from the recorders of all workers; collective."""
-        own = self.recorder.take_train_sums(), self.recorder.take_seconds()
-        train, seconds = zip(
-            *self.comm.allgather_object(own, "the results of an epoch"), strict=True
-        )
+        own = (self.recorder.take_train_sums(), self.recorder.take_seconds())
+        every = self.comm.allgather_object(own, "the results of an epoch")
+        train, seconds = zip(*every, strict=True)
         sums = {name: sum(each[name] for each in train) for name in train[0]}
-        loss, error = _mean(sums, "loss"), _mean(sums, "error")
+        loss = _mean(sums, "loss")
+        error = _mean(sums, "error")
         self.epoch(round(sums["samples"]), seconds, loss=loss, error=error, **values)
 
     def epoch(self, samples: int, seconds: Sequence[Mapping[str, float]], **values: Any) -> None:
@@ -142,7 +150,9 @@ class EventLog:
     ) -> None:
         """Write the metrics of a validation of `arignote train`."""
         distance = self.recorder.notes.get("consensus_distance")
-        more = {} if distance is None else {"consensus_distance": distance.last}
+        more = {}
+        if distance is not None:
+            more["consensus_distance"] = distance.last
         self.metrics(step, metrics, seconds=seconds, samples=samples, **more)
 
     def metrics(self, step: int, metrics: Mapping[str, float], **values: Any) -> None:
@@ -170,6 +180,7 @@ class EventLog:
         """
         recorder = self.recorder
         if loading is not None:
+            # The recorder of a resumed run also counts the earlier parts, which are left out here.
             spent = {p: recorder.seconds[p] - self._seconds_before[p] for p in PHASES}
             loading = {
                 **loading,
@@ -190,7 +201,8 @@ class EventLog:
         if self._folder is None:
             return
         seconds = {p: sum(each["seconds"][p] for each in every) / len(every) for p in PHASES}
-        samples, total = sum(each["samples"] for each in every), sum(seconds.values())
+        samples = sum(each["samples"] for each in every)
+        total = sum(seconds.values())
         summary = Summary(
             not_saved=not_saved,
             samples=samples,
@@ -206,6 +218,7 @@ class EventLog:
             **self._facts,
         )
         path = self._folder / SUMMARY_FILE
+        # The summary is renamed into place, so that no reader sees half of it.
         temporary = path.with_suffix(".tmp")
         try:
             temporary.write_text(json.dumps(summary.model_dump(), indent=1) + "\n")
@@ -224,7 +237,7 @@ class EventLog:
 
 
 def _note_field(name: str) -> str:
-    """A rule of the user's own may give a note any name."""
+    """Return the field of a note. A user's rule may give a note the name of one of our fields."""
     taken = ("loss", "learning_rate", "images_per_second", "wire_bytes", "own_steps", "exchanges")
     is_taken = name in taken or (name != "consensus_distance" and metric_field(name) != name)
     return f"note:{name}" if is_taken else name

@@ -52,7 +52,7 @@ SCRIPT_KINDS = ("kill", TWO, "segfault", "exit", "pause")
 """A script is not restarted after an error of its own, and sets its own deadline for a hang."""
 SCRIPT_POINTS = ("exchange", "update", "copy")
 RESIZES = {"leave": -1, "join": 1}
-"""These change the number of workers for good, so only logical workers keep their bits."""
+"""These change the number of workers for good, so only logical workers stay bitwise identical."""
 RUN = "run"
 """The name of the run's folder within the folder of its faults."""
 
@@ -82,7 +82,7 @@ def write_plan(folder: Path, faults: list[Fault]) -> None:
 
 
 def happened(folder: Path) -> dict[int, float]:
-    """When each fault happened, in seconds since 1970, by its id."""
+    """Return when each fault happened, in seconds since 1970, by its id."""
     return {int(path.name.split("-")[1]): path.stat().st_mtime for path in folder.glob("fault-*")}
 
 
@@ -94,8 +94,9 @@ def folder_under_chaos(folder: Path) -> Path:
 
 
 def install() -> None:
-    """In a worker: let the faults in the plan happen."""
-    folder, rank = Path(os.environ[VARIABLE]), int(own_rank())
+    """Wrap the methods of this worker, so that the faults in the plan happen."""
+    folder = Path(os.environ[VARIABLE])
+    rank = int(own_rank())
     plan = [Fault(**fault) for fault in json.loads((folder / _PLAN).read_text())]
     # If workers have left, the remaining ones inherit their faults.
     workers = int(os.environ.get("ARIGNOTE_WORKERS", sys.maxsize))
@@ -134,6 +135,7 @@ def install() -> None:
 
         return wrapped
 
+    # Every entry point reports its steps to the event log, so we read the step number there.
     _replace("arignote.engine.events:EventLog.step", count)
     for point, methods in POINTS.items():
         for method in methods:
@@ -141,6 +143,7 @@ def install() -> None:
 
 
 def _replace(method: str, change: Callable[[Any], Any]) -> None:
+    """Replace a method, named as "module:Class.method", by what `change` makes of it."""
     module, _, path = method.partition(":")
     owner, name = path.split(".")
     target = getattr(import_module(module), owner)
@@ -148,7 +151,7 @@ def _replace(method: str, change: Callable[[Any], Any]) -> None:
 
 
 def _claim(folder: Path, fault: Fault) -> bool:
-    """Note that `fault` happens now; False if it has happened before."""
+    """Record that `fault` happens now, or return False if it has happened before."""
     try:
         (folder / f"fault-{fault.id}").touch(exist_ok=False)
     except FileExistsError:
@@ -160,8 +163,10 @@ def _ask_for_resize(change: int) -> None:
     """Post the request of `arignote resize`. A worker that leaves dies at once, without saving."""
     launch = {"workers": int(os.environ["ARIGNOTE_WORKERS"]) + change}
     folder = Path(os.environ[VARIABLE])
-    (folder / f"{os.getpid()}.json").write_text(json.dumps({"id": "chaos", "launch": launch}))
-    (folder / f"{os.getpid()}.json").replace(folder / RUN / RESIZE_REQUEST)
+    # The request is renamed into place, so that the launcher never reads half of it.
+    temporary = folder / f"{os.getpid()}.json"
+    temporary.write_text(json.dumps({"id": "chaos", "launch": launch}))
+    temporary.replace(folder / RUN / RESIZE_REQUEST)
     if change < 0:
         os.kill(os.getpid(), signal.SIGKILL)
     # Even the shortest run must not end before its launcher has looked.
@@ -183,6 +188,7 @@ def _happen(fault: Fault) -> None:
     elif fault.kind == "hang":
         os.kill(pid, signal.SIGSTOP)
     elif fault.kind == "pause":
+        # A stopped process cannot wake itself, so another one does.
         subprocess.Popen(["/bin/sh", "-c", f"sleep 1; kill -CONT {pid}"], start_new_session=True)
         os.kill(pid, signal.SIGSTOP)
     elif fault.kind == "fork server":

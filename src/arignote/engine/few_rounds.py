@@ -17,13 +17,17 @@ _LEAST_STEPS = 20
 """A shorter run only tries whether the program works."""
 _SHORT_RUN_STEPS = 1000
 """The length for which values are suggested if that of the run is not known."""
-_MOMENTUM, _OUTER_RATE = 0.5, 0.7
+_MOMENTUM = 0.5
+_OUTER_RATE = 0.7
 _LONG_PERIOD = 500
 """The period of DiLoCo's paper, with which its momentum is known to work."""
 
 
 def _across_hosts(options: RuleOptions) -> RuleOptions:
-    return options.outer.options if isinstance(options, TwoLevelOptions) else options
+    """Return the options of the rule between the hosts, which is the outer one of two levels."""
+    if isinstance(options, TwoLevelOptions):
+        return options.outer.options
+    return options
 
 
 def _least_steps(options: DiLoCoOptions | SparseLoCoOptions) -> int:
@@ -32,8 +36,9 @@ def _least_steps(options: DiLoCoOptions | SparseLoCoOptions) -> int:
         return 200 * options.period
     # The momentum remembers this many rounds, and makes the outer step as many times longer.
     memory = 1 / (1 - options.outer_momentum)
-    rounds = 2.5 * (memory if options.period >= _LONG_PERIOD else memory**2)
-    return round(rounds * options.period)
+    if options.period >= _LONG_PERIOD:
+        return round(2.5 * memory * options.period)
+    return round(2.5 * memory**2 * options.period)
 
 
 def values_for(options: RuleOptions, steps: int) -> str:
@@ -43,13 +48,18 @@ def values_for(options: RuleOptions, steps: int) -> str:
         return ""
     if not _LEAST_STEPS <= steps < _least_steps(options):
         return ""
-    is_sparse = isinstance(options, SparseLoCoOptions)
     # Still shorter periods cost bytes, and gave no better loss.
-    period = max(4, steps // 400) if is_sparse else max(10, steps // 100)
+    if isinstance(options, SparseLoCoOptions):
+        period = max(4, steps // 400)
+    else:
+        period = max(10, steps // 100)
     period = min(period, steps // 10)
     if isinstance(options, StreamingDiLoCoOptions):
+        # Its options require a step for each fragment, and a period that is longer than the delay.
         period = max(period, options.fragments, options.delay + 1)
-    values = [f"period={period}"] if period < options.period else []
+    values = []
+    if period < options.period:
+        values.append(f"period={period}")
     if isinstance(options, DiLoCoOptions) and options.outer_momentum > _MOMENTUM:
         values.append(f"outer_momentum={_MOMENTUM}")
         if options.outer_learning_rate != _OUTER_RATE:
@@ -59,7 +69,8 @@ def values_for(options: RuleOptions, steps: int) -> str:
 
 def too_few_rounds(options: RuleOptions, steps: int) -> str:
     """Return the warning for a run of `steps`, or an empty text if the options suit it."""
-    if not (values := values_for(options, steps)):
+    values = values_for(options, steps)
+    if not values:
         return ""
     options = _across_hosts(options)
     rounds = quantity(steps // int(options.steps_apart), "round")

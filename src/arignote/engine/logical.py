@@ -46,7 +46,9 @@ def balanced(count: int, seconds: Sequence[float]) -> list[int]:
     """
     counts = [1] * len(seconds)
     for _ in range(count - len(seconds)):
-        counts[min(range(len(counts)), key=lambda rank: (counts[rank] + 1) * seconds[rank])] += 1
+        # The next logical worker goes to the process that would finish it first.
+        finish = [(held + 1) * each for held, each in zip(counts, seconds, strict=True)]
+        counts[finish.index(min(finish))] += 1
     return counts
 
 
@@ -54,7 +56,10 @@ class LogicalWorkers:
     """The logical workers of a run, of which this process holds some."""
 
     def __init__(self, count: int, rule: Rule, seed: int) -> None:
-        self.count, self._comm, self._recorder, self._seed = count, rule.comm, rule.recorder, seed
+        self.count = count
+        self._comm = rule.comm
+        self._recorder = rule.recorder
+        self._seed = seed
         self._tree = rule.exchange.tree = TreeSum(rule.exchange.route, count)
         self._states: dict[int, dict[str, Any]] = {}
         """The `random` state and the `buffers` of each logical worker that this process holds."""
@@ -62,7 +67,8 @@ class LogicalWorkers:
         """The logical worker whose buffers are in the model, and are newer than its state."""
         self._agreed: Buffers | None = None
         """Within `consensus`, the buffers that every turn begins with."""
-        self._rows: list[list[float]] = []
+        self._results: list[list[float]] = []
+        """The samples, loss, error and seconds of each held logical worker in this step."""
         self._seconds: deque[list[float]] = deque(maxlen=_MEASURED_STEPS)
         """For each of the last steps, how long a turn took on each process."""
 
@@ -78,21 +84,23 @@ class LogicalWorkers:
 
     def start(self, replica: Replica) -> None:
         """Give each logical worker the model's buffers and a plain worker's seed; collective."""
-        self._replica, size = replica, self._comm.size
+        self._replica = replica
+        size = self._comm.size
         assert isinstance(replica, BaseModuleReplica)
-        self._empty_at_first, workers = empty_buffers(replica.module), range(self.count)
-        self._assign(
-            [len(workers[worker_slice(self.count, rank=r, workers=size)]) for r in range(size)]
-        )
+        self._empty_at_first = empty_buffers(replica.module)
+        shares = [worker_slice(self.count, rank=rank, workers=size) for rank in range(size)]
+        self._assign([share.stop - share.start for share in shares])
         buffers = self._buffers()
         for worker in self.held:
             seed_worker(self._seed, worker)
             self._states[worker] = {"random": random_state(), "buffers": dict(buffers)}
+        # Between the turns, all processes share a seed that no logical worker has.
         seed_worker(self._seed, self.count)
 
     def follow(self, rule: Rule, replica: Replica) -> None:
         """Go on with a new rule, which has yet to start on a new replica of the same module."""
-        counts, self._replica = self.counts, replica
+        counts = self.counts
+        self._replica = replica
         self._tree = rule.exchange.tree = TreeSum(rule.exchange.route, self.count)
         self._assign(counts)
 
@@ -108,6 +116,7 @@ class LogicalWorkers:
         self._replica.load_buffer_state(buffers)
         for name, (owner, key) in self._empty_at_first.items():
             if name not in buffers:
+                # Another logical worker may have created this buffer, but this one has not yet.
                 setattr(owner, key, None)
 
     def _take_from_model(self) -> None:
@@ -121,13 +130,16 @@ class LogicalWorkers:
         Args:
             undo: forget what `work` does to them.
         """
-        common, results = random_state(), []
+        common = random_state()
+        results = []
         for worker in self.held:
             state = self._states[worker]
             if self._in_model != worker or undo:
                 self._take_from_model()
                 self._load(self._agreed or state["buffers"])
-                self._in_model = None if undo or self._agreed is not None else worker
+                # The next turn can use the model's buffers only if they remain this worker's own.
+                is_own = not undo and self._agreed is None
+                self._in_model = worker if is_own else None
             load_random_state(state["random"])
             results.append(work(worker))
             if not undo:
@@ -139,7 +151,7 @@ class LogicalWorkers:
         """Return a row of numbers for each logical worker, given those of the held; collective."""
         table = np.zeros((self.count, len(rows[0])))
         table[self.held.start : self.held.stop] = rows
-        # The other processes add zeros, which changes no bit.
+        # The other processes add zeros, so this all-reduce gathers the exact values.
         sums = self._comm.allreduce_scalars(table.ravel().tolist(), what)
         found: list[list[float]] = sums.reshape(table.shape).tolist()
         return found
@@ -151,35 +163,43 @@ class LogicalWorkers:
     def compute(self, gradient: Callable[[int], StepInput], samples: int) -> StepInput:
         """Add up the gradients of the held logical workers, in a step of `samples` in all."""
         recorder = self._recorder
+        # Each turn needs its own sums, so those of earlier steps are set aside meanwhile.
         earlier = recorder.take_train_sums()
 
         def turn(worker: int) -> list[float]:
             before = sum(recorder.seconds.values())
             weight = gradient(worker).samples * self.count / samples
             self._replica.collect_gradients()
-            for vector in self._replica.gradients if weight != 1 else ():
-                vector.mul_(weight)
+            if weight != 1:
+                for vector in self._replica.gradients:
+                    vector.mul_(weight)
             self._tree.add(worker)
             recorder.end("calc")
             sums = recorder.take_train_sums()
             seconds = sum(recorder.seconds.values()) - before
             return [sums["samples"], sums["loss"], sums["error"], seconds]
 
-        self._rows = self.in_turns(turn)
+        self._results = self.in_turns(turn)
         recorder.add_train_sums(earlier)
-        own, loss = (sum(row[column] for row in self._rows) for column in (0, 1))
+        own = sum(row[0] for row in self._results)
+        loss = sum(row[1] for row in self._results)
         return StepInput(samples=own, loss=loss / own if own else 0.0)
 
     def end_step(self) -> float:
         """Return the mean loss of the step, and let faster processes take more; collective."""
-        rows = self.gather(self._rows, "the results of the logical workers")
+        rows = self.gather(self._results, "the results of the logical workers")
         samples, losses, errors, seconds = zip(*rows, strict=True)
         sums = {"samples": sum(samples), "loss": sum(losses), "error": sum(errors)}
         if self._comm.rank == 0:
+            # These are the sums of all processes, so only one of them may record them.
             self._recorder.add_train_sums(sums)
         if min(samples) == max(samples):
+            # The times of the turns are only comparable if all have as many samples.
             self._seconds.append(
-                [math.fsum(seconds[j] for j in s) / len(s) for s in self._tree.shares]
+                [
+                    math.fsum(seconds[worker] for worker in held) / len(held)
+                    for held in self._tree.shares
+                ]
             )
         if len(self._seconds) == _MEASURED_STEPS and 1 < self._comm.size < self.count:
             self._balance([median(each) for each in zip(*self._seconds, strict=True)])
@@ -209,17 +229,23 @@ class LogicalWorkers:
 
         Buffers that cannot be averaged are those of logical worker 0.
         """
-        what, replica = "the buffers of the logical workers", self._replica
+        what = "the buffers of the logical workers"
+        replica = self._replica
         own = [state["buffers"] for state in self.state_dict().values()]
+        # Checksums come first, so that only the buffers that differ are sent.
         checksums = [{name: checksum_of([b]) for name, b in each.items()} for each in own]
         first, *others = self.gather_objects(checksums, what)
         differing = [name for name in first if any(o.get(name) != first[name] for o in others)]
         chosen = [{name: each[name].cpu() for name in differing if name in each} for each in own]
-        every, averaged = self.gather_objects(chosen, what), replica.named_buffers()
+        every = self.gather_objects(chosen, what)
+        averaged = replica.named_buffers()
         agreed = dict(own[0])
         for name in differing:
             values = [each[name] for each in every if name in each]
-            agreed[name] = _mean(values) if name in averaged else values[0]
+            if name in averaged:
+                agreed[name] = _mean(values)
+            else:
+                agreed[name] = values[0]
         self._load(agreed)
         self._agreed = agreed
         try:
@@ -247,9 +273,11 @@ class LogicalWorkers:
         """Continue from this process's `state_dict`, or those of all that saved; collective."""
         found = {worker: state for each in states for worker, state in each.items()}
         counts = self._comm.allgather_object(len(found), "loading the logical workers")
+        # If each process has loaded only its own states, it goes on holding those logical workers.
         if sum(counts) == self.count:
             self._assign(counts)
-        self._states, self._in_model = {worker: found[worker] for worker in self.held}, None
+        self._states = {worker: found[worker] for worker in self.held}
+        self._in_model = None
 
 
 def _on_host(state: Mapping[str, Any]) -> dict[str, Any]:
@@ -257,7 +285,7 @@ def _on_host(state: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _mean(values: Sequence[torch.Tensor]) -> torch.Tensor:
-    """Return their mean, with the bits of elements that are equal; the first if shapes differ."""
+    """Return their mean, in which equal elements stay exact, or the first if the shapes differ."""
     first, *others = values
     if any(other.shape != first.shape for other in others):
         return first

@@ -43,7 +43,7 @@ _FIRST_STEPS = 10
 _TAG = 4
 _MESSAGE_BYTES = 1 << 30
 _files: dict[int, Sequence[int]] = {}
-"""Descriptors of each worker's two files, by rank. Workers inherit them from the fork server."""
+"""The descriptors of each worker's two files, by rank, as inherited from the fork server."""
 _run = ""
 """The folder of the run to which these files belong."""
 
@@ -99,12 +99,12 @@ class MemoryStore:
 
     Args:
         store: where to write a checkpoint of what the other hosts hold, if one is lost.
-        replaceable: whether others may replace these workers; else nothing is written.
-        recover: whether to go on from a state that earlier workers left; else it is discarded.
+        replaceable: whether others may replace these workers. If not, nothing is written.
+        recover: whether to go on from a state that earlier workers left. If not, it is discarded.
 
     Attributes:
         first: the first worker of this host.
-        due: the step after which to write the next state; sys.maxsize: never.
+        due: the step after which to write the next state, or sys.maxsize for never.
         found: the newest state that is complete on all workers; None if there is none.
         found_at: its step.
         saved: whether a checkpoint was written instead, from what the hosts hold together.
@@ -115,25 +115,37 @@ class MemoryStore:
         hosts = [peer.host for peer in comm.peers]
         self.first = hosts.index(hosts[comm.rank])
         self._on_host = [rank for rank, host in enumerate(hosts) if host == hosts[comm.rank]]
-        self._keepers = keepers = _keepers(hosts)
-        self._keeper = keepers.get(comm.rank)
-        self._kept = [rank for rank, keeper in keepers.items() if keeper == comm.rank]
-        self._files = _files.get(comm.rank, ()) if replaceable else ()
+        self._keepers = _keepers(hosts)
+        self._keeper = self._keepers.get(comm.rank)
+        """The worker on the next host that keeps a backup of this worker's own part."""
+        self._kept = [rank for rank, keeper in self._keepers.items() if keeper == comm.rank]
+        """The workers whose backups this one keeps."""
+        self._files: Sequence[int] = ()
+        if replaceable:
+            self._files = _files.get(comm.rank, ())
         usable = all(comm.allgather_object(bool(self._files), "looking for memory"))
         self.due = 1 if usable else sys.maxsize
         self._turn = 0
         """The index of the file to write next."""
         self._last: tuple[int, float] | None = None
-        """Step and time of the last copy."""
+        """The step and the time of the last copy."""
         self.found_at = 0
-        self.found = self._find() if recover and usable else None
-        self.saved = recover and usable and self.found is None and self._save_together(store)
+        self.found: State | None = None
+        self.saved = False
+        if recover and usable:
+            self.found = self._find()
+            if self.found is None:
+                self.saved = self._save_together(store)
         # A state of an earlier attempt could be taken for one of this attempt at the same step.
-        for file in [self._files[self._turn]] if self.found else self._files:
+        # So only the state from which this attempt continues is kept.
+        stale = [self._files[self._turn]] if self.found else self._files
+        for file in stale:
             os.truncate(file, 0)
         if usable and self.first == comm.rank:
-            for file in chain(*(_files[rank] for rank in _files.keys() - set(self._on_host))):
-                os.truncate(file, 0)
+            # No worker would empty the files of ranks that have left this host.
+            for rank in _files.keys() - set(self._on_host):
+                for file in _files[rank]:
+                    os.truncate(file, 0)
 
     def save(self, step: int, state: State, begun: float) -> str:
         """Write the state of `step`, and decide when the next one is due; collective.
@@ -145,16 +157,21 @@ class MemoryStore:
             Why this was the last one; empty if more will follow.
         """
         if self.first != self._comm.rank:
+            # The first worker of this host writes the parts that are equal on all workers.
             state = State(None, None, state.own_part)
-        new, old = self._files[self._turn], self._files[1 - self._turn]
+        new = self._files[self._turn]
+        old = self._files[1 - self._turn]
         problem = self._lack_of_memory(state)
         if not problem:
-            backups = self._exchange_own(state.own_part) if self._keeper is not None else {}
+            backups = {}
+            if self._keeper is not None:
+                backups = self._exchange_own(state.own_part)
             try:
                 save_state(_path(new), [step, *state, backups])
             except OSError as error:
                 problem = str(error)
-        spent, per_step = time.perf_counter() - begun, 0.0
+        spent = time.perf_counter() - begun
+        per_step = 0.0
         if self._last is not None:
             last_step, ended = self._last
             per_step = (begun - ended) / (step - last_step)
@@ -166,18 +183,26 @@ class MemoryStore:
         elif self._last is None:
             self.due = step + _FIRST_STEPS
         else:
-            self.due = step + math.ceil(max(spent_by_all) / _SHARE / max(*per_step_by_all, 1e-6))
+            # The next copy is due when this one has become the share `_SHARE` of the time.
+            seconds_between = max(spent_by_all) / _SHARE
+            step_seconds = max(*per_step_by_all, 1e-6)
+            self.due = step + math.ceil(seconds_between / step_seconds)
         self._turn = 1 - self._turn
         self._last = step, time.perf_counter()
-        # Only now is the new one complete on all workers.
-        for file in self._files if problem else [old]:
-            os.truncate(file, 0)
+        if problem:
+            # No more copies will follow, so both files give their memory back.
+            for file in self._files:
+                os.truncate(file, 0)
+        else:
+            # Only now is the new one complete on all workers.
+            os.truncate(old, 0)
         return problem
 
     def _lack_of_memory(self, state: State) -> str:
         """Return which host has too little memory for its copy; empty if none has. Collective."""
         what = "copying the state"
-        # Measured before any worker writes; the old states stay until the new ones are complete.
+        # This is measured before any worker writes. The old states stay until the new ones are
+        # complete, so both must fit.
         own = [
             free_memory_bytes(),
             _bytes_of(state) + _gathered_bytes(state),
@@ -199,9 +224,10 @@ class MemoryStore:
         return ""
 
     def _exchange_own(self, own: Any) -> dict[int, torch.Tensor]:
-        """Send this worker's own state to its keeper; returns those that it keeps for others."""
+        """Send this worker's own state to its keeper, and return those that it keeps for others."""
         assert self._keeper is not None
-        what, file = "copying the state to another host", io.BytesIO()
+        what = "copying the state to another host"
+        file = io.BytesIO()
         write_state(file, own)
         content = torch.frombuffer(file.getbuffer(), dtype=torch.uint8)
 
@@ -211,7 +237,9 @@ class MemoryStore:
         sizes = self._comm.allgather_object(len(content), what)
         backups = {rank: torch.empty(sizes[rank], dtype=torch.uint8) for rank in self._kept}
         requests = [
-            self._comm.receive(part, r, _TAG) for r in backups for part in parts(backups[r])
+            self._comm.receive(part, rank, _TAG)
+            for rank, backup in backups.items()
+            for part in parts(backup)
         ]
         requests += [self._comm.send(part, self._keeper, _TAG) for part in parts(content)]
         self._comm.wait(requests, what)
@@ -221,17 +249,20 @@ class MemoryStore:
         """Return the newest state that is complete on all workers, and keep its file."""
         own = _copies(self._comm.rank)
         first = own if self.first == self._comm.rank else _copies(self.first)
-        here = [
-            step
-            for step in sorted(own.keys() & first.keys())
-            if (common := first[step][1].state.common) and common["workers"] == self._comm.size
-        ]
+        # A step is usable if this host has both parts of it, from as many workers as there are now.
+        here = []
+        for step in sorted(own.keys() & first.keys()):
+            common = first[step][1].state.common
+            if common and common["workers"] == self._comm.size:
+                here.append(step)
         every = self._comm.allgather_object(here, "looking for a state in memory")
         complete = set(every[0]).intersection(*every[1:])
         if not complete:
             return None
-        self.found_at = step = max(complete)
+        step = max(complete)
+        self.found_at = step
         turn, copy = own[step]
+        # The next copy must not overwrite the only complete one.
         self._turn = 1 - turn
         return first[step][1].state._replace(own_part=copy.state.own_part)
 
@@ -241,26 +272,20 @@ class MemoryStore:
         Returns whether there was one, newer than the checkpoints in the run's folder.
         """
         held: dict[int, dict[str, Any]] = {}
-        """By step and file name."""
+        """The content of the checkpoint files that this worker can write, by step and file name."""
         places: dict[int, list[Any]] = {}
         """The number of workers, and the folder and number of the checkpoint, by step."""
-        for rank in _files if self.first == self._comm.rank else ():
-            for step, (_, copy) in _copies(rank).items():
-                files = held.setdefault(step, {})
-                files[worker_file(rank)] = copy.state.own_part
-                files |= {worker_file(r): it.numpy().tobytes() for r, it in copy.backups.items()}
-                if common := copy.state.common:
-                    # The copy of a script names the checkpoint that it would be.
-                    places[step] = [common["workers"], *common.get("checkpoint", ["", step])]
-                    files |= {WEIGHTS: copy.state.weights, COMMON: common}
+        if self.first == self._comm.rank:
+            held, places = _held_on_host()
         mine = [[step, sorted(files), places.get(step)] for step, files in held.items()]
         holders: dict[int, dict[str, int]] = {}
-        """Who writes each file, by step."""
+        """The worker that writes each file, by step and file name."""
         every = self._comm.allgather_object(mine, "looking for a state on other hosts")
         for rank, theirs in enumerate(every):
             for step, names, place in theirs:
                 holders.setdefault(step, {}).update(dict.fromkeys(names, rank))
-                places |= {step: place} if place else {}
+                if place:
+                    places[step] = place
         for newest in sorted(places, reverse=True):
             workers, folder, number = places[newest]
             needed = {WEIGHTS, COMMON, *map(worker_file, range(workers))}
@@ -288,6 +313,24 @@ class MemoryStore:
         return not problem
 
 
+def _held_on_host() -> tuple[dict[int, dict[str, Any]], dict[int, list[Any]]]:
+    """Return the checkpoint files that this host's copies hold and where they belong, by step."""
+    held: dict[int, dict[str, Any]] = {}
+    places: dict[int, list[Any]] = {}
+    for rank in _files:
+        for step, (_, copy) in _copies(rank).items():
+            files = held.setdefault(step, {})
+            files[worker_file(rank)] = copy.state.own_part
+            for other, backup in copy.backups.items():
+                files[worker_file(other)] = backup.numpy().tobytes()
+            if common := copy.state.common:
+                # The copy of a script names the checkpoint that it would be.
+                folder, number = common.get("checkpoint", ["", step])
+                places[step] = [common["workers"], folder, number]
+                files |= {WEIGHTS: copy.state.weights, COMMON: common}
+    return held, places
+
+
 def _bytes_of(state: Any) -> int:
     return sum(getattr(leaf, "nbytes", 0) for leaf in tree_leaves(state))
 
@@ -301,12 +344,16 @@ def _gathered_bytes(state: Any) -> int:
 def _keepers(hosts: Sequence[str]) -> dict[int, int]:
     """Return the worker on the next host that keeps each worker's own state; {} on one host."""
     names = list(dict.fromkeys(hosts))
+    if len(names) == 1:
+        return {}
     by_host = {name: [rank for rank, host in enumerate(hosts) if host == name] for name in names}
     keepers = {}
     for name, following in zip(names, [*names[1:], names[0]], strict=True):
+        candidates = by_host[following]
         for index, rank in enumerate(by_host[name]):
-            keepers[rank] = by_host[following][index % len(by_host[following])]
-    return keepers if len(names) > 1 else {}
+            # If the next host has fewer workers, some of them keep several backups.
+            keepers[rank] = candidates[index % len(candidates)]
+    return keepers
 
 
 def _path(file: int) -> Path:
@@ -319,7 +366,7 @@ def _copies(rank: int) -> dict[int, tuple[int, _Copy]]:
     found = {}
     # A worker does not inherit files that were created after it was forked.
     for turn, file in enumerate(_files.get(rank, ())):
-        # Empty or damaged, or the worker died while it wrote.
+        # The file may be empty or damaged, or the worker may have died while it wrote.
         with suppress(CheckpointError):
             step, *state, backups = load_state(_path(file))
             found[int(step)] = turn, _Copy(State(*state), backups)

@@ -3,8 +3,8 @@
 No worker can tell alone, because to it a slow link looks like a slow worker. But the worker that
 comes last to an exchange waits for nobody, so the shortest wait of all workers is the link's.
 
-The workers compare their times after the 4th, 8th, 16th, ... exchange for which all of them have
-met anyway: a step of bsp, or a round of a rule with a period. Other rules are not watched.
+The workers compare their times after the 4th, 8th, 16th, ... exchange at which all of them
+synchronize anyway: a step of bsp, or a round of a rule with a period. Other rules are not watched.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ _KEPT = 32
 _LEAST_SECONDS = 1.0
 """A shorter training says little, and nobody minds its speed."""
 _MOSTLY = 0.5
+"""The link is the problem if the workers wait for it for more than this part of the time."""
 
 
 class Interval(NamedTuple):
@@ -49,18 +50,20 @@ class Finding(NamedTuple):
     """The speed of all workers, divided by that of one host's workers alone."""
     seconds: float
     wire_bytes: float
-    """What all workers sent."""
+    """The bytes that all workers sent."""
 
 
 def typical(by_worker: Sequence[Sequence[Interval]], per_host: int) -> Finding:
     """Return the interval with the median share, on which a validation or a save has no effect."""
     findings = []
     for intervals in zip(*by_worker, strict=True):
+        # An interval that took no time gets a share of 0, instead of a division by zero.
         seconds = max(one.seconds for one in intervals) or math.inf
         share = min(one.held_seconds for one in intervals) / seconds
         on_one_host = sum(one.busy_seconds for one in intervals) / per_host
         sent = sum(one.wire_bytes for one in intervals)
         findings.append(Finding(share, on_one_host / seconds, seconds, sent))
+    # Findings sort by their first field, the share.
     return sorted(findings)[(len(findings) - 1) // 2]
 
 
@@ -68,8 +71,9 @@ def has_met(rule: Rule, step_input: StepInput) -> bool:
     """Return whether all workers have waited for each other in the step that `rule` has made."""
     if isinstance(rule, BSP):
         return not step_input.is_averaged
-    across_hosts = rule.outer if isinstance(rule, TwoLevel) else rule
-    return isinstance(across_hosts, Periodic) and across_hosts._step_of_last_round == rule.steps
+    if isinstance(rule, TwoLevel):
+        rule = rule.outer
+    return isinstance(rule, Periodic) and rule._step_of_last_round == rule.steps
 
 
 class LinkWatch:
@@ -92,21 +96,26 @@ class LinkWatch:
             return ""
         self._note(rule)
         count = self._exchanges
-        if count < _FIRST_COMPARISON or count.bit_count() > 1:
+        is_power_of_two = count.bit_count() == 1
+        if count < _FIRST_COMPARISON or not is_power_of_two:
             return ""
-        comm, own = rule.comm, [self._watched_seconds, list(self._intervals)]
+        comm = rule.comm
+        own = [self._watched_seconds, list(self._intervals)]
         watched, intervals = zip(*comm.allgather_object(own, "the workers' times"), strict=True)
         hosts = [peer.host for peer in comm.peers]
         per_host = max(map(hosts.count, set(hosts)))
         finding = typical([[Interval(*one) for one in each] for each in intervals], per_host)
         is_slow = min(watched) >= _LEAST_SECONDS and finding.share > _MOSTLY
+        # A lossy exchange may spend its time on compression, which a faster link would not save.
         self._has_found = is_slow and (_is_exact(rule) or _bytes_explain(finding, rule))
         rule.recorder.end("sync")
-        return _line(finding, rule, per_host, option_form) if self._has_found else ""
+        if not self._has_found:
+            return ""
+        return _advice(finding, rule, per_host, option_form)
 
     def _note(self, rule: Rule) -> None:
         calc, comm, sync, wait = (rule.recorder.seconds[phase] for phase in PHASES)
-        # The small sum of bsp may queue behind the gradients. Before a round, the link is idle.
+        # The control flags of bsp may queue behind the gradients. Before a round, the link is idle.
         held = comm + sync if isinstance(rule, BSP) else comm
         now = Interval(calc + comm + sync + wait, calc + wait, held, rule.recorder.wire_bytes)
         # The first interval is left out, because it warms up.
@@ -114,10 +123,12 @@ class LinkWatch:
             interval = Interval(*(a - b for a, b in zip(now, self._before, strict=True)))
             self._intervals.append(interval)
             self._watched_seconds += interval.seconds
-        self._before, self._exchanges = now, self._exchanges + 1
+        self._before = now
+        self._exchanges = self._exchanges + 1
 
 
 def _is_exact(rule: Rule) -> bool:
+    """Return whether the rule applies the exact mean gradient in every step."""
     return isinstance(rule, BSP) and rule.exchange.codec.lossless and not rule.options.delay
 
 
@@ -129,13 +140,16 @@ def _bytes_explain(finding: Finding, rule: Rule) -> bool:
     return coarse(find_link_rate(rule.comm).mbit) <= coarse(critical_mbit)
 
 
-def _line(finding: Finding, rule: Rule, per_host: int, option_form: str) -> str:
-    option = option_form.format("trickle" if per_host == 1 else "bsp/trickle")
+def _advice(finding: Finding, rule: Rule, per_host: int, option_form: str) -> str:
+    # With several workers on a host, bsp runs within the hosts and trickle between them.
+    suggestion = "trickle" if per_host == 1 else "bsp/trickle"
+    option = option_form.format(suggestion)
     if not rule.exchange.codec.lossless:
         option += " with the exchange auto"
     if rule.exchange.tree is not None:
         option += " without logical workers"
     price = "the result is then no longer exact" if _is_exact(rule) else "it changes the result"
+    # The format `.2g` would write large numbers with an exponent.
     speed = f"{finding.speed:.2g}" if finding.speed < 10 else f"{finding.speed:.0f}"
     return (
         f"the workers wait for the link {finding.share:.0%} of the time, so "

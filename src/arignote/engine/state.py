@@ -31,6 +31,7 @@ class Saved:
     @property
     def own_part(self) -> Any:
         """The part from which this worker continues."""
+        # If there are more workers than before, the new ones reuse the parts of the old ones.
         return self.states[self.rank % len(self.states)]
 
     def restore_random(self, new_seed: int) -> None:
@@ -52,7 +53,9 @@ def newest_state(
     Raises:
         CheckpointError: all states are damaged; also see `CheckpointStore.newest_sound`.
     """
-    name, problems = store.newest_sound(-1 if copy is None else copied_after, warn)
+    # A checkpoint only counts if it is newer than the copy in memory.
+    after = -1 if copy is None else copied_after
+    name, problems = store.newest_sound(after, warn)
     if name is None and copy is None and problems:
         raise CheckpointError(
             f"{store.folder} has no undamaged checkpoint to resume from: {'; '.join(problems)}"
@@ -60,10 +63,14 @@ def newest_state(
     for problem in problems:
         warn(f"{problem}; using an older checkpoint")
     if name is None:
-        return None if copy is None else in_memory(copy, store.comm.rank)
-    common, comm = store.load(name, COMMON), store.comm
+        if copy is None:
+            return None
+        return in_memory(copy, store.comm.rank)
+    common = store.load(name, COMMON)
+    comm = store.comm
     before = int(common["workers"])
-    weights, states = partial(store.load, name, WEIGHTS), store.load_own(name, before)
+    weights = partial(store.load, name, WEIGHTS)
+    states = store.load_own(name, before)
     return Saved(name, weights, common, states, comm.rank, same_workers=before == comm.size)
 
 

@@ -2,7 +2,7 @@
 
 A file travels in pieces along a chain: from the worker that offers it through all that want it.
 Each passes a piece on while it receives the next, so many hosts take hardly longer than two. All
-workers meet after each piece, so the deadline of a wait holds for one piece, not for a whole file.
+workers synchronize after each piece, so a deadline holds for one piece, not for a whole file.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ _WHAT = "copying a checkpoint to other hosts"
 
 
 @dataclass
-class _Journey:
-    """One file on its way."""
+class _FileCopy:
+    """The copying of one file along a chain of workers."""
 
     size: int
     chain: list[int]
@@ -59,29 +59,33 @@ def copy_files(comm: Communicator, offers: Mapping[str, Path], wants: Mapping[st
 
 
 class _Transfer:
-    """A worker whose disk fails still sends and receives, because the others would wait for it."""
+    """Copies files. A worker whose disk fails still takes part, or the others would wait for it."""
 
     def __init__(self, comm: Communicator) -> None:
-        self._comm, self._problem = comm, ""
+        self._comm = comm
+        self._problem = ""
 
     def run(self, offers: Mapping[str, Path], wants: Mapping[str, Path]) -> str:
+        # Files arrive under hidden names, so that a failure leaves the existing ones as they were.
         suffix = uuid.uuid4().hex
         incoming = {name: path.with_name(f".{path.name}.{suffix}") for name, path in wants.items()}
-        journeys = self._plan(offers, incoming)
-        arriving = [name for name, one in journeys.items() if self._comm.rank in one.chain[1:]]
+        copies = self._plan(offers, incoming)
+        arriving = [name for name, one in copies.items() if self._comm.rank in one.chain[1:]]
         for name in arriving:
             with self._noting_failure():
                 incoming[name].parent.mkdir(parents=True, exist_ok=True)
                 incoming[name].touch()
-        turns = max((one.pieces + len(one.chain) - 2 for one in journeys.values()), default=0)
+        # The last piece leaves in turn `pieces`, and takes one more turn for each further link.
+        turns = max((one.pieces + len(one.chain) - 2 for one in copies.values()), default=0)
         for turn in range(turns):
-            self._pass_on(list(journeys.values()), turn)
+            self._pass_on(list(copies.values()), turn)
             if problem := self._first_problem():
                 break
         else:
-            for name in arriving if not self._problem else ():
-                with self._noting_failure():
-                    _put_in_place(incoming[name], wants[name])
+            if not self._problem:
+                for name in arriving:
+                    with self._noting_failure():
+                        _put_in_place(incoming[name], wants[name])
             problem = self._first_problem()
         for name in arriving:
             with suppress(OSError):
@@ -90,9 +94,10 @@ class _Transfer:
 
     def _plan(
         self, offers: Mapping[str, Path], incoming: Mapping[str, Path]
-    ) -> dict[str, _Journey]:
+    ) -> dict[str, _FileCopy]:
         """Return the files that travel by name, in the same order on all workers; collective."""
-        comm, sizes = self._comm, {}
+        comm = self._comm
+        sizes = {}
         for name, path in offers.items():
             with self._noting_failure():
                 if path.is_file():
@@ -101,35 +106,41 @@ class _Transfer:
                     sizes[name] = path.stat().st_size
         every = comm.allgather_object([sizes, list(incoming)], _WHAT)
         wanted = [set(names) for _, names in every]
-        journeys = {}
+        copies = {}
         for source, (offered, _) in enumerate(every):
             # Each chain begins behind its source, so that all links carry a share.
             others = [*range(source + 1, comm.size), *range(source)]
             for name, size in offered.items():
                 if targets := [rank for rank in others if name in wanted[rank]]:
                     here = offers[name] if comm.rank == source else incoming.get(name)
-                    journeys[name] = _Journey(size, [source, *targets], here)
-        return journeys
+                    copies[name] = _FileCopy(size, [source, *targets], here)
+        return copies
 
-    def _pass_on(self, journeys: list[_Journey], turn: int) -> None:
+    def _pass_on(self, copies: list[_FileCopy], turn: int) -> None:
         """Move one piece of each file over each link of its chain."""
-        comm, requests, sent, received = self._comm, [], [], []
-        for journey in journeys:
-            if journey.path is None:
+        comm = self._comm
+        requests = []
+        sent = []
+        received = []
+        for copy in copies:
+            if copy.path is None:
                 continue
-            place = journey.chain.index(comm.rank)
-            outgoing, arriving = turn - place, turn - place + 1
-            if place > 0 and 0 <= arriving < journey.pieces:
-                buffer = journey.buffer(arriving)
-                requests.append(comm.receive(buffer, journey.chain[place - 1], _TAG))
-                received.append((journey.path, buffer))
-            if place < len(journey.chain) - 1 and 0 <= outgoing < journey.pieces:
-                sent.append(journey.buffer(outgoing))
-                with self._noting_failure(), journey.path.open("rb") as file:
+            place = copy.chain.index(comm.rank)
+            # Each worker is one piece behind the one before it in the chain.
+            outgoing = turn - place
+            arriving = turn - place + 1
+            if place > 0 and 0 <= arriving < copy.pieces:
+                buffer = copy.buffer(arriving)
+                requests.append(comm.receive(buffer, copy.chain[place - 1], _TAG))
+                received.append((copy.path, buffer))
+            if place < len(copy.chain) - 1 and 0 <= outgoing < copy.pieces:
+                buffer = copy.buffer(outgoing)
+                sent.append(buffer)  # The buffer must stay alive until the send is complete.
+                with self._noting_failure(), copy.path.open("rb") as file:
                     file.seek(outgoing * _PIECE_BYTES)
-                    if file.readinto(sent[-1].numpy().data) != len(sent[-1]):
-                        raise OSError(f"{journey.path} has become shorter")
-                requests.append(comm.send(sent[-1], journey.chain[place + 1], _TAG))
+                    if file.readinto(buffer.numpy().data) != len(buffer):
+                        raise OSError(f"{copy.path} has become shorter")
+                requests.append(comm.send(buffer, copy.chain[place + 1], _TAG))
         if requests:
             comm.wait(requests, _WHAT)
         for path, buffer in received:
