@@ -10,6 +10,7 @@ import pytest
 import releases
 import stored
 import torch
+import trickle_of_0_3_0
 from safetensors.torch import load_file
 
 from arignote.config.load import read_config, read_file, resolve
@@ -46,7 +47,9 @@ def resume(run, hosts="", **launch):
 def test_a_stopped_run_resumes_to_the_undisturbed_weights(release, version, name):
     run = Path("stopped", name)
     release(version, str(run))
-    assert resume(run, releases.cases(version)[name].get("hosts", "")) == (stored.STOP, [])
+    # The formula of trickle was corrected. Only the old one can show that nothing stored is lost.
+    with trickle_of_0_3_0.formula():
+        assert resume(run, releases.cases(version)[name].get("hosts", "")) == (stored.STOP, [])
     stored.assert_close(stored.final_weights(run), expected(name, version))
     if version in (2, releases.NEWEST):
         # The same run shows that today's format still has all its keys.
@@ -65,6 +68,17 @@ def test_the_stored_runs_of_trickle_have_a_stretch_and_messages_in_flight(unpack
     _, delay = state["amount"]
     assert state["stretch"] > 1.1
     assert [len(messages) for messages in state["flights"]] == [senders] * delay
+
+
+@pytest.mark.parametrize("name", ["trickle", "trickle-adamw", "trickle-three"])
+def test_a_stored_run_of_trickle_goes_on_by_the_corrected_formula(release, name):
+    run = Path("stopped", name)
+    release("3-0.3.0", str(run))
+    stopped = stored.final_weights(run)["1.weight"]
+    assert resume(run, releases.cases("3-0.3.0")[name].get("hosts", "")) == (stored.STOP, [])
+    now = stored.final_weights(run)["1.weight"] - stopped
+    then = expected(name, "3-0.3.0")["1.weight"] - stopped
+    assert 0.001 < (now - then).norm() / then.norm() < 0.5
 
 
 def expected(name, version):

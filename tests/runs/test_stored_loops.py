@@ -4,12 +4,22 @@ import pytest
 import stored
 from safetensors.torch import load_file
 
+WITH_THE_OLD_TRICKLE = """
+import runpy, sys
+sys.path.append({helpers!r})
+import trickle_of_0_3_0
+with trickle_of_0_3_0.formula():
+    runpy.run_path("loop.py")
+"""
+
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("version", "loops"), [("3-0.2.0", 4), ("3-0.3.0", 5)])
 def test_an_own_loop_resumes_to_the_weights_of_the_release(cli, version, loops):
     stored.unpack(version, cli.folder)
-    cli("run", "-n", "2", "--set", "launch.threads=1", "loop.py", "resume")
+    script = WITH_THE_OLD_TRICKLE.format(helpers=str(stored.FORMATS.with_name("helpers")))
+    (cli.folder / "patched.py").write_text(script)
+    cli("run", "-n", "2", "--set", "launch.threads=1", "patched.py", "resume")
     undisturbed = sorted((cli.folder / "whole").iterdir())
     assert len(undisturbed) == loops
     for then in undisturbed:

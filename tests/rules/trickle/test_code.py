@@ -8,7 +8,7 @@ import torch
 from arignote.rules.trickle import code as module
 from arignote.rules.trickle.code import COLUMNS, Code, Factors, Slots, Vectors
 
-PLAIN = Factors(1.0, 1.0, 1.0)
+PLAIN = Factors(1.0, 0.0, 1.0)
 
 
 def encoded(values, height, dtype=torch.float32):

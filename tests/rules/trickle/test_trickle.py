@@ -19,9 +19,9 @@ from arignote.comm.serial import SerialCommunicator
 from arignote.config.rule_spec import RuleSpec
 from arignote.exchange.exchange import open_exchange
 from arignote.recorder.phases import Recorder
-from arignote.replica.torch_replica import is_normalizing
+from arignote.replica.torch_replica import TorchReplica, is_normalizing
 from arignote.rules import trickle
-from arignote.rules.trickle import TRIAL_STEPS, stretch_for
+from arignote.rules.trickle import TRIAL_STEPS, disagreement_for, stretch_for
 from arignote.script.replica import AttachedReplica
 
 
@@ -33,27 +33,65 @@ def quantized(values, levels):
     return np.sign(values) * multiples * (multiples @ np.abs(values)) / (multiples @ multiples)
 
 
+def ratio_of(steps):
+    """Return r. The headers hold all of these few elements, in bfloat16."""
+    steps = torch.from_numpy(steps).bfloat16().double().numpy()
+    return min(len(steps), (steps**2).sum(1).mean() / (steps.mean(0) ** 2).sum())
+
+
+@pytest.mark.parametrize("is_stretched", [False, True])
 @pytest.mark.parametrize(("workers", "one_in", "delay"), [(2, 1, 1), (3, 16, 2), (4, 100, 3)])
-def test_the_formula(workers, one_in, delay):
-    keep, ahead = 1 - 0.4 / math.sqrt(one_in), max(1, 2 - 2 / math.sqrt(one_in))
-    z, unsent, flights = rule_setup.FIRST.copy(), np.zeros((workers, 49)), []
-    for step in range(12):
-        x = z + unsent + sum(flights)
-        steps = -rule_setup.RATE * np.array(
+def test_the_formula(workers, one_in, delay, is_stretched, monkeypatch):
+    # The workers decay their weights differently, and their scripts change them too.
+    decays = 0.1 * np.arange(1, workers + 1)[:, None]
+    edits = 0.01 * np.random.default_rng(0).standard_normal((20, workers, 49))
+
+    def work(comm):
+        rule, replica = rule_setup.make(f"trickle:one_in={one_in},delay={delay}", comm)
+        replica.optimizer.param_groups[0]["weight_decay"] = decays[comm.rank].item()
+        for step, edit in enumerate(edits):
+            replica.parameters[0].add_(torch.from_numpy(edit[comm.rank]))
+            rule_setup.train(rule, replica, range(step, step + 1))
+        rule.finish(replica)
+        return torch.stack([replica.parameters[0], rule.common_state()[0]])
+
+    monkeypatch.setattr(TorchReplica, "normalizes_steps", is_stretched)
+    own, common = on_workers(work, workers).unbind(1)
+
+    z, u, s = rule_setup.FIRST.copy(), np.zeros((workers, 49)), 1.0
+    messages, ratios = [], []
+    w = rule_setup.RATE * decays
+    for step, e in enumerate(edits):
+        is_trial = step < TRIAL_STEPS
+        u = u + e
+        x = z + u + sum(messages)
+        d = -rule_setup.RATE * np.array(
             [rule_setup.gradient(x[i], i, step) for i in range(workers)]
         )
-        is_trial = step < TRIAL_STEPS
         if step == TRIAL_STEPS:
-            unsent = unsent + flights.pop()
-        unsent = unsent * (1 if is_trial else keep) + steps
-        factor, levels = (1, 1) if is_trial else (ahead, 127 // one_in)
-        free = unsent * (sum(np.abs(flights)) == 0 if factor > 1 else 1)
-        flights.append(factor * np.array([quantized(u, levels) for u in free]))
-        unsent = unsent - flights[-1]
-        if len(flights) > (1 if is_trial else delay):
-            z = z + flights.pop(0).mean(0)
-    found = rule_setup.weights(f"trickle:one_in={one_in},delay={delay}", workers, 12)
-    np.testing.assert_allclose(torch.stack(found), z + unsent + sum(flights), atol=1e-5)
+            u = u + messages.pop()
+            ratios.pop()
+        is_due = len(messages) == (1 if is_trial else delay)
+        r = ratios.pop(0) if is_due else 1
+        a = (r - 1) / (workers - 1)
+        k = 0 if is_trial else 0.4 / math.sqrt(one_in) * min(1, 2 * a) ** 2
+        c = 1 if is_trial else max(1, 2 - 2 / math.sqrt(one_in))
+        if is_due:
+            z, u = z - w.mean() * z, u + w.mean() * z
+        u = u - w * x
+        u = u - np.clip(k * u, -4 * np.abs(d), 4 * np.abs(d)) + s * d
+        free = u * (sum(np.abs(messages)) == 0 if c > 1 else 1)
+        levels = 1 if is_trial else 127 // one_in
+        messages.append(c * np.array([quantized(values, levels) for values in free]))
+        ratios.append(ratio_of(d))
+        u = u - messages[-1]
+        if is_due:
+            z = z + messages.pop(0).mean(0)
+        if is_stretched and not is_trial:
+            s = math.sqrt(r)
+    np.testing.assert_allclose(own, z + u + sum(messages), atol=1e-5)
+    np.testing.assert_allclose(common[0], z, atol=1e-5)
+    assert rule_setup.same_bits(common, [common[0]] * workers)
 
 
 def test_the_stretch_gives_the_mean_the_length_of_a_step():
@@ -63,6 +101,12 @@ def test_the_stretch_gives_the_mean_the_length_of_a_step():
     assert 1 < stretch_for(noise + 0.3 * equal, shares) < 2
     assert stretch_for(noise - noise.mean(0), shares) == pytest.approx(2)
     assert stretch_for(0 * equal, shares) == stretch_for(math.inf * equal, shares) == 1
+
+
+@pytest.mark.parametrize("shares", [[0.5, 0.5], [0.6, 0.2, 0.2]])
+def test_the_disagreement_goes_from_equal_steps_to_pure_noise(shares):
+    for steps, wanted in ((torch.ones(len(shares), 4), 0), (torch.eye(len(shares)), 1)):
+        assert disagreement_for(stretch_for(steps, shares), shares) == pytest.approx(wanted)
 
 
 @pytest.mark.parametrize("name", ["SGD", "ASGD", "AdamW", "RMSprop", "Adafactor", "Muon"])
@@ -106,11 +150,11 @@ def test_the_choice_is_printed_once_and_repeats_the_bits(rule, caplog):
 def test_a_resumed_run_keeps_the_choice_and_the_bits(steps, monkeypatch):
     def work(comm):
         rule = "trickle" if steps > TRIAL_STEPS else "trickle:one_in=7,delay=2"
-        run = Run(comm, rule, kind=torch.optim.Adam).train(steps)
+        run = Run(comm, rule, kind=torch.optim.AdamW).train(steps)
         parts = run.module.state_dict(), run.optimizer.state_dict(), run.replica.rule_state()
         weights, optimizer, state = copy.deepcopy(parts)
         wanted = run.train(9).end()
-        resumed = Run(comm, rule, 2, kind=torch.optim.Adam)
+        resumed = Run(comm, rule, 2, kind=torch.optim.AdamW)
         resumed.module.load_state_dict(weights)
         resumed.optimizer.load_state_dict(optimizer)
         resumed.replica.load_rule_state([state], same_workers=True)

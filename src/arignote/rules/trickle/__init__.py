@@ -1,30 +1,40 @@
 """Trickle: every worker steps alone, and sends as much of its steps as the link carries meanwhile.
 
-After step t, in which the optimizer of worker i has added d_i to its weights:
+In step t, the optimizer of worker i adds d_i - w(t) x_i to its weights, and the script adds e_i.
+With means over the workers j, the rule then computes
 
-    u_i     <- k u_i + s d_i
+    u_i     <- u_i + e_i - w(t) x_i + w(t - D) z
+    u_i     <- u_i + s d_i - clip(k u_i, -4 |d_i|, 4 |d_i|)
     q_i(t)  <- c Q(u_i)                       sent to all, while the next steps compute
     u_i     <- u_i - q_i(t)
-    z       <- z + mean_j q_j(t - D)
+    z       <- z - w(t - D) z + mean_j q_j(t - D)
     x_i     <- z + u_i + q_i(t - D + 1) + ... + q_i(t)
 
-    x_i  a worker's weights                                     replica.parameters
-    z    the common weights, with equal bits on all workers
-    u_i  what a worker has not sent; it is not stored, because x_i and z give it
-    Q    the largest of every G elements, in a byte (`code.py`)  options.one_in
-    D    the steps that a message is under way (`amount.py`)     options.delay
-    k    1 - 0.4 / sqrt(G): what stays unsent for long is mostly one worker's noise, and fades
-    c    2 - 2 / sqrt(G), at least 1: an element that has grown will grow on, so it is sent ahead
-    s    rms_j |d_j| / |mean_j d_j| for optimizers like Adam and Muon, and 1 for SGD
+    x_i  a worker's weights                                           replica.parameters
+    z    the common weights, bitwise identical on all workers
+    u_i  the residual of the error feedback; it is not stored, because x_i and z give it
+    w    the rate of weight decay, for each tensor (`weight_decay.py`); z uses the workers' mean
+    Q    the largest of every G elements, quantized (`code.py`)       options.one_in
+    D    the steps that a message is in flight (`amount.py`)          options.delay
+    r    mean_j |d_j|^2 / |mean_j d_j|^2: 1 if the n steps are equal, and at most n
+    s    the stretch: sqrt(r) for optimizers like Adam and Muon, and 1 for SGD
+    k    the fading: 0.4 / sqrt(G) * min(1, 2 a)^2, with the disagreement a = (r - 1) / (n - 1)
+    c    the overshoot: 2 - 2 / sqrt(G), at least 1; an element that has grown will grow on
 
 The steps of Adam have about the same length for any batch. The mean of the workers' steps is
-shorter, by up to sqrt(n) if they are all noise, and s gives it that length back. It is estimated
-from a few elements in the messages of step t - D. Because k < 1, the workers stay close to z with
-any learning rate.
+shorter, by up to sqrt(n) if they are all noise, and s gives it that length back. r is estimated
+from a few elements in the messages of step t - D.
+
+If the steps disagree, what stays unsent for long is mostly one worker's noise. It fades, which
+keeps the workers close to z with any learning rate. What they agree on does not fade:
+
+- With equal steps, s = 1 and k = 0, so each x_i moves exactly as it would in one process.
+- An element that only the script sets has d_i = 0, so it is neither stretched nor fades.
+- Weight decay shrinks z as well as x_i, so it does not collect in u_i.
 
 The mean weighs the workers alike, whatever their batches. The first steps are timed in order to
-choose G and D; they have G = 127, D = 1 and s = k = c = 1. That is so with fixed options too, which
-therefore repeat the bits of a run that has chosen them.
+choose G and D; they have G = 127, D = 1, s = c = 1 and k = 0. That is so with fixed options too,
+which therefore reproduce a run that has chosen them, bit for bit.
 
 The error feedback follows Stich et al., arXiv 1809.07599, and its decay SparseLoCo (arXiv
 2508.15706). The late mean is that of Overlap-Local-SGD (Wang et al., arXiv 2002.09539).
@@ -39,6 +49,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
+import numpy as np
 from pydantic import Field
 
 from arignote.base.errors import UserError
@@ -52,7 +63,15 @@ from arignote.rules.replaced import Part
 from arignote.rules.trickle import amount
 from arignote.rules.trickle.amount import Amount
 from arignote.rules.trickle.code import MOST_HEIGHT, Code, Factors, Slots, Vectors, step_of
-from arignote.rules.trickle.post import HEADER_BYTES, SAMPLE_ELEMENTS, Flags, Flight, Post
+from arignote.rules.trickle.post import (
+    HEADER_BYTES,
+    RATE_BYTES,
+    SAMPLE_ELEMENTS,
+    Flags,
+    Flight,
+    Post,
+)
+from arignote.rules.trickle.weight_decay import decay_rates
 
 if TYPE_CHECKING:
     from arignote.config.settings import Settings
@@ -60,8 +79,6 @@ if TYPE_CHECKING:
 
 TRIAL_STEPS = 3
 _TRIAL = Amount(one_in=127, delay=1)
-_SAFE_STRETCH = 1.5
-"""If a script prunes or projects its weights, stretching that by more would diverge."""
 _SEGMENT_ELEMENTS = 1 << 20
 """Tensors that are shorter than this are encoded together, which saves calls."""
 
@@ -94,22 +111,34 @@ def _refuse_codec(name: str) -> None:
         )
 
 
-def segments_of(parts: Sequence[Part]) -> list[Part]:
-    """Join neighboring small tensors."""
-    segments: list[Part] = []
-    for part in (part for part in parts if part.stop > part.start):
-        last = segments[-1] if segments else None
-        if last and last.vector == part.vector and part.stop - last.start <= _SEGMENT_ELEMENTS:
-            segments[-1] = last._replace(stop=part.stop)
+def segments_of(tensors: Sequence[Part]) -> dict[Part, list[Part]]:
+    """Join neighboring small tensors; return each segment with its tensors."""
+    groups: list[list[Part]] = []
+    for tensor in tensors:
+        if tensor.stop == tensor.start:
+            continue
+        is_neighbor = groups and groups[-1][0].vector == tensor.vector
+        if is_neighbor and tensor.stop - groups[-1][0].start <= _SEGMENT_ELEMENTS:
+            groups[-1].append(tensor)
         else:
-            segments.append(part)
-    return segments
+            groups.append([tensor])
+    return {group[0]._replace(stop=group[-1].stop): group for group in groups}
 
 
-def factors_for(one_in: int, stretch: float) -> Factors:
+def _expect(before: torch.Tensor, weights: torch.Tensor, decay_rate: float) -> None:
+    """Set `before` to what weight decay alone will make of `weights`."""
+    if weights.dtype == before.dtype:
+        torch.mul(weights, 1 - decay_rate, out=before)
+    else:
+        # The optimizer rounds its product to 16 bits too, and `before` must keep its lower bits.
+        before.add_(step_of(weights * (1 - decay_rate), before))
+
+
+def factors_for(one_in: int, stretch: float, disagreement: float) -> Factors:
     """Return s, k and c. The constants come from a search with a small GPT."""
     root = math.sqrt(one_in)
-    return Factors(stretch, keep=1 - 0.4 / root, overshoot=max(1.0, 2 - 2 / root))
+    fading = 0.4 / root * min(1.0, 2 * disagreement) ** 2
+    return Factors(stretch, fading, overshoot=max(1.0, 2 - 2 / root))
 
 
 def stretch_for(steps: torch.Tensor, shares: Sequence[float]) -> float:
@@ -119,6 +148,12 @@ def stretch_for(steps: torch.Tensor, shares: Sequence[float]) -> float:
     of_mean = float((values * weights[:, None]).sum(0).square().sum())
     of_pure_noise = own * float(weights.square().sum())
     return math.sqrt(own / max(of_mean, of_pure_noise)) if 0 < own < math.inf else 1.0
+
+
+def disagreement_for(stretch: float, shares: Sequence[float]) -> float:
+    """Return a for the result of `stretch_for`: 0 for equal steps, and 1 for pure noise."""
+    ratio_of_noise = 1 / sum(share**2 for share in shares)
+    return (stretch**2 - 1) / (ratio_of_noise - 1)
 
 
 class Trickle(Lockstep):
@@ -148,12 +183,14 @@ class Trickle(Lockstep):
         team = None if self._rule_within_host is None else self._rule_within_host.comm
         self._post = Post(self.comm, team, self.exchange.link.mbit)
         self.exchange.announcement = {}
-        self._segments = segments_of(replaced.parts_of(replica))
+        self._tensors = replaced.parts_of(replica)
+        self._segments = segments_of(self._tensors)
+        self._decay_rates = [0.0] * len(self._tensors)
         vectors = replica.parameters if self._post.senders > 1 else ()
         wide = (torch.promote_types(vector.dtype, torch.float32) for vector in vectors)
         self._common = [v.to(dtype, copy=True) for v, dtype in zip(vectors, wide, strict=True)]
         self._before = [vector.clone() for vector in self._common]
-        """The weights after the last step. For 16-bit weights, they also keep the lower bits."""
+        """What the optimizer's step is measured from. For 16-bit weights, it has lower bits too."""
         self._shown: Sequence[torch.Tensor] = ()
         """Within `consensus`, what the replica holds."""
         self._has_looked = self._is_finished = False
@@ -172,10 +209,13 @@ class Trickle(Lockstep):
 
     def _make_room(self, sent: Amount) -> None:
         self._code = self._code_for(sent.one_in)
-        self._post.reserve(sent.delay + 1, self._code.message_bytes)
+        self._post.reserve(sent.delay + 1, self._code.message_bytes, len(self._tensors))
 
     def _code_for(self, one_in: int) -> Code:
         return Code(one_in, [part.stop - part.start for part in self._segments], HEADER_BYTES)
+
+    def _message_bytes(self, one_in: int) -> int:
+        return self._code_for(one_in).message_bytes + RATE_BYTES * len(self._tensors)
 
     def adopt(self, replica: Replica) -> None:
         self._drop_flights()
@@ -195,16 +235,19 @@ class Trickle(Lockstep):
             replaced.write(self._before, replaced.read(replica.parameters, starts))
 
     def _before_optimizers(self, replica: Replica) -> None:
-        """Take note of the script's own changes, so that only the optimizer's are stretched."""
+        """Add the script's changes and the coming weight decay to `_before`, so that d has none."""
         if self._shown:
             raise UserError("optimizer.step() within replica.consensus(): leave that block first")
-        is_needed = self._stretch > _SAFE_STRETCH and not self._has_looked
+        if self._has_looked or self._post.senders == 1:
+            return
         self._has_looked = True
-        for part in self._segments if is_needed else ():
-            before = part.of(self._before)
-            with replica.editing(part.vector, slice(part.start, part.stop)) as weights:
-                is_wide = weights.dtype == before.dtype
-                before.copy_(weights if is_wide else before + step_of(weights, before))
+        self._decay_rates = decay_rates(replica)
+        rates = dict(zip(self._tensors, self._decay_rates, strict=True))
+        for segment, tensors in self._segments.items():
+            with replica.editing(segment.vector, slice(segment.start, segment.stop)) as joined:
+                lengths = [tensor.stop - tensor.start for tensor in tensors]
+                for tensor, weights in zip(tensors, joined.split(lengths), strict=True):
+                    _expect(tensor.of(self._before), weights, rates[tensor])
 
     def step(self, replica: Replica, step_input: StepInput) -> StepResult:
         self._before_optimizers(replica)
@@ -217,12 +260,13 @@ class Trickle(Lockstep):
         if self._amount is None:
             return self._trial_step(replica, step_input)
         is_due, stop = self._receive(replica, self._amount)
-        factors = factors_for(self._amount.one_in, self._stretch)
+        measured = 1.0
+        if is_due:
+            measured = stretch_for(self._post.samples(self._post.flights[0]), self._post.shares)
+        disagreement = disagreement_for(measured, self._post.shares)
+        factors = factors_for(self._amount.one_in, self._stretch, disagreement)
         if is_due and replica.normalizes_steps:
-            # For the next step, before which we must know it.
-            self._stretch = stretch_for(
-                self._post.samples(self._post.flights[0]), self._post.shares
-            )
+            self._stretch = measured
             self.recorder.note("stretch", self._stretch)
         self._send(self._advance(replica, factors, is_due=is_due), step_input.stop)
         return dataclasses.replace(step_input.alone(), stop=stop)
@@ -265,6 +309,9 @@ class Trickle(Lockstep):
         # Until the workers agree on replaced weights, z is still that of the old ones.
         pending = self._replaced_weights
         newer = replaced.read(replica.parameters, pending) if pending else {}
+        if is_due:
+            self._decay_common(post.flights[0])
+        post.decay_rates(flight)[post.sender] = torch.tensor(self._decay_rates, device="cpu")
         elements = sum(map(len, self._common))
         # An odd stride does not stay in one column of the usual matrices.
         stride, samples, passed = -(-elements // SAMPLE_ELEMENTS) | 1, [], 0
@@ -284,6 +331,16 @@ class Trickle(Lockstep):
             post.flights.popleft()
         return flight
 
+    def _decay_common(self, arrived: Flight) -> None:
+        """Shrink z by the senders' mean rates, which keeps it equal even if their rates differ."""
+        post = self._post
+        means = np.zeros(len(self._tensors))
+        for rates, share in zip(post.decay_rates(arrived), post.shares, strict=True):
+            means += share * rates.double().numpy()
+        for tensor, rate in zip(self._tensors, means.tolist(), strict=True):
+            if rate:
+                tensor.of(self._common).mul_(1 - rate)
+
     def _trial_step(self, replica: Replica, step_input: StepInput) -> StepResult:
         """Time a step, without its waits. After enough of them, choose the amount instead."""
         computed = time.perf_counter() - self._step_ended
@@ -298,7 +355,7 @@ class Trickle(Lockstep):
             self._after_update(replica, dataclasses.replace(step_input, stop=False))
             return result
         begun = time.perf_counter()
-        self._send(self._advance(replica, Factors(1.0, 1.0, 1.0), is_due=is_due), stop=False)
+        self._send(self._advance(replica, Factors(1.0, 0.0, 1.0), is_due=is_due), stop=False)
         self._step_ended = time.perf_counter()
         self._fastest_seconds = min(self._fastest_seconds, computed + self._step_ended - begun)
         self._trial_steps += 1
@@ -308,12 +365,12 @@ class Trickle(Lockstep):
         post, chosen = self._post, Amount(self.options.one_in, self.options.delay)
         reason = "as set"
         if not all(chosen):
-            most_bytes = self._code_for(chosen.one_in or amount.LADDER[0]).message_bytes
+            most_bytes = self._message_bytes(chosen.one_in or amount.LADDER[0])
             link = amount.measure(post.gathers, most_bytes) if post.uses_network else None
             found = self.comm.allgather_object([self._fastest_seconds, link], "trickle's choice")
             # The slowest worker sets the pace.
             seconds, link = max(own for own, _ in found), amount.Link(*found[0][1])
-            chosen = amount.choose(link, seconds, lambda n: self._code_for(n).message_bytes, chosen)
+            chosen = amount.choose(link, seconds, self._message_bytes, chosen)
             reason = _facts(link, seconds, post)
         is_starved = chosen.one_in > amount.SPARSEST and not self.options.one_in
         self._settle_on(chosen, reason, _TOO_LITTLE if is_starved else "")
@@ -321,7 +378,7 @@ class Trickle(Lockstep):
     def _settle_on(self, chosen: Amount, reason: str, warning: str = "") -> None:
         self._amount = chosen
         self._make_room(chosen)
-        sent = (self._post.senders - 1) * self._code.message_bytes
+        sent = (self._post.senders - 1) * self._message_bytes(chosen.one_in)
         message = (
             f"trickle:one_in={chosen.one_in},delay={chosen.delay} ({reason}) · worker 0 sends "
             f"{size_text(sent)} in a step{warning}"
@@ -339,7 +396,7 @@ class Trickle(Lockstep):
         """See `Rule.consensus`: z with the messages under way, for which nothing more is sent."""
         post, outer = self._post, self._shown
         self._meet(f"step {self.steps + 1}")
-        shown, segments = (replica.parameters, self._segments) if post.senders > 1 else ((), [])
+        shown, segments = (replica.parameters, self._segments) if post.senders > 1 else ((), {})
         with restored(replica, shown) as own:
             for number, part in enumerate(segments):
                 values = part.of(self._common).clone()
@@ -385,7 +442,8 @@ class Trickle(Lockstep):
             "trial_seconds": self._fastest_seconds if is_timing else 0.0,
             "amount": list(self._amount or ()),
             "stretch": self._stretch,
-            "flights": [post.messages(flight).clone() for flight in flights],
+            "flights": [post.encoded(flight).clone() for flight in flights],
+            "decay_rates": [post.decay_rates(flight).clone() for flight in flights],
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -409,9 +467,12 @@ class Trickle(Lockstep):
             )
             self._settle_on(chosen, "as when the run began" if chosen == stored else "as set")
         # With another amount, the messages under way count as unsent again.
-        for messages in state["flights"] if chosen == stored else ():
+        for number, messages in enumerate(state["flights"] if chosen == stored else ()):
             flight = post.next_flight()
-            post.messages(flight).copy_(messages)
+            post.encoded(flight).copy_(messages)
+            # The messages of 0.3.0 have the weight decay in their codes, so their rates stay 0.
+            if "decay_rates" in state:
+                post.decay_rates(flight).copy_(state["decay_rates"][number])
             # A request to stop was meant for the run that has saved.
             post.messages(flight)[:, Flags._fields.index("stop")] = 0
             flight.has_arrived = True

@@ -34,6 +34,8 @@ MOST_HEIGHT = 8191
 """While the largest element of a column is sought, its row takes the low 13 bits of its key."""
 _UNIT_BYTES = 4
 _ROUNDING_MARGIN = 0.49
+_FADING_LIMIT = 4.0
+"""An element of the residual fades by at most so many times the size of its step."""
 _CHUNK_ELEMENTS = 1 << 23
 """Torch's operations take so many elements at a time, which bounds their temporary memory."""
 
@@ -42,7 +44,7 @@ class Factors(NamedTuple):
     """The numbers of a step; the formula in `__init__.py` names them."""
 
     stretch: float
-    keep: float
+    fading: float
     overshoot: float
 
 
@@ -52,7 +54,7 @@ class Vectors(NamedTuple):
     weights: torch.Tensor
     """Those of the model, after the optimizer's step."""
     before: torch.Tensor
-    """Those before that step, in at least float32."""
+    """What that step is measured from, in at least float32."""
     common: torch.Tensor
     """What the messages of all workers add up to."""
 
@@ -164,15 +166,22 @@ class Code:
                 self.add_(sent, number, wire[row], 1.0, start)
                 unsent.sub_(sent)
                 is_under_way.logical_or_(sent)
-            unsent.mul_(factors.keep).add_(step_of(now, old).mul_(factors.stretch))
+            step = step_of(now, old)
+            limit = step.abs().mul_(_FADING_LIMIT)
+            faded = (unsent * factors.fading).clamp_(-limit, limit)
+            change = step.mul(factors.stretch - 1).sub_(faded)
+            unsent.add_(step).add_(change)
             units, codes = self._parts(wire[slots.new], number, slice(start, start + len(now)))
             free = unsent.masked_fill(is_under_way, 0) if factors.overshoot > 1 else unsent
             self._encode(free, factors.overshoot, units, codes)
             for row, share in zip(slots.arrived, shares, strict=False):
                 self.add_(common, number, wire[row], share, start)
-            for row in slots.own[1 if slots.arrived else 0 :]:
-                self.add_(unsent, number, wire[row], 1.0, start)
-            now.copy_(torch.add(common, unsent, out=old))
+                self.add_(change, number, wire[row], share, start)
+            if slots.arrived:
+                self.add_(change, number, wire[slots.own[0]], -1.0, start)
+            if now.dtype != old.dtype:
+                change.add_(old - old.to(now.dtype))
+            now.copy_(torch.add(change, now, out=old))
 
     def _encode(
         self, values: torch.Tensor, overshoot: float, units: torch.Tensor, codes: torch.Tensor
@@ -264,9 +273,10 @@ def _one_pass(
     height: int,
     levels: int,
 ) -> None:
-    stretch, keep, overshoot = factors[0], factors[1], factors[2]
+    extra, fading, overshoot = factors[0] - np.float32(1), factors[1], factors[2]
     size = height * COLUMNS
     unsent = np.zeros(size, before.dtype)
+    change = np.zeros_like(unsent)
     free = np.zeros_like(unsent) if overshoot > 1 else unsent
     keys, picked = np.zeros(COLUMNS, np.int32), np.zeros(COLUMNS, np.float32)
     for block in range(-(-len(weights) // size)):
@@ -278,7 +288,10 @@ def _one_pass(
         for row in own:
             _add(unsent, codes[row], at, -units[row, unit_at], offsets, multiples)
         for i in range(len(now)):
-            unsent[i] = keep * unsent[i] + stretch * (now[i] - old[i])
+            step = now[i] - old[i]
+            limit = np.float32(_FADING_LIMIT) * abs(step)
+            change[i] = extra * step - min(max(fading * unsent[i], -limit), limit)
+            unsent[i] = unsent[i] + step + change[i]
         unsent[len(now) :] = 0
         if overshoot > 1:
             for i in range(size):
@@ -288,10 +301,12 @@ def _one_pass(
         unit = _encode_block(free, levels, keys, picked, codes[new, at : at + COLUMNS])
         units[new, unit_at] = unit * overshoot
         for sender, row in enumerate(arrived):
-            _add(shared, codes[row], at, units[row, unit_at] * shares[sender], offsets, multiples)
-        for row in own[1 if len(arrived) else 0 :]:
-            _add(unsent, codes[row], at, units[row, unit_at], offsets, multiples)
+            unit = units[row, unit_at] * shares[sender]
+            _add(shared, codes[row], at, unit, offsets, multiples)
+            _add(change, codes[row], at, unit, offsets, multiples)
+        if len(arrived):
+            _add(change, codes[own[0]], at, -units[own[0], unit_at], offsets, multiples)
         for i in range(len(now)):
-            unsent[i] += shared[i]
+            change[i] += now[i]
         for i in range(len(now)):
-            now[i] = old[i] = unsent[i]
+            now[i] = old[i] = change[i]

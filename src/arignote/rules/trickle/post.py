@@ -21,6 +21,8 @@ SAMPLE_ELEMENTS = 512
 _FLAG_BYTES = 4
 HEADER_BYTES = _FLAG_BYTES + 2 * SAMPLE_ELEMENTS
 """The flags, and some elements of the step in bfloat16."""
+RATE_BYTES = 4
+"""A message ends with the rate of weight decay of each tensor, in float32."""
 
 
 class Flags(NamedTuple):
@@ -62,11 +64,13 @@ class Post:
         self.flights: deque[Flight] = deque()
         self.wire = torch.zeros(0, 0, dtype=torch.uint8, device="cpu")
         """The messages of some steps, one in each row; the steps use their rows in turns."""
+        self._rates_at = 0
 
-    def reserve(self, steps: int, message_bytes: int) -> None:
+    def reserve(self, steps: int, encoded_bytes: int, tensors: int) -> None:
         """Forget the flights, which must have arrived, and make room for so many steps."""
         self.flights.clear()
-        self.wire = self.wire.new_zeros(steps * self.senders, message_bytes)
+        self._rates_at = encoded_bytes
+        self.wire = self.wire.new_zeros(steps * self.senders, encoded_bytes + RATE_BYTES * tensors)
 
     def next_flight(self) -> Flight:
         """Return a flight with rows that are free."""
@@ -76,6 +80,14 @@ class Post:
     def messages(self, flight: Flight) -> torch.Tensor:
         """Return a view of the messages of all senders."""
         return self.wire[flight.first_row : flight.first_row + self.senders]
+
+    def encoded(self, flight: Flight) -> torch.Tensor:
+        """Return a view of the messages of all senders, without their rates of weight decay."""
+        return self.messages(flight)[:, : self._rates_at]
+
+    def decay_rates(self, flight: Flight) -> torch.Tensor:
+        """Return a view of the rates of weight decay, of shape (senders, tensors)."""
+        return self.messages(flight)[:, self._rates_at :].view(torch.float32)
 
     def samples(self, flight: Flight) -> torch.Tensor:
         """Return a view of the elements in the headers of all senders."""
