@@ -1,0 +1,1 @@
+"""What `attach` and DDP scripts share: one module that the workers train together."""

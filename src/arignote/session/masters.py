@@ -1,0 +1,404 @@
+"""Find master weights, and pass on to them what a rule changes in the module's weights.
+
+A master is a float tensor, or a slice of a flat one, that overwrites a parameter in each step. It
+would undo every exchange. There are two kinds:
+
+- An optimizer *keeps* it for one of its parameters. The two are equal after the update.
+- An optimizer *steps* it in place of the parameter, and the script copies it afterward. The two
+  are equal before the update.
+
+Equal means that the master's cast has the parameter's bits. That proves nothing yet: a momentum of
+zero equals a bias of zero, and a twin of the module begins with the same values. A pair is proven
+if the weights have moved from values other than zero, and the tensor equals them then. The other
+equal tensors in the same place, such as `state[...]['master']`, are accepted on trial. Their
+weights may stand still for long, but the other workers' steps must reach them.
+
+In each step, a proven pair is verified on a few elements, and a pair on trial on all. We search in
+the first steps, at powers of two, when the optimizer's state grows or is replaced, and when a pair
+fails. Between the searches, an optimizer without masters costs no operation on a tensor.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.optim import ASGD, Optimizer
+
+_FIRST_STEPS = 4
+"""We search in so many steps at the beginning, and after something has changed."""
+_PATIENT_STEPS = 64
+"""Up to this step, we search in every step while a copy equals weights that have not moved."""
+_VERIFIED_ELEMENTS = 32
+_PIECE_ELEMENTS = 1 << 20
+"""Temporary tensors have at most so many elements."""
+_TRIES = 8
+"""A tensor is compared with at most so many parameters that begin with the same value."""
+_DEPTH = 6
+"""We look into so many levels of containers."""
+_STEPPED = "param_groups[...]['params']"
+_INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+
+
+class Kept(NamedTuple):
+    """A tensor that an optimizer keeps."""
+
+    place: str
+    """The path to it without indices, which it shares with those for the other parameters."""
+    tensor: Tensor
+    owner: Tensor | None
+    """The parameter under which it is stored, if any."""
+
+
+class _Pair(NamedTuple):
+    place: str
+    parameter: Tensor
+    source: Tensor
+    """The master, or the flat vector that contains it."""
+    offset: int = 0
+
+    @property
+    def key(self) -> tuple[str, int]:
+        """What stays the same when `load_state_dict` replaces the master."""
+        return self.place, id(self.parameter)
+
+    @property
+    def master(self) -> Tensor:
+        source = self.source.data
+        if source.shape == self.parameter.shape:
+            return source
+        stop = self.offset + self.parameter.numel()
+        return source.view(-1)[self.offset : stop].view(self.parameter.shape)
+
+
+@dataclass
+class _Record:
+    """What we know of one optimizer."""
+
+    steps: int = 0
+    search_until: int = _FIRST_STEPS
+    layout: tuple[int, ...] = ()
+    kept: list[_Pair] = field(default_factory=list)
+    stepped: list[_Pair] = field(default_factory=list)
+    proven: set[tuple[str, int]] = field(default_factory=set)
+    before_update: dict[int, Tensor] = field(default_factory=dict)
+    """The checksums of the weights before this update, if a search is to follow it."""
+    at_last_search: dict[int, Tensor] = field(default_factory=dict)
+    """The checksums of the weights at the last search for stepped masters."""
+    rivals: set[Optimizer] = field(default_factory=set)
+    """The optimizers that have made a step since that search."""
+
+    @property
+    def is_due(self) -> bool:
+        return self.steps <= self.search_until or self.steps.bit_count() == 1
+
+    def search_again(self) -> None:
+        self.search_until = self.steps + _FIRST_STEPS - 1
+
+    def accept(self, pairs: Sequence[_Pair], earlier: Mapping[int, Tensor]) -> list[_Pair]:
+        """Return the equal pairs in proven places, given `earlier` checksums of the weights."""
+        for pair in pairs:
+            old = earlier.get(id(pair.parameter))
+            if old is None or pair.key in self.proven:
+                continue
+            # Weights that were zero now equal their last step, which an optimizer may store.
+            if old.item() not in (0, _checksum(pair.parameter).item()):
+                self.proven.add(pair.key)
+        places = {place for place, _ in self.proven}
+        waiting = (pair for pair in pairs if pair.place not in places)
+        if self.steps < _PATIENT_STEPS and any(pair.parameter.any() for pair in waiting):
+            self.search_until = max(self.search_until, self.steps + 1)
+        return [pair for pair in pairs if pair.place in places]
+
+    def verified(self, pairs: Sequence[_Pair]) -> list[_Pair]:
+        """Return the pairs that are still equal. If one is not, a search is due."""
+        flags = [_differs(pair, is_sampled=pair.key in self.proven) for pair in pairs]
+        equal = [pair for pair, differs in zip(pairs, _read(flags), strict=True) if not differs]
+        if len(equal) < len(pairs):
+            self.search_again()
+        return equal
+
+
+class MasterWeights:
+    """The masters of a module's trained parameters."""
+
+    def __init__(self, parameters: Sequence[nn.Parameter]) -> None:
+        self._parameters = [p for p in parameters if p.is_floating_point() and p.numel()]
+        self._records: defaultdict[Optimizer, _Record] = defaultdict(_Record)
+
+    def is_updated_through_copies(self, optimizer: Optimizer) -> bool:
+        """Return whether the script copies the parameters of `optimizer` to the module.
+
+        Call it between the optimizer's steps. The first call only notes the weights, since they
+        must be seen to move.
+        """
+        record = self._records[optimizer]
+        record.steps += 1
+        if record.is_due:
+            self._search_stepped(optimizer)
+        return bool(record.stepped)
+
+    def before_update(self, optimizer: Optimizer) -> None:
+        """Verify or find the masters that `optimizer` is about to step."""
+        record = self._records[optimizer]
+        record.steps += 1
+        for other in self._records.values():
+            other.rivals.add(optimizer)
+        record.stepped = record.verified(record.stepped)
+        if record.is_due:
+            self._search_stepped(optimizer)
+            record.before_update = _checksums(self._parameters_in(optimizer))
+
+    def after_update(self, optimizer: Optimizer) -> None:
+        """Verify or find the masters that `optimizer` keeps, and copy those that it has stepped."""
+        record = self._records[optimizer]
+        self._copy_stepped(record)
+        record.kept = record.verified(record.kept)
+        state = vars(optimizer).get("state", ())  # A wrapper may have none of its own.
+        layout = (id(state), len(state), len(optimizer.param_groups))
+        if layout != record.layout:
+            record.layout = layout
+            record.search_again()
+        if record.is_due:
+            pairs = _equal_pairs(self._kept_by(optimizer), self._parameters_in(optimizer))
+            record.kept = record.accept(pairs, record.before_update)
+        record.before_update = {}
+
+    def follow_weights(self) -> None:
+        """Give the masters what the rule has changed in the weights; they keep their lower bits."""
+        for record in self._records.values():
+            for pair in (*record.kept, *record.stepped):
+                for master, weights in _pieces(pair.master, pair.parameter.data):
+                    _follow(master, weights.to(master.device))
+
+    def unexplained(self, optimizer: Optimizer) -> list[Kept]:
+        """Return the tensors that `optimizer` keeps in places without a verified master."""
+        places = {pair.place for pair in self._records[optimizer].kept}
+        return [kept for kept in self._kept_by(optimizer) if kept.place not in places]
+
+    def _parameters_in(self, optimizer: Optimizer) -> list[Tensor]:
+        own = set(map(id, optimized(optimizer)))
+        return [p for p in self._parameters if id(p) in own]
+
+    def _kept_by(self, optimizer: Optimizer) -> list[Kept]:
+        own = optimized(optimizer)
+        seen = set(map(id, own))
+        found = list(_walk(optimizer, "optimizer", None, seen, _DEPTH))
+        for parameter in self._parameters_in(optimizer):
+            for name, value in vars(parameter).items():
+                found += _walk(value, f"parameter.{name}", parameter, seen, _DEPTH)
+        # A view of the weights changes with them anyway.
+        memory = {p.untyped_storage().data_ptr() for p in self._parameters if _is_plain(p)}
+        return [kept for kept in found if kept.tensor.untyped_storage().data_ptr() not in memory]
+
+    def _search_stepped(self, optimizer: Optimizer) -> None:
+        record = self._records[optimizer]
+        known = set(map(id, self._parameters))
+        foreign = [p for p in optimized(optimizer) if id(p) not in known and _is_plain(p)]
+        if not foreign:
+            record.stepped = []
+            return
+        # If an optimizer updates a parameter itself, an equal tensor is only its twin.
+        taken = {id(p) for one in (optimizer, *record.rivals) for p in optimized(one)}
+        for rival in record.rivals - {optimizer}:
+            other = self._records[rival]
+            taken.update(id(pair.parameter) for pair in other.stepped if pair.key in other.proven)
+        free = [p for p in self._parameters if id(p) not in taken]
+        pairs = _equal_pairs([Kept(_STEPPED, tensor, None) for tensor in foreign], free)
+        record.stepped = record.accept(pairs, record.at_last_search)
+        record.at_last_search = _checksums(free)
+        record.rivals.clear()
+
+    def _copy_stepped(self, record: _Record) -> None:
+        proven = [pair for pair in record.stepped if pair.key in record.proven]
+        for pair in proven:
+            pair.parameter.data.copy_(pair.master)
+        # Our own copy would make a wrong pair look right. So if a master on trial has moved, we
+        # leave it alone, and the next search sees whether the script has copied it.
+        on_trial = [pair for pair in record.stepped if pair.key not in record.proven]
+        record.stepped = proven + record.verified(on_trial)
+
+
+def optimized(optimizer: Optimizer) -> list[Tensor]:
+    """Return the tensors in the optimizer's parameter groups."""
+    return [tensor for group in optimizer.param_groups for tensor in group["params"]]
+
+
+def sample(tensor: Tensor, elements: int) -> Tensor:
+    """Return at most so many elements, from the same positions in any memory format."""
+    # An odd stride does not stay in one column of the usual matrices.
+    stride = -(-tensor.numel() // elements) | 1
+    if tensor.is_contiguous():
+        return tensor.detach().view(-1)[::stride]
+    return tensor.detach().take(torch.arange(0, tensor.numel(), stride, device=tensor.device))
+
+
+def _is_plain(tensor: Tensor) -> bool:
+    """Return whether `tensor` has float elements in ordinary memory."""
+    if type(tensor) not in (Tensor, nn.Parameter) or tensor.layout != torch.strided:
+        return False
+    return tensor.is_floating_point() and tensor.numel() > 0 and not tensor.is_meta
+
+
+def _walk(
+    value: object, place: str, owner: Tensor | None, seen: set[int], depth: int
+) -> Iterator[Kept]:
+    """Yield the tensors in nested containers and optimizers, each once."""
+    if id(value) in seen or depth < 0:
+        return
+    if isinstance(value, Tensor):
+        seen.add(id(value))
+        if _is_plain(value):
+            yield Kept(place, value, owner)
+    elif isinstance(value, list | tuple):
+        for item in value:
+            yield from _walk(item, f"{place}[...]", owner, seen, depth - 1)
+    elif isinstance(value, dict):
+        for key, item in value.items():
+            if isinstance(key, Tensor):
+                yield from _walk(item, f"{place}[...]", key, seen, depth - 1)
+            elif isinstance(key, str) and "." not in key:  # With a dot, it names a parameter.
+                yield from _walk(item, f"{place}[{key!r}]", owner, seen, depth - 1)
+            else:
+                yield from _walk(item, f"{place}[...]", owner, seen, depth - 1)
+    elif isinstance(value, Optimizer) or "param_groups" in getattr(value, "__dict__", ()):
+        seen.add(id(value))
+        if isinstance(value, ASGD):
+            # Its average equals the weights until the averaging begins, but is never read.
+            seen.update(id(state["ax"]) for state in value.state.values() if "ax" in state)
+        for name, item in vars(value).items():
+            yield from _walk(item, f"{place}.{name}", owner, seen, depth - 1)
+
+
+def _equal_pairs(tensors: Sequence[Kept], parameters: Sequence[Tensor]) -> list[_Pair]:
+    """Return the tensors and slices whose cast equals a parameter."""
+    if not tensors or not parameters:
+        return []
+    index = _Index(parameters)
+    firsts = _read([sample(kept.tensor, 1) for kept in tensors])
+    return [pair for both in zip(tensors, firsts, strict=True) for pair in index.pairs(*both)]
+
+
+class _Index:
+    """Finds parameters by their first element, so that few tensors are compared in full."""
+
+    def __init__(self, parameters: Sequence[Tensor]) -> None:
+        self._parameters = parameters
+        self._dtypes = list(dict.fromkeys(p.dtype for p in parameters))
+        self._numbers: defaultdict[tuple[object, ...], list[int]] = defaultdict(list)
+        self._last: dict[str, int] = {}
+        """For each place, the number of the parameter that was matched last."""
+        self._matched: set[tuple[str, int]] = set()
+        firsts = _read([sample(p, 1) for p in parameters])
+        for number, (parameter, first) in enumerate(zip(parameters, firsts, strict=True)):
+            for condition in (id(parameter), parameter.shape, None):
+                self._numbers[parameter.dtype, first, condition].append(number)
+
+    def pairs(self, kept: Kept, first: float) -> Iterator[_Pair]:
+        """Yield the pair of the whole tensor, or else those of its consecutive slices."""
+        tensor = kept.tensor
+        if kept.owner is not None:
+            pair = self._match(kept, 0, first, id(kept.owner))
+        else:
+            pair = self._match(kept, 0, first, tensor.shape) or self._match(kept, 0, first, None)
+        while pair is not None:
+            yield pair
+            offset = pair.offset + pair.parameter.numel()
+            if offset == tensor.numel() or kept.owner is not None:
+                return
+            pair = self._match(kept, offset, tensor.detach().view(-1)[offset].item(), None)
+
+    def _match(self, kept: Kept, offset: int, first: float, condition: object) -> _Pair | None:
+        for number in islice(self._options(kept, first, condition), _TRIES):
+            pair = _Pair(kept.place, self._parameters[number], kept.tensor, offset)
+            if _fits(pair) and not _differs(pair, is_sampled=False):
+                self._last[kept.place] = number
+                self._matched.add((kept.place, number))
+                return pair
+        return None
+
+    def _options(self, kept: Kept, first: float, condition: object) -> Iterator[int]:
+        for dtype in self._dtypes:
+            if dtype != kept.tensor.dtype and dtype.itemsize >= kept.tensor.dtype.itemsize:
+                continue
+            cast = torch.tensor(first, dtype=dtype, device="cpu").item()
+            numbers = self._numbers.get((dtype, cast, condition), [])
+            # Norms and biases begin alike. Their masters are usually in the module's order.
+            start = bisect(numbers, self._last.get(kept.place, -1))
+            for position in range(start, start + len(numbers)):
+                number = numbers[position % len(numbers)]
+                if (kept.place, number) not in self._matched:
+                    yield number
+
+
+def _fits(pair: _Pair) -> bool:
+    source = pair.source
+    if source.shape == pair.parameter.shape:
+        return pair.offset == 0
+    is_flat = source.is_contiguous() and source.numel() in source.shape
+    return is_flat and pair.offset + pair.parameter.numel() <= source.numel()
+
+
+def _read(scalars: Sequence[Tensor]) -> list[float]:
+    """Return the values of tensors with one element, with one wait for each device and dtype."""
+    groups = defaultdict(list)
+    for number, scalar in enumerate(scalars):
+        groups[scalar.device, scalar.dtype].append(number)
+    values: dict[int, float] = {}
+    for numbers in groups.values():
+        joined = torch.stack([scalars[number] for number in numbers])
+        values.update(zip(numbers, joined.flatten().tolist(), strict=True))
+    return [values[number] for number in range(len(scalars))]
+
+
+def _bits(tensor: Tensor) -> Tensor:
+    return tensor.detach().view(_INTEGERS[tensor.element_size()])
+
+
+def _checksum(tensor: Tensor) -> Tensor:
+    """Return a sum that notices a change of any element. It overflows, and needs no copy."""
+    bits = _bits(tensor)
+    return bits.sum(dtype=bits.dtype)
+
+
+def _checksums(tensors: Sequence[Tensor]) -> dict[int, Tensor]:
+    return {id(tensor): _checksum(tensor) for tensor in tensors}
+
+
+def _differs(pair: _Pair, *, is_sampled: bool) -> Tensor:
+    """Return whether the master's cast differs from the weights, without waiting for the answer."""
+    master = pair.master
+    weights = pair.parameter.data
+    if is_sampled:
+        master = sample(master, _VERIFIED_ELEMENTS)
+        weights = sample(weights, _VERIFIED_ELEMENTS)
+    flags = [(_bits(wide.to(own)) != _bits(own)).any() for wide, own in _pieces(master, weights)]
+    return torch.stack(flags).any()
+
+
+def _pieces(master: Tensor, weights: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
+    """Yield corresponding views of two tensors of one shape, small enough to be copied."""
+    if master.numel() <= _PIECE_ELEMENTS:
+        yield master, weights
+        return
+    longest = master.shape.index(max(master.shape))
+    for halves in zip(master.chunk(2, longest), weights.chunk(2, longest), strict=True):
+        yield from _pieces(*halves)
+
+
+def _follow(master: Tensor, weights: Tensor) -> None:
+    if master.dtype == weights.dtype:
+        master.copy_(weights)
+        return
+    cast = master.to(weights.dtype)
+    moved = (master - cast).add_(weights)
+    # The lower bits of a large value may be too much for a smaller one.
+    is_right = _bits(moved.to(weights.dtype)) == _bits(weights)
+    moved = torch.where(is_right, moved, weights)
+    master.copy_(torch.where(_bits(cast) == _bits(weights), master, moved))

@@ -1,0 +1,229 @@
+"""Notice an optimizer or a script that undoes the exchange in a way that `masters.py` cannot mend.
+
+*By behavior.* Some elements of the weights are read around an exchange and around the next update.
+An element's change is gone if the update leaves it near its value from before the exchange. A
+gradient can do that to some elements, but not to nearly all of the change, several times in a row.
+Elements that are zero or at a bound do not count, since pruning and clipping put them back rightly.
+The samples are judged one step later, so no GPU is waited for. After the first exchanges, we look
+only at one exchange after each power of two of the steps.
+
+*By structure.* Some optimizers pull the weights toward a tensor of their own slowly or rarely,
+which looks like a gradient. So in the first steps, we look for tensors that are nearly the weights
+but no masters. The optimizer may only read them, and the warning says so.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from arignote.base.accelerator import Reading
+from arignote.session.masters import MasterWeights, optimized, sample
+
+_Values = NDArray[np.float64]
+
+_ELEMENTS = 1 << 14
+"""About so many elements are read of all parameters together. An exchange may change few."""
+_FEW_ELEMENTS = 64
+_FIRST_EXCHANGES = 12
+_IDLE_STEPS = 2048
+"""If the rule changes nothing in so many steps, as with equal data, we stop looking."""
+_REPEATS = 3
+"""So many exchanges in a row must be undone."""
+_GONE_SHARE = 0.8
+"""An exchange is undone if this share of its squared change is gone."""
+_FIRST_STEPS = 4
+_SIGHTINGS = 2
+"""A tensor must be nearly the weights in so many of the first steps."""
+_NEAR = 0.5
+"""Its distance from them is then below this share of their standard deviation."""
+
+_ADVICE = "each worker trains alone or loses the others' work: use the rule bsp"
+
+
+@dataclass
+class _Exchange:
+    """The samples around one step of the rule, in the order in which they are taken."""
+
+    step: int
+    before: Reading
+    after: Reading | None = None
+    before_update: Reading | None = None
+    after_update: Reading | None = None
+
+
+class OverwriteCheck:
+    """Watches whether what a rule adds to the trained `parameters` of `module` stays there."""
+
+    def __init__(
+        self, module: nn.Module, parameters: Sequence[nn.Parameter], masters: MasterWeights
+    ) -> None:
+        self._parameters = [p for p in parameters if p.is_floating_point() and p.numel()]
+        self._names = {id(p): name for name, p in module.named_parameters()}
+        self._masters = masters
+        self._elements = max(_FEW_ELEMENTS, _ELEMENTS // max(1, len(self._parameters)))
+        self._lengths = [len(sample(p, self._elements)) for p in self._parameters]
+        self._is_done = not self._parameters
+        self._steps = 0
+        self._next_look = 0
+        self._exchanges = 0
+        self._last_exchange = 0
+        self._period = 0
+        self._open: _Exchange | None = None
+        self._complete: _Exchange | None = None
+        self._undone: Counter[Optimizer | None] = Counter()
+        """For the parameters of each optimizer, and the rest, the exchanges undone in a row."""
+        self._sightings: Counter[tuple[Optimizer, str]] = Counter()
+
+    def before_update(self) -> None:
+        """Note what the script has made of the weights; call it before any optimizer's step."""
+        if self._open is not None and self._open.before_update is None:
+            self._open.before_update = self._sample()
+
+    def after_update(self, optimizers: Sequence[Optimizer]) -> str:
+        """Return a warning, once, or an empty string; call it before the rule's changes."""
+        if self._is_done:
+            return ""
+        self._steps += 1
+        warning = self._by_behavior(optimizers) or self._by_structure(optimizers)
+        self._complete = self._open
+        self._open = None
+        if warning or self._steps > self._next_look + _IDLE_STEPS:
+            self._is_done = True
+            return warning
+        is_looking = self._steps >= self._next_look
+        if self._complete is not None or is_looking:
+            now = self._sample()
+            if self._complete is not None:
+                self._complete.after_update = now
+            if is_looking:
+                self._open = _Exchange(self._steps, now)
+        return ""
+
+    def after_exchange(self) -> None:
+        """Note the weights that the rule's step has left, whether it has exchanged or not."""
+        if self._open is not None:
+            self._open.after = self._sample()
+
+    def _sample(self) -> Reading:
+        device = self._parameters[0].device
+        return Reading(torch.cat([sample(p, self._elements).to(device) for p in self._parameters]))
+
+    def _by_behavior(self, optimizers: Sequence[Optimizer]) -> str:
+        exchange = self._complete
+        if exchange is None or exchange.after is None or exchange.after_update is None:
+            return ""
+        before = _values(exchange.before.get())
+        added = _values(exchange.after.get()) - before
+        if not added.any():
+            return ""
+        for reading in (exchange.before_update, exchange.after_update):
+            if reading is not None:
+                added[self._is_pinned(_values(reading.get()))] = 0
+        left = _values(exchange.after_update.get()) - before
+        # One optimizer may overwrite its parameters while another one keeps the exchange.
+        owners = {id(p): optimizer for optimizer in optimizers for p in optimized(optimizer)}
+        for owner in (*optimizers, None):
+            is_member = [owners.get(id(p)) is owner for p in self._parameters]
+            own = np.repeat(is_member, self._lengths)
+            self._count(owner, added[own], left[own])
+            if self._undone[owner] == _REPEATS:
+                largest = np.abs(added * own).argmax()
+                return self._undone_warning(int(largest))
+        self._plan(exchange.step)
+        return ""
+
+    def _is_pinned(self, values: _Values) -> NDArray[np.bool_]:
+        """Return which elements are zero, or the largest or smallest of their parameter."""
+        parts = np.split(values, np.cumsum(self._lengths)[:-1])
+        return np.concatenate([(x == 0) | (x == x.max()) | (x == x.min()) for x in parts])
+
+    def _count(self, owner: Optimizer | None, added: _Values, left: _Values) -> None:
+        """Count an exchange, given what it has `added` and what the next update has `left`."""
+        squares = added**2
+        total = squares.sum()
+        if total <= 2 * squares.max(initial=0):
+            return  # A single element may have gone back by chance.
+        is_gone = np.abs(left) < np.abs(added) / 2
+        kept_share = (left * added).sum() / total
+        if squares[is_gone].sum() > _GONE_SHARE * total and abs(kept_share) < 1 - _GONE_SHARE:
+            self._undone[owner] += 1
+        else:
+            del self._undone[owner]
+
+    def _plan(self, step: int) -> None:
+        """Choose the next step to look at, after an exchange in `step`."""
+        self._exchanges += 1
+        gap = step - self._last_exchange
+        self._last_exchange = step
+        self._period = min(gap, self._period or gap)
+        periods = 1
+        is_suspicious = bool(self._undone) and self._exchanges < 8 * _FIRST_EXCHANGES
+        if self._exchanges >= _FIRST_EXCHANGES and not is_suspicious:
+            distance = (1 << step.bit_length()) - step
+            periods = -(-distance // self._period)
+        self._next_look = step + periods * self._period
+
+    def _undone_warning(self, element: int) -> str:
+        number = int(np.searchsorted(np.cumsum(self._lengths), element, side="right"))
+        name = self._names.get(id(self._parameters[number]), "the weights")
+        return (
+            f"what the exchange added to {name} was gone after the next step, {_REPEATS} times in "
+            f"a row, so the optimizer or the script overwrites the weights, and {_ADVICE}"
+        )
+
+    def _by_structure(self, optimizers: Sequence[Optimizer]) -> str:
+        if self._steps > _FIRST_STEPS:
+            return ""
+        for optimizer in optimizers:
+            for place in self._places_near_weights(optimizer):
+                self._sightings[optimizer, place] += 1
+                if self._sightings[optimizer, place] == _SIGHTINGS:
+                    return (
+                        f"the optimizer {type(optimizer).__name__} keeps nearly the weights in "
+                        f"{place}, which the exchange does not reach; if it overwrites the weights "
+                        f"from there, {_ADVICE}"
+                    )
+        return ""
+
+    def _places_near_weights(self, optimizer: Optimizer) -> Iterator[str]:
+        """Yield the places in which most tensors are nearly their parameters."""
+        votes: defaultdict[str, list[bool]] = defaultdict(list)
+        pairs = list(self._with_parameters(optimizer))
+        # All copies are started before the first is waited for.
+        readings = [[Reading(sample(x, _FEW_ELEMENTS)) for x in both] for _, *both in pairs]
+        for (place, _, _), (kept, own) in zip(pairs, readings, strict=True):
+            weights = _values(own.get())
+            difference = _values(kept.get().to(own.get().dtype)) - weights
+            # Constant weights resemble any constant. An equal tensor may yet prove to be a master.
+            if weights.std() > 0 and difference.any():
+                distance = np.sqrt(np.mean(difference**2))
+                votes[place] += [distance < _NEAR * weights.std()] * len(weights)
+        return (place for place, are_near in votes.items() if np.mean(are_near) > 0.5)
+
+    def _with_parameters(self, optimizer: Optimizer) -> Iterator[tuple[str, Tensor, Tensor]]:
+        """Yield each unexplained tensor's place, the tensor, and the parameter that it is for."""
+        known = set(map(id, self._parameters))
+        by_shape = defaultdict(list)
+        for parameter in optimized(optimizer):
+            by_shape[parameter.shape].append(parameter)
+        counts: Counter[tuple[str, torch.Size]] = Counter()
+        for place, tensor, owner in self._masters.unexplained(optimizer):
+            alike = by_shape[tensor.shape]
+            if owner is None and alike:
+                # A list of copies is in the order of the optimizer's parameters.
+                owner = alike[counts[place, tensor.shape] % len(alike)]
+                counts[place, tensor.shape] += 1
+            if owner is not None and id(owner) in known and owner.numel() == tensor.numel():
+                yield place, tensor, owner
+
+
+def _values(tensor: Tensor) -> _Values:
+    return tensor.double().nan_to_num(0, 0, 0).numpy()
