@@ -1,0 +1,505 @@
+"""Worker 0's buffers follow to the other workers, a few steps late and in few bytes.
+
+DDP broadcasts all buffers before each forward pass, which would make the workers wait for each
+other in every step. Under a rule whose workers differ, this takes its place:
+
+1. Every worker keeps a copy of worker 0's buffers, as far as they are *known*. In the same few
+   steps, all workers *look*: they compare their buffers with that copy, and note their values.
+   Only a comparison finds every change, since some writes do not raise a tensor's version.
+2. Worker 0 begins a *transfer* for each buffer that has changed. While transfers are open, it
+   sends one *frame* in each step, with as many of their bytes as its allowance permits.
+3. The others read a frame exactly `_DELAY_STEPS` later, so no result depends on timing. When a
+   transfer is complete, they correct the elements that differed from worker 0's at the look.
+   If worker 0 had no change to report, they correct their buffer with the known copy.
+
+A correction gives an element worker 0's value or leaves it alone, and computes nothing. So a
+variance stays positive, and an index stays in its range. If a correction overwrites what the
+script has set in the meantime, a later look finds the difference and mends it.
+"""
+
+from __future__ import annotations
+
+import json
+import threading
+import weakref
+import zlib
+from collections import defaultdict, deque
+from collections.abc import Set
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor, nn
+
+from arignote.comm.base import Communicator, Request
+from arignote.replica.base import overwrite
+from arignote.replica.buffers import buffers_of
+
+_DELAY_STEPS = 4
+"""A frame has this many steps to arrive."""
+_LOOK_STEPS = 8
+_LARGE_LOOK_STEPS = 32
+"""Large buffers are mostly constant, and it takes time to compare them."""
+_LARGE_BYTES = 1 << 18
+_TRANSFER_STEPS = 32
+"""A transfer that takes longer causes the warning."""
+
+_SHARE = 1 / 8
+"""The part of the rule's bytes that the buffers may add."""
+_FLOOR_BYTES = 1 << 13
+"""Each worker may get this much in a step, however little the rule sends."""
+_FIRST_STEPS = 4
+_FIRST_FLOOR_BYTES = 1 << 16
+"""The floor in the first steps, because buffers that start from the first batch are urgent."""
+
+_PIECE_BYTES = 60_000
+"""MPI over TCP and gloo both send a message of this size without waiting for its receiver."""
+_NAP_SECONDS = 0.005
+_TAG = 1
+_END = -1
+"""The allowance in the head of worker 0's last frame."""
+_WHAT = "the broadcast of buffers"
+
+_INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64, 16: torch.int64}
+"""The dtype that holds the bits of an element, by the size of that element."""
+_COUNTING = {torch.int8, *_INTEGERS.values(), torch.half, torch.bfloat16, torch.float, torch.double}
+"""The dtypes that a counter may have."""
+
+
+class BufferBroadcast:
+    """Lets the buffers of `module`, which are equal on all workers now, follow worker 0's.
+
+    Args:
+        comm: nobody else may use it.
+        ignored: the names of the buffers that each worker keeps to itself.
+    """
+
+    def __init__(self, module: nn.Module, comm: Communicator, ignored: Set[str]) -> None:
+        self._comm = comm
+        self._side: _Sender | _Receiver | None = None
+        if comm.size == 1:
+            return
+        buffers = _Buffers(module, ignored)
+        if comm.rank == 0:
+            self._side = _Sender(buffers, comm)
+        else:
+            self._side = _Receiver(buffers, comm)
+
+    def after_step(self, step: int, sent_bytes: int) -> str:
+        """Send or apply what is due; return a warning once on worker 0, and otherwise "".
+
+        Args:
+            step: 1, 2, 3 and so on, without a gap.
+            sent_bytes: what this worker's rule has sent so far.
+
+        Raises:
+            LostWorkerError: a frame of worker 0 did not arrive before the deadline.
+        """
+        if isinstance(self._side, _Sender):
+            return self._side.after_step(step, sent_bytes)
+        if isinstance(self._side, _Receiver):
+            self._side.after_step(step)
+        return ""
+
+    def deliver(self) -> None:
+        """End this worker's training, so that nobody waits for its later steps; never waits."""
+        if isinstance(self._side, _Sender):
+            self._side.end()
+
+    def close(self) -> None:
+        """Complete all requests and free the communicator; collective, after `deliver`."""
+        if self._side is not None:
+            self._side.drain()
+        self._side = None
+        self._comm.close()
+
+
+class _Buffers:
+    """This worker's buffers, and what it knows of worker 0's."""
+
+    def __init__(self, module: nn.Module, ignored: Set[str]) -> None:
+        self._module = weakref.ref(module)
+        self._ignored = frozenset(ignored)
+        self.known = {name: _copy(buffer) for name, buffer in self.present().items()}
+        """These tensors are replaced, but never changed, so looks can share them."""
+
+    def present(self) -> dict[str, Tensor]:
+        """Return the buffers that the module has now."""
+        module = self._module()
+        if module is None:
+            return {}
+        found = buffers_of(module).items()
+        return {name: one for name, one in found if name not in self._ignored and _is_plain(one)}
+
+    def look(self, step: int, skipped: Set[str] = frozenset()) -> dict[str, Tensor]:
+        """Return the values of the buffers that are due: the known tensor if equal, or a copy."""
+        present = self.present()
+        # A buffer that has vanished counts as empty, so that the others forget its last value.
+        vanished = dict.fromkeys(self.known, torch.empty(0))
+        includes_large = step == 1 or step % _LARGE_LOOK_STEPS == 0
+        values = {}
+        for name, buffer in (vanished | present).items():
+            if name not in skipped and (includes_large or buffer.nbytes <= _LARGE_BYTES):
+                values[name] = self._value(name, buffer)
+        return values
+
+    def _value(self, name: str, buffer: Tensor) -> Tensor:
+        if name in self.known and _are_alike(self.known[name], buffer):
+            self.known[name] = self.known[name].to(buffer.device)
+            if torch.equal(_words(self.known[name]), _words(buffer)):
+                return self.known[name]
+        return _copy(buffer)
+
+    def correct(self, earlier: dict[str, Tensor]) -> None:
+        """Correct the buffers that had these values when worker 0's had the known ones."""
+        if not earlier:
+            return
+        present = self.present()
+        for name, own in earlier.items():
+            buffer = present.get(name)
+            theirs = self.known[name]
+            if buffer is None or not (_are_alike(buffer, own) and _are_alike(buffer, theirs)):
+                continue
+            theirs = theirs.to(buffer.device, non_blocking=True)
+            # A buffer that was made in inference mode can be written only in that mode.
+            with torch.inference_mode(buffer.is_inference()):
+                overwrite(buffer, _corrected(buffer.detach(), own.to(buffer.device), theirs))
+
+
+@dataclass
+class _Transfer:
+    """The value that one of worker 0's buffers had at a look, on its way."""
+
+    step: int
+    """The step of that look."""
+    value: Tensor
+    """It is contiguous and on the CPU."""
+    own: Tensor | None = None
+    """The receiver's value at the same look."""
+    done_bytes: int = 0
+
+    @property
+    def left_bytes(self) -> int:
+        return self.value.nbytes - self.done_bytes
+
+    def advance(self, most_bytes: int) -> Tensor:
+        """Return a view of the next bytes, and count them as done."""
+        portion = _bytes(self.value)[self.done_bytes : self.done_bytes + most_bytes]
+        self.done_bytes += len(portion)
+        return portion
+
+
+def _next_portions(transfers: dict[str, _Transfer], allowance: int) -> list[Tensor]:
+    """Advance the transfers by one frame; return its portions, which all workers cut alike.
+
+    Buffers of similar size queue in one lane, and the lanes share the allowance equally. So a
+    small buffer never waits for a large one, and a large one is not passed over forever.
+    """
+    lanes = defaultdict(list)
+    for transfer in transfers.values():
+        # The lanes end at 16 kB, 256 kB, 4 MB and so on.
+        lane = (transfer.value.nbytes >> 11).bit_length() // 4
+        lanes[lane].append(transfer)
+    portions = []
+    for number, lane in enumerate(sorted(lanes)):
+        share = allowance // (len(lanes) - number)
+        for transfer in lanes[lane]:
+            if share and transfer.left_bytes:
+                portion = transfer.advance(share)
+                portions.append(portion)
+                share -= len(portion)
+                allowance -= len(portion)
+    return portions
+
+
+def _pop_complete(transfers: dict[str, _Transfer]) -> dict[str, _Transfer]:
+    names = [name for name, transfer in transfers.items() if not transfer.left_bytes]
+    return {name: transfers.pop(name) for name in names}
+
+
+class _Outbox:
+    """Worker 0's open sends.
+
+    MPI moves data only inside its calls. If worker 0 were in a barrier of the script, a worker
+    that still needs a frame would never come to that barrier. So a thread polls what stays open.
+    """
+
+    def __init__(self, comm: Communicator) -> None:
+        self._comm = comm
+        self._requests: deque[Request] = deque()
+        self._lock = threading.Condition()
+        """Only one thread may use the communicator at a time."""
+        self._is_polling = False
+
+    def send(self, messages: list[Tensor]) -> None:
+        """Begin to send these messages to all other workers."""
+        with self._lock:
+            for message in messages:
+                for other in self._comm.others:
+                    self._requests.append(self._comm.send(message, other, _TAG))
+            # Some versions of Python start no thread in an exit handler.
+            may_start = self._comm.thread_multiple and threading.main_thread().is_alive()
+            if self.poll() and may_start and not self._is_polling:
+                self._is_polling = True
+                threading.Thread(target=self._keep_polling, name="buffers", daemon=True).start()
+
+    def poll(self) -> bool:
+        """Return whether a send is still open."""
+        with self._lock:
+            while self._requests and self._requests[0].done():
+                self._requests.popleft()
+            return bool(self._requests)
+
+    def _keep_polling(self) -> None:
+        with self._lock:
+            # After an error in a script, no thread may be inside MPI when that is finalized.
+            while threading.main_thread().is_alive() and self.poll():
+                self._lock.wait(_NAP_SECONDS)
+            self._is_polling = False
+
+    def wait(self) -> None:
+        with self._lock:
+            self._comm.wait(list(self._requests), _WHAT)
+            self._requests.clear()
+
+
+class _Sender:
+    """Worker 0's side.
+
+    A frame has a head of three numbers: the allowance, the length of the announcement, and the
+    length of the body. The body is the announcement of new transfers, followed by the portions.
+    """
+
+    def __init__(self, buffers: _Buffers, comm: Communicator) -> None:
+        self._buffers = buffers
+        self._outbox = _Outbox(comm)
+        self._receivers = comm.size - 1
+        self._transfers: dict[str, _Transfer] = {}
+        self._spent_bytes = 0
+        """What each of the other workers has been sent."""
+        self._has_warned = False
+        self._has_ended = False
+
+    def after_step(self, step: int, sent_bytes: int) -> str:
+        self._outbox.poll()
+        if self._has_ended or not (_is_look(step) or self._transfers):
+            return ""
+        announcement = self._begin_transfers(step)
+        allowance = max(self._allowance(step, sent_bytes) - len(announcement), 0)
+        body = torch.cat([announcement, *_next_portions(self._transfers, allowance)])
+        head = torch.tensor([allowance, len(announcement), len(body)], device="cpu")
+        self._outbox.send([head, *_pieces(body)])
+        self._spent_bytes += len(body)
+        _pop_complete(self._transfers)
+        return self._warning(step)
+
+    def _begin_transfers(self, step: int) -> Tensor:
+        """Begin a transfer for each buffer that has changed; return their announcement."""
+        entries = []
+        if _is_look(step):
+            for name, value in self._buffers.look(step, self._transfers.keys()).items():
+                if value is not self._buffers.known.get(name):
+                    self._buffers.known[name] = value
+                    self._transfers[name] = _Transfer(step, value.cpu())
+                    entries.append([name, str(value.dtype).removeprefix("torch."), value.shape])
+        if not entries:
+            return _empty(0)
+        # The names of a deep model would otherwise take more than the floor.
+        text = zlib.compress(json.dumps(entries).encode())
+        return torch.frombuffer(bytearray(text), dtype=torch.uint8)
+
+    def _allowance(self, step: int, sent_bytes: int) -> int:
+        """Return how many bytes each of the other workers may get in this step."""
+        earned = int(sent_bytes * _SHARE / self._receivers)
+        # The mean of all steps avoids a burst after a round of the rule.
+        share = min(earned // step, earned - self._spent_bytes)
+        if step <= _FIRST_STEPS:
+            return max(share, _FIRST_FLOOR_BYTES)
+        return max(share, _FLOOR_BYTES)
+
+    def _warning(self, step: int) -> str:
+        is_late = any(step - one.step >= _TRANSFER_STEPS for one in self._transfers.values())
+        if self._has_warned or not is_late:
+            return ""
+        self._has_warned = True
+        sizes = {name: transfer.value.nbytes for name, transfer in self._transfers.items()}
+        largest = max(sizes, key=sizes.__getitem__)
+        return (
+            f"worker 0's changed buffers are too large to reach the others in {_TRANSFER_STEPS} "
+            f"steps (the largest is {largest}, with {sizes[largest] / 1000:,.0f} kB), so the "
+            "workers' buffers stay different for longer: use the rule bsp if they must be equal, "
+            "or pass broadcast_buffers=False to DDP if each worker may keep its own"
+        )
+
+    def end(self) -> None:
+        if not self._has_ended:
+            self._has_ended = True
+            self._outbox.send([torch.tensor([_END, 0, 0], device="cpu")])
+
+    def drain(self) -> None:
+        self.end()
+        self._outbox.wait()
+
+
+@dataclass
+class _Frame:
+    allowance: int
+    announcement: Tensor
+    portions: Tensor
+    requests: list[Request]
+    """The tensors are filled when these are done."""
+
+
+class _Receiver:
+    """The side of every other worker, which repeats worker 0's steps `_DELAY_STEPS` later."""
+
+    def __init__(self, buffers: _Buffers, comm: Communicator) -> None:
+        self._buffers = buffers
+        self._comm = comm
+        self._transfers: dict[str, _Transfer] = {}
+        self._looks: dict[int, dict[str, Tensor]] = {}
+        """This worker's values at each look whose frame it has not read yet."""
+        self._frames: deque[_Frame] = deque()
+        self._head = torch.empty(3, dtype=torch.int64, device="cpu")
+        self._head_request: Request | None = comm.receive(self._head, 0, _TAG)
+        """It is None once worker 0 has ended."""
+
+    def after_step(self, step: int) -> None:
+        self._poll()
+        due = step - _DELAY_STEPS
+        if due in self._looks or self._transfers:
+            values = self._looks.pop(due, {})
+            frame = self._next_frame()
+            if frame is not None:
+                self._read(frame, due, values)
+        if _is_look(step):
+            self._looks[step] = self._buffers.look(step)
+
+    def _poll(self) -> None:
+        """Begin to receive each frame whose head has arrived, and let MPI move the data."""
+        while self._head_request is not None and self._head_request.done():
+            self._receive_body()
+        for frame in self._frames:
+            frame.requests = [request for request in frame.requests if not request.done()]
+
+    def _receive_body(self) -> None:
+        allowance, announced_bytes, body_bytes = self._head.tolist()
+        if allowance == _END:
+            self._head_request = None
+            return
+        body = _empty(body_bytes)
+        requests = [self._comm.receive(piece, 0, _TAG) for piece in _pieces(body)]
+        frame = _Frame(allowance, body[:announced_bytes], body[announced_bytes:], requests)
+        self._frames.append(frame)
+        self._head_request = self._comm.receive(self._head, 0, _TAG)
+
+    def _next_frame(self) -> _Frame | None:
+        """Wait for the next frame; return None if worker 0 has ended before it."""
+        if not self._frames and self._head_request is not None:
+            self._comm.wait([self._head_request], _WHAT)
+            self._receive_body()
+        if not self._frames:
+            return None
+        self._comm.wait(self._frames[0].requests, _WHAT)
+        return self._frames.popleft()
+
+    def _read(self, frame: _Frame, step: int, values: dict[str, Tensor]) -> None:
+        """Apply the frame of `step`; `values` are this worker's own if that step had a look."""
+        self._begin_transfers(frame.announcement, step, values)
+        start = 0
+        for portion in _next_portions(self._transfers, frame.allowance):
+            portion.copy_(frame.portions[start : start + len(portion)])
+            start += len(portion)
+        known = self._buffers.known
+        # A buffer without a transfer had its known value on worker 0, but perhaps not here.
+        unchanged = (values.keys() & known.keys()) - self._transfers.keys()
+        earlier = {
+            name: values[name] for name in sorted(unchanged) if values[name] is not known[name]
+        }
+        for name, transfer in _pop_complete(self._transfers).items():
+            known[name] = transfer.value
+            if transfer.own is not None:
+                earlier[name] = transfer.own
+        self._buffers.correct(earlier)
+
+    def _begin_transfers(self, announcement: Tensor, step: int, values: dict[str, Tensor]) -> None:
+        if not len(announcement):
+            return
+        for name, dtype, shape in json.loads(zlib.decompress(announcement.numpy().tobytes())):
+            value = torch.empty(shape, dtype=getattr(torch, dtype), device="cpu")
+            self._transfers[name] = _Transfer(step, value, values.get(name))
+
+    def drain(self) -> None:
+        while self._next_frame() is not None:
+            pass
+
+
+def _corrected(now: Tensor, own: Tensor, theirs: Tensor) -> Tensor:
+    """Return the new values of a buffer, which was `own` here when it was `theirs` on worker 0."""
+    # An element that was equal then needs no correction, however it has moved since.
+    is_replaced = _bits(own) != _bits(theirs)
+    if now.dtype in _COUNTING:
+        # A whole number that has moved since may be a counter, so it can only catch up.
+        is_counter = now != own
+        if now.is_floating_point():
+            for values in (now, own, theirs):
+                is_counter &= values == values.round()
+        catches_up = (own < now) & (now < theirs)
+        is_replaced &= (catches_up | ~is_counter).reshape(-1)
+    bits = torch.where(is_replaced, _bits(theirs), _bits(now))
+    return bits.view(now.dtype).view(now.shape)
+
+
+def _is_look(step: int) -> bool:
+    # Many buffers are set in the first steps.
+    return step in (1, 2, 4) or step % _LOOK_STEPS == 0
+
+
+def _is_plain(buffer: Tensor) -> bool:
+    """Return whether each element has bytes of its own, which we can read and write."""
+    is_lazy = nn.parameter.is_lazy(buffer)
+    if is_lazy or buffer.is_meta or buffer.is_quantized or buffer.is_nested:
+        return False
+    # A subclass that wraps other tensors has no memory.
+    if buffer.numel() and not buffer.data_ptr():
+        return False
+    strides = zip(buffer.shape, buffer.stride(), strict=True)
+    is_expanded = any(length > 1 and stride == 0 for length, stride in strides)
+    return not is_expanded
+
+
+def _are_alike(one: Tensor, other: Tensor) -> bool:
+    return one.shape == other.shape and one.dtype == other.dtype
+
+
+def _copy(buffer: Tensor) -> Tensor:
+    return buffer.detach().clone(memory_format=torch.contiguous_format)
+
+
+def _bytes(tensor: Tensor) -> Tensor:
+    """Return the bytes of a tensor as a vector, which is a view if the tensor is contiguous."""
+    dense = tensor.detach().resolve_conj().resolve_neg().contiguous()
+    # A contiguous tensor of one element may still have any stride.
+    return dense.as_strided([dense.numel()], [1]).view(torch.uint8)
+
+
+def _bits(tensor: Tensor) -> Tensor:
+    """Return the elements as integers, so that any dtype can be compared, and NaN equals NaN."""
+    return _bytes(tensor).view(_INTEGERS[tensor.element_size()])
+
+
+def _words(tensor: Tensor) -> Tensor:
+    """Return the bits in a form that is quick to compare with those of a similar tensor."""
+    data = _bytes(tensor)
+    if not len(data) or len(data) % 8:
+        return data
+    if data.storage_offset() % 8:
+        data = data.clone()
+    return data.view(torch.int64)
+
+
+def _empty(length: int) -> Tensor:
+    return torch.empty(length, dtype=torch.uint8, device="cpu")
+
+
+def _pieces(body: Tensor) -> list[Tensor]:
+    return [body[start : start + _PIECE_BYTES] for start in range(0, len(body), _PIECE_BYTES)]
