@@ -77,7 +77,7 @@ def training_step(name: str, method: str) -> Callable[[], int]:
 def work(names: list[str], methods: list[str]) -> None:
     """Run as one worker; worker 0 prints a line of JSON for each model."""
     import arignote
-    from arignote.script.process import process
+    from arignote.session.process import process
     from arignote.tools.bench.harness import Case, gloo_group, measure
 
     comm = process().groups.workers

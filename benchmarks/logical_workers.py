@@ -17,7 +17,7 @@ import torch
 
 import arignote
 from arignote.recorder.summary import markdown_table
-from arignote.script.process import process
+from arignote.session.process import process
 from arignote.tools.bench.harness import Case, gloo_group, measure
 from arignote.tools.doctor.self_test_worker import trainer_for
 

@@ -16,7 +16,7 @@ from torch import nn
 
 import arignote
 from arignote.models.resnet import ResNet18
-from arignote.script.process import process
+from arignote.session.process import process
 from arignote.tools.bench.harness import Case, Row, gloo_group, measure, report
 
 

@@ -18,7 +18,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hoo
 from torch.nn import Linear, ReLU, Sequential
 from torch.nn.parallel import DistributedDataParallel
 
-from arignote.script.process import process
+from arignote.session.process import process
 from arignote.tools.bench.harness import Case, Row, measure, report
 
 SMALL, LARGE = (16, 256, 1024), (25_000_000, 60_000_000)

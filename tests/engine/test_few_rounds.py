@@ -82,7 +82,9 @@ def test_a_script_hears_in_its_first_step_what_the_defaults_need(rule, line, cap
 
 def test_a_script_gets_values_for_its_length_at_the_end(caplog):
     def work(comm):
-        Run(comm, "diloco:period=10,outer_momentum=0.9").train(30).replica._attachment.close(comm)
+        Run(comm, "diloco:period=10,outer_momentum=0.9").train(
+            30
+        ).replica._session.attachment.close(comm)
 
     run_threads(thread_comms(2), work)
     (line,) = caplog.messages

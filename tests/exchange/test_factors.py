@@ -9,6 +9,7 @@ from contextlib import nullcontext
 
 import pytest
 import torch
+from attached_run import attach_to
 from thread_communicator import run_threads, thread_comms
 from torch import nn
 
@@ -19,7 +20,6 @@ from arignote.exchange import by_link, factors
 from arignote.exchange.by_link import Choice
 from arignote.exchange.exchange import open_exchange
 from arignote.recorder.phases import Recorder
-from arignote.script.replica import AttachedReplica
 
 ON = "bsp:factors=on"
 
@@ -55,13 +55,13 @@ def loss(net, rank, part=0, **options):
 def attached(comm, net, rule=ON, exchange="auto"):
     spec = RuleSpec(rule)
     built = spec.type(spec.options, comm, open_exchange(exchange, comm), Recorder())
-    return AttachedReplica(net, (torch.optim.SGD(net.parameters(), lr=0.1),), built, "")
+    return attach_to(net, (torch.optim.SGD(net.parameters(), lr=0.1),), built, "")
 
 
 def finish(replica):
     """Return how many layers traveled as factors in the last step."""
-    rule = replica._rule
-    rule.finish(replica._replica)
+    rule = replica._session.rule
+    rule.finish(replica._session.replica)
     return rule.exchange.traffic[0]
 
 
@@ -320,7 +320,7 @@ def test_a_tied_head_sends_only_rows() -> None:
         replica = attached(comm, table, "bsp")
         (table(torch.arange(3)) @ table.weight.T).logsumexp(1).sum().backward()
         finish(replica)
-        return replica._rule.exchange.traffic
+        return replica._session.rule.exchange.traffic
 
     product_bytes, table_bytes = 3 * (1000 + 64) * 4, 3 * (64 * 4 + 8)
     assert run_threads(thread_comms(2, hosts="ab"), work)[0] == (1, product_bytes + table_bytes)
@@ -368,7 +368,7 @@ def traffic(rows, rule="bsp", exchange="auto", hosts="ab", mbit=100):
         net(torch.ones(rows[comm.rank], 256)).sum().backward()
         assert net.weight.grad.eq(sum(rows) / len(rows)).all()
         finish(replica)
-        return replica._rule.exchange.traffic
+        return replica._session.rule.exchange.traffic
 
     return run_threads(thread_comms(len(hosts), hosts=hosts), work)[0]
 

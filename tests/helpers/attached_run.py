@@ -10,7 +10,13 @@ from torch.nn.utils import parameters_to_vector
 from arignote.config.rule_spec import rule_spec
 from arignote.exchange.exchange import open_exchange
 from arignote.recorder.phases import Recorder
-from arignote.script.replica import AttachedReplica
+from arignote.script.replica import CHOICES, AttachedReplica
+from arignote.session.session import Session
+
+
+def attach_to(module, optimizers, rule, name, out=None, loops=None):
+    """Do what `attach` does, for a rule that is built already."""
+    return AttachedReplica(Session(module, optimizers, rule, name, CHOICES, out, loops), optimizers)
 
 
 def build(seed):
@@ -31,7 +37,7 @@ class Run:
         self.optimizer = kind(self.module.parameters(), 0.02)
         kept = self.optimizer.step
         self.rule = spec.type(spec.options, comm, open_exchange("asa", comm), Recorder())
-        self.replica = AttachedReplica(self.module, (self.optimizer,), self.rule, spec.name)
+        self.replica = attach_to(self.module, (self.optimizer,), self.rule, spec.name)
         self.step = kept if keeps_step else self.optimizer.step
 
     def loss(self):
@@ -55,7 +61,7 @@ class Run:
 
     def end(self):
         found = flat(self.module), self.agreed()
-        self.rule.finish(self.replica._replica)
+        self.rule.finish(self.replica._session.replica)
         return torch.stack(found)
 
 

@@ -188,7 +188,7 @@ def test_accelerate_launch(cli):
 def test_a_rule_without_ddp_is_reported(cli):
     code = "import torch.distributed as d; d.init_process_group('gloo'); d.destroy_process_group()"
     first, second = run_workers(cli, 2, "-c", code, ARIGNOTE_RULE="diloco")
-    assert "is set, but had no effect" in first.stderr
+    assert "ARIGNOTE_RULE has had no effect" in first.stderr
     assert second.stderr == ""
 
 

@@ -23,7 +23,7 @@ def of_python():
 before, python, groups = of_torch(), of_python(), of_groups()
 atexit.register(lambda: print("left", of_python()[1:] == python[1:], sys.excepthook is python[0]))
 import arignote
-from arignote.script.process import process
+from arignote.session.process import process
 
 def attach(module):
     replica = arignote.attach(module)

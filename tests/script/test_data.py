@@ -26,10 +26,10 @@ from arignote.base.seeds import load_random_state, random_state
 from arignote.comm.base import Communicator
 from arignote.comm.counter import open_counter
 from arignote.comm.serial import SerialCommunicator
-from arignote.script.batches import BatchInfo, Loops, batch_info
 from arignote.script.data import ShardedLoader
 from arignote.script.same_data import fingerprint, samples_in
 from arignote.script.sampler import ShardedBatchSampler
+from arignote.session.batches import BatchInfo, Loops, batch_info
 
 
 def run(size: int, work: Any, hosts: Any = ()) -> list[Any]:

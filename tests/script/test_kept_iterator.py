@@ -11,8 +11,8 @@ from torch.utils.data import DataLoader
 
 from arignote.comm.counter import open_counter
 from arignote.comm.serial import SerialCommunicator
-from arignote.script.batches import Loops
 from arignote.script.data import ShardedLoader
+from arignote.session.batches import Loops
 
 
 class Repeat:

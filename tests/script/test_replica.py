@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 import torch
+from attached_run import attach_to
 from thread_communicator import run_threads, thread_comms
 from torch import nn
 
@@ -14,8 +15,7 @@ from arignote.comm.serial import SerialCommunicator
 from arignote.config.rule_spec import RuleSpec
 from arignote.exchange.exchange import open_exchange
 from arignote.recorder.phases import Recorder
-from arignote.script.batches import Loop, Loops, batch_info
-from arignote.script.replica import AttachedReplica
+from arignote.session.batches import Loop, Loops, batch_info
 from arignote.tools.views.curves import chart_data
 from arignote.tools.views.history import read_histories
 
@@ -23,7 +23,7 @@ from arignote.tools.views.history import read_histories
 def attached(comm: Any, module: nn.Module, rule: str = "bsp", **options: Any) -> Any:
     spec = RuleSpec(rule)
     built = spec.type(spec.options, comm, open_exchange("asa", comm), Recorder())
-    return AttachedReplica(module, (torch.optim.SGD(module.parameters()),), built, "", **options)
+    return attach_to(module, (torch.optim.SGD(module.parameters()),), built, "", **options)
 
 
 def test_equal_gradients_are_reported_once(caplog: pytest.LogCaptureFixture) -> None:
@@ -124,7 +124,7 @@ def test_overlap_begins_when_a_large_layer_is_unfrozen() -> None:
         rule: Any = spec.type(spec.options, comm, open_exchange("asa", comm), Recorder())
         module = nn.Sequential(nn.Linear(1, 1), nn.Linear(1024, 1024).requires_grad_(False))
         optimizer = torch.optim.SGD(module.parameters())
-        replica = AttachedReplica(module, (optimizer,), rule, "")
+        replica = attach_to(module, (optimizer,), rule, "")
         for unfrozen in (False, True, True):
             module[1].requires_grad_(unfrozen)
             optimizer.zero_grad()
@@ -133,7 +133,7 @@ def test_overlap_begins_when_a_large_layer_is_unfrozen() -> None:
             assert (rule._update.overlap is not None) == unfrozen
             assert all(p.grad is not None and p.grad.eq(0.5).all() for p in trained)
             optimizer.step()
-        rule.finish(replica._replica)
+        rule.finish(replica._session.replica)
 
     run_threads(thread_comms(2, hosts="ab"), work)
 
@@ -142,13 +142,13 @@ def test_a_loop_without_a_loader_records_steps(tmp_path: Any, monkeypatch: Any) 
     comm, spec, module = SerialCommunicator(), RuleSpec("bsp"), nn.Linear(1, 1)
     rule = spec.type(spec.options, comm, open_exchange("asa", comm), Recorder())
     optimizer = torch.optim.SGD(module.parameters())
-    monkeypatch.setattr("arignote.script.events.EVERY_SECONDS", 1e9)
-    replica = AttachedReplica(module, (optimizer,), rule, "bsp", tmp_path)
+    monkeypatch.setattr("arignote.session.events.EVERY_SECONDS", 1e9)
+    replica = attach_to(module, (optimizer,), rule, "bsp", tmp_path)
     for loss in (float("nan"), 2, torch.tensor([4.0], requires_grad=True)):
         module(torch.ones(1)).backward()
         replica.log_loss(loss)
         optimizer.step()
-    replica._attachment.close(comm)
+    replica._session.attachment.close(comm)
     (history,) = read_histories([tmp_path])
     assert [event["loss"] for event in history.steps] == [None, 3]
     assert chart_data([history])["runs"][0]["tables"]["steps"]["samples"] == [1, 3]

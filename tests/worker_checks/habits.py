@@ -18,7 +18,7 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, TensorDataset
 
 import arignote
-from arignote.script.process import process
+from arignote.session.process import process
 
 torch.set_default_dtype(torch.float64)
 generator = torch.Generator().manual_seed(5)
@@ -424,8 +424,8 @@ def checkpointed_segments() -> None:
     optimizer = sgd(model)
     replica = arignote.attach(model, optimizer)
     exchanged = []
-    average = replica._rule.average_gradients
-    replica._rule.average_gradients = lambda *given: exchanged.append(1) or average(*given)  # type: ignore
+    average = replica._session.rule.average_gradients
+    replica._session.rule.average_gradients = lambda *given: exchanged.append(1) or average(*given)  # type: ignore
     for module, own, batches in (
         (model, optimizer, replica.shard(loader(BATCH // SIZE))),
         (plain, sgd(plain), loader(BATCH)),

@@ -139,9 +139,10 @@ def with_ddp() -> None:
             return self.call(*inputs)
 
     class Wrapped(replica.AttachedReplica):
-        def __init__(self, module: nn.Module, *others: Any, **options: Any) -> None:
+        def __init__(self, session: Any, optimizers: Any) -> None:
+            module = session.module
             self._ddp = nn.parallel.DistributedDataParallel(Inner(module))
-            super().__init__(module, *others, **options)
+            super().__init__(session, optimizers)
             self._backward._averaging = self._stepping._averaging = None
             self._backward.batch_of = lambda loop: (loop.batch, loop.batch.share)
             self._backward.hook_anew()

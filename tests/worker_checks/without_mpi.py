@@ -10,7 +10,7 @@ import torch.distributed as dist
 
 import arignote
 from arignote.comm import diagnosis
-from arignote.script.process import process
+from arignote.session.process import process
 
 comm = process().groups.workers
 model = torch.nn.Linear(2, 2)

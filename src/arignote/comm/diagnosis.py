@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 import zlib
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NoReturn
 
 from arignote.base.errors import LostWorkerError, UserError
@@ -16,6 +16,10 @@ ANSWER_AFTER_SECONDS = 0.2
 LONG_WAIT_SECONDS = 20.0
 """A wait is reported after this time, but not before _LONG_WAIT_STEPS steps would have passed."""
 _LONG_WAIT_STEPS = 10
+
+observers: list[Callable[[str, float], None]] = []
+"""They are called again and again during a wait, with its name and its start. One that knows why
+the wait cannot end raises an error that says so."""
 
 
 def checksum(text: str) -> int:
@@ -34,6 +38,7 @@ class Diagnosing(Communicator):
         waited = time.monotonic() - begun
         if self._status is None or waited < ANSWER_AFTER_SECONDS:
             return
+        self._tell_observers(what, begun)
         self._status.answer(what)
         if not self._is_long(waited) or self._long == begun:
             return
@@ -52,6 +57,10 @@ class Diagnosing(Communicator):
             logger.warning(
                 f"waiting since {since}, though all workers respond: {self._places(here)}"
             )
+
+    def _tell_observers(self, what: str, begun: float) -> None:
+        for observer in observers:
+            observer(what, begun)
 
     def _waited(self, what: str, begun: float) -> None:
         """Report the end of a wait, if this worker has reported that it was long."""

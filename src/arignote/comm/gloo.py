@@ -212,6 +212,7 @@ class GlooCommunicator(Diagnosing):
                 if changed.wait_for(all_done, _LOOK_SECONDS):
                     break
             if any(self._is_lost(request) for request in pending):
+                self._tell_observers(what, begun)
                 self._name_gone(what)
             peers = [request.peer for request in pending]
             if time.monotonic() - begun > self.timeout_seconds:

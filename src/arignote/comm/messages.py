@@ -213,7 +213,7 @@ class Mailbox:
         if message.header[0] == _GOODBYE:
             raise UserError(
                 f"{self.comm.peers[message.source]} finished its loop while others are at {what}: "
-                "give every worker the same number of batches (replica.shard(loader) does)"
+                "give every worker the same number of batches"
             )
         self.comm.wait(message.requests[1:], what)
         return self._take(message)

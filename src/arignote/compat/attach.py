@@ -25,7 +25,7 @@ from torch import nn
 from arignote.base.errors import NotANumberError, UserError
 from arignote.base.log import logger
 from arignote.comm.base import Communicator
-from arignote.comm.counter import BatchCounter, open_counter
+from arignote.comm.counter import BatchCounter
 from arignote.compat.old_loop import calls_replica_step
 from arignote.config.exchange_spec import ExchangeSpec
 from arignote.config.rule_spec import RuleSpec
@@ -34,7 +34,8 @@ from arignote.exchange.base import Codec
 from arignote.formats.spellings import respell
 from arignote.rules.base import Rule
 from arignote.script import replica as today
-from arignote.script.process import allgather_object, local_rank, process, rank
+from arignote.script.process import allgather_object, local_rank, rank
+from arignote.session.process import process
 
 _NEW_LOOP = (
     "replace batches, begin, zero_grad and step of the replica, all at once, by "
@@ -97,7 +98,8 @@ class Attached(today.AttachedReplica):
 
     def _keep_gradients_local(self) -> None:
         if self._local is None:
-            self._noticed_late = bool(self._averaging and self._averaging.exchanges)
+            averaging = self._session.averaging
+            self._noticed_late = bool(averaging and averaging.exchanges)
             self._local = ExitStack()
             self._local.enter_context(self.no_sync())
             self._fill_gradients()
@@ -138,9 +140,7 @@ class Attached(today.AttachedReplica):
             )
         if batch_size < 1:
             raise UserError(f"got batch_size {batch_size}, expected at least 1")
-        counter = open_counter(self._comm) if self._asynchronous and self.size > 1 else None
-        self._attachment.counters += [counter] if counter else []
-        return Batches(samples, batch_size, seed, counter)
+        return Batches(samples, batch_size, seed, self._open_counter())
 
     def zero_grad(self) -> None:
         """Deprecated: use `optimizer.zero_grad()`."""
@@ -165,10 +165,10 @@ class Attached(today.AttachedReplica):
         self._enter_old_loop("step")
         self._refuse_if_detached("step")
         self._check_loss(loss if samples else None)
-        if not (self._name == "bsp" and self._rule.exchanges_weights):
+        if not (self._session.name == "bsp" and self._session.rule.exchanges_weights):
             self._fill_gradients()
-        if self._averaging is not None:
-            self._average(self._averaging.comm, float(samples))
+        if self._session.averaging is not None:
+            self._average(self._session.averaging.comm, float(samples))
         self._stepping.given_samples = samples
         for optimizer in self.optimizers:
             optimizer.step()
@@ -177,7 +177,7 @@ class Attached(today.AttachedReplica):
         value = loss.detach() if isinstance(loss, torch.Tensor) else loss or 0
         bad = not math.isfinite(value)
         # With bsp all workers raise the error, so a script can catch it. Other rules must not wait.
-        together = self._name == "bsp"
+        together = self._session.name == "bsp"
         if self.mean(bad) if together else bad:
             worker = allgather_object(bad).index(True) if together else self.rank
             raise NotANumberError(

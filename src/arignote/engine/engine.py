@@ -1,12 +1,11 @@
-"""One worker's training, behind all doors: `arignote train`, `arignote.attach` and DDP.
+"""One worker's training, behind all entry points: `arignote train`, `arignote.attach` and DDP.
 
-A door computes a gradient and calls `step`. Between two steps it may enter `consensus`, or take
-and restore the state of the rule. `state.py` stores that state, and `events.py` records the run.
+An entry point computes a gradient and calls `step`. Between two steps it may enter `consensus`, or
+take and restore the rule's state. `state.py` stores that state, and `events.py` records the run.
 """
 
 from __future__ import annotations
 
-import os
 import signal
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
@@ -18,7 +17,6 @@ from typing import Any
 import torch
 
 from arignote.base.accelerator import DeviceClock, is_gpu
-from arignote.base.control import RULE_VARIABLE
 from arignote.base.log import logger
 from arignote.comm.process_groups import ProcessGroups
 from arignote.config.exchange_spec import ExchangeSpec
@@ -86,6 +84,8 @@ class Engine:
     prints: bool = False
     """Whether worker 0 prints what the user is told; otherwise the launcher shows the events."""
     logical: LogicalWorkers | None = None
+    rule_option: str = "--rule {}"
+    """How the user chooses a rule, with `{}` for its name."""
     all_stop: bool = False
     """Whether all workers have learned in a step that one of them is to stop."""
 
@@ -155,12 +155,7 @@ class Engine:
         """After an exchange of all workers, say once if they mostly wait for it; collective."""
         if self._link_watch is None:
             return
-        option_form = "--rule {}"
-        if self.prints and not getattr(replica, "is_ddp", False):
-            option_form = 'attach(..., rule="{}")'
-        elif self.prints and "ARIGNOTE_STARTED" not in os.environ:
-            option_form = f"{RULE_VARIABLE}={{}}"  # Another launcher has started the script.
-        self._warn(self._link_watch.after_exchange(self.rule, option_form))
+        self._warn(self._link_watch.after_exchange(self.rule, self.rule_option))
 
     def _warn(self, line: str) -> None:
         """Print and record `line` unless it is empty; a script may have no file of events."""

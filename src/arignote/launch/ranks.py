@@ -56,6 +56,6 @@ if __name__ == "__main__":
     command = sys.argv[4:]
     address, port, workers = sys.argv[1:4]
     os.environ.update(variables(address, port, workers, dict(os.environ)))
-    # By this the script's child processes know that they are not the worker (script/children.py).
+    # By this the script's child processes know that they are not the worker (session/children.py).
     os.environ["ARIGNOTE_STARTED"] = str(os.getpid())
     os.execvp(command[0], command)

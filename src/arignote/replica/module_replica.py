@@ -55,7 +55,8 @@ class ModuleReplica(BaseModuleReplica):
         gradients: whether the rule exchanges gradients.
         weights: whether the rule exchanges weights.
         in_place: whether it changes them through `editing`, and needs flat copies only rarely.
-        is_ddp: whether it stands behind DistributedDataParallel, whose meanings then hold.
+        follows_optimizers: whether tensors that the optimizers get later are trained too, even if
+            they are not the module's.
 
     Raises:
         UserError: nothing to train, or an optimizer updates tensors that are not the module's.
@@ -70,10 +71,11 @@ class ModuleReplica(BaseModuleReplica):
         gradients: bool,
         weights: bool,
         in_place: bool = False,
-        is_ddp: bool = False,
+        follows_optimizers: bool = True,
     ) -> None:
         super().__init__(module, optimizers)
-        self.optimizers, self.is_ddp = list(optimizers), is_ddp
+        self.optimizers = list(optimizers)
+        self._follows_optimizers = follows_optimizers
         self.averaged_in_backward = gradients
         self.run_update: Callable[[], None] = lambda: None
         """Runs the optimizer's original step; set before a rule calls `update`."""
@@ -130,8 +132,7 @@ class ModuleReplica(BaseModuleReplica):
         return [parameter for group in groups for parameter in group["params"]]
 
     def _candidates(self) -> Iterable[nn.Parameter]:
-        # DDP leaves an optimizer's other tensors to the script, or to another wrapper.
-        others = [] if self.is_ddp else self.optimized()
+        others = self.optimized() if self._follows_optimizers else []
         found = {id(p): p for p in (*self.module.parameters(), *others)}
         return (p for key, p in found.items() if key not in self.left_to_others)
 

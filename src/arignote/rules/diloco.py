@@ -311,12 +311,15 @@ class StreamingDiLoCo(DiLoCo):
 
     def finish(self, replica: Replica) -> None:
         """See `Rule.finish`; rounds in flight are discarded, as said at the top of this file."""
-        for flight in self._flights:
-            self._await(flight)
+        self.deliver()
         self._flights.clear()
         super().finish(replica)
         if self._background is not None:
             self._background.close()
+
+    def deliver(self) -> None:
+        for flight in self._flights:
+            self._await(flight)
 
     def _schedule(self) -> list[int]:
         return [self.options.fragments, self.options.period, self.options.delay]

@@ -263,6 +263,13 @@ class Lifecycle:
         self._send_signals(StepInput(samples=0), leaving=True).wait(f"step {self.steps + 1}")
         self.exchange.close()
 
+    def deliver(self) -> None:
+        """Wait for the messages that the last steps have begun to send; it is not collective.
+
+        A worker of a DDP script calls this in place of `finish`, if it can end without the others.
+        """
+        return
+
     def state_dict(self) -> dict[str, Any]:
         """Return everything that a resumed rule needs, as plain values and tensors; collective."""
         return {

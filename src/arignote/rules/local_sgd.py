@@ -15,7 +15,7 @@ this is `bsp:scheme=weights`. One difference from the paper: workers with more s
 
 `post-local`: Lin, Stich, Patel, Jaggi, arXiv 1808.07217: large steps find the valley together,
 small ones its floor alone. The rule notices the drop by itself, and stays with the period even if
-the rate rises again. The learning rate must be equal on all workers, as in every schedule here.
+the rate rises again. The first worker whose rate drops decides for all.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 from pydantic import Field
 
 from arignote.base.errors import UserError
+from arignote.rules.base import StepInput
 from arignote.rules.periodic import Periodic, PeriodicOptions
 
 if TYPE_CHECKING:
@@ -75,7 +76,12 @@ class PostLocal(LocalSGD):
                 f"--rule local-sgd:period={self.options.period}"
             )
         self._highest = max(self._highest, rate)
-        self._dropped = self._dropped or rate <= self.options.drop * self._highest
+        if not self._dropped:
+            # A worker whose GradScaler has skipped steps may be behind in its schedule. Until the
+            # drop, all workers meet in every step anyway.
+            is_low = rate <= self.options.drop * self._highest
+            flags = self._send_signals(StepInput(samples=0, checks=[is_low]))
+            self._dropped = flags.wait(f"step {self.steps}").checks[0] > 0
         return not self._dropped or self.steps % self.options.period == 0
 
     def state_dict(self) -> dict[str, Any]:

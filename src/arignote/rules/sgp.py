@@ -203,6 +203,9 @@ class SGP(Lockstep):
             self._box = None
         super().finish(replica)
 
+    def deliver(self) -> None:
+        self.drain()
+
     def state_dict(self) -> dict[str, Any]:
         self._leave_one_generation()
         flights = [

@@ -131,8 +131,7 @@ class Signals:
         if 0 < sums.leaving < workers:
             raise UserError(
                 f"{sums.leaving:.0f} of {workers} workers ended their loop while others are at "
-                f"{what}: give every worker the same number of batches (replica.shard(loader) does)"
-                ", and no constant loss"
+                f"{what}: give every worker the same number of batches, and no constant loss"
             )
         if sums.nan and self._stop_on_nan:
             flags = comm.allgather_object(self._own.is_nan, what)

@@ -188,6 +188,10 @@ class TwoLevel(Rule):
         self.outer.finish(replica)
         self._host.close()
 
+    def deliver(self) -> None:
+        self.inner.deliver()
+        self.outer.deliver()
+
     def state_dict(self) -> dict[str, Any]:
         return {**self.outer.state_dict(), "inner": self.inner.state_dict()}
 

@@ -33,9 +33,10 @@ from arignote.engine.checkpoints import CheckpointStore, pack, state_checksum
 from arignote.engine.memory import State
 from arignote.engine.state import MEMORY, newest_state
 from arignote.recorder.events import EVENTS_FILE, OUT_VARIABLE
-from arignote.script.process import allgather_object, at_line, process
-from arignote.script.replica import AttachedReplica
+from arignote.script.process import allgather_object
 from arignote.script.snapshots import copies_of, warn_once
+from arignote.session.process import at_line, process
+from arignote.session.session import Session
 
 _RULE = "rule "
 """Prefix of the keys for the states of rules, followed by the number of the module."""
@@ -57,21 +58,21 @@ def _prefixes(things: dict[str, Any]) -> dict[str, str]:
     return {name: f"{name}." if len(modules) > 1 else "" for name in modules}
 
 
-def _replicas(things: dict[str, Any]) -> dict[str, AttachedReplica]:
-    """Return the attached replicas whose modules, or all parts of them, are among `things`.
+def _sessions(things: dict[str, Any]) -> dict[str, Session]:
+    """Return the sessions whose modules, or all parts of them, are among `things`.
 
     Raises:
         UserError: a part of an attached module is missing.
     """
     given = {id(p) for name in _prefixes(things) for p in things[name].parameters()}
-    found: dict[str, AttachedReplica] = {}
-    for replica in process().replicas:
-        own = {id(parameter) for parameter in replica.module.parameters()}
+    found: dict[str, Session] = {}
+    for session in process().sessions:
+        own = {id(parameter) for parameter in session.module.parameters()}
         if own & given:
-            found[f"{_RULE}{len(found)}"] = replica
+            found[f"{_RULE}{len(found)}"] = session
         if own & given and not own <= given:
             raise UserError(
-                f"a part of the attached {type(replica.module).__name__} is missing: pass all "
+                f"a part of the attached {type(session.module).__name__} is missing: pass all "
                 "modules that it consists of to arignote.save and load"
             )
     return found
@@ -82,7 +83,7 @@ def _open_store(folder: str | Path, caller: str) -> CheckpointStore:
     workers.synchronize(at_line(caller))
     run_folder = faults.folder_under_chaos(Path(folder))
     # From the first step on, worker 0 has the files of events open.
-    has_trained = any(replica.steps for replica in process().replicas)
+    has_trained = any(session.steps for session in process().sessions)
     return CheckpointStore(
         run_folder, workers, keep_last=_KEEP, records=_records(), has_originals=has_trained
     )
@@ -150,10 +151,10 @@ def _next_number(store: CheckpointStore) -> int:
 
 def _state(things: dict[str, Any], caller: str) -> State:
     """Return the state of `things`, divided into what is equal on all workers and what is not."""
-    replicas = _replicas(things)
+    sessions = _sessions(things)
     states = {name: t.state_dict() if _has_state(t) else t for name, t in things.items()}
-    for name, replica in replicas.items():
-        states[name] = state = replica.rule_state()
+    for name, session in sessions.items():
+        states[name] = state = session.rule_state()
         # They differ between the workers, and would keep the rule's vectors from being saved once.
         if samples := {key: state.pop(key) for key in ("samples", "last_sample") if key in state}:
             states[name + _SAMPLES] = samples
@@ -168,8 +169,8 @@ def _state(things: dict[str, Any], caller: str) -> State:
         raise UserError(f"{caller}: pass the same names on all workers")
     equal = {name for name in states if len({theirs[name] for theirs in all_digests}) == 1}
     with ExitStack() as consensus:
-        for replica in replicas.values():
-            consensus.enter_context(replica.consensus())
+        for session in sessions.values():
+            consensus.enter_context(session.consensus())
         weights = {
             prefix + key: value.cpu().clone()
             for name, prefix in _prefixes(things).items()
@@ -177,7 +178,7 @@ def _state(things: dict[str, Any], caller: str) -> State:
         }
     common = {name: states[name] for name in states if name in equal}
     own = {name: states[name] for name in states if name not in equal}
-    recorders = {name: replica.recorder.state_dict() for name, replica in replicas.items()}
+    recorders = {name: session.recorder.state_dict() for name, session in sessions.items()}
     return State(
         weights,
         {"workers": len(all_digests), "things": common},
@@ -199,7 +200,7 @@ def load(folder: str | Path, **things: Any) -> dict[str, Any]:
         CheckpointError: all checkpoints are damaged, or the hosts hold different trainings.
     """
     control.mark(control.LOADED)
-    store, replicas = _open_store(folder, "arignote.load"), _replicas(things)
+    store, sessions = _open_store(folder, "arignote.load"), _sessions(things)
     copies = copies_of(process())
     copy = None if copies is None else copies.found_for(store)
     copied_after = -1 if copy is None else copy.common["checkpoint"][1] - 1
@@ -228,21 +229,21 @@ def load(folder: str | Path, **things: Any) -> dict[str, Any]:
             known = ", ".join(k for k in states if not k.startswith(_RULE))
             raise UserError(f"arignote.load: {folder} has no {key!r}, only {known}")
         thing.load_state_dict(states.pop(key))
-    for key, replica in replicas.items():
+    for key, session in sessions.items():
         if key not in states:
             raise UserError(f"arignote.load: {folder} was saved when fewer modules were attached")
         mine = states.pop(key)
         rule_states = [theirs["things"].get(key, mine) for theirs in saved.states]
         rule_states[0] = rule_states[0] | states.pop(key + _SAMPLES, {})
-        replica.load_rule_state(rule_states, same_workers=saved.same_workers)
+        session.load_rule_state(rule_states, same_workers=saved.same_workers)
         # Format 2 has no counters. A script that has trained already keeps its own.
         recorders = [theirs["recorders"][key] for theirs in saved.states if "recorders" in theirs]
-        if recorders and not replica.recorder.steps:
-            replica.recorder.merge(recorders, 0 if saved.same_workers else saved.rank)
-        replica.recorder.start()
+        if recorders and not session.recorder.steps:
+            session.recorder.merge(recorders, 0 if saved.same_workers else saved.rank)
+        session.recorder.start()
     saved.restore_random(0 if saved.same_workers else _number(saved.name))
     if saved.name == MEMORY:
-        steps = "".join(f" of step {replica.steps:,}" for replica in list(replicas.values())[:1])
+        steps = "".join(f" of step {session.steps:,}" for session in list(sessions.values())[:1])
         warn_once(f"the script goes on from the copy{steps} in memory")
     elif "checkpoint" in saved.common and control.RESTARTED_VARIABLE not in os.environ:
         warn_once(f"the script goes on from the copy that a run saved in {folder} after a failure")

@@ -39,7 +39,6 @@ from arignote.base.internals import tree_map
 from arignote.comm.base import Communicator
 from arignote.comm.counter import BatchCounter
 from arignote.replica.gradients.weighted import is_padded
-from arignote.script.batches import BatchInfo, Loop, Loops, batch_info
 from arignote.script.kept_iterator import (
     KeptIterator,
     changed,
@@ -47,7 +46,6 @@ from arignote.script.kept_iterator import (
     length_of,
     one_epoch_of,
 )
-from arignote.script.process import at_line
 from arignote.script.same_data import (
     TOLERANCE,
     CommonRandom,
@@ -57,6 +55,8 @@ from arignote.script.same_data import (
     samples_in,
 )
 from arignote.script.sampler import ShardedBatchSampler
+from arignote.session.batches import BatchInfo, Loop, Loops, batch_info
+from arignote.session.process import at_line
 
 _INSPECTED_BATCHES = 100
 """So many batches of a loader are searched for padded targets."""

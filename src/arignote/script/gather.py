@@ -17,8 +17,8 @@ from torch import Tensor
 from arignote.base.errors import UserError
 from arignote.comm.base import Communicator
 from arignote.comm.differentiable import SumOverWorkers
-from arignote.script.alone import note_exchange
-from arignote.script.process import at_line, process
+from arignote.session.alone import note_exchange
+from arignote.session.process import at_line, current_share, process
 
 
 def all_gather(tensor: Tensor) -> Tensor:
@@ -48,12 +48,6 @@ def all_gather(tensor: Tensor) -> Tensor:
     own = tensor[: rows[comm.rank]]
     padded = torch.cat([_zeros(tensor, before), own, _zeros(tensor, after)])
     return SumOverWorkers(partial(_allreduce, comm, what), current_share)(padded)
-
-
-def current_share() -> float:
-    """The factor by which `attach` multiplies this worker's gradients in the current step."""
-    share = process().batch.share
-    return 1.0 if share is None else share
 
 
 def _describe(tensor: Any, *, counts: bool) -> dict[str, Any]:

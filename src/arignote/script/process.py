@@ -7,248 +7,35 @@ started with plain `python` is a run with one worker. All functions also work be
 
 from __future__ import annotations
 
-import atexit
 import builtins
-import logging
-import multiprocessing.util
 import os
-import signal
-import sys
-from collections.abc import Callable
-from os import _exit
-from pathlib import Path
-from types import FrameType, TracebackType
-from typing import Any, NoReturn, TypeVar
+from typing import Any, TypeVar
 
 import torch
 
-from arignote.base import control, failure, internals, log
-from arignote.base.control import RUN_VARIABLE, die_with_parent
 from arignote.base.devices import DEVICES_VARIABLE
-from arignote.base.errors import ArignoteError, UserError
+from arignote.base.errors import UserError
 from arignote.comm.location import found_devices, pick_device
 from arignote.comm.objects import allgather_over, broadcast_over
-from arignote.comm.process_groups import ProcessGroups, open_groups, started_by_mpi
-from arignote.comm.rendezvous import Rendezvous, default_group_size
-from arignote.comm.serial import SerialCommunicator
-from arignote.engine import faults
-from arignote.recorder.events import OUT_VARIABLE
-from arignote.rules.parameter_server import serve
-from arignote.script import alone, children
-from arignote.script.attachment import Attachment
-from arignote.script.batches import BatchInfo, Loops
+from arignote.session import alone, children
+from arignote.session.process import at_line, identity, process
 
 T = TypeVar("T")
-
-_JOIN_SECONDS = 300.0
-"""How long the first call waits for the other workers."""
-_FIRST = 100
-"""The priority of a finalizer that runs before those of multiprocessing itself."""
-_LIBRARIES = str(Path(__file__).parents[2]), str(Path(torch.__file__).parents[1])
-"""Folders of arignote and installed packages, as opposed to the user's code."""
-
-
-class Process:
-    """This process as a member of the run, from the first call to the end of the script.
-
-    Args:
-        rendezvous: how the workers find each other without MPI, if the script has said so.
-
-    Attributes:
-        groups: the workers, and the servers if there are any.
-        device: this worker's device; None before the first call of `arignote.device`.
-        attachments: those that are still open, in the order of the `attach` calls.
-        attached, sharded: how many modules were attached so far, and how many loaders sharded.
-        loops: the open loops over sharded loaders.
-    """
-
-    def __init__(self, rendezvous: Rendezvous | None = None) -> None:
-        self.device: torch.device | None = None
-        self.attachments: list[Attachment] = []
-        self.attached = self.sharded = 0
-        self.loops = Loops()
-        self.pid = os.getpid()
-        self._rank = self._size = 0
-        self._status: Any = None
-        """The argument that the script passed to `sys.exit`."""
-        self._patches = [internals.patch_of_excepthook(self._uncaught).hold()]
-        """They outlast `detach`, since an error must end all workers as long as the run goes on."""
-        self.groups = self._join(rendezvous)
-        everyone, workers = self.groups.whole, self.groups.workers
-        self._rank, self._size = everyone.rank, everyone.size
-        self.identity = children.Identity(workers.rank, workers.size, workers.local_rank)
-        if self._size > 1:
-            children.announce(self.identity)
-        if self._size > 1 and self._rank == 0:
-            control.take_terminal()
-        if not logging.getLogger().hasHandlers():
-            log.set_up(self._rank)
-        for comm in (everyone, self.groups.workers):
-            comm.timeout_name = "the timeout_seconds of attach"
-        if faults.VARIABLE in os.environ:
-            faults.install()
-        if self._size == 1:
-            if OUT_VARIABLE in os.environ:
-                atexit.register(self.leave)  # It writes the summary.
-            return
-        if not self.groups.is_server:
-            alone.watch(workers.rank, workers.size, has_joined=not everyone.uses_gloo)
-        self._patches.append(internals.patch_of_exit(self._exit).hold())
-        if everyone.uses_gloo and multiprocessing.parent_process() is not None:
-            # A process that multiprocessing has forked runs no exit handlers.
-            multiprocessing.util.Finalize(None, self._leave_as_child, exitpriority=_FIRST)
-        else:
-            atexit.register(self.leave)
-        if self.groups.is_server:
-            serve(self.groups)
-            everyone.close()
-            atexit.unregister(self.leave)
-            self._undo_patches()
-            sys.exit(0)
-
-    def _join(self, rendezvous: Rendezvous | None) -> ProcessGroups:
-        if children.is_run_of_its_own():
-            launchers = control.CONTROL_VARIABLE, control.RELAY_VARIABLE, RUN_VARIABLE
-            rule = control.RULE_VARIABLE, control.EXCHANGE_VARIABLE
-            for name in (*launchers, *rule, OUT_VARIABLE, faults.VARIABLE):
-                os.environ.pop(name, None)
-            serial = SerialCommunicator()
-            return ProcessGroups(serial, serial, 0)
-        has_launcher = bool(os.environ.keys() & {control.CONTROL_VARIABLE, control.RELAY_VARIABLE})
-        children.prepare_forks(has_launcher=has_launcher)
-        if has_launcher:
-            die_with_parent()
-            self._patches.append(control.note_exits())
-            signal.signal(control.INTERRUPT, lambda *_: signal.raise_signal(signal.SIGINT))
-        return open_groups(_JOIN_SECONDS, rendezvous)
-
-    def refuse_if_joined_too_early(self) -> None:
-        """Raise a UserError if this process took itself for the only worker, and is not."""
-        if self._size == 1 and not started_by_mpi() and (size := default_group_size()) > 1:
-            raise UserError(
-                f"torch.distributed has {size} workers, but this one has already begun a run of "
-                "its own: call init_process_group before any function of arignote"
-            )
-
-    @property
-    def replicas(self) -> list[Any]:
-        """The `AttachedReplica` of each module that the script has not dropped."""
-        return [replica for one in self.attachments if (replica := one.owner()) is not None]
-
-    @property
-    def batch(self) -> BatchInfo:
-        """The batch that the script is working on, for a collective call that depends on it."""
-        self.loops.before_collective()
-        return self.loops.batch
-
-    def close(self, attachment: Attachment) -> None:
-        """End the training of an attached module, which may be gone; collective."""
-        replica = attachment.owner()
-        if replica is not None:
-            replica.close()
-        else:
-            self.attachments.remove(attachment)
-            attachment.close(self.groups.workers)
-
-    def leave(self) -> None:
-        """Finish training and leave the run; called when the script ends."""
-        if os.getpid() != self.pid:
-            return  # A forked child has inherited the exit handlers.
-        if isinstance(self._status, int):
-            # Record it now, since workers that still train may report errors first.
-            control.mark(f"{control.STATUS}{self._status}")
-        elif self._status is not None:
-            report = failure.describe(UserError(str(self._status)), self._rank)
-            failure.write_report(report.model_copy(update={"exit_code": 1}))
-        try:
-            self.loops.before_collective()
-            for attachment in list(self.attachments):
-                self.close(attachment)
-            self.groups.whole.close()
-        except ArignoteError as error:
-            failure.report_and_exit(error, self._rank)
-        self._undo_patches()
-
-    def _leave_as_child(self) -> None:
-        """End a worker that multiprocessing has started, which calls no `sys.excepthook`."""
-        if isinstance(error := sys.exc_info()[1], Exception):
-            failure.report_and_exit(error, self._rank)
-        if isinstance(self._status, int):
-            # `mp.spawn` has written the error to a file. The parent shows that of the worker which
-            # ends first, so this one must not wait for the others.
-            sys.stdout.flush()
-            sys.stderr.flush()
-            _exit(self._status)
-        self.leave()
-
-    def _undo_patches(self) -> None:
-        while self._patches:
-            self._patches.pop().remove()
-
-    def _uncaught(
-        self,
-        original: Callable[..., None],
-        kind: type[BaseException],
-        error: BaseException,
-        trace: TracebackType | None,
-    ) -> None:
-        """Our `sys.excepthook`: our own errors take one line, and an error ends all workers."""
-        # The hook of torch.distributed gives this one a buffer, and prints it if we return.
-        sys.stderr = sys.__stderr__ or sys.stderr
-        if self._size != 1 and os.getpid() == self.pid:
-            failure.report_and_exit(error.with_traceback(trace), self._rank)
-        if not isinstance(error, ArignoteError):
-            original(kind, error, trace)
-            return
-        sys.stderr.write(f"{failure.describe(error, 0).text()}\n")
-        raise SystemExit(error.exit_code)
-
-    def _exit(self, status: Any = None, /) -> NoReturn:
-        """Our `sys.exit`: remembers the status or message, which `leave` reports only once."""
-        self._status = status & 255 or None if isinstance(status, int) else status
-        raise SystemExit(status if isinstance(status, int | None) else 1)
-
-
-_process: Process | None = None
-
-
-def process(rendezvous: Rendezvous | None = None) -> Process:
-    """The `Process` object; the first call joins the run, through `rendezvous` without MPI.
-
-    Raises:
-        UserError: this process is a worker's child, which cannot communicate.
-    """
-    global _process
-    if _process is None and not children.is_helper():
-        _process = Process(rendezvous)
-    if _process is None or (_process.pid != os.getpid() and _process.identity.size > 1):
-        raise UserError(
-            "a child process of a worker, such as a loader's, cannot communicate: call only rank, "
-            "size, local_rank, is_main and print there, and put the rest of the script under "
-            "`if __name__ == '__main__':`"
-        )
-    return _process
-
-
-def _identity() -> children.Identity:
-    if _process is not None:
-        return _process.identity
-    return children.identity_without_joining() or process().identity
 
 
 def rank() -> int:
     """This worker's rank, 0 <= rank < size."""
-    return _identity().rank
+    return identity().rank
 
 
 def size() -> int:
     """Number of workers."""
-    return _identity().size
+    return identity().size
 
 
 def local_rank() -> int:
     """This worker's rank among the workers on its host."""
-    if (known := _identity().local_rank) != children.UNKNOWN:
+    if (known := identity().local_rank) != children.UNKNOWN:
         return known
     if torch.utils.data.get_worker_info() is not None:
         raise UserError(
@@ -281,21 +68,6 @@ def print(*values: object, **options: Any) -> None:
     """Python's `print`, on worker 0 only."""
     if is_main():
         builtins.print(*values, **options)
-
-
-def at_line(name: str) -> str:
-    """Announce a collective call, and return its name with the current line of the user's script.
-
-    An example is `arignote.save (train.py:12)`.
-    """
-    if _process is not None:
-        _process.loops.before_collective()
-    frame: FrameType | None = sys._getframe(1)
-    while frame is not None and frame.f_code.co_filename.startswith(_LIBRARIES):
-        frame = frame.f_back
-    if frame is None:
-        return name
-    return f"{name} ({frame.f_code.co_filename.rpartition('/')[2]}:{frame.f_lineno})"
 
 
 def barrier() -> None:

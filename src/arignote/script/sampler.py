@@ -15,9 +15,9 @@ from arignote.base.seeds import load_random_state, random_state
 from arignote.comm.base import Communicator
 from arignote.comm.counter import BatchCounter
 from arignote.comm.objects import broadcast_over
-from arignote.script.batches import BatchInfo, batch_info
-from arignote.script.process import at_line
 from arignote.script.same_data import check_indices
+from arignote.session.batches import BatchInfo, batch_info
+from arignote.session.process import at_line
 
 _CHUNK = 4096
 """Batches per worker that worker 0 broadcasts at a time, since a sampler may be infinite."""

@@ -27,7 +27,8 @@ from arignote.engine import memory
 from arignote.engine.checkpoints import CheckpointStore
 from arignote.engine.memory import MemoryStore, State
 from arignote.script.data import ShardedLoader
-from arignote.script.process import Process, is_main
+from arignote.script.process import is_main
+from arignote.session.process import Process
 
 _READ_AT_IMPORT = re.compile(
     "(OMP|GOMP|MKL|OPENBLAS|ATEN|ONEDNN|DNNL|NPY|NUMBA|PYTORCH)_|TORCH(?!INDUCTOR_CACHE_DIR)"
@@ -96,7 +97,8 @@ class Copies:
                     f"{self._folders[-1]} in turns: pass all things in one call"
                 )
             self._folders.append(folder)
-        if self._here.loops.is_open and any(one._asynchronous for one in self._here.replicas):
+        is_asynchronous = any(one.rule.options.asynchronous for one in self._here.sessions)
+        if self._here.loops.is_open and is_asynchronous:
             warn_once(
                 "with an asynchronous rule, the workers have no common step, so arignote.snapshot "
                 "copies nothing within an epoch: call it after each epoch"
@@ -116,9 +118,9 @@ class Copies:
         except UserError:
             problem = "the position in a stream is unknown, so it copies only between two epochs"
         # Without an optimizer, we cannot see where a step ends.
-        sees_steps = any(one.optimizers for one in here.replicas)
+        sees_steps = any(one.optimizers for one in here.sessions)
         is_in_step = sees_steps and (here.loops.is_in_step or here.loops.has_unused_batch)
-        steps = [one.steps for one in here.replicas if not one._asynchronous]
+        steps = [one.steps for one in here.sessions if not one.rule.options.asynchronous]
         own = [problem, is_in_step, steps]
         problems, in_step, all_steps = zip(
             *here.groups.workers.allgather_object(own, "arignote.snapshot"), strict=True

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import gc
 import weakref
-from typing import Any
 
+import torch
 from torch import nn
 from torch.nn.modules.module import register_module_module_registration_hook
 from torch.nn.parallel import DistributedDataParallel
 
 from arignote.base import internals
 from arignote.base.errors import UserError
+from arignote.session.session import Session
 
-replicas: weakref.WeakSet[Any] = weakref.WeakSet()
+_sessions: weakref.WeakSet[Session] = weakref.WeakSet()
 """Those whose modules are attached."""
 _UNDER_DDP = (
     "the module is both attached and wrapped in DistributedDataParallel, perhaps by a framework, "
@@ -21,7 +23,26 @@ _UNDER_DDP = (
 )
 
 
-def refuse_if_shared(wrapped: nn.Module, attached: nn.Module) -> None:
+def refuse_if_wrapped(module: nn.Module) -> None:
+    """Raise a UserError if `module` is wrapped in DDP already."""
+    found = list(module.modules())
+    if torch.distributed.is_available() and torch.distributed.is_initialized():
+        # A module does not know what contains it.
+        gc.collect()
+        found += [one for one in gc.get_objects() if issubclass(type(one), DistributedDataParallel)]
+    for one in found:
+        if isinstance(one, DistributedDataParallel):
+            _refuse_if_shared(one, module)
+
+
+def guard(session: Session) -> None:
+    """Refuse each new wrapper around the session's module, until the session ends."""
+    _sessions.add(session)
+    watch = _watch()
+    session.attachment.on_close.append(lambda _: watch.remove())
+
+
+def _refuse_if_shared(wrapped: nn.Module, attached: nn.Module) -> None:
     """Raise a UserError if DDP trains a parameter of an attached module."""
     trained = {id(parameter) for parameter in wrapped.parameters() if parameter.requires_grad}
     if any(id(parameter) in trained for parameter in attached.parameters()):
@@ -30,9 +51,9 @@ def refuse_if_shared(wrapped: nn.Module, attached: nn.Module) -> None:
 
 def _check(parent: nn.Module, name: str, child: nn.Module | None) -> None:
     if isinstance(parent, DistributedDataParallel) and child is not None:
-        for replica in list(replicas):
-            refuse_if_shared(child, replica.module)
+        for session in list(_sessions):
+            if not session.is_closed:
+                _refuse_if_shared(child, session.module)
 
 
-watch = internals.Change(lambda: register_module_module_registration_hook(_check).remove).hold
-"""Check each new wrapper, until `remove` is called on the result."""
+_watch = internals.Change(lambda: register_module_module_registration_hook(_check).remove).hold

@@ -12,8 +12,8 @@ from arignote.base.errors import UserError
 from arignote.replica.base import checksum_of
 from arignote.replica.module_replica import ModuleReplica
 from arignote.rules.base import Rule
-from arignote.script.averaging import Averaging
-from arignote.script.batches import Loop
+from arignote.session.averaging import Averaging
+from arignote.session.batches import Loop
 
 _WATCHED_BATCHES = 64
 """So many batches at the beginning of each loop are watched."""

@@ -14,7 +14,6 @@ from arignote.config.rule_spec import rule_spec
 from arignote.exchange.exchange import open_exchange
 from arignote.recorder.phases import Recorder
 from arignote.rules.trickle.weight_decay import rate_of
-from arignote.script.replica import AttachedReplica
 
 ADAMW = partial(torch.optim.AdamW, lr=0.01)
 SGD = partial(torch.optim.SGD, lr=0.01, momentum=0.9)
@@ -27,13 +26,13 @@ def train(comm, module, make_optimizer, loss_at, steps, rule="trickle:one_in=15,
     if comm is not None:
         spec = rule_spec(rule)
         opened = spec.type(spec.options, comm, open_exchange("asa", comm), Recorder())
-        replica = AttachedReplica(module, (optimizer,), opened, spec.name)
+        replica = attach_to(module, (optimizer,), opened, spec.name)
     for step in range(steps):
         optimizer.zero_grad()
         loss_at(step).backward()
         optimizer.step()
     if comm is not None:
-        opened.finish(replica._replica)
+        opened.finish(replica._session.replica)
     return flat(module)
 
 

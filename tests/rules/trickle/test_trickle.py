@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 import rule_setup
 import torch
-from attached_run import Run, flat, on_workers
+from attached_run import Run, attach_to, flat, on_workers
 from thread_communicator import run_threads, thread_comms
 from torch import nn
 
@@ -22,7 +22,6 @@ from arignote.recorder.phases import Recorder
 from arignote.replica.torch_replica import TorchReplica, is_normalizing
 from arignote.rules import trickle
 from arignote.rules.trickle import TRIAL_STEPS, disagreement_for, stretch_for
-from arignote.script.replica import AttachedReplica
 
 
 def quantized(values, levels):
@@ -301,7 +300,7 @@ def test_a_mixed_module_with_a_scaler_that_skips_on_one_worker(segment, monkeypa
         module, spec = copy.deepcopy(first), RuleSpec("trickle:one_in=3,delay=1")
         optimizer = torch.optim.Adam(module.parameters(), 0.02)
         rule = spec.type(spec.options, comm, open_exchange("shm", comm), Recorder())
-        replica = AttachedReplica(module, (optimizer,), rule, spec.name)
+        replica = attach_to(module, (optimizer,), rule, spec.name)
         scaler, losses = torch.amp.GradScaler("cpu", init_scale=4.0), []
         generator = torch.Generator().manual_seed(comm.rank)
         for step in range(80):
@@ -312,14 +311,14 @@ def test_a_mixed_module_with_a_scaler_that_skips_on_one_worker(segment, monkeypa
             scaler.step(optimizer)
             scaler.update()
             losses.append(loss.item())
-        assert not replica._replica.flat_weights._vectors
+        assert not replica._session.replica.flat_weights._vectors
         assert all(weights.untyped_storage().resizable() for weights in module.parameters())
         assert sum(losses[-10:]) < 0.2 * sum(losses[:10])
         with replica.consensus():
             for name in ("unused", "frozen"):
                 assert torch.equal(flat(getattr(module, name)), flat(getattr(first, name)))
             agreed = torch.cat([t.flatten().double() for t in module.state_dict().values()])
-        rule.finish(replica._replica)
+        rule.finish(replica._session.replica)
         return agreed
 
     found = on_workers(work, 2)

@@ -21,7 +21,11 @@ from arignote.base.internals.autograd import (
     will_run,
 )
 from arignote.base.internals.compiler import COMPILER_MODULE, not_compiled
-from arignote.base.internals.optimizers import UNSCALES_ITSELF, has_step_hooks, mark_as_stepped
+from arignote.base.internals.optimizers import (
+    has_step_hooks,
+    mark_as_stepped,
+    patch_of_skipped_steps,
+)
 from arignote.base.internals.patches import (
     Change,
     Holder,
@@ -59,7 +63,6 @@ __all__ = [
     "COMPILER_MODULE",
     "PERSISTENT_ITERATOR",
     "REDUCE_SCATTER_METHOD",
-    "UNSCALES_ITSELF",
     "Change",
     "Holder",
     "Patch",
@@ -86,6 +89,7 @@ __all__ = [
     "patch_of_excepthook",
     "patch_of_exit",
     "patch_of_immediate_exit",
+    "patch_of_skipped_steps",
     "require",
     "share_gpu_memory",
     "sparse_parts",

@@ -1,4 +1,4 @@
-"""What `arignote run --rule` changes in DistributedDataParallel; see `compat/ddp`.
+"""What a rule changes in DistributedDataParallel and torch.distributed; see `arignote.ddp`.
 
 DDP keeps its constructor and its forward pass. It only gets another reducer, the object that would
 average its gradients.
@@ -8,17 +8,62 @@ from __future__ import annotations
 
 import functools
 import inspect
+import sys
+import weakref
 from collections.abc import Callable
 from types import SimpleNamespace
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from arignote.base.internals.compiler import not_compiled
-from arignote.base.internals.patches import Patch
+from arignote.base.internals.patches import Patch, patch_of_backward
 from arignote.base.lazy import torch
+from arignote.base.log import logger
+
+NEEDLESS_CALLS = (
+    # They only serve the buckets of torch's reducer.
+    "_check_reducer_finalized",
+    "_delay_all_reduce",
+    "_rebuild_buckets",
+    "_reset_state",
+    "_set_sparse_metadata",
+    "_set_static_graph",
+    "prepare_for_forward",
+    # They only serve its statistics.
+    "_set_ddp_runtime_logging_sample_rate",
+    "_set_uneven_input_join",
+    "set_error_and_log",
+    "set_runtime_stats_and_log",
+)
+"""What the supported versions of DDP call on their reducer and logger, besides the methods of
+`_StandIn`, and what we need not do. Any other call does nothing either, but gets a warning."""
+
+BROADCAST_OF_WEIGHTS = "_broadcast_coalesced"
+_COLLECTIVES = (
+    "all_gather",
+    "all_gather_into_tensor",
+    "all_gather_object",
+    "all_gather_single",
+    "all_reduce",
+    "all_to_all",
+    "all_to_all_single",
+    "barrier",
+    "broadcast",
+    "broadcast_object_list",
+    "destroy_process_group",
+    "gather",
+    "gather_object",
+    "reduce",
+    "reduce_scatter",
+    "reduce_scatter_single",
+    "reduce_scatter_tensor",
+    "scatter",
+    "scatter_object_list",
+)
+_BETWEEN_TWO = ("recv", "recv_object_list", "send", "send_object_list")
 
 
-class Taker(Protocol):
-    """Takes over the exchange of one DDP module."""
+class Reducer(Protocol):
+    """Takes the place of torch's reducer in one DDP module."""
 
     def wrapped(self, syncs_buffers: bool) -> None:
         """DDP's constructor has ended; collective."""
@@ -29,24 +74,42 @@ class Taker(Protocol):
     def expect_backward(self) -> None:
         """DDP would average the gradients of the next backward pass."""
 
+    def before_backward(self, roots: Any) -> None:
+        """A backward pass from `roots` begins, while this is in `awaiting_backward`."""
+
     def refuse(self, feature: str) -> None:
         """Raise an error, because the script uses something that needs torch's reducer."""
 
 
-class _Reducer:
-    """Stands for both DDP's reducer and its logger. What it does not define does nothing."""
+class Collective(NamedTuple):
+    """A call of a function of torch.distributed."""
 
-    def __init__(self, taker: Taker) -> None:
-        self.taker = taker
+    name: str
+    group: Any
+    """None stands for the default group."""
+    blocks: bool
+    is_between_two: bool
+
+
+awaiting_backward: weakref.WeakKeyDictionary[Reducer, None] = weakref.WeakKeyDictionary()
+"""A dictionary keeps their order, which must be the same on all workers."""
+_unknown_calls: set[str] = set()
+
+
+class _StandIn:
+    """Has the methods of both DDP's reducer and its logger, and passes them on to a `Reducer`."""
+
+    def __init__(self, reducer: Reducer) -> None:
+        self.ours = reducer
 
     def prepare_for_backward(self, outputs: object) -> None:
-        self.taker.expect_backward()
+        self.ours.expect_backward()
 
     def _set_comm_hook_name(self, name: str) -> None:
-        self.taker.refuse(f"the communication hook {name}")
+        self.ours.refuse(f"the communication hook {name}")
 
     def _set_forward_pass_work_handle(self, *_: object) -> None:
-        self.taker.refuse("join()")
+        self.ours.refuse("join()")
 
     def _get_ddp_logging_data(self) -> Any:
         return SimpleNamespace(strs_map={}, ints_map={})
@@ -54,18 +117,29 @@ class _Reducer:
     def __getattr__(self, name: str) -> Callable[..., None]:
         if name.startswith("__"):
             raise AttributeError(name)
-        return _nothing
+        if name in NEEDLESS_CALLS:
+            return _nothing
+        return functools.partial(_warn_of_call, name)
 
 
 def _nothing(*_: object, **__: object) -> None:
     pass
 
 
+def _warn_of_call(name: str, *_: object, **__: object) -> None:
+    if name not in _unknown_calls and torch.distributed.get_rank() == 0:
+        _unknown_calls.add(name)
+        logger.warning(
+            f"DDP's reducer was asked for {name}, which Arignote's reducer ignores: compare the "
+            "result with that of plain DDP"
+        )
+
+
 def _ddp() -> Any:
     return torch.nn.parallel.DistributedDataParallel
 
 
-def can_take_over_ddp() -> bool:
+def can_replace_reducer() -> bool:
     """Return whether DDP still creates and calls its reducer where we expect that."""
     helper, before, after = (
         getattr(_ddp(), name, None)
@@ -77,8 +151,8 @@ def can_take_over_ddp() -> bool:
     return arms and {"reducer", "logger"} <= set(inspect.unwrap(helper).__code__.co_names)
 
 
-def patches_of_ddp(new_taker: Callable[[Any], Taker]) -> list[Patch]:
-    """Return the patches that give each DDP module the reducer `new_taker(module)`."""
+def patches_of_ddp(new_reducer: Callable[[Any], Reducer]) -> list[Patch]:
+    """Return the patches that give each DDP module the reducer `new_reducer(module)`."""
 
     def wrap_constructor(original: Any) -> Any:
         @functools.wraps(original)
@@ -91,26 +165,32 @@ def patches_of_ddp(new_taker: Callable[[Any], Taker]) -> list[Patch]:
             has_own_choice = given.arguments.get("forward_sync_buffers") is not None
             syncs_buffers = has_own_choice or given.arguments.get("broadcast_buffers") is not False
             if not hasattr(ddp, "reducer") or getattr(ddp, "_use_python_reducer", False):
-                new_taker(ddp).refuse("a delayed or compiled all_reduce")
-            ddp.reducer.taker.wrapped(syncs and syncs_buffers)
+                new_reducer(ddp).refuse("a delayed or compiled all_reduce")
+            ddp.reducer.ours.wrapped(syncs and syncs_buffers)
 
         return construct
 
     def wrap_helper(original: Any) -> Any:
         def give_reducer(ddp: Any, *_: object, **__: object) -> None:
-            ddp.reducer = ddp.logger = not_compiled(_Reducer)(new_taker(ddp))
+            ddp.reducer = ddp.logger = not_compiled(_StandIn)(new_reducer(ddp))
 
         return give_reducer
 
     def wrap_forward(original: Any) -> Any:
         def before_forward(ddp: Any, /, *inputs: Any, **named: Any) -> Any:
             if torch.is_grad_enabled():
-                ddp.reducer.taker.before_forward((inputs, named))
+                ddp.reducer.ours.before_forward((inputs, named))
             return original(ddp, *inputs, **named)
 
         return not_compiled(before_forward)
 
+    def around_backward(original: Any, tensors: Any, *arguments: Any, **options: Any) -> None:
+        for reducer in list(awaiting_backward):
+            reducer.before_backward(tensors)
+        original(tensors, *arguments, **options)
+
     return [
+        patch_of_backward(around_backward),
         Patch(_ddp, "__init__", wrap_constructor),
         Patch(_ddp, "_ddp_init_helper", wrap_helper),
         Patch(_ddp, "_pre_forward", wrap_forward),
@@ -129,6 +209,43 @@ def patches_of_process_group(around: Callable[..., None]) -> list[Patch]:
 
     owners = (lambda: torch.distributed, lambda: torch.distributed.distributed_c10d)
     return [Patch(owner, "init_process_group", wrap) for owner in owners]
+
+
+def patches_of_collectives(around: Callable[[Collective, Callable[[], Any]], Any]) -> list[Patch]:
+    """Return the patches that turn a collective into `around(collective, run)`."""
+    dist: Any = torch.distributed
+    patches = []
+    for name in (*_COLLECTIVES, *_BETWEEN_TWO, BROADCAST_OF_WEIGHTS):
+        if name not in vars(dist):
+            continue
+        # The compiler recognizes collectives by their identity, so both modules get one function.
+        wrap = functools.cache(functools.partial(_wrap_collective, around, name))
+        patches.append(Patch(lambda: dist, name, wrap))
+        if name in vars(dist.distributed_c10d):
+            patches.append(Patch(lambda: dist.distributed_c10d, name, wrap))
+    return patches
+
+
+def _wrap_collective(around: Callable[..., Any], name: str, original: Any) -> Any:
+    # The function that is written in C++ has no signature.
+    names = ["group"] if name == BROADCAST_OF_WEIGHTS else inspect.signature(original).parameters
+
+    @functools.wraps(original)
+    def collective(*arguments: Any, **options: Any) -> Any:
+        if torch.compiler.is_compiling() or _is_for_buffers(name):
+            return original(*arguments, **options)
+        given = dict(zip(names, arguments, strict=False)) | options
+        call = Collective(name, given.get("group"), not given.get("async_op"), name in _BETWEEN_TWO)
+        return around(call, functools.partial(original, *arguments, **options))
+
+    return collective
+
+
+def _is_for_buffers(name: str) -> bool:
+    """Return whether DDP itself is calling, rather than a script that synchronizes its weights."""
+    if name != BROADCAST_OF_WEIGHTS:
+        return False
+    return bool(sys._getframe(2).f_globals.get("__name__") == _ddp().__module__)
 
 
 def default_store() -> Any:
@@ -154,8 +271,14 @@ def patch_of_optimizers(created: Callable[[Any], None]) -> Patch:
     return Patch(lambda: torch.optim.Optimizer, "__init__", wrap)
 
 
+def broadcasts_buffers(ddp: Any) -> bool:
+    """Return whether DDP's forward pass is meant to give all workers worker 0's buffers."""
+    return bool(vars(ddp).get("forward_sync_buffers", vars(ddp).get("broadcast_buffers")))
+
+
 def broadcast_buffers_of(ddp: Any) -> None:
     """Give all workers worker 0's buffers, as DDP does before a forward pass; collective."""
+    ddp._assign_modules_buffers()
     if ddp.modules_buffers:
         ddp._sync_buffers()
 

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import functools
+from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
 from arignote.base.internals.assumptions import assumption, small_parameter, works
+from arignote.base.internals.patches import Patch
 from arignote.base.lazy import LazyModule, torch
 
-UNSCALES_ITSELF = "_step_supports_amp_scaling"
-"""The attribute of an optimizer whose `step` a GradScaler calls even if a gradient is infinite."""
 _optimizers = LazyModule("torch.optim.optimizer")
 
 
@@ -43,16 +44,38 @@ def _step_hooks_are_counted() -> bool:
     return _count_step_hooks(optimizer) == before + 2
 
 
+def patch_of_skipped_steps(skipped: Callable[[Any], None]) -> Patch:
+    """Return the patch that calls `skipped(optimizer)` when a GradScaler has skipped its step.
+
+    The public way is an attribute of the optimizer, but that also changes what frameworks do.
+    """
+
+    def wrap(original: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(original)
+        def maybe_step(scaler: Any, optimizer: Any, state: Any, *rest: Any, **options: Any) -> Any:
+            # The scaler waits for these numbers anyway.
+            has_overflow = any(one.item() for one in state["found_inf_per_device"].values())
+            returned = original(scaler, optimizer, state, *rest, **options)
+            if has_overflow:
+                skipped(optimizer)
+            return returned
+
+        return maybe_step
+
+    return Patch(lambda: torch.amp.GradScaler, "_maybe_opt_step", wrap)
+
+
 @assumption("GradScaler")
-def _scaler_leaves_the_step_to_us() -> bool:
-    parameter, seen = small_parameter(), list[bool]()
+def _skipped_steps_are_seen() -> bool:
+    parameter = small_parameter()
     parameter.grad = torch.full_like(parameter, torch.inf)
-    optimizer: Any = SimpleNamespace(
-        param_groups=[{"params": [parameter]}],
-        step=lambda: seen.append(bool(optimizer.found_inf) and float(optimizer.grad_scale) == 4),
-    )
-    setattr(optimizer, UNSCALES_ITSELF, True)
-    scaler = torch.amp.GradScaler("cpu", init_scale=4.0)
+    optimizer: Any = SimpleNamespace(param_groups=[{"params": [parameter]}], step=lambda: None)
+    scaler = torch.amp.GradScaler("cpu")
     scaler.scale(parameter.detach())
-    scaler.step(optimizer)
-    return seen == [True]
+    seen: list[Any] = []
+    holder = patch_of_skipped_steps(seen.append).hold()
+    try:
+        scaler.step(optimizer)
+    finally:
+        holder.remove()
+    return optimizer in seen

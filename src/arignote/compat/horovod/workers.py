@@ -13,7 +13,7 @@ from arignote.base import internals
 from arignote.comm.base import Communicator
 from arignote.comm.process_groups import require_mpi
 from arignote.compat.horovod.coordinator import Coordinator
-from arignote.script.process import process
+from arignote.session.process import process
 
 _coordinator: Coordinator | None = None
 

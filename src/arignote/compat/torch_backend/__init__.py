@@ -11,10 +11,10 @@ from typing import Any
 
 
 def register() -> None:
-    """Make the backend and `init_method="mpi://"` known to torch, and open the door for DDP."""
+    """Make the backend and `init_method="mpi://"` known to torch, and prepare for DDP scripts."""
     import torch
 
-    from arignote.script.alone import watch_if_launched
+    from arignote.session.alone import watch_if_launched
 
     watch_if_launched()
     dist: Any = torch.distributed
@@ -24,7 +24,7 @@ def register() -> None:
         )
         dist.register_rendezvous_handler("mpi", _rendezvous)
         if os.environ.keys() & {"ARIGNOTE_RULE", "ARIGNOTE_EXCHANGE", "ARIGNOTE_STARTED"}:
-            from arignote.compat import ddp
+            from arignote import ddp
 
             ddp.install()
 

@@ -10,7 +10,7 @@ from typing import Any
 from arignote.base.errors import LostWorkerError, UserError
 from arignote.comm.group import GroupCommunicator
 from arignote.comm.process_groups import require_mpi
-from arignote.script.process import process
+from arignote.session.process import process
 
 _TAGS = 32767
 """MPI guarantees tags up to 32767."""

@@ -13,7 +13,7 @@ import torch
 from arignote.base import accelerator, internals
 from arignote.compat.torch_backend.group import Group
 from arignote.exchange.routes.rendezvous import open_store
-from arignote.script.process import process
+from arignote.session.process import process
 
 dist: Any = torch.distributed
 

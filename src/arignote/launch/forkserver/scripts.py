@@ -20,7 +20,7 @@ import torch
 
 from arignote.base.fork_server import FILES_VARIABLE
 from arignote.engine.memory import held_files
-from arignote.script.children import STARTED
+from arignote.session.children import STARTED
 
 
 def run_script(words: list[str], *, warm: bool) -> NoReturn:

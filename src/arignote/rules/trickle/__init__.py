@@ -424,6 +424,11 @@ class Trickle(Lockstep):
         super().finish(replica)
         self._post.gathers.close()
 
+    def deliver(self) -> None:
+        for flight in self._post.flights:
+            for gather in flight.gathers:
+                self._post.gathers.wait(gather, f"step {self.steps}")
+
     def common_state(self) -> Sequence[torch.Tensor]:
         # Within `consensus`, a script saves those weights, from which all workers then start.
         return self._shown or self._common

@@ -19,8 +19,9 @@ from arignote.config.rule_spec import RuleSpec
 from arignote.exchange.exchange import open_exchange
 from arignote.rules.base import host_of
 from arignote.rules.parameter_server import ParameterServerRule
-from arignote.script.process import allgather_object, barrier, process
+from arignote.script.process import allgather_object, barrier
 from arignote.script.replica import attach
+from arignote.session.process import process
 from arignote.tools.bench.harness import Case, describe_machine, measure
 
 Rows = Iterator[dict[str, Any]]
@@ -46,9 +47,11 @@ class _Training:
 
     def visit(self) -> int:
         """Exchange with the parameter server without a step; return the bytes sent and received."""
-        rule, before = self.replica._rule, self.replica.recorder.wire_bytes
+        rule, before = self.replica._session.rule, self.replica.recorder.wire_bytes
         assert isinstance(rule, ParameterServerRule)
-        rule.exchange_with_server(0, host_of(self.replica._attachment.replica.parameters[0]))
+        rule.exchange_with_server(
+            0, host_of(self.replica._session.attachment.replica.parameters[0])
+        )
         return self.replica.recorder.wire_bytes - before
 
     def busy_seconds(self) -> float:

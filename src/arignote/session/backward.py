@@ -13,8 +13,8 @@ from arignote.engine.batch_norm import SynchronizedBatchNorm
 from arignote.replica.gradients.passes import Pass, WatchedPasses, scale_gradient
 from arignote.replica.gradients.weighted import WeightedSum
 from arignote.replica.module_replica import ModuleReplica
-from arignote.script.averaging import Averaging
-from arignote.script.batches import BatchInfo, Loop, Loops, batch_info
+from arignote.session.averaging import Averaging
+from arignote.session.batches import BatchInfo, Loop, Loops, batch_info
 
 
 class Backward(WatchedPasses):

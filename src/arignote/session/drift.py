@@ -22,6 +22,7 @@ from arignote.base.errors import UserError
 from arignote.comm.base import Communicator
 from arignote.exchange.buffer_mean import all_equal
 from arignote.replica.base import real
+from arignote.session.entry_point import Advice
 
 _WINDOW = 2048
 """Every fingerprint covers parameters up to this size completely."""
@@ -48,17 +49,11 @@ class DriftCheck:
         self,
         module: torch.nn.Module,
         optimizers: Sequence[torch.optim.Optimizer],
-        *,
-        is_ddp: bool = False,
+        advice: Advice,
     ) -> None:
-        self._mean = "an all_reduce of the loss" if is_ddp else "replica.mean(loss)"
-        self._off = "; " + (
-            "without --rule, DDP lets that pass in silence"
-            if is_ddp
-            else "attach(check_drift=False) turns this check off"
-        )
-        hint = "" if is_ddp else " (after setting .grad, call replica.average_gradients())"
-        self._usual_causes = _USUAL_CAUSES.format(hint=hint)
+        self._mean = advice.mean_of_loss
+        self._off = f"; {advice.without_drift_check}"
+        self._usual_causes = _USUAL_CAUSES.format(hint=advice.manual_gradients)
         self._module, self._optimizers = module, optimizers
         self._addresses: list[int] = []
         self._flat: list[torch.Tensor] = []

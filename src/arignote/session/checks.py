@@ -1,14 +1,12 @@
-"""What `arignote.attach` checks before it changes anything."""
+"""What a session checks before it changes anything."""
 
 from __future__ import annotations
 
-import gc
 from collections.abc import Sequence
 from typing import Any
 
 import torch
 from torch import nn
-from torch.nn.parallel import DistributedDataParallel
 
 from arignote.base.errors import UserError
 from arignote.base.log import logger
@@ -18,13 +16,10 @@ from arignote.replica.buffers import buffers_of
 from arignote.replica.module_replica import fingerprint, layout_of
 from arignote.rules.base import Rule
 from arignote.rules.bsp.options import BSPOptions
-from arignote.script.process import at_line
-from arignote.script.under_ddp import refuse_if_shared
 
 
-def check_same_model(module: nn.Module, comm: Communicator) -> None:
+def check_same_model(module: nn.Module, comm: Communicator, what: str) -> None:
     """Raise a UserError that names the first parameter that differs between workers; collective."""
-    what = at_line("arignote.attach")
     if len(set(comm.allgather_object(fingerprint(module), what))) == 1:
         return
     layouts = comm.allgather_object(layout_of(module), what)
@@ -94,15 +89,3 @@ def share_random_buffers(module: nn.Module, comm: Communicator) -> None:
                 f"the workers built different weights, so all take worker 0's, and its buffer "
                 f"{differing[0]} too, although that is not persistent"
             )
-
-
-def refuse_ddp(module: nn.Module) -> None:
-    """Raise a UserError if `module` is wrapped in DDP; `under_ddp.py` refuses later wrappers."""
-    found = list(module.modules())
-    if torch.distributed.is_available() and torch.distributed.is_initialized():
-        # A module does not know what contains it.
-        gc.collect()
-        found += [one for one in gc.get_objects() if issubclass(type(one), DistributedDataParallel)]
-    wrappers = [one for one in found if isinstance(one, DistributedDataParallel)]
-    for wrapper in wrappers:
-        refuse_if_shared(wrapper, module)

@@ -30,7 +30,7 @@ from arignote.rules import replaced
 from arignote.rules.base import Rule
 from arignote.rules.consensus import restored
 from arignote.rules.replaced import Part
-from arignote.script.drift import flat_view
+from arignote.session.drift import flat_view
 
 _ELEMENTS = 64
 """So many elements of each parameter are read, at most."""
@@ -83,8 +83,12 @@ class ReplacedWeights:
         """Read the weights now, since what follows is a part of the step; no GPU is waited for."""
         self._early = self._sample()
 
-    def before_step(self, *, runs_rule: bool) -> None:
-        """Tell the rule what the script has replaced since the last step; it may be collective."""
+    def before_step(self, *, runs_rule: bool) -> bool:
+        """Tell the rule what the script has replaced since the last step; it may be collective.
+
+        Returns:
+            Whether the workers have agreed on new weights, which may have changed this worker's.
+        """
         rule, replica = self._rule, self._replica
         parts = self._take_change()
         replica.collect_parameters()
@@ -93,11 +97,13 @@ class ReplacedWeights:
         is_in_step = not (rule.options.asynchronous or rule._restarts_alone)
         # Before the first step, no worker should spend a period on weights that it is to give up.
         asks_now = rule.steps == 0 or not rule._agrees_in_rounds
-        if runs_rule and is_in_step and asks_now and rule._any_has_replaced():
+        agrees = runs_rule and is_in_step and asks_now and rule._any_has_replaced()
+        if agrees:
             rule._agree_on_replaced(replica)
             self._before = self._sample()
         if not self._step_goes_on:
             rule._before_optimizers(replica)
+        return agrees
 
     def after_step(self, *, ran_rule: bool) -> None:
         """Note the weights that an optimizer's step and its exchange have left."""

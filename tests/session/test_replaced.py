@@ -208,7 +208,7 @@ def test_asynchronous_workers_agree_before_the_first_epoch(rule):
         run = Run(comm, rule)
         if comm.rank == 0:
             run.module.load_state_dict(build(1).state_dict())
-        run.replica._replaced.before_first_epoch(True)
+        run.replica._session.weights.replaced.before_first_epoch(True)
         return run.train(4, rate=0).end()
 
     assert_all_are(on_workers(work), flat(build(1)))
@@ -216,13 +216,13 @@ def test_asynchronous_workers_agree_before_the_first_epoch(rule):
 
 @pytest.mark.parametrize("rule", ["diloco:period=4", "easgd:period=1", "gosgd"])
 def test_the_engine_follows_a_callback(rule, monkeypatch):
-    monkeypatch.setattr("arignote.script.replica.ReplacedWeights.before_step", lambda *_, **__: 0)
+    monkeypatch.setattr("arignote.session.replaced.ReplacedWeights.before_step", lambda *_, **__: 0)
 
     def work(comm):
         run = Run(comm, rule).train(6)
-        with run.replica._engine.following(run.replica._replica):
+        with run.replica._session.engine.following(run.replica._session.replica):
             run.module.load_state_dict(build(1).state_dict())
-        run.replica._replaced = None
+        run.replica._session.weights.replaced = None
         return run.train(8, rate=0).end()
 
     assert_all_are(on_workers(work), flat(build(1)))

@@ -61,7 +61,7 @@ def test_the_attribute_of_ddp_is_like_no_sync():
             with nullcontext() if is_last or by_attribute else run.replica.no_sync():
                 run.loss().backward()
         run.step()
-        assert run.replica._averaging.exchanges == 1
+        assert run.replica._session.averaging.exchanges == 1
         return run.end()
 
     assert torch.equal(*(on_workers(lambda comm, b=b: work(comm, b)) for b in (True, False)))
@@ -78,5 +78,7 @@ def test_the_attribute_of_ddp_is_like_no_sync():
     ],
 )
 def test_a_run_that_is_shorter_than_the_period(rule, steps, warns, caplog):
-    run_threads(thread_comms(2), lambda c: Run(c, rule).train(steps).replica._attachment.close(c))
+    run_threads(
+        thread_comms(2), lambda c: Run(c, rule).train(steps).replica._session.attachment.close(c)
+    )
     assert caplog.text.count("once in 4 steps, but the training had only 3") == warns

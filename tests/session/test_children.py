@@ -11,10 +11,10 @@ from torch_launch import pretend_process_group
 
 import arignote
 from arignote.base.errors import UserError
-from arignote.script import children
-from arignote.script.children import Identity
+from arignote.session import children
+from arignote.session.children import Identity
 
-process = import_module("arignote.script.process")
+process = import_module("arignote.session.process")
 
 TORCH = {"RANK": "1", "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "1"}
 OURS = TORCH | {"ARIGNOTE_WORKERS": "2"}
@@ -64,6 +64,7 @@ def joins(monkeypatch):
 
     monkeypatch.setattr(process, "_process", None)
     monkeypatch.setattr(process, "process", join)
+    monkeypatch.setattr("arignote.script.process.process", join)
     monkeypatch.setattr(children, "_is_of_multiprocessing", lambda: True)
     monkeypatch.setattr(os, "environ", {})
     return calls

@@ -21,8 +21,9 @@ from arignote.replica.base import checksum_of
 from arignote.replica.gradients.weighted import padding_warning
 from arignote.replica.module_replica import ModuleReplica, fingerprint
 from arignote.rules.base import StepInput, StepResult
-from arignote.script.batches import BatchInfo, Loop
-from arignote.script.drift import DriftCheck
+from arignote.session.batches import BatchInfo, Loop
+from arignote.session.drift import DriftCheck
+from arignote.session.entry_point import Choices
 
 _SAME_GRADIENTS = 3
 """Warn after this many steps in a row in which all workers computed the same gradient."""
@@ -45,8 +46,13 @@ class Averaging:
         drift: None if the workers are not compared.
     """
 
-    def __init__(self, replica: ModuleReplica, engine: Engine, drift: DriftCheck | None) -> None:
-        self._replica, self._engine, self.drift = replica, engine, drift
+    def __init__(
+        self, replica: ModuleReplica, engine: Engine, drift: DriftCheck | None, choices: Choices
+    ) -> None:
+        self._replica = replica
+        self._engine = engine
+        self.drift = drift
+        self._choices = choices
         self._rule = rule = engine.rule
         self.comm = rule.gradient_comm
         self._layout = fingerprint(replica.module, replica.trained)
@@ -86,8 +92,7 @@ class Averaging:
         """
         replica, rule, comm = self._replica, self._rule, self.comm
         gradients = replica.flat_gradients
-        # DDP's forward pass broadcasts the buffers itself.
-        buffers = {} if replica.is_ddp else replica.named_buffers()
+        buffers = replica.named_buffers() if self._choices.averages_buffers else {}
         assert gradients is not None
         contents, is_weighted = self._engine.buffer_mean.checksum(buffers), terms > 0
         has_padding = loop.is_padded or self.has_padding
@@ -164,12 +169,11 @@ class Averaging:
     def _warn_of_same_batches(self, result: StepResult) -> None:
         self._same_gradients = self._same_gradients + 1 if result.same_gradient else 0
         if self._same_gradients == _SAME_GRADIENTS:
-            remedy = "a DistributedSampler" if self._replica.is_ddp else "replica.shard(loader)"
-            rank = "rank" if self._replica.is_ddp else "arignote.rank()"
+            advice = self._choices.advice
             self._warn(
                 f"all {self.comm.size} workers have computed the same gradient {_SAME_GRADIENTS} "
-                f"times: they seem to train on the same batches; use {remedy}, or a different "
-                f"random seed on each worker (seed + {rank})"
+                f"times: they seem to train on the same batches; use {advice.sharding}, or a "
+                f"different random seed on each worker (seed + {advice.rank})"
             )
 
     def _warn(self, text: str) -> None:

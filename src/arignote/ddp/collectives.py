@@ -1,0 +1,187 @@
+"""The collectives that a script or its framework calls itself.
+
+Each one is a place at which the workers must have made the same steps (`progress.py`). And if there
+is one in every step, the workers wait for the link there, whatever the rule does; that is reported.
+"""
+
+from __future__ import annotations
+
+import inspect
+import threading
+import time
+from collections import Counter, defaultdict
+from collections.abc import Callable
+from traceback import walk_stack
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import torch
+
+from arignote.base import internals
+from arignote.base.internals.ddp import BROADCAST_OF_WEIGHTS, Collective
+from arignote.base.log import logger
+from arignote.ddp import accelerate, lightning
+
+if TYPE_CHECKING:
+    from arignote.ddp.progress import Progress
+
+_WRAPPERS = (
+    "torch.",
+    "arignote.",
+    "contextlib",
+    *accelerate.WRAPPERS_OF_COLLECTIVES,
+    *lightning.WRAPPERS_OF_COLLECTIVES,
+)
+_ADVICE = accelerate.ADVICE | lightning.ADVICE
+_STEPS_IN_A_ROW = 8
+"""After so many steps that each had a collective, we take it that all steps have one."""
+_PLACES_NAMED = 3
+
+progress: Progress | None = None
+"""None until several workers train a module."""
+_is_inside = False
+"""Whether the main thread is within a collective, which may be built from others."""
+
+
+class Place(NamedTuple):
+    """A collective, and the line that has called it."""
+
+    name: str
+    module: str
+    file: str
+    line: int
+
+    def __str__(self) -> str:
+        return f"{self.name} ({self.file}:{self.line})"
+
+
+class Waits:
+    """Counts the collectives of steps that follow each other, until it has reported them."""
+
+    def __init__(self) -> None:
+        self.is_watching = False
+        """Only worker 0 watches, and only under a rule that does not wait in every step itself."""
+        self._has_reported = False
+        self._has_reported_weights = False
+        self._calls: Counter[Place] = Counter()
+        self._seconds: dict[Place, float] = defaultdict(float)
+        self._has_call = False
+        self._module = 0
+        self._steps = 0
+        self._begun = 0.0
+
+    def note(self, place: Place, seconds: float) -> None:
+        """A collective has ended."""
+        if not self.is_watching:
+            return
+        if place.name == BROADCAST_OF_WEIGHTS:
+            self._report_weights(place, seconds)
+        elif not self._has_reported:
+            self._has_call = True
+            self._calls[place] += 1
+            self._seconds[place] += seconds
+
+    def after_step(self, module: int, *, is_first: bool) -> None:
+        """A step of a module has ended. Its first does not count, because it follows the setup."""
+        # If modules step in turns, as in a GAN, those of the newest one mark the script's steps.
+        if not self.is_watching or self._has_reported or module < self._module:
+            return
+        self._module = module
+        self._steps += 1
+        if is_first or not self._has_call:
+            self._steps = 0
+            self._calls.clear()
+            self._seconds.clear()
+            self._begun = time.perf_counter()
+        self._has_call = False
+        if self._steps == _STEPS_IN_A_ROW:
+            self._has_reported = True
+            logger.warning(self._line(time.perf_counter() - self._begun))
+
+    def _line(self, seconds: float) -> str:
+        steps = self._steps
+        places = sorted(self._calls, key=self._seconds.__getitem__, reverse=True)
+        names = ", ".join(map(str, places[:_PLACES_NAMED]))
+        if len(places) > _PLACES_NAMED:
+            names += f" and {len(places) - _PLACES_NAMED} more"
+        advice = [
+            text
+            for module, text in _ADVICE.items()
+            if any(place.module.startswith(module) for place in places)
+        ]
+        return (
+            f"the script's own collectives make the workers wait for each other in every step, "
+            f"which the rule cannot hide: {names}; a step of {1e3 * seconds / steps:,.1f} ms has "
+            f"{self._calls.total() / steps:.3g} of them, which take "
+            f"{1e3 * sum(self._seconds.values()) / steps:,.1f} ms; on a slow link, "
+            + (", and ".join(advice) or "call them less often, or make the steps longer")
+        )
+
+    def _report_weights(self, place: Place, seconds: float) -> None:
+        if self._has_reported_weights:
+            return
+        self._has_reported_weights = True
+        line = f"{place} has sent all of worker 0's weights to the others, in {seconds:.2g} s"
+        callers = [frame.f_globals.get("__name__", "") for frame, _ in walk_stack(None)]
+        if lightning.is_among(callers):
+            line += f": {lightning.WEIGHTS_ADVICE}"
+        logger.warning(line)
+
+
+waits = Waits()
+
+
+@internals.not_compiled
+def call(collective: Collective, run: Callable[[], Any]) -> Any:
+    """Return `run()`, which calls a function of torch.distributed for the script."""
+    global _is_inside
+    # Other threads, and that of a GPU's backward pass, have no fixed order with the steps.
+    is_ordered = threading.current_thread() is threading.main_thread()
+    if progress is None or _is_inside or not is_ordered or internals.is_in_backward():
+        return run()
+    _is_inside = True
+    try:
+        return _call(progress, collective, run)
+    finally:
+        _is_inside = False
+
+
+def _call(progress: Progress, collective: Collective, run: Callable[[], Any]) -> Any:
+    group = collective.group
+    if collective.is_between_two or (group is not None and _size(group) != progress.workers):
+        progress.before_blocking()
+        return run()
+    if collective.name == "destroy_process_group":
+        progress.leave_group()
+        return run()
+    place = _place(collective.name)
+    progress.before_collective(str(place), blocks=collective.blocks)
+    begun = time.perf_counter()
+    try:
+        returned = run()
+    except RuntimeError:
+        # Gloo only says that a connection was closed.
+        progress.explain_failure()
+        raise
+    if collective.blocks:
+        waits.note(place, time.perf_counter() - begun)
+    return returned
+
+
+def _size(group: Any) -> int:
+    """Return the size of a process group; a worker that is no member only has a placeholder."""
+    return int(group.size()) if isinstance(group, torch.distributed.ProcessGroup) else 0
+
+
+def _place(name: str) -> Place:
+    for frame, line in walk_stack(inspect.currentframe()):
+        module = frame.f_globals.get("__name__", "")
+        if not module.startswith(_WRAPPERS):
+            return Place(name, module, _short_name(module, frame.f_code.co_filename), line)
+    return Place(name, "", "torch", 0)
+
+
+def _short_name(module: str, file: str) -> str:
+    """Return the name of a script's file, or the path of a library's file within its package."""
+    if "." in module:
+        return module.replace(".", "/") + ".py"
+    return file.rpartition("/")[2]

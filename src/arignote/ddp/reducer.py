@@ -1,0 +1,167 @@
+"""Our reducer, which starts a session for a DDP module and tells it of the script's passes.
+
+The session has DDP's meanings: the forward pass decides whether the next backward pass
+synchronizes, all workers weigh alike, buffers follow worker 0, and optimizers are found instead of
+named.
+"""
+
+from __future__ import annotations
+
+import os
+import weakref
+from typing import Any, NoReturn
+
+from torch.optim import Optimizer
+
+from arignote.base import control
+from arignote.base.internals import ddp as internals_ddp
+from arignote.config.exchange_spec import exchange_spec
+from arignote.config.rule_spec import RuleSpec, rule_spec
+from arignote.data.base import tensors_in
+from arignote.ddp import optimizers, process_group, refusals, unused, workers
+from arignote.ddp.steps import Steps
+from arignote.replica.base import overwrite
+from arignote.replica.buffers import buffers_of, load_buffers
+from arignote.replica.gradients.products import nodes_of
+from arignote.session.entry_point import Advice, Choices
+from arignote.session.process import process
+from arignote.session.session import Session
+from arignote.session.start import start_session
+
+
+class Reducer:
+    """Stands in for the reducer of `ddp`, which holds it; see `internals_ddp.Reducer`."""
+
+    def __init__(self, ddp: Any) -> None:
+        self._ddp = weakref.ref(ddp)
+        self._steps: Steps | None = None
+        optimizers.reducers.add(self)
+        if _exchanges_weights(_rule()):
+            # That broadcast would make the workers wait for each other in every step. A copy of a
+            # wrapper comes here too, and one worker may evaluate it alone.
+            internals_ddp.stop_broadcasting_buffers(ddp)
+
+    def refuse(self, feature: str) -> NoReturn:
+        """See `internals_ddp.Reducer.refuse`."""
+        refusals.refuse(feature)
+
+    def wrapped(self, syncs_buffers: bool) -> None:
+        """See `internals_ddp.Reducer.wrapped`."""
+        ddp: Any = self._ddp()
+        refusals.check_wrapper(ddp, process().groups.workers.size)
+        unused.note_wrapper()
+        # The start of a rule gives all workers worker 0's tensors, which DDP does only if asked.
+        own_buffers = {name: buffer.clone() for name, buffer in buffers_of(ddp.module).items()}
+        ignored = [p for n, p in ddp.module.named_parameters() if n in ddp.parameters_to_ignore]
+        own_values = [parameter.detach().clone() for parameter in ignored]
+        session = _start(ddp)
+        load_buffers(ddp.module, own_buffers)
+        for parameter, values in zip(ignored, own_values, strict=True):
+            overwrite(parameter.data, values)
+        if syncs_buffers:
+            internals_ddp.broadcast_buffers_of(ddp)
+        self._follow(ddp, session)
+
+    def _follow(self, ddp: Any, session: Session) -> None:
+        self._steps = Steps(session)
+        session.entry_point = self._steps
+        if session.rule.exchanges_weights:
+            internals_ddp.stop_broadcasting_buffers(ddp)
+            if internals_ddp.broadcasts_buffers(ddp):
+                self._steps.broadcast_buffers(ddp.parameters_to_ignore)
+        for optimizer in list(optimizers.created):
+            self.offer(optimizer)
+        session.warn(_description(session))
+
+    def _open(self) -> Steps | None:
+        steps = self._steps
+        return None if steps is None or steps.session.is_closed else steps
+
+    def offer(self, optimizer: Optimizer) -> None:
+        """Follow the steps of `optimizer` from now on, if it updates this module."""
+        if (steps := self._open()) is not None:
+            steps.offer(optimizer)
+
+    def note_step_of(self, optimizer: Optimizer) -> None:
+        """A step of any optimizer begins."""
+        if (steps := self._open()) is not None:
+            steps.note_step_of(optimizer)
+
+    def before_forward(self, inputs: Any) -> None:
+        """See `internals_ddp.Reducer.before_forward`."""
+        if (steps := self._open()) is not None:
+            rows = (len(tensor) for tensor in tensors_in(inputs) if tensor.ndim)
+            steps.before_forward(next(rows, 0))
+
+    def expect_backward(self) -> None:
+        """See `internals_ddp.Reducer.expect_backward`."""
+        if (steps := self._open()) is not None:
+            steps.expect_backward()
+        else:
+            # The wrapper is a copy, or its module was wrapped again in the meantime. A start is
+            # collective, and one worker may only evaluate it, so we wait for a backward pass.
+            internals_ddp.awaiting_backward[self] = None
+
+    def before_backward(self, roots: Any) -> None:
+        """See `internals_ddp.Reducer.before_backward`."""
+        ddp: Any = self._ddp()
+        if ddp is None:
+            return
+        own = {id(parameter) for parameter in ddp.parameters()}
+        if not any(id(getattr(node, "variable", None)) in own for node in nodes_of(roots)):
+            return
+        del internals_ddp.awaiting_backward[self]
+        self._follow(ddp, _start(ddp))
+        self.expect_backward()
+
+
+def _rule() -> RuleSpec:
+    return rule_spec(os.environ.get(control.RULE_VARIABLE) or "bsp")
+
+
+def _exchanges_weights(rule: RuleSpec) -> bool:
+    """Return what the rule will say once it is built; bsp decides by its options."""
+    return rule.type.exchanges_weights is not False and rule.options.carries != "gradients"
+
+
+def _start(ddp: Any) -> Session:
+    rule = _rule()
+    exchange = exchange_spec(os.environ.get(control.EXCHANGE_VARIABLE) or "auto")
+    if rule.options.asynchronous:
+        refusals.refuse(f"its own loader with the asynchronous rule {rule.name}")
+    advice = Advice(
+        start="DistributedDataParallel",
+        rule_option=refusals.rule_option("{}"),
+        mean_of_loss="an all_reduce of the loss",
+        sharding="a DistributedSampler",
+        rank="rank",
+        without_drift_check=f"without {refusals.rule_option()}, DDP lets that pass in silence",
+    )
+    choices = Choices(
+        advice, weighs_gradients=False, averages_buffers=False, names_optimizers=False
+    )
+    seconds = process_group.timeout.total_seconds()
+    workers.before_wrapper(seconds)
+    return start_session(ddp.module, (), rule, exchange, choices, timeout_seconds=seconds)
+
+
+def _description(session: Session) -> str:
+    rule = session.rule
+    size = session.comm.size
+    parameters = sum(parameter.numel() for parameter in session.replica.trained)
+    text = (
+        f"{session.name} takes over the exchange of DDP({type(session.module).__name__}): "
+        f"{parameters:,} parameters, {size} worker{'s' * (size > 1)}, {rule.description}"
+    )
+    if size == 1:
+        return text
+    if rule.options.steps_apart > 1:
+        text += (
+            "; a worker validates and saves its own weights, which lack the others' work since the "
+            f"last round (one in {rule.options.steps_apart:,.0f} steps)"
+        )
+    elif rule.weights_are_local:
+        text += "; a worker validates and saves its own weights, which lack the others' last steps"
+    if rule.weights_are_local and session.replica.has_synchronized_layers:
+        text += "; SyncBatchNorm makes the workers wait for each other in every layer and step"
+    return text

@@ -1,0 +1,58 @@
+"""Stop a script that uses something for which a rule cannot replace DDP's reducer."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from typing import Any, NoReturn
+
+from torch.nn import SyncBatchNorm
+
+from arignote.base.control import RULE_VARIABLE
+from arignote.base.errors import UserError
+
+SHARDING = "FSDP or another sharding of the weights"
+
+
+def has_our_launcher() -> bool:
+    """Return whether `arignote run` has started the script."""
+    return "ARIGNOTE_STARTED" in os.environ
+
+
+def rule_option(rule: str = "") -> str:
+    """Return how this user chooses `rule`, or only the name of the flag or the variable."""
+    if has_our_launcher():
+        return f"--rule {rule}".strip()
+    return f"{RULE_VARIABLE}={rule}" if rule else RULE_VARIABLE
+
+
+def refuse(feature: str, advice: str = "") -> NoReturn:
+    """Stop the run with one line, because `feature` does not go with a rule."""
+    from arignote.session.process import process
+
+    # A member of the run reports an error in one line, and ends the others.
+    with suppress(UserError):
+        process()
+    advice = advice or f"run the script without {rule_option()}"
+    raise UserError(f"{rule_option()} cannot take over a script that uses {feature}: {advice}")
+
+
+def is_sharded(parameter: Any) -> bool:
+    """Return whether the workers hold different parts of `parameter`."""
+    return type(parameter).__name__ == "DTensor"
+
+
+def check_wrapper(ddp: Any, workers: int) -> None:
+    """Raise a UserError unless all workers train all of the wrapper's module."""
+    module = ddp.module
+    if ddp.process_group.size() != workers:
+        refuse("DDP over a part of the workers")
+    trained = {name for name, parameter in module.named_parameters() if parameter.requires_grad}
+    if trained & ddp.parameters_to_ignore:
+        refuse("trained parameters that DDP is told to ignore")
+    if any(map(is_sharded, module.parameters())):
+        refuse(SHARDING)
+    for layer in module.modules():
+        group = layer.process_group if isinstance(layer, SyncBatchNorm) else None
+        if group is not None and group.size() != workers:
+            refuse("SyncBatchNorm over a part of the workers")

@@ -1,0 +1,258 @@
+"""The backward passes and the steps of one DDP module, as its session is to see them."""
+
+from __future__ import annotations
+
+import math
+import weakref
+from collections.abc import Set
+from functools import partial
+
+import torch
+from torch.optim import Optimizer
+
+from arignote.base.log import logger
+from arignote.ddp import collectives, trainer, unused
+from arignote.ddp.buffers import BufferBroadcast
+from arignote.ddp.optimizers import Order, parameter_ids
+from arignote.ddp.refusals import refuse, rule_option
+from arignote.replica.base import checksum_of
+from arignote.session.entry_point import EntryPoint
+from arignote.session.optimizer_steps import Step
+from arignote.session.session import Session
+
+_CHANGES_WITHOUT_STEP = 3
+"""If the weights change so often between two steps, the script updates them in some other way."""
+_PASSES_WITHOUT_OPTIMIZER = 256
+"""After this many backward passes without an optimizer, a rule that needs one stops the run."""
+
+
+class Steps(EntryPoint):
+    """Tells a session which backward passes synchronize, and which optimizers are the module's."""
+
+    def __init__(self, session: Session) -> None:
+        self.session = session
+        self._order = Order(session.optimizers)
+        self._progress = collectives.progress
+        self._clock = None
+        self._buffers: BufferBroadcast | None = None
+        self._steps = 0
+        self._rows = 0
+        """The samples that forward passes have seen since the last step."""
+        self._is_expecting = False
+        """Whether the last forward pass has asked for a synchronizing backward pass."""
+        self._has_begun_pass = False
+        self._passes_since_step = 0
+        self._most_passes = 1
+        """The most passes that a step has had."""
+        self._checksums: set[int] = set()
+        self._strangers: weakref.WeakKeyDictionary[Optimizer, int] = weakref.WeakKeyDictionary()
+        """The steps that optimizers of other tensors have made in place of the module's own."""
+        self._stepped: weakref.WeakSet[Optimizer] = weakref.WeakSet()
+        """Those of them that have made one since the last forward pass."""
+        if session.backward is not None:
+            session.backward.in_no_sync = True
+        else:
+            self._hook_parameters()
+        if session.rule.exchanges_weights:
+            trainer.count_tokens_alone()
+            if self._progress is not None:
+                self._clock = self._progress.add_clock(self._step_without_update)
+                collectives.waits.is_watching = session.comm.rank == 0
+
+    def _hook_parameters(self) -> None:
+        """See backward passes begin, without touching their gradients."""
+        # A strong reference would form a cycle through torch's C++ objects, which Python's garbage
+        # collector cannot see.
+        hook = partial(_on_gradient, weakref.ref(self))
+        for parameter in self.session.replica.trained:
+            handle = parameter.register_post_accumulate_grad_hook(hook)  # type: ignore[no-untyped-call]
+            self.session.attachment.hooks.append(handle)
+
+    def broadcast_buffers(self, ignored: Set[str]) -> None:
+        """Let the buffers follow those of worker 0 in the background; collective."""
+        session = self.session
+        if session.comm.size == 1:
+            return
+        buffers = BufferBroadcast(session.module, session.comm.split(0), ignored)
+        self._buffers = buffers
+        session.attachment.on_leave.append(buffers.deliver)
+        session.attachment.on_close.append(lambda _: buffers.close())
+
+    # Optimizers
+
+    def offer(self, optimizer: Optimizer) -> None:
+        """Follow the steps of `optimizer` from now on, if it has parameters of the module."""
+        session = self.session
+        if optimizer in session.optimizers:
+            return
+        if not parameter_ids(optimizer) & set(map(id, session.module.parameters())):
+            return
+        if session.rule.exchanges_weights and type(optimizer).__name__ == "ZeroRedundancyOptimizer":
+            refuse(
+                "ZeroRedundancyOptimizer, which needs equal weights", f"use {rule_option('bsp')}"
+            )
+        session.add_optimizer(optimizer)
+
+    def note_step_of(self, optimizer: Optimizer) -> None:
+        """A step of any optimizer of the process begins."""
+        session = self.session
+        if session.weights is None or optimizer in session.optimizers:
+            return
+        # Beside an optimizer of the module, a stranger's step may come before the rule's or after.
+        if not (self._passes_since_step or self._steps):
+            return
+        if optimizer not in self._stepped:
+            self._stepped.add(optimizer)
+            self._strangers[optimizer] = self._strangers.get(optimizer, 0) + 1
+
+    def _find_master_weights(self) -> None:
+        """Follow an optimizer whose parameters the script has just copied to the module's."""
+        session = self.session
+        stepped = [optimizer for optimizer in self._strangers if optimizer in self._stepped]
+        self._stepped.clear()
+        if session.weights is None:
+            return
+        for optimizer in stepped:
+            if session.weights.masters.is_updated_through_copies(optimizer):
+                session.add_optimizer(optimizer)
+                self._make_missed_steps(self._strangers.pop(optimizer))
+
+    def _make_missed_steps(self, steps: int) -> None:
+        """Run the rule for the steps that it took to recognize an optimizer of master weights."""
+        self._passes_since_step = 0
+        self._checksums.clear()
+        while self._steps < steps:
+            if self._progress is not None and self._clock is not None:
+                self._progress.before_rule(self._clock, math.nan)
+                self._progress.after_rule(self._clock)
+            self._step_without_update()
+
+    def _look_for_unseen_updates(self) -> None:
+        """Say so if the weights change, but no optimizer's step lets the rule run."""
+        session = self.session
+        passes = self._passes_since_step
+        if session.comm.size == 1 or not session.rule.exchanges_weights:
+            return
+        if passes >= _PASSES_WITHOUT_OPTIMIZER and not session.optimizers:
+            feature = f"no torch.optim.Optimizer, in whose step {session.name} works"
+            refuse(feature, f"use {rule_option('bsp')}")
+        # An accumulation that has ended in a step before is not looked at again.
+        if passes < self._most_passes or passes == 0:
+            return
+        if len(self._checksums) > _CHANGES_WITHOUT_STEP:
+            return
+        flat = (parameter.detach().flatten() for parameter in session.replica.trained)
+        self._checksums.add(checksum_of(one[:: len(one) // 64 + 1] for one in flat))
+        if len(self._checksums) > _CHANGES_WITHOUT_STEP:
+            session.warn(
+                f"the script changes the weights of {type(session.module).__name__} without the "
+                f"step of a torch.optim.Optimizer that has them, so {session.name} never runs and "
+                f"each worker trains on its own: use such an optimizer, or {rule_option('bsp')}"
+            )
+
+    # Passes
+
+    def before_forward(self, rows: int) -> None:
+        """A forward pass with gradients begins, whose first input has so many rows."""
+        self._end_expecting()
+        self._find_master_weights()
+        if self._has_begun_pass:
+            self._look_for_unseen_updates()
+        self._has_begun_pass = False
+        self._order.before_forward()
+        if self.session.module.training:
+            self._rows += rows
+
+    def expect_backward(self) -> None:
+        """The next backward pass synchronizes."""
+        self._is_expecting = True
+        if self.session.backward is not None:
+            self.session.backward.in_no_sync = False
+
+    def _end_expecting(self) -> None:
+        """After a synchronizing pass, only accumulate until a forward pass asks for another."""
+        if self.session.backward is not None and not self._is_expecting:
+            self.session.backward.in_no_sync = True
+
+    def on_gradient(self) -> None:
+        """A gradient has arrived, and the session has no hooks of its own."""
+        if not self._has_begun_pass:
+            self.session.begin_pass()
+
+    def on_pass(self) -> None:
+        session = self.session
+        self._has_begun_pass = True
+        session.loops.is_in_step = True
+        if not self._is_expecting:
+            return
+        self._is_expecting = False
+        self._passes_since_step += 1
+        if session.optimizers or not session.rule.exchanges_weights:
+            unused.note_training()
+        else:
+            unused.note_pass_without_optimizer()
+        if self._progress is not None:
+            self._progress.on_pass(self._clock)
+
+    # Steps
+
+    def before_step(self, step: Step) -> None:
+        self._end_expecting()
+        if not self.session.is_updating:
+            self._order.before_step(step.optimizer)
+        if self._progress is not None:
+            self._progress.before_step(self._clock)
+
+    def before_rule(self, step: Step) -> None:
+        if self._progress is not None and self._clock is not None:
+            self._progress.before_rule(self._clock, _learning_rate(self.session))
+
+    def count_samples(self, step: Step) -> tuple[float, float]:
+        # The rows are only reported. In the mean, all workers weigh alike.
+        rows = self._rows
+        self._rows = 0
+        return rows or step.samples, rows * self.session.comm.size
+
+    def after_step(self, step: Step) -> None:
+        self._order.after_step(step.optimizer)
+        self._has_begun_pass = False
+        if not step.runs_rule:
+            return
+        if self._passes_since_step:
+            unused.note_training()
+        self._most_passes = max(self._most_passes, self._passes_since_step)
+        self._passes_since_step = 0
+        if len(self._checksums) <= _CHANGES_WITHOUT_STEP:
+            self._checksums.clear()
+        if self._progress is not None and self._clock is not None:
+            self._progress.after_rule(self._clock)
+            collectives.waits.after_step(self._clock.number, is_first=self._steps == 0)
+        self._after_rule()
+
+    def _step_without_update(self) -> None:
+        if not self.session.is_closed:
+            self.session.step_without_update()
+            self._after_rule()
+
+    def _after_rule(self) -> None:
+        self._steps += 1
+        if self._buffers is None:
+            return
+        if warning := self._buffers.after_step(self._steps, self.session.recorder.wire_bytes):
+            logger.warning(warning)
+
+
+def _on_gradient(steps: weakref.ref[Steps], parameter: torch.Tensor) -> None:
+    if (found := steps()) is not None:
+        found.on_gradient()
+
+
+def _learning_rate(session: Session) -> float:
+    """Return the mean rate of all parameter groups, except those whose rate is on a GPU."""
+    rates = []
+    for optimizer in session.optimizers:
+        for group in optimizer.param_groups:
+            rate = group.get("lr")
+            if isinstance(rate, float | int) or (torch.is_tensor(rate) and rate.is_cpu):
+                rates.append(float(rate))
+    return sum(rates) / len(rates) if rates else math.nan

@@ -1,0 +1,43 @@
+"""What all DDP modules of a process share: one `Progress`, and the end of the script."""
+
+from __future__ import annotations
+
+from arignote.comm import diagnosis
+from arignote.ddp import collectives
+from arignote.ddp.process_group import TIMEOUT_NAME
+from arignote.ddp.progress import Progress
+from arignote.session.process import at_line, process
+
+
+def before_wrapper(timeout_seconds: float) -> None:
+    """Prepare the start of a session, which is a collective of the script like any other."""
+    here = process()
+    workers = here.groups.workers
+    workers.timeout_seconds = timeout_seconds
+    workers.timeout_name = TIMEOUT_NAME
+    if workers.size == 1:
+        return
+    if collectives.progress is None:
+        collectives.progress = Progress(workers.split(0))
+        diagnosis.observers.append(collectives.progress.while_waiting)
+        here.before_leaving = _end_of_script
+    collectives.progress.comm.timeout_seconds = timeout_seconds
+    collectives.progress.before_collective(at_line("DistributedDataParallel"))
+
+
+def _end_of_script() -> bool:
+    """Announce the end, and return whether this worker has ended its sessions alone."""
+    progress = collectives.progress
+    assert progress is not None
+    # Exit handlers that run after ours may still call collectives.
+    collectives.progress = None
+    attachments = process().attachments
+    progress.end()
+    can_leave = progress.comm.uses_gloo and all(one.can_leave_alone for one in attachments)
+    if can_leave:
+        for attachment in attachments:
+            attachment.leave_alone()
+    else:
+        progress.wait_for_end_of_all()
+    diagnosis.observers.remove(progress.while_waiting)
+    return can_leave

@@ -1,0 +1,198 @@
+"""How long a session lasts, and what is left of it when the script drops its module.
+
+The module owns its session, so Python frees both together. But the rule's communicators and threads
+can only be closed by all workers at once, and garbage is collected at a different time on each. So
+the process keeps an `Attachment`, which refers to the session weakly, and closes it at the next
+collective moment: the start of another session, or the end of the script.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import nn
+
+from arignote.base import internals
+from arignote.base.log import logger
+from arignote.comm.base import Communicator
+from arignote.engine.few_rounds import too_few_rounds
+from arignote.replica.base import Replica
+from arignote.replica.module_replica import ModuleReplica
+from arignote.rules.base import Rule
+from arignote.session.events import LoopEvents
+
+_OWNED = "_arignote_replicas"
+
+
+class _Owned(list[Any]):
+    """The sessions that a module keeps alive. A copy or a pickle of the module has none."""
+
+    def __reduce_ex__(self, protocol: object) -> tuple[Any, ...]:
+        return OrderedDict, ()  # It is empty, and `torch.load` accepts it with weights_only=True.
+
+
+def keep_alive_by_module(session: Any) -> None:
+    """Let every layer with parameters keep `session` alive, since a container may be temporary."""
+    for layer in session.module.modules():
+        if layer is session.module or any(p.requires_grad for p in layer.parameters(False)):
+            earlier = vars(layer).get(_OWNED, ())
+            vars(layer)[_OWNED] = _Owned([*earlier, session])
+
+
+def undo_keep_alive(session: Any) -> None:
+    """Undo `keep_alive_by_module`."""
+    for layer in session.module.modules():
+        others = [other for other in vars(layer).pop(_OWNED, ()) if other is not session]
+        if others:
+            vars(layer)[_OWNED] = _Owned(others)
+
+
+class _Remains(Replica):
+    """The flat weights of a model that is gone, which a rule needs in order to finish."""
+
+    def __init__(self, replica: ModuleReplica) -> None:
+        copies = None if replica.in_place else replica.flat_weights
+        self.parameters = () if copies is None else copies.vectors
+        self.shapes = replica.shapes
+
+    def named_tensors(self) -> dict[str, torch.Tensor]:
+        return {}
+
+    def load_named_tensors(self, tensors: dict[str, torch.Tensor]) -> None:
+        """There is nothing to load into."""
+
+    def optimizer_state(self) -> dict[str, Any]:
+        return {}
+
+    def load_optimizer_state(self, state: dict[str, Any]) -> None:
+        """There is nothing to load into."""
+
+
+class WeakReplica:
+    """Stands for a replica without keeping it alive, for rules that store the one they start on."""
+
+    def __init__(self, replica: ModuleReplica) -> None:
+        self._replica, self._remains = weakref.ref(replica), _Remains(replica)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._replica() or self._remains, name)
+
+
+def _warn_if_too_short(rule: Rule, steps: float, *, has_exchanged: bool) -> None:
+    """Warn if the workers have made `steps` on average, which is too few for their rule."""
+    comm = rule.comm
+    if comm.size == 1 or comm.rank > 0:
+        return
+    if warning := too_few_rounds(rule.options, rule.steps):
+        logger.warning(warning)
+    if steps and not has_exchanged:
+        logger.warning(
+            f"the workers exchange once in {_steps_apart(rule):,.0f} steps, but the training had "
+            f"only {steps:,.0f}, so each has trained on its own: use a shorter period"
+        )
+
+
+def _steps_apart(rule: Rule) -> float:
+    """Return the steps between two exchanges that reach all workers."""
+    options = rule.options
+    if rule.comm.host_count == 1 and hasattr(options, "inner"):
+        options = options.inner.options  # With two levels, it already reaches all workers.
+    return options.steps_apart
+
+
+def _check_length(rule: Rule) -> None:
+    """Warn if the training was too short; it is collective if the rule is asynchronous."""
+    steps = float(rule.steps)
+    has_exchanged = rule.steps >= _steps_apart(rule)
+    if rule.options.asynchronous and rule.options.steps_apart > 1 and rule.comm.size > 1:
+        # Such workers make different numbers of steps.
+        own = [steps, has_exchanged or bool(rule.recorder.exchanges)]
+        total, exchanged = rule.comm.allreduce_scalars(own, "the end of its loop")
+        steps = total / rule.comm.size
+        has_exchanged = exchanged > 0
+    _warn_if_too_short(rule, steps, has_exchanged=has_exchanged)
+
+
+def _delivers(rule: Rule) -> bool:
+    """Return whether `deliver` is enough; a user's rule may have its own `finish` without it."""
+    for kind in type(rule).__mro__:
+        if "deliver" in vars(kind) or kind.__module__.startswith("arignote."):
+            break
+        if "finish" in vars(kind):
+            return False
+    return True
+
+
+class Attachment:
+    """What must be closed when a module is no longer trained.
+
+    Attributes:
+        owner: a weak reference to the `Session`.
+        comm: a communicator that belongs to this attachment alone, if it has one.
+        hooks: the handles of its hooks on parameters.
+        on_leave: these deliver messages, before `on_close` or in its place.
+        on_close: these are called after the rule has finished, with the communicator of all
+            workers. They must not refer to the module.
+    """
+
+    def __init__(self, owner: Any, replica: ModuleReplica, rule: Rule) -> None:
+        internals.require("autograd's engine", "arignote.attach")
+        internals.require("the count of a tensor's changes", "arignote.attach")
+        internals.require("the kinds of backward passes", "arignote.all_gather")
+        self.owner = weakref.ref(owner)
+        self.rule = rule
+        self.replica: Any = WeakReplica(replica)
+        self.comm: Communicator | None = None
+        self.events: LoopEvents | None = None
+        self.hooks: list[Any] = []
+        self.on_leave: list[Callable[[], None]] = []
+        self.on_close: list[Callable[[Communicator], None]] = []
+        self.is_closed = False
+        # Bare tensors have no layer that could keep their session alive.
+        is_bare = isinstance(replica.module, nn.ParameterList | nn.ParameterDict)
+        self._kept = owner if is_bare and not replica.optimizers else None
+
+    @property
+    def can_leave_alone(self) -> bool:
+        """Whether `leave_alone` may take the place of `close`."""
+        # The summary of a run needs all workers. So do the ends of MPI and of the routes for GPUs.
+        if self.events is not None or not self.rule.comm.uses_gloo:
+            return False
+        return _delivers(self.rule) and not self.rule.exchange.is_on_gpus
+
+    def leave_alone(self) -> None:
+        """Deliver what the other workers still need, before this process ends without them."""
+        self.is_closed = True
+        self.rule.deliver()
+        self._deliver()
+        _check_length(self.rule)
+
+    def _deliver(self) -> None:
+        while self.on_leave:
+            self.on_leave.pop(0)()
+
+    def close(self, workers: Communicator) -> None:
+        """Finish the rule and free what it holds; collective."""
+        self.is_closed = True
+        self._kept = None
+        while self.hooks:
+            self.hooks.pop().remove()
+        self.replica.collect_parameters()
+        self.rule.finish(self.replica)
+        _check_length(self.rule)
+        if self.events is not None:
+            self.events.close()
+        self._deliver()
+        while self.on_close:
+            self.on_close.pop(0)(workers)
+        if self.comm is not None:
+            self.comm.close()
+        # The script may keep its replica. The rule's vectors, and those of its route, must go.
+        self.replica = None
+        self.events = None
+        for name in vars(self.rule).keys() - {"options", "recorder", "steps"}:
+            delattr(self.rule, name)

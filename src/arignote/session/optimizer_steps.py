@@ -1,0 +1,310 @@
+"""See every `optimizer.step()` of a script, and let its listeners run their rules around it.
+
+A rule may decide when the update runs, and whether it does. A hook cannot, so the method `step` is
+replaced. But others may have kept the old method, as Accelerate does for its GradScaler. Torch's
+step hooks see those steps too, and run the same code before and after the update.
+
+Nothing else is set on the optimizer, because frameworks inspect it.
+"""
+
+from __future__ import annotations
+
+import functools
+import sys
+import types
+import weakref
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from traceback import walk_stack
+from typing import Any, Protocol
+
+import torch
+from torch.optim import Optimizer
+
+from arignote.base import internals
+from arignote.replica.base import overwrite
+
+_WRAPPERS = {"AcceleratedOptimizer", "LightningOptimizer", "_FabricOptimizer"}
+"""These only decide whether their `optimizer` makes a step. Others, such as Lookahead, do more."""
+
+
+@dataclass
+class Step:
+    """One call of `optimizer.step()`, as one listener sees it."""
+
+    optimizer: Optimizer
+    arguments: tuple[Any, ...] = ()
+    options: dict[str, Any] = field(default_factory=dict)
+    """The listener may replace the arguments and the options, for example to wrap a closure."""
+    samples: float = 1.0
+    """The weight of this worker's step in the rule's mean."""
+    runs_rule: bool = False
+    """Whether the optimizer is the last one of its module."""
+    is_dropped: bool = False
+    """Whether the update must not happen, because this worker has only repeated a batch."""
+    weights_first: Sequence[torch.Tensor] = ()
+    """The parameters that the rule must see before the update; most rules need none."""
+
+
+class Listener(Protocol):
+    """What is told of the steps of an optimizer."""
+
+    def begin_step(self, step: Step) -> None:
+        """Prepare the update, and fill in the fields of `step`."""
+
+    def after_update(self, step: Step) -> None:
+        """The optimizer has just changed the weights."""
+
+    def end_step(self, step: Step, update: Callable[[], None]) -> None:
+        """Complete the step. `update` does nothing if the update has happened already."""
+
+
+_Steps = list[tuple[Listener, Step]]
+_by_optimizer: weakref.WeakValueDictionary[int, OptimizerSteps] = weakref.WeakValueDictionary()
+"""By the id of the optimizer, which stays alive as long as its entry does."""
+
+
+def unwrapped(optimizer: Any) -> Any:
+    """Return the optimizer that makes the real steps behind the wrappers of frameworks."""
+    while any(kind.__name__ in _WRAPPERS for kind in type(optimizer).__mro__):
+        optimizer = optimizer.optimizer
+    return optimizer
+
+
+def listen(optimizer: Optimizer, listener: Listener) -> OptimizerSteps:
+    """Tell `listener` of the optimizer's steps, until `remove` is called on the result."""
+    steps = _by_optimizer.get(id(optimizer))
+    if steps is None:
+        steps = OptimizerSteps(optimizer)
+        _by_optimizer[id(optimizer)] = steps
+    steps.listeners.append(listener)
+    return steps
+
+
+@internals.not_compiled
+def _after_overflow(optimizer: Any) -> None:
+    steps = _by_optimizer.get(id(unwrapped(optimizer)))
+    if steps is not None:
+        steps.skip()
+
+
+watch_scalers = internals.patch_of_skipped_steps(_after_overflow).hold
+"""Count a step that a GradScaler skips as a step without an update, until `remove`.
+
+A gradient may overflow on one worker alone, and the others would then wait for this one.
+"""
+
+
+@dataclass
+class _Bypass:
+    """A running step that has not come through our `step`."""
+
+    frame: types.FrameType
+    """That of torch's function which calls the hooks."""
+    steps: _Steps
+    gradients: list[tuple[torch.Tensor, torch.Tensor | None]] = field(default_factory=list)
+    """The parameters whose gradients are hidden from the optimizer, with these gradients."""
+    weights: list[tuple[torch.Tensor, torch.Tensor]] = field(default_factory=list)
+    """The parameters that a rule must see first, with their values before the update."""
+
+
+class OptimizerSteps:
+    """Intercepts the steps of one optimizer, which may update several modules."""
+
+    def __init__(self, optimizer: Optimizer) -> None:
+        self._optimizer = optimizer
+        self.listeners: list[Listener] = []
+        self._is_in_own_step = False
+        self._bypass: _Bypass | None = None
+        self._undo: list[Callable[[], None]] = []
+        self._replace_step()
+        self._add_hooks()
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the optimizer is within its update."""
+        return self._is_in_own_step or self._bypass is not None
+
+    def remove(self, listener: Listener) -> None:
+        """Stop telling `listener`. After the last one, the optimizer gets its own `step` back."""
+        self.listeners.remove(listener)
+        if self.listeners:
+            return
+        del _by_optimizer[id(self._optimizer)]
+        while self._undo:
+            self._undo.pop()()
+
+    def skip(self) -> None:
+        """Tell the listeners of a step that has no update."""
+        _end(self._begin((), {}), _nothing)
+
+    def _replace_step(self) -> None:
+        optimizer = self._optimizer
+        original = optimizer.step
+        had_own = "step" in vars(optimizer)
+        # A scheduler may wrap our function. It then stays, and must not keep this object alive.
+        active = [self]
+
+        # The signature must still begin with `self`, because a GradScaler inspects it.
+        @functools.wraps(getattr(original, "__func__", original))
+        def step(_: Optimizer, *arguments: Any, **options: Any) -> Any:
+            if not active:
+                return original(*arguments, **options)
+            return active[0]._step(original, arguments, options)
+
+        def undo() -> None:
+            active.clear()
+            if getattr(optimizer.step, "__func__", None) is not step:
+                return
+            del vars(optimizer)["step"]
+            if had_own:
+                vars(optimizer)["step"] = original
+
+        vars(optimizer)["step"] = types.MethodType(step, optimizer)
+        self._undo.append(undo)
+
+    def _add_hooks(self) -> None:
+        optimizer = self._optimizer
+        # A wrapper that has not called `Optimizer.__init__` has no hooks of its own.
+        if {"state", "param_groups"} <= vars(optimizer).keys():
+            with suppress(AttributeError):
+                self._undo.append(optimizer.register_step_pre_hook(self._pre_hook).remove)
+                self._undo.append(optimizer.register_step_post_hook(self._post_hook).remove)
+
+    def _step(
+        self, original: Callable[..., Any], arguments: tuple[Any, ...], options: dict[str, Any]
+    ) -> Any:
+        # If the script compiles its step, the compiler follows it into this method. It may compile
+        # `original`, and is kept out of all that we call around that.
+        steps = self._begin(arguments, options)
+        if _rule_decides(steps):
+            return self._update_within_rule(original, steps)
+        returned = self._update(original, steps[-1][1])
+        _end_after_update(steps)
+        return returned
+
+    def _update(self, original: Callable[..., Any], step: Step) -> Any:
+        self._is_in_own_step = True
+        try:
+            return original(*step.arguments, **step.options)
+        finally:
+            self._is_in_own_step = False
+
+    @internals.not_compiled
+    def _begin(self, arguments: tuple[Any, ...], options: dict[str, Any]) -> _Steps:
+        steps: _Steps = []
+        for listener in self.listeners:
+            step = Step(self._optimizer, arguments, options)
+            listener.begin_step(step)
+            arguments = step.arguments
+            options = step.options
+            steps.append((listener, step))
+        return steps
+
+    @internals.not_compiled
+    def _update_within_rule(self, original: Callable[..., Any], steps: _Steps) -> Any:
+        returned = None
+
+        def update() -> None:
+            nonlocal returned
+            returned = self._update(original, steps[-1][1])
+            _tell_of_update(steps)
+
+        _end(steps, update)
+        return returned
+
+    @internals.not_compiled
+    def _pre_hook(
+        self, optimizer: Optimizer, arguments: tuple[Any, ...], options: dict[str, Any]
+    ) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
+        """Begin a step that has not come through our `step`."""
+        # A wrapper may share its hooks with the optimizer that it wraps.
+        if self._is_in_own_step or optimizer is not self._optimizer:
+            return None
+        frame = sys._getframe(1)
+        begun = self._bypass
+        if begun is not None and any(outer is begun.frame for outer, _ in walk_stack(frame)):
+            return None  # A subclass calls `super().step()`.
+        steps = self._begin(arguments[1:], options)
+        bypass = _Bypass(frame, steps)
+        if any(step.is_dropped for _, step in steps):
+            # A hook cannot skip the update, but optimizers skip parameters without a gradient.
+            for parameter in parameters_of(optimizer):
+                bypass.gradients.append((parameter, parameter.grad))
+                parameter.grad = None
+        for _, step in steps:
+            bypass.weights += [(one, one.detach().clone()) for one in step.weights_first]
+        self._bypass = bypass
+        last = steps[-1][1]
+        return (arguments[0], *last.arguments), last.options
+
+    @internals.not_compiled
+    def _post_hook(self, *_: object) -> None:
+        """End a step that `_pre_hook` has begun."""
+        bypass = self._bypass
+        if bypass is None or bypass.frame is not sys._getframe(1):
+            return
+        self._bypass = None
+        for parameter, gradient in bypass.gradients:
+            parameter.grad = gradient
+        _tell_of_update(bypass.steps)
+        _end(bypass.steps, _postponed(bypass.weights))
+
+
+def parameters_of(optimizer: Optimizer) -> list[torch.Tensor]:
+    """Return the tensors that `optimizer` updates."""
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+
+def _nothing() -> None:
+    pass
+
+
+@internals.not_compiled
+def _rule_decides(steps: _Steps) -> bool:
+    """Return whether a rule must decide when the update runs, or whether it does."""
+    return any(step.is_dropped or step.weights_first for _, step in steps)
+
+
+def _tell_of_update(steps: _Steps) -> None:
+    for listener, step in steps:
+        listener.after_update(step)
+
+
+@internals.not_compiled
+def _end_after_update(steps: _Steps) -> None:
+    _tell_of_update(steps)
+    _end(steps, _nothing)
+
+
+def _end(steps: _Steps, update: Callable[[], None]) -> None:
+    """End the step for all listeners. Their rules are nested, so that one update serves all."""
+    if not steps:
+        update()
+        return
+    *others, (listener, step) = steps
+    has_updated = False
+
+    def update_for_others() -> None:
+        nonlocal has_updated
+        has_updated = True
+        _end(others, update)
+
+    listener.end_step(step, update_for_others)
+    if not has_updated:
+        _end(others, _nothing)
+
+
+def _postponed(before: Sequence[tuple[torch.Tensor, torch.Tensor]]) -> Callable[[], None]:
+    """Put the weights from `before` an update back, and return a function that repeats it."""
+    changes = [(parameter.data, old, parameter.data.clone()) for parameter, old in before]
+    for weights, old, _ in changes:
+        overwrite(weights, old)
+
+    def update() -> None:
+        for weights, old, new in changes:
+            # The rule may have changed the weights meanwhile.
+            overwrite(weights, torch.where(weights == old, new, weights + (new - old)))
+
+    return update

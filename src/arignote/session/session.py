@@ -1,0 +1,382 @@
+"""One module that the workers train together, in a loop that belongs to the script.
+
+`attach` and DDP scripts both stand on this interface:
+
+    start         `start_session` builds the rule, and gives all workers worker 0's weights.
+    a pass        `begin_pass` is called when a backward pass begins.
+    a step        `begin_step` and `end_step` surround each `optimizer.step()`. The rule runs in
+                  that of the last optimizer.
+    close         `close` finishes the rule, and removes all hooks.
+
+What differs between them is in `entry_point.py`. Only rules that average gradients, and scripts
+that weigh them, need `backward.py` and `averaging.py`.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+
+from arignote.base import internals
+from arignote.base.log import logger
+from arignote.engine.batch_norm import sum_with, synchronized_class
+from arignote.engine.checkpoints import weights_sha256
+from arignote.engine.engine import Engine, StopFlag
+from arignote.engine.events import EventLog
+from arignote.replica.gradients.weighted import WeightedSum
+from arignote.replica.module_replica import ModuleReplica
+from arignote.rules.base import Rule, StepInput
+from arignote.session import alone, checks, events, optimizer_steps
+from arignote.session.attachment import Attachment, keep_alive_by_module, undo_keep_alive
+from arignote.session.averaging import Averaging
+from arignote.session.backward import Backward
+from arignote.session.batches import Loops
+from arignote.session.drift import DriftCheck
+from arignote.session.entry_point import Choices, EntryPoint
+from arignote.session.optimizer_steps import Step, unwrapped
+from arignote.session.process import current_share, process
+from arignote.session.replaced import ReplacedWeights
+from arignote.session.weights import LocalWeights
+
+stop_flag = StopFlag()
+"""One flag serves all sessions, because a signal has only one handler."""
+
+
+class Session:
+    """The training of one module, from its start until `close`; building it is collective.
+
+    Args:
+        name: the rule's name, as the script has given it.
+        out: the folder for the events of the run, if they are recorded.
+        loops: the script's loops over sharded loaders, which give the batches their weights.
+
+    Attributes:
+        entry_point: it is told of passes and steps; the caller sets it.
+        backward: None unless gradients are averaged or weighted.
+        averaging: None unless this worker's gradients are exchanged.
+        weights: None unless the rule exchanges weights.
+    """
+
+    def __init__(
+        self,
+        module: nn.Module,
+        optimizers: Sequence[Optimizer],
+        rule: Rule,
+        name: str,
+        choices: Choices,
+        out: Path | None = None,
+        loops: Loops | None = None,
+    ) -> None:
+        checks.refuse_delay(rule)
+        self.module = module
+        self.rule = rule
+        self.name = name
+        self.comm = rule.comm
+        self.recorder = rule.recorder
+        self.loops = loops or Loops()
+        self.entry_point = EntryPoint()
+        self.replica = ModuleReplica(
+            module,
+            [unwrapped(optimizer) for optimizer in optimizers],
+            allocate=rule.exchange.route.allocate,
+            gradients=rule.exchanges_gradients,
+            weights=rule.exchanges_weights,
+            in_place=rule._edits_in_place,
+            follows_optimizers=choices.names_optimizers,
+        )
+        self.attachment = Attachment(self, self.replica, rule)
+        rule.start(self.attachment.replica)
+        for warning in rule.warnings:
+            self.warn(warning)
+        self._start_engine(choices, out)
+        self._follow_gradients(choices)
+        self._follow_weights()
+        self._synchronize_batch_norm()
+        keep_alive_by_module(self)
+        self.recorder.start()
+
+    def _start_engine(self, choices: Choices, out: Path | None) -> None:
+        log = EventLog(
+            out,
+            self.rule,
+            every_seconds=events.EVERY_SECONDS,
+            model=Path(sys.argv[0]).name,
+            data="",
+            rule=self.name,
+            parameters=sum(parameter.numel() for parameter in self.replica.trained),
+        )
+        self.engine = Engine(
+            self.rule, log, stop_flag, prints=True, rule_option=choices.advice.rule_option
+        )
+        self.events = None
+        if out is not None:
+            # The events may outlive the module, so they must not refer to it strongly.
+            weak = self.attachment.replica
+            self.events = events.LoopEvents(out, self.engine, lambda: weak.learning_rate)
+        self.attachment.events = self.events
+
+    def _follow_gradients(self, choices: Choices) -> None:
+        replica = self.replica
+        self.averaging: Averaging | None = None
+        self.backward: Backward | None = None
+        if replica.flat_gradients is not None and self.comm.size > 1:
+            drift = None
+            if choices.checks_drift:
+                drift = DriftCheck(self.module, replica.optimizers, choices.advice)
+            self.averaging = Averaging(replica, self.engine, drift, choices)
+        if self.rule.exchanges_gradients or choices.weighs_gradients:
+            weighted = WeightedSum(self._reaches_others)
+            hooks = self.attachment.hooks
+            self.backward = Backward(
+                replica, self.averaging, self.loops, weighted, self.comm.size, hooks
+            )
+            self.backward.on_begin = self.begin_pass
+        if self.rule.exchanges_gradients:
+            alone.note_exchange()
+
+    def _follow_weights(self) -> None:
+        self.weights: LocalWeights | None = None
+        if self.rule.exchanges_weights:
+            self.weights = LocalWeights(self.replica, self.rule)
+        if self.rule.exchanges_weights and self.comm.size > 1:
+            internals.require("GradScaler", "the exchange in optimizer.step()")
+            watch = optimizer_steps.watch_scalers()
+            self.attachment.on_close.append(lambda _: watch.remove())
+        self._followed = [optimizer_steps.listen(one, self) for one in self.replica.optimizers]
+
+    def _synchronize_batch_norm(self) -> None:
+        """Let SyncBatchNorm sum over our communicator, since torch's needs torch.distributed."""
+        layers = self.module.modules()
+        self._synced_layers: list[Any] = [
+            layer for layer in layers if isinstance(layer, nn.SyncBatchNorm)
+        ]
+        for layer in self._synced_layers:
+            layer.__class__ = synchronized_class(type(layer))
+            layer.comm = self.comm
+            layer.share = current_share
+        sum_with(self.module, self.rule)
+
+    @property
+    def steps(self) -> int:
+        """The rule's steps so far, including those before a resume."""
+        return self.rule.steps
+
+    @property
+    def optimizers(self) -> list[Optimizer]:
+        """The optimizers whose steps are followed. The caller may change their order."""
+        return self.replica.optimizers
+
+    @property
+    def replaced(self) -> ReplacedWeights | None:
+        """What tells the rule of weights that the script replaces, if it needs to know."""
+        return None if self.weights is None else self.weights.replaced
+
+    @property
+    def is_updating(self) -> bool:
+        """Whether one of the optimizers is within its update."""
+        return any(steps.is_running for steps in self._followed)
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether the training has ended."""
+        return self.attachment.is_closed
+
+    def warn(self, line: str) -> None:
+        """Print a line that all workers have, once."""
+        if self.comm.rank == 0:
+            logger.warning(line)
+
+    def add_optimizer(self, optimizer: Optimizer) -> None:
+        """Follow the steps of a further optimizer, which becomes the last one.
+
+        Raises:
+            UserError: the rule cannot work with it.
+        """
+        checks.check_optimizers([optimizer], self.rule, self.name)
+        self.optimizers.append(optimizer)
+        self._followed.append(optimizer_steps.listen(optimizer, self))
+
+    def begin_pass(self) -> None:
+        """A backward pass begins."""
+        if self.weights is not None:
+            self.weights.before_backward()
+        self.entry_point.on_pass()
+
+    def begin_step(self, step: Step) -> None:
+        """See `Listener.begin_step`; it may be collective."""
+        rule = self.rule
+        if self.backward is not None:
+            self.backward.refuse_after_failure()
+        self.entry_point.before_step(step)
+        if self.averaging is None and self.comm.size > 1 and self.replica.missing():
+            # A rule that cannot follow new layers raises an error.
+            rule.gradients_moved(self.replica)
+        step.runs_rule = step.optimizer is self.optimizers[-1]
+        if not (step.samples or rule.exchanges_gradients):
+            # Workers that must keep equal weights leave that decision to their rule.
+            step.is_dropped = rule.weights_are_local or not step.runs_rule
+        if step.runs_rule:
+            self.entry_point.before_rule(step)
+            if rule._looks_before_update:
+                step.weights_first = self.replica.trained
+        if self.weights is not None:
+            self.weights.before_update(step.optimizer, runs_rule=step.runs_rule)
+
+    def after_update(self, step: Step) -> None:
+        """See `Listener.after_update`."""
+        if self.weights is not None:
+            self.weights.after_update(step.optimizer, runs_rule=step.runs_rule)
+
+    def end_step(self, step: Step, update: Callable[[], None]) -> None:
+        """See `Listener.end_step`; it may be collective."""
+        if step.runs_rule:
+            self._run_rule(update, step.samples)
+            self._report(*self.entry_point.count_samples(step), counted=step.samples)
+        elif not step.is_dropped:
+            update()
+        self._after_step(ran_rule=step.runs_rule)
+        self.entry_point.after_step(step)
+
+    def step_without_update(self) -> None:
+        """Run the rule for a step that the script has skipped on this worker; collective."""
+        assert self.weights is not None
+        self.weights.before_update(None, runs_rule=True)
+        self._run_rule(lambda: None, samples=1.0)
+        self._report(0.0, 0.0, counted=1.0)
+        self._after_step(ran_rule=True)
+
+    def _run_rule(self, update: Callable[[], None], samples: float) -> None:
+        replica = self.replica
+        replica.collect_parameters()
+        replica.run_update = update
+        if self.weights is not None and self.rule._looks_before_update:
+            replica.run_update = self.weights.from_current_weights(update)
+        if self.events is not None:
+            self.events.begin()
+        alone.note_exchange()  # If the run is too short for one, the attachment says so.
+        self.engine.step(replica, StepInput(samples, is_averaged=replica.averaged_in_backward))
+
+    def _report(self, own_samples: float, all_samples: float, *, counted: float) -> None:
+        """Record a step's samples, of which the engine has `counted` the weight in their place."""
+        self.recorder.samples += round(own_samples) - round(counted)
+        if self.events is not None:
+            self.events.samples += all_samples
+            self.events.step()
+
+    def _after_step(self, *, ran_rule: bool) -> None:
+        self.loops.is_in_step = False
+        if self.backward is not None:
+            self.backward.weighted.reset()
+        if self.weights is not None:
+            self.weights.after_step(ran_rule=ran_rule)
+        if self.averaging is not None and self.averaging.drift is not None:
+            self.averaging.drift.take(self.replica.trained, self.steps)
+
+    def _reaches_others(self) -> bool:
+        others = (one.backward for one in process().sessions if one is not self)
+        return any(backward is not None and backward.is_reached() for backward in others)
+
+    def leave_to_others(self, parameters: set[int]) -> None:
+        """Stop averaging the gradients of these parameters, given by their ids; collective."""
+        replica = self.replica
+        if not replica.averaged_in_backward or parameters == replica.left_to_others:
+            return
+        replica.left_to_others = parameters
+        if self.averaging is not None and self.backward is not None:
+            self.backward.follow_layout(after_backward=False)
+
+    @contextmanager
+    def consensus(self) -> Iterator[None]:
+        """Within the context, the module holds the weights to validate and save; collective."""
+        if self.is_closed:
+            yield
+            return
+        self.loops.before_collective()
+        self.replica.collect_parameters()
+        replaced = self.replaced
+        with replaced.consensus() if replaced else self.engine.consensus(self.replica):
+            yield
+
+    def rule_state(self) -> dict[str, Any]:
+        """Return the state that the rule needs to resume; collective."""
+        if self.events is not None:
+            # A resumed run reads from this event how far it is.
+            self.events.step(now=True)
+        self.replica.collect_parameters()
+        if self.replaced is not None:
+            return {"name": self.name, **self.replaced.state()}
+        return {"name": self.name, "rule": self.rule.state_dict()}
+
+    def load_rule_state(self, states: Sequence[dict[str, Any]], *, same_workers: bool) -> None:
+        """Resume from this worker's `rule_state`, or from those of all workers of the saved run."""
+        self.replica.collect_parameters()
+        same_rule = states[0]["name"] == self.name
+        of_rule = [state["rule"] for state in states]
+        self.engine.restore(self.replica, of_rule, same_rule=same_rule, same_workers=same_workers)
+        if self.replaced is not None:
+            self.replaced.restore(states if same_rule else (), same_workers=same_workers)
+        if self.backward is not None:
+            # With another link rate, the rule has set new hooks, which must run before ours.
+            self.backward.hook_anew()
+
+    def close_with_consensus(self) -> None:
+        """Close, and leave the weights and buffers of `consensus` in the module; collective."""
+        agreed = []
+        with self.consensus():
+            if self.rule.exchanges_weights:
+                agreed = [(tensor, tensor.detach().clone()) for tensor in self.replica.trained]
+            buffers = {n: b.detach().clone() for n, b in self.replica.named_buffers().items()}
+            self._note_weights()
+        self.close()
+        for tensor, values in agreed:
+            tensor.data.copy_(values)
+        self.replica.load_buffer_state(buffers)
+
+    def close(self) -> None:
+        """Finish the rule, and remove all hooks; collective."""
+        if self.is_closed:
+            return
+        here = process()
+        self._note_weights()
+        here.attachments = [other for other in here.attachments if other is not self.attachment]
+        while self._followed:
+            self._followed.pop().remove(self)
+        if self.backward is not None:
+            self.backward.close()
+        undo_keep_alive(self)
+        for layer in self._synced_layers:
+            if vars(layer).get("comm") is self.comm:
+                layer.__class__ = layer.plain_class
+                del layer.comm, layer.share
+        self.comm = here.groups.workers
+        self.attachment.close(self.comm)
+        self._free_vectors()
+
+    def _free_vectors(self) -> None:
+        replica = self.replica
+        gradients = replica.flat_gradients
+        if gradients is not None:
+            for parameter in replica.trained:
+                if parameter.grad is not None and gradients.holds(parameter):
+                    # Otherwise it would keep the flat vectors of all workers in memory.
+                    parameter.grad = parameter.grad.clone()
+        replica.disable_flat_gradients()
+        replica.flat_weights = None
+        self.weights = None
+
+    def _note_weights(self) -> None:
+        """Hash the final weights for the summary, by when the module may be gone."""
+        recorded = vars(self).get("events")
+        if recorded is not None and not recorded.weights_sha256 and self.comm.rank == 0:
+            weights = self.module.state_dict().items()
+            dense = {k: v for k, v in weights if torch.is_tensor(v) and v.layout == torch.strided}
+            recorded.weights_sha256 = weights_sha256(dense)
+
+    __del__ = _note_weights

@@ -1,0 +1,135 @@
+"""Start a session on all workers, beside those that the process has already."""
+
+from __future__ import annotations
+
+import gc
+import os
+from collections.abc import Sequence
+from pathlib import Path
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+
+from arignote.base.errors import UserError
+from arignote.comm.base import Communicator
+from arignote.comm.process_groups import ProcessGroups, require_mpi
+from arignote.config.exchange_spec import ExchangeSpec
+from arignote.config.rule_spec import RuleSpec
+from arignote.engine.engine import open_rule
+from arignote.recorder.events import OUT_VARIABLE
+from arignote.replica.torch_replica import trained_parameters
+from arignote.session import checks
+from arignote.session.entry_point import Choices
+from arignote.session.optimizer_steps import unwrapped
+from arignote.session.process import Process, at_line, process
+from arignote.session.session import Session
+
+
+def start_session(
+    module: nn.Module,
+    optimizers: Sequence[Optimizer],
+    rule: RuleSpec,
+    exchange: ExchangeSpec,
+    choices: Choices,
+    *,
+    timeout_seconds: float,
+    seed: int = 0,
+) -> Session:
+    """Begin to train `module` with all workers of the run; collective.
+
+    An earlier session for the same parameters ends, and leaves its consensus in the module.
+
+    Raises:
+        UserError: the rule does not suit the run, the module cannot be trained, or the workers
+            have different models.
+    """
+    here = process()
+    exchange.check_rule(rule.name, rule.options.carries)
+    _check_run(here, rule)
+    groups = here.groups
+    groups.workers.timeout_seconds = timeout_seconds
+    trained = {id(parameter) for parameter in trained_parameters(module, optimizers)}
+    checks.check_same_model(module, groups.workers, at_line(choices.advice.start))
+    _make_room(here, trained)
+    own_comm = None
+    if here.attachments:
+        # The messages of two sessions must not mix.
+        own_comm = groups.workers.split(0)
+        groups = ProcessGroups(own_comm, own_comm, 0)
+    device = next((p.device for p in module.parameters() if not p.is_cpu), torch.device("cpu"))
+    folder = _folder(here, groups.workers)
+    try:
+        built = open_rule(rule, exchange, groups, device, seed=seed)
+        if choices.names_optimizers:
+            checks.check_optimizers([*map(unwrapped, optimizers)], built, rule.name)
+        if choices.averages_buffers:
+            checks.share_random_buffers(module, groups.workers)
+        session = Session(module, optimizers, built, rule.name, choices, folder, here.loops)
+    except UserError:
+        if own_comm is not None:
+            own_comm.close()
+        raise
+    session.attachment.comm = own_comm
+    here.attachments.append(session.attachment)
+    here.attached += 1
+    _divide_parameters(here)
+    return session
+
+
+def detach(session: Session) -> None:
+    """End a session, and leave the weights of its consensus in the module; collective."""
+    if not session.is_closed:
+        session.close_with_consensus()
+        _divide_parameters(process())
+
+
+def _check_run(here: Process, rule: RuleSpec) -> None:
+    groups = here.groups
+    if rule.options.asynchronous:
+        require_mpi(groups.workers, f"the asynchronous rule {rule.name}", "use a synchronous rule")
+    here.refuse_if_joined_too_early()
+    if groups.servers and (not rule.options.has_servers or here.attached):
+        count = "1 server" if groups.servers == 1 else f"{groups.servers} servers"
+        raise UserError(
+            f"{count}, but {rule.name} uses no server: use --servers 0, or attach one module with "
+            "rule='easgd' or 'asgd'"
+        )
+
+
+def _folder(here: Process, comm: Communicator) -> Path | None:
+    """Return the folder for the events of a new session, if they are recorded; collective."""
+    out = comm.allgather_object(os.environ.get(OUT_VARIABLE), "the run's folder")[0]
+    if not out:
+        return None
+    # The first module has the run's folder, and each further one a folder in it.
+    if here.attached:
+        return Path(out, f"module-{here.attached + 1}")
+    return Path(out)
+
+
+def _make_room(here: Process, trained: set[int]) -> None:
+    """Close what the script has dropped, or what is about to be trained again; collective."""
+    if not here.attachments:
+        return
+    gc.collect()
+    earlier = [(attachment, attachment.owner()) for attachment in here.attachments]
+    gone = [session is None for _, session in earlier]
+    gone_on = here.groups.workers.allreduce_scalars(gone, "the modules that were attached before")
+    for (attachment, session), workers in zip(earlier, gone_on, strict=True):
+        if workers:
+            # A worker that still has it, perhaps as its best model, keeps a plain module.
+            here.close(attachment)
+        elif session is not None:
+            now = [p for p in session.replica.to_train() if p.requires_grad or id(p) in trained]
+            if now and all(id(parameter) in trained for parameter in now):
+                detach(session)
+
+
+def _divide_parameters(here: Process) -> None:
+    """Let the session that started last average a parameter that several have; collective."""
+    taken: set[int] = set()
+    for session in reversed(here.sessions):
+        own = {id(parameter) for parameter in session.module.parameters()}
+        session.leave_to_others(taken & own)
+        taken |= {id(parameter) for parameter in session.replica.trained}
