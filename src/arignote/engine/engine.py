@@ -58,7 +58,8 @@ def open_rule(
 ) -> Rule:
     """Build a rule with its exchange and its recorder, for a model on `device`; collective."""
     comm = groups.workers
-    is_mixed = len(set(comm.allgather_object(device.type, "the devices of the models"))) > 1
+    device_types = comm.allgather_object(device.type, "the devices of the models")
+    is_mixed = len(set(device_types)) > 1
     exchange = open_exchange(how, comm, device, is_mixed=is_mixed)
     recorder = recorder_for(device)
     rule: Rule = spec.type(spec.options, comm, exchange, recorder, groups=groups, **options)
@@ -71,7 +72,9 @@ def _checksum(replica: Replica, part: replaced.Part) -> int:
 
 def _sample(replica: Replica, part: replaced.Part) -> Any:
     values = part.of(replica.parameters)
-    return values[:: len(values) // 4096 | 1].to("cpu", torch.float64, copy=True).numpy()
+    # An odd stride does not stay in one column of the usual matrices.
+    stride = (len(values) // 4096) | 1
+    return values[::stride].to("cpu", torch.float64, copy=True).numpy()
 
 
 @dataclass
@@ -105,7 +108,8 @@ class Engine:
         if self.logical is not None:
             before = self.logical.counts
             result = replace(result, loss=self.logical.end_step())
-            if (counts := self.logical.counts) != before:
+            counts = self.logical.counts
+            if counts != before:
                 self.events.event("balance", step=rule.steps, logical_workers=counts)
         self.all_stop = self.all_stop or result.stop
         self._announce()
@@ -123,9 +127,11 @@ class Engine:
         rule = self.rule
         result = rule.average_gradients(replica, replace(step_input, stop=self.stop.is_set))
         # With a two-level rule, only this host's workers have synchronized; `step` includes all.
-        self.all_stop |= result.stop and rule.gradient_comm is rule.comm
+        includes_all = rule.gradient_comm is rule.comm
+        if includes_all and result.stop:
+            self.all_stop = True
         self._announce()
-        if rule.gradient_comm is rule.comm:
+        if includes_all:
             self._watch_link(replica)
         return result
 
@@ -133,8 +139,10 @@ class Engine:
     def buffer_mean(self) -> BufferMean:
         """What averages buffers over the workers whose gradients are averaged."""
         rule = self.rule
-        is_flat = rule.gradient_comm is rule.comm
-        return BufferMean(rule.gradient_comm, rule.exchange.sum_on_device_ if is_flat else None)
+        if rule.gradient_comm is rule.comm:
+            return BufferMean(rule.comm, rule.exchange.sum_on_device_)
+        # With two levels, the exchange would sum over all workers, and not only over this host's.
+        return BufferMean(rule.gradient_comm, None)
 
     def average_buffers(
         self, buffers: dict[str, torch.Tensor], weight: float | None, *, agreed: bool
@@ -146,7 +154,8 @@ class Engine:
 
     def _announce(self) -> None:
         """After the first exchange, say once what crosses the network."""
-        if announcement := self.rule.exchange.announce():
+        announcement = self.rule.exchange.announce()
+        if announcement:
             self.events.event("traffic", **announcement)
             if self.prints and self.rule.comm.rank == 0:
                 logger.warning(announcement["message"])
@@ -165,11 +174,13 @@ class Engine:
 
     def consensus(self, replica: Replica) -> AbstractContextManager[None]:
         """Within the block, the replica holds what is validated and saved; collective."""
-        return self.rule.consensus(replica) if self.logical is None else self.logical.consensus()
+        if self.logical is not None:
+            return self.logical.consensus()
+        return self.rule.consensus(replica)
 
     @contextmanager
     def following(self, replica: Replica) -> Iterator[None]:
-        """The rule starts anew from the tensors that the block changes; collective."""
+        """Let the rule start anew from the tensors that the block changes; collective."""
         rule = self.rule
         if not (rule.exchanges_weights and rule._follows_script):
             yield
@@ -200,14 +211,15 @@ class Engine:
                 their number has changed.
         """
         rule = self.rule
-        exchange, stored_mbit = rule.exchange, int(states[0].get("link_mbit", 0))
-        # Other layers in factors would change the last bits, as other workers do anyway.
+        exchange = rule.exchange
+        stored_mbit = int(states[0].get("link_mbit", 0))
+        # Sending other layers as sufficient factors would change the last bits of the result. With
+        # another number of workers they change anyway, so the stored choice need not be kept.
         by_class = same_workers and bool(states[0].get("factors_by_class", True))
-        has_other_layers, exchange.factors_by_class = (
-            by_class != exchange.factors_by_class,
-            by_class,
-        )
-        if exchange.link.resume(stored_mbit, same_workers=same_workers) or has_other_layers:
+        has_other_layers = by_class != exchange.factors_by_class
+        exchange.factors_by_class = by_class
+        has_other_link = exchange.link.resume(stored_mbit, same_workers=same_workers)
+        if has_other_link or has_other_layers:
             rule.link_changed(replica)
         if same_rule and same_workers:
             rule.load_state_dict(states[0])

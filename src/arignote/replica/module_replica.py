@@ -26,7 +26,7 @@ from arignote.replica.torch_replica import (
 
 
 def layout_of(module: nn.Module) -> list[list[Any]]:
-    """[name, shape, dtype] of every trained parameter, in order; must be equal on all workers."""
+    """Return [name, shape, dtype] of each trained parameter. All workers must have the same."""
     return [
         [name, list(parameter.shape), str(parameter.dtype)]
         for name, parameter in module.named_parameters()
@@ -35,8 +35,9 @@ def layout_of(module: nn.Module) -> list[list[Any]]:
 
 
 def fingerprint(module: nn.Module, others: Iterable[torch.Tensor] = ()) -> int:
-    """A checksum of the layout and of the shapes of `others`, below 2**20."""
+    """Return a checksum of the layout and of the shapes of `others`, below 2**20."""
     layout = layout_of(module), [tensor.shape for tensor in others]
+    # The workers compare it by the sum of its squares, which must be exact in float64.
     return zlib.crc32(repr(layout).encode()) % (1 << 20)
 
 
@@ -87,8 +88,11 @@ class ModuleReplica(BaseModuleReplica):
         self.in_place = in_place
         if in_place:
             refuse_shared_memory(self.trained)
-        for_weights = plain_vector if in_place else allocate
-        self.flat_weights = FlatCopies(self.trained, for_weights) if weights else None
+        self.flat_weights = None
+        if weights:
+            # A rule that edits the weights in place needs no copies in the route's memory.
+            for_weights = plain_vector if in_place else allocate
+            self.flat_weights = FlatCopies(self.trained, for_weights)
         self._lay_out()
 
     def _lay_out(self) -> None:
@@ -124,7 +128,9 @@ class ModuleReplica(BaseModuleReplica):
         if not self.optimizers:
             return float("nan")
         rate = self.optimizers[-1].param_groups[0].get("lr")
-        return float("nan" if rate is None else rate)
+        if rate is None:
+            return float("nan")
+        return float(rate)
 
     def optimized(self) -> list[nn.Parameter]:
         """Return the tensors that the optimizers update."""
@@ -133,6 +139,7 @@ class ModuleReplica(BaseModuleReplica):
 
     def _candidates(self) -> Iterable[nn.Parameter]:
         others = self.optimized() if self._follows_optimizers else []
+        # Most tensors are both the module's and an optimizer's, and must be listed only once.
         found = {id(p): p for p in (*self.module.parameters(), *others)}
         return (p for key, p in found.items() if key not in self.left_to_others)
 

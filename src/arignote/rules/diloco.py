@@ -27,8 +27,8 @@ for which (t + floor(f H / F)) mod H = 0, and runs in the background. After step
     tau, a   steps of delay; part of the own weights       options.delay, options.own
 
 Douillard et al., arXiv 2501.18512. So a small part is sent at a time, while the workers compute.
-With F = 1, tau = 0 and a = 0 it is `diloco`, bit for bit. Differences: any codec carries the
-changes (there: 4 bits), and fragments are slices of the flat vector, cut between tensors if one
+With F = 1, tau = 0 and a = 0 it is bitwise identical to `diloco`. Differences: any codec carries
+the changes (there: 4 bits), and fragments are slices of the flat vector, cut between tensors if one
 ends nearby.
 
 Rounds in flight at a checkpoint are awaited and saved, and merged when they are due. Rounds in
@@ -106,13 +106,14 @@ def nesterov_(
     rate: float,
     momentum: float,
 ) -> None:
-    """The outer step: `old` becomes the new theta; `delta` is overwritten."""
+    """Make the outer step: `old` becomes the new theta, and `delta` is overwritten."""
     velocity.mul_(momentum).add_(delta)
-    old.add_(delta.add_(velocity, alpha=momentum), alpha=-rate)
+    delta.add_(velocity, alpha=momentum)
+    old.add_(delta, alpha=-rate)
 
 
 def due_fragment(step: int, *, period: int, fragments: int) -> int | None:
-    """The fragment whose round follows `step`, at most one; None: there is none."""
+    """Return the one fragment whose round follows `step`, or None if there is none."""
     for fragment in range(fragments):
         if (step + fragment * period // fragments) % period == 0:
             return fragment
@@ -130,7 +131,8 @@ def cut_near_borders(shapes: Sequence[torch.Size], parts: int) -> list[slice]:
     for part in range(1, parts):
         even = part * elements // parts
         nearest = min(ends, key=lambda end: abs(end - even))
-        cuts.append(nearest if 4 * parts * abs(nearest - even) <= elements else even)
+        is_near = 4 * parts * abs(nearest - even) <= elements
+        cuts.append(nearest if is_near else even)
     return [slice(a, b) for a, b in pairwise([*cuts, elements])]
 
 
@@ -141,8 +143,9 @@ class DiLoCo(Periodic):
     options: DiLoCoOptions
 
     def start(self, replica: Replica) -> None:
-        vectors, allocate = replica.parameters, self.exchange.route.allocate
-        # In memory of the exchange, from which they are sent without a copy.
+        vectors = replica.parameters
+        allocate = self.exchange.route.allocate
+        # The changes lie in the memory of the exchange, from which they are sent without a copy.
         self._deltas = tuple(allocate(v.numel(), v.dtype, v.device) for v in vectors)
         self._old = [v.new_empty(v.shape) for v in vectors]
         self._velocity = [v.new_zeros(v.shape) for v in vectors]
@@ -183,7 +186,8 @@ class DiLoCo(Periodic):
 
     def _outer_step(self, replica: Replica, part: Sequence[slice], own: float = 0.0) -> None:
         """Update theta; the worker's weights become (1 - own) theta + own x_i."""
-        rate, momentum = self.options.outer_learning_rate, self.options.outer_momentum
+        rate = self.options.outer_learning_rate
+        momentum = self.options.outer_momentum
         for delta, old, velocity, vector, cut in zip(
             self._deltas, self._old, self._velocity, replica.parameters, part, strict=True
         ):
@@ -205,7 +209,7 @@ class Flight:
     due: int
     """The step after which it is merged."""
     sent: Future[int] | None = None
-    """The bytes that this worker sends; None: the mean is here."""
+    """The bytes that this worker sends, or None once the mean has arrived."""
 
 
 class StreamingDiLoCo(DiLoCo):
@@ -241,11 +245,12 @@ class StreamingDiLoCo(DiLoCo):
         from arignote.exchange.overlap import BackgroundExchange
 
         threaded = options.delay > 0 and self.comm.thread_multiple and self.comm.size > 1
-        # With two levels, NCCL would run this exchange and that of the inner rule at once.
-        threaded = threaded and not (
-            self._rule_within_host is not None and self.exchange.route.is_queued
-        )
-        self._background = BackgroundExchange(self.exchange, self._deltas) if threaded else None
+        if self._rule_within_host is not None and self.exchange.route.is_queued:
+            # With two levels, NCCL would run this exchange and that of the inner rule at once.
+            threaded = False
+        self._background: BackgroundExchange | None = None
+        if threaded:
+            self._background = BackgroundExchange(self.exchange, self._deltas)
 
     @contextmanager
     def consensus(self, replica: Replica) -> Iterator[None]:
@@ -268,11 +273,11 @@ class StreamingDiLoCo(DiLoCo):
         return due_fragment(self.steps, period=options.period, fragments=options.fragments)
 
     def is_due(self, replica: Replica) -> bool:
-        """Whether a fragment is due."""
+        """Return whether a fragment is due."""
         return self._due() is not None
 
     def samples_of_round(self) -> float:
-        """This worker's samples since the last round of the fragment that is due."""
+        """Return this worker's samples since the last round of the fragment that is due."""
         fragment = self._due()
         assert fragment is not None
         return self._since[fragment] + self._samples
@@ -283,19 +288,23 @@ class StreamingDiLoCo(DiLoCo):
         assert fragment is not None
         self._since = [samples + self._samples for samples in self._since]
         self._since[fragment] = 0.0
-        part, what = self._parts[fragment], f"the round of step {self.steps}"
+        part = self._parts[fragment]
+        what = f"the round of step {self.steps}"
         self._take_change(replica, part)
-        job, sent = partial(self._mean_change, part, weight, what), None
+        job = partial(self._mean_change, part, weight, what)
+        sent = None
         if self._background is None:
             self.recorder.sent(job(self.exchange))
         else:
             sent = self._background.start(job)
         self._flights.append(Flight(fragment, self.steps + self.options.delay, sent))
+        # Without a delay, the round is due in this very step.
         self.settle(replica)
 
     def settle(self, replica: Replica) -> None:
         """Merge the fragments that are due."""
-        for flight in [flight for flight in self._flights if flight.due <= self.steps]:
+        due = [flight for flight in self._flights if flight.due <= self.steps]
+        for flight in due:
             self._await(flight)
             # Until the workers agree on replaced weights, theta is still that of the old ones.
             newer = replaced.read(replica.parameters, self._replaced_weights)
@@ -344,7 +353,8 @@ class StreamingDiLoCo(DiLoCo):
         super()._load_common(state)
         self._flights.clear()
         if state["schedule"] != self._schedule():
-            # Other fragments: the changes are still in the weights, and go into the next round.
+            # The saved rounds do not fit the new schedule. Their changes are still in the weights,
+            # and go into the next round.
             return
         for saved in state["flights"]:
             flight = Flight(int(saved["fragment"]), int(saved["due"]))

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 
 class LocalSGD(Periodic):
-    """The mean of all weights, every period."""
+    """Averages the weights of all workers once in every period."""
 
     def round(self, replica: Replica, weight: float | None) -> None:
         self.average(replica.parameters, weight)
@@ -54,7 +54,7 @@ class PostLocalOptions(PeriodicOptions):
 
 
 class PostLocal(LocalSGD):
-    """The mean of all weights: every step, and after the learning rate's drop every period."""
+    """Averages the weights in every step until the learning rate drops, and then once a period."""
 
     options_type = PostLocalOptions
     options: PostLocalOptions
@@ -64,7 +64,7 @@ class PostLocal(LocalSGD):
     _dropped = False
 
     def is_due(self, replica: Replica) -> bool:
-        """After every step; when the learning rate has dropped, after every period-th.
+        """Return True in every step until the learning rate has dropped, and then once a period.
 
         Raises:
             UserError: the model does not show its learning rate.
@@ -89,13 +89,14 @@ class PostLocal(LocalSGD):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         super().load_state_dict(state)
-        self._highest, self._dropped = float(state["highest"]), bool(state["dropped"])
+        self._highest = float(state["highest"])
+        self._dropped = bool(state["dropped"])
 
     def merge_state_dicts(self, states: Sequence[dict[str, Any]]) -> None:
         """See `Rule.merge_state_dicts`.
 
-        Forgets the highest rate, which may depend on the number of workers: fewer of them must not
-        look like a drop.
+        The highest rate is forgotten, because it may depend on the number of workers. A resume
+        with fewer of them must not look like a drop.
         """
         super().merge_state_dicts(states)
         self._dropped = bool(states[0]["dropped"])

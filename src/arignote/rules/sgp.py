@@ -12,7 +12,7 @@ Step k of worker i of n, whose replica holds z_i = x_i / w_i, where its gradient
     h    2^(k mod (floor(log2(n - 1)) + 1)); h' is that of k - tau    hop
     tau  steps by which messages are late                             options.overlap
 
-    consensus: (1/n) sum_i x_i, with sum_i w_i = n, including messages under way
+    consensus: (1/n) sum_i x_i, with sum_i w_i = n, including messages in flight
 
 Assran, Loizou, Ballas, Rabbat, arXiv 1811.10792: push-sum over the directed exponential graph with
 one peer. x is not stored: the replica's z and w determine it, and a message carries (z, w/2).
@@ -21,9 +21,9 @@ does not change the training; with tau = 0 all w_i are 1 at the end of every ste
 count the same, however many samples they are of. Where a codec rounds what is sent, the sender
 keeps the rounding error.
 
-Messages under way at a checkpoint are received and saved, and mixed in when they are due: a run
+Messages in flight at a checkpoint are received and saved, and mixed in when they are due: a run
 that saves trains like one that does not. The consensus includes them. For each worker up to tau + 1
-vectors are under way.
+vectors are in flight.
 """
 
 from __future__ import annotations
@@ -58,27 +58,29 @@ if TYPE_CHECKING:
 
 
 def hop(step: int, workers: int) -> int:
-    """The distance to the peer of `step` (from 0): 1, 2, 4, ... below `workers`, in turn."""
-    return 1 << step % (workers - 1).bit_length()
+    """Return the distance to the peer of `step` (from 0): 1, 2, 4, ... below `workers`, in turn."""
+    distances = (workers - 1).bit_length()
+    return 1 << (step % distances)
 
 
 def stretch_(z: torch.Tensor, before: torch.Tensor, weight: float) -> None:
     """z <- before + (z - before) / weight: a change of x, as one of z = x / weight."""
+    # `before` is overwritten with the change, so that no further vector is allocated.
     torch.sub(z, before, out=before)
     z.add_(before, alpha=1 / weight - 1)
 
 
 @dataclass
 class Flight:
-    """The message of a step, under way or waiting until it is due."""
+    """The message of a step, which is in flight or waits until it is due."""
 
     step: int
     incoming: PeerMessage | None
     weight: float = 0.0
     vectors: Sequence[Array] = ()
-    """Copies, once it has arrived and is not yet due."""
+    """Its vectors, once it has arrived. They are copies if it is not yet due."""
     generation: int = 0
-    """That of its weights; see `gossip.py`."""
+    """The generation of its weights; see `gossip.py`."""
 
 
 class SGPOptions(RuleOptions):
@@ -97,7 +99,7 @@ class SGP(Lockstep):
     _restarts_alone = True
 
     weight = 1.0
-    """w_i."""
+    """The push-sum weight w_i."""
     _box: VectorMailbox | None = None
     _generation = 0
 
@@ -111,8 +113,9 @@ class SGP(Lockstep):
         self._generation += 1
 
     def update(self, replica: Replica, step_input: StepInput) -> None:
-        """A step from the gradient at z, applied to x."""
+        """Make a step with the gradient at z, and apply it to x."""
         if self.weight == 1:
+            # Then z is x, and the optimizer's step needs no scaling.
             self.local_step(replica, step_input)
             return
         before = [vector.clone() for vector in replica.parameters]
@@ -124,8 +127,11 @@ class SGP(Lockstep):
         """Push, and mix in the message that is due."""
         if self._box is None:
             return
-        step, workers, rank = self.steps - 1, self.comm.size, self.comm.rank
-        far, box = hop(step, workers), self._box
+        box = self._box
+        step = self.steps - 1
+        workers = self.comm.size
+        rank = self.comm.rank
+        far = hop(step, workers)
         incoming = box.expect((rank - far) % workers, box.buffer(box.size))
         self._flights.append(Flight(step, incoming))
         with on_host(replica.parameters) as mine:
@@ -145,17 +151,20 @@ class SGP(Lockstep):
         arrives = box.send_vectors(to, [self.weight / 2, self._generation], mine)
         self.weight /= 2
         if not box.lossless:
+            # The sender keeps what the codec has rounded away, so the sum of all x stays the same.
             keep_rest(mine, arrives)
         self.recorder.sent(box.size)
         self.recorder.end("comm")
 
     def _arrive(self, flight: Flight) -> None:
-        """Wait for it; its vectors are valid until the next arrives."""
+        """Wait for a message. Its vectors are valid until the next one arrives."""
         if flight.incoming is not None:
             assert self._box is not None
             message = self._box.wait(flight.incoming, f"step {flight.step + 1}")
-            flight.weight, flight.vectors = message.numbers[0], self._box.open(message)
-            flight.incoming, flight.generation = None, int(message.numbers[1])
+            flight.weight = message.numbers[0]
+            flight.generation = int(message.numbers[1])
+            flight.vectors = self._box.open(message)
+            flight.incoming = None
 
     def _mix(self, flight: Flight, mine: list[Array]) -> None:
         self._generation = keep_newer(mine, self._generation, flight.vectors, flight.generation)
@@ -163,12 +172,13 @@ class SGP(Lockstep):
         mix(mine, flight.vectors, flight.weight / self.weight)
 
     def drain(self) -> None:
-        """Receive all messages that are under way; they are mixed in when they are due."""
+        """Receive all messages that are in flight; they are mixed in when they are due."""
         if self._box is None:
             return
         for flight in self._flights:
             if flight.incoming is not None:
                 self._arrive(flight)
+                # The next message that arrives may overwrite these vectors.
                 flight.vectors = [vector.copy() for vector in flight.vectors]
         self._box.wait_until_sent("the last messages")
 
@@ -177,7 +187,9 @@ class SGP(Lockstep):
         self.drain()
         newest = catch_up(self._generation, self._replica, self.comm, "the last messages")
         self._generation = newest
-        for flight in (flight for flight in self._flights if flight.generation != newest):
+        for flight in self._flights:
+            if flight.generation == newest:
+                continue
             with on_host(self._replica.parameters) as mine:
                 flight.generation = keep_newer(mine, newest, flight.vectors, flight.generation)
 
@@ -190,7 +202,9 @@ class SGP(Lockstep):
             with on_host(replica.parameters) as mine:
                 for flight in self._flights:
                     self._mix(flight, mine)
-            share, self.weight = self.weight, weight
+            share = self.weight
+            # The messages are mixed in again when they are due, so their weight is taken back.
+            self.weight = weight
             with self._worker_means.mean(replica, replica.parameters, share):
                 yield
 

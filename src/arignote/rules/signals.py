@@ -1,7 +1,7 @@
-"""The one small allreduce of a step, and what goes into it and comes out of it.
+"""The one small all-reduce of a step, and what goes into it and comes out of it.
 
-It carries the samples, the loss and every signal, so all workers learn of a NaN, a request to stop
-or a worker that has left at the same step.
+It carries the samples, the loss and the control flags. So all workers learn at the same step of a
+NaN, of a request to stop, or of a worker that has left.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ class StepInput:
     """What one worker knows when its backward pass is done."""
 
     samples: float
-    """Samples in its batch: the weight of its gradient. An empty batch has 0."""
+    """The number of samples in its batch, which weights its gradient. An empty batch has 0."""
     loss: float | None = None
-    """Mean loss of the batch, checked for NaN; None: unknown."""
+    """The mean loss of the batch, which is checked for NaN, or None if it is unknown."""
     stop: bool = False
     """This worker received a signal to stop."""
     layout: int = 0
@@ -48,7 +48,7 @@ class StepInput:
         return self.loss is not None and not math.isfinite(self.loss)
 
     def alone(self) -> StepResult:
-        """The result of a step in which this worker did not synchronize with the others."""
+        """Return the result of a step in which this worker did not synchronize with the others."""
         loss = math.nan if self.loss is None else self.loss
         return StepResult(self.samples, None, loss, stop=False)
 
@@ -61,11 +61,11 @@ class StepResult:
     """
 
     samples: float
-    """Samples in the step."""
+    """The number of samples in the step."""
     weight: float | None
-    """This worker's samples / their mean over the workers; None: all equal."""
+    """This worker's samples divided by their mean over the workers, or None if all are equal."""
     loss: float
-    """Mean loss over the samples; NaN: unknown."""
+    """The mean loss over the samples, or NaN if it is unknown."""
     stop: bool
     """All workers stop after this step, because one of them received a signal."""
     incomplete: bool = False
@@ -94,7 +94,7 @@ class _Fields(NamedTuple):
 
 
 class Signals:
-    """Contributes this worker's input to the sum at once; `wait` reads the sum later.
+    """Starts the all-reduce of the control flags at once; `wait` reads its result later.
 
     Args:
         leaving: this worker has ended its loop. It joins the same sum, so that it matches whatever
@@ -104,13 +104,21 @@ class Signals:
     def __init__(
         self, comm: Communicator, own: StepInput, *, stop_on_nan: bool = True, leaving: bool = False
     ) -> None:
-        self._comm, self._own, self._stop_on_nan, self._leaving = comm, own, stop_on_nan, leaving
+        self._comm = comm
+        self._own = own
+        self._stop_on_nan = stop_on_nan
+        self._leaving = leaving
+        samples_with_loss = 0.0
+        total_loss = 0.0
+        # The loss of an empty batch may be NaN, which must not reach the sum.
+        if own.loss is not None and own.samples:
+            samples_with_loss = own.samples
+            total_loss = own.loss * own.samples
         fields = _Fields(
             samples=own.samples,
             samples_squared=own.samples**2,
-            samples_with_loss=0.0 if own.loss is None else own.samples,
-            # The loss of an empty batch may be NaN, which must not reach the sum.
-            loss=own.loss * own.samples if own.loss is not None and own.samples else 0.0,
+            samples_with_loss=samples_with_loss,
+            loss=total_loss,
             stop=own.stop,
             nan=own.is_nan,
             leaving=leaving,
@@ -125,8 +133,10 @@ class Signals:
 
     def wait(self, what: str) -> StepResult:
         """Wait for the other workers, and combine the inputs of all; `what` names the step."""
-        comm, workers = self._comm, self._comm.size
-        numbers = self.request.wait("the end of its loop" if self._leaving else what).tolist()
+        comm = self._comm
+        workers = comm.size
+        waits_for = "the end of its loop" if self._leaving else what
+        numbers = self.request.wait(waits_for).tolist()
         sums = _Fields(*numbers[:-_CHECKS])
         if 0 < sums.leaving < workers:
             raise UserError(
@@ -134,6 +144,7 @@ class Signals:
                 f"{what}: give every worker the same number of batches, and no constant loss"
             )
         if sums.nan and self._stop_on_nan:
+            # The sum does not tell which workers have the NaN.
             flags = comm.allgather_object(self._own.is_nan, what)
             bad_peers = [peer for peer, flag in zip(comm.peers, flags, strict=True) if flag]
             raise not_a_number(", ".join(f"worker {peer.rank}" for peer in bad_peers), what)
@@ -142,13 +153,18 @@ class Signals:
                 f"the workers train different parameters at {what}: build the same model on all of "
                 "them, and freeze or unfreeze the same layers at the same step"
             )
+        loss = math.nan
+        if sums.samples_with_loss:
+            loss = sums.loss / sums.samples_with_loss
+        # A worker without a probe sends 0, and zeros do not count as the same gradient.
+        same_gradient = sums.probe_squared > 0 and sums.probe_squared * workers == sums.probe**2
         return StepResult(
             sums.samples,
             weight_of(self._own.samples, sums.samples, sums.samples_squared, workers),
-            sums.loss / sums.samples_with_loss if sums.samples_with_loss else math.nan,
+            loss,
             stop=sums.stop > 0,
             incomplete=sums.incomplete > 0,
-            same_gradient=0 < sums.probe_squared * workers == sums.probe**2,
+            same_gradient=same_gradient,
             checks=numbers[-_CHECKS:],
         )
 

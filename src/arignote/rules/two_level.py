@@ -79,7 +79,9 @@ class TwoLevelOptions(RuleOptions):
             raise UserError(
                 f"{text}: a host sends one message for all its workers: use bsp/trickle"
             )
-        inner, _ = self.inner.options, self.outer.options
+        inner = self.inner.options
+        # Reading the options validates them, so that a mistake in them is reported now.
+        _ = self.outer.options
         for option, value in (("sharded", "on"), ("delay", 1)):
             if getattr(inner, option, "") == value:
                 raise UserError(
@@ -110,22 +112,27 @@ class TwoLevel(Rule):
         return self._host
 
     def sum_on_device(self) -> Callable[[torch.Tensor, str], None] | None:
-        return None if self.inner.exchange.has_thread else super().sum_on_device()
+        if self.inner.exchange.has_thread:
+            return None
+        return super().sum_on_device()
 
     def average_gradients(self, replica: Replica, step_input: StepInput) -> StepResult:
         return self.inner.average_gradients(replica, step_input)
 
     inner: Rule
-    """Among the workers of this host. Both rules exist from `start` on."""
+    """The rule among the workers of this host. Both rules exist from `start` on."""
     outer: Lockstep
-    """Among all workers."""
+    """The rule among all workers."""
 
     def start(self, replica: Replica) -> None:
-        inner, outer = self.options.inner, self.options.outer
+        inner = self.options.inner
+        outer = self.options.outer
         self.outer = self._open(outer, outer.options, self.comm, self.exchange)
+        # The workers of a host all pass its lowest rank, so each host gets a communicator.
         self._host = self.comm.split(self.comm.neighbors[0])
         options = inner.options
         if inner.name == "bsp":
+            # A round of the outer rule changes all weights, so the update cannot be sharded.
             options = options.model_copy(update={"sharded": "off"})
         self.inner = self._open(inner, options, self._host, self._exchange_inside(replica))
         self.outer.step_with(self.inner)
@@ -157,16 +164,19 @@ class TwoLevel(Rule):
             stop_on_nan=self.stop_on_nan,
             seed=self.seed,
         )
-        opened.warnings, opened._replaced_weights = self.warnings, self._replaced_weights
+        # Both levels share these objects with this rule, which is the only one that callers see.
+        opened.warnings = self.warnings
+        opened._replaced_weights = self._replaced_weights
         opened._is_within_host = comm is not self.comm
         return opened
 
     def _exchange_inside(self, replica: Replica) -> Exchange:
-        """An exchange for this host; it uses the outer exchange's shared memory if there is any."""
+        """Return an exchange for this host, in the outer exchange's shared memory if it has any."""
         from arignote.exchange.codecs.fp32 import FP32
         from arignote.exchange.exchange import Exchange, open_exchange
 
-        route, device = self.exchange.route, replica.parameters[0].device
+        route = self.exchange.route
+        device = replica.parameters[0].device
         if route.name in ("hier", "shm") and device.type == "cpu":
             # On one host, both of them sum in place.
             return Exchange(route.for_thread(self._host), FP32())
@@ -183,7 +193,7 @@ class TwoLevel(Rule):
             yield
 
     def finish(self, replica: Replica) -> None:
-        """See `Rule.finish`; the inner rule first, where other workers may be waiting."""
+        """Finish the inner rule first, because other workers may be waiting in it."""
         self.inner.finish(replica)
         self.outer.finish(replica)
         self._host.close()
@@ -196,7 +206,10 @@ class TwoLevel(Rule):
         return {**self.outer.state_dict(), "inner": self.inner.state_dict()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        if ("amount" in state) != (self.options.outer.name == "trickle"):
+        # Only the state of trickle has this key.
+        was_trickle = "amount" in state
+        is_trickle = self.options.outer.name == "trickle"
+        if was_trickle != is_trickle:
             raise UserError(
                 f"this state is not one of {self.options.outer.name} across hosts: resume with the "
                 "rule of the run, or with a rule of one level"

@@ -39,11 +39,11 @@ from arignote.session.process import at_line, process
 from arignote.session.session import Session
 
 _RULE = "rule "
-"""Prefix of the keys for the states of rules, followed by the number of the module."""
+"""The key of a rule's state is this prefix, followed by the number of the module."""
 _SAMPLES = " samples"
-"""Suffix of the key for the samples of a worker's weights (`replaced.py`)."""
+"""The key of a worker's sampled weights (`session/replaced.py`) ends with this."""
 _KEEP = 2
-"""Number of checkpoints to keep, in case the last one is damaged."""
+"""How many checkpoints are kept, in case the last one is damaged."""
 _RESTARTS = "TORCHELASTIC_RESTART_COUNT"
 """The variable in which torchrun counts how often it has started the script again."""
 
@@ -55,7 +55,9 @@ def _has_state(value: Any) -> bool:
 def _prefixes(things: dict[str, Any]) -> dict[str, str]:
     """Return the prefix of each module's names in the weights file; a single module has none."""
     modules = [name for name, thing in things.items() if isinstance(thing, nn.Module)]
-    return {name: f"{name}." if len(modules) > 1 else "" for name in modules}
+    if len(modules) == 1:
+        return {modules[0]: ""}
+    return {name: f"{name}." for name in modules}
 
 
 def _sessions(things: dict[str, Any]) -> dict[str, Session]:
@@ -68,13 +70,14 @@ def _sessions(things: dict[str, Any]) -> dict[str, Session]:
     found: dict[str, Session] = {}
     for session in process().sessions:
         own = {id(parameter) for parameter in session.module.parameters()}
-        if own & given:
-            found[f"{_RULE}{len(found)}"] = session
-        if own & given and not own <= given:
+        if own.isdisjoint(given):
+            continue
+        if not own <= given:
             raise UserError(
                 f"a part of the attached {type(session.module).__name__} is missing: pass all "
                 "modules that it consists of to arignote.save and load"
             )
+        found[f"{_RULE}{len(found)}"] = session
     return found
 
 
@@ -92,8 +95,13 @@ def _open_store(folder: str | Path, caller: str) -> CheckpointStore:
 def _records() -> dict[str, Path]:
     """Return the files with the events of `--out`, which the next worker 0 continues."""
     out = os.environ.get(OUT_VARIABLE)
-    further = (f"module-{number}/{EVENTS_FILE}" for number in range(2, process().attached + 1))
-    return {name: Path(out, name) for name in (EVENTS_FILE, *further)} if out else {}
+    if not out:
+        return {}
+    names = [EVENTS_FILE]
+    # The events of each further module are in a folder of their own.
+    for number in range(2, process().attached + 1):
+        names.append(f"module-{number}/{EVENTS_FILE}")
+    return {name: Path(out, name) for name in names}
 
 
 def _number(name: str) -> int:
@@ -138,9 +146,11 @@ def snapshot(folder: str | Path, **things: Any) -> None:
     copies = copies_of(process())
     if copies is None or not copies.is_due(str(folder)):
         return
-    begun, store = time.perf_counter(), _open_store(folder, "arignote.snapshot")
+    begun = time.perf_counter()
+    store = _open_store(folder, "arignote.snapshot")
     if copies.is_complete(things):
         state = _state(things, "arignote.snapshot")
+        # With these, `load` finds the copy of its folder, and knows which checkpoints are newer.
         state.common["checkpoint"] = [str(store.folder.parent.resolve()), _next_number(store)]
         copies.write(store, state, begun)
 
@@ -154,9 +164,12 @@ def _state(things: dict[str, Any], caller: str) -> State:
     sessions = _sessions(things)
     states = {name: t.state_dict() if _has_state(t) else t for name, t in things.items()}
     for name, session in sessions.items():
-        states[name] = state = session.rule_state()
-        # They differ between the workers, and would keep the rule's vectors from being saved once.
-        if samples := {key: state.pop(key) for key in ("samples", "last_sample") if key in state}:
+        state = session.rule_state()
+        states[name] = state
+        # The sampled weights differ between the workers. Within the rule's state, they would keep
+        # its vectors from being saved only once.
+        samples = {key: state.pop(key) for key in ("samples", "last_sample") if key in state}
+        if samples:
             states[name + _SAMPLES] = samples
     digests = {}
     for name, state in states.items():
@@ -171,6 +184,7 @@ def _state(things: dict[str, Any], caller: str) -> State:
     with ExitStack() as consensus:
         for session in sessions.values():
             consensus.enter_context(session.consensus())
+        # They are copied, because the module gets this worker's own weights back after the block.
         weights = {
             prefix + key: value.cpu().clone()
             for name, prefix in _prefixes(things).items()
@@ -200,15 +214,22 @@ def load(folder: str | Path, **things: Any) -> dict[str, Any]:
         CheckpointError: all checkpoints are damaged, or the hosts hold different trainings.
     """
     control.mark(control.LOADED)
-    store, sessions = _open_store(folder, "arignote.load"), _sessions(things)
+    store = _open_store(folder, "arignote.load")
+    sessions = _sessions(things)
     copies = copies_of(process())
-    copy = None if copies is None else copies.found_for(store)
-    copied_after = -1 if copy is None else copy.common["checkpoint"][1] - 1
+    copy = None
+    if copies is not None:
+        copy = copies.found_for(store)
+    copied_after = -1
+    if copy is not None:
+        # The copy has stored the number that the next checkpoint would get.
+        copied_after = copy.common["checkpoint"][1] - 1
     saved = newest_state(store, copy, copied_after, warn_once)
     if saved is None:
         if copies is not None:
             copies.begins_anew(str(folder))
-        if control.RESTARTED_VARIABLE in os.environ or os.environ.get(_RESTARTS, "0") != "0":
+        is_torchrun_restart = os.environ.get(_RESTARTS, "0") != "0"
+        if control.RESTARTED_VARIABLE in os.environ or is_torchrun_restart:
             warn_once(f"no host has a state in {folder}, so training starts from step 0")
         return {}
     states = {**saved.common["things"], **saved.own_part["things"]}
@@ -216,7 +237,7 @@ def load(folder: str | Path, **things: Any) -> dict[str, Any]:
         # An optimizer takes the tensors that it is given, and the script may load them again.
         states = deepcopy(states)
     if not saved.same_workers:
-        # Use the consensus weights instead of any worker's own.
+        # The saved workers do not match the new ones, so all start from the averaged model.
         weights = saved.read_weights()
         for key, prefix in _prefixes(things).items():
             states[key] = {
@@ -233,6 +254,7 @@ def load(folder: str | Path, **things: Any) -> dict[str, Any]:
         if key not in states:
             raise UserError(f"arignote.load: {folder} was saved when fewer modules were attached")
         mine = states.pop(key)
+        # A state that was equal on all workers is stored once, and not in each worker's file.
         rule_states = [theirs["things"].get(key, mine) for theirs in saved.states]
         rule_states[0] = rule_states[0] | states.pop(key + _SAMPLES, {})
         session.load_rule_state(rule_states, same_workers=saved.same_workers)
@@ -241,13 +263,19 @@ def load(folder: str | Path, **things: Any) -> dict[str, Any]:
         if recorders and not session.recorder.steps:
             session.recorder.merge(recorders, 0 if saved.same_workers else saved.rank)
         session.recorder.start()
-    saved.restore_random(0 if saved.same_workers else _number(saved.name))
+    # The seed is only used if the number of workers has changed.
+    new_seed = 0 if saved.same_workers else _number(saved.name)
+    saved.restore_random(new_seed)
     if saved.name == MEMORY:
-        steps = "".join(f" of step {session.steps:,}" for session in list(sessions.values())[:1])
-        warn_once(f"the script goes on from the copy{steps} in memory")
+        of_step = ""
+        if sessions:
+            first = next(iter(sessions.values()))
+            of_step = f" of step {first.steps:,}"
+        warn_once(f"the script goes on from the copy{of_step} in memory")
     elif "checkpoint" in saved.common and control.RESTARTED_VARIABLE not in os.environ:
         warn_once(f"the script goes on from the copy that a run saved in {folder} after a failure")
     if not saved.same_workers:
-        before, now = saved.common["workers"], store.comm.size
+        before = saved.common["workers"]
+        now = store.comm.size
         warn_once(f"{folder} was saved by {before} workers, now there are {now}")
     return states

@@ -61,6 +61,7 @@ from arignote.session.process import at_line
 _INSPECTED_BATCHES = 100
 """So many batches of a loader are searched for padded targets."""
 _UNDIVIDED = (RandomSampler, SequentialSampler, WeightedRandomSampler)
+"""These samplers know nothing of ranks, so we need not check whether they divide the data."""
 
 
 class ShardedLoader:
@@ -80,7 +81,7 @@ class ShardedLoader:
     """
 
     samples: float = 0
-    """Samples in the current batch; 0 if it repeats another batch (see the module docstring)."""
+    """The number of samples in the current batch. It is 0 if the batch repeats another one."""
 
     def __init__(
         self,
@@ -103,9 +104,15 @@ class ShardedLoader:
                 f"shard got a {type(loader).__name__}, expected a DataLoader or an iterable of "
                 "batches"
             )
-        self._comm, self._loops, self._training = comm, loops, training
-        self._stopping, self._synchronous, self._name = stopping, counter is None, name
-        self._in_epoch, self._inspected, self._may_be_cycled = False, 0, True
+        self._comm = comm
+        self._loops = loops
+        self._training = training
+        self._stopping = stopping
+        self._synchronous = counter is None
+        self._name = name
+        self._in_epoch = False
+        self._inspected = 0
+        self._may_be_cycled = True
         self._sampler: ShardedBatchSampler | None = None
         is_loader = isinstance(loader, DataLoader)
         has_indices = is_loader and not isinstance(self._given.dataset, IterableDataset)
@@ -121,6 +128,7 @@ class ShardedLoader:
 
     def _shard_sampler(self, loader: DataLoader[Any], counter: BatchCounter | None) -> None:
         """Make a copy of the user's loader that loads only this worker's batches, if we can."""
+        # Without automatic batching, each index of the plain sampler is a batch.
         name = "sampler" if loader.batch_sampler is None else "batch_sampler"
         given = getattr(loader, name)
         epoch = one_epoch_of(loader, given)
@@ -129,6 +137,9 @@ class ShardedLoader:
         elif counts_by_its_sampler(loader, name):
             return  # It is read as a stream.
         is_plain = type(getattr(given, "sampler", given)) in _UNDIVIDED
+        length_to_check = 0
+        if not is_plain:
+            length_to_check = length_of(loader.dataset) or 0
         self._sampler = ShardedBatchSampler(
             given,
             self._comm,
@@ -137,18 +148,25 @@ class ShardedLoader:
             generators=_generators(loader, given),
             is_persistent=loader.persistent_workers or bool(epoch and loader.num_workers),
             name=self._name,
-            length=0 if is_plain else length_of(loader.dataset) or 0,
+            length=length_to_check,
         )
+        # Batches must arrive in the order of `sampler.ahead`, which holds their weights.
         changes = {name: self._sampler, "in_order": True}
-        self._loader: Iterable[Any] = (changed if epoch is None else KeptIterator)(loader, changes)
+        if epoch is None:
+            self._loader: Iterable[Any] = changed(loader, changes)
+        else:
+            self._loader = KeptIterator(loader, changes)
 
     def outlive(self, comm: Communicator) -> None:
         """Go on over `comm`, in step, because the replica that made this loader is detached."""
-        self._comm, self._synchronous = comm, True
+        self._comm = comm
+        self._synchronous = True
         if self._sampler is not None:
-            self._sampler.comm, self._sampler.counter = comm, None
+            self._sampler.comm = comm
+            self._sampler.counter = None
 
     def __getattr__(self, name: str) -> Any:
+        # `copy` and `pickle` look up attributes on an empty object, which would recurse forever.
         if "_given" not in vars(self):
             raise AttributeError(name)
         return getattr(self._given, name)
@@ -159,24 +177,34 @@ class ShardedLoader:
         return isinstance(self._given, DataLoader) and self._given.drop_last
 
     def __len__(self) -> int:
-        batches, workers = len(self._given), self._comm.size
+        batches = len(self._given)
         if self._is_divided:
-            return int((min if self._drops_last() else max)(self._lengths))
-        return batches // workers if self._drops_last() else -(-batches // workers)
+            if self._drops_last():
+                return int(min(self._lengths))
+            return int(max(self._lengths))
+        if self._drops_last():
+            return batches // self._comm.size
+        return -(-batches // self._comm.size)
 
     def __iter__(self) -> Iterator[Any]:
+        # The generator needs itself for `_refuse_cycle`. A strong reference would delay its
+        # `finally` after a `break` until the next garbage collection.
         iterator = self._iterate(lambda: reference())
         reference = weakref.ref(iterator)
         return iterator
 
     def _iterate(self, this: Callable[[], object]) -> Iterator[Any]:
-        self._in_epoch, loop = True, Loop(self._training, self._synchronous)
+        self._in_epoch = True
+        loop = Loop(self._training, self._synchronous)
         self._loops.before_collective()
-        announce, self._before_first_epoch = self._before_first_epoch, None
+        announce = self._before_first_epoch
+        self._before_first_epoch = None
         if announce is not None:
             announce()
-        sampler = self._sampler
-        batches = self._streamed(loop) if sampler is None else self._sampled(sampler, loop)
+        if self._sampler is None:
+            batches = self._streamed(loop)
+        else:
+            batches = self._sampled(self._sampler, loop)
         self._loops.on_phase(None)
         try:
             for info, batch in batches:
@@ -227,6 +255,7 @@ class ShardedLoader:
             if not sampler.ahead:
                 raise self._miscounted("more")
             yield sampler.next_batch(), batch
+        # Only a subclass with its own `__iter__` can drop batches that the sampler has drawn.
         if sampler.ahead and type(self._loader).__iter__ is not DataLoader.__iter__:
             raise self._miscounted("fewer")
 
@@ -237,7 +266,8 @@ class ShardedLoader:
         for batch in begun:
             missing -= 1
             yield batch
-        if 0 < missing == length - (length_of(self._loader) or 0):
+        cut_off = length - (length_of(self._loader) or 0)
+        if missing > 0 and missing == cut_off:
             yield from islice(self._given, missing)
 
     def _miscounted(self, more: str) -> UserError:
@@ -249,38 +279,62 @@ class ShardedLoader:
     def _streamed(
         self, loop: Loop, begun: Iterable[Any] | None = None
     ) -> Iterator[tuple[BatchInfo, Any]]:
-        """Every worker reads all batches and keeps its own; in each step they compare notes."""
-        comm, batches = self._comm, self._counted(begun)
-        rank, stride = (0, 1) if self._is_divided else (comm.rank, comm.size)
+        """Yield this worker's batches of data that has no sampler for us to replace.
+
+        Every worker reads all batches and keeps its own, unless the data is divided already. In
+        each step, the workers tell each other the sizes of their batches.
+        """
+        comm = self._comm
+        batches = self._counted(begun)
+        if self._is_divided:
+            rank = 0
+            stride = 1
+        else:
+            rank = comm.rank
+            stride = comm.size
         is_stream = stride > 1 and not isinstance(self._given, list | tuple)
         common = CommonRandom(comm, self._name, in_step=self._synchronous)
         may_reuse = is_stream and not isinstance(self._given, DataLoader)
+        # A worker that gets no batch repeats the last one that began a step.
         repeatable: list[Any] = []
         compares = comm.size > 1
         while True:
-            own, mark = [], -1.0
+            own = []
+            mark = -1.0
+            # A stream may shuffle with the global generators, and must do so alike on all workers.
             with common.installed() if is_stream else nullcontext():
                 for number, (samples, batch) in enumerate(islice(batches, stride)):
                     # All workers know the first batch of the step, so they compare that one.
                     if number == 0:
-                        mark = fingerprint(batch) if compares and stride > 1 else mark
+                        if compares and stride > 1:
+                            mark = fingerprint(batch)
                         repeatable = [batch]
                     if number == rank:
-                        keeps = may_reuse and number < stride - 1
-                        own = [(samples, _copied(batch) if keeps else batch)]
+                        if may_reuse and number < stride - 1:
+                            # The other workers' batches are read before the script gets this one.
+                            own = [(samples, _copied(batch))]
+                        else:
+                            own = [(samples, batch)]
             samples = own[0][0] if own else 0
             loop.is_uncounted = loop.is_uncounted or samples < 0
+            # Without a comparison, a batch whose samples are not known (-1) counts as one sample.
             info = self._compare(samples, mark, loop) if compares else BatchInfo(abs(samples))
             if not self._synchronous:
-                info, compares = BatchInfo(info.samples), False
-            if not any(info.counts or [info.samples]) or (0 in info.counts and self._drops_last()):
+                # Asynchronous workers have no common step, so they compare only the first batch.
+                info = BatchInfo(info.samples)
+                compares = False
+            has_ended = not any(info.counts or [info.samples])
+            if has_ended or (0 in info.counts and self._drops_last()):
                 return
             if self._is_divided and not loop.taken and 0 in info.counts:
                 raise UserError(
                     f"worker {info.counts.index(0)} did not get a single batch: use fewer workers "
                     "or smaller batches"
                 )
-            yield info, own[0][1] if own else repeatable[0]
+            if own:
+                yield info, own[0][1]
+            else:
+                yield info, repeatable[0]
 
     def _counted(self, begun: Iterable[Any] | None) -> Iterator[tuple[int, Any]]:
         """Yield each batch after its number of samples, which is -1 if it is not known."""
@@ -288,6 +342,7 @@ class ShardedLoader:
         is_plain = isinstance(source, DataLoader) and type(source).__iter__ is DataLoader.__iter__
         collates = is_plain and source.batch_sampler is not None
         if collates:
+            # The collate function sees the list of samples, so it can count them exactly.
             if "_loader" not in vars(self):
                 collate = partial(_collate_counted, source.collate_fn)
                 self._loader = changed(source, {"collate_fn": collate})
@@ -299,24 +354,34 @@ class ShardedLoader:
                 continue
             # The fields of a batch are always as many, but a list of sequences gets shorter.
             found = len(batch) if isinstance(batch, list | tuple) else 0
-            parts = found if parts is None else parts
-            yield (samples_in(batch) if found == parts else 0) or -1, batch
+            if parts is None:
+                parts = found
+            if found == parts:
+                yield samples_in(batch) or -1, batch
+            else:
+                yield -1, batch
 
     def _compare(self, samples: int, mark: float, loop: Loop) -> BatchInfo:
         """Tell all workers the size of this batch, and check that they read the same stream."""
         comm = self._comm
+        # Each worker fills only its own entry, so that the all-reduce also gathers the sizes.
         own = [0.0] * comm.size
         own[comm.rank] = samples
         what = f"the next batch of {self._name}"
         total, squares, *counts = comm.allreduce_scalars([mark, mark**2, *own], what).tolist()
-        if squares / comm.size - (total / comm.size) ** 2 > TOLERANCE**2:
+        variance = squares / comm.size - (total / comm.size) ** 2
+        if variance > TOLERANCE**2:
             raise UserError(
                 f"the workers read different batches from the stream in step {loop.taken + 1} of "
                 "its epoch: give it the same seed and the same files on all workers; if it is "
                 "divided by rank already, don't call replica.shard"
             )
         loop.is_uncounted = loop.is_uncounted or min(counts) < 0
-        sizes = [int(count != 0 if loop.is_uncounted else count) for count in counts]
+        if loop.is_uncounted:
+            # Some sizes are unknown, so all batches count alike.
+            sizes = [int(count != 0) for count in counts]
+        else:
+            sizes = [int(count) for count in counts]
         return batch_info(sizes, comm.rank)
 
     def reason_not_exact(self) -> str:
@@ -328,7 +393,7 @@ class ShardedLoader:
         return ""
 
     def state_dict(self) -> dict[str, Any]:
-        """The position in the data, between two steps.
+        """Return the position in the data, between two steps.
 
         Raises:
             UserError: the loop is in the middle of an iterable data set.
@@ -376,12 +441,16 @@ def _copied(batch: Any) -> Any:
     def copy(leaf: Any) -> Any:
         if isinstance(leaf, torch.Tensor) and not leaf.requires_grad:
             return leaf.clone()
-        return leaf.copy() if isinstance(leaf, np.ndarray) else leaf
+        if isinstance(leaf, np.ndarray):
+            return leaf.copy()
+        return leaf
 
     return tree_map(copy, batch)
 
 
-def _collate_counted(collate: Callable[[list[Any]], Any], samples: list[Any]) -> tuple[int, Any]:
+def _collate_counted(collate: Callable[[Any], Any], samples: Any) -> tuple[int, Any]:
     batch = collate(samples)
+    if isinstance(samples, list):
+        return len(samples), batch
     # A data set with `__getitems__` may return a whole batch instead of a list.
-    return len(samples) if isinstance(samples, list) else samples_in(batch) or -1, batch
+    return samples_in(batch) or -1, batch

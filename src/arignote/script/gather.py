@@ -34,7 +34,8 @@ def all_gather(tensor: Tensor) -> Tensor:
         UserError: a worker passed something else.
         LostWorkerError: a worker did not respond in time.
     """
-    here, what = process(), at_line("arignote.all_gather")
+    here = process()
+    what = at_line("arignote.all_gather")
     comm = here.groups.workers
     note_exchange()
     # All workers check all tensors, so that they raise the same error and none is left waiting.
@@ -44,7 +45,8 @@ def all_gather(tensor: Tensor) -> Tensor:
     if any(part["requires_grad"] for part in parts) and not tensor.requires_grad:
         # This worker must take part in the backward pass of the others.
         tensor = tensor.detach().requires_grad_()
-    before, after = sum(rows[: comm.rank]), sum(rows[comm.rank + 1 :])
+    before = sum(rows[: comm.rank])
+    after = sum(rows[comm.rank + 1 :])
     own = tensor[: rows[comm.rank]]
     padded = torch.cat([_zeros(tensor, before), own, _zeros(tensor, after)])
     return SumOverWorkers(partial(_allreduce, comm, what), current_share)(padded)
@@ -87,11 +89,13 @@ def _check(parts: list[dict[str, Any]]) -> None:
 
 def _zeros(like: Tensor, rows: int) -> Tensor:
     # Adding -0 changes no number, whereas adding +0 would turn -0 into +0.
-    return like.new_full((rows, *like.shape[1:]), -0.0 if like.is_floating_point() else 0)
+    zero = -0.0 if like.is_floating_point() else 0
+    return like.new_full((rows, *like.shape[1:]), zero)
 
 
 def _allreduce(comm: Communicator, what: str, values: Tensor) -> Tensor:
-    """The sum of `values` over the workers. MPI cannot add booleans or floats below 32 bits."""
+    """Return the sum of `values` over the workers; collective."""
+    # MPI cannot add booleans, or floats of fewer than 32 bits.
     wide = values.dtype
     if values.is_floating_point() and values.element_size() < 4:
         wide = torch.float32

@@ -20,7 +20,8 @@ class OneEpoch:
     """The next `length` batches of a sampler that may repeat another one forever."""
 
     def __init__(self, repeating: Any, repeated: Any, length: int) -> None:
-        self._repeating, self._length = repeating, length
+        self._repeating = repeating
+        self._length = length
         self.sampler = getattr(repeated, "sampler", repeated)
         self.drop_last = getattr(repeated, "drop_last", False)
 
@@ -33,9 +34,12 @@ class OneEpoch:
 
 def length_of(data: Any) -> int | None:
     """Return the length of `data`, or None if it has none."""
+    if not isinstance(data, Sized):
+        return None
     try:
-        return len(data) if isinstance(data, Sized) else None
+        return len(data)
     except TypeError:
+        # A DataLoader always has `__len__`, which fails if its data set or sampler has none.
         return None
 
 
@@ -59,21 +63,28 @@ def kept_iterators(loader: DataLoader[Any]) -> list[str]:
 
 def one_epoch_of(loader: DataLoader[Any], sampler: Any) -> OneEpoch | None:
     """Return an epoch of the kept iterator's sampler; None if we cannot stand in for it."""
-    names, length = kept_iterators(loader), length_of(loader)
+    names = kept_iterators(loader)
+    length = length_of(loader)
     is_torchs = [type(vars(loader)[name]).__module__ == DataLoader.__module__ for name in names]
+    # We can only replace a single iterator, and only one that torch has made.
     if is_torchs != [True] or length is None:
         return None
     # If an epoch is not one pass over a sampler, the next must go on where it has ended.
     candidates = (sampler, *getattr(sampler, "__dict__", {}).values())
     passes = [candidate for candidate in candidates if length_of(candidate) == length]
+    if not passes:
+        return None
+    # A batch sampler is preferred, because it tells whether the last batch is dropped.
     batch_samplers = [candidate for candidate in passes if hasattr(candidate, "drop_last")]
-    return OneEpoch(sampler, (batch_samplers or passes)[0], length) if passes else None
+    repeated = (batch_samplers or passes)[0]
+    return OneEpoch(sampler, repeated, length)
 
 
 def counts_by_its_sampler(loader: DataLoader[Any], name: str) -> bool:
     """Return whether a subclass finds its length inside its endless sampler `name`."""
     if type(loader).__iter__ is DataLoader.__iter__ or isinstance(getattr(loader, name), Sized):
         return False
+    # If `__len__` reads an attribute of the sampler, it fails with a tuple in the sampler's place.
     try:
         length_of(changed(loader, {name: ()}))
     except AttributeError:
@@ -93,7 +104,8 @@ class KeptIterator:
     """
 
     def __init__(self, loader: DataLoader[Any], changes: dict[str, Any]) -> None:
-        self._given, (self._name,) = loader, kept_iterators(loader)
+        self._given = loader
+        (self._name,) = kept_iterators(loader)
         self._changes = changes | {"persistent_workers": loader.num_workers > 0}
         self._kept: object = None
 
@@ -101,7 +113,8 @@ class KeptIterator:
         kept = vars(self._given)[self._name]
         if kept is not self._kept:
             # The script has reset the loader, so that new processes see a changed data set.
-            self._kept, self._plain = kept, changed(self._given, self._changes, DataLoader)
+            self._kept = kept
+            self._plain = changed(self._given, self._changes, DataLoader)
         with suppress(_EndOfEpochError):
             yield from changed(self._given, {self._name: self._batches()})
 

@@ -24,18 +24,19 @@ T = TypeVar("T")
 
 
 def rank() -> int:
-    """This worker's rank, 0 <= rank < size."""
+    """Return this worker's rank, where 0 <= rank < size."""
     return identity().rank
 
 
 def size() -> int:
-    """Number of workers."""
+    """Return the number of workers."""
     return identity().size
 
 
 def local_rank() -> int:
-    """This worker's rank among the workers on its host."""
-    if (known := identity().local_rank) != children.UNKNOWN:
+    """Return this worker's rank among the workers on its host."""
+    known = identity().local_rank
+    if known != children.UNKNOWN:
         return known
     if torch.utils.data.get_worker_info() is not None:
         raise UserError(
@@ -46,12 +47,12 @@ def local_rank() -> int:
 
 
 def is_main() -> bool:
-    """Whether this is worker 0, which should print and write files."""
+    """Return whether this is worker 0, which should print and write files."""
     return rank() == 0
 
 
 def device() -> torch.device:
-    """This worker's device: a GPU if every worker has one, else the CPU.
+    """Return this worker's device: a GPU if every worker has one, else the CPU.
 
     The first call is collective. `arignote run --devices` overrides the choice. If it is a GPU, it
     becomes torch's current device.
@@ -60,12 +61,13 @@ def device() -> torch.device:
     if here.device is None:
         named = os.environ.get(DEVICES_VARIABLE, "")
         workers = here.groups.workers
-        here.device = pick_device(named.split(",") if named else found_devices(workers), workers)
+        devices = named.split(",") if named else found_devices(workers)
+        here.device = pick_device(devices, workers)
     return here.device
 
 
 def print(*values: object, **options: Any) -> None:
-    """Python's `print`, on worker 0 only."""
+    """Call Python's `print`, on worker 0 only."""
     if is_main():
         builtins.print(*values, **options)
 
@@ -82,7 +84,7 @@ def barrier() -> None:
 
 
 def allreduce(value: Any, op: str = "mean") -> Any:
-    """The mean, sum, minimum or maximum of all workers' values, on every worker.
+    """Return the mean, sum, minimum or maximum of all workers' values, on every worker.
 
     Args:
         value: a number, or a tensor of the same shape and dtype on all workers.
@@ -102,8 +104,10 @@ def allreduce(value: Any, op: str = "mean") -> Any:
     tensor = value.detach() if is_tensor else torch.tensor(value, dtype=torch.float64)
     if op == "mean" and not tensor.is_floating_point():
         raise UserError(f"allreduce: cannot average {tensor.dtype}: use op='sum' or tensor.float()")
-    workers, what = process().groups.workers, at_line("arignote.allreduce")
+    workers = process().groups.workers
+    what = at_line("arignote.allreduce")
     alone.note_exchange()
+    # All workers check all tensors, so that they raise the same error and none is left waiting.
     own = [list(tensor.shape), str(tensor.dtype)], isinstance(value, int)
     kinds, integers = zip(*workers.allgather_object(own, what), strict=True)
     if any(kind != kinds[0] for kind in kinds):
@@ -113,16 +117,21 @@ def allreduce(value: Any, op: str = "mean") -> Any:
         stacked = torch.stack(allgather_object(tensor.cpu()))
         result = stacked.amin(0) if op == "min" else stacked.amax(0)
     else:
-        # MPI has no 16-bit floats.
-        wide = torch.float32 if tensor.dtype in (torch.float16, torch.bfloat16) else tensor.dtype
+        wide = tensor.dtype
+        if wide in (torch.float16, torch.bfloat16):
+            # MPI has no 16-bit floats.
+            wide = torch.float32
         result = tensor.to("cpu", wide, copy=True).contiguous()
         workers.allreduce_(result.view(-1), what)
-        result = result / workers.size if op == "mean" else result
+        if op == "mean":
+            result = result / workers.size
     if is_tensor:
         # Always a copy: a tensor that MPI has seen as an array can no longer be resized.
         return result.to(tensor.device, tensor.dtype, copy=True)
     # A worker that had no batch may pass the integer 0 where the others pass floats.
-    return int(result) if all(integers) and op != "mean" else float(result)
+    if all(integers) and op != "mean":
+        return int(result)
+    return float(result)
 
 
 def allgather_object(item: T) -> list[T]:

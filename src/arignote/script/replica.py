@@ -58,6 +58,7 @@ CHOICES = Choices(
     names_optimizers=True,
 )
 _EVENT_FIELDS = {"event", "time", "step", "epoch", "elapsed", "sent", "metrics", "samples_done"}
+"""An event has these fields of its own, so no metric may have one of these names."""
 
 
 class AttachedReplica:
@@ -68,7 +69,7 @@ class AttachedReplica:
         self.module = session.module
         self.optimizers = optimizers
         self.recorder = session.recorder
-        """Seconds by phase, steps and bytes of this worker."""
+        """It counts this worker's steps, its bytes, and its seconds in each phase."""
         self.rank = session.comm.rank
         """This worker's number, 0 <= rank < size."""
         self.size = session.comm.size
@@ -86,7 +87,7 @@ class AttachedReplica:
 
     @property
     def steps(self) -> int:
-        """Optimizer steps so far, including those before a resume."""
+        """The number of optimizer steps so far, including those before a resume."""
         return self._session.steps
 
     @property
@@ -129,6 +130,7 @@ class AttachedReplica:
         self._refuse_if_detached("shard")
         if id(data) in self._loaders:
             return self._loaders[id(data)]
+        # Workers that wait without a batch must hear of the collective calls that follow.
         at_line("replica.shard")
         counter = self._open_counter()
         # A loader may outlive its model, and must not keep it alive.
@@ -220,10 +222,13 @@ class AttachedReplica:
                 "use arignote.allreduce for more"
             )
         number = float(value.detach() if isinstance(value, torch.Tensor) else value)
-        total, weight = self._session.comm.allreduce_scalars(
-            [number * samples if samples else 0.0, samples], at_line("replica.mean")
-        ).tolist()
-        return float(total / weight) if weight else float("nan")
+        # The mean of no samples may be NaN, which must not reach the sum.
+        own_total = number * samples if samples else 0.0
+        what = at_line("replica.mean")
+        total, weight = self._session.comm.allreduce_scalars([own_total, samples], what).tolist()
+        if not weight:
+            return float("nan")
+        return float(total / weight)
 
     def log_loss(self, loss: Any) -> None:
         """Record the loss of a batch, a number or a tensor of one element.
@@ -244,7 +249,8 @@ class AttachedReplica:
         Raises:
             UserError: a value is not a single number, or its name is that of a field of events.
         """
-        if taken := sorted(metrics.keys() & _EVENT_FIELDS):
+        taken = sorted(metrics.keys() & _EVENT_FIELDS)
+        if taken:
             raise UserError(f"log_validation: {taken[0]} is recorded anyway: leave it out")
         values = {name: float(_scalar(value, name)) for name, value in metrics.items()}
         if self._session.events is not None:
@@ -271,7 +277,8 @@ def _replicas() -> list[AttachedReplica]:
 
 
 def _outlive(loader: weakref.ref[ShardedLoader], workers: Communicator) -> None:
-    if (found := loader()) is not None:
+    found = loader()
+    if found is not None:
         found.outlive(workers)
 
 
@@ -281,10 +288,12 @@ def _is_training(replica: AttachedReplica | None) -> bool:
         return False
     if replica is not None and not replica._session.is_closed:
         return replica.module.training
+    # The loader has outlived its replica, and may now feed any other.
     return any(one.module.training for one in _replicas())
 
 
 def _is_stopping(replica: AttachedReplica | None) -> bool:
+    # Reading `stopping` installs the signal handlers, which only the script may ask for.
     return replica is not None and replica._handles_signals and replica.stopping
 
 

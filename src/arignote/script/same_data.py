@@ -27,27 +27,35 @@ from arignote.comm.objects import allgather_over, broadcast_over
 TOLERANCE = 1e-5
 """Fingerprints that are closer than this differ only by the rounding of different processors."""
 _PROBES = 5
+"""At most this many samples are compared at first, to see whether the workers' data is equal."""
 _PATTERN = torch.linspace(0, 1700, 1024, dtype=torch.float64, device="cpu").sin() + 1.5
+"""A fingerprint weights the elements of a tensor by these, so that their order matters."""
 _GENERATORS: tuple[tuple[Callable[[], Any], Callable[[Any], object]], ...] = (
     (torch.get_rng_state, torch.set_rng_state),
     (np.random.get_state, np.random.set_state),
     (random.getstate, random.setstate),
 )
+"""The functions that get and set the state of each global random generator."""
 
 
 def leaves_of(item: Any) -> Iterator[Any]:
     """Yield what a batch or a sample consists of, within limits: it may refer to anything."""
-    return islice(_leaves(item, 6), 4096)
+    return islice(_leaves(item, depth=6), 4096)
 
 
 def _leaves(item: Any, depth: int) -> Iterator[Any]:
     parts: Iterable[Any] | None = None
-    if isinstance(item, Mapping | tuple | list):
-        parts = item.values() if isinstance(item, Mapping) else item
+    if isinstance(item, Mapping):
+        parts = item.values()
+    elif isinstance(item, tuple | list):
+        parts = item
     elif hasattr(item, "__dataclass_fields__"):
         parts = [getattr(item, name, None) for name in item.__dataclass_fields__]
-    elif not (isinstance(item, torch.Tensor) or hasattr(item, "tobytes") or callable(item)):
-        parts = vars(item).values() if hasattr(item, "__dict__") else None
+    elif isinstance(item, torch.Tensor) or hasattr(item, "tobytes") or callable(item):
+        # Tensors, arrays, images and functions are leaves, even if they have attributes.
+        parts = None
+    elif hasattr(item, "__dict__"):
+        parts = vars(item).values()
     if parts is None or not depth:
         yield item
         return
@@ -79,14 +87,19 @@ def samples_in(batch: Any) -> int:
 def fingerprint(item: Any) -> float:
     """Return a number that differs between most batches, and that rounding hardly changes."""
     leaves = list(islice(leaves_of(item), 64))
-    total, size = 0.0, 0
+    total = 0.0
+    size = 0
     for place, leaf in enumerate(filter(_is_numeric, leaves), 1):
         flat = leaf.reshape(-1)
         few = flat[:: len(flat) // len(_PATTERN) + 1]
         few = few.detach().cpu() if isinstance(few, torch.Tensor) else torch.tensor(few * 1.0)
-        values = (few.abs() if few.is_complex() else few).double().nan_to_num(0.5, 1, -1)
+        if few.is_complex():
+            few = few.abs()
+        values = few.double().nan_to_num(0.5, 1, -1)
         size += len(values)
-        total += math.sqrt(place) * float((values + 2 * values.abs()) @ _PATTERN[: len(values)])
+        # No term is negative, so nothing cancels. The sign of a value still changes its term.
+        terms = values + 2 * values.abs()
+        total += math.sqrt(place) * float(terms @ _PATTERN[: len(values)])
     if total and size > 16:
         # That tells enough. Other parts, such as the path of a file, may differ between hosts.
         return math.log(total)
@@ -104,37 +117,51 @@ class CommonRandom:
     """
 
     def __init__(self, comm: Communicator, name: str, *, in_step: bool) -> None:
-        self._comm, self._name, self._in_step = comm, name, in_step
+        self._comm = comm
+        self._name = name
+        self._in_step = in_step
         self._states: list[Any] = []
 
     @contextmanager
     def installed(self) -> Iterator[None]:
-        """Within the context, the global generators are the common ones; collective `in_step`."""
+        """Make the global generators the common ones within the context.
+
+        The first call is collective. With `in_step`, every call is.
+        """
         is_first = not self._states
         own = [get() for get, _ in _GENERATORS]
         if self._in_step or is_first:
             # Worker 0 tells the others only of the generators that its script has used since.
-            news = dict(enumerate(own))
-            news = {n: s for n, s in news.items() if is_first or not _is_same(s, self._states[n])}
+            news = {
+                number: state
+                for number, state in enumerate(own)
+                if is_first or not _is_same(state, self._states[number])
+            }
             what = f"the next batch of {self._name}"
             news = broadcast_over(self._comm, news, 0, what)
             self._states = [news[n] if n in news else self._states[n] for n in range(len(own))]
         # A generator that is in the common state follows the stream, as in one process.
         apart = [n for n, state in enumerate(self._states) if not _is_same(own[n], state)]
         for number in apart:
-            _GENERATORS[number][1](self._states[number])
+            _set_state(number, self._states[number])
         try:
             yield
         finally:
             self._states = [get() for get, _ in _GENERATORS]
             for number in apart:
-                _GENERATORS[number][1](own[number])
+                _set_state(number, own[number])
+
+
+def _set_state(generator: int, state: Any) -> None:
+    _, set_state = _GENERATORS[generator]
+    set_state(state)
 
 
 def _is_same(some: Any, other: Any) -> bool:
     if isinstance(some, torch.Tensor):
         return torch.equal(some, other)
     if isinstance(some[1], np.ndarray):
+        # NumPy's state is a tuple with an array in it, which `==` cannot compare as a whole.
         return bool((some[1] == other[1]).all()) and some[2:] == other[2:]
     return bool(some == other)
 
@@ -155,15 +182,16 @@ class _Fingerprints(Dataset[float]):
 
 def _read_samples(loader: DataLoader[Any], indices: Sequence[int]) -> list[float]:
     """Return the fingerprints of some samples; none if the data set has other kinds of index."""
-    # A data set that opens its files on first use must not do so before the loader forks.
-    processes = {"num_workers": 1, "multiprocessing_context": loader.multiprocessing_context}
-    options: Any = processes | {"worker_init_fn": loader.worker_init_fn}
-    probe = DataLoader(
-        _Fingerprints(loader.dataset),
-        None,
-        sampler=indices,
-        **options if loader.num_workers else {},
-    )
+    options: dict[str, Any] = {}
+    if loader.num_workers:
+        # A data set that opens its files on first use must not do so before the loader forks.
+        options = {
+            "num_workers": 1,
+            "multiprocessing_context": loader.multiprocessing_context,
+            "worker_init_fn": loader.worker_init_fn,
+        }
+    probe = DataLoader(_Fingerprints(loader.dataset), batch_size=None, sampler=indices, **options)
+    # Reading a sample seeds the global generators, which the script must not notice.
     state = random_state()
     found: list[float] = []
     # The script's own loop reports errors of the data set, with the right traceback.
@@ -176,7 +204,8 @@ def _read_samples(loader: DataLoader[Any], indices: Sequence[int]) -> list[float
 def _read_rows(batches: Sequence[Any], indices: Sequence[int]) -> list[float]:
     """Return the fingerprints of all samples of some batches, which may be shuffled among them."""
     found: list[float] = []
-    for batch in (batches[index] for index in indices):
+    for index in indices:
+        batch = batches[index]
         tensors = [leaf for leaf in leaves_of(batch) if _is_numeric(leaf) and leaf.ndim]
         rows = [[tensor[row] for tensor in tensors] for row in range(samples_in(batch))]
         found += map(fingerprint, rows or leaves_of(batch))
@@ -202,17 +231,25 @@ def is_divided(data: DataLoader[Any] | Sequence[Any], comm: Communicator, what: 
         return allgather_over(comm, _read_rows(data, indices), what)
 
     is_subset = isinstance(items, Subset)
-    part = zlib.crc32(np.asarray(items.indices, dtype=np.int64).tobytes()) if is_subset else 0
+    part = 0
+    if is_subset:
+        part = zlib.crc32(np.asarray(items.indices, dtype=np.int64).tobytes())
     lengths, parts = zip(*allgather_over(comm, (len(items), part), what), strict=True)
     if len(set(lengths)) == len(set(parts)) == 1:
         probes = range(0, len(items), len(items) // _PROBES + 1)
         first = read(probes)
+        if all(_mostly_equal(first[0], other) for other in first):
+            return False
         # A data set with a random generator of its own differs from one reading to the next.
-        if all(_mostly_equal(first[0], other) for other in first) or read(probes) != first:
+        if read(probes) != first:
             return False
     found: list[Any]
     if len(set(parts)) > 1:
-        found = allgather_over(comm, [int(i) for i in items.indices] if is_subset else [], what)
+        # The workers have different subsets, whose indices show an overlap exactly.
+        own = []
+        if is_subset:
+            own = [int(index) for index in items.indices]
+        found = allgather_over(comm, own, what)
     else:
         # If two workers have the same N samples, about 16 are among the 4 sqrt(N) of each.
         count = min(len(items), 4 * math.isqrt(len(items)) + 4)
@@ -243,13 +280,19 @@ def check_indices(own: set[int], first: set[int], length: int, comm: Communicato
         own, first: the indices that this worker's sampler has drawn, and those of worker 0's.
         length: that of the data set.
     """
-    common, by_chance = len(own & first), len(own) * len(first) / max(length, 1)
-    own_sums = [common <= by_chance / 4, len(own), common if comm.rank else 0]
+    common = len(own & first)
+    by_chance = len(own) * len(first) / max(length, 1)
+    avoids_first = common <= by_chance / 4
+    # Worker 0 has compared its indices with themselves.
+    shared_with_first = common if comm.rank else 0
+    own_sums = [avoids_first, len(own), shared_with_first]
     avoiding, drawn, shared = comm.allreduce_scalars(own_sums, "the comparison of the samplers")
     # A sampler that divides the data may drop a remainder, or pad it with repeated indices.
     is_whole = min(length - comm.size, 0.75 * length) < drawn < length + comm.size
     is_partition = is_whole and shared <= max(0, drawn - length) and shared < drawn - len(first)
-    if is_partition or (avoiding and len(first) ** 2 >= 16 * length):
+    # A small overlap only means something if chance would give at least 16 common indices.
+    has_enough_indices = len(first) ** 2 >= 16 * length
+    if is_partition or (avoiding and has_enough_indices):
         raise UserError(
             "the loader's sampler already divides the data among the workers: give all of them the "
             "same sampler, since replica.shard does that (or don't call replica.shard)"

@@ -20,7 +20,7 @@ from arignote.session.batches import BatchInfo, batch_info
 from arignote.session.process import at_line
 
 _CHUNK = 4096
-"""Batches per worker that worker 0 broadcasts at a time, since a sampler may be infinite."""
+"""Worker 0 broadcasts this many batches per worker at a time, since a sampler may be infinite."""
 
 
 class ShardedBatchSampler:
@@ -47,15 +47,20 @@ class ShardedBatchSampler:
         name: str = "loader",
         length: int = 0,
     ) -> None:
-        self._sampler, self.comm, self.counter = sampler, comm, counter
-        self.drop_last, self._generators, self._is_persistent = drop_last, generators, is_persistent
-        self._name, self._length = name, length
+        self._sampler = sampler
+        self.comm = comm
+        self.counter = counter
+        self.drop_last = drop_last
+        self._generators = generators
+        self._is_persistent = is_persistent
+        self._name = name
+        self._length = length
         self.ahead: list[BatchInfo] = []
-        """Infos of the batches that the loader has prefetched but not yet returned."""
+        """The sizes and weights of the batches that the loader has prefetched, but not returned."""
         self.has_begun = False
         """Whether the loader has ever drawn from this sampler."""
         self._taken = 0
-        """Batches that all workers together have taken in this epoch."""
+        """The number of batches that all workers together have taken in this epoch."""
         self._drawn_from: dict[str, Any] = {}
         """The random states from which this epoch's order was drawn."""
         self._first = 0
@@ -69,11 +74,13 @@ class ShardedBatchSampler:
         """The indices of this epoch's first batch, by which a resume checks the order."""
 
     def __len__(self) -> int:
-        batches, workers = len(self._sampler), self.comm.size
-        return batches // workers if self.drop_last else -(-batches // workers)
+        batches = len(self._sampler)
+        if self.drop_last:
+            return batches // self.comm.size
+        return -(-batches // self.comm.size)
 
     def begin_epoch(self) -> None:
-        """Call before `iter(loader)`, which draws a random number of its own."""
+        """Call this before `iter(loader)`, which draws a random number of its own."""
         if self._resume is not None:
             self._before_iter = self._random_states()
 
@@ -86,12 +93,13 @@ class ShardedBatchSampler:
 
     def _load_generators(self, states: list[torch.Tensor] | torch.Tensor | None) -> None:
         # Format 2 has only the state of the sampler's generator, or None.
-        listed = [states] if isinstance(states, torch.Tensor) else states or []
-        for generator, state in zip(self._generators, listed, strict=False):
+        if isinstance(states, torch.Tensor):
+            states = [states]
+        for generator, state in zip(self._generators, states or [], strict=False):
             generator.set_state(state)
 
     def next_batch(self) -> BatchInfo:
-        """Call for every batch that the loader returns."""
+        """Call this for every batch that the loader returns."""
         self._taken += self.comm.size
         return self.ahead.pop(0)
 
@@ -100,55 +108,69 @@ class ShardedBatchSampler:
         self._taken = 0
 
     def state_dict(self) -> dict[str, Any]:
-        """The position in the epoch, and the random states from which its order was drawn."""
+        """Return the position in the epoch, and the random states that gave its order."""
         if self._resume is not None and self._resume["batches"]:
+            # No iteration has begun since this position was loaded.
             return self._resume
         taken = self._taken
         if taken and self.counter is not None:
+            # Each worker takes batches at its own pace, so only the counter knows their number.
             begun, before = self._epoch
             taken = before + self.counter.read()[0] - begun
         if taken:
             return {"batches": taken, "random": self._drawn_from, "first": self._first_batch}
-        own, has_begun = self._random_states()["own"], self.has_begun or self._resume is not None
+        own = self._random_states()["own"]
+        has_begun = self.has_begun or self._resume is not None
         return {"batches": 0, "random": None, "own": own, "has_begun": has_begun}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Start the next iteration at that position."""
         self._load_generators(state.get("own"))
         has_processes = self._is_persistent and state.get("has_begun")
-        self._resume = state if state["batches"] or has_processes else None
+        self._resume = None
+        if state["batches"] or has_processes:
+            self._resume = state
 
     def __iter__(self) -> Iterator[Any]:
         self.has_begun = True
-        resume, self._resume = self._resume, None
+        resume = self._resume
+        self._resume = None
         if resume is not None and not resume["batches"]:
             # A loader that keeps its processes draws their seed only in its first epoch.
             self._load_random_states(self._before_iter)
             resume = None
+        skipped = 0
         if resume is not None:
+            # Draw the order of the interrupted epoch again, and skip the batches that were taken.
             self._load_random_states(resume["random"])
+            skipped = int(resume["batches"])
         self._drawn_from = self._random_states()
-        self._taken = skipped = 0 if resume is None else int(resume["batches"])
+        self._taken = skipped
         self._epoch = self._first, skipped
         self.ahead.clear()
         # All workers draw, so that their random states stay equal; worker 0's order is used.
         drawn = iter(self._sampler)
-        length, what = _CHUNK * self.comm.size, at_line("the next epoch")
+        length = _CHUNK * self.comm.size
+        what = at_line("the next epoch")
         for number in count():
             # Some samplers yield the same list again and again.
             mine = [copy.copy(batch) for batch in islice(drawn, length)]
             chunk = broadcast_over(self.comm, mine, 0, what, self._name)
             if self._length and self.comm.size > 1:
                 check_indices(_indices(mine), _indices(chunk), self._length, self.comm)
-                self._length = 0
+                self._length = 0  # The sampler is checked only once.
             if number == 0:
                 self._first_batch = sorted(_indices(chunk[:1]))
             if number == 0 and resume is not None:
+                # The order is drawn, so training goes on with the random state of the checkpoint.
                 load_random_state(self._before_iter["global"])
                 self._check_order(resume)
             rest = chunk[skipped:]
             skipped = max(0, skipped - length)
-            yield from self._in_step(rest) if self.counter is None else self._on_demand(rest)
+            if self.counter is None:
+                yield from self._in_step(rest)
+            else:
+                yield from self._on_demand(rest)
             if len(chunk) < length:
                 return
 
@@ -161,20 +183,27 @@ class ShardedBatchSampler:
             )
 
     def _in_step(self, chunk: list[Any]) -> Iterator[Any]:
-        workers, rank = self.comm.size, self.comm.rank
+        workers = self.comm.size
+        rank = self.comm.rank
         for start in range(0, len(chunk), workers):
             group = chunk[start : start + workers]
             missing = workers - len(group)
             if missing and self.drop_last:
                 return
-            self.ahead.append(batch_info([*map(_length, group), *[0] * missing], rank))
-            yield group[rank] if rank < len(group) else group[0]
+            counts = [_length(batch) for batch in group] + [0] * missing
+            self.ahead.append(batch_info(counts, rank))
+            if rank < len(group):
+                yield group[rank]
+            else:
+                # This worker repeats a batch with weight 0, so that all make the same steps.
+                yield group[0]
 
     def _on_demand(self, chunk: list[Any]) -> Iterator[Any]:
         assert self.counter is not None
-        # Advanced now, because the loop may leave this epoch early.
         first = self._first
-        end = self._first = first + len(chunk)
+        end = first + len(chunk)
+        # It is advanced now, because the loop may leave this epoch early.
+        self._first = end
         while (number := self.counter.take(end, first)) is not None:
             batch = chunk[number - first]
             self.ahead.append(BatchInfo(_length(batch)))
@@ -183,12 +212,22 @@ class ShardedBatchSampler:
 
 def _length(batch: Any) -> int:
     is_single = isinstance(batch, str | bytes | Mapping) or getattr(batch, "ndim", 1) == 0
-    return len(batch) if isinstance(batch, Sized) and not is_single else 1
+    if isinstance(batch, Sized) and not is_single:
+        return len(batch)
+    return 1
 
 
 def _indices(chunk: list[Any]) -> set[int]:
     """Return the integer indices in `chunk`."""
-    batches = (batch.tolist() if hasattr(batch, "tolist") else batch for batch in chunk)
-    flat = (one for batch in batches for one in (batch if isinstance(batch, Iterable) else [batch]))
-    plain = (one.tolist() if isinstance(one, torch.Tensor) else one for one in flat)
-    return {int(one) for one in plain if isinstance(one, int | Integral)}
+    found = set()
+    for batch in chunk:
+        if hasattr(batch, "tolist"):
+            batch = batch.tolist()
+        if not isinstance(batch, Iterable):
+            batch = [batch]
+        for index in batch:
+            if isinstance(index, torch.Tensor):
+                index = index.tolist()
+            if isinstance(index, int | Integral):
+                found.add(int(index))
+    return found

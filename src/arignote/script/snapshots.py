@@ -50,13 +50,18 @@ class Copies:
     """The copies of one script's state in memory; `run` names its fork server."""
 
     def __init__(self, here: Process, run: str) -> None:
-        self._here, self._run = here, run
+        self._here = here
+        self._run = run
+        # The fork server has passed on the files of earlier workers. Programs that the script
+        # starts must inherit neither the variable nor the files.
         for rank, files in json.loads(os.environ.pop(FILES_VARIABLE, "{}")).items():
             for file in memory.reserve(run, int(rank), files):
                 os.set_inheritable(file, False)
         self._memory: MemoryStore | None = None
         self._new_files: Sequence[int] = ()
-        self._calls = self._incomplete = 0
+        self._calls = 0
+        self._incomplete = 0
+        """How many calls in a row were made within a step."""
         self._folders: list[str] = []
         self._reused: set[str] = set()
 
@@ -73,9 +78,13 @@ class Copies:
 
     def found_for(self, store: CheckpointStore) -> State | None:
         """Return the copy that earlier workers have left for this folder; collective."""
-        found = self._open(store).found if control.RESTARTED_VARIABLE in os.environ else None
+        if control.RESTARTED_VARIABLE not in os.environ:
+            return None
+        found = self._open(store).found
         folder = str(store.folder.parent.resolve())
-        return found if found is not None and found.common["checkpoint"][0] == folder else None
+        if found is None or found.common["checkpoint"][0] != folder:
+            return None
+        return found
 
     def begins_anew(self, folder: str) -> None:
         """Note that `load` found nothing in `folder`, which an earlier training may have used."""
@@ -126,11 +135,13 @@ class Copies:
             *here.groups.workers.allgather_object(own, "arignote.snapshot"), strict=True
         )
         is_complete = not any(in_step) and all(theirs == steps for theirs in all_steps)
-        self._incomplete = 0 if is_complete else self._incomplete + 1
-        notes = [
-            *problems,
-            *(loader.reason_not_exact() for loader in loaders if here.loops.is_open),
-        ]
+        if is_complete:
+            self._incomplete = 0
+        else:
+            self._incomplete += 1
+        notes = list(problems)
+        if here.loops.is_open:
+            notes += [loader.reason_not_exact() for loader in loaders]
         if self._incomplete == _PATIENCE:
             notes.append(
                 "it is called within steps, and copies nothing: call it at the end of a step"
@@ -149,10 +160,12 @@ class Copies:
         """Copy `state`, which this worker began to collect at `begun`; collective."""
         copies = self._open(store)
         if self.found_for(store) is not None:
+            # From now on, `load` must not go back to the copy from before the restart.
             copies.found = None
         if self._new_files:
             self._hand_over()
-        if problem := copies.save(self._calls, state, begun):
+        problem = copies.save(self._calls, state, begun)
+        if problem:
             warn_once(
                 f"arignote.snapshot no longer copies ({problem}): if a worker dies, the script "
                 "goes on from its newest checkpoint"
@@ -160,7 +173,8 @@ class Copies:
 
     def _hand_over(self) -> None:
         """Let the fork server keep this worker's files."""
-        files, self._new_files = self._new_files, ()
+        files = self._new_files
+        self._new_files = ()
         message = {"run": self._run, "rank": int(control.own_rank()), "warm": _can_start_warm()}
         channel = connect(self._run)
         if channel is None:
@@ -179,13 +193,17 @@ class Copies:
 
 def _can_start_warm() -> bool:
     """Return whether the script has left the variables alone that only count before an import."""
+    # This file has the environment with which the process started, whatever was set since.
     entries = os.fsdecode(Path("/proc/self/environ").read_bytes()).split("\0")
     first = {entry for entry in entries if _READ_AT_IMPORT.match(entry)}
-    return first == {f"{k}={v}" for k, v in os.environ.items() if _READ_AT_IMPORT.match(k)}
+    now = {f"{name}={value}" for name, value in os.environ.items() if _READ_AT_IMPORT.match(name)}
+    return first == now
 
 
 @cache
 def copies_of(here: Process) -> Copies | None:
     """Return the copies of this script; None if it will not be restarted."""
     run = os.environ.get(RUN_VARIABLE)
-    return Copies(here, run) if run else None
+    if not run:
+        return None
+    return Copies(here, run)

@@ -44,6 +44,7 @@ class Stepping(EntryPoint):
 
     def before_step(self, step: Step) -> None:
         optimizer = step.optimizer
+        # With a closure, the gradients are computed only within the optimizer's step.
         if step.arguments and callable(step.arguments[0]):
             closure = self._with_mean_loss(optimizer, step.arguments[0])
             step.arguments = (closure, *step.arguments[1:])
@@ -63,7 +64,9 @@ class Stepping(EntryPoint):
         batch = self._loops.train(self._session.comm.size).batch
         if self.given_samples is not None:
             return self.given_samples
-        return self._loops.samples - self._samples or batch.samples
+        new_samples = self._loops.samples - self._samples
+        # A further step on the same batch has no new samples, but must not count as empty.
+        return new_samples or batch.samples
 
     def before_rule(self, step: Step) -> None:
         self._samples = self._loops.samples
@@ -118,8 +121,12 @@ class Stepping(EntryPoint):
                 return returned
             self._note_exchanges(optimizer)
             loss = torch.as_tensor(returned).detach()
-            share = backward.batch_of(self._loops.train(self._session.comm.size))[1]
-            own = backward.weighted.part_of(float(loss), 1.0 if share is None else share)
+            loop = self._loops.train(self._session.comm.size)
+            _, share = backward.batch_of(loop)
+            if share is None:
+                share = 1.0
+            own = backward.weighted.part_of(float(loss), share)
+            # An optimizer such as LBFGS decides by the loss, so all workers need the same one.
             (total,) = averaging.comm.allreduce_scalars([own], "a closure's loss")
             return loss.new_tensor(total / averaging.comm.size)
 

@@ -15,7 +15,7 @@ from arignote.base.errors import UserError
 from arignote.session.session import Session
 
 _sessions: weakref.WeakSet[Session] = weakref.WeakSet()
-"""Those whose modules are attached."""
+"""The sessions that `attach` has started."""
 _UNDER_DDP = (
     "the module is both attached and wrapped in DistributedDataParallel, perhaps by a framework, "
     "which would average its gradients in every step whatever the rule: either remove the wrapper, "
@@ -27,7 +27,8 @@ def refuse_if_wrapped(module: nn.Module) -> None:
     """Raise a UserError if `module` is wrapped in DDP already."""
     found = list(module.modules())
     if torch.distributed.is_available() and torch.distributed.is_initialized():
-        # A module does not know what contains it.
+        # A module does not know what contains it, so we search all objects. A wrapper that the
+        # script has dropped must not be among them.
         gc.collect()
         found += [one for one in gc.get_objects() if issubclass(type(one), DistributedDataParallel)]
     for one in found:
@@ -56,4 +57,5 @@ def _check(parent: nn.Module, name: str, child: nn.Module | None) -> None:
                 _refuse_if_shared(child, session.module)
 
 
+# While the hook is held, torch calls `_check` whenever a module gets a child, as a new DDP does.
 _watch = internals.Change(lambda: register_module_module_registration_hook(_check).remove).hold

@@ -29,7 +29,9 @@ class UnseenUpdates:
     """
 
     def __init__(self, replica: ModuleReplica, rule: Rule, averaging: Averaging | None) -> None:
-        self._replica, self._rule, self._averaging = replica, rule, averaging
+        self._replica = replica
+        self._rule = rule
+        self._averaging = averaging
         self._progress = -1
         self._checksum: int | None = None
         self._changes = 0
@@ -44,18 +46,27 @@ class UnseenUpdates:
             UserError: the weights change without an exchange.
         """
         averaging = None if self._rule.exchanges_weights else self._averaging
-        progress = steps if averaging is None else averaging.exchanges
-        # Short epochs only show it across their ends. There, a script may also load checkpoints,
-        # which the comparison of bsp tells apart from drift.
-        first = 0 if averaging is not None else 1
+        if averaging is None:
+            progress = steps
+            # Between two epochs, a script may load a checkpoint, which is no unseen update.
+            first = 1
+        else:
+            progress = averaging.exchanges
+            # Short epochs only show an update across their ends. A checkpoint that is loaded there
+            # does no harm, because the comparison of bsp tells it apart from drift.
+            first = 0
         is_watched = first <= loop.taken < _WATCHED_BATCHES and torch.is_grad_enabled()
         if progress != self._progress or not is_watched:
-            self._progress, self._checksum, self._changes = progress, None, 0
+            self._progress = progress
+            self._checksum = None
+            self._changes = 0
             return
-        # A few elements from all over each parameter.
+        before = self._checksum
+        # A few elements from all over each parameter are enough to see an update.
         flat = (parameter.detach().flatten() for parameter in self._replica.trained)
-        before, self._checksum = self._checksum, checksum_of(f[:: len(f) // 64 + 1] for f in flat)
-        self._changes += before not in (None, self._checksum)
+        self._checksum = checksum_of(values[:: len(values) // 64 + 1] for values in flat)
+        if before is not None and before != self._checksum:
+            self._changes += 1
         if self._changes < _CHANGES:
             return
         self._changes = 0

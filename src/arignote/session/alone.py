@@ -24,7 +24,10 @@ class _Watch:
 
     workers = 0
     """The number of workers; 0 unless this process watches."""
-    has_joined = has_stepped = has_exchanged = has_other_group = False
+    has_joined = False
+    has_stepped = False
+    has_exchanged = False
+    has_other_group = False
 
     def after_step(self, *_: object) -> None:
         if not torch.compiler.is_compiling():
@@ -32,8 +35,11 @@ class _Watch:
             self.has_other_group = self.has_other_group or _other_group() is not None
 
     def at_exit(self, pid: int) -> None:
+        if os.getpid() != pid:
+            return  # A forked child has inherited the exit handlers.
+        # Python sets this attribute when it reports an uncaught exception.
         has_failed = hasattr(sys, "last_value")
-        if os.getpid() != pid or has_failed or self.has_exchanged or not self.has_stepped:
+        if has_failed or self.has_exchanged or not self.has_stepped:
             return
         if self._may_have_used_torch() or self._may_have_used_mpi():
             return
@@ -62,8 +68,11 @@ class _Watch:
         if "horovod" in sys.modules:
             return True
         mpi = sys.modules.get("mpi4py.MPI")
-        if mpi is None or not self.has_joined:
-            return mpi is not None
+        if mpi is None:
+            return False
+        if not self.has_joined:
+            return True
+        # We have imported mpi4py ourselves, so it only counts if another module refers to it.
         return any(
             value is mpi or value is mpi.COMM_WORLD or value is sys.modules["mpi4py"]
             for name, module in list(sys.modules.items())
@@ -78,8 +87,11 @@ _watch = _Watch()
 def _other_group() -> Any:
     """Return torch's default process group, unless there is none or it has our backend."""
     dist = torch.distributed
-    is_other = dist.is_available() and dist.is_initialized() and dist.get_backend() != "arignote"
-    return dist.group.WORLD if is_other else None
+    if not dist.is_available() or not dist.is_initialized():
+        return None
+    if dist.get_backend() == "arignote":
+        return None
+    return dist.group.WORLD
 
 
 def watch(rank: int, workers: int, *, has_joined: bool = False) -> None:
@@ -98,7 +110,9 @@ def watch(rank: int, workers: int, *, has_joined: bool = False) -> None:
 def watch_if_launched() -> None:
     """Call `watch` if this process is a worker that `arignote run` has started."""
     if os.environ.get("ARIGNOTE_STARTED") == str(os.getpid()):
-        watch(int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1")))
+        rank = int(os.environ.get("RANK", "0"))
+        workers = int(os.environ.get("WORLD_SIZE", "1"))
+        watch(rank, workers)
 
 
 def note_exchange() -> None:

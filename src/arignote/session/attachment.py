@@ -55,8 +55,9 @@ class _Remains(Replica):
     """The flat weights of a model that is gone, which a rule needs in order to finish."""
 
     def __init__(self, replica: ModuleReplica) -> None:
-        copies = None if replica.in_place else replica.flat_weights
-        self.parameters = () if copies is None else copies.vectors
+        self.parameters = ()
+        if replica.flat_weights is not None and not replica.in_place:
+            self.parameters = replica.flat_weights.vectors
         self.shapes = replica.shapes
 
     def named_tensors(self) -> dict[str, torch.Tensor]:
@@ -76,7 +77,8 @@ class WeakReplica:
     """Stands for a replica without keeping it alive, for rules that store the one they start on."""
 
     def __init__(self, replica: ModuleReplica) -> None:
-        self._replica, self._remains = weakref.ref(replica), _Remains(replica)
+        self._replica = weakref.ref(replica)
+        self._remains = _Remains(replica)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._replica() or self._remains, name)
@@ -87,7 +89,8 @@ def _warn_if_too_short(rule: Rule, steps: float, *, has_exchanged: bool) -> None
     comm = rule.comm
     if comm.size == 1 or comm.rank > 0:
         return
-    if warning := too_few_rounds(rule.options, rule.steps):
+    warning = too_few_rounds(rule.options, rule.steps)
+    if warning:
         logger.warning(warning)
     if steps and not has_exchanged:
         logger.warning(
@@ -119,6 +122,7 @@ def _check_length(rule: Rule) -> None:
 
 def _delivers(rule: Rule) -> bool:
     """Return whether `deliver` is enough; a user's rule may have its own `finish` without it."""
+    # The most derived class that defines one of the two decides. Our own rules need no check.
     for kind in type(rule).__mro__:
         if "deliver" in vars(kind) or kind.__module__.startswith("arignote."):
             break

@@ -1,6 +1,6 @@
 """The exchange at the end of a backward pass of a user's loop, and the checks that travel with it.
 
-The engine averages the gradients. Its one small allreduce also carries the numbers by which the
+The engine averages the gradients. Its one small all-reduce also carries the numbers by which the
 workers notice that a script does something that would give a wrong result.
 """
 
@@ -53,8 +53,8 @@ class Averaging:
         self._engine = engine
         self.drift = drift
         self._choices = choices
-        self._rule = rule = engine.rule
-        self.comm = rule.gradient_comm
+        self._rule = engine.rule
+        self.comm = engine.rule.gradient_comm
         self._layout = fingerprint(replica.module, replica.trained)
         self.exchanges = 0
         self.has_padding = False
@@ -75,7 +75,7 @@ class Averaging:
         """Look at this worker's gradient of `parameter`, before it is handed to the exchange."""
         gradients = self._replica.flat_gradients
         assert gradients is not None
-        # Not a bias, whose gradient may be the same for every batch.
+        # A bias is not probed, because its gradient may be the same for every batch.
         if self._probe is None and self.exchanges < _PROBED_GRADIENTS and parameter.ndim > 1:
             self._probe = Reading(gradients.some_values(parameter))
 
@@ -90,31 +90,49 @@ class Averaging:
         Raises:
             UserError: the workers have drifted apart, or have clipped their own gradients.
         """
-        replica, rule, comm = self._replica, self._rule, self.comm
+        replica = self._replica
+        comm = self.comm
         gradients = replica.flat_gradients
-        buffers = replica.named_buffers() if self._choices.averages_buffers else {}
         assert gradients is not None
-        contents, is_weighted = self._engine.buffer_mean.checksum(buffers), terms > 0
+        buffers = replica.named_buffers() if self._choices.averages_buffers else {}
+        contents = self._engine.buffer_mean.checksum(buffers)
+        is_weighted = terms > 0
         has_padding = loop.is_padded or self.has_padding
-        checks = [late is not None, late is not None and late.was_changed]
-        numbers = [*checks, has_padding and not is_weighted, contents, contents**2]
+        # The sum of a flag is the number of workers that have set it.
+        numbers = [
+            late is not None,
+            late is not None and late.was_changed,
+            has_padding and not is_weighted,
+            # These two sums tell whether the buffers are equal on all workers.
+            contents,
+            contents**2,
+        ]
         probe = 0
-        if self._probe is not None and (few := self._probe.get()).count_nonzero():
-            probe = checksum_of([few]) % (1 << 20)
-        drift = self.drift.numbers(rule.steps, loop.taken) if self.drift else []
+        if self._probe is not None:
+            few = self._probe.get()
+            # Zeros may be equal on all workers even if their batches differ.
+            if few.count_nonzero():
+                probe = checksum_of([few]) % (1 << 20)
+        if late is not None:
+            probe = late.checksum
+        drift = []
+        if self.drift is not None:
+            drift = self.drift.numbers(self._rule.steps, loop.taken)
         step_input = StepInput(
             samples=1,
             layout=self._layout,
             incomplete=gradients.is_incomplete(),
-            probe=probe if late is None else late.checksum,
+            probe=probe,
             checks=[*numbers, *drift],
         )
         result = self._engine.average(replica, step_input)
         gradients.publish(comm if result.incomplete else None)
-        self.exchanges, self._probe = self.exchanges + 1, None
+        self.exchanges += 1
+        self._probe = None
         lates, changed, padded, total, squares = result.checks[: len(numbers)]
         if self.drift is not None:
-            self.drift.check(result.checks[len(numbers) :][: len(drift)], comm)
+            drift_sums = result.checks[len(numbers) : len(numbers) + len(drift)]
+            self.drift.check(drift_sums, comm)
         if changed and not result.same_gradient:
             raise UserError(
                 "gradients that no backward() has averaged may have been clipped before "
@@ -123,6 +141,7 @@ class Averaging:
             )
         self.was_partly_late = 0 < lates < comm.size
         agreed = all_equal(total, squares, comm.size)
+        # A worker without buffers must take part too if another one has some.
         if buffers or not agreed:
             self._engine.average_buffers(buffers, batch.share, agreed=agreed)
         if padded:
@@ -149,7 +168,9 @@ class Averaging:
         was_changed = any(
             internals.changes_of(g) and d.count_nonzero() for g, d in zip(found, dense, strict=True)
         )
-        return Late(was_changed, checksum_of(dense) % ((1 << 20) - 1) + 1)
+        # The checksum is never 0, which stands for "no probe".
+        checksum = checksum_of(dense) % ((1 << 20) - 1) + 1
+        return Late(was_changed, checksum)
 
     def check_same_gradients(self) -> None:
         """Call this before an update if `was_partly_late`; collective.
@@ -167,7 +188,10 @@ class Averaging:
             )
 
     def _warn_of_same_batches(self, result: StepResult) -> None:
-        self._same_gradients = self._same_gradients + 1 if result.same_gradient else 0
+        if result.same_gradient:
+            self._same_gradients += 1
+        else:
+            self._same_gradients = 0
         if self._same_gradients == _SAME_GRADIENTS:
             advice = self._choices.advice
             self._warn(
@@ -192,7 +216,8 @@ class Averaging:
         Raises:
             UserError: the workers train different parameters, or the rule cannot follow.
         """
-        replica, comm = self._replica, self.comm
+        replica = self._replica
+        comm = self.comm
         known = {id(parameter) for parameter in replica.trained}
         self._layout = fingerprint(replica.module, replica.to_train())
         self._rule.check_layout(self._layout)

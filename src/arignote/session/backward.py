@@ -34,7 +34,9 @@ class Backward(WatchedPasses):
         workers: int,
         handles: list[Any],
     ) -> None:
-        self._averaging, self._loops, self._workers = averaging, loops, workers
+        self._averaging = averaging
+        self._loops = loops
+        self._workers = workers
         self.in_no_sync = False
         self.on_begin: Callable[[], None] = lambda: None
         """It is called when a backward pass begins."""
@@ -43,7 +45,8 @@ class Backward(WatchedPasses):
     @contextmanager
     def no_sync(self) -> Iterator[None]:
         """Within the context, backward passes only accumulate."""
-        before, self.in_no_sync = self.in_no_sync, True
+        before = self.in_no_sync
+        self.in_no_sync = True
         try:
             yield
         finally:
@@ -54,12 +57,16 @@ class Backward(WatchedPasses):
         batch = loop.batch
         if self._averaging is None:
             # Gradients are not weighted here; only that of a repeated batch is dropped.
-            return batch, None if batch.samples else 0.0
+            share = None if batch.samples else 0.0
+            return batch, share
         comm = self._averaging.comm
         if batch.share is not None and comm.size != len(batch.counts):
             # With a two-level rule, the mean is that of this host's workers.
-            batch = batch_info([batch.counts[peer.rank] for peer in comm.peers], comm.rank)
-        return batch, batch.share if batch.samples else 0.0
+            counts = [batch.counts[peer.rank] for peer in comm.peers]
+            batch = batch_info(counts, comm.rank)
+        if not batch.samples:
+            return batch, 0.0
+        return batch, batch.share
 
     def plan(self) -> Pass:
         averaging = self._averaging
@@ -75,13 +82,12 @@ class Backward(WatchedPasses):
             return Pass(share, False, more_follow, None, lambda: None)
         # Gradients that mix between the workers in this pass must have one divisor.
         mixes = not more_follow or (self.weighted.is_used and self._mixes_workers())
+        comm = averaging.comm if mixes else None
 
         def exchange() -> None:
             averaging.average(loop, batch, terms=len(self.weighted.terms))
 
-        return Pass(
-            share, not more_follow, more_follow, averaging.comm if mixes else None, exchange
-        )
+        return Pass(share, not more_follow, more_follow, comm, exchange)
 
     def _mixes_workers(self) -> bool:
         layers = self._replica.module.modules()
@@ -115,6 +121,7 @@ class Backward(WatchedPasses):
         found = [p for p in self._replica.trained if p.grad is not None]
         late = averaging.describe_late(found) if in_step else None
         if self.has_unsynced:
+            # The passes under `no_sync` have applied the batch's weight already.
             self.weighted.agree(averaging.comm)
         else:
             for parameter in found:

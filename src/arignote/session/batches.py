@@ -30,7 +30,9 @@ class BatchInfo:
 
 def batch_info(counts: Sequence[int], rank: int) -> BatchInfo:
     """Return the `BatchInfo` of worker `rank`, in a step whose workers have `counts` samples."""
-    share = None if len(set(counts)) == 1 else counts[rank] * len(counts) / sum(counts)
+    share = None
+    if len(set(counts)) != 1:
+        share = counts[rank] * len(counts) / sum(counts)
     return BatchInfo(counts[rank], share, tuple(counts))
 
 
@@ -64,7 +66,8 @@ class Loop:
 
     def answer(self, needed: bool) -> None:
         """Tell the workers without a batch, if they are waiting, whether to repeat one."""
-        tell, self.tell = self.tell, None
+        tell = self.tell
+        self.tell = None
         if tell is not None:
             tell(needed)
 
@@ -88,27 +91,35 @@ class Loops:
         self._chosen: Loop | None = None
         self._unfinished = False
         """Whether the last loop has ended with an uneven batch that may yet be trained on."""
-        self.samples = self.all_samples = 0.0
+        self.samples = 0.0
+        self.all_samples = 0.0
         self.is_in_step = False
         self.on_phase: Callable[[str | None], None] = lambda phase: None
         self.on_batch: Callable[[Loop], None] = lambda loop: None
         self.on_epoch_end: Callable[[], None] = lambda: None
 
     def take(self, loop: Loop, batch: BatchInfo) -> None:
-        """The script takes `batch` from `loop`."""
-        self._open = [*(other for other in self._open if other is not loop), loop]
-        loop.batch, loop.taken, self._unfinished = batch, loop.taken + 1, False
-        loop.likelihood = torch.is_grad_enabled(), loop.trains or loop.in_training_mode()
-        if not loop.likelihood[0]:
+        """Note that the script takes `batch` from `loop`."""
+        self._open = [other for other in self._open if other is not loop]
+        self._open.append(loop)
+        self._unfinished = False
+        loop.batch = batch
+        loop.taken += 1
+        has_gradients = torch.is_grad_enabled()
+        loop.likelihood = has_gradients, loop.trains or loop.in_training_mode()
+        if not has_gradients:
             loop.unused.clear()
         loop.unused.append(batch)
 
     def end(self, loop: Loop) -> None:
-        """The script has left `loop`."""
+        """Note that the script has left `loop`."""
         self._open = [other for other in self._open if other is not loop]
         if self._chosen is loop:
             self._chosen = None
-        last = loop.unused or ([loop.batch] if loop.lags else [])
+        last = loop.unused
+        if not last and loop.lags:
+            # A script that reads ahead may not have trained on the last batch yet.
+            last = [loop.batch]
         self._unfinished = all(loop.likelihood) and any(one.share is not None for one in last)
         if loop.trains:
             self.on_epoch_end()
@@ -121,11 +132,15 @@ class Loops:
             new = [loop for loop in new if loop.likelihood[0] or loop is self._chosen]
         best = max((loop.likelihood for loop in new), default=None)
         found = [loop for loop in new if loop.likelihood == best]
-        return found or ([] if self._chosen is None else [self._chosen])
+        if not found and self._chosen is not None:
+            # No batch is new, so this is a further pass over the last one.
+            return [self._chosen]
+        return found
 
     @property
     def batch(self) -> BatchInfo:
         """The batch that the script is working on."""
+        # Torch disables gradients while it runs a backward pass.
         differentiates = torch.is_grad_enabled() or internals.is_in_backward()
         loops = self._candidates() if differentiates else self._open
         return loops[-1].batch if loops else BatchInfo()
@@ -152,7 +167,7 @@ class Loops:
                 loop.answer(loop.in_training_mode())
 
     def train(self, workers: int, *, weighs: bool = False) -> Loop:
-        """A backward pass or an update begins; return the loop that it belongs to.
+        """Note that a backward pass or an update begins, and return the loop that it belongs to.
 
         Args:
             weighs: whether the caller multiplies new gradients by the share of that loop's batch.
@@ -160,19 +175,24 @@ class Loops:
         Raises:
             UserError: no single share is right for these gradients.
         """
-        loops, self.is_in_step = self._candidates(), True
+        loops = self._candidates()
+        self.is_in_step = True
         for loop in self._open:
             loop.answer(loop in loops)
         if weighs:
             self._check_shares(loops)
         if not loops:
             return Loop()
-        chosen = self._chosen = loops[-1]
+        chosen = loops[-1]
+        self._chosen = chosen
         for batch in chosen.unused:
             self.samples += batch.samples
+            # Without the others' counts, assume that their batches are as large as this one.
             self.all_samples += sum(batch.counts) or workers * batch.samples
         for loop in loops:
-            loop.trains, loop.covered = True, len(loop.unused) or loop.covered
+            loop.trains = True
+            if loop.unused:
+                loop.covered = len(loop.unused)
             loop.lags = loop.lags or loop.covered > 1
         for loop in self._open:
             loop.unused.clear()
@@ -180,7 +200,8 @@ class Loops:
 
     def _check_shares(self, loops: list[Loop]) -> None:
         for loop in loops:
-            some, other = loop.batch.counts, loops[-1].batch.counts
+            some = loop.batch.counts
+            other = loops[-1].batch.counts
             if not _weigh_alike(some, other):
                 raise UserError(
                     "one step uses batches of two sharded loaders, which give the workers "
@@ -202,4 +223,6 @@ class Loops:
 
 
 def _weigh_alike(some: Sequence[int], other: Sequence[int]) -> bool:
+    """Return whether two lists of batch sizes give each worker the same weight."""
+    # This compares a / sum(some) with b / sum(other), without the rounding of a division.
     return all(a * sum(other) == b * sum(some) for a, b in zip(some, other, strict=False))

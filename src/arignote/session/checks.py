@@ -20,7 +20,8 @@ from arignote.rules.bsp.options import BSPOptions
 
 def check_same_model(module: nn.Module, comm: Communicator, what: str) -> None:
     """Raise a UserError that names the first parameter that differs between workers; collective."""
-    if len(set(comm.allgather_object(fingerprint(module), what))) == 1:
+    fingerprints = comm.allgather_object(fingerprint(module), what)
+    if len(set(fingerprints)) == 1:
         return
     layouts = comm.allgather_object(layout_of(module), what)
     for rank, layout in enumerate(layouts):
@@ -30,6 +31,7 @@ def check_same_model(module: nn.Module, comm: Communicator, what: str) -> None:
                     f"the workers have different models: worker 0 has {_described(first)}, "
                     f"worker {rank} has {_described(other)}"
                 )
+    # The layouts agree as far as each goes, so they differ in length.
     counts = ", ".join(str(len(layout)) for layout in layouts)
     raise UserError(f"the workers have different models, with {counts} trained parameters")
 
@@ -70,22 +72,31 @@ def share_random_buffers(module: nn.Module, comm: Communicator) -> None:
     Non-persistent buffers stay local. But a random projection, say, is part of the model just as
     the weights are, and those are about to become worker 0's. The call is collective.
     """
-    local, what = buffers_of(module, persistent=False), "the buffers of the model"
-    own = {name: [[*b.shape, str(b.dtype)], checksum_of([b])] for name, b in local.items()}
+    local = buffers_of(module, persistent=False)
+    what = "the buffers of the model"
+    own = {}
+    for name, buffer in local.items():
+        kind = [*buffer.shape, str(buffer.dtype)]
+        own[name] = [kind, checksum_of([buffer])]
     everyone = comm.allgather_object(own, what)
-    differing = [
-        name
-        for name, (kind, contents) in everyone[0].items()
-        if all(name in theirs and theirs[name][0] == kind for theirs in everyone)
-        and any(theirs[name][1] != contents for theirs in everyone)
-    ]
-    if differing and len(set(comm.allgather_object(checksum_of(module.parameters()), what))) > 1:
-        for name in differing:
-            host = local[name].detach().to("cpu", copy=True).contiguous()
-            comm.broadcast_(host, what)
-            overwrite(local[name], host)
-        if comm.rank == 0:
-            logger.warning(
-                f"the workers built different weights, so all take worker 0's, and its buffer "
-                f"{differing[0]} too, although that is not persistent"
-            )
+    differing = []
+    for name, (kind, contents) in everyone[0].items():
+        # A broadcast needs the same shape and dtype on all workers.
+        can_copy = all(name in theirs and theirs[name][0] == kind for theirs in everyone)
+        if can_copy and any(theirs[name][1] != contents for theirs in everyone):
+            differing.append(name)
+    if not differing:
+        return
+    weights = comm.allgather_object(checksum_of(module.parameters()), what)
+    if len(set(weights)) == 1:
+        # The workers were seeded alike, so their buffers differ on purpose.
+        return
+    for name in differing:
+        host = local[name].detach().to("cpu", copy=True).contiguous()
+        comm.broadcast_(host, what)
+        overwrite(local[name], host)
+    if comm.rank == 0:
+        logger.warning(
+            f"the workers built different weights, so all take worker 0's, and its buffer "
+            f"{differing[0]} too, although that is not persistent"
+        )

@@ -22,9 +22,9 @@ from arignote.comm.process_groups import rendezvous_without_mpi, started_by_mpi
 from arignote.comm.rendezvous import size_in_variables
 
 _JOINED = "ARIGNOTE_JOINED"
-"""Set by a worker when it joins: its process id, its job, its torchrun, and its `Identity`."""
+"""A worker that joins sets this to its process id, its job, its torchrun and its `Identity`."""
 STARTED = "ARIGNOTE_STARTED"
-"""Set by `launch/ranks.py` to the process id of the script that `arignote run` starts."""
+"""`launch/ranks.py` sets this to the process id of the script that `arignote run` starts."""
 _JOB = ("ARIGNOTE_CONTROL", "PMIX_NAMESPACE", "PMI_FD", "PMI_PORT", "SLURM_STEP_ID", STARTED)
 """Variables that change if a worker starts a whole run of its own with a launcher of MPI."""
 _TORCHRUN = "TORCHELASTIC_ERROR_FILE"
@@ -58,7 +58,8 @@ def prepare_forks(*, has_launcher: bool) -> None:
     MPI's launchers send the request to save to all processes of a worker, and torch raises an error
     if a loader's process ends. They report a dead worker only when its children have ended too.
     """
-    worker, main = os.getpid(), threading.main_thread().ident
+    worker = os.getpid()
+    main = threading.main_thread().ident
 
     def in_child(_: object) -> None:
         if signal.getsignal(signal.SIGUSR1) == signal.SIG_DFL:
@@ -102,17 +103,22 @@ def is_run_of_its_own() -> bool:
 
 def identity_without_joining() -> Identity | None:
     """Return the identity of a child process; None if this process may be the worker itself."""
-    if (parent := _joined_parent()) is not None:
-        return parent if _is_of_multiprocessing() else Identity(0, 1, 0)
+    parent = _joined_parent()
+    if parent is not None:
+        if _is_of_multiprocessing():
+            return parent
+        return Identity(rank=0, size=1, local_rank=0)
     # The script has not joined yet. It may do so later, or leave that to this process.
     if os.environ.get(STARTED, str(os.getpid())) != str(os.getpid()):
         return Identity(*(int(os.environ.get(name, "0")) for name in _PLACE))
-    if not _is_of_multiprocessing() or (rendezvous := rendezvous_without_mpi()) is None:
+    if not _is_of_multiprocessing():
+        return None
+    rendezvous = rendezvous_without_mpi()
+    if rendezvous is None:
         return None
     # After `mp.spawn`, the variables may describe the parent, and not the process group.
     rank, size, local_rank = (os.environ.get(name, "") for name in _PLACE)
-    is_known = (rank, size) == (
-        str(rendezvous.rank),
-        str(rendezvous.size),
-    ) and local_rank.isdecimal()
-    return Identity(rendezvous.rank, rendezvous.size, int(local_rank) if is_known else UNKNOWN)
+    describe_group = rank == str(rendezvous.rank) and size == str(rendezvous.size)
+    if describe_group and local_rank.isdecimal():
+        return Identity(rendezvous.rank, rendezvous.size, int(local_rank))
+    return Identity(rendezvous.rank, rendezvous.size, UNKNOWN)

@@ -3,10 +3,10 @@
 bsp only averages gradients. If a script changes weights, gradients or a learning rate with values
 that only one worker has, the workers drift apart, and each trains another model.
 
-So the small allreduce of every step also carries, for a few numbers f, the sums of f and f^2. These
-give the spread of f over the workers. The numbers are the position (step and batch), a sum over the
-optimizer's settings, and a sum over a window of every parameter. The windows move on from step to
-step. Only if a spread is larger than rounding explains do the workers compare everything.
+So the small all-reduce of every step also carries, for a few numbers f, the sums of f and f^2.
+These give the spread of f over the workers. The numbers are the position (step and batch), a sum
+over the optimizer's settings, and a sum over a window of every parameter. The windows move on from
+step to step. Only if a spread is larger than rounding explains do the workers compare everything.
 """
 
 from __future__ import annotations
@@ -54,14 +54,24 @@ class DriftCheck:
         self._mean = advice.mean_of_loss
         self._off = f"; {advice.without_drift_check}"
         self._usual_causes = _USUAL_CAUSES.format(hint=advice.manual_gradients)
-        self._module, self._optimizers = module, optimizers
+        self._module = module
+        self._optimizers = optimizers
         self._addresses: list[int] = []
         self._flat: list[torch.Tensor] = []
         self._small: list[torch.Tensor] = []
         self._pattern = torch.empty(0)
-        self._turn = self._age = self._step = self._updates = 0
+        self._turn = 0
+        """The number of fingerprints so far, which selects the next window."""
+        self._age = 0
+        """The number of exchanges since the last update."""
+        self._step = 0
+        self._updates = 0
         self._level = 0.0
-        self._cycle, self._rounding, self._several_devices = 1, 0.0, False
+        """The fingerprint of the optimizers' settings."""
+        self._cycle = 1
+        """How many fingerprints cover the largest parameter."""
+        self._rounding = 0.0
+        self._several_devices = False
         self._position = [0, 0]
         self._sums: Any = (0.0, 0.0)
         self._settings: list[tuple[int, int, str, float]] = []
@@ -72,11 +82,14 @@ class DriftCheck:
 
         During backward the weights may differ on purpose, as in sharpness-aware minimization.
         """
-        self._parameters, self._step, self._age = parameters, step, 0
+        self._parameters = parameters
+        self._step = step
+        self._age = 0
         self._updates += 1
         if self._updates > _TURNS and self._updates % _PERIOD:
             return
         self._settings = list(self._read_settings())
+        # Each setting has its own divisor, so that two which are swapped give another sum.
         self._level = sum(_level(one[-1]) / math.sqrt(n) for n, one in enumerate(self._settings, 1))
         addresses = [parameter.data_ptr() for parameter in parameters]
         if addresses != self._addresses:
@@ -85,7 +98,9 @@ class DriftCheck:
         for flat in self._flat:
             length = flat.shape[0]
             width = max(_WINDOW, -(-length // _TURNS))
-            start = min(self._turn % -(-length // width) * width, length - width)
+            window_count = -(-length // width)
+            # The last window overlaps the one before it, so that all have the same width.
+            start = min((self._turn % window_count) * width, length - width)
             windows.append(flat[start : start + width])
         self._turn += 1
         if self._several_devices:
@@ -96,16 +111,23 @@ class DriftCheck:
         if self._pattern.shape != sample.shape or self._pattern.device != sample.device:
             self._pattern = _pattern(len(sample)).to(sample.device, non_blocking=True)
         sums = sample.dot(self._pattern), sample.dot(sample)
-        # They are read at the next exchange, so that the step need not wait for the device.
-        self._sums = sums if sample.is_cpu else Reading(torch.stack(sums))
+        if sample.is_cpu:
+            self._sums = sums
+        else:
+            # They are read at the next exchange, so that the step need not wait for the device.
+            self._sums = Reading(torch.stack(sums))
 
     def follow(self, parameters: Sequence[torch.Tensor]) -> None:
         """Compare `parameters` from now on."""
-        self._parameters, self._addresses, self._flat, self._small = parameters, [], [], []
+        self._parameters = parameters
+        self._addresses = []
+        self._flat = []
+        self._small = []
 
     def _lay_out(self, addresses: list[int]) -> None:
         flat = [flat_view(parameter) for parameter in self._parameters]
         is_view = all(f.data_ptr() == a or not len(f) for f, a in zip(flat, addresses, strict=True))
+        # A copy does not follow the weights. Without addresses, the next call makes a new one.
         self._addresses = addresses if is_view else []
         self._small = [one for one in flat if len(one) <= _WINDOW]
         self._flat = [one for one in flat if len(one) > _WINDOW]
@@ -118,25 +140,32 @@ class DriftCheck:
             for place, group in enumerate(optimizer.param_groups):
                 for key in optimizer.defaults:
                     value = group.get(key)
-                    for one in value if isinstance(value, tuple | list) else (value,):
+                    # A setting may have several numbers, as Adam's betas do.
+                    values = value if isinstance(value, tuple | list) else (value,)
+                    for one in values:
                         is_number = isinstance(one, torch.Tensor) and one.numel() == 1
                         if is_number or isinstance(one, float | int):
                             yield number, place, key, float(one)
 
     def take_if_stale(self, parameters: Sequence[torch.Tensor], exchanges: int) -> None:
-        """Like `take`, for a loop whose updates are not the steps of an attached optimizer."""
+        """Call `take` if the loop's updates are not the steps of an attached optimizer."""
         age = self._age
         if not self._optimizers or age >= _STALE:
             self.take(parameters, exchanges)
+            # No optimizer has stepped, so the next pass must take a fingerprint too.
             self._age = age
 
     def numbers(self, step: int, batch: int) -> list[float]:
         """Return what this worker adds to the sums of an exchange."""
         self._age += 1
         self._position = [step, batch]
+        # `all_equal` needs an integer below 2**20.
         position = (step * 1021 + batch) % (1 << 20)
-        sums = self._sums.get() if isinstance(self._sums, Reading) else self._sums
-        settings, (weights, length) = self._level, map(float, sums)
+        settings = self._level
+        sums = self._sums
+        if isinstance(sums, Reading):
+            sums = sums.get()
+        weights, length = map(float, sums)
         self._sums = 0.0, 0.0
         return [position, position**2, settings, settings**2, weights, weights**2, length]
 
@@ -152,11 +181,9 @@ class DriftCheck:
             self._compare_positions(comm)
         if not _spread(settings, settings_squared, workers) <= _SETTINGS_TOLERANCE / 8:
             self._compare_settings(comm)
-        # Written so that a NaN in the weights of only some workers is looked into as well.
-        if (
-            not _spread(weights, squares, workers)
-            <= self._tolerance(self._rounding) * (length / workers) ** 0.5
-        ):
+        allowed = self._tolerance(self._rounding) * (length / workers) ** 0.5
+        # Unlike `>`, this is also true for a NaN, which only some workers may have in the weights.
+        if not _spread(weights, squares, workers) <= allowed:
             self._compare_weights(comm)
 
     def _tolerance(self, rounding: float) -> float:
@@ -166,11 +193,8 @@ class DriftCheck:
     def _compare_positions(self, comm: Communicator) -> None:
         everyone = comm.allgather_object(self._position, _WHAT)
         other = next(rank for rank, position in enumerate(everyone) if position != everyone[0])
-        first, second = (
-            f"worker {comm.peers[rank].rank} is at step {everyone[rank][0] + 1}"
-            + (f" with batch {everyone[rank][1]} of its epoch" if everyone[rank][1] else "")
-            for rank in (0, other)
-        )
+        first = _describe_position(comm.peers[0].rank, *everyone[0])
+        second = _describe_position(comm.peers[other].rank, *everyone[other])
         raise UserError(
             f"the workers have drifted apart: {first}, but {second}; one of them has skipped a "
             "backward() (as a constant loss does) or an optimizer.step(), so decide that from a "
@@ -207,8 +231,11 @@ class DriftCheck:
                 apart = max(abs(a - b) for a, b in zip(first, theirs[number][1:], strict=True))
                 if apart > self._tolerance(torch.finfo(parameter.dtype).eps) * scale:
                     name = names.get(id(parameter), f"a tensor of shape {tuple(parameter.shape)}")
-                    turns = 1 if parameter.numel() <= _WINDOW else self._cycle
-                    since = self._step + 1 - turns * (_PERIOD if self._updates > _TURNS else 1)
+                    # The drift may have begun just after its window was last compared.
+                    unseen_steps = 1 if parameter.numel() <= _WINDOW else self._cycle
+                    if self._updates > _TURNS:
+                        unseen_steps *= _PERIOD
+                    since = self._step + 1 - unseen_steps
                     raise UserError(
                         f"the workers have drifted apart since about step {max(since, 1)}: {name} "
                         f"differs between worker {comm.peers[0].rank} and worker "
@@ -216,10 +243,18 @@ class DriftCheck:
                     )
 
 
+def _describe_position(rank: int, step: int, batch: int) -> str:
+    text = f"worker {rank} is at step {step + 1}"
+    if batch:
+        text += f" with batch {batch} of its epoch"
+    return text
+
+
 def flat_view(parameter: torch.Tensor) -> torch.Tensor:
     """Return the elements in the order of their memory; a view unless that memory has gaps."""
     tensor = real(parameter.detach())
-    return tensor.permute(sorted(range(tensor.ndim), key=tensor.stride, reverse=True)).reshape(-1)
+    by_stride = sorted(range(tensor.ndim), key=tensor.stride, reverse=True)
+    return tensor.permute(by_stride).reshape(-1)
 
 
 def _pattern(length: int) -> torch.Tensor:
@@ -237,11 +272,13 @@ def _summary(parameter: torch.Tensor) -> list[float]:
     width = min(len(flat), max(_WINDOW, -(-len(flat) // _TURNS)))
     patterns = _pattern(width).double().repeat(2, 1)
     patterns[1] *= torch.arange(width, device="cpu").sin()
-    norm, sums = _SMALLEST * math.sqrt(width), []
+    norm = _SMALLEST * math.sqrt(width)
+    sums = []
     for window in torch.split(flat, width):
         values = window.cpu().double()
         finite = values.nan_to_num(0, 0, 0)
         norm = max(norm, float(finite.norm()))
+        # As huge numbers, NaN and infinity compare equal only if all workers have them.
         sums += (patterns[:, : len(values)] @ values.nan_to_num(1e30, 1e30, 1e30)).tolist()
     return [norm, *sums]
 
@@ -259,4 +296,7 @@ def _spread(total: float, squares: float, workers: int) -> float:
     """Return the root of the summed squares of the workers' distances from their mean."""
     # What is subtracted last is the rounding error of the two sums themselves.
     variance = squares - total**2 / workers - 1e-15 * squares
-    return math.sqrt(variance) if variance > 0 else 0.0 if variance <= 0 else math.nan
+    if variance <= 0:
+        return 0.0
+    # A NaN arrives here too, and stays a NaN.
+    return math.sqrt(variance)

@@ -22,6 +22,7 @@ EVERY_SECONDS = 1.0
 _REPORT_SECONDS = 2.0
 """Worker 0 waits this long for the others' phases; an asynchronous one may have had no batch."""
 _TAG = 7
+"""The tag of the messages in which the workers report their phases to worker 0."""
 
 
 class LoopEvents:
@@ -33,9 +34,14 @@ class LoopEvents:
     """
 
     def __init__(self, folder: Path, engine: Engine, learning_rate: Callable[[], float]) -> None:
-        self._folder, self._engine, self._learning_rate = folder, engine, learning_rate
-        self._log, self._rule, self._comm = engine.events, engine.rule, engine.rule.comm
-        self._epochs, self.samples = 0, 0.0
+        self._folder = folder
+        self._engine = engine
+        self._learning_rate = learning_rate
+        self._log = engine.events
+        self._rule = engine.rule
+        self._comm = engine.rule.comm
+        self._epochs = 0
+        self.samples = 0.0
         self.weights_sha256 = ""
         self._attached_at = time.monotonic()
         self._metrics: dict[str, float] = {}
@@ -45,20 +51,29 @@ class LoopEvents:
         self._last: dict[str, tuple[int, float]] = {}
         """The step and the samples at the last event of each kind; empty unless it records."""
         self._reports: list[tuple[Request, torch.Tensor]] = []
+        """The reports that this worker has sent. A tensor must live until its send completes."""
         self._received = [0] * self._comm.size
 
     def begin(self) -> None:
         """Write that training begins, once: in the first step, when any checkpoint is loaded."""
         if self._last:
             return
-        steps, events = self._rule.steps, [] if self._comm.rank else read_events(self._folder)
+        steps = self._rule.steps
+        events = []
+        if self._comm.rank == 0:
+            events = read_events(self._folder)
         if events and not steps and events[-1]["event"] != "restart":
             logger.warning(
                 f"this run starts at step 0, so it replaces the curves in {self._folder}"
             )
-        earlier = [event for event in events if event.get("step") == steps > 0]
-        before: dict[str, Any] = next((e for e in reversed(earlier) if "samples_done" in e), {})
-        self._epochs, samples = before.get("epoch", 0), before.get("samples_done", 0)
+        # A resumed run takes its epoch and its samples from the last event of its step.
+        before: dict[str, Any] = {}
+        if steps > 0:
+            for event in events:
+                if event.get("step") == steps and "samples_done" in event:
+                    before = event
+        self._epochs = before.get("epoch", 0)
+        samples = before.get("samples_done", 0)
         self._last = dict.fromkeys(("step", "epoch"), (steps, samples))
         if self._comm.rank == 0:
             self._folder.mkdir(parents=True, exist_ok=True)
@@ -70,7 +85,9 @@ class LoopEvents:
 
     def add_loss(self, loss: Any) -> None:
         """Add the loss of a batch. A tensor stays on its device until an event needs it."""
-        for kind in () if self._comm.rank else ("step", "epoch"):
+        if self._comm.rank != 0:
+            return
+        for kind in ("step", "epoch"):
             total, count = self._losses.get(kind, (0.0, 0))
             self._losses[kind] = total + loss, count + 1
 
@@ -87,10 +104,12 @@ class LoopEvents:
             return
         self._epochs += 1
         self.step(now=True)
-        values, seconds = self._values("epoch"), self._rule.recorder.take_seconds()
+        values = self._values("epoch")
+        seconds = self._rule.recorder.take_seconds()
         if self._comm.rank:
             report = torch.tensor([self._rule.steps, *seconds.values()], dtype=torch.float64)
-            self._reports.append((self._comm.send(report, 0, _TAG), report))
+            request = self._comm.send(report, 0, _TAG)
+            self._reports.append((request, report))
         else:
             self._log.epoch(seconds=[seconds, *self._others()], step=self._rule.steps, **values)
 
@@ -99,10 +118,13 @@ class LoopEvents:
         found: dict[int, dict[str, float]] = {}
         deadline = time.monotonic() + _REPORT_SECONDS
         while len(found) < self._comm.size - 1 and time.monotonic() < deadline:
-            if (source := self._comm.probe(_TAG)) is None:
+            source = self._comm.probe(_TAG)
+            if source is None:
                 time.sleep(0.0002)
                 continue
             step, *seconds = self._receive(source)
+            # A report of another step came too late for its own epoch. Asynchronous workers have
+            # no common step by which we could tell that.
             if step == self._rule.steps or self._rule.options.asynchronous:
                 found[source] = dict(zip(PHASES, seconds, strict=True))
         return [found.get(rank, {}) for rank in range(1, self._comm.size)]
@@ -123,11 +145,13 @@ class LoopEvents:
         return kind in self._last and self._last[kind][0] != self._rule.steps
 
     def _values(self, kind: str) -> dict[str, Any]:
-        samples, self._last[kind] = self._last[kind][1], (self._rule.steps, self.samples)
+        """Return the fields of the next event of this kind, and begin to count anew."""
+        _, samples_before = self._last[kind]
+        self._last[kind] = (self._rule.steps, self.samples)
         total, count = self._losses.pop(kind, (0.0, 0))
         return {
             "epoch": self._epochs,
-            "samples": round(self.samples - samples),
+            "samples": round(self.samples - samples_before),
             "samples_done": round(self.samples),
             "loss": float(total) / count if count else None,
             "learning_rate": self._learning_rate(),
@@ -135,12 +159,15 @@ class LoopEvents:
 
     def close(self) -> None:
         """Write the last step and the summary, after the rule has finished; collective."""
-        comm, what = self._comm, "the summary of the run"
+        comm = self._comm
+        what = "the summary of the run"
         own = [len(self._reports), bool(self._last)]
         sent, stepped = zip(*comm.allgather_object(own, what), strict=True)
-        for source in range(1, comm.size) if comm.rank == 0 else ():
-            while self._received[source] < sent[source]:
-                self._receive(source)
+        if comm.rank == 0:
+            # Receive the reports that came too late, so that their senders can finish.
+            for source in range(1, comm.size):
+                while self._received[source] < sent[source]:
+                    self._receive(source)
         if self._reports:
             comm.wait([request for request, _ in self._reports], what)
         if any(stepped):

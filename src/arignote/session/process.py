@@ -34,7 +34,7 @@ _JOIN_SECONDS = 300.0
 _FIRST = 100
 """The priority of a finalizer that runs before those of multiprocessing itself."""
 _LIBRARIES = str(Path(__file__).parents[2]), str(Path(torch.__file__).parents[1])
-"""Folders of arignote and installed packages, as opposed to the user's code."""
+"""The folders of arignote and installed packages, as opposed to the user's code."""
 
 
 class Process:
@@ -56,18 +56,22 @@ class Process:
     def __init__(self, rendezvous: Rendezvous | None = None) -> None:
         self.device: torch.device | None = None
         self.attachments: list[Attachment] = []
-        self.attached = self.sharded = 0
+        self.attached = 0
+        self.sharded = 0
         self.loops = Loops()
         self.before_leaving: Callable[[], bool] = lambda: False
         self.pid = os.getpid()
-        self._rank = self._size = 0
+        self._rank = 0
+        self._size = 0
         self._status: Any = None
         """The argument that the script passed to `sys.exit`."""
         self._patches = [internals.patch_of_excepthook(self._uncaught).hold()]
         """They outlast `detach`, since an error must end all workers as long as the run goes on."""
         self.groups = self._join(rendezvous)
-        everyone, workers = self.groups.whole, self.groups.workers
-        self._rank, self._size = everyone.rank, everyone.size
+        everyone = self.groups.whole
+        workers = self.groups.workers
+        self._rank = everyone.rank
+        self._size = everyone.size
         self.identity = children.Identity(workers.rank, workers.size, workers.local_rank)
         if self._size > 1:
             children.announce(self.identity)
@@ -75,7 +79,7 @@ class Process:
             control.take_terminal()
         if not logging.getLogger().hasHandlers():
             log.set_up(self._rank)
-        for comm in (everyone, self.groups.workers):
+        for comm in (everyone, workers):
             comm.timeout_name = "the timeout_seconds of attach"
         if faults.VARIABLE in os.environ:
             faults.install()
@@ -92,6 +96,7 @@ class Process:
         else:
             atexit.register(self.leave)
         if self.groups.is_server:
+            # A parameter server never returns to the script.
             serve(self.groups)
             everyone.close()
             atexit.unregister(self.leave)
@@ -100,9 +105,16 @@ class Process:
 
     def _join(self, rendezvous: Rendezvous | None) -> ProcessGroups:
         if children.is_run_of_its_own():
-            launchers = control.CONTROL_VARIABLE, control.RELAY_VARIABLE, RUN_VARIABLE
-            rule = control.RULE_VARIABLE, control.EXCHANGE_VARIABLE
-            for name in (*launchers, *rule, OUT_VARIABLE, faults.VARIABLE):
+            # These variables describe the parent's run, in which this process has no part.
+            for name in (
+                control.CONTROL_VARIABLE,
+                control.RELAY_VARIABLE,
+                RUN_VARIABLE,
+                control.RULE_VARIABLE,
+                control.EXCHANGE_VARIABLE,
+                OUT_VARIABLE,
+                faults.VARIABLE,
+            ):
                 os.environ.pop(name, None)
             serial = SerialCommunicator()
             return ProcessGroups(serial, serial, 0)
@@ -116,7 +128,10 @@ class Process:
 
     def refuse_if_joined_too_early(self) -> None:
         """Raise a UserError if this process took itself for the only worker, and is not."""
-        if self._size == 1 and not started_by_mpi() and (size := default_group_size()) > 1:
+        if self._size != 1 or started_by_mpi():
+            return
+        size = default_group_size()
+        if size > 1:
             raise UserError(
                 f"torch.distributed has {size} workers, but this one has already begun a run of "
                 "its own: call init_process_group before any function of arignote"
@@ -164,7 +179,8 @@ class Process:
 
     def _leave_as_child(self) -> None:
         """End a worker that multiprocessing has started, which calls no `sys.excepthook`."""
-        if isinstance(error := sys.exc_info()[1], Exception):
+        error = sys.exc_info()[1]
+        if isinstance(error, Exception):
             failure.report_and_exit(error, self._rank)
         if isinstance(self._status, int):
             # `mp.spawn` has written the error to a file. The parent shows that of the worker which
@@ -185,7 +201,7 @@ class Process:
         error: BaseException,
         trace: TracebackType | None,
     ) -> None:
-        """Our `sys.excepthook`: our own errors take one line, and an error ends all workers."""
+        """Replace `sys.excepthook`: our own errors take one line, and an error ends all workers."""
         # The hook of torch.distributed gives this one a buffer, and prints it if we return.
         sys.stderr = sys.__stderr__ or sys.stderr
         if self._size != 1 and os.getpid() == self.pid:
@@ -197,16 +213,23 @@ class Process:
         raise SystemExit(error.exit_code)
 
     def _exit(self, status: Any = None, /) -> NoReturn:
-        """Our `sys.exit`: remembers the status or message, which `leave` reports only once."""
-        self._status = status & 255 or None if isinstance(status, int) else status
-        raise SystemExit(status if isinstance(status, int | None) else 1)
+        """Replace `sys.exit`: remember the status or message, which `leave` reports only once."""
+        if isinstance(status, int):
+            # The system keeps only the lowest byte of a status, and 0 is no failure.
+            self._status = (status & 255) or None
+        else:
+            self._status = status
+        if isinstance(status, int | None):
+            raise SystemExit(status)
+        # Python would print a message itself, and exit with status 1.
+        raise SystemExit(1)
 
 
 _process: Process | None = None
 
 
 def process(rendezvous: Rendezvous | None = None) -> Process:
-    """The `Process` object; the first call joins the run, through `rendezvous` without MPI.
+    """Return the `Process`. The first call joins the run; without MPI, it uses `rendezvous`.
 
     Raises:
         UserError: this process is a worker's child, which cannot communicate.
@@ -248,4 +271,5 @@ def at_line(name: str) -> str:
         frame = frame.f_back
     if frame is None:
         return name
-    return f"{name} ({frame.f_code.co_filename.rpartition('/')[2]}:{frame.f_lineno})"
+    file_name = frame.f_code.co_filename.rpartition("/")[2]
+    return f"{name} ({file_name}:{frame.f_lineno})"

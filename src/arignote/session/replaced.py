@@ -44,7 +44,8 @@ class ReplacedWeights:
     """Watches the weights of a module whose rule exchanges them."""
 
     def __init__(self, replica: ModuleReplica, rule: Rule) -> None:
-        self._replica, self._rule = replica, rule
+        self._replica = replica
+        self._rule = rule
         pairs = zip(replaced.parts_of(replica), chain(*by_dtype(replica.trained)), strict=True)
         self._tensors = {part: tensor for part, tensor in pairs if tensor.numel()}
         self._addresses: list[int] = []
@@ -57,7 +58,8 @@ class ReplacedWeights:
         self._starts = self._lengths.cumsum() - self._lengths
 
     def _forget(self) -> None:
-        self._before = self._after = self._sample()
+        self._after = self._sample()
+        self._before = self._after
         self._early = None
         self._steps: deque[tuple[Reading, Reading]] = deque(maxlen=2)
         """The samples before and after each of the last steps."""
@@ -67,14 +69,16 @@ class ReplacedWeights:
         """The size of each recent change, and for how many more steps it counts."""
 
     def _sample(self) -> Reading:
-        tensors, views = self._tensors.values(), self._views
+        tensors = self._tensors.values()
         addresses = [tensor.data_ptr() for tensor in tensors]
         if addresses != self._addresses:
             flats = [flat_view(tensor) for tensor in tensors]
             # An odd stride does not stay in one column of the usual matrices.
-            views = self._views = [flat[:: -(-len(flat) // _ELEMENTS) | 1] for flat in flats]
+            self._views = [flat[:: -(-len(flat) // _ELEMENTS) | 1] for flat in flats]
             are_views = [flat.data_ptr() for flat in flats] == addresses
+            # A copy does not follow the weights. Without addresses, the next call makes a new one.
             self._addresses = addresses if are_views else []
+        views = self._views
         if not self._is_on_cpu:
             views = [view.to(views[0].device) for view in views]
         return Reading(torch.cat(views))
@@ -89,7 +93,8 @@ class ReplacedWeights:
         Returns:
             Whether the workers have agreed on new weights, which may have changed this worker's.
         """
-        rule, replica = self._rule, self._replica
+        rule = self._rule
+        replica = self._replica
         parts = self._take_change()
         replica.collect_parameters()
         if parts:
@@ -108,27 +113,34 @@ class ReplacedWeights:
     def after_step(self, *, ran_rule: bool) -> None:
         """Note the weights that an optimizer's step and its exchange have left."""
         self._after = self._sample()
-        # Each of several optimizers moves only some weights, so their steps count as one.
-        before = self._steps.pop()[0] if self._step_goes_on else self._before
+        before = self._before
+        if self._step_goes_on:
+            # Each of several optimizers moves only some weights, so their steps count as one.
+            before, _ = self._steps.pop()
         self._steps.append((before, self._after))
         self._step_goes_on = not ran_rule
 
     def before_first_epoch(self, trains: bool) -> None:
         """If no worker has made a step yet, let all start from what was loaded; collective."""
-        rule, replica = self._rule, self._replica
+        rule = self._rule
+        replica = self._replica
         has_begun = bool(rule.steps or self._steps)
         if rule.comm.allreduce_scalars([has_begun or not trains], "the first epoch")[0]:
             return
         replica.collect_parameters()
-        parts = self._judge(self._sample())[0]
+        parts, _ = self._judge(self._sample())
         rule._replaced_weights.update(replaced.read(replica.parameters, parts))
         if rule._agree_on_replaced(replica):
             self._forget()
 
     def _take_change(self) -> list[Part]:
-        early, self._early = self._early, None
-        is_unchanged = early is not None and torch.equal(early.get(), self._after.get())
-        self._before = self._after if is_unchanged else self._sample()
+        early = self._early
+        self._early = None
+        if early is not None and torch.equal(early.get(), self._after.get()):
+            # Nothing had changed when backward began, and any later change is a part of the step.
+            self._before = self._after
+        else:
+            self._before = self._sample()
         parts, size = self._judge(self._before)
         self._recent = [(earlier, left - 1) for earlier, left in self._recent if left > 1]
         if size:
@@ -141,7 +153,8 @@ class ReplacedWeights:
         """Return the parts that are replaced in `sample`, and the size of a change to remember."""
         if torch.equal(sample.get(), self._after.get()):
             return [], 0.0
-        old, new = _values(self._after), _values(sample)
+        old = _values(self._after)
+        new = _values(sample)
         change = self._sizes(new - old)
         if not change.any():
             return [], 0.0
@@ -150,14 +163,20 @@ class ReplacedWeights:
             return [], 0.0
         is_similar = _is_similar(old[is_changed], new[is_changed])
         is_large = change > self._limit(old, is_similar=is_similar)
-        is_replaced = is_large if self._recent or not is_large.any() else change > 0
+        is_replaced = is_large
+        if is_large.any() and not self._recent:
+            # The script makes no regular changes, so the small ones belong to the replacement.
+            is_replaced = change > 0
         parts = [part for part, is_new in zip(self._tensors, is_replaced, strict=True) if is_new]
-        is_remembered = self._steps and is_similar
-        return parts, float(change.max()) if is_remembered else 0.0
+        if self._steps and is_similar:
+            return parts, float(change.max())
+        return parts, 0.0
 
     def _limit(self, old: Array, *, is_similar: bool) -> Any:
         """Return, for each parameter, the largest change that is a part of the step."""
-        recent = max((size for size, _ in self._recent), default=0.0) if is_similar else 0.0
+        recent = 0.0
+        if is_similar:
+            recent = max((size for size, _ in self._recent), default=0.0)
         if not self._steps:
             return 4 * recent
         if len(self._steps) == 1 and is_similar:
@@ -182,9 +201,10 @@ class ReplacedWeights:
         In the block, a rule may mix in messages. That is no change by the script, and it must not
         reach the replaced weights.
         """
-        replica, before = self._replica, self._sample()
+        replica = self._replica
+        before = self._sample()
         replica.collect_parameters()
-        parts = self._judge(before)[0]
+        parts, _ = self._judge(before)
         values = replaced.read(replica.parameters, parts) if parts else {}
         try:
             yield values
@@ -194,13 +214,18 @@ class ReplacedWeights:
                 replaced.write(replica.parameters, values)
                 replica.publish_parameters()
             if self._rule._restarts_alone or self._rule.options.asynchronous:
-                old, now, known = before.get(), self._sample().get(), self._after.get()
+                old = before.get()
+                now = self._sample().get()
+                known = self._after.get()
+                # Add what the rule has mixed in. Where the script has changed nothing, take the
+                # new value itself, because the sum might be rounded to another one.
                 self._after = Reading(torch.where(known == old, now, known + (now - old)))
 
     @contextmanager
     def consensus(self) -> Iterator[None]:
         """Enter the rule's consensus, which has replaced weights as they are; collective."""
-        rule, replica = self._rule, self._replica
+        rule = self._rule
+        replica = self._replica
         with self._set_aside() as fresh:
             if rule.options.asynchronous and not rule._restarts_alone:
                 rule._agree_on_replaced(replica)  # Its workers meet nowhere else.
@@ -208,7 +233,8 @@ class ReplacedWeights:
             if rule._replaced_weights:
                 own = replaced.read(replica.parameters, rule._replaced_weights) | fresh
             with rule.consensus(replica), ExitStack() as undo:
-                if means := replaced.means_of(own, replica, rule.comm)[0]:
+                means = replaced.means_of(own, replica, rule.comm)[0]
+                if means:
                     undo.enter_context(restored(replica, replica.parameters))
                     replaced.write(replica.parameters, means)
                     replica.publish_parameters()
@@ -221,7 +247,8 @@ class ReplacedWeights:
         """Return the rule's state, and the script's changes if there are any; collective."""
         with self._set_aside() as fresh:
             state: dict[str, Any] = {"rule": self._rule.state_dict()}
-        if starts := self._rule._replaced_weights | fresh:
+        starts = self._rule._replaced_weights | fresh
+        if starts:
             state["replaced"] = [[*part, values] for part, values in starts.items()]
         # The next change is judged by these, and must be judged alike after a resume.
         state["samples"] = [sample.get() for step in self._steps for sample in step]
@@ -233,7 +260,8 @@ class ReplacedWeights:
 
     def restore(self, states: Sequence[dict[str, Any]], *, same_workers: bool) -> None:
         """Go on from what `state` has returned, once the rule is restored; collective."""
-        rule, replica = self._rule, self._replica
+        rule = self._rule
+        replica = self._replica
         saved = chain.from_iterable(state.get("replaced", ()) for state in states)
         starts = {Part(*place): values for *place, values in saved}
         rule._replaced_weights.clear()
@@ -242,11 +270,17 @@ class ReplacedWeights:
             rule._agree_on_replaced(replica)
         elif starts:
             like = replica.parameters
-            rule._weights_replaced(replica, {p: v.to(p.of(like)) for p, v in starts.items()})
+            # The stored values get the device and the dtype of the weights.
+            converted = {part: values.to(part.of(like)) for part, values in starts.items()}
+            rule._weights_replaced(replica, converted)
         self._forget()
         own = states[0] if states else {}
-        # Without samples, weights that stay similar count as a part of the step, as in 0.2.0.
-        samples = own.get("samples", [self._after.get()] * 2 if rule.steps else [])
+        samples = []
+        if "samples" in own:
+            samples = own["samples"]
+        elif rule.steps:
+            # Without samples, weights that stay similar count as a part of the step, as in 0.2.0.
+            samples = [self._after.get()] * 2
         readings = [Reading(sample) for sample in samples]
         self._steps.extend(zip(readings[::2], readings[1::2], strict=True))
         if same_workers and "last_sample" in own:
@@ -260,4 +294,6 @@ def _values(sample: Reading) -> Array:
 
 
 def _is_similar(old: Array, new: Array) -> bool:
-    return bool((old * new).sum() > _SIMILAR * np.sqrt((old**2).sum() * (new**2).sum()))
+    # The cosine is compared without a division, since either norm may be 0.
+    norms = np.sqrt((old**2).sum() * (new**2).sum())
+    return bool((old * new).sum() > _SIMILAR * norms)

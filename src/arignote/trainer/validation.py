@@ -201,10 +201,11 @@ class Validation:
             return {}
         values = {}
         # Worker 0 has the first batch, and so it has seen every metric.
-        for name, metric in self._examples.items() if self._task.comm.rank == 0 else ():
-            states = [state for part in parts for state in part.states.get(name, ())]
-            value = own_metrics.computed(metric, states)
-            values[name] = own_metrics.number(self._model, name, value)
+        if self._task.comm.rank == 0:
+            for name, metric in self._examples.items():
+                states = [state for part in parts for state in part.states.get(name, ())]
+                value = own_metrics.computed(metric, states)
+                values[name] = own_metrics.number(self._model, name, value)
         return allgather_over(self._task.comm, values, _WHAT)[0]
 
     def _of_whole_set(
