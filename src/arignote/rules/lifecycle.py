@@ -10,7 +10,6 @@ import zlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cached_property
-from itertools import compress
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from arignote.base.errors import UserError
@@ -27,6 +26,12 @@ if TYPE_CHECKING:
     from arignote.exchange.exchange import Exchange
     from arignote.recorder.phases import Recorder
     from arignote.replica.base import Replica
+
+_COMPARISON = "the comparison of the models"
+
+
+def _checksum_of_shapes(shapes: Sequence[object]) -> int:
+    return zlib.crc32(repr(shapes).encode())
 
 
 class Lifecycle:
@@ -53,16 +58,17 @@ class Lifecycle:
     exchanges_weights: bool = True
     """Whether weights are exchanged after the optimizer's step."""
     averages: bool = True
-    """Whether its rounds average over all workers. If not, `--exchange` only chooses the codec in
-    which vectors are sent, and the mean is taken only of what is validated and saved."""
+    """Whether the rule all-reduces in its rounds. If not, `--exchange` only chooses how vectors are
+    compressed, and only the model that is validated and saved is averaged."""
     _follows_script: bool = True
-    """Whether it is told of weights that the script replaces (`replaced.py`)."""
+    """Whether the rule is told of weights that the script replaces (`replaced.py`)."""
     _restarts_alone: bool = False
     """Whether each worker calls `_restart_from` at once, without the others."""
     _agrees_in_rounds: bool = False
-    """Whether its own rounds call `_agree_on_replaced`; otherwise each step asks all workers."""
+    """Whether the rule calls `_agree_on_replaced` in its rounds. If not, the workers need an
+    all-reduce in every step to learn whether one of them has replaced weights."""
     _edits_in_place: bool = False
-    """Whether its steps use `replica.editing` instead of `replica.parameters`."""
+    """Whether the rule's steps use `replica.editing` instead of `replica.parameters`."""
 
     def __init__(
         self,
@@ -81,8 +87,9 @@ class Lifecycle:
         self.recorder = recorder
         self.stop_on_nan = stop_on_nan
         self.groups = groups or ProcessGroups(comm, comm, 0)
-        for each in (self.groups.whole, comm):
-            each.step_seconds = recorder.step_seconds
+        # A communicator needs the duration of a step to tell whether a wait is unusually long.
+        self.groups.whole.step_seconds = recorder.step_seconds
+        comm.step_seconds = recorder.step_seconds
         self.seed = seed
         self.warnings: list[str] = []
         """`start` may add lines that the user is shown."""
@@ -92,7 +99,8 @@ class Lifecycle:
 
     @cached_property
     def _worker_means(self) -> Consensus:
-        """It is built at its first use, because a subclass may replace its exchange before."""
+        """What averages the workers' models for validation and checkpoints."""
+        # It is built at its first use, because a subclass may replace its exchange before.
         return Consensus(self.comm, self.exchange, self.recorder)
 
     def start(self, replica: Replica) -> None:
@@ -103,31 +111,40 @@ class Lifecycle:
         """
         from arignote.replica.base import checksum_of, overwrite
 
-        # Vectors of the same length would be averaged without an error.
-        others = [*replica.named_buffers().values(), *replica.counters, *replica.constants]
-        own = [zlib.crc32(repr(s).encode()) for s in (replica.shapes, [t.shape for t in others])]
-        layouts = self.comm.allgather_object(own, "the comparison of the models")
-        for rank, other in enumerate(layouts):
-            if other != layouts[0]:
-                kind = "parameters" if other[0] != layouts[0][0] else "buffers or frozen parameters"
-                raise UserError(
-                    f"the {kind} of worker {rank} differ in shape or order from those of worker 0: "
-                    "all workers must build the same model"
-                )
-        tensors = [*replica.parameters, *others] if self.comm.size > 1 else []
+        untrained = [*replica.named_buffers().values(), *replica.counters, *replica.constants]
+        self._check_same_shapes(replica, untrained)
+        tensors = []
+        if self.comm.size > 1:
+            tensors = [*replica.parameters, *untrained]
         # Seeded or pretrained models are equal already, and a slow link would need minutes.
         own = [checksum_of([tensor]) for tensor in tensors]
-        checksums = zip(
-            *self.comm.allgather_object(own, "the comparison of the models"), strict=True
-        )
-        for tensor in compress(tensors, [len(set(each)) > 1 for each in checksums]):
+        by_worker = self.comm.allgather_object(own, _COMPARISON)
+        for tensor, *checksums in zip(tensors, *by_worker, strict=True):
+            if len(set(checksums)) == 1:
+                continue
             # A copy, because the model's own memory may be unaligned, or must stay resizable.
             host = tensor.detach().to("cpu", copy=True).contiguous()
             self.comm.broadcast_(host, "the broadcast of the initial weights")
-            if self.comm.rank:
+            if self.comm.rank != 0:
                 overwrite(tensor, host)
         replica.publish_parameters()
         self.exchange.prepare(self.exchanged(replica), replica.shapes)
+
+    def _check_same_shapes(self, replica: Replica, untrained: Sequence[torch.Tensor]) -> None:
+        """Raise a UserError unless all workers have tensors of the same shapes; collective."""
+        # Flat vectors of the same length would be averaged without an error, whatever they hold.
+        own = {
+            "parameters": _checksum_of_shapes(replica.shapes),
+            "buffers or frozen parameters": _checksum_of_shapes([t.shape for t in untrained]),
+        }
+        by_worker = self.comm.allgather_object(own, _COMPARISON)
+        for rank, checksums in enumerate(by_worker):
+            for kind, checksum in checksums.items():
+                if checksum != by_worker[0][kind]:
+                    raise UserError(
+                        f"the {kind} of worker {rank} differ in shape or order from those of "
+                        "worker 0: all workers must build the same model"
+                    )
 
     @property
     def description(self) -> str:
@@ -158,7 +175,8 @@ class Lifecycle:
     def _any_has_replaced(self) -> bool:
         """Return whether any worker has `_replaced_weights`; collective."""
         own = StepInput(samples=0, checks=[bool(self._replaced_weights)])
-        return self._send_signals(own).wait(f"step {self.steps + 1}").checks[0] > 0
+        summed = self._send_signals(own).wait(f"step {self.steps + 1}")
+        return summed.checks[0] > 0
 
     def _agree_on_replaced(self, replica: Replica) -> bool:
         """Start anew from the replaced weights of all, and return if there were any; collective."""
@@ -176,22 +194,30 @@ class Lifecycle:
         work, and the other tensors get their parts of `common_state` back.
         """
         if type(self).adopt is Lifecycle.adopt:
+            # The rule keeps no state that depends on the weights from which it began.
             return
         vectors = replica.parameters
-        is_whole = sum(map(len, starts.values())) == sum(map(len, vectors))
-        kept = [] if is_whole else [vector.clone() for vector in self.common_state()]
+        replaced_elements = sum(len(values) for values in starts.values())
+        all_are_replaced = replaced_elements == sum(len(vector) for vector in vectors)
+        kept = []
+        if not all_are_replaced:
+            kept = [vector.clone() for vector in self.common_state()]
         with restored(replica, vectors):
-            if not is_whole:
+            if not all_are_replaced:
+                # `adopt` needs equal weights on all workers, so the other tensors are averaged.
                 with self.consensus(replica):
                     means = replaced.read(vectors, replaced.parts_of(replica))
                 replaced.write(vectors, means)
             replaced.write(vectors, starts)
             replica.publish_parameters()
             self.adopt(replica)
-        others = [part for part in replaced.parts_of(replica) if part not in starts]
+        # `adopt` has reset the state of all tensors, also of those that were not replaced.
+        unchanged = [part for part in replaced.parts_of(replica) if part not in starts]
         for state, before in zip(self.common_state(), kept, strict=False):
-            for number, start, stop in others:
-                if (state.shape, state.dtype) == (vectors[number].shape, vectors[number].dtype):
+            for number, start, stop in unchanged:
+                # Only a state that is laid out like this vector has a slice for the tensor.
+                vector = vectors[number]
+                if state.shape == vector.shape and state.dtype == vector.dtype:
                     state[start:stop] = before[start:stop]
 
     @property
@@ -209,7 +235,10 @@ class Lifecycle:
 
     def sum_on_device(self) -> Callable[[torch.Tensor, str], None] | None:
         """Return what layers may use during a step to sum over all workers; see `Exchange`."""
-        return None if self.exchange.has_thread else self.exchange.sum_on_device_
+        if self.exchange.has_thread:
+            # That thread's collectives and the layers' would have no common order on the workers.
+            return None
+        return self.exchange.sum_on_device_
 
     @property
     def gradient_comm(self) -> Communicator:
@@ -250,7 +279,9 @@ class Lifecycle:
         By default these are the means over the workers. Afterwards the worker's own weights are
         back, so that saving more often does not change the training.
         """
-        weights = replica.parameters if self.weights_are_local else ()
+        weights: Sequence[torch.Tensor] = ()
+        if self.weights_are_local:
+            weights = replica.parameters
         with self._worker_means.mean(replica, weights):
             yield
 
@@ -292,7 +323,7 @@ class Lifecycle:
     def merge_state_dicts(self, states: Sequence[dict[str, Any]]) -> None:
         """Continue from the `states` of all workers of a run that had more or fewer of them.
 
-        The error feedback of codecs is not in it: it starts again from zero.
+        The error feedback of the compressors is not merged: it starts again from zero.
         """
         self.steps = int(states[0]["steps"])
         self._load_common(states[0])
@@ -306,4 +337,5 @@ class Lifecycle:
         self._send_signals(StepInput(samples=0, layout=layout)).wait(f"step {self.steps + 1}")
 
     def _send_signals(self, step_input: StepInput, *, leaving: bool = False) -> Signals:
+        """Start the small all-reduce of the control flags, which the caller waits for."""
         return Signals(self.comm, step_input, stop_on_nan=self.stop_on_nan, leaving=leaving)
