@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from arignote.base.errors import UserError
 from arignote.comm.process_groups import ProcessGroups
 from arignote.config.rule_spec import RuleOptions
-from arignote.rules import replaced
+from arignote.rules import bulk, replaced
 from arignote.rules.consensus import Consensus, restored
 from arignote.rules.signals import Signals, StepInput, StepResult
 
@@ -32,6 +32,16 @@ _COMPARISON = "the comparison of the models"
 
 def _checksum_of_shapes(shapes: Sequence[object]) -> int:
     return zlib.crc32(repr(shapes).encode())
+
+
+def _trained_tensors(replica: Replica) -> Sequence[torch.Tensor]:
+    """Return a view of `replica.parameters` for each trained tensor of the model."""
+    vectors = replica.parameters
+    flat_shapes = [(sum(shape.numel() for shape in shapes),) for shapes in replica.shapes]
+    if [vector.shape for vector in vectors] != flat_shapes:
+        # A script's replica has no flat vectors if its rule exchanges only gradients.
+        return vectors
+    return [part.of(vectors) for part in replaced.parts_of(replica)]
 
 
 class Lifecycle:
@@ -109,26 +119,26 @@ class Lifecycle:
         Raises:
             UserError: the workers' parameters differ in shape or order.
         """
-        from arignote.replica.base import checksum_of, overwrite
-
         untrained = [*replica.named_buffers().values(), *replica.counters, *replica.constants]
         self._check_same_shapes(replica, untrained)
-        tensors = []
         if self.comm.size > 1:
-            tensors = [*replica.parameters, *untrained]
-        # Seeded or pretrained models are equal already, and a slow link would need minutes.
-        own = [checksum_of([tensor]) for tensor in tensors]
-        by_worker = self.comm.allgather_object(own, _COMPARISON)
-        for tensor, *checksums in zip(tensors, *by_worker, strict=True):
-            if len(set(checksums)) == 1:
-                continue
-            # A copy, because the model's own memory may be unaligned, or must stay resizable.
-            host = tensor.detach().to("cpu", copy=True).contiguous()
-            self.comm.broadcast_(host, "the broadcast of the initial weights")
-            if self.comm.rank != 0:
-                overwrite(tensor, host)
+            # Seeded or pretrained tensors are equal already, and a slow link would need minutes.
+            differing = self._differing([*_trained_tensors(replica), *untrained])
+            bulk.broadcast_(differing, self.comm, "the broadcast of the initial weights")
         replica.publish_parameters()
         self.exchange.prepare(self.exchanged(replica), replica.shapes)
+
+    def _differing(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+        """Return the tensors that are not bitwise identical on all workers; collective."""
+        from arignote.replica.base import checksum_of
+
+        own = [checksum_of([tensor]) for tensor in tensors]
+        by_worker = self.comm.allgather_object(own, _COMPARISON)
+        differing = []
+        for tensor, *checksums in zip(tensors, *by_worker, strict=True):
+            if len(set(checksums)) > 1:
+                differing.append(tensor)
+        return differing
 
     def _check_same_shapes(self, replica: Replica, untrained: Sequence[torch.Tensor]) -> None:
         """Raise a UserError unless all workers have tensors of the same shapes; collective."""

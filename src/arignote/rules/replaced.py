@@ -8,7 +8,7 @@ different values, the mean counts.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
@@ -16,6 +16,7 @@ import numpy as np
 
 from arignote.base.lazy import torch
 from arignote.base.log import logger
+from arignote.rules import bulk
 
 if TYPE_CHECKING:
     from arignote.comm.base import Communicator
@@ -74,30 +75,22 @@ def means_of(own: Values, replica: Replica, comm: Communicator) -> tuple[Values,
     for rank, theirs in enumerate(comm.allgather_object(checksums, _WHAT)):
         for *place, checksum in theirs:
             holders.setdefault(Part(*place), {})[rank] = checksum
-    means = {
-        part: _mean(own.get(part), part.of(replica.parameters), holders[part], comm)
-        for part in sorted(holders)
-    }
+    means: Values = {}
+    terms = []
+    for part in sorted(holders):
+        senders = list(holders[part])
+        if len(set(holders[part].values())) == 1:
+            if len(senders) == comm.size:
+                means[part] = own[part]
+                continue
+            # The mean of equal values must be bitwise identical to them, so one worker adds them.
+            senders = [min(senders)]
+        means[part] = torch.empty_like(part.of(replica.parameters))
+        added = own[part] if comm.rank in senders else None
+        terms.append(bulk.Term(added, len(senders), means[part]))
+    bulk.average_(terms, comm, _WHAT)
     lacking = [part for part in means if len(holders[part]) < comm.size]
     return means, lacking
-
-
-def _mean(
-    own: torch.Tensor | None, like: torch.Tensor, checksums: Mapping[int, int], comm: Communicator
-) -> torch.Tensor:
-    """Return the mean of one part over the workers that have it, whose `checksums` are given."""
-    are_equal = len(set(checksums.values())) == 1
-    if are_equal and own is not None and len(checksums) == comm.size:
-        return own
-    # The mean of equal values must be bitwise identical to them, so only one worker adds them.
-    senders = [min(checksums)] if are_equal else list(checksums)
-    wide = torch.promote_types(like.dtype, torch.float32)
-    total = torch.zeros(like.shape, dtype=wide, device="cpu")
-    if own is not None and comm.rank in senders:
-        total.copy_(own)
-    comm.synchronize(_WHAT)
-    comm.allreduce_(total, _WHAT)
-    return (total / len(senders)).to(like)
 
 
 def share(starts: Values, replica: Replica, comm: Communicator) -> Values:
