@@ -11,15 +11,20 @@ import math
 import os
 import time
 from dataclasses import replace
+from functools import partial
 
 from arignote.base.errors import UserError
 from arignote.base.lazy import torch
 from arignote.comm.base import Communicator, LinkRate
+from arignote.comm.links import measure_rate
 
 LINK_VARIABLE = "ARIGNOTE_LINK_MBIT"
 """Carries `launch.link_mbit` to the workers of a script."""
-_SLOWEST, _FASTEST = 10, 100_000
-_LEAST_BYTES, _MOST_BYTES, _MESSAGE_BYTES = 1 << 17, 1 << 26, 1 << 18
+_SLOWEST = 10
+_FASTEST = 100_000
+_LEAST_BYTES = 1 << 17
+_MOST_BYTES = 1 << 26
+_MESSAGE_BYTES = 1 << 18
 _ENOUGH_SECONDS = 0.03
 _TAG = 5
 _WHAT = "the measurement of the link between the hosts"
@@ -50,15 +55,9 @@ def find_link_rate(comm: Communicator) -> LinkRate:
 def _measure(comm: Communicator) -> float:
     """Return the Mbit/s of the slowest link, while each host sends to the next one."""
     _pass_on(comm, 1)  # This opens the connections.
-    size = _LEAST_BYTES
-    while True:
-        seconds = _pass_on(comm, size)
-        if seconds >= _ENOUGH_SECONDS or size == _MOST_BYTES:
-            # Another process may have held up the first try.
-            seconds = min(seconds, _pass_on(comm, size))
-        if seconds >= _ENOUGH_SECONDS or size == _MOST_BYTES:
-            return 8 * size / seconds / 1e6
-        size *= 2
+    seconds_for = partial(_pass_on, comm)
+    rate = measure_rate(seconds_for, _LEAST_BYTES, _MOST_BYTES, _ENOUGH_SECONDS, confirms=True)
+    return 8e-6 * rate
 
 
 def _pass_on(comm: Communicator, size: int) -> float:

@@ -1,16 +1,60 @@
-"""The links between ranks and their clocks, for `arignote doctor`; needs no torch."""
+"""Measure links and clocks. This needs no torch, because `arignote doctor` runs without it.
+
+`measure_rate` is the one function that finds the rate of a link. Its callers differ only in what
+they send: `doctor` times a pair of ranks, a run a ring of its hosts, and `trickle` its all-gathers.
+"""
 
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
+from functools import partial
 from itertools import combinations
 from statistics import median
 from typing import Any
 
-_PINGS, _CLOCK_PINGS = 20, 3
-_LEAST_BYTES, _MOST_BYTES = 256 * 1024, 8 * 1024 * 1024
+_PINGS = 20
+_CLOCK_PINGS = 3
+_LEAST_BYTES = 256 * 1024
+_MOST_BYTES = 8 * 1024 * 1024
 _ENOUGH_SECONDS = 0.25
 _NAP_SECONDS = 0.005
+
+
+def measure_rate(
+    seconds_for: Callable[[int], float],
+    least_bytes: int,
+    most_bytes: int,
+    enough_seconds: float,
+    *,
+    confirms: bool = False,
+    skips_sizes: bool = False,
+) -> float:
+    """Return the bytes per second of a link.
+
+    The message doubles until it is long enough to hide the latency, so a slow link is done soon.
+
+    Args:
+        seconds_for: times a message of so many bytes. It must return the same on all ranks that
+            take part, so that they stop together.
+        least_bytes: the size of the first message.
+        most_bytes: a message of at least this size is the last one.
+        enough_seconds: so is a message that takes this long.
+        confirms: time the last message twice, in case another process has held it up.
+        skips_sizes: quadruple a message that was far too short, which saves round trips.
+    """
+    size = least_bytes
+    while True:
+        seconds = seconds_for(size)
+        is_largest = size >= most_bytes
+        if confirms and (is_largest or seconds >= enough_seconds):
+            seconds = min(seconds, seconds_for(size))
+        if is_largest or seconds >= enough_seconds:
+            return size / seconds
+        if skips_sizes and seconds <= enough_seconds / 3:
+            size *= 4
+        else:
+            size *= 2
 
 
 def measure_links(comm: Any, seconds: float) -> list[dict[str, float]]:
@@ -20,7 +64,8 @@ def measure_links(comm: Any, seconds: float) -> list[dict[str, float]]:
         comm: a communicator of mpi4py.
         seconds: no further pair is begun after this time.
     """
-    links, end = [], time.monotonic() + seconds
+    links = []
+    end = time.monotonic() + seconds
     for first, second in sorted(combinations(range(comm.size), 2), key=lambda p: p[1] - p[0]):
         if comm.bcast(time.monotonic() >= end):
             break
@@ -57,11 +102,9 @@ def measure_clocks(comm: Any) -> list[float]:
 
 
 def _rate(comm: Any, source: int, target: int) -> float:
-    """Mbit/s of a message that is long enough to hide the latency, but short on a slow link."""
-    size = _LEAST_BYTES
-    while (spent := _transfer(comm, source, target, size)) < _ENOUGH_SECONDS and size < _MOST_BYTES:
-        size *= 2
-    return 8 * size / spent / 1e6
+    """Return the Mbit/s from one rank to another."""
+    seconds_for = partial(_transfer, comm, source, target)
+    return 8e-6 * measure_rate(seconds_for, _LEAST_BYTES, _MOST_BYTES, _ENOUGH_SECONDS)
 
 
 def _transfer(comm: Any, source: int, target: int, size: int) -> float:

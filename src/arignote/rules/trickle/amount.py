@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from arignote.base.lazy import torch
 from arignote.comm.gathers import Gathers
+from arignote.comm.links import measure_rate
 
 LADDER = (15, 21, 31, 42, 63, 90, 127, 361, 511, 723, 1023, 1447, 2047, 2895, 4095, 8191)
 """The values of `one_in` that are chosen; each sends about 0.7 of the bytes of the one before.
@@ -22,7 +23,10 @@ _LOAD = 0.8
 """The part of a step during which the link is busy. The rest is left for steps that are faster."""
 _SLACK = 0.5
 """Steps that a message may be late: for its encoding, and because the workers' steps vary."""
-_FIRST_BYTES, _MOST_BYTES, _ENOUGH_SECONDS, _ENOUGH_LATENCIES = 1 << 14, 1 << 24, 0.1, 4
+_LEAST_BYTES = 1 << 14
+_MOST_BYTES = 1 << 24
+_ENOUGH_SECONDS = 0.1
+_ENOUGH_LATENCIES = 4
 _BEYOND_A_BURST_BYTES = 1 << 18
 _WHAT = "trickle's measurement of the link"
 
@@ -43,27 +47,33 @@ class Amount(NamedTuple):
 
 def measure(gathers: Gathers, most_bytes: int) -> Link:
     """Time all-gathers of growing messages, not much beyond `most_bytes`; collective."""
-    comm = gathers.comm
+    latency = min(_time_two_gathers(gathers, 1)[0] for _ in range(2))
 
-    def seconds_for(size: int) -> tuple[float, float]:
-        """Start two all-gathers; return the time of the first, and what the second adds."""
-        both = torch.zeros(2, comm.size, size, dtype=torch.uint8, device="cpu")
-        comm.synchronize(_WHAT)
-        begun, ends = time.perf_counter(), []
-        for gather in [gathers.start(rows) for rows in both]:
-            gathers.wait(gather, _WHAT)
-            ends.append(time.perf_counter() - begun)
-        # Workers leave the synchronization at different times, which cancels in the mean.
-        first, second = (comm.allreduce_scalars(ends, _WHAT) / comm.size).tolist()
-        return first, max(second - first, second / 8)
+    def seconds_for(size: int) -> float:
+        first, both = _time_two_gathers(gathers, size)
+        # Only what the second one adds counts. The first takes the latency, TCP's slow start, and
+        # the burst that a shaper allows. But if both arrive at once, the rate is not infinite.
+        return max(both - first, both / 8)
 
-    latency = min(seconds_for(1)[0] for _ in range(2))
-    # The first message takes the latency, TCP's slow start, and the burst that a shaper allows.
-    enough, size = _ENOUGH_SECONDS + _ENOUGH_LATENCIES * latency, _FIRST_BYTES
     largest = min(max(2 * most_bytes, _BEYOND_A_BURST_BYTES), _MOST_BYTES)
-    while (seconds := seconds_for(size)[1]) < enough and size < largest:
-        size *= 2 if seconds > enough / 3 else 4
-    return Link(latency, size / seconds)
+    enough = _ENOUGH_SECONDS + _ENOUGH_LATENCIES * latency
+    return Link(latency, measure_rate(seconds_for, _LEAST_BYTES, largest, enough, skips_sizes=True))
+
+
+def _time_two_gathers(gathers: Gathers, size: int) -> tuple[float, float]:
+    """Start two all-gathers at once, and return the seconds until each has ended; collective."""
+    comm = gathers.comm
+    buffers = torch.zeros(2, comm.size, size, dtype=torch.uint8, device="cpu")
+    comm.synchronize(_WHAT)
+    begun = time.perf_counter()
+    started = [gathers.start(buffer) for buffer in buffers]
+    ends = []
+    for gather in started:
+        gathers.wait(gather, _WHAT)
+        ends.append(time.perf_counter() - begun)
+    # Workers leave the synchronization at different times, which cancels in the mean.
+    first, second = (comm.allreduce_scalars(ends, _WHAT) / comm.size).tolist()
+    return first, second
 
 
 def choose(
