@@ -28,22 +28,22 @@ def formula():
         yield
 
 
-def _advance(code, number, vectors, wire, slots, factors, shares):
+def _advance(code, number, vectors, buffer, slots, coefficients, shares):
     def decoded(row):
         values = torch.zeros_like(vectors.common)
-        code.add_(values, number, wire[row], 1.0)
+        code.add_(values, number, buffer[row], 1.0)
         return values
 
     weights, before, common = vectors
     in_flight = [decoded(row) for row in slots.own]
-    residual = (1 - factors.fading) * (before - common - sum(in_flight))
-    residual += factors.stretch * (weights - before)
+    residual = (1 - coefficients.residual_decay) * (before - common - sum(in_flight))
+    residual += coefficients.stretch * (weights - before)
     candidates = residual.clone()
-    if factors.overshoot > 1:
+    if coefficients.overshoot > 1:
         for message in in_flight:
             candidates[message != 0] = 0
-    units, codes = code._parts(wire[slots.new], number, slice(0, len(weights)))
-    code._encode(candidates, factors.overshoot, units, codes)
+    scales, codes = code._parts(buffer[slots.new], number, slice(0, len(weights)))
+    code._encode(candidates, coefficients.overshoot, scales, codes)
     if slots.arrived:
         in_flight.pop(0)
         for row, share in zip(slots.arrived, shares, strict=True):

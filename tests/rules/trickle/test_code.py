@@ -6,21 +6,21 @@ import pytest
 import torch
 
 from arignote.rules.trickle import code as module
-from arignote.rules.trickle.code import COLUMNS, Code, Factors, Slots, Vectors
+from arignote.rules.trickle.code import COLUMNS, Code, Coefficients, Slots, Vectors
 
-PLAIN = Factors(1.0, 0.0, 1.0)
+PLAIN = Coefficients(1.0, 0.0, 1.0)
 
 
 def encoded(values, height, dtype=torch.float32):
     """The decoded message for a step of `values` from 0."""
     code = Code(height, [len(values)], header_bytes=8)
-    wire = torch.zeros(1, code.message_bytes, dtype=torch.uint8)
+    buffer = torch.zeros(1, code.message_bytes, dtype=torch.uint8)
     wide = torch.promote_types(dtype, torch.float32)
     vectors = Vectors(values.to(dtype, copy=True), *torch.zeros(2, len(values), dtype=wide))
-    code.advance(0, vectors, wire, Slots([], [], 0), PLAIN, [])
-    assert not wire[0, :8].any()
+    code.advance(0, vectors, buffer, Slots([], [], 0), PLAIN, [])
+    assert not buffer[0, :8].any()
     decoded = torch.zeros(len(values))
-    code.add_(decoded, 0, wire[0], 1.0)
+    code.add_(decoded, 0, buffer[0], 1.0)
     return decoded
 
 
@@ -77,18 +77,18 @@ def test_both_ways_make_the_same_step(height, monkeypatch):
     monkeypatch.setattr(module, "_CHUNK_ELEMENTS", 2 * height * COLUMNS + 5)
     length = 5 * height * COLUMNS + 17
     code = Code(height, [9, length])
-    wire = torch.zeros(5, code.message_bytes, dtype=torch.uint8)
+    buffer = torch.zeros(5, code.message_bytes, dtype=torch.uint8)
     for row in range(4):
         earlier = Vectors(randn(length, seed=row), *torch.zeros(2, length))
-        code.advance(1, earlier, wire, Slots([], [], row), PLAIN, [])
+        code.advance(1, earlier, buffer, Slots([], [], row), PLAIN, [])
     found = []
     for kind in (torch.Tensor, Elsewhere):
         weights, before, common = randn(3, length, seed=9)
         vectors = Vectors(weights.as_subclass(kind), before, common)
         rows = Slots(own=[1, 3], arrived=[0, 1, 2], new=4)
-        code.advance(1, vectors, wire, rows, Factors(1.3, 0.9, 1.4), [0.5, 0.2, 0.3])
+        code.advance(1, vectors, buffer, rows, Coefficients(1.3, 0.9, 1.4), [0.5, 0.2, 0.3])
         message = torch.zeros(length)
-        code.add_(message, 1, wire[4], 1.0)
+        code.add_(message, 1, buffer[4], 1.0)
         found.append((weights, before, common, message))
     compiled, by_torch = found
     assert torch.equal(compiled[2], by_torch[2])

@@ -233,7 +233,7 @@ def test_a_host_sends_one_message_for_its_workers():
         rule.finish(replica)
         own = replica.parameters[0].clone()
         with rule.consensus(replica):
-            return own, replica.parameters[0].clone(), rule.outer._post.uses_network
+            return own, replica.parameters[0].clone(), rule.outer._transport.uses_network
 
     own, agreed, sends = zip(*run_threads(thread_comms(5, hosts="abaab"), work), strict=True)
     assert sends == (True, True, False, False, False)

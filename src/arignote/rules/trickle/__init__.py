@@ -14,22 +14,23 @@ With means over the workers j, the rule then computes
     z    the common weights, bitwise identical on all workers
     u_i  the residual of the error feedback; it is not stored, because x_i and z give it
     w    the rate of weight decay, for each tensor (`weight_decay.py`); z uses the workers' mean
-    Q    the largest of every G elements, quantized (`code.py`)       options.one_in
+    Q    top-1 of every G elements, quantized (`code.py`)             options.one_in
     D    the steps that a message is in flight (`amount.py`)          options.delay
     r    mean_j |d_j|^2 / |mean_j d_j|^2: 1 if the n steps are equal, and at most n
     s    the stretch: sqrt(r) for optimizers like Adam and Muon, and 1 for SGD
-    k    the fading: 0.4 / sqrt(G) * min(1, 2 a)^2, with the disagreement a = (r - 1) / (n - 1)
+    k    the residual decay: 0.4 / sqrt(G) * min(1, 2 a)^2
+    a    the disagreement: (r - 1) / (n - 1)
     c    the overshoot: 2 - 2 / sqrt(G), at least 1; an element that has grown will grow on
 
 The steps of Adam have about the same length for any batch. The mean of the workers' steps is
 shorter, by up to sqrt(n) if they are all noise, and s gives it that length back. r is estimated
 from a few elements in the messages of step t - D.
 
-If the steps disagree, what stays unsent for long is mostly one worker's noise. It fades, which
-keeps the workers close to z with any learning rate. What they agree on does not fade:
+If the steps disagree, what stays unsent for long is mostly one worker's noise. It decays, which
+keeps the workers close to z with any learning rate. What they agree on is kept:
 
 - With equal steps, s = 1 and k = 0, so each x_i moves exactly as it would in one process.
-- An element that only the script sets has d_i = 0, so it is neither stretched nor fades.
+- An element that only the script sets has d_i = 0, so it is not stretched and does not decay.
 - Weight decay shrinks z as well as x_i, so it does not collect in u_i.
 
 The mean weighs the workers alike, whatever their batches. The first steps are timed in order to
@@ -62,14 +63,22 @@ from arignote.rules.periodic import Lockstep
 from arignote.rules.replaced import Part
 from arignote.rules.trickle import amount
 from arignote.rules.trickle.amount import Amount
-from arignote.rules.trickle.code import MOST_HEIGHT, Code, Factors, Slots, Vectors, step_of
-from arignote.rules.trickle.post import (
+from arignote.rules.trickle.code import (
+    MOST_HEIGHT,
+    Code,
+    Coefficients,
+    Slots,
+    Vectors,
+    divide_up,
+    step_of,
+)
+from arignote.rules.trickle.transport import (
     HEADER_BYTES,
     RATE_BYTES,
     SAMPLE_ELEMENTS,
+    AllGather,
     Flags,
-    Flight,
-    Post,
+    Transport,
 )
 from arignote.rules.trickle.weight_decay import decay_rates
 
@@ -79,6 +88,7 @@ if TYPE_CHECKING:
 
 TRIAL_STEPS = 3
 _TRIAL = Amount(one_in=127, delay=1)
+_TRIAL_COEFFICIENTS = Coefficients(stretch=1.0, residual_decay=0.0, overshoot=1.0)
 _SEGMENT_ELEMENTS = 1 << 20
 """Tensors that are shorter than this are encoded together, which saves calls."""
 
@@ -125,7 +135,7 @@ def segments_of(tensors: Sequence[Part]) -> dict[Part, list[Part]]:
     return {group[0]._replace(stop=group[-1].stop): group for group in groups}
 
 
-def _expect(before: torch.Tensor, weights: torch.Tensor, decay_rate: float) -> None:
+def _set_before(before: torch.Tensor, weights: torch.Tensor, decay_rate: float) -> None:
     """Set `before` to what weight decay alone will make of `weights`."""
     if weights.dtype == before.dtype:
         torch.mul(weights, 1 - decay_rate, out=before)
@@ -134,20 +144,25 @@ def _expect(before: torch.Tensor, weights: torch.Tensor, decay_rate: float) -> N
         before.add_(step_of(weights * (1 - decay_rate), before))
 
 
-def factors_for(one_in: int, stretch: float, disagreement: float) -> Factors:
+def coefficients_for(one_in: int, stretch: float, disagreement: float) -> Coefficients:
     """Return s, k and c. The constants come from a search with a small GPT."""
     root = math.sqrt(one_in)
-    fading = 0.4 / root * min(1.0, 2 * disagreement) ** 2
-    return Factors(stretch, fading, overshoot=max(1.0, 2 - 2 / root))
+    residual_decay = 0.4 / root * min(1.0, 2 * disagreement) ** 2
+    overshoot = max(1.0, 2 - 2 / root)
+    return Coefficients(stretch, residual_decay, overshoot)
 
 
 def stretch_for(steps: torch.Tensor, shares: Sequence[float]) -> float:
-    """Return s for some elements of each sender's step, of shape (senders, elements)."""
-    values, weights = steps.double(), torch.tensor(shares, dtype=torch.float64, device="cpu")
-    own = float((values.square().sum(1) * weights).sum())
-    of_mean = float((values * weights[:, None]).sum(0).square().sum())
-    of_pure_noise = own * float(weights.square().sum())
-    return math.sqrt(own / max(of_mean, of_pure_noise)) if 0 < own < math.inf else 1.0
+    """Return sqrt(r) for some elements of each sender's step, of shape (senders, elements)."""
+    values = steps.double()
+    weights = torch.tensor(shares, dtype=torch.float64, device="cpu")
+    mean_square = float((values.square().sum(1) * weights).sum())
+    if not 0 < mean_square < math.inf:
+        return 1.0
+    square_of_mean = float((values * weights[:, None]).sum(0).square().sum())
+    # Steps that oppose each other count as independent noise, which bounds the stretch.
+    square_of_noise = mean_square * float(weights.square().sum())
+    return math.sqrt(mean_square / max(square_of_mean, square_of_noise))
 
 
 def disagreement_for(stretch: float, shares: Sequence[float]) -> float:
@@ -162,11 +177,14 @@ class Trickle(Lockstep):
     options_type = TrickleOptions
     options: TrickleOptions
     averages = False
-    _agrees_in_rounds = _edits_in_place = True
+    _agrees_in_rounds = True
+    _edits_in_place = True
 
     @property
     def description(self) -> str:
-        return "compressed steps" if self.comm.size > 1 else super().description
+        if self.comm.size == 1:
+            return super().description
+        return "compressed steps"
 
     @property
     def _looks_before_update(self) -> bool:
@@ -180,20 +198,27 @@ class Trickle(Lockstep):
         """
         _refuse_codec(self.exchange.codec.name)
         super().start(replica)
-        team = None if self._rule_within_host is None else self._rule_within_host.comm
-        self._post = Post(self.comm, team, self.exchange.link.mbit)
+        host_comm = None
+        if self._rule_within_host is not None:
+            host_comm = self._rule_within_host.comm
+        self._transport = Transport(self.comm, host_comm, self.exchange.link.mbit)
         self.exchange.announcement = {}
         self._tensors = replaced.parts_of(replica)
         self._segments = segments_of(self._tensors)
         self._decay_rates = [0.0] * len(self._tensors)
-        vectors = replica.parameters if self._post.senders > 1 else ()
-        wide = (torch.promote_types(vector.dtype, torch.float32) for vector in vectors)
-        self._common = [v.to(dtype, copy=True) for v, dtype in zip(vectors, wide, strict=True)]
+        """The rate of weight decay of each tensor in the current step."""
+        self._common: list[torch.Tensor] = []
+        """z, in at least float32. A single sender does not need it."""
+        if self._transport.senders > 1:
+            for vector in replica.parameters:
+                dtype = torch.promote_types(vector.dtype, torch.float32)
+                self._common.append(vector.to(dtype, copy=True))
         self._before = [vector.clone() for vector in self._common]
         """What the optimizer's step is measured from. For 16-bit weights, it has lower bits too."""
-        self._shown: Sequence[torch.Tensor] = ()
-        """Within `consensus`, what the replica holds."""
-        self._has_looked = self._is_finished = False
+        self._consensus_weights: Sequence[torch.Tensor] = ()
+        """The replica's weights within `consensus`, and empty outside of it."""
+        self._is_step_prepared = False
+        self._is_finished = False
         self._begin_trial()
         replica.free_copies()
 
@@ -201,96 +226,109 @@ class Trickle(Lockstep):
         return ()
 
     def _begin_trial(self) -> None:
+        """Forget the amount, so that the next steps are timed in order to choose it."""
         self._amount: Amount | None = None
         self._stretch = 1.0
-        self._trial_steps, self._step_ended = 0, -math.inf
+        self._trial_steps = 0
+        self._step_ended = -math.inf
         self._fastest_seconds = math.inf
-        self._make_room(_TRIAL)
+        self._allocate_messages(_TRIAL)
 
-    def _make_room(self, sent: Amount) -> None:
+    def _allocate_messages(self, sent: Amount) -> None:
         self._code = self._code_for(sent.one_in)
-        self._post.reserve(sent.delay + 1, self._code.message_bytes, len(self._tensors))
+        # A step writes its message while those of `delay` earlier steps are still needed.
+        self._transport.reserve(sent.delay + 1, self._code.message_bytes, len(self._tensors))
 
     def _code_for(self, one_in: int) -> Code:
-        return Code(one_in, [part.stop - part.start for part in self._segments], HEADER_BYTES)
+        lengths = [segment.stop - segment.start for segment in self._segments]
+        return Code(one_in, lengths, HEADER_BYTES)
 
     def _message_bytes(self, one_in: int) -> int:
         return self._code_for(one_in).message_bytes + RATE_BYTES * len(self._tensors)
 
     def adopt(self, replica: Replica) -> None:
-        self._drop_flights()
+        self._drop_messages()
         for copies in (self._common, self._before):
             for copy, vector in zip(copies, replica.parameters, strict=False):
                 copy.copy_(vector)
 
-    def _drop_flights(self) -> None:
-        """What this worker's messages contain counts as unsent again; collective."""
-        self._post.wait_for_all(f"step {self.steps}")
-        self._post.flights.clear()
+    def _drop_messages(self) -> None:
+        """Drop the messages in flight, whose content returns to the residual; collective."""
+        self._transport.wait_for_all(f"step {self.steps}")
+        self._transport.in_flight.clear()
 
     def _restart_from(self, replica: Replica, starts: replaced.Values) -> None:
-        if self._post.senders > 1:
-            self._drop_flights()
+        if self._transport.senders > 1:
+            self._drop_messages()
             replaced.write(self._common, starts)
             replaced.write(self._before, replaced.read(replica.parameters, starts))
 
     def _before_optimizers(self, replica: Replica) -> None:
         """Add the script's changes and the coming weight decay to `_before`, so that d has none."""
-        if self._shown:
+        if self._consensus_weights:
             raise UserError("optimizer.step() within replica.consensus(): leave that block first")
-        if self._has_looked or self._post.senders == 1:
+        if self._is_step_prepared or self._transport.senders == 1:
             return
-        self._has_looked = True
+        self._is_step_prepared = True
         self._decay_rates = decay_rates(replica)
         rates = dict(zip(self._tensors, self._decay_rates, strict=True))
         for segment, tensors in self._segments.items():
             with replica.editing(segment.vector, slice(segment.start, segment.stop)) as joined:
                 lengths = [tensor.stop - tensor.start for tensor in tensors]
-                for tensor, weights in zip(tensors, joined.split(lengths), strict=True):
-                    _expect(tensor.of(self._before), weights, rates[tensor])
+                for tensor, weights in zip(tensors, joined.split_with_sizes(lengths), strict=True):
+                    _set_before(tensor.of(self._before), weights, rates[tensor])
 
     def step(self, replica: Replica, step_input: StepInput) -> StepResult:
+        # In a script this was called before the first optimizer, but our own trainer does not.
         self._before_optimizers(replica)
-        self._has_looked = False
+        self._is_step_prepared = False
         return super().step(replica, step_input)
 
     def _after_update(self, replica: Replica, step_input: StepInput) -> StepResult:
-        if self._post.senders == 1:
-            return self._alone(replica, step_input)
+        transport = self._transport
+        if transport.senders == 1:
+            return self._step_without_messages(replica, step_input)
         if self._amount is None:
             return self._trial_step(replica, step_input)
         is_due, stop = self._receive(replica, self._amount)
+        # Until messages arrive, nothing says that the workers disagree.
         measured = 1.0
         if is_due:
-            measured = stretch_for(self._post.samples(self._post.flights[0]), self._post.shares)
-        disagreement = disagreement_for(measured, self._post.shares)
-        factors = factors_for(self._amount.one_in, self._stretch, disagreement)
+            measured = stretch_for(transport.samples(transport.in_flight[0]), transport.shares)
+        disagreement = disagreement_for(measured, transport.shares)
+        coefficients = coefficients_for(self._amount.one_in, self._stretch, disagreement)
         if is_due and replica.normalizes_steps:
+            # The next step uses it.
             self._stretch = measured
             self.recorder.note("stretch", self._stretch)
-        self._send(self._advance(replica, factors, is_due=is_due), step_input.stop)
+        gather = self._advance(replica, coefficients, is_due=is_due)
+        self._send(gather, step_input.stop)
         return dataclasses.replace(step_input.alone(), stop=stop)
 
     def _receive(self, replica: Replica, sent: Amount) -> tuple[bool, bool]:
         """Wait for the messages that are due; return whether to add them, and whether to stop."""
-        post = self._post
-        if len(post.flights) < sent.delay:
+        transport = self._transport
+        if len(transport.in_flight) < sent.delay:
             return False, False
-        post.wait(post.flights[0], f"step {self.steps}")
+        oldest = transport.in_flight[0]
+        transport.wait(oldest, f"step {self.steps}")
         self.recorder.end("comm")
-        told = post.flags(post.flights[0])
-        if told.has_replaced:
+        flags = transport.flags(oldest)
+        if flags.has_replaced:
             self._agree_on_replaced(replica)
-        return len(post.flights) == sent.delay, told.stop
+        # That agreement may have dropped the messages.
+        is_due = len(transport.in_flight) == sent.delay
+        return is_due, flags.stop
 
-    def _send(self, flight: Flight, stop: bool) -> None:
+    def _send(self, gather: AllGather, stop: bool) -> None:
         self.recorder.end("calc")
-        own = Flags(stop, bool(self._replaced_weights))
-        self.recorder.sent(self._post.send(flight, own, f"step {self.steps}"))
+        flags = Flags(stop, has_replaced=bool(self._replaced_weights))
+        sent_bytes = self._transport.send(gather, flags, f"step {self.steps}")
+        self.recorder.sent(sent_bytes)
         self.recorder.exchanges += 1
         self.recorder.end("comm")
 
-    def _alone(self, replica: Replica, step_input: StepInput) -> StepResult:
+    def _step_without_messages(self, replica: Replica, step_input: StepInput) -> StepResult:
         """With one sender there is nothing to send, but a host's workers must stop together."""
         checks = [bool(self._replaced_weights)]
         own = StepInput(step_input.samples, step_input.loss, step_input.stop, checks=checks)
@@ -299,43 +337,64 @@ class Trickle(Lockstep):
             self._agree_on_replaced(replica)
         return result
 
-    def _advance(self, replica: Replica, factors: Factors, *, is_due: bool) -> Flight:
-        """Do the arithmetic of a step, and return the flight with the new message."""
-        post = self._post
-        flight = post.next_flight()
-        arrived = [post.flights[0].first_row + q for q in range(post.senders)] if is_due else []
-        own = [earlier.first_row + post.sender for earlier in post.flights]
-        slots = Slots(own, arrived, flight.first_row + post.sender)
-        # Until the workers agree on replaced weights, z is still that of the old ones.
-        pending = self._replaced_weights
-        newer = replaced.read(replica.parameters, pending) if pending else {}
+    def _advance(self, replica: Replica, coefficients: Coefficients, *, is_due: bool) -> AllGather:
+        """Do the arithmetic of a step, and return the all-gather with the new message."""
+        transport = self._transport
+        gather = transport.next_gather()
+        # Until the workers agree on replaced weights, z is still that of the old ones. So these
+        # tensors must keep what the optimizer has made of them.
+        kept: replaced.Values = {}
+        if self._replaced_weights:
+            kept = replaced.read(replica.parameters, self._replaced_weights)
         if is_due:
-            self._decay_common(post.flights[0])
-        post.decay_rates(flight)[post.sender] = torch.tensor(self._decay_rates, device="cpu")
-        elements = sum(map(len, self._common))
-        # An odd stride does not stay in one column of the usual matrices.
-        stride, samples, passed = -(-elements // SAMPLE_ELEMENTS) | 1, [], 0
-        for number, part in enumerate(self._segments):
-            before, common = part.of(self._before), part.of(self._common)
-            with replica.editing(part.vector, slice(part.start, part.stop)) as weights:
-                some = slice(-passed % stride, None, stride)
-                samples.append(step_of(weights[some], before[some]).to("cpu", torch.bfloat16))
-                vectors = Vectors(weights, before, common)
-                self._code.advance(number, vectors, post.wire, slots, factors, post.shares)
-            passed += len(before)
-        sample = torch.cat(samples)
-        post.samples(flight)[post.sender, : len(sample)] = sample
-        if newer:
-            replaced.write(replica.parameters, newer)
+            self._decay_common(transport.in_flight[0])
+        slots = self._slots_for(gather, is_due=is_due)
+        sample = self._advance_segments(replica, slots, coefficients)
+        transport.samples(gather)[transport.sender, : len(sample)] = sample
+        rates = torch.tensor(self._decay_rates, device="cpu")
+        transport.decay_rates(gather)[transport.sender] = rates
+        if kept:
+            replaced.write(replica.parameters, kept)
         if is_due:
-            post.flights.popleft()
-        return flight
+            transport.in_flight.popleft()
+        return gather
 
-    def _decay_common(self, arrived: Flight) -> None:
+    def _slots_for(self, new: AllGather, *, is_due: bool) -> Slots:
+        transport = self._transport
+        own = [gather.first_slot + transport.sender for gather in transport.in_flight]
+        arrived: list[int] = []
+        if is_due:
+            first = transport.in_flight[0].first_slot
+            arrived = list(range(first, first + transport.senders))
+        return Slots(own, arrived, new.first_slot + transport.sender)
+
+    def _advance_segments(
+        self, replica: Replica, slots: Slots, coefficients: Coefficients
+    ) -> torch.Tensor:
+        """Run `Code.advance` on all weights, and return evenly spaced elements of d."""
+        buffer = self._transport.buffer
+        shares = self._transport.shares
+        elements = sum(len(vector) for vector in self._common)
+        # An odd stride does not stay in one column of the usual matrices.
+        stride = divide_up(elements, SAMPLE_ELEMENTS) | 1
+        samples = []
+        passed = 0
+        for number, segment in enumerate(self._segments):
+            before = segment.of(self._before)
+            with replica.editing(segment.vector, slice(segment.start, segment.stop)) as weights:
+                sampled = slice(-passed % stride, None, stride)
+                sample = step_of(weights[sampled], before[sampled])
+                samples.append(sample.to("cpu", torch.bfloat16))
+                vectors = Vectors(weights, before, segment.of(self._common))
+                self._code.advance(number, vectors, buffer, slots, coefficients, shares)
+            passed += len(before)
+        return torch.cat(samples)
+
+    def _decay_common(self, arrived: AllGather) -> None:
         """Shrink z by the senders' mean rates, which keeps it equal even if their rates differ."""
-        post = self._post
+        transport = self._transport
         means = np.zeros(len(self._tensors))
-        for rates, share in zip(post.decay_rates(arrived), post.shares, strict=True):
+        for rates, share in zip(transport.decay_rates(arrived), transport.shares, strict=True):
             means += share * rates.double().numpy()
         for tensor, rate in zip(self._tensors, means.tolist(), strict=True):
             if rate:
@@ -343,118 +402,146 @@ class Trickle(Lockstep):
 
     def _trial_step(self, replica: Replica, step_input: StepInput) -> StepResult:
         """Time a step, without its waits. After enough of them, choose the amount instead."""
-        computed = time.perf_counter() - self._step_ended
+        compute_seconds = time.perf_counter() - self._step_ended
         result = self._send_signals(step_input).wait(f"step {self.steps}")
         self.recorder.end("sync")
         is_due, _ = self._receive(replica, _TRIAL)
         # A process that resumes after each step never sees a whole one.
-        has_time = math.isfinite(self._fastest_seconds) or all(dict(self.options).values())
-        if self._trial_steps >= TRIAL_STEPS and has_time:
-            self._choose()
+        is_timed = math.isfinite(self._fastest_seconds)
+        is_fixed = bool(self.options.one_in and self.options.delay)
+        if self._trial_steps >= TRIAL_STEPS and (is_timed or is_fixed):
+            self._choose_amount()
             self.recorder.end("sync")
+            # All workers already know of a request to stop, from `result`.
             self._after_update(replica, dataclasses.replace(step_input, stop=False))
             return result
         begun = time.perf_counter()
-        self._send(self._advance(replica, Factors(1.0, 0.0, 1.0), is_due=is_due), stop=False)
+        gather = self._advance(replica, _TRIAL_COEFFICIENTS, is_due=is_due)
+        self._send(gather, stop=False)
         self._step_ended = time.perf_counter()
-        self._fastest_seconds = min(self._fastest_seconds, computed + self._step_ended - begun)
+        seconds = compute_seconds + self._step_ended - begun
+        self._fastest_seconds = min(self._fastest_seconds, seconds)
         self._trial_steps += 1
         return result
 
-    def _choose(self) -> None:
-        post, chosen = self._post, Amount(self.options.one_in, self.options.delay)
-        reason = "as set"
-        if not all(chosen):
-            most_bytes = self._message_bytes(chosen.one_in or amount.LADDER[0])
-            link = amount.measure(post.gathers, most_bytes) if post.uses_network else None
-            found = self.comm.allgather_object([self._fastest_seconds, link], "trickle's choice")
-            # The slowest worker sets the pace.
-            seconds, link = max(own for own, _ in found), amount.Link(*found[0][1])
-            chosen = amount.choose(link, seconds, self._message_bytes, chosen)
-            reason = _facts(link, seconds, post)
-        is_starved = chosen.one_in > amount.SPARSEST and not self.options.one_in
-        self._settle_on(chosen, reason, _TOO_LITTLE if is_starved else "")
+    def _choose_amount(self) -> None:
+        """Fill in the options that the user has left open, alike on all workers; collective."""
+        transport = self._transport
+        given = Amount(self.options.one_in, self.options.delay)
+        if all(given):
+            self._use_amount(given, "as set")
+            return
+        own_link = None
+        if transport.uses_network:
+            most_bytes = self._message_bytes(given.one_in or amount.LADDER[0])
+            own_link = amount.measure(transport.gathers, most_bytes)
+        found = self.comm.allgather_object([self._fastest_seconds, own_link], "trickle's choice")
+        # The slowest worker sets the pace, and worker 0 is always among the senders.
+        step_seconds = max(seconds for seconds, _ in found)
+        link = amount.Link(*found[0][1])
+        chosen = amount.choose(link, step_seconds, self._message_bytes, given)
+        warning = ""
+        if chosen.one_in > amount.SPARSEST and not given.one_in:
+            warning = _TOO_LITTLE
+        self._use_amount(chosen, _reason_for_choice(link, step_seconds, transport.senders), warning)
 
-    def _settle_on(self, chosen: Amount, reason: str, warning: str = "") -> None:
+    def _use_amount(self, chosen: Amount, reason: str, warning: str = "") -> None:
         self._amount = chosen
-        self._make_room(chosen)
-        sent = (self._post.senders - 1) * self._message_bytes(chosen.one_in)
+        self._allocate_messages(chosen)
+        sent = (self._transport.senders - 1) * self._message_bytes(chosen.one_in)
         message = (
             f"trickle:one_in={chosen.one_in},delay={chosen.delay} ({reason}) · worker 0 sends "
             f"{size_text(sent)} in a step{warning}"
         )
         self.exchange.announcement = {"message": message, "step_bytes": sent}
 
-    def _meet(self, what: str) -> None:
-        """Wait for the messages under way, between two steps; collective."""
+    def _synchronize(self) -> None:
+        """Wait for the messages in flight, between two steps; collective."""
+        what = f"step {self.steps + 1}"
+        # The trial steps have an all-reduce, which keeps the workers at the same step.
         if self._amount is not None and not self._is_finished:
-            self._post.meet(what)
-        self._post.wait_for_all(what)
+            self._transport.synchronize(what)
+        self._transport.wait_for_all(what)
 
     @contextmanager
     def consensus(self, replica: Replica) -> Iterator[None]:
-        """See `Rule.consensus`: z with the messages under way, for which nothing more is sent."""
-        post, outer = self._post, self._shown
-        self._meet(f"step {self.steps + 1}")
-        shown, segments = (replica.parameters, self._segments) if post.senders > 1 else ((), {})
-        with restored(replica, shown) as own:
-            for number, part in enumerate(segments):
-                values = part.of(self._common).clone()
-                for flight in post.flights:
-                    for message, share in zip(post.messages(flight), post.shares, strict=True):
-                        self._code.add_(values, number, message, share)
-                part.of(shown).copy_(values)
-            if segments and not outer:
-                means, apart = ([part.of(some) for part in segments] for some in (shown, own))
-                self._worker_means.note_distance(means, apart, "the workers' distance")
+        """See `Rule.consensus`: z with the messages in flight, for which nothing more is sent."""
+        enclosing = self._consensus_weights
+        self._synchronize()
+        weights: Sequence[torch.Tensor] = ()
+        if self._transport.senders > 1:
+            weights = replica.parameters
+        with restored(replica, weights) as own:
+            if weights:
+                self._write_consensus(weights)
+            if weights and self._segments and not enclosing:
+                self._worker_means.note_distance(
+                    [segment.of(weights) for segment in self._segments],
+                    [segment.of(own) for segment in self._segments],
+                    "the workers' distance",
+                )
             replica.publish_parameters()
-            self._shown = shown
+            self._consensus_weights = weights
             try:
                 with self._worker_means.mean(replica, ()):
                     yield
             finally:
-                self._shown = outer
-        if not outer:
+                self._consensus_weights = enclosing
+        if not enclosing:
             replica.free_copies()
 
+    def _write_consensus(self, weights: Sequence[torch.Tensor]) -> None:
+        transport = self._transport
+        for number, segment in enumerate(self._segments):
+            # The sum is formed in the dtype of z, which may be wider than that of the weights.
+            values = segment.of(self._common).clone()
+            for gather in transport.in_flight:
+                messages = transport.messages(gather)
+                for message, share in zip(messages, transport.shares, strict=True):
+                    self._code.add_(values, number, message, share)
+            segment.of(weights).copy_(values)
+
     def finish(self, replica: Replica) -> None:
-        """See `Rule.finish`; the messages under way stay, for `consensus`."""
-        self._meet(f"step {self.steps + 1}")
+        """See `Rule.finish`; the messages in flight stay, for `consensus`."""
+        self._synchronize()
         self._is_finished = True
         super().finish(replica)
-        self._post.gathers.close()
+        self._transport.gathers.close()
 
     def deliver(self) -> None:
-        for flight in self._post.flights:
-            for gather in flight.gathers:
-                self._post.gathers.wait(gather, f"step {self.steps}")
+        for gather in self._transport.in_flight:
+            for part in gather.parts:
+                self._transport.gathers.wait(part, f"step {self.steps}")
 
     def common_state(self) -> Sequence[torch.Tensor]:
         # Within `consensus`, a script saves those weights, from which all workers then start.
-        return self._shown or self._common
+        return self._consensus_weights or self._common
 
     def state_dict(self) -> dict[str, Any]:
-        """See `Rule.state_dict`; waits for the messages under way, and includes them."""
-        post = self._post
-        self._meet(f"step {self.steps + 1}")
-        flights = () if self._shown else post.flights
-        is_timing = self._amount is None and math.isfinite(self._fastest_seconds)
+        """See `Rule.state_dict`; waits for the messages in flight, and includes them."""
+        transport = self._transport
+        self._synchronize()
+        in_flight = list(transport.in_flight)
+        if self._consensus_weights:
+            in_flight = []  # Those weights contain them.
+        trial_seconds = 0.0
+        if self._amount is None and math.isfinite(self._fastest_seconds):
+            trial_seconds = self._fastest_seconds
         return {
             **super().state_dict(),
-            "before": list(self._shown or self._before),
-            "firsts": post.firsts,
+            "before": list(self._consensus_weights or self._before),
+            "firsts": transport.firsts,
             "trial_steps": self._trial_steps,
-            "trial_seconds": self._fastest_seconds if is_timing else 0.0,
+            "trial_seconds": trial_seconds,
             "amount": list(self._amount or ()),
             "stretch": self._stretch,
-            "flights": [post.encoded(flight).clone() for flight in flights],
-            "decay_rates": [post.decay_rates(flight).clone() for flight in flights],
+            "flights": [transport.encoded(gather).clone() for gather in in_flight],
+            "decay_rates": [transport.decay_rates(gather).clone() for gather in in_flight],
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        post = self._post
-        self._drop_flights()
-        if state["firsts"] != post.firsts:
+        self._drop_messages()
+        if state["firsts"] != self._transport.firsts:
             raise UserError(
                 "this state of bsp/trickle is from workers that were grouped into other hosts: "
                 "resume with as many workers on each host, or with another number of workers"
@@ -463,35 +550,43 @@ class Trickle(Lockstep):
         for vector, saved in zip(self._before, state["before"], strict=True):
             vector.copy_(saved)
         self._begin_trial()
-        self._trial_steps, self._stretch = int(state["trial_steps"]), float(state["stretch"])
+        self._trial_steps = int(state["trial_steps"])
+        self._stretch = float(state["stretch"])
         self._fastest_seconds = float(state.get("trial_seconds") or math.inf)
-        chosen = stored = Amount(*state["amount"] or _TRIAL)
         if state["amount"]:
-            chosen = Amount(
-                self.options.one_in or stored.one_in, self.options.delay or stored.delay
-            )
-            self._settle_on(chosen, "as when the run began" if chosen == stored else "as set")
-        # With another amount, the messages under way count as unsent again.
-        for number, messages in enumerate(state["flights"] if chosen == stored else ()):
-            flight = post.next_flight()
-            post.encoded(flight).copy_(messages)
+            stored = Amount(*state["amount"])
+            one_in = self.options.one_in or stored.one_in
+            delay = self.options.delay or stored.delay
+            if Amount(one_in, delay) != stored:
+                # The stored messages do not fit, so their content returns to the residual.
+                self._use_amount(Amount(one_in, delay), "as set")
+                return
+            self._use_amount(stored, "as when the run began")
+        self._load_messages(state)
+
+    def _load_messages(self, state: dict[str, Any]) -> None:
+        transport = self._transport
+        for number, messages in enumerate(state["flights"]):
+            gather = transport.next_gather()
+            transport.encoded(gather).copy_(messages)
             # The messages of 0.3.0 have the weight decay in their codes, so their rates stay 0.
             if "decay_rates" in state:
-                post.decay_rates(flight).copy_(state["decay_rates"][number])
+                transport.decay_rates(gather).copy_(state["decay_rates"][number])
             # A request to stop was meant for the run that has saved.
-            post.messages(flight)[:, Flags._fields.index("stop")] = 0
-            flight.has_arrived = True
-            post.flights.append(flight)
+            transport.messages(gather)[:, Flags._fields.index("stop")] = 0
+            gather.has_arrived = True
+            transport.in_flight.append(gather)
 
     def merge_state_dicts(self, states: Sequence[dict[str, Any]]) -> None:
         """See `Rule.merge_state_dicts`; other workers need another amount, and start from z."""
         self.steps = int(states[0]["steps"])
-        self._drop_flights()
+        self._drop_messages()
         self._begin_trial()
 
 
-def _facts(link: amount.Link, step_seconds: float, post: Post) -> str:
-    mbit = 8e-6 * link.bytes_per_second * (post.senders - 1)
+def _reason_for_choice(link: amount.Link, step_seconds: float, senders: int) -> str:
+    # In an all-gather, the link carries one message for each other sender.
+    mbit = 8e-6 * link.bytes_per_second * (senders - 1)
     return (
         f"chosen for steps of {1e3 * step_seconds:,.0f} ms, about {mbit:,.0f} Mbit/s and "
         f"{1e3 * link.latency_seconds:,.0f} ms of latency"

@@ -1,4 +1,4 @@
-"""How much `trickle` sends, and how late it uses it: what the link carries during a step."""
+"""The compression ratio and the delay of `trickle`: it sends what the link carries in a step."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ LADDER = (15, 21, 31, 42, 63, 90, 127, 361, 511, 723, 1023, 1447, 2047, 2895, 40
 
 More than one in 15 costs processor time, and did not lower the loss."""
 SPARSEST = 127
-"""If the link needs a larger `one_in`, it cannot keep up: most of a step fades unsent."""
+"""If the link needs a larger `one_in`, it cannot keep up: most of a step stays in the residual."""
 LONGEST_DELAY = 8
 """With a still longer latency, the workers rather wait."""
 _LOAD = 0.8
@@ -85,10 +85,16 @@ def choose(
         bytes_for: returns the size of a message for a value of `one_in`.
         fixed: the user's options; 0 leaves one open.
     """
+    # If the latency is more than the longest delay can hide, waiting makes the steps longer.
     step_seconds = max(step_seconds, link.latency_seconds / (LONGEST_DELAY - 1))
-    budget = _LOAD * step_seconds * link.bytes_per_second
-    fitting = (one_in for one_in in LADDER if bytes_for(one_in) <= budget)
-    one_in = fixed.one_in or next(fitting, min(LADDER, key=bytes_for))
-    transfer = bytes_for(one_in) / link.bytes_per_second
-    steps = (link.latency_seconds + transfer) / max(step_seconds, transfer) + _SLACK
-    return Amount(one_in, fixed.delay or min(math.ceil(steps), LONGEST_DELAY))
+    budget_bytes = _LOAD * step_seconds * link.bytes_per_second
+    fitting = (one_in for one_in in LADDER if bytes_for(one_in) <= budget_bytes)
+    smallest = min(LADDER, key=bytes_for)
+    one_in = fixed.one_in or next(fitting, smallest)
+
+    transfer_seconds = bytes_for(one_in) / link.bytes_per_second
+    # If even that message takes longer than a step, the link sets the pace.
+    pace_seconds = max(step_seconds, transfer_seconds)
+    steps = (link.latency_seconds + transfer_seconds) / pace_seconds + _SLACK
+    delay = fixed.delay or min(math.ceil(steps), LONGEST_DELAY)
+    return Amount(one_in, delay)

@@ -1,4 +1,4 @@
-"""The weight decay of the next step, which `trickle` neither stretches nor lets fade.
+"""The weight decay of the next step, which `trickle` keeps out of the stretch and the residual.
 
 All workers shrink their weights alike, so the rule shrinks the common weights too, and need not
 send that part of a step. The rates here are only a prediction. If an optimizer does something
