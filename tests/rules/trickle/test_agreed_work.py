@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 import torch
-from attached_run import build, flat, on_workers
+from attached_run import attach_to, build, flat, on_workers
 from torch import nn
 
 from arignote.config.rule_spec import rule_spec
