@@ -371,7 +371,7 @@ def test_the_consensus_of_a_short_run_has_the_work_of_its_steps(steps):
 
 def test_a_worker_that_validates_early_is_reported():
     def work(comm):
-        with pytest.raises(UserError, match="1 of 3 workers ended their loop"):
+        with pytest.raises(UserError, match=r"1 of 3 workers ended their loop .* of batches$"):
             Run(comm, "trickle:one_in=2,delay=2").train(20 if comm.rank else 8).agreed()
 
     run_threads(thread_comms(3), work)

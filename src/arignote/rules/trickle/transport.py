@@ -157,7 +157,7 @@ class Transport:
             gone = round(self._comm.size * float(np.dot(leaving, self.shares)))
             raise UserError(
                 f"{gone} of {self._comm.size} workers ended their loop while others are at {what}: "
-                "give every worker the same number of batches (replica.shard(loader) does)"
+                "give every worker the same number of batches"
             )
 
     def synchronize(self, what: str) -> None:
