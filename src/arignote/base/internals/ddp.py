@@ -36,6 +36,24 @@ NEEDLESS_CALLS = (
 )
 """What the supported versions of DDP call on their reducer and logger, besides the methods of
 `_StandIn`, and what we need not do. Any other call does nothing either, but gets a warning."""
+UNSUPPORTED_CALLS = (
+    # They only follow `join()`, which is refused.
+    "_get_local_used_map",
+    "_get_zeros_like_grad_buckets",
+    "_push_all_rebuilt_params",
+    "_run_comm_hook",
+    # They serve private features of DDP.
+    "_autograd_hook",
+    "_install_post_backward_futures",
+    "_remove_autograd_hooks",
+    "_set_mixed_precision_param_dtype",
+    "_set_optimizer_in_backward",
+    "_update_process_group",
+    # They are in the method that we replace.
+    "set_construction_data_and_log",
+    "set_logger",
+)
+"""The other calls in the source of those versions. A test checks that torch has no further one."""
 
 BROADCAST_OF_WEIGHTS = "_broadcast_coalesced"
 _COLLECTIVES = (

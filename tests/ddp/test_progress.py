@@ -1,0 +1,105 @@
+"""Workers whose scripts decide differently go on, or stop with a line that names the cause."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+from torch_launch import run_workers, started_workers
+
+SCRIPT = str(Path(__file__).parent / "user_scripts/apart.py")
+GO_ON = (
+    "skipped_steps",
+    "a_skipped_step_is_one_without_an_update",
+    "skipped_steps_with_every_rule",
+    "periods_count_steps_and_not_passes",
+    "copies_of_the_wrapper",
+)
+ARE_TOLD = ("unequal_rates", "gathers_in_every_step", "update_by_hand", "unknown_call")
+TRICKLE = "trickle:one_in=3,delay=2"
+
+
+def slow(*values):
+    return pytest.param(*values, marks=pytest.mark.slow)
+
+
+def ends(cli, name, rule, **variables):
+    with started_workers(cli, 2, SCRIPT, name, ARIGNOTE_RULE=rule, **variables) as waits:
+        return [wait() for wait in waits]
+
+
+def test_scripts_that_go_on_and_what_they_are_told(cli):
+    names = (*ARE_TOLD, *GO_ON, "uneven_end_without_a_round")
+    told = run_workers(cli, 2, SCRIPT, *names, ARIGNOTE_RULE="bsp")[0].stderr
+    for words in (
+        r"the learning rate of step 7 is 0.1 on worker 0, but 0.05 on worker 1",
+        r"every step.* all_gather \(apart.py:\d+\); a step of .* ms has 3 of them, which take",
+        r"changes the weights of Linear without the step of a torch.optim.Optimizer",
+        r"reducer was asked for something_new",
+    ):
+        assert len(re.findall(words, told)) == 1, told
+    assert "left its loop" not in told
+    assert "overwrit" not in told
+
+
+@pytest.mark.slow
+def test_three_workers_over_mpi_go_on(mpi_cli):
+    ended = mpi_cli("run", "-n", "3", "--rule", "bsp", SCRIPT, *GO_ON, "uneven_end_without_a_round")
+    assert "learning rate" not in ended.err
+
+
+@pytest.mark.parametrize("rule", [TRICKLE, slow("diloco:period=4"), slow("sgp"), slow("bsp")])
+def test_a_worker_that_stops_early_is_named_and_may_still_save(cli, rule):
+    first, second = ends(cli, "early_stop", rule)
+    assert (first.returncode, second.returncode) == (0, 2), first.stderr + second.stderr
+    warning, error = second.stderr.splitlines()
+    assert "worker 0 is at destroy_process_group after 8 backward passes" in warning
+    assert "worker 0 is at the end of its script after 8 backward passes" in error
+    assert "decide an early stop by a value that all workers share" in error
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("rule", [TRICKLE, "local-sgd:period=4", "bsp"])
+def test_uneven_batches_before_a_barrier_are_named(cli, rule):
+    for ended in ends(cli, "uneven_batches", rule, TIMEOUT_SECONDS="1000"):
+        assert ended.returncode == 2, ended.stderr
+        assert "give every worker the same number of batches" in ended.stderr
+        assert "Traceback" not in ended.stderr and "replica.shard" not in ended.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "words"),
+    [
+        ("uneven_batches", r"worker 0 is at barrier \(apart.py:\d+\) .* same number of batches"),
+        ("early_stop", r"worker 0 is at the end of its script .* has left its loop"),
+        ("collective_of_one_worker", r"barrier .* all workers must call the same collectives"),
+    ],
+)
+def test_the_causes_are_named_over_mpi_too(cli, name, words):
+    cli.environment["TIMEOUT_SECONDS"] = "1000"
+    assert re.search(words, cli("run", "-n", "2", "--rule", TRICKLE, SCRIPT, name, code=2).err)
+
+
+@pytest.mark.parametrize("rule", [TRICKLE, slow("streaming-diloco:period=4"), slow("bsp")])
+def test_a_worker_that_has_finished_leaves(cli, rule):
+    name = "waits_for_the_exit_of_the_other"
+    with started_workers(cli, 2, SCRIPT, name, ARIGNOTE_RULE=rule) as (first, second):
+        assert second().returncode == 0
+        (cli.folder / "other-has-exited").touch()
+        ended = first()
+    assert ended.returncode == 0, ended.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("rule", ["local-sgd:period=4", "bsp"])
+def test_over_mpi_it_waits_without_a_timeout(cli, rule):
+    cli.environment["TIMEOUT_SECONDS"] = "8"
+    cli("run", "-n", "2", "--rule", rule, "--out", "out", SCRIPT, "long_end")
+    assert (cli.folder / "saved").exists()
+    assert (cli.folder / "out/summary.json").exists()
+
+
+def test_a_script_that_only_evaluates_ends_well(cli):
+    assert "no effect" not in cli("run", "-n", "2", "--rule", "trickle", SCRIPT, "evaluation").err

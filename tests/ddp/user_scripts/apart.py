@@ -1,0 +1,221 @@
+"""DDP loops whose workers decide differently if their weights differ: `apart.py NAME...`."""
+
+import copy
+import os
+import sys
+import time
+from datetime import timedelta
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.nn.utils import parameters_to_vector
+
+TIMEOUT_SECONDS = float(os.environ.get("TIMEOUT_SECONDS", "60"))
+dist.init_process_group("gloo", timeout=timedelta(seconds=TIMEOUT_SECONDS))
+rank, size = dist.get_rank(), dist.get_world_size()
+LOCAL_SGD = "local-sgd:period=4"
+TRICKLE = "trickle:one_in=3,delay=2"
+
+
+def start(rule=None):
+    if rule:
+        os.environ["ARIGNOTE_RULE"] = rule
+    torch.manual_seed(0)
+    model = DistributedDataParallel(nn.Linear(4, 2))
+    torch.manual_seed(1 + rank)
+    return model, torch.optim.SGD(model.parameters(), 0.1)
+
+
+def backward(model):
+    (model(torch.randn(6, 4)) - 1).square().mean().backward()
+
+
+def train(model, optimizer, steps):
+    for _ in range(steps):
+        optimizer.zero_grad()
+        backward(model)
+        optimizer.step()
+
+
+def weights_of_all(model):
+    parts = [None] * size
+    dist.all_gather_object(parts, parameters_to_vector(model.parameters()).detach())
+    return parts
+
+
+def workers_agree(model):
+    first, *others = weights_of_all(model)
+    return all(torch.equal(first, other) for other in others)
+
+
+def with_skips(rule, skipped, *, passes=1, reduces=False, by_rate=False):
+    """Train for two epochs of 8 steps. `skipped` has pairs of a rank and a step."""
+    model, optimizer = start(rule)
+    for step in range(16):
+        optimizer.zero_grad()
+        for _ in range(passes):
+            backward(model)
+        if reduces:
+            dist.all_reduce(torch.ones(1))
+        if (rank, step) not in skipped:
+            optimizer.step()
+        elif by_rate:
+            optimizer.zero_grad()
+            optimizer.step()
+        if step % 8 == 7:
+            dist.barrier()
+    return model
+
+
+def skipped_steps():
+    last = size - 1
+    for skipped in (
+        {(last, 0)},
+        {(0, 3)},
+        {(last, 7)},
+        {(0, 15)},
+        {(last, 5), (last, 6), (last, 7)},
+        {(0, 2), (last, 3), (0, 9)},
+    ):
+        for habits in ({}, {"passes": 3}, {"reduces": True}):
+            # The last round follows step 16 only if every worker has counted all steps.
+            assert workers_agree(with_skips(LOCAL_SGD, skipped, **habits)), (skipped, habits)
+
+
+def a_skipped_step_is_one_without_an_update():
+    for rule in (LOCAL_SGD, "diloco:period=4"):
+        found = [
+            weights_of_all(with_skips(rule, {(1, 5), (0, 15)}, by_rate=by_rate))[rank]
+            for by_rate in (False, True)
+        ]
+        assert torch.equal(*found), rule
+
+
+def skipped_steps_with_every_rule():
+    periodic = ("slowmo", "post-local", "sparseloco", "easgd-sync", "swap")
+    rules = [f"{rule}:period=4" for rule in periodic]
+    for rule in (*rules, TRICKLE, "streaming-diloco:period=4", "sgp", "bsp:scheme=weights"):
+        model = with_skips(rule, {(1, 0), (1, 7), (0, 12), (0, 15)})
+        assert all(weights.isfinite().all() for weights in weights_of_all(model)), rule
+
+
+def periods_count_steps_and_not_passes():
+    model, optimizer = start(LOCAL_SGD)
+    for step, passes in enumerate((2, 2, 1, 3, 2, 2, 2, 2), 1):
+        # As in a GAN, the gradients of one pass are dropped on all workers.
+        backward(model)
+        optimizer.zero_grad()
+        for _ in range(passes):
+            backward(model)
+        if rank == 0:
+            model(torch.ones(1, 4))  # It only looks at a prediction.
+        optimizer.step()
+        assert workers_agree(model) == (step % 4 == 0), step
+
+
+def copies_of_the_wrapper():
+    for rule in ("bsp", LOCAL_SGD):
+        model, optimizer = start(rule)
+        train(model, optimizer, 4)
+        averaged = torch.optim.swa_utils.AveragedModel(model)
+        if rank == 0:
+            averaged(torch.ones(1, 4))
+        train(model, optimizer, 4)
+        trained = copy.deepcopy(model)
+        before = weights_of_all(trained)[0]
+        train(trained, torch.optim.SGD(trained.parameters(), 0.1), 4)
+        assert workers_agree(trained), rule
+        assert not torch.equal(weights_of_all(trained)[0], before)
+
+
+def unequal_rates():
+    model, optimizer = start(LOCAL_SGD)
+    train(model, optimizer, 6)
+    optimizer.param_groups[0]["lr"] /= 1 + rank
+    train(model, optimizer, 6)
+    dist.barrier()
+
+
+def gathers_in_every_step():
+    model, optimizer = start(TRICKLE)
+    for _ in range(24):
+        train(model, optimizer, 1)
+        for _ in range(3):
+            dist.all_gather([torch.zeros(1) for _ in range(size)], torch.zeros(1))
+
+
+def update_by_hand():
+    model, _ = start(LOCAL_SGD)
+    for _ in range(8):
+        model.zero_grad()
+        backward(model)
+        for parameter in model.parameters():
+            parameter.data -= 0.1 * parameter.grad
+
+
+def unknown_call():
+    model, _ = start()
+    for _ in range(2):
+        model.reducer.something_new()
+
+
+def early_stop():
+    train(*start(), 8 if rank == 0 else 40)
+    dist.destroy_process_group()
+    time.sleep(1)
+    Path(f"saved-{rank}").touch()
+    sys.exit()
+
+
+def uneven_batches():
+    model, optimizer = start()
+    for _ in range(8):
+        train(model, optimizer, 7 + rank)
+        dist.barrier()
+
+
+def uneven_end_without_a_round():
+    train(*start(LOCAL_SGD), 8 + rank)
+
+
+def collective_of_one_worker():
+    train(*start(), 8)
+    if rank == 0:
+        dist.barrier()
+    sys.exit()
+
+
+def long_end():
+    """Worker 0 needs longer than the timeout, and worker 1 has skipped its last step."""
+    model, optimizer = start()
+    train(model, optimizer, 7)
+    backward(model)
+    if rank == 0 or os.environ["ARIGNOTE_RULE"] == "bsp":
+        optimizer.step()
+    if rank == 0:
+        time.sleep(TIMEOUT_SECONDS + 2)
+        Path("saved").touch()
+
+
+def waits_for_the_exit_of_the_other():
+    train(*start(), 9)
+    dist.destroy_process_group()
+    deadline = time.monotonic() + 60
+    while rank == 0 and not Path("other-has-exited").exists():
+        assert time.monotonic() < deadline
+        time.sleep(0.05)
+    sys.exit()
+
+
+def evaluation():
+    model, _ = start()
+    with torch.no_grad():
+        model(torch.ones(1, 4))
+
+
+for name in sys.argv[1:]:
+    globals()[name]()
+dist.destroy_process_group()

@@ -1,0 +1,53 @@
+"""The entry point for DDP scripts stands on public interfaces only."""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import re
+from pathlib import Path
+
+import pytest
+from torch.nn.parallel import distributed
+
+from arignote.base.internals import ddp
+
+PACKAGE = Path(__file__).parents[2] / "src/arignote/ddp"
+DOCUMENTED = {"_exit", "_replace", "_fields", "_asdict"}
+"""Python documents these, of `os` and of named tuples."""
+
+
+def private_names(source):
+    """Return the private names that `source` imports, or reads from anything but `self`."""
+    found = []
+    for node in ast.walk(ast.parse(source)):
+        if isinstance(node, ast.Attribute) and ast.unparse(node.value) != "self":
+            found.append(node.attr)
+        elif isinstance(node, ast.ImportFrom):
+            found += node.module.split(".")
+        elif isinstance(node, ast.alias):
+            found += node.name.split(".")
+        elif isinstance(node, ast.Call) and ast.unparse(node.func).endswith("attr"):
+            found += [one.value for one in node.args[1:2] if isinstance(one, ast.Constant)]
+    return {name for name in found if re.match("_[^_]", name)} - DOCUMENTED
+
+
+def test_ddp_uses_no_private_name_of_another_package():
+    found = {path.name: private_names(path.read_text()) for path in PACKAGE.glob("*.py")}
+    assert len(found) > 1
+    assert {name: names for name, names in found.items() if names} == {}
+
+
+@pytest.mark.parametrize(
+    "source",
+    ["self.session._a", "from b import _a", "from b._a import c", "import _a", "getattr(b, '_a')"],
+)
+def test_the_check_finds_them(source):
+    assert private_names(source) == {"_a"}
+
+
+def test_every_call_of_ddp_to_its_reducer_is_known():
+    calls = set(re.findall(r"\.(?:reducer|logger)\.(\w+)\(", inspect.getsource(distributed)))
+    assert "prepare_for_backward" in calls
+    known = {*ddp.NEEDLESS_CALLS, *ddp.UNSUPPORTED_CALLS, *vars(ddp._StandIn)}
+    assert calls - known == set()
