@@ -43,7 +43,7 @@ MPICH = Path(sys.prefix) / "mpich" / "bin" / "mpiexec"
 TESTS = Path(__file__).parent
 START_WORKERS = (
     *("tests/runs/", "tests/netlab/", "tests/cluster/", "tests/gpu/", "tests/habits/"),
-    *("tests/compat/ddp/", "tests/compat/horovod/", "tests/compat/torch_backend/"),
+    *("tests/ddp/", "tests/compat/horovod/", "tests/compat/torch_backend/"),
     *("tests/tools/bench/test_cli.py", "tests/tools/doctor/test_doctor.py"),
     "tests/common/test_every_communicator.py",
     "tests/repository/test_lean.py",

@@ -10,7 +10,7 @@ TESTS, SOURCE = ROOT / "tests", ROOT / "src/arignote"
 CROSS_CUTTING = (
     *("common", "runs", "habits", "surface", "formats", "gpu", "netlab", "cluster", "repository"),
     *("helpers", "lean", "versions", "worker_checks", "user_scripts"),
-    *("compat/ddp/user_scripts", "compat/horovod/user_scripts"),
+    *("ddp/user_scripts", "compat/horovod/user_scripts"),
 )
 """Folders that mirror nothing, with all that is in them. CONTRIBUTING.md describes them."""
 
