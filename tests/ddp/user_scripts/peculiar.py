@@ -88,11 +88,17 @@ def switch_of_optimizers():
 
 
 def rules_that_the_command_line_names():
+    """Each worker has gradients for two of four columns, and gets the others from its peer."""
     for rule in sys.argv[1:]:
-        model, inputs = wrap(nn.Sequential(nn.Linear(4, 8), nn.Linear(8, 2)), rule), torch.eye(4)
-        before = (model.module(inputs) - 1).square().mean()
-        train(model, torch.optim.SGD(model.parameters(), 0.1), 24)
-        assert (model.module(inputs) - 1).square().mean() < before / 2, rule
+        module = nn.Linear(4, 2, bias=False)
+        nn.init.zeros_(module.weight)
+        model, own = wrap(module, rule), torch.eye(4)[rank::2]
+        optimizer = torch.optim.SGD(model.parameters(), 0.2)
+        for _ in range(160):
+            optimizer.zero_grad()
+            (model(own) - 1).square().mean().backward()
+            optimizer.step()
+        assert (module.weight - 1).abs().max() < 0.5, (rule, module.weight)
 
 
 subclass_of_batch_norm()
