@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -40,12 +41,36 @@ def test_attach_is_refused(cli):
     (cli.folder / "own.py").write_text(
         "import arignote, torch\narignote.attach(torch.nn.Linear(1, 1))"
     )
-    assert "pass rule= there" in the_error(cli(*RUN, "own.py", code=2))
+    assert "calls arignote.attach" in the_error(cli(*RUN, "own.py", code=2))
 
 
 def test_a_run_without_ddp_fails(cli):
     ended = cli(*RUN, SCRIPT, "no-ddp", code=2)
-    assert "no DistributedDataParallel module has trained" in the_error(ended)
+    # A warning may come before the error.
+    assert re.search("error: .*had no effect.*DistributedDataParallel", ended.err.splitlines()[-1])
+
+
+def test_a_script_that_only_evaluates_ends_well(cli):
+    (cli.folder / "evaluate.py").write_text(
+        "import torch\n"
+        "torch.distributed.init_process_group('gloo')\n"
+        "model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1)).eval()\n"
+        "with torch.no_grad():\n"
+        "    print('shape', list(model(torch.ones(3, 1)).shape))\n"
+        "torch.distributed.destroy_process_group()\n"
+    )
+    assert "[3, 1]" in cli(*RUN, "evaluate.py").out
+
+
+def test_workers_that_the_child_of_a_wrapper_spawns_are_refused(cli):
+    command = f"[sys.executable, {SCRIPT!r}, 'spawn']"
+    (cli.folder / "wrapper.py").write_text(
+        f"import subprocess, sys\nsys.exit(subprocess.run({command}).returncode)"
+    )
+    process = cli.start(*RUN, "wrapper.py")
+    assert "workers that the script spawns" in process.communicate(timeout=120)[1]
+    assert process.returncode != 0
+    assert not (cli.folder / "stepped").exists()
 
 
 def test_drift_is_an_error(cli):

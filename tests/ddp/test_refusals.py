@@ -1,0 +1,51 @@
+"""Each refusal of a DDP script is a UserError of one line that names the feature.
+
+`test_troubles.py` has those that need `arignote run`, and shows how a refused run ends.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+
+from torch_launch import run_workers
+
+SCRIPT = Path(__file__).parent / "user_scripts/refused.py"
+FEATURES = {
+    "subgroup": "DDP over a part of the workers",
+    "norm_over_subgroup": "SyncBatchNorm over a part of the workers",
+    "ignored_parameter": "trained parameters that DDP is told to ignore",
+    "hook": "the communication hook fp16_compress_hook",
+    "join": r"join\(\)",
+    "delayed_all_reduce": "a delayed or compiled all_reduce",
+    "compiled_all_reduce": "a delayed or compiled all_reduce",
+    "asynchronous_rule": "the asynchronous rule easgd",
+    "delayed_gradients": "bsp:delay=1",
+    "sharded_update": "sharded=on",
+    "zero": "ZeroRedundancyOptimizer",
+    "lbfgs": "LBFGS",
+    "no_optimizer": r"no torch\.optim\.Optimizer",
+    "sharded_weights_in_wrapper": "sharding of the weights",
+    "sharded_weights_in_optimizer": "sharding of the weights",
+    "fsdp": "uses FSDP",
+    "deepspeed": "DeepSpeed",
+    "attach": r"calls arignote\.attach",
+    "other_size": "world_size 3 where the run has 2",
+    "other_rank": "rank [01] where the run has [01]",
+    "no_size": r"file://\S+ without a world_size",
+    "other_torch": r"the DDP of torch \d",
+    "different_rules": "has ARIGNOTE_RULE=diloco .* worker 0 has ARIGNOTE_RULE=bsp",
+}
+
+
+def test_each_refusal_names_its_feature_on_all_workers(cli):
+    run_workers(cli, 2, SCRIPT, *FEATURES, ARIGNOTE_RULE="bsp")
+    for rank in range(2):
+        errors = json.loads((cli.folder / f"refused-{rank}.json").read_text())
+        wrong = {
+            name: errors.get(name)
+            for name, feature in FEATURES.items()
+            if not re.fullmatch(f"UserError: .*{feature}.*", errors.get(name, ""))
+        }
+        assert wrong == {}
