@@ -44,6 +44,12 @@ JOBS = {
     "lightning-resumed": "lit.py --resume ../lightning/last.ckpt",
     "lightning-manual": "lit.py --manual",
     "lightning-twice": "lit.py --twice",
+    "compiled-step": "equal_data.py compiled",
+    **{
+        f"{framework}-{precision}": f"equal_data.py {framework} {precision}"
+        for framework in ("lightning", "accelerate", "trainer")
+        for precision in ("bf16", "fp16")
+    },
 }
 
 
