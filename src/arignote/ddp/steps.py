@@ -101,9 +101,13 @@ class Steps(EntryPoint):
         # Beside an optimizer of the module, a stranger's step may come before the rule's or after.
         if not (self._passes_since_step or self._steps):
             return
-        if optimizer not in self._stepped:
-            self._stepped.add(optimizer)
-            self._strangers[optimizer] = self._strangers.get(optimizer, 0) + 1
+        if optimizer in self._stepped:
+            return
+        self._stepped.add(optimizer)
+        self._strangers[optimizer] = self._strangers.get(optimizer, 0) + 1
+        if not session.optimizers:
+            # What the script copies afterward is a step, and must not count as loaded weights.
+            session.weights.before_update(None, runs_rule=False)
 
     def _find_master_weights(self) -> None:
         """Follow an optimizer whose parameters the script has just copied to the module's."""
@@ -112,6 +116,8 @@ class Steps(EntryPoint):
         self._stepped.clear()
         if session.weights is None:
             return
+        if stepped and not session.optimizers:
+            session.weights.after_step(ran_rule=False)
         for optimizer in stepped:
             if session.weights.masters.is_updated_through_copies(optimizer):
                 session.add_optimizer(optimizer)

@@ -43,7 +43,11 @@ class LocalWeights:
             self.replaced.before_backward()
 
     def before_update(self, optimizer: Optimizer | None, *, runs_rule: bool) -> None:
-        """A step begins, without an optimizer if the script has skipped it; may be collective."""
+        """A step begins; it may be collective if it `runs_rule`.
+
+        Args:
+            optimizer: None if the script has skipped the step, or if we do not follow it yet.
+        """
         if optimizer is not None:
             self.masters.before_update(optimizer)
         if self.replaced is not None and self.replaced.before_step(runs_rule=runs_rule):

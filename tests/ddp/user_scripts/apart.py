@@ -1,6 +1,7 @@
 """DDP loops whose workers decide differently if their weights differ: `apart.py NAME...`."""
 
 import copy
+import gc
 import os
 import sys
 import time
@@ -16,6 +17,7 @@ from torch.nn.utils import parameters_to_vector
 TIMEOUT_SECONDS = float(os.environ.get("TIMEOUT_SECONDS", "60"))
 dist.init_process_group("gloo", timeout=timedelta(seconds=TIMEOUT_SECONDS))
 rank, size = dist.get_rank(), dist.get_world_size()
+gc.freeze()  # Each new wrapper collects the garbage, which is slow with all of torch in it.
 LOCAL_SGD = "local-sgd:period=4"
 TRICKLE = "trickle:one_in=3,delay=2"
 

@@ -1,0 +1,75 @@
+"""Notice a few rows that the script sets between two steps, such as the embeddings of new tokens.
+
+The samples of `replaced.py` may miss them. That does no harm if a rule only averages the weights.
+But an outer optimizer takes such a change for a step, and its momentum repeats it several times. So
+for such rules we read the first elements of every row.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import torch
+
+from arignote.base.accelerator import Reading
+from arignote.replica.base import real
+from arignote.rules.replaced import Part
+
+_COLUMNS = 4
+"""So many elements of each row are read. They share a line of the cache."""
+_LARGE = 0.25
+"""A change is large if it exceeds this fraction of the tensor's root mean square.
+
+Pruning and clipping after each step only take back a part of that step, which is far smaller.
+"""
+
+
+class SetRows:
+    """Finds the tensors in which some rows have changed by much since `remember`."""
+
+    def __init__(self, tensors: Mapping[Part, torch.Tensor]) -> None:
+        self._tensors = tensors
+        self.known = self._read()
+        """The first elements of all rows, as the last step has left them."""
+        self._early: Reading | None = None
+
+    def _read(self) -> torch.Tensor:
+        heads = [_head(tensor) for tensor in self._tensors.values()]
+        self._lengths = [len(head) for head in heads]
+        return torch.cat([head.to(heads[0].device) for head in heads])
+
+    def remember(self) -> None:
+        """Take the present weights as those that the script has not touched."""
+        self.known = self._read()
+        self._early = None
+
+    def before_backward(self) -> None:
+        """Compare now, so that `changed` need not wait for the backward pass on a GPU."""
+        self._early = Reading((self._read() != self.known).any())
+
+    def changed(self) -> list[Part]:
+        """Return the parts whose rows the script has set."""
+        if self._early is not None and not self._early.get():
+            return []
+        now = self._read()
+        if torch.equal(now, self.known):
+            return []
+        parts = []
+        pairs = zip(self.known.split(self._lengths), now.split(self._lengths), strict=True)
+        for part, (old, new) in zip(self._tensors, pairs, strict=True):
+            change = (new - old).abs().float()
+            # If most elements have changed, the samples of `replaced.py` have judged that.
+            is_sparse = 2 * change.count_nonzero() < len(change)
+            if is_sparse and change.max() > _LARGE * old.float().square().mean().sqrt():
+                parts.append(part)
+        return parts
+
+
+def _head(tensor: torch.Tensor) -> torch.Tensor:
+    """Return the first elements of each row, as a vector."""
+    head = real(tensor.detach())
+    while head.ndim > 2:
+        head = head[..., 0]
+    if head.ndim == 2:
+        head = head[:, :_COLUMNS]
+    return head.reshape(-1)
