@@ -171,6 +171,14 @@ class Lifecycle:
         """
         return
 
+    @property
+    def _distorts_edits(self) -> bool:
+        """Whether the rule would repeat or undo a change by the script that it is not told of.
+
+        That is so if it compares the weights with a state of its own, as an outer optimizer does.
+        """
+        return type(self).adopt is not Lifecycle.adopt and not self.options.asynchronous
+
     def _weights_replaced(self, replica: Replica, starts: replaced.Values) -> None:
         """Note that this worker's script has set some tensors to `starts`; not collective."""
         if self._restarts_alone:

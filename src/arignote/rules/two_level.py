@@ -108,6 +108,10 @@ class TwoLevel(Rule):
         return bool(self.options.outer.type._edits_in_place)
 
     @property
+    def _distorts_edits(self) -> bool:
+        return self.outer._distorts_edits
+
+    @property
     def gradient_comm(self) -> Communicator:
         return self._host
 

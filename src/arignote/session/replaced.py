@@ -9,6 +9,8 @@ either a part of the step, such as clipping, or a replacement, of which the rule
 - it clips the weights to two bounds,
 - it is at most twice as large as the step, as every projection is,
 - or the weights stay similar, and it follows the very first step or resembles recent changes.
+
+`rows.py` finds changes to a few rows, for the rules that need that.
 """
 
 from __future__ import annotations
@@ -31,6 +33,7 @@ from arignote.rules.base import Rule
 from arignote.rules.consensus import restored
 from arignote.rules.replaced import Part
 from arignote.session.drift import flat_view
+from arignote.session.rows import SetRows
 
 _ELEMENTS = 64
 """So many elements of each parameter are read, at most."""
@@ -53,11 +56,14 @@ class ReplacedWeights:
         self._is_on_cpu = all(tensor.is_cpu for tensor in replica.trained)
         self._early: Reading | None = None
         """The sample from the beginning of the last backward pass."""
+        self._rows = SetRows(self._tensors) if rule._distorts_edits else None
         self._forget()
         self._lengths = np.array([len(view) for view in self._views])
         self._starts = self._lengths.cumsum() - self._lengths
 
     def _forget(self) -> None:
+        if self._rows is not None:
+            self._rows.remember()
         self._after = self._sample()
         self._before = self._after
         self._early = None
@@ -86,6 +92,8 @@ class ReplacedWeights:
     def before_backward(self) -> None:
         """Read the weights now, since what follows is a part of the step; no GPU is waited for."""
         self._early = self._sample()
+        if self._rows is not None:
+            self._rows.before_backward()
 
     def before_step(self, *, runs_rule: bool) -> bool:
         """Tell the rule what the script has replaced since the last step; it may be collective.
@@ -95,7 +103,7 @@ class ReplacedWeights:
         """
         rule = self._rule
         replica = self._replica
-        parts = self._take_change()
+        parts = self._with_set_rows(self._take_change())
         replica.collect_parameters()
         if parts:
             rule._weights_replaced(replica, replaced.read(replica.parameters, parts))
@@ -113,6 +121,8 @@ class ReplacedWeights:
     def after_step(self, *, ran_rule: bool) -> None:
         """Note the weights that an optimizer's step and its exchange have left."""
         self._after = self._sample()
+        if self._rows is not None:
+            self._rows.remember()
         before = self._before
         if self._step_goes_on:
             # Each of several optimizers moves only some weights, so their steps count as one.
@@ -132,6 +142,11 @@ class ReplacedWeights:
         rule._replaced_weights.update(replaced.read(replica.parameters, parts))
         if rule._agree_on_replaced(replica):
             self._forget()
+
+    def _with_set_rows(self, parts: list[Part]) -> list[Part]:
+        if self._rows is None:
+            return parts
+        return sorted({*parts, *self._rows.changed()})
 
     def _take_change(self) -> list[Part]:
         early = self._early
@@ -204,7 +219,7 @@ class ReplacedWeights:
         replica = self._replica
         before = self._sample()
         replica.collect_parameters()
-        parts, _ = self._judge(before)
+        parts = self._with_set_rows(self._judge(before)[0])
         values = replaced.read(replica.parameters, parts) if parts else {}
         try:
             yield values
@@ -241,6 +256,9 @@ class ReplacedWeights:
                 # A `save` within the block must not take these weights for the script's.
                 undo.callback(setattr, self, "_after", self._after)
                 self._after = self._sample()
+                if self._rows is not None:
+                    undo.callback(setattr, self._rows, "known", self._rows.known)
+                    self._rows.remember()
                 yield
 
     def state(self) -> dict[str, Any]:

@@ -13,10 +13,12 @@ import torch
 
 from arignote.base.accelerator import Reading
 from arignote.replica.base import real
-from arignote.rules.replaced import Part
+from arignote.rules.replaced import Part, is_clipping
 
 _COLUMNS = 4
 """So many elements of each row are read. They share a line of the cache."""
+_FEW = 1 / 8
+"""If a larger fraction of the elements has changed, the samples of `replaced.py` show that."""
 _LARGE = 0.25
 """A change is large if it exceeds this fraction of the tensor's root mean square.
 
@@ -57,12 +59,19 @@ class SetRows:
         parts = []
         pairs = zip(self.known.split(self._lengths), now.split(self._lengths), strict=True)
         for part, (old, new) in zip(self._tensors, pairs, strict=True):
-            change = (new - old).abs().float()
-            # If most elements have changed, the samples of `replaced.py` have judged that.
-            is_sparse = 2 * change.count_nonzero() < len(change)
-            if is_sparse and change.max() > _LARGE * old.float().square().mean().sqrt():
+            if _are_rows_set(old.float(), new.float()):
                 parts.append(part)
         return parts
+
+
+def _are_rows_set(old: torch.Tensor, new: torch.Tensor) -> bool:
+    change = (new - old).abs()
+    if change.count_nonzero() > _FEW * len(change):
+        return False
+    if not change.max() > _LARGE * old.square().mean().sqrt():
+        return False
+    # The first clipping of the weights may cut far, and still belongs to the step.
+    return not is_clipping(old.cpu().numpy(), new.cpu().numpy())
 
 
 def _head(tensor: torch.Tensor) -> torch.Tensor:

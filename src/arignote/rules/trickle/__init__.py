@@ -179,6 +179,7 @@ class Trickle(Lockstep):
     averages = False
     _agrees_in_rounds = True
     _edits_in_place = True
+    _distorts_edits = False
 
     @property
     def description(self) -> str:
