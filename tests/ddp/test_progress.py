@@ -15,6 +15,9 @@ GO_ON = (
     "skipped_steps_with_every_rule",
     "periods_count_steps_and_not_passes",
     "copies_of_the_wrapper",
+    "a_skip_by_one_after_a_skip_by_all",
+    "a_skip_before_synchronized_batch_norm",
+    "two_modules_do_not_wait_for_each_other",
 )
 ARE_TOLD = ("unequal_rates", "gathers_in_every_step", "update_by_hand", "unknown_call")
 TRICKLE = "trickle:one_in=3,delay=2"
@@ -39,13 +42,15 @@ def test_scripts_that_go_on_and_what_they_are_told(cli):
         r"reducer was asked for something_new",
     ):
         assert len(re.findall(words, told)) == 1, told
+    assert told.index("the learning rate of") < told.index("unequal rates has ended")
     assert "left its loop" not in told
     assert "overwrit" not in told
 
 
 @pytest.mark.slow
 def test_three_workers_over_mpi_go_on(mpi_cli):
-    ended = mpi_cli("run", "-n", "3", "--rule", "bsp", SCRIPT, *GO_ON, "uneven_end_without_a_round")
+    names = (*GO_ON, "late_skip", "uneven_end_without_a_round")
+    ended = mpi_cli("run", "-n", "3", "--rule", "bsp", SCRIPT, *names)
     assert "learning rate" not in ended.err
 
 

@@ -147,13 +147,14 @@ def call(collective: Collective, run: Callable[[], Any]) -> Any:
 
 def _call(progress: Progress, collective: Collective, run: Callable[[], Any]) -> Any:
     group = collective.group
-    if collective.is_between_two or (group is not None and _size(group) != progress.workers):
-        progress.before_blocking()
-        return run()
     if collective.name == "destroy_process_group":
-        progress.leave_group()
+        if group is None or group is torch.distributed.group.WORLD:
+            progress.leave_group()
         return run()
     place = _place(collective.name)
+    if collective.is_among_some or (group is not None and _size(group) != progress.workers):
+        with progress.waiting_for_some(str(place)):
+            return run()
     progress.before_collective(str(place), blocks=collective.blocks)
     begun = time.perf_counter()
     try:

@@ -31,6 +31,7 @@ from arignote.ddp.journal import ENDED, LEFT_GROUP, Journal, Peer, Position, Ste
 
 _PASS = "a backward pass"
 _STEP = "a step"
+_AMONG_SOME = "the call of "
 _MOST_COUNTED = 64
 """Longer runs of passes or collectives without a step count as one situation."""
 _KEPT_RATES = 4096
@@ -71,6 +72,7 @@ class Progress:
         self._collectives_since_pass = 0
         self._last_time: dict[tuple[int, ...], str] = {}
         """What the script did when it was last in a situation."""
+        self._stepped_last = -1
         self._may_have_skipped = False
         self._doing = ""
         self._only_waits_for_ends = False
@@ -83,8 +85,10 @@ class Progress:
         return clock
 
     def on_pass(self, clock: Clock | None) -> None:
-        """A synchronizing backward pass begins. No rule may run now, so we only take note."""
-        self._note(_PASS)
+        """A synchronizing backward pass reaches a module. No rule may run now, so we take note."""
+        # One pass may reach several modules, so only this module's own step can be missing.
+        if clock is not None and clock.open_passes:
+            self._note(_PASS)
         self._position = Position(self._position.passes + 1, self._position.collectives)
         self._collectives_since_pass = 0
         self._doing = ""
@@ -93,7 +97,8 @@ class Progress:
 
     def before_step(self, clock: Clock | None) -> None:
         """An optimizer's step begins."""
-        self._note(_STEP, stepping=clock)
+        if clock is not None:
+            self._note(f"{_STEP} of module {clock.number}", stepping=clock)
         self._catch_up(_STEP)
 
     def before_rule(self, clock: Clock, learning_rate: float) -> None:
@@ -103,6 +108,7 @@ class Progress:
     def after_rule(self, clock: Clock) -> None:
         """The module's step has ended. The passes of its closure belonged to it too."""
         clock.open_passes = 0
+        self._stepped_last = clock.number
 
     def before_collective(self, place: str, *, blocks: bool = True) -> None:
         """The script calls a collective of all workers.
@@ -113,21 +119,30 @@ class Progress:
         self._note(place)
         self._position = Position(self._position.passes, self._position.collectives + 1)
         self._collectives_since_pass += 1
-        self._doing = place if blocks else ""
-        self._journal.send(self._position, self._doing)
+        # The others would take this worker for stuck, if it named the place before it caught up.
+        self._doing = ""
         self._journal.read()
         self._catch_up(place)
+        self._doing = place if blocks else ""
+        self._journal.send(self._position, self._doing)
         if blocks:
             self._refuse_other_collective(place)
 
-    def before_blocking(self) -> None:
-        """The script is about to wait for some of the workers, which may be waiting for news."""
+    @contextmanager
+    def waiting_for_some(self, place: str) -> Iterator[None]:
+        """Within the block, the script waits for some of the workers, which has no position."""
+        self._doing = f"{_AMONG_SOME}{place}"
         self._journal.send(self._position, self._doing)
+        try:
+            yield
+        finally:
+            self._doing = ""
+            self._journal.send(self._position)
 
     def leave_group(self) -> None:
         """The script destroys its process group, and may go on alone for long."""
         # Waiting here is only worth it if a step usually follows.
-        if self._last_time.get(self._situation()) == _STEP:
+        if self._last_time.get(self._situation(), "").startswith(_STEP):
             self._note(LEFT_GROUP)
         self._announce_end(LEFT_GROUP)
 
@@ -174,17 +189,22 @@ class Progress:
 
     def _situation(self) -> tuple[int, ...]:
         counts = [self._collectives_since_pass, *(clock.open_passes for clock in self._clocks)]
-        return tuple(min(count, _MOST_COUNTED) for count in counts)
+        return self._stepped_last, *(min(count, _MOST_COUNTED) for count in counts)
 
     def _note(self, event: str, stepping: Clock | None = None) -> None:
         """Compare what the script does now with the last time, if a step may be missing."""
         if not any(clock.open_passes for clock in self._clocks):
             return
         situation = self._situation()
+        usual = self._last_time.get(situation, "")
         is_missing = any(clock.open_passes and clock is not stepping for clock in self._clocks)
-        if is_missing and self._last_time.get(situation) != event:
+        if is_missing and usual != event:
             self._may_have_skipped = True
-        self._last_time[situation] = event
+        if usual.startswith(_STEP) and stepping is None:
+            # All workers may have skipped this one step. That must not hide a later skip by one.
+            del self._last_time[situation]
+        else:
+            self._last_time[situation] = event
 
     def _catch_up(self, what: str) -> None:
         """Run the rules for the steps that other workers have begun before this position."""
@@ -202,20 +222,26 @@ class Progress:
                 self._match_steps()
 
     def _match_steps(self) -> None:
-        for peer in self._journal.peers:
-            while peer.steps:
-                theirs = peer.steps[0]
-                clock = self._clocks[theirs.module] if theirs.module < len(self._clocks) else None
-                if clock is None:
-                    break  # That worker has wrapped a module that this one has not yet.
-                number = clock.matched.get(peer.rank, 0) + 1
-                if number > clock.steps:
-                    if theirs.position >= self._position:
-                        break
-                    self._make_skipped_step(clock, theirs)
-                self._compare_rates(clock, number, peer, theirs.learning_rate)
-                clock.matched[peer.rank] = number
-                peer.steps.popleft()
+        # While a rule waits, messages of any peer may come in, so we begin anew after each step.
+        while any(self._match_next_step(peer) for peer in self._journal.peers):
+            pass
+
+    def _match_next_step(self, peer: Peer) -> bool:
+        """Match the peer's oldest step with one of ours, and return whether that was possible."""
+        # The peer may have wrapped a module that this worker has not yet.
+        if not peer.steps or peer.steps[0].module >= len(self._clocks):
+            return False
+        theirs = peer.steps[0]
+        clock = self._clocks[theirs.module]
+        number = clock.matched.get(peer.rank, 0) + 1
+        if number > clock.steps:
+            if theirs.position >= self._position:
+                return False
+            self._make_skipped_step(clock, theirs)
+        self._compare_rates(clock, number, peer, theirs.learning_rate)
+        clock.matched[peer.rank] = number
+        peer.steps.popleft()
+        return True
 
     def _make_skipped_step(self, clock: Clock, theirs: StepEntry) -> None:
         self._count_step(theirs._replace(learning_rate=math.nan))
@@ -234,6 +260,7 @@ class Progress:
         self._journal.add(step)
         if self._journal.is_due:
             self._journal.send(self._position, self._doing)
+            self._journal.read()
 
     # What is reported
 
@@ -268,6 +295,8 @@ class Progress:
         for peer in self._journal.peers:
             if is_long and self._waits_for_us(peer):
                 raise self._stuck(peer, what)
+            if is_long and self._may_wait_for_us(peer):
+                self._warn("skipped", str(self._stuck(peer, what)))
             if self._only_waits_for_ends or not (peer.has_left and self._is_behind(peer)):
                 continue
             if peer.doing == ENDED:
@@ -289,6 +318,8 @@ class Progress:
         for peer in self._journal.peers:
             if peer.position.passes >= self._position.passes or not peer.doing:
                 continue
+            if peer.doing.startswith(_AMONG_SOME):
+                continue
             is_same_turn = peer.position.collectives == self._position.collectives
             is_other = is_same_turn and not peer.has_left and peer.doing.partition(" ")[0] != name
             has_ended = peer.doing == ENDED and not is_same_turn
@@ -300,11 +331,11 @@ class Progress:
         return peer.position.passes < self._position.passes or self._lacks_steps(peer)
 
     def _lacks_steps(self, peer: Peer) -> bool:
-        for clock in self._clocks:
-            unmatched = sum(step.module == clock.number for step in peer.steps)
-            if clock.matched.get(peer.rank, 0) + unmatched < clock.steps:
-                return True
-        return False
+        return any(self._steps_of(peer, clock) < clock.steps for clock in self._clocks)
+
+    def _steps_of(self, peer: Peer, clock: Clock) -> int:
+        unmatched = sum(step.module == clock.number for step in peer.steps)
+        return clock.matched.get(peer.rank, 0) + unmatched
 
     def _waits_for_us(self, peer: Peer) -> bool:
         """Return whether `peer` is in a collective that this worker cannot reach without it."""
@@ -312,6 +343,16 @@ class Progress:
         if not is_in_collective or peer.position.collectives <= self._position.collectives:
             return False
         return self._doing == ENDED or self._is_behind(peer)
+
+    def _may_wait_for_us(self, peer: Peer) -> bool:
+        """Return whether `peer` has skipped a step, and waits where it cannot catch up."""
+        if peer.position != self._position or not self._lacks_steps(peer):
+            return False
+        # It may also be in the step of another module, which this worker has not begun.
+        return peer.doing.startswith(_AMONG_SOME) or self._has_other_step(peer)
+
+    def _has_other_step(self, peer: Peer) -> bool:
+        return any(self._steps_of(peer, clock) > clock.steps for clock in self._clocks)
 
     def _stuck(self, peer: Peer, what: str) -> UserError:
         theirs = peer.position.passes

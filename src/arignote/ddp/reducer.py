@@ -97,9 +97,11 @@ class Reducer:
         """See `internals_ddp.Reducer.expect_backward`."""
         if (steps := self._open()) is not None:
             steps.expect_backward()
-        else:
-            # The wrapper is a copy, or its module was wrapped again in the meantime. A start is
-            # collective, and one worker may only evaluate it, so we wait for a backward pass.
+            return
+        # The wrapper is a copy, or its module was wrapped again in the meantime. A start is
+        # collective, and one worker may only evaluate it, so we wait for a backward pass.
+        ddp: Any = self._ddp()
+        if any(parameter.requires_grad for parameter in ddp.parameters()):
             internals_ddp.awaiting_backward[self] = None
 
     def before_backward(self, roots: Any) -> None:

@@ -8,6 +8,7 @@ from collections.abc import Set
 from functools import partial
 
 import torch
+from torch import nn
 from torch.optim import Optimizer
 
 from arignote.base.log import logger
@@ -35,6 +36,8 @@ class Steps(EntryPoint):
         self._progress = collectives.progress
         self._clock = None
         self._buffers: BufferBroadcast | None = None
+        self._synced_layers: list[nn.Module] = []
+        """Those whose sums a worker must not reach before it has made a skipped step."""
         self._steps = 0
         self._rows = 0
         """The samples that forward passes have seen since the last step."""
@@ -55,9 +58,14 @@ class Steps(EntryPoint):
             self._hook_parameters()
         if session.rule.exchanges_weights:
             trainer.count_tokens_alone()
+            layers = session.module.modules()
+            self._synced_layers = [one for one in layers if isinstance(one, nn.SyncBatchNorm)]
             if self._progress is not None:
                 self._clock = self._progress.add_clock(self._step_without_update)
                 collectives.waits.is_watching = session.comm.rank == 0
+                clock = self._clock
+                progress = self._progress
+                session.attachment.on_close.append(lambda _: progress.after_rule(clock))
 
     def _hook_parameters(self) -> None:
         """See backward passes begin, without touching their gradients."""
@@ -139,7 +147,11 @@ class Steps(EntryPoint):
         passes = self._passes_since_step
         if session.comm.size == 1 or not session.rule.exchanges_weights:
             return
-        if passes >= _PASSES_WITHOUT_OPTIMIZER and not session.optimizers:
+        # An evaluation may need gradients too, as for saliency maps, but changes no weight.
+        has_changed = len(self._checksums) > 1
+        if has_changed and not session.optimizers:
+            unused.note_unseen_update()
+        if has_changed and not session.optimizers and passes >= _PASSES_WITHOUT_OPTIMIZER:
             feature = f"no torch.optim.Optimizer, in whose step {session.name} works"
             refuse(feature, f"use {rule_option('bsp')}")
         # An accumulation that has ended in a step before is not looked at again.
@@ -168,6 +180,8 @@ class Steps(EntryPoint):
         self._order.before_forward()
         if self.session.module.training:
             self._rows += rows
+        if self._progress is not None and any(layer.training for layer in self._synced_layers):
+            self._progress.before_collective("SyncBatchNorm", blocks=False)
 
     def expect_backward(self) -> None:
         """The next backward pass synchronizes."""

@@ -27,8 +27,10 @@ class _Seen:
     has_wrapped: bool = False
     has_trained: bool = False
     """Whether a synchronizing backward pass has gone through a wrapper."""
-    has_other_warning: bool = False
-    """Whether passes go through a wrapper that has no optimizer, which `steps.py` reports."""
+    has_passes: bool = False
+    """Whether such a pass has gone through a wrapper that has no optimizer, or none yet."""
+    has_unseen_update: bool = False
+    """Whether the weights of that wrapper have changed, which `steps.py` reports."""
     steps: int = 0
     has_warned: bool = False
 
@@ -60,8 +62,13 @@ def note_training() -> None:
 
 
 def note_pass_without_optimizer() -> None:
-    """A wrapped module trains, but its rule cannot run yet."""
-    _seen.has_other_warning = True
+    """A backward pass has gone through a wrapper whose rule cannot run yet."""
+    _seen.has_passes = True
+
+
+def note_unseen_update() -> None:
+    """The weights of a wrapped module have changed without its rule."""
+    _seen.has_unseen_update = True
 
 
 def note_step() -> None:
@@ -75,7 +82,8 @@ def _at_exit(pid: int) -> None:
     has_failed = hasattr(sys, "last_value")
     if os.getpid() != pid or has_failed or _seen.has_trained:
         return
-    if _seen.has_wrapped and not (_seen.steps or _seen.has_other_warning):
+    only_evaluates = not _seen.has_unseen_update if _seen.has_passes else not _seen.steps
+    if _seen.has_wrapped and only_evaluates:
         control.mark(control.TAKEN_OVER)  # There was nothing to train.
     elif not has_our_launcher() and (_seen.steps or _seen.rank is not None):
         # Our launcher says so itself. Other processes, such as torchrun, only import torch.
@@ -86,7 +94,7 @@ def _warn() -> None:
     rank = _seen.rank
     if rank is None:
         rank = int(os.environ.get("RANK") or control.own_rank())
-    if rank > 0 or _seen.has_warned or _seen.has_other_warning:
+    if rank > 0 or _seen.has_warned or _seen.has_passes:
         return
     _seen.has_warned = True
     if _seen.has_wrapped:

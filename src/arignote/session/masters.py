@@ -26,10 +26,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import NamedTuple
+from weakref import WeakKeyDictionary, WeakSet
 
 import torch
 from torch import Tensor, nn
 from torch.optim import ASGD, Optimizer
+
+from arignote.session.optimizer_steps import parameters_of
 
 _FIRST_STEPS = 4
 """We search in so many steps at the beginning, and after something has changed."""
@@ -91,7 +94,7 @@ class _Record:
     """The checksums of the weights before this update, if a search is to follow it."""
     at_last_search: dict[int, Tensor] = field(default_factory=dict)
     """The checksums of the weights at the last search for stepped masters."""
-    rivals: set[Optimizer] = field(default_factory=set)
+    rivals: WeakSet[Optimizer] = field(default_factory=WeakSet)
     """The optimizers that have made a step since that search."""
 
     @property
@@ -130,7 +133,13 @@ class MasterWeights:
 
     def __init__(self, parameters: Sequence[nn.Parameter]) -> None:
         self._parameters = [p for p in parameters if p.is_floating_point() and p.numel()]
-        self._records: defaultdict[Optimizer, _Record] = defaultdict(_Record)
+        self._records: WeakKeyDictionary[Optimizer, _Record] = WeakKeyDictionary()
+        """The keys are weak, because a script may build an optimizer for each batch."""
+
+    def _record(self, optimizer: Optimizer) -> _Record:
+        if optimizer not in self._records:
+            self._records[optimizer] = _Record()
+        return self._records[optimizer]
 
     def is_updated_through_copies(self, optimizer: Optimizer) -> bool:
         """Return whether the script copies the parameters of `optimizer` to the module.
@@ -138,7 +147,7 @@ class MasterWeights:
         Call it between the optimizer's steps. The first call only notes the weights, since they
         must be seen to move.
         """
-        record = self._records[optimizer]
+        record = self._record(optimizer)
         record.steps += 1
         if record.is_due:
             self._search_stepped(optimizer)
@@ -146,7 +155,7 @@ class MasterWeights:
 
     def before_update(self, optimizer: Optimizer) -> None:
         """Verify or find the masters that `optimizer` is about to step."""
-        record = self._records[optimizer]
+        record = self._record(optimizer)
         record.steps += 1
         for other in self._records.values():
             other.rivals.add(optimizer)
@@ -157,7 +166,7 @@ class MasterWeights:
 
     def after_update(self, optimizer: Optimizer) -> None:
         """Verify or find the masters that `optimizer` keeps, and copy those that it has stepped."""
-        record = self._records[optimizer]
+        record = self._record(optimizer)
         self._copy_stepped(record)
         record.kept = record.verified(record.kept)
         state = vars(optimizer).get("state", ())  # A wrapper may have none of its own.
@@ -179,15 +188,15 @@ class MasterWeights:
 
     def unexplained(self, optimizer: Optimizer) -> list[Kept]:
         """Return the tensors that `optimizer` keeps in places without a verified master."""
-        places = {pair.place for pair in self._records[optimizer].kept}
+        places = {pair.place for pair in self._record(optimizer).kept}
         return [kept for kept in self._kept_by(optimizer) if kept.place not in places]
 
     def _parameters_in(self, optimizer: Optimizer) -> list[Tensor]:
-        own = set(map(id, optimized(optimizer)))
+        own = set(map(id, parameters_of(optimizer)))
         return [p for p in self._parameters if id(p) in own]
 
     def _kept_by(self, optimizer: Optimizer) -> list[Kept]:
-        own = optimized(optimizer)
+        own = parameters_of(optimizer)
         seen = set(map(id, own))
         found = list(_walk(optimizer, "optimizer", None, seen, _DEPTH))
         for parameter in self._parameters_in(optimizer):
@@ -198,16 +207,16 @@ class MasterWeights:
         return [kept for kept in found if kept.tensor.untyped_storage().data_ptr() not in memory]
 
     def _search_stepped(self, optimizer: Optimizer) -> None:
-        record = self._records[optimizer]
+        record = self._record(optimizer)
         known = set(map(id, self._parameters))
-        foreign = [p for p in optimized(optimizer) if id(p) not in known and _is_plain(p)]
+        foreign = [p for p in parameters_of(optimizer) if id(p) not in known and _is_plain(p)]
         if not foreign:
             record.stepped = []
             return
         # If an optimizer updates a parameter itself, an equal tensor is only its twin.
-        taken = {id(p) for one in (optimizer, *record.rivals) for p in optimized(one)}
-        for rival in record.rivals - {optimizer}:
-            other = self._records[rival]
+        taken = {id(p) for one in (optimizer, *record.rivals) for p in parameters_of(one)}
+        for rival in set(record.rivals) - {optimizer}:
+            other = self._record(rival)
             taken.update(id(pair.parameter) for pair in other.stepped if pair.key in other.proven)
         free = [p for p in self._parameters if id(p) not in taken]
         pairs = _equal_pairs([Kept(_STEPPED, tensor, None) for tensor in foreign], free)
@@ -223,11 +232,6 @@ class MasterWeights:
         # leave it alone, and the next search sees whether the script has copied it.
         on_trial = [pair for pair in record.stepped if pair.key not in record.proven]
         record.stepped = proven + record.verified(on_trial)
-
-
-def optimized(optimizer: Optimizer) -> list[Tensor]:
-    """Return the tensors in the optimizer's parameter groups."""
-    return [tensor for group in optimizer.param_groups for tensor in group["params"]]
 
 
 def sample(tensor: Tensor, elements: int) -> Tensor:

@@ -25,7 +25,8 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from arignote.base.accelerator import Reading
-from arignote.session.masters import MasterWeights, optimized, sample
+from arignote.session.masters import MasterWeights, sample
+from arignote.session.optimizer_steps import parameters_of
 
 _Values = NDArray[np.float64]
 
@@ -129,7 +130,7 @@ class OverwriteCheck:
                 added[self._is_pinned(_values(reading.get()))] = 0
         left = _values(exchange.after_update.get()) - before
         # One optimizer may overwrite its parameters while another one keeps the exchange.
-        owners = {id(p): optimizer for optimizer in optimizers for p in optimized(optimizer)}
+        owners = {id(p): optimizer for optimizer in optimizers for p in parameters_of(optimizer)}
         for owner in (*optimizers, None):
             is_member = [owners.get(id(p)) is owner for p in self._parameters]
             own = np.repeat(is_member, self._lengths)
@@ -212,7 +213,7 @@ class OverwriteCheck:
         """Yield each unexplained tensor's place, the tensor, and the parameter that it is for."""
         known = set(map(id, self._parameters))
         by_shape = defaultdict(list)
-        for parameter in optimized(optimizer):
+        for parameter in parameters_of(optimizer):
             by_shape[parameter.shape].append(parameter)
         counts: Counter[tuple[str, torch.Size]] = Counter()
         for place, tensor, owner in self._masters.unexplained(optimizer):

@@ -56,7 +56,7 @@ class ReplacedWeights:
         self._is_on_cpu = all(tensor.is_cpu for tensor in replica.trained)
         self._early: Reading | None = None
         """The sample from the beginning of the last backward pass."""
-        self._rows = SetRows(self._tensors) if rule._distorts_edits else None
+        self._rows = SetRows(replica.module, self._tensors) if rule._distorts_edits else None
         self._forget()
         self._lengths = np.array([len(view) for view in self._views])
         self._starts = self._lengths.cumsum() - self._lengths

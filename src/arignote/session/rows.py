@@ -10,11 +10,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 import torch
+from torch import nn
 
 from arignote.base.accelerator import Reading
 from arignote.replica.base import real
 from arignote.rules.replaced import Part, is_clipping
 
+_TABLES = (nn.Embedding, nn.EmbeddingBag)
 _COLUMNS = 4
 """So many elements of each row are read. They share a line of the cache."""
 _FEW = 1 / 8
@@ -29,8 +31,11 @@ Pruning and clipping after each step only take back a part of that step, which i
 class SetRows:
     """Finds the tensors in which some rows have changed by much since `remember`."""
 
-    def __init__(self, tensors: Mapping[Part, torch.Tensor]) -> None:
+    def __init__(self, module: nn.Module, tensors: Mapping[Part, torch.Tensor]) -> None:
         self._tensors = tensors
+        layers = (one for one in module.modules() if isinstance(one, _TABLES))
+        self._renormalized = {id(layer.weight) for layer in layers if layer.max_norm is not None}
+        """Each forward pass shrinks some rows of these, which is a part of the step."""
         self.known = self._read()
         """The first elements of all rows, as the last step has left them."""
         self._early: Reading | None = None
@@ -59,6 +64,8 @@ class SetRows:
         parts = []
         pairs = zip(self.known.split(self._lengths), now.split(self._lengths), strict=True)
         for part, (old, new) in zip(self._tensors, pairs, strict=True):
+            if id(self._tensors[part]) in self._renormalized:
+                continue
             if _are_rows_set(old.float(), new.float()):
                 parts.append(part)
         return parts

@@ -133,12 +133,57 @@ def copies_of_the_wrapper():
         assert not torch.equal(weights_of_all(trained)[0], before)
 
 
+def a_skip_by_one_after_a_skip_by_all():
+    skipped = {*((worker, 4) for worker in range(size)), (1, 6), (1, 8)}
+    model, optimizer = start(LOCAL_SGD)
+    for step in range(9):
+        optimizer.zero_grad()
+        backward(model)
+        if (rank, step) not in skipped:
+            optimizer.step()
+    dist.barrier()
+    assert workers_agree(model)
+
+
+def a_skip_before_synchronized_batch_norm():
+    os.environ["ARIGNOTE_RULE"] = LOCAL_SGD
+    model = DistributedDataParallel(nn.Sequential(nn.Linear(4, 2), nn.SyncBatchNorm(2)))
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    for step in range(8):
+        optimizer.zero_grad()
+        backward(model)
+        if (rank, step) != (1, 3):
+            optimizer.step()
+    assert workers_agree(model)
+
+
+def two_modules_do_not_wait_for_each_other():
+    """Between two rounds, worker 0 runs ahead of a worker that waits for its file."""
+    body, first = start("local-sgd:period=16")
+    head = DistributedDataParallel(nn.Linear(2, 2))
+    second = torch.optim.SGD(head.parameters(), 0.1)
+    for step in range(7):
+        if step == 3 and rank > 0:
+            wait_for_file("ahead")
+        backward(lambda inputs: head(body(inputs)))
+        first.step()
+        second.step()
+    Path("ahead").touch()
+
+
+def wait_for_file(name):
+    deadline = time.monotonic() + 60
+    while not Path(name).exists():
+        assert time.monotonic() < deadline, name
+        time.sleep(0.05)
+
+
 def unequal_rates():
     model, optimizer = start(LOCAL_SGD)
     train(model, optimizer, 6)
     optimizer.param_groups[0]["lr"] /= 1 + rank
-    train(model, optimizer, 6)
-    dist.barrier()
+    train(model, optimizer, 40)
+    print("the loop with unequal rates has ended", file=sys.stderr)
 
 
 def gathers_in_every_step():
@@ -205,10 +250,8 @@ def long_end():
 def waits_for_the_exit_of_the_other():
     train(*start(), 9)
     dist.destroy_process_group()
-    deadline = time.monotonic() + 60
-    while rank == 0 and not Path("other-has-exited").exists():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
+    if rank == 0:
+        wait_for_file("other-has-exited")
     sys.exit()
 
 
@@ -216,6 +259,21 @@ def evaluation():
     model, _ = start()
     with torch.no_grad():
         model(torch.ones(1, 4))
+    for _ in range(300):
+        backward(model)  # As for saliency maps.
+
+
+def late_skip():
+    """The worker that has skipped the step of a round comes late to a collective."""
+    model, optimizer = start(LOCAL_SGD)
+    train(model, optimizer, 3)
+    backward(model)
+    if rank == 1:
+        time.sleep(4)
+    else:
+        optimizer.step()
+    dist.barrier()
+    assert workers_agree(model)
 
 
 for name in sys.argv[1:]:

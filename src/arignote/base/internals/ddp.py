@@ -70,6 +70,7 @@ _COLLECTIVES = (
     "destroy_process_group",
     "gather",
     "gather_object",
+    "monitored_barrier",
     "reduce",
     "reduce_scatter",
     "reduce_scatter_single",
@@ -77,7 +78,7 @@ _COLLECTIVES = (
     "scatter",
     "scatter_object_list",
 )
-_BETWEEN_TWO = ("recv", "recv_object_list", "send", "send_object_list")
+_AMONG_SOME = ("new_group", "recv", "recv_object_list", "send", "send_object_list")
 
 
 class Reducer(Protocol):
@@ -106,7 +107,8 @@ class Collective(NamedTuple):
     group: Any
     """None stands for the default group."""
     blocks: bool
-    is_between_two: bool
+    is_among_some: bool
+    """Whether other workers need not make the call, whatever the group."""
 
 
 awaiting_backward: weakref.WeakKeyDictionary[Reducer, None] = weakref.WeakKeyDictionary()
@@ -233,7 +235,7 @@ def patches_of_collectives(around: Callable[[Collective, Callable[[], Any]], Any
     """Return the patches that turn a collective into `around(collective, run)`."""
     dist: Any = torch.distributed
     patches = []
-    for name in (*_COLLECTIVES, *_BETWEEN_TWO, BROADCAST_OF_WEIGHTS):
+    for name in (*_COLLECTIVES, *_AMONG_SOME, BROADCAST_OF_WEIGHTS):
         if name not in vars(dist):
             continue
         # The compiler recognizes collectives by their identity, so both modules get one function.
@@ -253,7 +255,7 @@ def _wrap_collective(around: Callable[..., Any], name: str, original: Any) -> An
         if torch.compiler.is_compiling() or _is_for_buffers(name):
             return original(*arguments, **options)
         given = dict(zip(names, arguments, strict=False)) | options
-        call = Collective(name, given.get("group"), not given.get("async_op"), name in _BETWEEN_TWO)
+        call = Collective(name, given.get("group"), not given.get("async_op"), name in _AMONG_SOME)
         return around(call, functools.partial(original, *arguments, **options))
 
     return collective
