@@ -62,8 +62,9 @@ class SetRows:
         if torch.equal(now, self.known):
             return []
         parts = []
-        pairs = zip(self.known.split(self._lengths), now.split(self._lengths), strict=True)
-        for part, (old, new) in zip(self._tensors, pairs, strict=True):
+        olds = self.known.split_with_sizes(self._lengths)
+        news = now.split_with_sizes(self._lengths)
+        for part, old, new in zip(self._tensors, olds, news, strict=True):
             if id(self._tensors[part]) in self._renormalized:
                 continue
             if _are_rows_set(old.float(), new.float()):
