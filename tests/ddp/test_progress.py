@@ -36,7 +36,7 @@ def test_scripts_that_go_on_and_what_they_are_told(cli):
     names = (*ARE_TOLD, *GO_ON, "uneven_end_without_a_round")
     told = run_workers(cli, 2, SCRIPT, *names, ARIGNOTE_RULE="bsp")[0].stderr
     for words in (
-        r"the learning rate of step 7 is 0.1 on worker 0, but 0.05 on worker 1",
+        r"the learning rate of step 7, .* is 0.1 on worker 0, but 0.05 on worker 1",
         r"every step.* all_gather \(apart.py:\d+\); a step of .* ms has 3 of them, which take",
         r"changes the weights of Linear without the step of a torch.optim.Optimizer",
         r"reducer was asked for something_new",

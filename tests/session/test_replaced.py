@@ -192,6 +192,23 @@ def test_a_state_from_after_a_load_resumes_exactly(rule, steps_after_load):
     assert not on_workers(work).any()
 
 
+@pytest.mark.parametrize("rule", ["local-sgd:period=8", "diloco:period=8", "trickle:one_in=3"])
+@pytest.mark.parametrize("every", [4, 5])
+def test_a_lookahead_in_the_loop_is_no_load_by_some_workers(rule, every, caplog):
+    def work(comm):
+        run = Run(comm, rule)
+        slow = [parameter.detach().clone() for parameter in run.module.parameters()]
+        for _ in range(16):
+            run.train(every, rate=0.02 * (1 + comm.rank))
+            for parameter, kept in zip(run.module.parameters(), slow, strict=True):
+                parameter.data.copy_(kept.lerp_(parameter.data, 0.5))
+        return run.end()
+
+    on_workers(work, 2)
+    assert "only some workers" not in caplog.text
+    assert caplog.text.count("as a Lookahead does") <= 1
+
+
 def test_a_state_within_the_consensus_has_no_replaced_weights():
     def work(comm):
         run = Run(comm, "easgd-sync:period=50").train(20)

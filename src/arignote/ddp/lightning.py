@@ -7,9 +7,16 @@ WRAPPERS_OF_COLLECTIVES = tuple(
     f"{package}.{part}" for package in _PACKAGES for part in ("strategies", "utilities")
 )
 """These modules call a collective for somebody else, whose place a warning should name."""
+_ADVICE_BY_MODULE = {
+    "loops.training_epoch_loop": (
+        "use larger batches, since Lightning always checks for SIGTERM with a broadcast before each"
+    ),
+    "trainer.connectors.logger_connector": "log without sync_dist in training_step",
+}
 ADVICE = {
-    f"{package}.trainer.connectors.logger_connector": "log without sync_dist in training_step"
+    f"{package}.{module}": advice
     for package in _PACKAGES
+    for module, advice in _ADVICE_BY_MODULE.items()
 }
 """What helps if such a module calls a collective in every step."""
 WEIGHTS_ADVICE = (

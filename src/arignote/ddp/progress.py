@@ -273,7 +273,8 @@ class Progress:
         if abs(own - theirs) > _RATE_TOLERANCE * max(own, theirs):
             self._warn(
                 "rates",
-                f"the learning rate of step {number} is {own:g} on worker 0, but {theirs:g} on "
+                f"the learning rate of step {number}, as a mean over the parameter groups, is "
+                f"{own:g} on worker 0, but {theirs:g} on "
                 f"worker {peer.rank}, whereas DDP keeps it equal: a schedule follows a worker's "
                 "own loss, or has missed a step that this worker skipped; give ReduceLROnPlateau "
                 "an all_reduce of the loss",
@@ -359,7 +360,7 @@ class Progress:
         own = self._position.passes
         places = (
             f"worker {peer.rank} is at {peer.doing or _STEP} after {theirs:,} backward passes, but "
-            f"worker {self.comm.rank} waits at {what} after {own:,}"
+            f"worker {self.comm.rank} has made {own:,} and waits at {what}"
         )
         if theirs != own:
             return UserError(f"{places}, so one of them has left its loop: {_UNEVEN_ADVICE}")

@@ -104,8 +104,7 @@ class Lifecycle:
         self.warnings: list[str] = []
         """`start` may add lines that the user is shown."""
         self.steps = 0
-        self._replaced_weights: replaced.Values = {}
-        """The values to which the script has set tensors, until the workers agree on them."""
+        self._replaced_weights = replaced.Replacements()
 
     @cached_property
     def _worker_means(self) -> Consensus:

@@ -24,6 +24,8 @@ if TYPE_CHECKING:
     from arignote.replica.base import Replica
 
 _WHAT = "the weights that the script has replaced"
+_ALIKE = 8
+"""Changes are of about one size if the largest is less than so many times the smallest."""
 
 
 class Part(NamedTuple):
@@ -39,6 +41,14 @@ class Part(NamedTuple):
 
 
 Values: TypeAlias = "dict[Part, torch.Tensor]"
+
+
+class Replacements(dict[Part, "torch.Tensor"]):
+    """The values to which this worker's script has set tensors, until the workers agree on them."""
+
+    edit_size = 0.0
+    """The size of the largest change that the script has lately made between two steps, whether or
+    not that counted as a replacement. It is infinite if the weights did not stay similar."""
 
 
 def parts_of(replica: Replica) -> list[Part]:
@@ -93,7 +103,7 @@ def means_of(own: Values, replica: Replica, comm: Communicator) -> tuple[Values,
     return means, lacking
 
 
-def share(starts: Values, replica: Replica, comm: Communicator) -> Values:
+def share(starts: Replacements, replica: Replica, comm: Communicator) -> Values:
     """Return what the replaced tensors start from, equal on all workers; collective.
 
     Workers that have not replaced a tensor get what the others have made of it since.
@@ -101,6 +111,7 @@ def share(starts: Values, replica: Replica, comm: Communicator) -> Values:
     Args:
         starts: the new values of the tensors that this worker has replaced.
     """
+    _drop_borderline_edits(starts, comm)
     agreed, lacking = means_of(starts, replica, comm)
     if lacking:
         trained = read(replica.parameters, (part for part in lacking if part in starts))
@@ -113,6 +124,20 @@ def share(starts: Values, replica: Replica, comm: Communicator) -> Values:
                 "parameters from them: to replace frozen ones and buffers too, load on all workers"
             )
     return agreed
+
+
+def _drop_borderline_edits(starts: Replacements, comm: Communicator) -> None:
+    """If all workers have made changes of about one size, keep only what all call replaced.
+
+    The same change, such as the step of a Lookahead, may be just above the limit on one worker and
+    just below it on another. That other worker must not lose its work to a load that never was.
+    """
+    sizes, parts = zip(*comm.allgather_object([starts.edit_size, list(starts)], _WHAT), strict=True)
+    if not 0 < max(sizes) < _ALIKE * min(sizes):
+        return
+    of_all = set.intersection(*({Part(*place) for place in theirs} for theirs in parts))
+    for part in starts.keys() - of_all:
+        del starts[part]
 
 
 def is_clipping(old: Array, new: Array) -> bool:

@@ -15,6 +15,7 @@ either a part of the step, such as clipping, or a replacement, of which the rule
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -25,6 +26,7 @@ import numpy as np
 import torch
 
 from arignote.base.accelerator import Reading
+from arignote.base.log import logger
 from arignote.exchange.vector_messages import Array
 from arignote.replica.base import by_dtype
 from arignote.replica.module_replica import ModuleReplica
@@ -41,6 +43,13 @@ _REMEMBERED_STEPS = 8
 """A change that was a part of a step counts as recent for so many steps."""
 _SIMILAR = 0.7
 """Weights are similar if the cosine between them is larger than this."""
+_LONGEST_DELAY = 8
+"""The workers may need so many steps beyond a period to agree on replaced weights."""
+_HABITUAL = 3
+_OVERWRITES = (
+    "the script has overwritten the weights between two steps several times; if it takes them from "
+    "a copy of its own, as a Lookahead does, that undoes a part of the exchange: use the rule bsp"
+)
 
 
 class ReplacedWeights:
@@ -56,6 +65,9 @@ class ReplacedWeights:
         self._is_on_cpu = all(tensor.is_cpu for tensor in replica.trained)
         self._early: Reading | None = None
         """The sample from the beginning of the last backward pass."""
+        self._edits: deque[tuple[int, float]] = deque()
+        """The step and the size of each change that the workers may not have compared yet."""
+        self._overwrites = 0
         self._rows = SetRows(replica.module, self._tensors) if rule._distorts_edits else None
         self._forget()
         self._lengths = np.array([len(view) for view in self._views])
@@ -157,12 +169,27 @@ class ReplacedWeights:
         else:
             self._before = self._sample()
         parts, size = self._judge(self._before)
+        self._note_edit(parts, size)
         self._recent = [(earlier, left - 1) for earlier, left in self._recent if left > 1]
         if size:
             # What looks like a replacement may be the first of a change after every step.
             steps = 1 if parts else _REMEMBERED_STEPS
             self._recent.append((size, steps * len(self._replica.optimizers)))
         return parts
+
+    def _note_edit(self, parts: list[Part], size: float) -> None:
+        """Let the rule know how much the script has changed since the workers last agreed."""
+        rule = self._rule
+        if size or parts:
+            self._edits.append((rule.steps, size or math.inf))
+        oldest = rule.steps - rule.options.steps_apart - _LONGEST_DELAY
+        while self._edits and self._edits[0][0] < oldest:
+            self._edits.popleft()
+        rule._replaced_weights.edit_size = max((size for _, size in self._edits), default=0.0)
+        if size and parts:
+            self._overwrites += 1
+            if self._overwrites == _HABITUAL and rule.comm.rank == 0 and rule.comm.size > 1:
+                logger.warning(_OVERWRITES)
 
     def _judge(self, sample: Reading) -> tuple[list[Part], float]:
         """Return the parts that are replaced in `sample`, and the size of a change to remember."""
@@ -274,6 +301,8 @@ class ReplacedWeights:
             state["last_sample"] = self._after.get()
         if self._recent:
             state["recent_changes"] = [list(change) for change in self._recent]
+        if self._edits:
+            state["edits"] = [[step, size] for step, size in self._edits if size < math.inf]
         return state
 
     def restore(self, states: Sequence[dict[str, Any]], *, same_workers: bool) -> None:
@@ -303,6 +332,7 @@ class ReplacedWeights:
         self._steps.extend(zip(readings[::2], readings[1::2], strict=True))
         if same_workers and "last_sample" in own:
             self._after = Reading(own["last_sample"])
+        self._edits = deque((int(step), float(size)) for step, size in own.get("edits", ()))
         changes = own.get("recent_changes", ())
         self._recent = [(float(size), int(left)) for size, left in changes]
 
