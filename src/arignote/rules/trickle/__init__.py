@@ -50,37 +50,20 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
-import numpy as np
 from pydantic import Field
 
 from arignote.base.errors import UserError
 from arignote.base.lazy import torch
-from arignote.exchange.base import size_text
 from arignote.rules import replaced
 from arignote.rules.base import RuleOptions, StepInput, StepResult
 from arignote.rules.consensus import restored
 from arignote.rules.periodic import Lockstep
-from arignote.rules.replaced import Part
-from arignote.rules.trickle import amount
 from arignote.rules.trickle.amount import Amount
-from arignote.rules.trickle.code import (
-    MOST_HEIGHT,
-    Code,
-    Coefficients,
-    Slots,
-    Vectors,
-    divide_up,
-    step_of,
-)
-from arignote.rules.trickle.transport import (
-    HEADER_BYTES,
-    RATE_BYTES,
-    SAMPLE_ELEMENTS,
-    AllGather,
-    Flags,
-    Transport,
-)
-from arignote.rules.trickle.weight_decay import decay_rates
+from arignote.rules.trickle.choice import Choice
+from arignote.rules.trickle.code import MOST_HEIGHT, Coefficients
+from arignote.rules.trickle.coefficients import coefficients_for, disagreement_for, stretch_for
+from arignote.rules.trickle.transport import AllGather, Flags, Transport
+from arignote.rules.trickle.weights import Weights
 
 if TYPE_CHECKING:
     from arignote.config.settings import Settings
@@ -89,13 +72,6 @@ if TYPE_CHECKING:
 TRIAL_STEPS = 3
 _TRIAL = Amount(one_in=127, delay=1)
 _TRIAL_COEFFICIENTS = Coefficients(stretch=1.0, residual_decay=0.0, overshoot=1.0)
-_SEGMENT_ELEMENTS = 1 << 20
-"""Tensors that are shorter than this are encoded together, which saves calls."""
-
-_TOO_LITTLE = (
-    " · that is so little that the loss may end far above that of bsp: accumulate gradients, "
-    "because a longer step can send more"
-)
 
 
 class TrickleOptions(RuleOptions):
@@ -119,56 +95,6 @@ def _refuse_codec(name: str) -> None:
         raise UserError(
             f"trickle compresses the steps itself, and got the codec {name}: use the exchange auto"
         )
-
-
-def segments_of(tensors: Sequence[Part]) -> dict[Part, list[Part]]:
-    """Join neighboring small tensors; return each segment with its tensors."""
-    groups: list[list[Part]] = []
-    for tensor in tensors:
-        if tensor.stop == tensor.start:
-            continue
-        is_neighbor = groups and groups[-1][0].vector == tensor.vector
-        if is_neighbor and tensor.stop - groups[-1][0].start <= _SEGMENT_ELEMENTS:
-            groups[-1].append(tensor)
-        else:
-            groups.append([tensor])
-    return {group[0]._replace(stop=group[-1].stop): group for group in groups}
-
-
-def _set_before(before: torch.Tensor, weights: torch.Tensor, decay_rate: float) -> None:
-    """Set `before` to what weight decay alone will make of `weights`."""
-    if weights.dtype == before.dtype:
-        torch.mul(weights, 1 - decay_rate, out=before)
-    else:
-        # The optimizer rounds its product to 16 bits too, and `before` must keep its lower bits.
-        before.add_(step_of(weights * (1 - decay_rate), before))
-
-
-def coefficients_for(one_in: int, stretch: float, disagreement: float) -> Coefficients:
-    """Return s, k and c. The constants come from a search with a small GPT."""
-    root = math.sqrt(one_in)
-    residual_decay = 0.4 / root * min(1.0, 2 * disagreement) ** 2
-    overshoot = max(1.0, 2 - 2 / root)
-    return Coefficients(stretch, residual_decay, overshoot)
-
-
-def stretch_for(steps: torch.Tensor, shares: Sequence[float]) -> float:
-    """Return sqrt(r) for some elements of each sender's step, of shape (senders, elements)."""
-    values = steps.double()
-    weights = torch.tensor(shares, dtype=torch.float64, device="cpu")
-    mean_square = float((values.square().sum(1) * weights).sum())
-    if not 0 < mean_square < math.inf:
-        return 1.0
-    square_of_mean = float((values * weights[:, None]).sum(0).square().sum())
-    # Steps that oppose each other count as independent noise, which bounds the stretch.
-    square_of_noise = mean_square * float(weights.square().sum())
-    return math.sqrt(mean_square / max(square_of_mean, square_of_noise))
-
-
-def disagreement_for(stretch: float, shares: Sequence[float]) -> float:
-    """Return a for the result of `stretch_for`: 0 for equal steps, and 1 for pure noise."""
-    ratio_of_noise = 1 / sum(share**2 for share in shares)
-    return (stretch**2 - 1) / (ratio_of_noise - 1)
 
 
 class Trickle(Lockstep):
@@ -204,18 +130,7 @@ class Trickle(Lockstep):
             host_comm = self._rule_within_host.comm
         self._transport = Transport(self.comm, host_comm, self.exchange.link.mbit)
         self.exchange.announcement = {}
-        self._tensors = replaced.parts_of(replica)
-        self._segments = segments_of(self._tensors)
-        self._decay_rates = [0.0] * len(self._tensors)
-        """The rate of weight decay of each tensor in the current step."""
-        self._common: list[torch.Tensor] = []
-        """z, in at least float32. A single sender does not need it."""
-        if self._transport.senders > 1:
-            for vector in replica.parameters:
-                dtype = torch.promote_types(vector.dtype, torch.float32)
-                self._common.append(vector.to(dtype, copy=True))
-        self._before = [vector.clone() for vector in self._common]
-        """What the optimizer's step is measured from. For 16-bit weights, it has lower bits too."""
+        self._weights = Weights(replica, self._transport)
         self._consensus_weights: Sequence[torch.Tensor] = ()
         """The replica's weights within `consensus`, and empty outside of it."""
         self._is_step_prepared = False
@@ -228,28 +143,19 @@ class Trickle(Lockstep):
 
     def _begin_trial(self) -> None:
         """Forget the amount, so that the next steps are timed in order to choose it."""
-        self._amount: Amount | None = None
+        given = Amount(self.options.one_in, self.options.delay)
+        self._choice = Choice(given, self._transport, self._weights.message_bytes)
         self._stretch = 1.0
-        self._trial_steps = 0
         self._step_ended = -math.inf
-        self._fastest_seconds = math.inf
-        self._allocate_messages(_TRIAL)
+        self._weights.allocate_messages(_TRIAL)
 
-    def _allocate_messages(self, sent: Amount) -> None:
-        self._code = self._code_for(sent.one_in)
-        # A step writes its message while those of `delay` earlier steps are still needed.
-        self._transport.reserve(sent.delay + 1, self._code.message_bytes, len(self._tensors))
-
-    def _code_for(self, one_in: int) -> Code:
-        lengths = [segment.stop - segment.start for segment in self._segments]
-        return Code(one_in, lengths, HEADER_BYTES)
-
-    def _message_bytes(self, one_in: int) -> int:
-        return self._code_for(one_in).message_bytes + RATE_BYTES * len(self._tensors)
+    def _use_amount(self, chosen: Amount) -> None:
+        self._weights.allocate_messages(chosen)
+        self.exchange.announcement = self._choice.announcement
 
     def adopt(self, replica: Replica) -> None:
         self._drop_messages()
-        for copies in (self._common, self._before):
+        for copies in (self._weights.common, self._weights.before):
             for copy, vector in zip(copies, replica.parameters, strict=False):
                 copy.copy_(vector)
 
@@ -261,23 +167,16 @@ class Trickle(Lockstep):
     def _restart_from(self, replica: Replica, starts: replaced.Values) -> None:
         if self._transport.senders > 1:
             self._drop_messages()
-            replaced.write(self._common, starts)
-            replaced.write(self._before, replaced.read(replica.parameters, starts))
+            replaced.write(self._weights.common, starts)
+            replaced.write(self._weights.before, replaced.read(replica.parameters, starts))
 
     def _before_optimizers(self, replica: Replica) -> None:
-        """Add the script's changes and the coming weight decay to `_before`, so that d has none."""
         if self._consensus_weights:
             raise UserError("optimizer.step() within replica.consensus(): leave that block first")
         if self._is_step_prepared or self._transport.senders == 1:
             return
         self._is_step_prepared = True
-        self._decay_rates = decay_rates(replica)
-        rates = dict(zip(self._tensors, self._decay_rates, strict=True))
-        for segment, tensors in self._segments.items():
-            with replica.editing(segment.vector, slice(segment.start, segment.stop)) as joined:
-                lengths = [tensor.stop - tensor.start for tensor in tensors]
-                for tensor, weights in zip(tensors, joined.split_with_sizes(lengths), strict=True):
-                    _set_before(tensor.of(self._before), weights, rates[tensor])
+        self._weights.prepare_step(replica)
 
     def step(self, replica: Replica, step_input: StepInput) -> StepResult:
         # In a script this was called before the first optimizer, but our own trainer does not.
@@ -289,15 +188,15 @@ class Trickle(Lockstep):
         transport = self._transport
         if transport.senders == 1:
             return self._step_without_messages(replica, step_input)
-        if self._amount is None:
+        if self._choice.amount is None:
             return self._trial_step(replica, step_input)
-        is_due, stop = self._receive(replica, self._amount)
+        is_due, stop = self._receive(replica, self._choice.amount)
         # Until messages arrive, nothing says that the workers disagree.
         measured = 1.0
         if is_due:
             measured = stretch_for(transport.samples(transport.in_flight[0]), transport.shares)
         disagreement = disagreement_for(measured, transport.shares)
-        coefficients = coefficients_for(self._amount.one_in, self._stretch, disagreement)
+        coefficients = coefficients_for(self._choice.amount.one_in, self._stretch, disagreement)
         if is_due and replica.normalizes_steps:
             # The next step uses it.
             self._stretch = measured
@@ -340,66 +239,15 @@ class Trickle(Lockstep):
 
     def _advance(self, replica: Replica, coefficients: Coefficients, *, is_due: bool) -> AllGather:
         """Do the arithmetic of a step, and return the all-gather with the new message."""
-        transport = self._transport
-        gather = transport.next_gather()
         # Until the workers agree on replaced weights, z is still that of the old ones. So these
         # tensors must keep what the optimizer has made of them.
         kept: replaced.Values = {}
         if self._replaced_weights:
             kept = replaced.read(replica.parameters, self._replaced_weights)
-        if is_due:
-            self._decay_common(transport.in_flight[0])
-        slots = self._slots_for(gather, is_due=is_due)
-        sample = self._advance_segments(replica, slots, coefficients)
-        transport.samples(gather)[transport.sender, : len(sample)] = sample
-        rates = torch.tensor(self._decay_rates, device="cpu")
-        transport.decay_rates(gather)[transport.sender] = rates
+        gather = self._weights.advance(replica, coefficients, is_due=is_due)
         if kept:
             replaced.write(replica.parameters, kept)
-        if is_due:
-            transport.in_flight.popleft()
         return gather
-
-    def _slots_for(self, new: AllGather, *, is_due: bool) -> Slots:
-        transport = self._transport
-        own = [gather.first_slot + transport.sender for gather in transport.in_flight]
-        arrived: list[int] = []
-        if is_due:
-            first = transport.in_flight[0].first_slot
-            arrived = list(range(first, first + transport.senders))
-        return Slots(own, arrived, new.first_slot + transport.sender)
-
-    def _advance_segments(
-        self, replica: Replica, slots: Slots, coefficients: Coefficients
-    ) -> torch.Tensor:
-        """Run `Code.advance` on all weights, and return evenly spaced elements of d."""
-        buffer = self._transport.buffer
-        shares = self._transport.shares
-        elements = sum(len(vector) for vector in self._common)
-        # An odd stride does not stay in one column of the usual matrices.
-        stride = divide_up(elements, SAMPLE_ELEMENTS) | 1
-        samples = []
-        passed = 0
-        for number, segment in enumerate(self._segments):
-            before = segment.of(self._before)
-            with replica.editing(segment.vector, slice(segment.start, segment.stop)) as weights:
-                sampled = slice(-passed % stride, None, stride)
-                sample = step_of(weights[sampled], before[sampled])
-                samples.append(sample.to("cpu", torch.bfloat16))
-                vectors = Vectors(weights, before, segment.of(self._common))
-                self._code.advance(number, vectors, buffer, slots, coefficients, shares)
-            passed += len(before)
-        return torch.cat(samples)
-
-    def _decay_common(self, arrived: AllGather) -> None:
-        """Shrink z by the senders' mean rates, which keeps it equal even if their rates differ."""
-        transport = self._transport
-        means = np.zeros(len(self._tensors))
-        for rates, share in zip(transport.decay_rates(arrived), transport.shares, strict=True):
-            means += share * rates.double().numpy()
-        for tensor, rate in zip(self._tensors, means.tolist(), strict=True):
-            if rate:
-                tensor.of(self._common).mul_(1 - rate)
 
     def _trial_step(self, replica: Replica, step_input: StepInput) -> StepResult:
         """Time a step, without its waits. After enough of them, choose the amount instead."""
@@ -407,11 +255,8 @@ class Trickle(Lockstep):
         result = self._send_signals(step_input).wait(f"step {self.steps}")
         self.recorder.end("sync")
         is_due, _ = self._receive(replica, _TRIAL)
-        # A process that resumes after each step never sees a whole one.
-        is_timed = math.isfinite(self._fastest_seconds)
-        is_fixed = bool(self.options.one_in and self.options.delay)
-        if self._trial_steps >= TRIAL_STEPS and (is_timed or is_fixed):
-            self._choose_amount()
+        if self._choice.trial_steps >= TRIAL_STEPS and self._choice.can_choose:
+            self._use_amount(self._choice.choose(self.comm))
             self.recorder.end("sync")
             # All workers already know of a request to stop, from `result`.
             self._after_update(replica, dataclasses.replace(step_input, stop=False))
@@ -420,47 +265,14 @@ class Trickle(Lockstep):
         gather = self._advance(replica, _TRIAL_COEFFICIENTS, is_due=is_due)
         self._send(gather, stop=False)
         self._step_ended = time.perf_counter()
-        seconds = compute_seconds + self._step_ended - begun
-        self._fastest_seconds = min(self._fastest_seconds, seconds)
-        self._trial_steps += 1
+        self._choice.note_trial_step(compute_seconds + self._step_ended - begun)
         return result
-
-    def _choose_amount(self) -> None:
-        """Fill in the options that the user has left open, alike on all workers; collective."""
-        transport = self._transport
-        given = Amount(self.options.one_in, self.options.delay)
-        if all(given):
-            self._use_amount(given, "as set")
-            return
-        own_link = None
-        if transport.uses_network:
-            most_bytes = self._message_bytes(given.one_in or amount.LADDER[0])
-            own_link = amount.measure(transport.gathers, most_bytes)
-        found = self.comm.allgather_object([self._fastest_seconds, own_link], "trickle's choice")
-        # The slowest worker sets the pace, and worker 0 is always among the senders.
-        step_seconds = max(seconds for seconds, _ in found)
-        link = amount.Link(*found[0][1])
-        chosen = amount.choose(link, step_seconds, self._message_bytes, given)
-        warning = ""
-        if chosen.one_in > amount.SPARSEST and not given.one_in:
-            warning = _TOO_LITTLE
-        self._use_amount(chosen, _reason_for_choice(link, step_seconds, transport.senders), warning)
-
-    def _use_amount(self, chosen: Amount, reason: str, warning: str = "") -> None:
-        self._amount = chosen
-        self._allocate_messages(chosen)
-        sent = (self._transport.senders - 1) * self._message_bytes(chosen.one_in)
-        message = (
-            f"trickle:one_in={chosen.one_in},delay={chosen.delay} ({reason}) · worker 0 sends "
-            f"{size_text(sent)} in a step{warning}"
-        )
-        self.exchange.announcement = {"message": message, "step_bytes": sent}
 
     def _synchronize(self) -> None:
         """Wait for the messages in flight, between two steps; collective."""
         what = f"step {self.steps + 1}"
         # The trial steps have an all-reduce, which keeps the workers at the same step.
-        if self._amount is not None and not self._is_finished:
+        if self._choice.amount is not None and not self._is_finished:
             self._transport.synchronize(what)
         self._transport.wait_for_all(what)
 
@@ -474,11 +286,11 @@ class Trickle(Lockstep):
             weights = replica.parameters
         with restored(replica, weights) as own:
             if weights:
-                self._write_consensus(weights)
-            if weights and self._segments and not enclosing:
+                self._weights.write_consensus(weights)
+            if weights and self._weights.segments and not enclosing:
                 self._worker_means.note_distance(
-                    [segment.of(weights) for segment in self._segments],
-                    [segment.of(own) for segment in self._segments],
+                    [segment.of(weights) for segment in self._weights.segments],
+                    [segment.of(own) for segment in self._weights.segments],
                     "the workers' distance",
                 )
             replica.publish_parameters()
@@ -490,17 +302,6 @@ class Trickle(Lockstep):
                 self._consensus_weights = enclosing
         if not enclosing:
             replica.free_copies()
-
-    def _write_consensus(self, weights: Sequence[torch.Tensor]) -> None:
-        transport = self._transport
-        for number, segment in enumerate(self._segments):
-            # The sum is formed in the dtype of z, which may be wider than that of the weights.
-            values = segment.of(self._common).clone()
-            for gather in transport.in_flight:
-                messages = transport.messages(gather)
-                for message, share in zip(messages, transport.shares, strict=True):
-                    self._code.add_(values, number, message, share)
-            segment.of(weights).copy_(values)
 
     def finish(self, replica: Replica) -> None:
         """See `Rule.finish`; the messages in flight stay, for `consensus`."""
@@ -516,7 +317,7 @@ class Trickle(Lockstep):
 
     def common_state(self) -> Sequence[torch.Tensor]:
         # Within `consensus`, a script saves those weights, from which all workers then start.
-        return self._consensus_weights or self._common
+        return self._consensus_weights or self._weights.common
 
     def state_dict(self) -> dict[str, Any]:
         """See `Rule.state_dict`; waits for the messages in flight, and includes them."""
@@ -525,16 +326,11 @@ class Trickle(Lockstep):
         in_flight = list(transport.in_flight)
         if self._consensus_weights:
             in_flight = []  # Those weights contain them.
-        trial_seconds = 0.0
-        if self._amount is None and math.isfinite(self._fastest_seconds):
-            trial_seconds = self._fastest_seconds
         return {
             **super().state_dict(),
-            "before": list(self._consensus_weights or self._before),
+            **self._choice.state_dict(),
+            "before": list(self._consensus_weights or self._weights.before),
             "firsts": transport.firsts,
-            "trial_steps": self._trial_steps,
-            "trial_seconds": trial_seconds,
-            "amount": list(self._amount or ()),
             "stretch": self._stretch,
             "flights": [transport.encoded(gather).clone() for gather in in_flight],
             "decay_rates": [transport.decay_rates(gather).clone() for gather in in_flight],
@@ -548,22 +344,16 @@ class Trickle(Lockstep):
                 "resume with as many workers on each host, or with another number of workers"
             )
         super().load_state_dict(state)
-        for vector, saved in zip(self._before, state["before"], strict=True):
+        for vector, saved in zip(self._weights.before, state["before"], strict=True):
             vector.copy_(saved)
         self._begin_trial()
-        self._trial_steps = int(state["trial_steps"])
         self._stretch = float(state["stretch"])
-        self._fastest_seconds = float(state.get("trial_seconds") or math.inf)
-        if state["amount"]:
-            stored = Amount(*state["amount"])
-            one_in = self.options.one_in or stored.one_in
-            delay = self.options.delay or stored.delay
-            if Amount(one_in, delay) != stored:
-                # The stored messages do not fit, so their content returns to the residual.
-                self._use_amount(Amount(one_in, delay), "as set")
-                return
-            self._use_amount(stored, "as when the run began")
-        self._load_messages(state)
+        self._choice.load_state_dict(state)
+        if self._choice.amount is not None:
+            self._use_amount(self._choice.amount)
+        # If the stored messages do not fit the options, their content returns to the residual.
+        if list(self._choice.amount or ()) == list(state["amount"]):
+            self._load_messages(state)
 
     def _load_messages(self, state: dict[str, Any]) -> None:
         transport = self._transport
@@ -583,12 +373,3 @@ class Trickle(Lockstep):
         self.steps = int(states[0]["steps"])
         self._drop_messages()
         self._begin_trial()
-
-
-def _reason_for_choice(link: amount.Link, step_seconds: float, senders: int) -> str:
-    # In an all-gather, the link carries one message for each other sender.
-    mbit = 8e-6 * link.bytes_per_second * (senders - 1)
-    return (
-        f"chosen for steps of {1e3 * step_seconds:,.0f} ms, about {mbit:,.0f} Mbit/s and "
-        f"{1e3 * link.latency_seconds:,.0f} ms of latency"
-    )
