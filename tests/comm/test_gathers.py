@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 import torch
 from thread_communicator import run_threads, thread_comms
 
@@ -23,3 +24,22 @@ def test_several_gathers_end_without_a_wait(wait_until):
 
     wanted = torch.tensor([[1, 2, 3], [11, 12, 13]])[..., None]
     assert (torch.stack(run_threads(thread_comms(3, hosts="abc"), work)) == wanted).all()
+
+
+def test_the_time_between_two_messages_leaves_out_when_their_sender_began(wait_until):
+    first, second = thread_comms(2, hosts="ab")
+    now = [0.0]
+    gathers = Gathers(first, 10, lambda: now[0])
+    rows = torch.zeros(2, 2, 10, dtype=torch.uint8)
+    header, body = (gathers.start(part, is_timed=True) for part in rows)
+    for seconds, gather in ((100.0, header), (103.0, body)):
+        now[0] = seconds
+        (arrival,) = gather.arrivals
+        wait_until(lambda a=arrival: a.missing_at == now[0], 20, "a poll misses the message")
+        second.send(rows[0, 1], 0, 1)
+        wait_until(lambda a=arrival: a.complete_at == now[0], 20, "a poll finds the message")
+    now[0] = 500.0
+    for gather in (header, body):
+        gathers.wait(gather, "a test")
+    gathers.close()
+    assert gathers.seconds_between(header, body) == pytest.approx(3, abs=0.01)
