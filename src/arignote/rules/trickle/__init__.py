@@ -34,8 +34,9 @@ keeps the workers close to z with any learning rate. What they agree on is kept:
 - Weight decay shrinks z as well as x_i, so it does not collect in u_i.
 
 The mean weighs the workers alike, whatever their batches. The first steps are timed in order to
-choose G and D; they have G = 127, D = 1, s = c = 1 and k = 0. That is so with fixed options too,
-which therefore reproduce a run that has chosen them, bit for bit.
+choose G and D; they have G = 127, D = 1, s = c = 1 and k = 0. That is so with fixed options too.
+Later, G and D follow the link and the steps (`follower.py`), unless they are fixed. At a change,
+all messages in flight are added at once.
 
 The error feedback follows Stich et al., arXiv 1809.07599, and its decay SparseLoCo (arXiv
 2508.15706). The late mean is that of Overlap-Local-SGD (Wang et al., arXiv 2002.09539).
@@ -54,6 +55,7 @@ from pydantic import Field
 
 from arignote.base.errors import UserError
 from arignote.base.lazy import torch
+from arignote.base.log import logger
 from arignote.rules import replaced
 from arignote.rules.base import RuleOptions, StepInput, StepResult
 from arignote.rules.consensus import restored
@@ -106,6 +108,8 @@ class Trickle(Lockstep):
     _agrees_in_rounds = True
     _edits_in_place = True
     _distorts_edits = False
+    _has_advised = False
+    _clock = staticmethod(time.perf_counter)
 
     @property
     def description(self) -> str:
@@ -137,6 +141,18 @@ class Trickle(Lockstep):
         self._is_finished = False
         self._begin_trial()
         replica.free_copies()
+        self._advise_two_levels()
+
+    def _advise_two_levels(self) -> None:
+        """Say once if several workers of a host each send their own messages over its link."""
+        comm = self.comm
+        shares_link = 1 < comm.host_count < self._transport.senders
+        if shares_link and comm.rank == 0 and not self._has_advised:
+            self._has_advised = True
+            logger.warning(
+                f"with trickle, each of the {comm.size} workers on {comm.host_count} hosts sends "
+                "its own messages over the link: use bsp/trickle, which sends one for each host"
+            )
 
     def exchanged(self, replica: Replica) -> tuple[torch.Tensor, ...]:
         return ()
@@ -147,10 +163,11 @@ class Trickle(Lockstep):
         self._choice = Choice(given, self._transport, self._weights.message_bytes)
         self._stretch = 1.0
         self._step_ended = -math.inf
+        self._wait_ended = -math.inf
         self._weights.allocate_messages(_TRIAL)
 
     def _use_amount(self, chosen: Amount) -> None:
-        self._weights.allocate_messages(chosen)
+        self._weights.allocate_messages(chosen, is_timed=self._choice.follows_link)
         self.exchange.announcement = self._choice.announcement
 
     def adopt(self, replica: Replica) -> None:
@@ -190,7 +207,11 @@ class Trickle(Lockstep):
             return self._step_without_messages(replica, step_input)
         if self._choice.amount is None:
             return self._trial_step(replica, step_input)
+        if self._choice.follows_link:
+            self._weights.wait_for_devices()
+        step_seconds = self._clock() - self._wait_ended
         is_due, stop = self._receive(replica, self._choice.amount)
+        self._wait_ended = self._clock()
         # Until messages arrive, nothing says that the workers disagree.
         measured = 1.0
         if is_due:
@@ -201,9 +222,42 @@ class Trickle(Lockstep):
             # The next step uses it.
             self._stretch = measured
             self.recorder.note("stretch", self._stretch)
-        gather = self._advance(replica, coefficients, is_due=is_due)
+        chosen = None
+        if is_due:
+            chosen = self._choice.follow(transport.timing(transport.in_flight[0]), self.steps)
+        if chosen is None:
+            gather = self._advance(replica, coefficients, is_due=is_due)
+        else:
+            stop = self._receive_all()
+            gather = self._advance_to(chosen, replica, coefficients)
+        transport.write_timing(gather, step_seconds)
         self._send(gather, step_input.stop)
         return dataclasses.replace(step_input.alone(), stop=stop)
+
+    def _receive_all(self) -> bool:
+        """Wait for all messages in flight, which ends a backlog; return whether to stop."""
+        transport = self._transport
+        transport.wait_for_all(f"step {self.steps}")
+        self.recorder.end("comm")
+        # A worker with replaced weights says so again in its next message.
+        return any(transport.flags(gather).stop for gather in transport.in_flight)
+
+    def _advance_to(
+        self, chosen: Amount, replica: Replica, coefficients: Coefficients
+    ) -> AllGather:
+        """Do what `_advance` does, but add all messages, and encode the new one as `chosen`."""
+        transport = self._transport
+        # Only the first pass finds a step d. What a pass encodes stays in the residual, unless it
+        # is sent.
+        first = self._advance(replica, coefficients, is_due=True)
+        samples = transport.samples(first)[transport.sender].clone()
+        while transport.in_flight:
+            self._advance(replica, coefficients, is_due=True)
+        self._use_amount(chosen)
+        without_step = coefficients_for(chosen.one_in, stretch=1.0, disagreement=0.0)
+        gather = self._advance(replica, without_step, is_due=False)
+        transport.samples(gather)[transport.sender] = samples
+        return gather
 
     def _receive(self, replica: Replica, sent: Amount) -> tuple[bool, bool]:
         """Wait for the messages that are due; return whether to add them, and whether to stop."""
@@ -251,7 +305,8 @@ class Trickle(Lockstep):
 
     def _trial_step(self, replica: Replica, step_input: StepInput) -> StepResult:
         """Time a step, without its waits. After enough of them, choose the amount instead."""
-        compute_seconds = time.perf_counter() - self._step_ended
+        self._weights.wait_for_devices()
+        compute_seconds = self._clock() - self._step_ended
         result = self._send_signals(step_input).wait(f"step {self.steps}")
         self.recorder.end("sync")
         is_due, _ = self._receive(replica, _TRIAL)
@@ -261,10 +316,10 @@ class Trickle(Lockstep):
             # All workers already know of a request to stop, from `result`.
             self._after_update(replica, dataclasses.replace(step_input, stop=False))
             return result
-        begun = time.perf_counter()
+        begun = self._clock()
         gather = self._advance(replica, _TRIAL_COEFFICIENTS, is_due=is_due)
         self._send(gather, stop=False)
-        self._step_ended = time.perf_counter()
+        self._step_ended = self._clock()
         self._choice.note_trial_step(compute_seconds + self._step_ended - begun)
         return result
 

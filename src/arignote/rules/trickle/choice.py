@@ -9,11 +9,15 @@ from typing import TYPE_CHECKING, Any
 from arignote.exchange.base import size_text
 from arignote.rules.trickle import amount
 from arignote.rules.trickle.amount import Amount
+from arignote.rules.trickle.follower import Baseline, Follower, Timing
 
 if TYPE_CHECKING:
     from arignote.comm.base import Communicator
     from arignote.rules.trickle.transport import Transport
 
+_PRINTED_CHANGES = 10
+"""After so many lines, a change is printed only if the run has doubled its steps since the last."""
+_FEWER_LINES = " · from now on, few changes are printed"
 _TOO_LITTLE = (
     " · that is so little that the loss may end far above that of bsp: accumulate gradients, "
     "because a longer step can send more"
@@ -39,6 +43,15 @@ class Choice:
         """What is to be said about the amount, as `Exchange.announcement`."""
         self.trial_steps = 0
         self._fastest_seconds = math.inf
+        self._follower: Follower | None = None
+        self._printed_changes = 0
+        self._last_printed_step = 0
+        self._has_warned = False
+
+    @property
+    def follows_link(self) -> bool:
+        """Whether the amount may still change."""
+        return self._follower is not None
 
     def note_trial_step(self, seconds: float) -> None:
         """Count a trial step; it takes infinitely long if its beginning was not seen."""
@@ -65,17 +78,57 @@ class Choice:
         step_seconds = max(seconds for seconds, _ in found)
         link = amount.Link(*found[0][1])
         chosen = amount.choose(link, step_seconds, self._bytes_for, given)
-        warning = ""
-        if chosen.one_in > amount.SPARSEST and not given.one_in:
-            warning = _TOO_LITTLE
-        return self._use(chosen, _reason_for_choice(link, step_seconds, transport.senders), warning)
+        baseline = Baseline(step_seconds)
+        self._follower = Follower(chosen, given, self._bytes_for, link.latency_seconds, baseline)
+        reason = (
+            f"chosen for steps of {1e3 * step_seconds:,.0f} ms, about {self._rate_text(link)} and "
+            f"{1e3 * link.latency_seconds:,.0f} ms of latency"
+        )
+        return self._use(chosen, reason, self._warning_for(chosen))
 
-    def _use(self, chosen: Amount, reason: str, warning: str = "") -> Amount:
+    def follow(self, timing: Timing | None, step: int) -> Amount | None:
+        """Note the timing that all workers have received; return the amount if it changes."""
+        if self._follower is None or timing is None:
+            return None
+        found = self._follower.observe(timing)
+        if found is None:
+            return None
+        link, step_seconds = found
+        chosen = self._follower.amount
+        remark = self._warning_for(chosen)
+        is_enough = self._printed_changes >= _PRINTED_CHANGES
+        if is_enough and step < 2 * self._last_printed_step and not remark:
+            self.amount = chosen
+            self.announcement = {}
+            return chosen
+        self._printed_changes += 1
+        self._last_printed_step = step
+        if self._printed_changes == _PRINTED_CHANGES:
+            remark += _FEWER_LINES
+        reason = (
+            f"from step {step:,}, for steps of {1e3 * step_seconds:,.0f} ms and about "
+            f"{self._rate_text(link)}"
+        )
+        return self._use(chosen, reason, remark)
+
+    def _rate_text(self, link: amount.Link) -> str:
+        # In an all-gather, the link carries one message for each other sender.
+        mbit = 8e-6 * link.bytes_per_second * (self._transport.senders - 1)
+        return f"{mbit:,.0f} Mbit/s" if mbit >= 1 else f"{mbit:.1g} Mbit/s"
+
+    def _warning_for(self, chosen: Amount) -> str:
+        """Return the warning for the first amount that is too little."""
+        if self._has_warned or self._given.one_in or chosen.one_in <= amount.SPARSEST:
+            return ""
+        self._has_warned = True
+        return _TOO_LITTLE
+
+    def _use(self, chosen: Amount, reason: str, remark: str = "") -> Amount:
         self.amount = chosen
         sent = (self._transport.senders - 1) * self._bytes_for(chosen.one_in)
         message = (
             f"trickle:one_in={chosen.one_in},delay={chosen.delay} ({reason}) · worker 0 sends "
-            f"{size_text(sent)} in a step{warning}"
+            f"{size_text(sent)} in a step{remark}"
         )
         self.announcement = {"message": message, "step_bytes": sent}
         return chosen
@@ -85,10 +138,14 @@ class Choice:
         trial_seconds = 0.0
         if self.amount is None and math.isfinite(self._fastest_seconds):
             trial_seconds = self._fastest_seconds
+        timings = []
+        if self._follower is not None:
+            timings = [self._follower.latency_seconds, *self._follower.baseline]
         return {
             "trial_steps": self.trial_steps,
             "trial_seconds": trial_seconds,
             "amount": list(self.amount or ()),
+            "timings": timings,
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -99,13 +156,11 @@ class Choice:
             return
         stored = Amount(*state["amount"])
         wanted = Amount(self._given.one_in or stored.one_in, self._given.delay or stored.delay)
-        self._use(wanted, "as when the run began" if wanted == stored else "as set")
-
-
-def _reason_for_choice(link: amount.Link, step_seconds: float, senders: int) -> str:
-    # In an all-gather, the link carries one message for each other sender.
-    mbit = 8e-6 * link.bytes_per_second * (senders - 1)
-    return (
-        f"chosen for steps of {1e3 * step_seconds:,.0f} ms, about {mbit:,.0f} Mbit/s and "
-        f"{1e3 * link.latency_seconds:,.0f} ms of latency"
-    )
+        self._use(wanted, "as in the checkpoint" if wanted == stored else "as set")
+        # A run of 0.3.0 has no timings, nor has one with fixed options. It keeps its amount.
+        if state.get("timings") and not all(self._given):
+            latency_seconds, *seconds = state["timings"]
+            baseline = Baseline(*seconds)
+            self._follower = Follower(
+                wanted, self._given, self._bytes_for, latency_seconds, baseline
+            )

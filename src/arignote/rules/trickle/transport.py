@@ -1,7 +1,8 @@
 """The all-gathers of `trickle` that are in flight, and the layout of their messages.
 
 A message has a header with control flags and samples of the step, then the encoded step
-(`code.py`), and then the rates of weight decay.
+(`code.py`), and then the rates of weight decay. While the amount follows the link, its sender's
+timing travels in front of the header (`follower.py`).
 
 A sender is a worker, or all workers of a host that `bsp` keeps equal. Then only the first of them
 uses the network, and broadcasts what it receives.
@@ -19,13 +20,18 @@ from arignote.base.errors import UserError
 from arignote.base.lazy import torch
 from arignote.comm.base import Communicator
 from arignote.comm.gathers import Gather, Gathers
+from arignote.rules.trickle.follower import Timing
 
 SAMPLE_ELEMENTS = 512
 _FLAG_BYTES = 4
 HEADER_BYTES = _FLAG_BYTES + 2 * SAMPLE_ELEMENTS
 """The flags, and some elements of the step in bfloat16."""
+TIMING_BYTES = 8
+"""A slot begins with a `Timing` in float32, which is not stored with the message."""
 RATE_BYTES = 4
 """A message ends with the rate of weight decay of each tensor, in float32."""
+_POLLS_IN_A_STEP = 20
+"""So many polls time a transfer well enough."""
 
 
 class Flags(NamedTuple):
@@ -76,13 +82,24 @@ class Transport:
         self.buffer = torch.zeros(0, 0, dtype=torch.uint8, device="cpu")
         """A ring buffer with one message in each row, which is called its slot."""
         self._rates_at = 0
+        self._is_timed = False
+        self._transfer_seconds = 0.0
+        """How long the last message was arriving; 0 if that is unknown, or was already sent."""
 
-    def reserve(self, steps: int, encoded_bytes: int, tensors: int) -> None:
-        """Forget the all-gathers, which must have arrived, and make room for so many steps."""
+    def reserve(self, steps: int, encoded_bytes: int, tensors: int, *, is_timed: bool) -> None:
+        """Forget the all-gathers, which must have arrived, and make room for so many steps.
+
+        Args:
+            encoded_bytes: the size of a message with its header, but without its rates.
+            is_timed: whether the transfers are timed, and the timings are sent.
+        """
         self.in_flight.clear()
         self._rates_at = encoded_bytes
-        message_bytes = encoded_bytes + RATE_BYTES * tensors
-        self.buffer = self.buffer.new_zeros(steps * self.senders, message_bytes)
+        # On one host there is no link to follow.
+        self._is_timed = is_timed and self._comm.host_count > 1
+        self._transfer_seconds = 0.0
+        slot_bytes = TIMING_BYTES + encoded_bytes + RATE_BYTES * tensors
+        self.buffer = self.buffer.new_zeros(steps * self.senders, slot_bytes)
 
     def next_gather(self) -> AllGather:
         """Return an all-gather with free slots, which is not started yet."""
@@ -91,9 +108,13 @@ class Transport:
         after_newest = self.in_flight[-1].first_slot + self.senders
         return AllGather(after_newest % len(self.buffer))
 
-    def messages(self, gather: AllGather) -> torch.Tensor:
-        """Return a view of the messages of all senders."""
+    def slots(self, gather: AllGather) -> torch.Tensor:
+        """Return a view of the rows of `buffer` for all senders."""
         return self.buffer[gather.first_slot : gather.first_slot + self.senders]
+
+    def messages(self, gather: AllGather) -> torch.Tensor:
+        """Return a view of the messages of all senders, without their timings."""
+        return self.slots(gather)[:, TIMING_BYTES:]
 
     def encoded(self, gather: AllGather) -> torch.Tensor:
         """Return a view of the messages of all senders, without their rates of weight decay."""
@@ -112,6 +133,24 @@ class Transport:
         of_senders = self.messages(gather)[:, : len(Flags._fields)]
         return Flags(*of_senders.bool().any(0).tolist())
 
+    def _timings(self, gather: AllGather) -> torch.Tensor:
+        return self.slots(gather)[:, :TIMING_BYTES].view(torch.float32)
+
+    def timing(self, gather: AllGather) -> Timing | None:
+        """Return the longest times in an all-gather that has arrived, if all senders had some."""
+        timings = self._timings(gather).numpy()
+        if not (np.isfinite(timings).all() and timings.min() > 0):
+            return None
+        return Timing(*timings.max(0).tolist())
+
+    def write_timing(self, gather: AllGather, step_seconds: float) -> None:
+        """Put this sender's timing into an all-gather that is not started yet."""
+        if not self._is_timed:
+            return
+        self._timings(gather).numpy()[self.sender] = Timing(step_seconds, self._transfer_seconds)
+        self._transfer_seconds = 0.0
+        self.gathers.poll_every(step_seconds / _POLLS_IN_A_STEP)
+
     def send(self, gather: AllGather, flags: Flags, what: str) -> int:
         """Start an all-gather whose own slot is written; return the bytes this worker sends."""
         messages = self.messages(gather)
@@ -125,10 +164,11 @@ class Transport:
         # The timeout may have changed since the communicator was split.
         self.gathers.comm.timeout_seconds = self._comm.timeout_seconds
         self.gathers.comm.timeout_name = self._comm.timeout_name
-        parts = [messages[:, :HEADER_BYTES]]
+        first_byte = 0 if self._is_timed else TIMING_BYTES
+        parts = [self.slots(gather)[:, first_byte : TIMING_BYTES + HEADER_BYTES]]
         if not flags.leaving:
             parts.append(messages[:, HEADER_BYTES:])
-        gather.parts = [self.gathers.start(part) for part in parts]
+        gather.parts = [self.gathers.start(part, is_timed=self._is_timed) for part in parts]
         return (self.senders - 1) * sum(part.shape[1] for part in parts)
 
     def wait(self, gather: AllGather, what: str) -> None:
@@ -145,10 +185,12 @@ class Transport:
             self.gathers.wait(part, what)
             if self.flags(gather).leaving:
                 break  # A sender that leaves sends only its header.
+        if gather.parts and not self.flags(gather).leaving:
+            self._transfer_seconds = self.gathers.seconds_between(*gather.parts)
         if self._host_comm is not None:
             # The worker that uses the network must time out first, since it knows who is missing.
             self._host_comm.timeout_seconds = 2 * self._comm.timeout_seconds
-            self._host_comm.broadcast_(messages, what)
+            self._host_comm.broadcast_(self.slots(gather), what)
             self._host_comm.timeout_seconds = self._comm.timeout_seconds
         gather.has_arrived = True
         leaving = messages[:, Flags._fields.index("leaving")].tolist()

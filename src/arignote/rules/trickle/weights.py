@@ -16,6 +16,7 @@ from arignote.rules.trickle.transport import (
     HEADER_BYTES,
     RATE_BYTES,
     SAMPLE_ELEMENTS,
+    TIMING_BYTES,
     AllGather,
     Transport,
 )
@@ -68,20 +69,35 @@ class Weights:
                 self.common.append(vector.to(dtype, copy=True))
         self.before = [vector.clone() for vector in self.common]
         """What the optimizer's step is measured from. For 16-bit weights, it has lower bits too."""
+        self._message_bytes: dict[int, int] = {}
 
-    def allocate_messages(self, sent: Amount) -> None:
+    def allocate_messages(self, sent: Amount, *, is_timed: bool = False) -> None:
         """Use another amount from now on, and forget the messages, which must have arrived."""
         self._code = self._code_for(sent.one_in)
+        encoded_bytes = self._code.message_bytes - TIMING_BYTES
         # A step writes its message while those of `delay` earlier steps are still needed.
-        self._transport.reserve(sent.delay + 1, self._code.message_bytes, len(self._tensors))
+        steps = sent.delay + 1
+        self._transport.reserve(steps, encoded_bytes, len(self._tensors), is_timed=is_timed)
 
     def _code_for(self, one_in: int) -> Code:
         lengths = [segment.stop - segment.start for segment in self.segments]
-        return Code(one_in, lengths, HEADER_BYTES)
+        return Code(one_in, lengths, TIMING_BYTES + HEADER_BYTES)
 
     def message_bytes(self, one_in: int) -> int:
-        """Return the size of a message for a value of `one_in`."""
-        return self._code_for(one_in).message_bytes + RATE_BYTES * len(self._tensors)
+        """Return the size of a message for a value of `one_in`; each step asks for several."""
+        if one_in not in self._message_bytes:
+            encoded_bytes = self._code_for(one_in).message_bytes - TIMING_BYTES
+            self._message_bytes[one_in] = encoded_bytes + RATE_BYTES * len(self._tensors)
+        return self._message_bytes[one_in]
+
+    def wait_for_devices(self) -> None:
+        """Wait until the GPUs have made the step, which the encoding would wait for anyway."""
+        # This module imports torch, which the launcher must not do when it reads the options.
+        from arignote.base import accelerator
+
+        for device in {vector.device for vector in self.common}:
+            if accelerator.is_gpu(device):
+                accelerator.wait_for_stream(device)
 
     def prepare_step(self, replica: Replica) -> None:
         """Add the script's changes and the coming weight decay to `before`, so that d has none."""
@@ -156,7 +172,6 @@ class Weights:
             # The sum is formed in the dtype of z, which may be wider than that of the weights.
             values = segment.of(self.common).clone()
             for gather in transport.in_flight:
-                messages = transport.messages(gather)
-                for message, share in zip(messages, transport.shares, strict=True):
-                    self._code.add_(values, number, message, share)
+                for slot, share in zip(transport.slots(gather), transport.shares, strict=True):
+                    self._code.add_(values, number, slot, share)
             segment.of(weights).copy_(values)

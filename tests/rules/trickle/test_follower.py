@@ -1,0 +1,121 @@
+"""How trickle's amount follows a simulated link, whose time is only calculated."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import dataclass, replace
+from functools import cache
+
+import pytest
+
+from arignote.rules.trickle.amount import LADDER, Amount, Link, choose
+from arignote.rules.trickle.code import Code
+from arignote.rules.trickle.follower import Baseline, Follower, Timing
+
+OPEN = Amount(0, 0)
+LATENCY = 0.025
+
+
+@cache
+def bytes_for(one_in):
+    return Code(one_in, [80_000_000]).message_bytes
+
+
+@dataclass(frozen=True)
+class World:
+    rate: float = 1.25e6
+    work: float = 1.0
+    burst: float = 0.0
+    """The bytes that pass at once if the link has had time to rest."""
+    is_blocked: bool = False
+    """Whether a collective of the script waits behind the message in each step."""
+    noise: float = 0.0
+
+    def timing(self, amount, generator):
+        size = bytes_for(amount.one_in)
+        transfer = size / self.rate
+        if transfer < self.work:
+            transfer = max(size - self.burst, 0) / self.rate
+        transfer = transfer * generator.lognormvariate(0, self.noise) + 0.005
+        step = self.work * generator.lognormvariate(0, self.noise)
+        return Timing(step + transfer * self.is_blocked, transfer)
+
+    def best(self, fixed=OPEN):
+        return choose(Link(LATENCY, self.rate), self.work, bytes_for, fixed)
+
+
+def changes_in(*phases, fixed=OPEN):
+    """Return the step and the new amount of each change, for pairs of a world and its steps."""
+    first = phases[0][0]
+    follower = Follower(first.best(fixed), fixed, bytes_for, LATENCY, Baseline(first.work))
+    generator = random.Random(0)
+    changes = []
+    timings = []
+    for step, world in enumerate(world for world, steps in phases for _ in range(steps)):
+        timings.append(world.timing(follower.amount, generator))
+        # A transfer is seen after the delay, and its report needs as long again.
+        if len(timings) > 2 * follower.amount.delay and follower.observe(timings.pop(0)):
+            changes.append((step, follower.amount))
+            timings.clear()
+    return changes
+
+
+def rungs_between(one, other):
+    return abs(LADDER.index(one.one_in) - LADDER.index(other.one_in))
+
+
+@pytest.mark.parametrize("is_blocked", [False, True])
+@pytest.mark.parametrize("noise", [0.0, 0.1])
+@pytest.mark.parametrize("factor", [0.1, 0.4, 2.5, 10])
+@pytest.mark.parametrize("name", ["rate", "work"])
+def test_a_change_is_followed_within_30_steps(name, factor, noise, is_blocked):
+    before = World(noise=noise, is_blocked=is_blocked)
+    after = replace(before, **{name: factor * getattr(before, name)})
+    changes = changes_in((before, 50), (after, 200))
+    assert 1 <= len(changes) <= 2
+    assert 50 < changes[0][0] < 80
+    # A blocked script shows its work only as a difference.
+    assert rungs_between(changes[-1][1], after.best()) <= 1 + is_blocked
+
+
+@pytest.mark.parametrize("odd_steps", [1, 8])
+@pytest.mark.parametrize("odd", [World(work=300), World(work=0.01), World(rate=1e4)])
+def test_a_few_odd_steps_change_nothing(odd, odd_steps):
+    """They stand for validation, saving, and a large collective of the script."""
+    assert changes_in(*[(World(), 20), (odd, odd_steps)] * 5) == []
+
+
+@pytest.mark.parametrize("is_blocked", [False, True])
+@pytest.mark.parametrize("rate", [1.0e6, 1.1e6, 1.2e6, 1.3e6, 1.4e6])
+def test_noise_does_not_flap_between_neighbors(rate, is_blocked):
+    assert len(changes_in((World(rate, noise=0.15, is_blocked=is_blocked), 1000))) <= 1
+
+
+def test_a_message_that_only_fits_into_a_burst_is_tried_ever_more_rarely():
+    world = World(burst=1e7)
+    changes = changes_in((world, 2000))
+    assert [amount.one_in for _, amount in changes[1::2]] == [world.best().one_in] * 3
+    tries = changes[::2]
+    assert len(tries) == 3
+    assert all(rungs_between(amount, world.best()) <= 2 for _, amount in tries)
+
+
+def test_a_failed_try_is_not_repeated_and_does_not_hide_a_faster_link():
+    world = World(burst=5e5)
+    changes = changes_in((world, 1000), (replace(world, rate=1e7), 30))
+    assert sum(step < 1000 for step, _ in changes) == 2
+    assert changes[-1][1].one_in < changes[0][1].one_in
+
+
+def test_a_link_that_recovers_just_after_a_change_is_followed():
+    changes = changes_in((World(), 30), (World(rate=1.25e5), 14), (World(), 36))
+    assert len(changes) == 3
+    assert rungs_between(changes[-1][1], World().best()) <= 1
+
+
+@pytest.mark.parametrize("fixed", [Amount(100, 0), Amount(0, 3)])
+def test_a_fixed_option_never_changes(fixed):
+    changes = changes_in((World(), 30), (World(rate=1e8), 30), (World(rate=1e5), 30), fixed=fixed)
+    assert len(changes) == 2
+    for _, amount in changes:
+        assert amount.one_in == fixed.one_in or amount.delay == fixed.delay
