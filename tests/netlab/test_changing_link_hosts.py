@@ -1,0 +1,45 @@
+"""The messages of trickle follow a link whose rate changes during the run."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import sys
+from pathlib import Path
+
+import pytest
+from torch_launch import TORCHRUN
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
+
+SCRIPT = str(Path(__file__).parents[1] / "worker_checks/changing_link.py")
+PHASES = ("30:10:0.15", "30:1:0.15", "50:10:0.15")
+LINE = re.compile(r"trickle:one_in=\d+,delay=\d+ \((?:from step (\d+))?.* sends ([\d.]+) kB")
+
+
+def over_mpi(_):
+    run = sys.executable, "-m", "arignote", "run", "--hosts=h0:1,h1:1", "--rule=trickle"
+    return *run, "--set=launch.threads=1", "--set=launch.bind=false", SCRIPT, *PHASES
+
+
+def over_gloo(netlab):
+    variables = "ARIGNOTE_RULE=trickle", f"PYTHONPATH={netlab.environment['PYTHONPATH']}"
+    command = "env", "OMP_NUM_THREADS=1", *variables, *TORCHRUN, "--nnodes=2"
+    first, second = (
+        shlex.join([*command, f"--node-rank={rank}", "--master-addr=h0", SCRIPT, *PHASES])
+        for rank in range(2)
+    )
+    return "sh", "-ec", f"ssh h1 {shlex.quote(second)} & {first}; wait $!"
+
+
+@pytest.mark.parametrize("command", [over_mpi, over_gloo])
+def test_the_messages_shrink_with_the_link_and_grow_again(netlab, command):
+    ended = netlab("2", "10mbit", "--", *command(netlab), timeout=380)
+    sizes = {int(step or 0): float(size) for step, size in LINE.findall(ended.err)}
+
+    def size_at(step):
+        return sizes[max(changed for changed in sizes if changed <= step)]
+
+    assert size_at(60) < size_at(30) / 4, ended.err
+    assert size_at(90) > size_at(60), ended.err
+    assert size_at(110) > 3 * size_at(60), ended.err

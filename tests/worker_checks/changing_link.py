@@ -1,0 +1,50 @@
+"""A DDP script on two hosts of netlab, which changes its own link and the length of its steps.
+
+Each argument is a phase STEPS:MBIT:SECONDS. A step sleeps, so other load on the machine matters
+little. With a fourth field, each step ends with an all-reduce of the script.
+"""
+
+from __future__ import annotations
+
+import socket
+import subprocess
+import sys
+import time
+
+import torch
+import torch.distributed as dist
+
+WIDTH = 2000
+
+
+def set_rate(mbit):
+    """Limit what this host sends. Its shaper allows a burst of only a few packets."""
+    assert socket.gethostname() in ("h0", "h1"), "this script is only for the hosts of netlab"
+    shaper = f"tbf rate {mbit}mbit burst 4000 limit 400000"
+    subprocess.run(f"tc qdisc change dev eth0 root {shaper}".split(), check=True)
+
+
+def main():
+    dist.init_process_group("gloo")
+    torch.manual_seed(0)
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(WIDTH, WIDTH))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    torch.manual_seed(dist.get_rank())
+    for phase in sys.argv[1:]:
+        steps, mbit, seconds, *reduces = phase.split(":")
+        set_rate(mbit)
+        begun = time.monotonic()
+        for _ in range(int(steps)):
+            optimizer.zero_grad()
+            loss = model(torch.randn(1, WIDTH)).square().mean()
+            loss.backward()
+            time.sleep(float(seconds))
+            optimizer.step()
+            if reduces:
+                dist.all_reduce(loss.detach())
+        if dist.get_rank() == 0:
+            print(f"phase {phase} took {time.monotonic() - begun:.1f} s", flush=True)
+    dist.destroy_process_group()
+
+
+main()
