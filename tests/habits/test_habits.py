@@ -17,6 +17,7 @@ PARTS = {1: 0.1, 2: 0.45, 3: 0.45}
 """The part of the random examples for each number of workers."""
 
 FOUND = [
+    example(3, 1, 1, 1, 0, model="Sparse"),
     example(2, 13, 4, 3, 2, loss="constant_without_targets", loop="accumulated_without_sync"),
     example(2, 14, 1, loss="weighted", layer="SyncBatchNorm", loop="accumulated_without_sync"),
     example(2, 14, 1, loss="weighted_of_all_rows", loop="accumulated_without_sync"),

@@ -148,11 +148,11 @@ class _Slot:
                 mean = view + (own - own.detach())
         else:
             mean = view.detach() if self._kept is None else view.clone()
-            self.parameter.grad = mean
-            if mean is None or self.holds(mean):
-                self.published = None
-            else:
-                self.published = mean
+        self.parameter.grad = mean
+        if mean is None or self.holds(mean):
+            self.published = None
+        else:
+            self.published = mean
         if self._kept is not None:
             view.data.copy_(self._kept)
             self._kept = None
