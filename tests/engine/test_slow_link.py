@@ -13,34 +13,35 @@ from arignote.comm.base import LinkRate
 from arignote.engine.engine import Engine, StopFlag
 from arignote.recorder.phases import PHASES
 from arignote.rules.base import StepInput
+from arignote.script.replica import CHOICES
 
 SLOW_LINK = {"calc": 1.0, "sync": 1.0, "comm": 8.0}
 
 
-def run(text, hosts, phases, steps=20, exchange="auto", mbit=10, door="trainer"):
+def run(text, hosts, phases, steps=20, exchange="auto", mbit=10, rule_option="--rule {}"):
     """Return the lines with their steps, and each worker's weights and number of collectives.
 
     `phases(rank, step)` are the seconds of a step; the real ones do not count.
     """
     said = []
+    in_script = rule_option != "--rule {}"
 
     def work(comm):
         comm.link_rate = LinkRate(mbit, "measured")
         rule, replica = make(text, comm, exchange)
         rule.recorder.end = lambda phase: None
-        replica.is_ddp = door == "ddp"
 
         def event(kind, message="", **_):
             said.extend([(step + 1, message)] if kind == "warning" else [])
 
-        engine = Engine(rule, SimpleNamespace(event=event), StopFlag(), prints=door != "trainer")
+        engine = Engine(rule, SimpleNamespace(event=event), StopFlag(), rule_option=rule_option)
         for step in range(steps):
             for phase in PHASES:
                 rule.recorder.seconds[phase] += phases(comm.rank, step).get(phase, 0.0)
             x = replica.parameters[0].numpy()
             replica.gradients[0].copy_(torch.from_numpy(gradient(x, comm.rank, step)))
             step_input = StepInput(1 + (comm.rank + step) % 3)
-            if door != "trainer" and rule.exchanges_gradients:
+            if in_script and rule.exchanges_gradients:
                 engine.average(replica, step_input)
                 step_input = StepInput(step_input.samples, is_averaged=True)
             engine.step(replica, step_input)
@@ -52,16 +53,15 @@ def run(text, hosts, phases, steps=20, exchange="auto", mbit=10, door="trainer")
 
 
 @pytest.mark.parametrize(
-    ("door", "hosts", "option"),
+    ("form", "hosts", "option"),
     [
-        ("trainer", "ab", "--rule trickle"),
-        ("ddp", "aabb", "ARIGNOTE_RULE=bsp/trickle"),
-        ("attach", "ab", 'attach(..., rule="trickle")'),
+        ("--rule {}", "ab", "--rule trickle"),
+        ("ARIGNOTE_RULE={}", "aabb", "ARIGNOTE_RULE=bsp/trickle"),
+        (CHOICES.advice.rule_option, "ab", 'attach(..., rule="trickle")'),
     ],
 )
-def test_one_line_with_the_speed_and_the_option(door, hosts, option, monkeypatch):
-    monkeypatch.delenv("ARIGNOTE_STARTED", raising=False)
-    said, found, _ = run("bsp", hosts, lambda rank, step: SLOW_LINK, door=door)
+def test_one_line_with_the_speed_and_the_option(form, hosts, option):
+    said, found, _ = run("bsp", hosts, lambda rank, step: SLOW_LINK, rule_option=form)
     line = (
         "the workers wait for the link 90% of the time, so 2 hosts have about 0.2 times the speed "
         f"of one machine: {option} sends only what the link carries while a step computes, but "

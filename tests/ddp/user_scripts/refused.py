@@ -97,7 +97,8 @@ def lbfgs():
 
 
 def no_optimizer():
-    train(wrap(rule=TRICKLE), lambda: None, steps=300)
+    model = wrap(rule=TRICKLE)
+    train(model, lambda: next(model.parameters()).data.add_(0.01), steps=300)
 
 
 def sharded_module():
