@@ -10,11 +10,9 @@ from __future__ import annotations
 from contextlib import contextmanager
 from unittest.mock import patch
 
-import torch
-
 from arignote.rules import trickle
-from arignote.rules.trickle import weight_decay
-from arignote.rules.trickle.code import Code
+from arignote.rules.trickle import origins, weight_decay
+from arignote.rules.trickle.passes import tables, with_torch
 
 
 @contextmanager
@@ -23,30 +21,25 @@ def formula():
     with (
         patch.object(trickle, "disagreement_for", lambda *_: 1.0),
         patch.object(weight_decay, "rate_of", lambda *_: 0.0),
-        patch.object(Code, "advance", _advance),
+        patch.object(origins, "_is_known", lambda _: False),
+        patch.object(tables, "can_address", lambda *_: False),
+        patch.object(with_torch, "change_of", _change_of),
     ):
         yield
 
 
-def _advance(code, number, vectors, buffer, slots, coefficients, shares):
-    def decoded(row):
-        values = torch.zeros_like(vectors.common)
-        code.add_(values, number, buffer[row], 1.0)
-        return values
-
-    weights, before, common = vectors
-    in_flight = [decoded(row) for row in slots.own]
-    residual = (1 - coefficients.residual_decay) * (before - common - sum(in_flight))
-    residual += coefficients.stretch * (weights - before)
-    candidates = residual.clone()
+def _change_of(residual, step, common, blocks, coefficients):
+    slots = blocks.messages.slots
+    for slot in slots.own:
+        blocks.add_(slot, -1.0, residual)
+    change = (coefficients.stretch - 1) * step - coefficients.residual_decay * residual
+    candidates = residual + step + change
     if coefficients.overshoot > 1:
-        for message in in_flight:
-            candidates[message != 0] = 0
-    scales, codes = code._parts(buffer[slots.new], number, slice(0, len(weights)))
-    code._encode(candidates, coefficients.overshoot, scales, codes)
+        for slot in slots.own:
+            blocks.mask_(slot, candidates)
+    blocks.encode(candidates, coefficients.overshoot)
     if slots.arrived:
-        in_flight.pop(0)
-        for row, share in zip(slots.arrived, shares, strict=True):
-            common += share * decoded(row)
-    weights.copy_(common + residual + sum(in_flight))
-    before.copy_(weights)
+        for slot, share in zip(slots.arrived, blocks.messages.shares, strict=True):
+            blocks.add_(slot, share, common, change)
+        blocks.add_(slots.own[0], -1.0, change)
+    return change

@@ -112,12 +112,23 @@ class Replica(ABC):
     def editing(self, vector: int, part: slice) -> Iterator[torch.Tensor]:
         """Yield some whole tensors of `parameters[vector]`, to be changed in place.
 
-        This can avoid flat copies. Call `publish_parameters` afterwards.
+        Call `publish_parameters` afterwards.
         """
         yield self.parameters[vector][part]
 
+    def _tensors(self) -> list[torch.Tensor]:
+        """Return a tensor for each of `shapes`, whose `.data` may be changed in place.
+
+        This can avoid flat copies. Call `publish_parameters` before and after.
+        """
+        tensors = []
+        for vector, shapes in zip(self.parameters, self.shapes, strict=True):
+            parts = vector.split_with_sizes([shape.numel() for shape in shapes])
+            tensors += [part.view(shape) for part, shape in zip(parts, shapes, strict=True)]
+        return tensors
+
     def free_copies(self) -> None:
-        """Free `parameters` until their next use, if they are copies that `editing` can avoid."""
+        """Free `parameters` until their next use, if they are copies that a step does not need."""
 
     @property
     def normalizes_steps(self) -> bool:
@@ -201,11 +212,6 @@ def real(tensor: torch.Tensor) -> torch.Tensor:
     return tensor
 
 
-def is_aligned(tensor: torch.Tensor) -> bool:
-    """Return whether compiled loops can read `tensor`; one that maps a file may begin anywhere."""
-    return tensor.data_ptr() % tensor.element_size() == 0
-
-
 def memory_of(tensor: torch.Tensor) -> memoryview:
     """Return the bytes of a contiguous tensor on the CPU, which the caller must keep alive."""
     # After a call of `.numpy()`, the storage could never be resized.
@@ -271,10 +277,6 @@ class FlatCopies:
         self._allocate = allocate
         self._vectors, self._places = lay_out(self._tensors, allocate)
         self._is_current = False
-        self._starts = [(p.tensor, p.vector, p.start) for p in self._places if p.tensor.numel()]
-        """Where each tensor begins. Unlike `_places`, this keeps no vector alive after `free`."""
-        self._within: dict[tuple[int, int], list[torch.Tensor]] = {}
-        """The tensors in each part that `editing` has seen, by its vector and its start."""
 
     @property
     def vectors(self) -> tuple[torch.Tensor, ...]:
@@ -297,35 +299,6 @@ class FlatCopies:
         self._vectors = ()
         self._places = []
         self._is_current = False
-
-    @contextmanager
-    def editing(self, vector: int, part: slice) -> Iterator[torch.Tensor]:
-        """Yield the tensors in a part of a vector as one, without the copies, which are freed."""
-        self.free()
-        if (vector, part.start) not in self._within:
-            self._within[vector, part.start] = [
-                tensor
-                for tensor, number, start in self._starts
-                if number == vector and part.start <= start < part.stop
-            ]
-        tensors = self._within[vector, part.start]
-        if not all(tensor.is_contiguous() and not tensor.is_complex() for tensor in tensors):
-            # These tensors have no flat real view, so each is copied out and back on its own.
-            reals = [real(tensor.data) for tensor in tensors]
-            joined = torch.cat([tensor.reshape(-1) for tensor in reals])
-            yield joined
-            parts = joined.split_with_sizes([tensor.numel() for tensor in reals])
-            for tensor, values in zip(reals, parts, strict=True):
-                overwrite(tensor, values.view(tensor.shape))
-            return
-        flats = [tensor.data.view(-1) for tensor in tensors]
-        if len(flats) == 1 and is_aligned(flats[0]):
-            # A single tensor needs no copy at all.
-            yield flats[0]
-            return
-        joined = torch.cat(flats)
-        yield joined
-        torch.split_with_sizes_copy(joined, [flat.numel() for flat in flats], out=flats)
 
     def publish(self) -> None:
         """Copy the vectors back into the tensors, if they were read."""

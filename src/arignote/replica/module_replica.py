@@ -9,13 +9,12 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Callable, Iterable, Sequence, Set
-from contextlib import AbstractContextManager
 from typing import Any
 
 import torch
 from torch import nn
 
-from arignote.replica.base import Allocate, FlatCopies, shapes_of
+from arignote.replica.base import Allocate, FlatCopies, by_dtype, real, shapes_of
 from arignote.replica.gradients.flat import FlatGradients
 from arignote.replica.torch_replica import (
     BaseModuleReplica,
@@ -55,7 +54,7 @@ class ModuleReplica(BaseModuleReplica):
         allocate: allocates the flat vectors (a route's `allocate`).
         gradients: whether the rule exchanges gradients.
         weights: whether the rule exchanges weights.
-        in_place: whether it changes them through `editing`, and needs flat copies only rarely.
+        in_place: whether it changes them through `_tensors`, and needs flat copies only rarely.
         follows_optimizers: whether tensors that the optimizers get later are trained too, even if
             they are not the module's.
 
@@ -100,6 +99,7 @@ class ModuleReplica(BaseModuleReplica):
             self.flat_gradients = FlatGradients(self.trained, self._allocate, as_in_torch=True)
             self.gradients = self.flat_gradients.vectors
         self.shapes = shapes_of(self.trained)
+        self._in_order = [tensor for group in by_dtype(self.trained) for tensor in group]
         self._laid_out = set(map(identity, self.trained))
 
     @property
@@ -109,10 +109,11 @@ class ModuleReplica(BaseModuleReplica):
             return tuple(parameter.detach() for parameter in self.trained)
         return self.flat_weights.vectors
 
-    def editing(self, vector: int, part: slice) -> AbstractContextManager[torch.Tensor]:  # type: ignore[override]
-        if self.in_place and self.flat_weights is not None:
-            return self.flat_weights.editing(vector, part)
-        return super().editing(vector, part)
+    def _tensors(self) -> list[torch.Tensor]:
+        if not self.in_place:
+            return super()._tensors()
+        self.free_copies()
+        return [real(tensor) for tensor in self._in_order]
 
     def free_copies(self) -> None:
         if self.in_place and self.flat_weights is not None:

@@ -78,7 +78,7 @@ class Lifecycle:
     """Whether the rule calls `_agree_on_replaced` in its rounds. If not, the workers need an
     all-reduce in every step to learn whether one of them has replaced weights."""
     _edits_in_place: bool = False
-    """Whether the rule's steps use `replica.editing` instead of `replica.parameters`."""
+    """Whether the rule's steps use `replica._tensors` instead of `replica.parameters`."""
 
     def __init__(
         self,

@@ -5,8 +5,10 @@ from __future__ import annotations
 import pytest
 import torch
 
-from arignote.rules.trickle import code as module
-from arignote.rules.trickle.code import COLUMNS, Code, Coefficients, Slots, Vectors
+from arignote.rules.trickle.code import COLUMNS, Code, Coefficients, Slots
+from arignote.rules.trickle.origins import Origin
+from arignote.rules.trickle.passes.base import Messages, Step, Vector
+from arignote.rules.trickle.passes.fastest import FastestPass
 
 PLAIN = Coefficients(1.0, 0.0, 1.0)
 
@@ -15,9 +17,11 @@ def encoded(values, height, dtype=torch.float32):
     """The decoded message for a step of `values` from 0."""
     code = Code(height, [len(values)], header_bytes=8)
     buffer = torch.zeros(1, code.message_bytes, dtype=torch.uint8)
-    wide = torch.promote_types(dtype, torch.float32)
-    vectors = Vectors(values.to(dtype, copy=True), *torch.zeros(2, len(values), dtype=wide))
-    code.advance(0, vectors, buffer, Slots([], [], 0), PLAIN, [])
+    tensors = [values.to(dtype, copy=True)]
+    vector = Vector(tensors, {0: range(len(values))}, slice(0))
+    vector.common.zero_()
+    messages = Messages(code, buffer, Slots([], [], 0), [])
+    FastestPass(vector).advance(Step(tensors, [Origin()], [1.0], PLAIN), messages)
     assert not buffer[0, :8].any()
     decoded = torch.zeros(len(values))
     code.add_(decoded, 0, buffer[0], 1.0)
@@ -64,32 +68,3 @@ def test_a_step_that_is_not_finite_reaches_the_others(bad, dtype):
 def test_the_size_of_a_message(height, bytes_per_code):
     code = Code(height, [10 * height * COLUMNS, 1], header_bytes=12)
     assert code.message_bytes == 12 + 11 * (4 + COLUMNS * bytes_per_code)
-
-
-class Elsewhere(torch.Tensor):
-    """Takes the way of a tensor on a GPU."""
-
-    is_cpu = False
-
-
-@pytest.mark.parametrize("height", [3, 200])
-def test_both_ways_make_the_same_step(height, monkeypatch):
-    monkeypatch.setattr(module, "_CHUNK_ELEMENTS", 2 * height * COLUMNS + 5)
-    length = 5 * height * COLUMNS + 17
-    code = Code(height, [9, length])
-    buffer = torch.zeros(5, code.message_bytes, dtype=torch.uint8)
-    for row in range(4):
-        earlier = Vectors(randn(length, seed=row), *torch.zeros(2, length))
-        code.advance(1, earlier, buffer, Slots([], [], row), PLAIN, [])
-    found = []
-    for kind in (torch.Tensor, Elsewhere):
-        weights, before, common = randn(3, length, seed=9)
-        vectors = Vectors(weights.as_subclass(kind), before, common)
-        rows = Slots(own=[1, 3], arrived=[0, 1, 2], new=4)
-        code.advance(1, vectors, buffer, rows, Coefficients(1.3, 0.9, 1.4), [0.5, 0.2, 0.3])
-        message = torch.zeros(length)
-        code.add_(message, 1, buffer[4], 1.0)
-        found.append((weights, before, common, message))
-    compiled, by_torch = found
-    assert torch.equal(compiled[2], by_torch[2])
-    torch.testing.assert_close(compiled, by_torch, rtol=1e-5, atol=1e-5)

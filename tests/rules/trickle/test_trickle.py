@@ -293,7 +293,7 @@ class Mixed(nn.Module):
 
 @pytest.mark.parametrize("segment", [50, 1 << 20])
 def test_a_mixed_module_with_a_scaler_that_skips_on_one_worker(segment, monkeypatch):
-    monkeypatch.setattr(trickle.weights, "_SEGMENT_ELEMENTS", segment)
+    monkeypatch.setattr("arignote.rules.trickle.weights._SEGMENT_ELEMENTS", segment)
     torch.manual_seed(0)
     first = Mixed()
 
@@ -334,7 +334,7 @@ def test_what_a_script_does_after_the_step_is_not_stretched(keeps_step, monkeypa
     def work(comm):
         run = Run(comm, "trickle:one_in=31,delay=1", kind=torch.optim.Adam, keeps_step=keeps_step)
         run.train(50, rate=0.005, after=prune).end()
-        return run.rule._weights.before[0].abs().max()
+        return flat(run.module).abs().max()
 
     monkeypatch.setattr(trickle, "stretch_for", lambda *_: 2.8)
     assert on_workers(work, 2).max() < 2

@@ -53,6 +53,13 @@ def copy_parts(vector: torch.Tensor, tensors: list[torch.Tensor]) -> None:
     torch._foreach_copy_(tensors, _utils._unflatten_dense_tensors(vector, tensors))
 
 
+def for_each(operation: str, tensors: Sequence[torch.Tensor], *arguments: Sequence[Any]) -> None:
+    """Apply an operation such as `mul_` to each tensor; a GPU needs few launches for all."""
+    if tensors:
+        with torch.no_grad():
+            getattr(torch, f"_foreach_{operation}")(tensors, *arguments)
+
+
 def share_gpu_memory(storage: Any) -> list[Any]:
     """Return the fields with which another process can call `open_gpu_memory`."""
     return list(storage._share_cuda_()[1:])

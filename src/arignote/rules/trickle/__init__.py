@@ -65,7 +65,6 @@ from arignote.rules.trickle.choice import Choice
 from arignote.rules.trickle.code import MOST_HEIGHT, Coefficients
 from arignote.rules.trickle.coefficients import coefficients_for, disagreement_for, stretch_for
 from arignote.rules.trickle.transport import AllGather, Flags, Transport
-from arignote.rules.trickle.weights import Weights
 
 if TYPE_CHECKING:
     from arignote.config.settings import Settings
@@ -127,6 +126,9 @@ class Trickle(Lockstep):
         Raises:
             UserError: the exchange has a lossy codec.
         """
+        # This module imports torch, which the launcher must not do when it reads the options.
+        from arignote.rules.trickle.weights import Weights
+
         _refuse_codec(self.exchange.codec.name)
         super().start(replica)
         host_comm = None
@@ -172,9 +174,7 @@ class Trickle(Lockstep):
 
     def adopt(self, replica: Replica) -> None:
         self._drop_messages()
-        for copies in (self._weights.common, self._weights.before):
-            for copy, vector in zip(copies, replica.parameters, strict=False):
-                copy.copy_(vector)
+        self._weights.adopt(replica)
 
     def _drop_messages(self) -> None:
         """Drop the messages in flight, whose content returns to the residual; collective."""
@@ -184,8 +184,7 @@ class Trickle(Lockstep):
     def _restart_from(self, replica: Replica, starts: replaced.Values) -> None:
         if self._transport.senders > 1:
             self._drop_messages()
-            replaced.write(self._weights.common, starts)
-            replaced.write(self._weights.before, replaced.read(replica.parameters, starts))
+            self._weights.restart_from(starts)
 
     def _before_optimizers(self, replica: Replica) -> None:
         if self._consensus_weights:
@@ -384,7 +383,7 @@ class Trickle(Lockstep):
         return {
             **super().state_dict(),
             **self._choice.state_dict(),
-            "before": list(self._consensus_weights or self._weights.before),
+            **self._weights.state_dict(is_consensus=bool(self._consensus_weights)),
             "firsts": transport.firsts,
             "stretch": self._stretch,
             "flights": [transport.encoded(gather).clone() for gather in in_flight],
@@ -399,8 +398,7 @@ class Trickle(Lockstep):
                 "resume with as many workers on each host, or with another number of workers"
             )
         super().load_state_dict(state)
-        for vector, saved in zip(self._weights.before, state["before"], strict=True):
-            vector.copy_(saved)
+        self._weights.load_state_dict(state)
         self._begin_trial()
         self._stretch = float(state["stretch"])
         self._choice.load_state_dict(state)

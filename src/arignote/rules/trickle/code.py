@@ -11,10 +11,6 @@ fitted by least squares, so subtracting a message never makes a block longer. Ze
 
 With an overshoot, an element is not sent again while it is in flight. Otherwise a weight that the
 script or a steep loss holds in place would swing between the workers, further each time.
-
-`advance` has all the arithmetic of a step. On CPUs it is one compiled pass, block by block in the
-cache. GPUs and 16-bit weights get the same from operations of torch. Both ways decode a message to
-bitwise identical values, which keeps the common weights equal on all workers.
 """
 
 from __future__ import annotations
@@ -35,10 +31,6 @@ MOST_HEIGHT = 8191
 _SCALE_BYTES = 4
 _ROUNDING_MARGIN = 0.49
 """The largest element of a block is scaled to L plus this, which still rounds to L."""
-_DECAY_LIMIT = 4.0
-"""An element of the residual decays by at most so many times the size of its step."""
-_CHUNK_ELEMENTS = 1 << 23
-"""Torch's operations take so many elements at a time, which bounds their temporary memory."""
 
 _Values: TypeAlias = npt.NDArray[Any]
 """Weights or their changes, in float32 or float64."""
@@ -51,17 +43,6 @@ class Coefficients(NamedTuple):
     stretch: float
     residual_decay: float
     overshoot: float
-
-
-class Vectors(NamedTuple):
-    """One worker's versions of some weights, all of which a step changes."""
-
-    weights: torch.Tensor
-    """The model's weights, after the optimizer's step."""
-    before: torch.Tensor
-    """What that step is measured from, in at least float32."""
-    common: torch.Tensor
-    """What the messages of all workers add up to."""
 
 
 class Slots(NamedTuple):
@@ -93,29 +74,29 @@ class Code:
         self.height = height
         self._block_elements = height * COLUMNS
         if height < 128:
-            self._dtype = torch.uint8
-            self._levels = 127 // height
+            self.dtype = torch.uint8
+            self.levels = 127 // height
         else:
-            self._dtype = torch.int16
-            self._levels = min(127, 16383 // height)
+            self.dtype = torch.int16
+            self.levels = min(127, 16383 // height)
         block_counts = [divide_up(length, self._block_elements) for length in lengths]
         codes_at = header_bytes + sum(block_counts) * _SCALE_BYTES
-        self.message_bytes = codes_at + sum(block_counts) * COLUMNS * self._dtype.itemsize
-        self._starts: list[tuple[int, int]] = []
+        self.message_bytes = codes_at + sum(block_counts) * COLUMNS * self.dtype.itemsize
+        self.starts: list[tuple[int, int]] = []
         """The index of the first scale and of the first code of each vector."""
         scale_index = header_bytes // _SCALE_BYTES
-        code_index = codes_at // self._dtype.itemsize
+        code_index = codes_at // self.dtype.itemsize
         for blocks in block_counts:
-            self._starts.append((scale_index, code_index))
+            self.starts.append((scale_index, code_index))
             scale_index += blocks
             code_index += blocks * COLUMNS
         self._tables_on: dict[torch.device, list[torch.Tensor]] = {}
 
     @cached_property
-    def _tables(self) -> tuple[_Integers, Floats]:
+    def tables(self) -> tuple[_Integers, Floats]:
         """For each code, where its row begins in a block, and the multiple that it stands for."""
-        rest, sign = np.divmod(np.arange(2 * self.height * self._levels), 2)
-        rows, level = np.divmod(rest, self._levels)
+        rest, sign = np.divmod(np.arange(2 * self.height * self.levels), 2)
+        rows, level = np.divmod(rest, self.levels)
         # The code 0 comes first. It adds 0 to the first row.
         offsets = np.append(0, rows * COLUMNS)
         multiples = np.append(0, (level + 1) * (1 - 2 * sign))
@@ -127,127 +108,32 @@ class Code:
         """Return the scales (blocks,) and the codes (blocks, 64) for a part of vector `number`."""
         first = divide_up(part.start, self._block_elements)
         stop = divide_up(part.stop, self._block_elements)
-        scales_at, codes_at = self._starts[number]
+        scales_at, codes_at = self.starts[number]
         scales = message.view(torch.float32)[scales_at + first : scales_at + stop]
-        codes = message.view(self._dtype)[codes_at + first * COLUMNS : codes_at + stop * COLUMNS]
+        codes = message.view(self.dtype)[codes_at + first * COLUMNS : codes_at + stop * COLUMNS]
         return scales, codes.view(-1, COLUMNS)
+
+    def decode(self, codes: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return the index and the multiple that each code of shape (..., blocks, 64) sends."""
+        device = codes.device
+        if device not in self._tables_on:
+            self._tables_on[device] = [torch.from_numpy(table).to(device) for table in self.tables]
+        offsets, multiples = self._tables_on[device]
+        index = codes.long()
+        block_starts = torch.arange(codes.shape[-2], device=device)[:, None] * self._block_elements
+        places = block_starts + offsets[index] + torch.arange(COLUMNS, device=device)
+        return places, multiples[index]
 
     def add_(
         self, values: torch.Tensor, number: int, message: torch.Tensor, share: float, start: int = 0
     ) -> None:
         """Add `share` times a message to `values`, which are vector `number` from `start` on."""
-        device = values.device
-        if device not in self._tables_on:
-            self._tables_on[device] = [torch.from_numpy(table).to(device) for table in self._tables]
-        offsets, multiples = self._tables_on[device]
         scales, codes = self._parts(message, number, slice(start, start + len(values)))
-        index = codes.to(device).long()
-        changes = multiples[index] * (scales.to(device) * share)[:, None]
-        block_starts = torch.arange(len(scales), device=device)[:, None] * self._block_elements
-        places = block_starts + offsets[index] + torch.arange(COLUMNS, device=device)
+        places, multiples = self.decode(codes.to(values.device))
+        changes = multiples * (scales.to(values.device) * share)[:, None]
         # The columns behind the end of a vector only have zeros, which may be added anywhere.
         places.clamp_(max=len(values) - 1)
         values.index_add_(0, places.flatten(), changes.flatten().to(values.dtype))
-
-    def advance(
-        self,
-        number: int,
-        vectors: Vectors,
-        buffer: torch.Tensor,
-        slots: Slots,
-        coefficients: Coefficients,
-        shares: Sequence[float],
-    ) -> None:
-        """Encode the step of vector `number`, and add the messages that have arrived.
-
-        Args:
-            buffer: messages as the rows of a matrix of bytes, on the CPU.
-            shares: the weight of each sender in the mean.
-        """
-        if vectors.weights.is_cpu and vectors.weights.dtype == vectors.before.dtype:
-            self._advance_compiled(number, vectors, buffer, slots, coefficients, shares)
-            return
-        chunk_elements = _CHUNK_ELEMENTS - _CHUNK_ELEMENTS % self._block_elements
-        for start in range(0, len(vectors.weights), chunk_elements):
-            chunk = Vectors(*(vector[start : start + chunk_elements] for vector in vectors))
-            self._advance_with_torch(number, start, chunk, buffer, slots, coefficients, shares)
-
-    def _advance_compiled(
-        self,
-        number: int,
-        vectors: Vectors,
-        buffer: torch.Tensor,
-        slots: Slots,
-        coefficients: Coefficients,
-        shares: Sequence[float],
-    ) -> None:
-        # This module imports torch, which the launcher must not do when it reads the options.
-        from arignote.replica.base import memory_of
-
-        dtype = np.float32 if vectors.weights.dtype == torch.float32 else np.float64
-        weights, before, common = (np.frombuffer(memory_of(vector), dtype) for vector in vectors)
-        scales_at, codes_at = self._starts[number]
-        offsets, multiples = self._tables
-        _one_pass(
-            weights,
-            before,
-            common,
-            buffer.view(torch.float32).numpy(),
-            buffer.view(self._dtype).numpy(),
-            scales_at,
-            codes_at,
-            np.array(slots.own, np.int64),
-            np.array(slots.arrived, np.int64),
-            slots.new,
-            np.array(coefficients, np.float32),
-            np.array(shares, np.float32),
-            offsets,
-            multiples,
-            self.height,
-            self._levels,
-        )
-
-    def _advance_with_torch(
-        self,
-        number: int,
-        start: int,
-        chunk: Vectors,
-        buffer: torch.Tensor,
-        slots: Slots,
-        coefficients: Coefficients,
-        shares: Sequence[float],
-    ) -> None:
-        """Do what `_one_pass` does, for the elements of vector `number` from `start` on."""
-        weights, before, common = chunk
-        residual = before - common
-        is_in_flight = torch.zeros_like(residual, dtype=torch.bool)
-        for slot in slots.own:
-            sent = torch.zeros_like(residual)
-            self.add_(sent, number, buffer[slot], 1.0, start)
-            residual.sub_(sent)
-            is_in_flight.logical_or_(sent)
-
-        step = step_of(weights, before)
-        limit = step.abs().mul_(_DECAY_LIMIT)
-        decay = (residual * coefficients.residual_decay).clamp_(-limit, limit)
-        change = step.mul(coefficients.stretch - 1).sub_(decay)
-        residual.add_(step).add_(change)
-
-        if coefficients.overshoot > 1:
-            residual.masked_fill_(is_in_flight, 0)
-        scales, codes = self._parts(buffer[slots.new], number, slice(start, start + len(weights)))
-        self._encode(residual, coefficients.overshoot, scales, codes)
-
-        if slots.arrived:
-            for slot, share in zip(slots.arrived, shares, strict=True):
-                self.add_(common, number, buffer[slot], share, start)
-                self.add_(change, number, buffer[slot], share, start)
-            self.add_(change, number, buffer[slots.own[0]], -1.0, start)
-        if weights.dtype != before.dtype:
-            # Changes that are too small for 16 bits add up in the lower bits of `before`.
-            change.add_(before - before.to(weights.dtype))
-        torch.add(change, weights, out=before)
-        weights.copy_(before)
 
     def _encode(
         self, values: torch.Tensor, overshoot: float, scales: torch.Tensor, codes: torch.Tensor
@@ -262,17 +148,12 @@ class Code:
         picked = blocks.gather(1, rows[:, None].long())[:, 0]
 
         sizes = picked.abs()
-        exact = sizes / sizes.amax(1, keepdim=True) * (self._levels + _ROUNDING_MARGIN)
+        exact = sizes / sizes.amax(1, keepdim=True) * (self.levels + _ROUNDING_MARGIN)
         multiples = (exact + 0.5).floor().nan_to_num(0)
         fitted = (multiples * sizes).sum(1) / multiples.square().sum(1).clamp(min=1)
-        numbers = 2 * (rows * self._levels + multiples) - 1 + (picked < 0)
-        codes.copy_(numbers.mul_(multiples > 0).to(self._dtype))
+        numbers = 2 * (rows * self.levels + multiples) - 1 + (picked < 0)
+        codes.copy_(numbers.mul_(multiples > 0).to(self.dtype))
         scales.copy_(fitted * overshoot)
-
-
-def step_of(weights: torch.Tensor, before: torch.Tensor) -> torch.Tensor:
-    """Return what the optimizer has added to `before`, which it saw in the dtype of `weights`."""
-    return weights.to(before.dtype) - before.to(weights.dtype)
 
 
 # The loops below use unsigned indexes, with which Numba leaves out its test for negative ones.
@@ -334,97 +215,3 @@ def _encode_block(
         products += np.float32(keys[column]) * abs(picked[column])
         squares += keys[column] * keys[column]
     return products / np.float32(max(squares, 1))
-
-
-@jit
-def _one_pass(
-    all_weights: _Values,
-    all_before: _Values,
-    all_common: _Values,
-    scales: Floats,
-    codes: _Integers,
-    scales_at: int,
-    codes_at: int,
-    own: _Integers,
-    arrived: _Integers,
-    new: int,
-    coefficients: Floats,
-    shares: Floats,
-    offsets: _Integers,
-    multiples: Floats,
-    height: int,
-    levels: int,
-) -> None:
-    """Make a step of the formula for one vector, in place and one block at a time.
-
-    The weights get a `change`, instead of being summed anew from the common weights. So they keep
-    their bits wherever the rule has nothing to add.
-
-    Args:
-        all_weights: `Vectors.weights`, of shape (elements,).
-        all_before: `Vectors.before`, which ends equal to the weights.
-        all_common: `Vectors.common`, whose weight decay is already done.
-        scales: the buffer of messages as float32, with a row for each slot.
-        codes: the same memory as uint8 or int16.
-        scales_at: the index of this vector's first scale in a row of `scales`.
-        codes_at: the index of its first code in a row of `codes`.
-        own: `Slots.own`.
-        arrived: `Slots.arrived`.
-        new: `Slots.new`.
-        coefficients: s, k and c.
-        shares: the weight of each sender in the mean.
-        offsets: for each code, where its row begins in a block.
-        multiples: for each code, its signed multiple of the scale.
-        height: G, the rows of a block.
-        levels: L, the largest multiple.
-    """
-    extra_stretch = coefficients[0] - np.float32(1)
-    residual_decay = coefficients[1]
-    overshoot = coefficients[2]
-    size = height * COLUMNS
-    residual = np.zeros(size, all_before.dtype)
-    change = np.zeros_like(residual)
-    keys = np.zeros(COLUMNS, np.int32)
-    picked = np.zeros(COLUMNS, np.float32)
-    for block in range((len(all_weights) + size - 1) // size):
-        part = slice(block * size, (block + 1) * size)
-        weights = all_weights[part]
-        before = all_before[part]
-        common = all_common[part]
-        scale_at = scales_at + block
-        at = codes_at + block * COLUMNS
-
-        # The residual is not stored. It is what neither the common weights nor a message has.
-        for i in range(len(weights)):
-            residual[i] = before[i] - common[i]
-        for slot in own:
-            _add(residual, codes[slot], at, -scales[slot, scale_at], offsets, multiples)
-
-        # Stretch the step, and let the residual decay.
-        for i in range(len(weights)):
-            step = weights[i] - before[i]
-            limit = np.float32(_DECAY_LIMIT) * abs(step)
-            decay = min(max(residual_decay * residual[i], -limit), limit)
-            change[i] = extra_stretch * step - decay
-            residual[i] = residual[i] + step + change[i]
-        residual[len(weights) :] = 0  # The last block may be short.
-
-        if overshoot > 1:
-            for slot in own:
-                _mask(residual, codes[slot], at, offsets)
-        scale = _encode_block(residual, levels, keys, picked, codes[new, at : at + COLUMNS])
-        scales[new, scale_at] = scale * overshoot
-
-        # The mean of the messages that have arrived takes the place of this worker's own.
-        for sender, slot in enumerate(arrived):
-            scale = scales[slot, scale_at] * shares[sender]
-            _add(common, codes[slot], at, scale, offsets, multiples)
-            _add(change, codes[slot], at, scale, offsets, multiples)
-        if len(arrived):
-            _add(change, codes[own[0]], at, -scales[own[0], scale_at], offsets, multiples)
-
-        for i in range(len(weights)):
-            change[i] += weights[i]
-        for i in range(len(weights)):
-            weights[i] = change[i]
-            before[i] = change[i]

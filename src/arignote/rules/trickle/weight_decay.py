@@ -8,31 +8,19 @@ else, the difference counts as a part of its step.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 from arignote.base.lazy import torch
-
-if TYPE_CHECKING:
-    from arignote.replica.base import Replica
 
 _DECOUPLED = re.compile("AdamW|Adafactor|Muon|Lion|SOAP")
 """Optimizers with these names multiply the weights by 1 - lr * weight_decay."""
 
 
-def decay_rates(replica: Replica) -> list[float]:
-    """Return the fraction that the next step takes from each tensor of `replica.shapes`."""
-    # These modules import torch, which the launcher must not do when it reads the options.
-    from arignote.replica.base import by_dtype
-    from arignote.replica.module_replica import ModuleReplica
-    from arignote.replica.torch_replica import TorchReplica
-
-    if isinstance(replica, ModuleReplica):
-        optimizers = replica.optimizers
-    elif isinstance(replica, TorchReplica):
-        optimizers = [replica.optimizer]
-    else:
-        return [0.0 for shapes in replica.shapes for _ in shapes]
+def decay_rates(
+    optimizers: Sequence[torch.optim.Optimizer], parameters: Sequence[torch.Tensor]
+) -> list[float]:
+    """Return the fraction that the next step takes from each of `parameters`."""
     rates: dict[int, float] = {}
     for optimizer in optimizers:
         for group in optimizer.param_groups:
@@ -41,7 +29,7 @@ def decay_rates(replica: Replica) -> list[float]:
                 # Optimizers leave a parameter without a gradient as it is.
                 if parameter.grad is not None:
                     rates[id(parameter)] = rate
-    return [rates.get(id(tensor), 0.0) for group in by_dtype(replica.trained) for tensor in group]
+    return [rates.get(id(tensor), 0.0) for tensor in parameters]
 
 
 def rate_of(optimizer: torch.optim.Optimizer, group: Mapping[str, Any]) -> float:

@@ -1,17 +1,23 @@
-"""The copies of the weights that `trickle` keeps, and the pass of a step over them."""
+"""The common weights that `trickle` keeps, and the pass of a step over them."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Iterator, Sequence
+from itertools import accumulate, pairwise
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
+import torch
 
-from arignote.base.lazy import torch
+from arignote.base import accelerator
 from arignote.rules import replaced
 from arignote.rules.replaced import Part
+from arignote.rules.trickle import samples
 from arignote.rules.trickle.amount import Amount
-from arignote.rules.trickle.code import Code, Coefficients, Slots, Vectors, divide_up, step_of
+from arignote.rules.trickle.code import Code, Coefficients, Slots, divide_up
+from arignote.rules.trickle.origins import Origin, Origins
+from arignote.rules.trickle.passes.base import Messages, Step, Vector
+from arignote.rules.trickle.passes.fastest import FastestPass
 from arignote.rules.trickle.transport import (
     HEADER_BYTES,
     RATE_BYTES,
@@ -20,13 +26,12 @@ from arignote.rules.trickle.transport import (
     AllGather,
     Transport,
 )
-from arignote.rules.trickle.weight_decay import decay_rates
 
 if TYPE_CHECKING:
     from arignote.replica.base import Replica
 
 _SEGMENT_ELEMENTS = 1 << 20
-"""Tensors that are shorter than this are encoded together, which saves calls."""
+"""Tensors that are shorter than this share their blocks, which saves bytes."""
 
 
 def segments_of(tensors: Sequence[Part]) -> dict[Part, list[Part]]:
@@ -43,15 +48,6 @@ def segments_of(tensors: Sequence[Part]) -> dict[Part, list[Part]]:
     return {group[0]._replace(stop=group[-1].stop): group for group in groups}
 
 
-def _set_before(before: torch.Tensor, weights: torch.Tensor, decay_rate: float) -> None:
-    """Set `before` to what weight decay alone will make of `weights`."""
-    if weights.dtype == before.dtype:
-        torch.mul(weights, 1 - decay_rate, out=before)
-    else:
-        # The optimizer rounds its product to 16 bits too, and `before` must keep its lower bits.
-        before.add_(step_of(weights * (1 - decay_rate), before))
-
-
 class Weights:
     """Encodes a replica's steps into the messages of `transport`, and adds those that arrive."""
 
@@ -59,17 +55,47 @@ class Weights:
         self._transport = transport
         self._tensors = replaced.parts_of(replica)
         self.segments = segments_of(self._tensors)
-        self._decay_rates = [0.0] * len(self._tensors)
-        """The rate of weight decay of each tensor in the current step."""
-        self.common: list[torch.Tensor] = []
-        """z, in at least float32. A single sender does not need it."""
-        if transport.senders > 1:
-            for vector in replica.parameters:
-                dtype = torch.promote_types(vector.dtype, torch.float32)
-                self.common.append(vector.to(dtype, copy=True))
-        self.before = [vector.clone() for vector in self.common]
-        """What the optimizer's step is measured from. For 16-bit weights, it has lower bits too."""
+        self._origins = Origins(replica)
+        self._has_step = False
+        """Whether the next pass follows the step for which `prepare_step` was called."""
         self._message_bytes: dict[int, int] = {}
+        ends = accumulate(map(len, replica.shapes), initial=0)
+        self._members = [slice(start, stop) for start, stop in pairwise(ends)]
+        """The numbers of the tensors of each vector."""
+        self._vectors: list[Vector] = []
+        if transport.senders > 1:
+            self._vectors = list(self._build_vectors(replica._tensors()))
+        self._passes = [FastestPass(vector) for vector in self._vectors]
+        self.common = [vector.common for vector in self._vectors]
+        """z, in at least float32. A single sender does not need it."""
+        self.adopt(replica)
+
+    def _build_vectors(self, tensors: Sequence[torch.Tensor]) -> Iterator[Vector]:
+        # An odd stride does not stay in one column of the usual matrices.
+        stride = divide_up(sum(tensor.numel() for tensor in tensors), SAMPLE_ELEMENTS) | 1
+        passed = 0
+        for number, members in enumerate(self._members):
+            segments = {
+                index: range(segment.start, segment.stop)
+                for index, segment in enumerate(self.segments)
+                if segment.vector == number
+            }
+            vector = Vector(tensors[members], segments, slice(-passed % stride, None, stride))
+            passed += len(vector.common)
+            yield vector
+
+    def adopt(self, replica: Replica) -> None:
+        """Let z start from the replica's weights."""
+        if self._vectors:
+            self.restart_from(dict(zip(self._tensors, replica._tensors(), strict=True)))
+
+    def restart_from(self, starts: replaced.Values) -> None:
+        """Let z start from these values of some tensors."""
+        for part, values in starts.items():
+            part.of(self.common).view(values.shape).copy_(values.detach())
+            self._vectors[part.vector].lower_bits[part.start : part.stop] = 0
+        # The weights may have changed since the optimizer's step, which thus counts as an edit.
+        self._has_step = False
 
     def allocate_messages(self, sent: Amount, *, is_timed: bool = False) -> None:
         """Use another amount from now on, and forget the messages, which must have arrived."""
@@ -92,37 +118,58 @@ class Weights:
 
     def wait_for_devices(self) -> None:
         """Wait until the GPUs have made the step, which the encoding would wait for anyway."""
-        # This module imports torch, which the launcher must not do when it reads the options.
-        from arignote.base import accelerator
-
         for device in {vector.device for vector in self.common}:
             if accelerator.is_gpu(device):
                 accelerator.wait_for_stream(device)
 
     def prepare_step(self, replica: Replica) -> None:
-        """Add the script's changes and the coming weight decay to `before`, so that d has none."""
-        self._decay_rates = decay_rates(replica)
-        rates = dict(zip(self._tensors, self._decay_rates, strict=True))
-        for segment, tensors in self.segments.items():
-            with replica.editing(segment.vector, slice(segment.start, segment.stop)) as joined:
-                lengths = [tensor.stop - tensor.start for tensor in tensors]
-                for tensor, weights in zip(tensors, joined.split_with_sizes(lengths), strict=True):
-                    _set_before(tensor.of(self.before), weights, rates[tensor])
+        """Note what tells the optimizer's coming step from the script's changes."""
+        tensors = replica._tensors()
+        self._origins.before_step(replica, tensors)
+        for one, members in zip(self._passes, self._members, strict=True):
+            one.sample(tensors[members])
+        self._has_step = True
 
     def advance(self, replica: Replica, coefficients: Coefficients, *, is_due: bool) -> AllGather:
         """Do the arithmetic of a step, and return the all-gather with the new message."""
         transport = self._transport
         gather = transport.next_gather()
-        if is_due:
-            self._decay_common(transport.in_flight[0])
         slots = self._slots_for(gather, is_due=is_due)
-        sample = self._advance_segments(replica, slots, coefficients)
-        transport.samples(gather)[transport.sender, : len(sample)] = sample
-        rates = torch.tensor(self._decay_rates, device="cpu")
-        transport.decay_rates(gather)[transport.sender] = rates
+        tensors = replica._tensors()
+        origins = [Origin()] * len(tensors)
+        if self._has_step:
+            origins = self._origins.after_step(replica, tensors)
+        kept = [1.0] * len(tensors)
+        if is_due:
+            kept = self._kept_by_decay(transport.in_flight[0])
+        for one, members in zip(self._passes, self._members, strict=True):
+            buffer = transport.buffer.to(one.vector.device)
+            step = Step(tensors[members], origins[members], kept[members], coefficients)
+            one.advance(step, Messages(self._code, buffer, slots, transport.shares))
+            if not buffer.is_cpu:
+                transport.buffer[slots.new] = buffer[slots.new]
+        self._describe_step(gather)
+        self._has_step = False
         if is_due:
             transport.in_flight.popleft()
         return gather
+
+    def _describe_step(self, gather: AllGather) -> None:
+        """Write the rates of weight decay and some elements of d, and check the origins."""
+        transport = self._transport
+        rates = np.array(self._origins.decay_rates)
+        transport.decay_rates(gather).numpy()[transport.sender] = rates
+        header = transport.samples(gather)[transport.sender].zero_()
+        if not self._has_step:
+            return
+        for vector, members in zip(self._vectors, self._members, strict=True):
+            found = vector.samples.cpu().numpy()
+            step = samples.true_step(vector, found, rates[members])
+            if samples.contradict(vector, found, step):
+                self._origins.keeps_copies = True
+            count = len(vector.in_header)
+            header[:count] = torch.from_numpy(step[:count])
+            header = header[count:]
 
     def _slots_for(self, new: AllGather, *, is_due: bool) -> Slots:
         transport = self._transport
@@ -133,37 +180,34 @@ class Weights:
             arrived = list(range(first, first + transport.senders))
         return Slots(own, arrived, new.first_slot + transport.sender)
 
-    def _advance_segments(
-        self, replica: Replica, slots: Slots, coefficients: Coefficients
-    ) -> torch.Tensor:
-        """Run `Code.advance` on all weights, and return evenly spaced elements of d."""
-        buffer = self._transport.buffer
-        shares = self._transport.shares
-        elements = sum(len(vector) for vector in self.common)
-        # An odd stride does not stay in one column of the usual matrices.
-        stride = divide_up(elements, SAMPLE_ELEMENTS) | 1
-        samples = []
-        passed = 0
-        for number, segment in enumerate(self.segments):
-            before = segment.of(self.before)
-            with replica.editing(segment.vector, slice(segment.start, segment.stop)) as weights:
-                sampled = slice(-passed % stride, None, stride)
-                sample = step_of(weights[sampled], before[sampled])
-                samples.append(sample.to("cpu", torch.bfloat16))
-                vectors = Vectors(weights, before, segment.of(self.common))
-                self._code.advance(number, vectors, buffer, slots, coefficients, shares)
-            passed += len(before)
-        return torch.cat(samples)
-
-    def _decay_common(self, arrived: AllGather) -> None:
-        """Shrink z by the senders' mean rates, which keeps it equal even if their rates differ."""
+    def _kept_by_decay(self, arrived: AllGather) -> list[float]:
+        """Return 1 - w for z. The senders' mean keeps z equal even if their rates differ."""
         transport = self._transport
+        of_senders = transport.decay_rates(arrived).numpy().astype(np.float64)
         means = np.zeros(len(self._tensors))
-        for rates, share in zip(transport.decay_rates(arrived), transport.shares, strict=True):
-            means += share * rates.double().numpy()
-        for tensor, rate in zip(self._tensors, means.tolist(), strict=True):
-            if rate:
-                tensor.of(self.common).mul_(1 - rate)
+        for rates, share in zip(of_senders, transport.shares, strict=True):
+            means += share * rates
+        return [1 - mean for mean in means.tolist()]
+
+    def state_dict(self, *, is_consensus: bool) -> dict[str, Any]:
+        """Return this part of the rule's state; the weights of a consensus have no lower bits."""
+        return {
+            "before": [],
+            "lower_bits": [vector.lower_bits for vector in self._vectors if not is_consensus],
+            "keeps_copies": self._origins.keeps_copies,
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore what `state_dict` returned."""
+        self._origins.keeps_copies = bool(state.get("keeps_copies"))
+        for number, vector in enumerate(self._vectors):
+            vector.lower_bits.zero_()
+            if state.get("lower_bits"):
+                vector.lower_bits.copy_(state["lower_bits"][number])
+            elif state["before"] and vector.has_lower_bits:
+                # 0.3.0 stored the sum of the weights and their lower bits.
+                whole = state["before"][number]
+                vector.lower_bits.copy_(whole - whole.to(vector.dtype))
 
     def write_consensus(self, weights: Sequence[torch.Tensor]) -> None:
         """Set `weights` to z with all messages in flight, which must have arrived."""

@@ -1,0 +1,114 @@
+"""What every pass gets, and what it computes.
+
+A pass works on the tensors of one vector, which stay where they are. For each element:
+
+    z        <- kept z                                       the weight decay of the common weights
+    d         = x - origin                                   (`origins.py`)
+    u         = origin + lower bits - z - own messages in flight
+    change    = (s - 1) d - clip(k u, -4 |d|, 4 |d|)
+    message   = c Q(u + d + change)                          (`code.py`)
+    z        <- z + the mean of the messages that have arrived
+    x        <- x + change + that mean - this worker's message in it
+
+The weights get a change, instead of being summed anew from z. So they keep their bits wherever the
+rule has nothing to add. The origin is rounded as the weights are. If it is not finite, or if the
+optimizer has skipped its step, d is 0.
+
+All passes give z the same bits: they round each product and each sum, in the order of the senders.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from arignote.rules.trickle.code import Code, Coefficients, Slots
+from arignote.rules.trickle.origins import Origin
+
+DECAY_LIMIT = 4.0
+"""An element of the residual decays by at most so many times the size of its step."""
+OLD, NEW, ORIGIN = range(3)
+"""The rows of `Vector.samples`: the weights before the step, those after it, and their origin."""
+
+
+class Vector:
+    """What the rule keeps for the tensors of one dtype and device.
+
+    Args:
+        segments: the elements of each segment, by its number in the `Code`.
+        sampled: the elements that go into the header of a message.
+    """
+
+    def __init__(
+        self, tensors: Sequence[Tensor], segments: dict[int, range], sampled: slice
+    ) -> None:
+        self.dtype = tensors[0].dtype
+        self.device = tensors[0].device
+        self.segments = segments
+        self.lengths = [tensor.numel() for tensor in tensors]
+        self.bounds = np.cumsum([0, *self.lengths])
+        """Where each tensor begins, and where the last one ends."""
+        elements = sum(self.lengths)
+        wide = torch.promote_types(self.dtype, torch.float32)
+        self.common = torch.empty(elements, dtype=wide, device=self.device)
+        """z, in at least float32."""
+        self.has_lower_bits = wide != self.dtype
+        self.lower_bits = torch.zeros(
+            elements * self.has_lower_bits, dtype=torch.bfloat16, device=self.device
+        )
+        """The changes that were too small for 16-bit weights, until they have added up."""
+        self.in_header = range(elements)[sampled]
+        starts = self.bounds[:-1]
+        self.middles = (starts + np.diff(self.bounds) // 2)[starts < self.bounds[1:]]
+        """One more element of each tensor is sampled, so that none escapes the checks."""
+        places = np.append(np.array(self.in_header, np.int64), self.middles)
+        numbers = np.searchsorted(self.bounds, places, side="right") - 1
+        self.probes = np.stack([numbers, places - self.bounds[numbers]])
+        """For each sample, the number of its tensor and its index there; shape (2, samples)."""
+        self.samples = self.common.new_zeros(3, len(places))
+
+
+class Messages(NamedTuple):
+    """The messages that a pass reads, and the one that it writes."""
+
+    code: Code
+    buffer: Tensor
+    """A matrix of bytes on the device of the weights, with a row for each slot."""
+    slots: Slots
+    shares: Sequence[float]
+    """The weight of each message that has arrived."""
+
+
+class Step(NamedTuple):
+    """What an optimizer's step has left. Each sequence has an item for each tensor."""
+
+    tensors: Sequence[Tensor]
+    origins: Sequence[Origin]
+    kept: Sequence[float]
+    """The fraction of z that weight decay leaves."""
+    coefficients: Coefficients
+
+
+class Pass(ABC):
+    """One way to make the step of a vector."""
+
+    def __init__(self, vector: Vector) -> None:
+        self.vector = vector
+
+    @abstractmethod
+    def sample(self, tensors: Sequence[Tensor]) -> None:
+        """Write the row OLD of the samples, before the optimizer's step."""
+
+    @abstractmethod
+    def advance(self, step: Step, messages: Messages) -> None:
+        """Write the other rows of the samples, and compute the formula."""
+
+
+def is_skipped(samples: Any) -> Any:
+    """Return whether no sample has moved, although the origins say so; for torch or NumPy."""
+    return (samples[NEW] == samples[OLD]).all() & (samples[NEW] != samples[ORIGIN]).any()

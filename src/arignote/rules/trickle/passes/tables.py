@@ -1,0 +1,90 @@
+"""Tables of addresses, with which one compiled call reaches all tensors of a vector."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import cache
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch import Tensor, nn
+
+from arignote.rules.trickle.code import COLUMNS, Code, divide_up
+from arignote.rules.trickle.passes.base import Step, Vector
+
+Table = npt.NDArray[np.int64]
+Numbers = npt.NDArray[np.float64]
+
+WEIGHTS, CHANNELS, PIXELS, FIRST, SECOND, IS_ADAM, STEPS, ADDRESS_COLUMNS = range(8)
+"""The columns of `addresses_of`. A missing tensor has the address 0."""
+A, B, C, BETA1, BETA2, KEPT, NUMBER_COLUMNS = range(7)
+"""The columns of `numbers_of`."""
+START, STOP, SCALES_AT, CODES_AT, FIRST_BLOCK, SEGMENT_COLUMNS = range(6)
+"""The columns of `segments_of`."""
+
+
+@cache
+def _layout(shape: torch.Size, strides: tuple[int, ...]) -> tuple[int, int] | None:
+    """Return the channels and the pixels of channels_last, or (1, 1) for a contiguous tensor."""
+    tensor = torch.empty_strided(shape, strides, device="meta")
+    if tensor.is_contiguous():
+        return 1, 1
+    # With the first dimension as its channels, a transposed matrix has such a layout too.
+    for dimension in range(tensor.ndim - 1):
+        if tensor.movedim(dimension, -1).is_contiguous():
+            return shape[dimension], shape[dimension + 1 :].numel()
+    return None
+
+
+def can_address(vector: Vector, tensors: Sequence[Tensor]) -> bool:
+    """Return whether a table describes these tensors. Compiled code checks no bounds."""
+    return all(
+        type(tensor) in (Tensor, nn.Parameter)
+        and tensor.dtype == vector.dtype
+        and tensor.device == vector.device
+        and tensor.numel() == length
+        and (tensor.is_contiguous() or _layout(tensor.shape, tensor.stride()))
+        for tensor, length in zip(tensors, vector.lengths, strict=True)
+    )
+
+
+def addresses_of_weights(tensors: Sequence[Tensor]) -> Table:
+    """Return a row for each tensor, without an origin."""
+    table = np.zeros((len(tensors), ADDRESS_COLUMNS), np.int64)
+    table[:, WEIGHTS] = [tensor.data_ptr() for tensor in tensors]
+    table[:, CHANNELS : PIXELS + 1] = 1
+    for number, tensor in enumerate(tensors):
+        if not tensor.is_contiguous():
+            table[number, CHANNELS : PIXELS + 1] = _layout(tensor.shape, tensor.stride())
+    return table
+
+
+def addresses_of(step: Step) -> Table:
+    """Return a row for each tensor, which is valid as long as `step` is alive."""
+    table = addresses_of_weights(step.tensors)
+    table[:, FIRST] = [_address(origin.first) for origin in step.origins]
+    table[:, SECOND] = [_address(origin.second) for origin in step.origins]
+    table[:, IS_ADAM] = [origin.is_adam for origin in step.origins]
+    table[:, STEPS] = [_address(origin.steps) for origin in step.origins]
+    return table
+
+
+def _address(tensor: Tensor | None) -> int:
+    return 0 if tensor is None else tensor.data_ptr()
+
+
+def numbers_of(step: Step) -> Numbers:
+    """Return a row for each tensor, with the factors of its origin and of z."""
+    pairs = zip(step.origins, step.kept, strict=True)
+    return np.array([(one.a, one.b, one.c, *one.betas, kept) for one, kept in pairs], np.float64)
+
+
+def segments_of(segments: dict[int, range], code: Code) -> tuple[Table, int]:
+    """Return a row for each of `Vector.segments`, and the number of their blocks."""
+    rows = []
+    blocks = 0
+    for number, elements in segments.items():
+        rows.append((elements.start, elements.stop, *code.starts[number], blocks))
+        blocks += divide_up(len(elements), code.height * COLUMNS)
+    return np.array(rows, np.int64).reshape(-1, SEGMENT_COLUMNS), blocks

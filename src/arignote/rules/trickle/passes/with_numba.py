@@ -1,0 +1,279 @@
+"""The pass on CPUs, for float32 and float64: one compiled call, block by block in the cache."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, TypeAlias
+
+import numba
+import numpy as np
+import numpy.typing as npt
+import torch
+from numba.extending import intrinsic
+from torch import Tensor
+
+from arignote.base.jit import Floats, jit
+from arignote.rules.trickle.code import COLUMNS, _add, _encode_block, _mask
+from arignote.rules.trickle.passes import tables
+from arignote.rules.trickle.passes.base import (
+    DECAY_LIMIT,
+    NEW,
+    OLD,
+    ORIGIN,
+    Messages,
+    Pass,
+    Step,
+    is_skipped,
+)
+from arignote.rules.trickle.passes.tables import Table
+
+_Values: TypeAlias = npt.NDArray[Any]
+"""An array in the dtype of the weights."""
+
+
+class NumbaPass(Pass):
+    """Reads and writes the tensors through their addresses."""
+
+    def sample(self, tensors: Sequence[Tensor]) -> None:
+        addresses = tables.addresses_of_weights(tensors)
+        _sample(addresses, self.vector.probes, self.vector.samples.numpy()[OLD])
+
+    def advance(self, step: Step, messages: Messages) -> None:
+        vector = self.vector
+        code, buffer, slots, shares = messages
+        samples = vector.samples.numpy()
+        addresses = tables.addresses_of(step)
+        numbers = tables.numbers_of(step).astype(samples.dtype)
+        _sample(addresses, vector.probes, samples[NEW])
+        _sample_origins(addresses, numbers, vector.probes, samples)
+        if is_skipped(samples):
+            addresses[:, tables.FIRST :] = 0
+            numbers[:, tables.C] = 1
+        _one_pass(
+            addresses,
+            numbers,
+            vector.bounds,
+            tables.segments_of(vector.segments, code)[0],
+            vector.common.numpy(),
+            buffer.view(torch.float32).numpy(),
+            buffer.view(code.dtype).numpy(),
+            np.array(slots.own, np.int64),
+            np.array(slots.arrived, np.int64),
+            slots.new,
+            np.array(step.coefficients, np.float32),
+            np.array(shares, np.float32),
+            *code.tables,
+            code.height,
+            code.levels,
+        )
+
+
+def _pointer_for(_: Any, address: Any, like: Any) -> Any:
+    """Tell Numba how to turn an address into a pointer to the dtype of the array `like`."""
+    pointer = numba.types.CPointer(like.dtype)
+
+    def generate(context: Any, builder: Any, _: Any, arguments: Any) -> Any:
+        return builder.inttoptr(arguments[0], context.get_value_type(pointer))
+
+    return pointer(address, like), generate
+
+
+_pointer: Any = intrinsic(_pointer_for)
+
+
+@jit
+def _array(address: int, start: int, length: int, like: _Values) -> Any:
+    """Return a view of the memory at `address`, from its element `start` on."""
+    return numba.carray(_pointer(address + start * like.itemsize, like), length)
+
+
+@jit
+def _move(row: Table, column: int, start: int, values: _Values, is_added: bool) -> None:
+    """Copy elements of a channels_last tensor to `values`, or add `values` to them."""
+    memory = _pointer(row[column], values)
+    channels = row[tables.CHANNELS]
+    pixels = row[tables.PIXELS]
+    rest, pixel = divmod(start, pixels)
+    image, channel = divmod(rest, channels)
+    for i in range(len(values)):
+        at = (image * pixels + pixel) * channels + channel
+        if is_added:
+            memory[at] += values[i]
+        else:
+            values[i] = memory[at]
+        # Counting is much faster than two divisions for each element.
+        pixel += 1
+        if pixel == pixels:
+            pixel = 0
+            channel += 1
+        if channel == channels:
+            channel = 0
+            image += 1
+
+
+@jit
+def _read(row: Table, column: int, start: int, room: _Values) -> Any:
+    """Return `len(room)` elements of one of a row's tensors; as a view, if that is possible."""
+    if row[column] == 0:
+        room[:] = 0
+    elif row[tables.PIXELS] == 1:
+        return _array(row[column], start, len(room), room)
+    else:
+        _move(row, column, start, room, np.bool_(False))
+    return room
+
+
+@jit
+def _write_origin(
+    row: Table, numbers: _Values, start: int, weights: _Values, origin: _Values, room: _Values
+) -> None:
+    """Write the origin of `weights`, which are the elements of a row's tensor from `start` on."""
+    first = _read(row, np.int64(tables.FIRST), start, room[0, : len(weights)])
+    second = _read(row, np.int64(tables.SECOND), start, room[1, : len(weights)])
+    a = numbers[tables.A]
+    b = numbers[tables.B]
+    c = numbers[tables.C]
+    if row[tables.IS_ADAM]:
+        for i in range(len(weights)):
+            origin[i] = weights[i] + a * first[i] / (np.sqrt(second[i]) + b)
+    else:
+        for i in range(len(weights)):
+            origin[i] = c * weights[i] + (a * first[i] + b * second[i])
+
+
+@jit
+def _sample(addresses: Table, probes: Table, found: _Values) -> None:
+    for i in range(len(found)):
+        row = addresses[probes[0, i]]
+        found[i] = _read(row, np.int64(tables.WEIGHTS), probes[1, i], found[i : i + 1])[0]
+
+
+@jit
+def _sample_origins(addresses: Table, numbers: _Values, probes: Table, samples: _Values) -> None:
+    room = np.empty((2, 1), samples.dtype)
+    for i in range(samples.shape[1]):
+        tensor = probes[0, i]
+        weights = samples[NEW, i : i + 1]
+        origin = samples[ORIGIN, i : i + 1]
+        _write_origin(addresses[tensor], numbers[tensor], probes[1, i], weights, origin, room)
+
+
+@jit
+def _begin_piece(
+    row: Table,
+    numbers: _Values,
+    start: int,
+    common: _Values,
+    step: _Values,
+    residual: _Values,
+    room: _Values,
+) -> None:
+    """Let z decay, and write d and origin - z, for the part of a tensor that is in one block."""
+    weights = _read(row, np.int64(tables.WEIGHTS), start, room[2, : len(step)])
+    _write_origin(row, numbers, start, weights, residual, room)
+    kept = numbers[tables.KEPT]
+    for i in range(len(step)):
+        value = weights[i]
+        origin = residual[i]
+        if not np.isfinite(origin):
+            origin = value
+        decayed = common[i] * kept
+        common[i] = decayed
+        step[i] = value - origin
+        residual[i] = origin - decayed
+
+
+@jit
+def _end_piece(row: Table, start: int, change: _Values) -> None:
+    """Add `change` to a tensor, from its element `start` on."""
+    if row[tables.PIXELS] > 1:
+        _move(row, np.int64(tables.WEIGHTS), start, change, np.bool_(True))
+        return
+    weights = _array(row[tables.WEIGHTS], start, len(change), change)
+    for i in range(len(change)):
+        weights[i] += change[i]
+
+
+@jit
+def _stretch(residual: _Values, change: _Values, coefficients: Floats) -> None:
+    """Stretch the step, which `change` holds at first, and let the residual decay."""
+    extra_stretch = coefficients[0] - np.float32(1)
+    residual_decay = coefficients[1]
+    for i in range(len(change)):
+        step = change[i]
+        limit = np.float32(DECAY_LIMIT) * abs(step)
+        decay = min(max(residual_decay * residual[i], -limit), limit)
+        change[i] = extra_stretch * step - decay
+        residual[i] = residual[i] + step + change[i]
+
+
+@jit
+def _one_pass(
+    addresses: Table,
+    numbers: _Values,
+    bounds: Table,
+    segments: Table,
+    all_common: _Values,
+    scales: Floats,
+    codes: npt.NDArray[Any],
+    own: Table,
+    arrived: Table,
+    new: int,
+    coefficients: Floats,
+    shares: Floats,
+    offsets: npt.NDArray[Any],
+    multiples: Floats,
+    height: int,
+    levels: int,
+) -> None:
+    """Compute the formula of `base.py`; `scales` and `codes` are views of the same buffer."""
+    overshoot = coefficients[2]
+    size = height * COLUMNS
+    residual = np.empty(size, all_common.dtype)
+    change = np.empty(size, all_common.dtype)
+    room = np.empty((3, size), all_common.dtype)
+    keys = np.empty(COLUMNS, np.int32)
+    picked = np.empty(COLUMNS, np.float32)
+    first = 0
+    for segment in segments:
+        for block, start in enumerate(range(segment[tables.START], segment[tables.STOP], size)):
+            length = min(size, segment[tables.STOP] - start)
+            common = all_common[start : start + length]
+            scale_at = segment[tables.SCALES_AT] + block
+            at = segment[tables.CODES_AT] + block * COLUMNS
+
+            # The block has pieces of the tensors from `first` to `last`.
+            while bounds[first + 1] <= start:
+                first += 1
+            last = first
+            while bounds[last + 1] < start + length:
+                last += 1
+            for tensor in range(first, last + 1):
+                low = max(bounds[tensor] - start, 0)
+                piece = slice(low, min(bounds[tensor + 1] - start, length))
+                within = start + low - bounds[tensor]
+                views = common[piece], change[piece], residual[piece], room
+                _begin_piece(addresses[tensor], numbers[tensor], within, *views)
+
+            for slot in own:
+                _add(residual, codes[slot], at, -scales[slot, scale_at], offsets, multiples)
+            _stretch(residual, change[:length], coefficients)
+            residual[length:] = 0  # The last block may be short.
+            if overshoot > 1:
+                for slot in own:
+                    _mask(residual, codes[slot], at, offsets)
+            scale = _encode_block(residual, levels, keys, picked, codes[new, at : at + COLUMNS])
+            scales[new, scale_at] = scale * overshoot
+
+            # The mean of the messages that have arrived takes the place of this worker's own.
+            for sender, slot in enumerate(arrived):
+                scale = scales[slot, scale_at] * shares[sender]
+                _add(common, codes[slot], at, scale, offsets, multiples)
+                _add(change, codes[slot], at, scale, offsets, multiples)
+            if len(arrived):
+                _add(change, codes[own[0]], at, -scales[own[0], scale_at], offsets, multiples)
+
+            for tensor in range(first, last + 1):
+                low = max(bounds[tensor] - start, 0)
+                piece = slice(low, min(bounds[tensor + 1] - start, length))
+                _end_piece(addresses[tensor], start + low - bounds[tensor], change[piece])

@@ -1,0 +1,282 @@
+"""The pass as operations of torch, which work for every device, dtype and layout.
+
+It joins many tensors into one chunk, so the number of calls follows the elements, not the tensors.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from arignote.base import internals
+from arignote.replica.base import overwrite
+from arignote.rules.trickle.code import COLUMNS, Code, Coefficients, divide_up
+from arignote.rules.trickle.origins import Origin
+from arignote.rules.trickle.passes.base import (
+    DECAY_LIMIT,
+    NEW,
+    OLD,
+    ORIGIN,
+    Messages,
+    Pass,
+    Step,
+    is_skipped,
+)
+
+_CHUNK_ELEMENTS = 1 << 23
+"""A chunk has about so many elements, which bounds the temporary memory."""
+_CPU_CHUNK_ELEMENTS = 1 << 18
+"""On a CPU, calls are cheap, and a chunk should stay in the cache."""
+
+
+class _Piece(NamedTuple):
+    """Some elements of one tensor."""
+
+    tensor: int
+    within: slice
+    """Where they are in the tensor."""
+    in_vector: slice
+    in_chunk: slice
+
+
+@dataclass
+class _Chunk:
+    """Blocks that follow each other in a message. Zeros fill the last block of each segment."""
+
+    scales_at: int = 0
+    codes_at: int = 0
+    length: int = 0
+    pieces: list[_Piece] = field(default_factory=list)
+
+    def append(self, elements: range, bounds: Sequence[int]) -> None:
+        """Add elements of the vector, whose tensors begin at `bounds`."""
+        while elements:
+            tensor = int(np.searchsorted(bounds, elements.start, side="right")) - 1
+            count = len(
+                range(elements.start, min(elements.stop, bounds[tensor + 1]), elements.step)
+            )
+            start = elements.start
+            stop = elements[count - 1] + 1
+            within = slice(start - bounds[tensor], stop - bounds[tensor], elements.step)
+            in_chunk = slice(self.length, self.length + count)
+            self.pieces.append(_Piece(tensor, within, slice(start, stop), in_chunk))
+            self.length += count
+            elements = elements[count:]
+
+    def views(self, joined: Tensor) -> list[Tensor]:
+        """Return the pieces of a tensor that `join` has made."""
+        return [joined[piece.in_chunk] for piece in self.pieces]
+
+    def of_vector(self, vector: Tensor) -> list[Tensor]:
+        """Return the pieces of a flat vector."""
+        return [vector[piece.in_vector] for piece in self.pieces]
+
+    def join(self, parts: Sequence[Tensor]) -> Tensor:
+        """Return the chunk with these values of its pieces."""
+        joined = parts[0].new_zeros(self.length)
+        internals.for_each("copy_", self.views(joined), parts)
+        return joined
+
+    def read(self, tensors: Sequence[Tensor | None], like: Tensor) -> Tensor:
+        """Return the chunk of `tensors` in at least float32, with zeros for missing ones."""
+        parts = []
+        end = 0
+        zeros = like.new_zeros(self.length)
+        for piece in self.pieces:
+            tensor = tensors[piece.tensor]
+            if tensor is not None:
+                parts += [zeros[end : piece.in_chunk.start], tensor.reshape(-1)[piece.within]]
+                end = piece.in_chunk.stop
+        joined = torch.cat([*parts, zeros[end:]])
+        return joined.to(torch.promote_types(like.dtype, torch.float32))
+
+    def write(self, tensors: Sequence[Tensor], joined: Tensor) -> None:
+        """Copy the chunk into `tensors`."""
+        targets = []
+        sources = []
+        for piece, values in zip(self.pieces, self.views(joined), strict=True):
+            tensor = tensors[piece.tensor].data
+            if tensor.is_contiguous():
+                targets.append(tensor.view(-1)[piece.within])
+                sources.append(values)
+            else:
+                whole = tensor.contiguous()
+                whole.view(-1)[piece.within] = values
+                overwrite(tensor, whole)
+        internals.for_each("copy_", targets, sources)
+
+
+class TorchPass(Pass):
+    """Copies one chunk at a time out of the tensors, and back."""
+
+    _code: Code | None = None
+    _chunks: Sequence[_Chunk] = ()
+
+    @cached_property
+    def _probes(self) -> _Chunk:
+        chunk = _Chunk()
+        bounds = self.vector.bounds.tolist()
+        chunk.append(self.vector.in_header, bounds)
+        for middle in self.vector.middles.tolist():
+            chunk.append(range(middle, middle + 1), bounds)
+        return chunk
+
+    def _cut(self, code: Code) -> Iterator[_Chunk]:
+        size = code.height * COLUMNS
+        most = _CPU_CHUNK_ELEMENTS if self.vector.common.is_cpu else _CHUNK_ELEMENTS
+        most = divide_up(most, size) * size
+        bounds = self.vector.bounds.tolist()
+        chunk = _Chunk()
+        for number, elements in self.vector.segments.items():
+            scales_at, codes_at = code.starts[number]
+            for start in range(0, len(elements), most):
+                part = elements[start : start + most]
+                block = start // size
+                follows = chunk.scales_at + chunk.length // size == scales_at + block
+                if not (chunk.length and follows and chunk.length + len(part) <= most):
+                    yield chunk
+                    chunk = _Chunk(scales_at + block, codes_at + block * COLUMNS)
+                chunk.append(part, bounds)
+                chunk.length += -chunk.length % size
+        yield chunk
+
+    @torch.no_grad()
+    def sample(self, tensors: Sequence[Tensor]) -> None:
+        self.vector.samples[OLD] = self._probes.read(tensors, tensors[0])
+
+    @torch.no_grad()
+    def advance(self, step: Step, messages: Messages) -> None:
+        if messages.code is not self._code:
+            self._code = messages.code
+            self._chunks = [chunk for chunk in self._cut(messages.code) if chunk.length]
+        step = step._replace(origins=_corrected(step.origins))
+        samples = self.vector.samples
+        samples[NEW] = self._probes.read(step.tensors, step.tensors[0])
+        samples[ORIGIN] = _origin_of(self._probes, samples[NEW], step)
+        has_stepped = ~is_skipped(samples)
+        for chunk in self._chunks:
+            self._advance_chunk(chunk, step, messages, has_stepped)
+
+    def _advance_chunk(
+        self, chunk: _Chunk, step: Step, messages: Messages, has_stepped: Tensor
+    ) -> None:
+        vector = self.vector
+        weights = chunk.read(step.tensors, step.tensors[0])
+        origin = _origin_of(chunk, weights, step)
+        origin = torch.where((origin.abs() < torch.inf) & has_stepped, origin, weights)
+        common = chunk.join(chunk.of_vector(vector.common))
+        kept = [step.kept[piece.tensor] for piece in chunk.pieces]
+        internals.for_each("mul_", chunk.views(common), kept)
+        moved = weights - origin
+        if vector.has_lower_bits:
+            lower_bits = chunk.join(chunk.of_vector(vector.lower_bits))
+            origin += lower_bits
+            weights += lower_bits
+        blocks = Blocks(messages, chunk.scales_at, chunk.codes_at, chunk.length)
+        weights += change_of(origin.sub_(common), moved, common, blocks, step.coefficients)
+        internals.for_each("copy_", chunk.of_vector(vector.common), chunk.views(common))
+        rounded = weights.to(vector.dtype)
+        chunk.write(step.tensors, rounded)
+        if vector.has_lower_bits:
+            lower_bits = weights.sub_(rounded).to(vector.lower_bits.dtype)
+            internals.for_each("copy_", chunk.of_vector(vector.lower_bits), chunk.views(lower_bits))
+
+
+def _corrected(origins: Sequence[Origin]) -> Sequence[Origin]:
+    """Complete the origins whose counters are on a GPU, with one wait for all."""
+    counters = [origin.steps for origin in origins if origin.steps is not None]
+    if not counters:
+        return origins
+    steps = iter(torch.stack(counters).tolist())
+    return [one if one.steps is None else one.corrected(next(steps)) for one in origins]
+
+
+def _origin_of(chunk: _Chunk, weights: Tensor, step: Step) -> Tensor:
+    like = step.tensors[0]
+    origins = [step.origins[piece.tensor] for piece in chunk.pieces]
+    first = chunk.read([origin.first for origin in step.origins], like)
+    second = chunk.read([origin.second for origin in step.origins], like)
+    internals.for_each("mul_", chunk.views(first), [origin.a for origin in origins])
+    rows = list(zip(origins, chunk.views(first), chunk.views(second), strict=True))
+    for is_adam in {origin.is_adam for origin in origins}:
+        alike, firsts, seconds = zip(
+            *(row for row in rows if row[0].is_adam == is_adam), strict=True
+        )
+        b = [origin.b for origin in alike]
+        if is_adam:
+            internals.for_each("sqrt_", seconds)
+            internals.for_each("add_", seconds, b)
+            internals.for_each("div_", firsts, seconds)
+        else:
+            internals.for_each("mul_", seconds, b)
+            internals.for_each("add_", firsts, seconds)
+    own = second.copy_(weights)
+    internals.for_each("mul_", chunk.views(own), [origin.c for origin in origins])
+    return first.add_(own).to(like.dtype).to(weights.dtype)
+
+
+class Blocks:
+    """The part of all messages that belongs to a chunk of `length` elements, decoded once."""
+
+    def __init__(self, messages: Messages, scales_at: int, codes_at: int, length: int) -> None:
+        self.messages = messages
+        code, buffer, slots, _ = messages
+        count = length // (code.height * COLUMNS)
+        self._scales = buffer.view(torch.float32)[:, scales_at : scales_at + count]
+        self._codes = buffer.view(code.dtype)[:, codes_at : codes_at + count * COLUMNS]
+        self._read = sorted({*slots.own, *slots.arrived})
+        if self._read:
+            codes = torch.stack([self._codes[slot] for slot in self._read])
+            self._places, self._multiples = code.decode(codes.view(-1, count, COLUMNS))
+
+    def add_(self, slot: int, share: float, *targets: Tensor) -> None:
+        """Add `share` times a message to each of `targets`."""
+        number = self._read.index(slot)
+        places = self._places[number].view(-1)
+        changes = self._multiples[number] * (self._scales[slot] * share)[:, None]
+        for values in targets:
+            # The atomic sums of `index_add_` would flush subnormal numbers to 0 on a GPU.
+            values.scatter_(0, places, values.gather(0, places).add_(changes.view(-1)))
+
+    def mask_(self, slot: int, values: Tensor) -> None:
+        """Set the elements to 0 that a message has sent."""
+        number = self._read.index(slot)
+        places = self._places[number].view(-1)
+        is_free = self._multiples[number].view(-1) == 0
+        values.scatter_(0, places, values.gather(0, places).mul_(is_free))
+
+    def encode(self, values: Tensor, overshoot: float) -> None:
+        """Write the new message."""
+        new = self.messages.slots.new
+        codes = self._codes[new].view(-1, COLUMNS)
+        self.messages.code._encode(values, overshoot, self._scales[new], codes)
+
+
+def change_of(
+    residual: Tensor, step: Tensor, common: Tensor, blocks: Blocks, coefficients: Coefficients
+) -> Tensor:
+    """Encode a chunk, update its z, and return the change of x; `residual` is origin - z."""
+    slots = blocks.messages.slots
+    for slot in slots.own:
+        blocks.add_(slot, -1.0, residual)
+    limit = step.abs().mul_(DECAY_LIMIT)
+    decay = (residual * coefficients.residual_decay).clamp_(-limit, limit)
+    residual += step
+    change = step.mul_(coefficients.stretch - 1).sub_(decay)
+    del limit, decay  # The encoding needs the memory.
+    residual += change
+    if coefficients.overshoot > 1:
+        for slot in slots.own:
+            blocks.mask_(slot, residual)
+    blocks.encode(residual, coefficients.overshoot)
+    if slots.arrived:
+        for slot, share in zip(slots.arrived, blocks.messages.shares, strict=True):
+            blocks.add_(slot, share, common, change)
+        blocks.add_(slots.own[0], -1.0, change)
+    return change
