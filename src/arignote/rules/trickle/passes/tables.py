@@ -25,16 +25,14 @@ START, STOP, SCALES_AT, CODES_AT, FIRST_BLOCK, SEGMENT_COLUMNS = range(6)
 
 
 @cache
-def _layout(shape: torch.Size, strides: tuple[int, ...]) -> tuple[int, int] | None:
-    """Return the channels and the pixels of channels_last, or (1, 1) for a contiguous tensor."""
+def _layout(shape: torch.Size, strides: tuple[int, ...]) -> tuple[int, ...]:
+    """Return the channels and the pixels of a layout like channels_last; nothing for others."""
     tensor = torch.empty_strided(shape, strides, device="meta")
-    if tensor.is_contiguous():
-        return 1, 1
     # With the first dimension as its channels, a transposed matrix has such a layout too.
     for dimension in range(tensor.ndim - 1):
         if tensor.movedim(dimension, -1).is_contiguous():
             return shape[dimension], shape[dimension + 1 :].numel()
-    return None
+    return ()
 
 
 def can_address(vector: Vector, tensors: Sequence[Tensor]) -> bool:

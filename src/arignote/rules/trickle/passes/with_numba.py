@@ -70,7 +70,7 @@ class NumbaPass(Pass):
 
 def _pointer_for(_: Any, address: Any, like: Any) -> Any:
     """Tell Numba how to turn an address into a pointer to the dtype of the array `like`."""
-    pointer = numba.types.CPointer(like.dtype)
+    pointer = numba.types.CPointer(like.dtype)  # type: ignore[no-untyped-call]
 
     def generate(context: Any, builder: Any, _: Any, arguments: Any) -> Any:
         return builder.inttoptr(arguments[0], context.get_value_type(pointer))
@@ -84,7 +84,7 @@ _pointer: Any = intrinsic(_pointer_for)
 @jit
 def _array(address: int, start: int, length: int, like: _Values) -> Any:
     """Return a view of the memory at `address`, from its element `start` on."""
-    return numba.carray(_pointer(address + start * like.itemsize, like), length)
+    return numba.carray(_pointer(address + start * like.itemsize, like), length)  # type: ignore[attr-defined]
 
 
 @jit
