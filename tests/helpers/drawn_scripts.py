@@ -22,6 +22,7 @@ from torch import nn
 from torch.nn.functional import mse_loss
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
+from torch.utils.data import DataLoader, DistributedSampler
 
 AXES = {
     "optimizer": ("sgd", "momentum", "adamw"),
@@ -42,6 +43,7 @@ AXES = {
     "counter": ("no_counter", "integer_counter", "float_counter"),
     "average": ("no_average", "average_on_worker_0"),
     "logging": ("no_logging", "reduced_loss"),
+    "shares": ("no_shares", "shares_3_1", "shares_2_3"),
 }
 """A script has one habit of each axis. The first is the plain one."""
 ON_ONE_WORKER = {"overflow_on_one", "nan_on_one", "nan_on_one_before_barrier"}
@@ -78,6 +80,12 @@ class Script:
         """The rows of the table that get no gradient, and that the script may set."""
         return slice(-100 if self.has("many_rows_set_midway") else -2, None)
 
+    @property
+    def shares(self):
+        """The value of ARIGNOTE_SHARES."""
+        found = [habit.split("_")[1:] for habit in self.habits if habit.startswith("shares_")]
+        return ",".join(*found) if found else ""
+
     def __str__(self):
         plain = {axis[0] for axis in AXES.values()}
         habits = ", ".join(habit for habit in self.habits if habit not in plain)
@@ -105,7 +113,7 @@ class Net(nn.Module):
         self.note_counters()
         if self.script.has("codebook") and not self.codebook.any():
             # Each worker has its own seed, so they choose other rows even of the same batch.
-            self.codebook.copy_(inputs[torch.randperm(len(inputs))[: len(self.codebook)]])
+            self.codebook.copy_(inputs[torch.randperm(BATCH)[: len(self.codebook)]])
         if self.script.has("integer_counter", "float_counter"):
             self.counter += 1
         hidden = self.norm(self.first(inputs.to(self.first.weight.dtype))) + self.table(tokens)
@@ -238,6 +246,10 @@ class Training:
         has_scaler = script.has("overflow_on_all", "overflow_on_one")
         self.scaler = torch.amp.GradScaler("cpu", init_scale=1024, enabled=has_scaler)
         self.average = None
+        self.loader = None
+        if script.shares and not is_alone:
+            samples = range(20 * script.steps)
+            self.loader = iter(DataLoader(samples, 5, sampler=DistributedSampler(samples)))
         if script.has("average_on_worker_0"):
             ema = torch.optim.swa_utils.get_ema_multi_avg_fn(0.9)
             self.average = torch.optim.swa_utils.AveragedModel(self.model, multi_avg_fn=ema).eval()
@@ -253,6 +265,15 @@ class Training:
         tokens = torch.randint(USED_TOKENS, (rows,), generator=self.data)
         return inputs, tokens, inputs @ self.truth
 
+    def next_batch(self):
+        """With a loader, each sample stands for the same rows, so that equal data stays equal."""
+        batch = self.batch(self.rank)
+        if self.loader is None:
+            return batch
+        samples = len(next(self.loader))
+        assert (samples != 5) == bool(self.script.rule)
+        return [torch.cat([part] * samples) for part in batch]
+
     def is_damaged(self, step):
         """Return whether this worker's gradient of that step is not finite."""
         if not self.script.has(*SKIPPING) or (self.script.has(*ON_ONE_WORKER) and self.rank == 0):
@@ -265,7 +286,7 @@ class Training:
         self.net.zero_grad()
         batches = 1 if script.has("one_batch") else 2
         for number in range(batches):
-            inputs, tokens, targets = self.batch(self.rank)
+            inputs, tokens, targets = self.next_batch()
             if self.is_damaged(step) and number == 0:
                 targets[0] = torch.inf if self.scaler.is_enabled() else torch.nan
             is_early = script.has("accumulated_with_no_sync") and number < batches - 1
@@ -352,6 +373,7 @@ def main(plan):
         script = Script(**fields)
         if script.rule:
             os.environ["ARIGNOTE_RULE"] = script.rule
+            os.environ["ARIGNOTE_SHARES"] = script.shares
         torch.save(Training(script, rank).run(), plan.with_name(f"{number}-{rank}.pt"))
         dist.barrier()
         gc.collect()

@@ -235,3 +235,15 @@ def test_a_slow_worker_gets_smaller_batches_and_the_weights_are_the_same(
     assert all(a + b == 64 for a, b in zip(sizes[0][:5], sizes[1][:5], strict=True))
     tensors = [r.trainer.task.replica.named_tensors() for r in (alone, result)]
     assert relative_difference(*tensors) < 1e-9
+
+
+def test_shares_give_the_weights_of_one_worker(train: Any, relative_difference: Any) -> None:
+    settings = {"train.epochs": 1, "train.batch_size": 64, "train.precision": "fp64"}
+    alone = train(1, settings | {"train.batch_size": 128}, folder="alone")
+    result = train(2, settings | {"train.shares": "1,2"}, folder="shares")
+    sampler = result.trainer.task.sampler
+    assert [len(sampler.indices(0, 0, part)) for part in range(2)] == [43, 85]
+    assert sampler.max_samples == 85
+    assert "batches of 43 + 85 samples" in sampler.warnings()[0]
+    tensors = [r.trainer.task.replica.named_tensors() for r in (alone, result)]
+    assert relative_difference(*tensors) < 1e-9

@@ -146,10 +146,17 @@ def note_collectives(stack):
     return noted
 
 
+def command_of(job):
+    if job in JOBS:
+        return JOBS[job]
+    first = job.removesuffix("-resumed")
+    return first.replace("uneven-", "uneven.py ") + (f" ../{first}" if first != job else "")
+
+
 def run(rule, job, is_reference):
     folder = Path(rule, job)
     folder.mkdir(parents=True, exist_ok=True)
-    script, *arguments = JOBS[job].split()
+    script, *arguments = command_of(job).split()
     with ExitStack() as stack:
         stack.callback(os.chdir, Path.cwd())
         os.chdir(folder)

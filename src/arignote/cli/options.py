@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 
 import click
 
+from arignote.base.control import SHARES_VARIABLE
 from arignote.base.devices import ACCELERATOR, EXAMPLE
 from arignote.base.errors import UserError
 from arignote.compat.settings import read_settings, respelled_layer
@@ -30,6 +31,13 @@ devices_option = click.option(
     "--devices",
     metavar="D,D",
     help=f"{ACCELERATOR} for the GPUs of each host in turn, or one per worker: {EXAMPLE}.",
+)
+
+shares_option = click.option(
+    "--shares",
+    metavar="A,B,...",
+    envvar=SHARES_VARIABLE,
+    help="Divide each step's samples among the workers in this ratio.",
 )
 
 trust_option = click.option(

@@ -15,6 +15,7 @@ from arignote.base.errors import UserError
 from arignote.cli.bench import NameList, bench_settings
 from arignote.cli.options import set_options
 from arignote.compat.settings import model_defaults
+from arignote.config.shares import parse_ratio
 
 if TYPE_CHECKING:
     from arignote.config.settings import Settings
@@ -49,6 +50,9 @@ _NOISY = 0.2
     default=1.0,
     help="One worker takes this many times as long.",
 )
+@click.option(
+    "--speeds", metavar="A,B,...", help="The speed of each host; the fastest is like this one."
+)
 @click.option("--rules", type=NameList(), metavar="A,B,...", help="As --rule.  [default: all]")
 @click.option(
     "--exchanges", type=NameList(), metavar="A,B,...", help="As --exchange.  [default: all codecs]"
@@ -75,10 +79,15 @@ def predict(
     if math.isnan(straggler):
         raise UserError("--straggler: got nan, expected a factor such as 1.5")
     network, sizes = parse_link(link), _counts(counts)
+    paces = _paces(given["speeds"], per_host, sizes, straggler)
+    if paces:
+        sizes = [len(paces)]
     settings, run = _settings(given), given["calibrate"]
     launch = settings.launch
     clusters = [
-        Cluster(n, network, per_host, servers, straggler, launch.threads or 1, launch.link_mbit)
+        Cluster(
+            n, network, per_host, servers, straggler, launch.threads or 1, launch.link_mbit, paces
+        )
         for n in sizes
     ]
     choices, impossible = advice.choices_of(
@@ -102,8 +111,15 @@ def predict(
     for reason in (*impossible, *refused.values()):
         click.echo(f"impossible: {reason}", err=True)
     rows = [row for cluster in clusters for row in advice.predictions(costs, cluster, choices)]
+    batch_size = settings.train.batch_size
+    report = {"costs": asdict(costs), "rows": advice.as_json(rows)}
+    paragraphs = list(advice.as_text(rows, batch_size))
+    if paces:
+        shares, shared = advice.with_shares(costs, clusters[0], choices, batch_size)
+        report |= {"shares": shares, "rows_with_shares": advice.as_json(shared)}
+        paragraphs += [f"With --shares {shares}:", *advice.as_text(shared, batch_size)]
     if given["as_json"]:
-        click.echo(json.dumps({"costs": asdict(costs), "rows": advice.as_json(rows)}))
+        click.echo(json.dumps(report))
         return
     here = f"on this machine's CPU, launch.threads={settings.launch.threads}"
     if 0 < costs.timed_samples < settings.train.batch_size:
@@ -117,7 +133,25 @@ def predict(
         f"forward and backward take {advice.milliseconds(costs.compute_seconds)} {source}, "
         f"and vary by {costs.spread:.0%} between workers\n"
     )
-    click.echo("\n\n".join(advice.as_text(rows, settings.train.batch_size)))
+    click.echo("\n\n".join(paragraphs))
+
+
+def _paces(
+    text: str | None, per_host: int, sizes: list[int], straggler: float
+) -> tuple[float, ...]:
+    """Return how many times as long each worker computes as the fastest; nothing without speeds."""
+    if text is None:
+        return ()
+    speeds = parse_ratio(text, "--speeds")
+    workers = len(speeds) * per_host
+    source = click.get_current_context().get_parameter_source("counts")
+    has_other_size = source is not click.core.ParameterSource.DEFAULT and sizes != [workers]
+    if has_other_size or straggler != 1 or workers > _MOST_WORKERS:
+        raise UserError(
+            f"--speeds {text} describes all {workers} workers, of at most {_MOST_WORKERS}: leave "
+            "out -n and --straggler"
+        )
+    return tuple(max(speeds) / speed for speed in speeds for _ in range(per_host))
 
 
 def _counts(text: str) -> list[int]:
@@ -153,6 +187,8 @@ def _settings(given: dict[str, Any]) -> Settings:
             "there is no formula for train.balance or train.batch_norm=synchronized: leave them "
             "out, or use `arignote compare`"
         )
+    if settings.train.shares:
+        raise UserError("predict chooses the shares itself: replace train.shares by --speeds")
     # A file of settings may be that of a run on a cluster.
     here = {"workers": 2, "servers": 0, "min_workers": 0, "restarts": 0}
     launch = settings.launch.model_copy(update={**here, "hosts": [], "hostfile": "", "devices": []})

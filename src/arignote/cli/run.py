@@ -15,7 +15,12 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from arignote.base.errors import UserError
-from arignote.cli.options import devices_option, given_layers, torchrun_placement_options
+from arignote.cli.options import (
+    devices_option,
+    given_layers,
+    shares_option,
+    torchrun_placement_options,
+)
 from arignote.cli.train import new_run_folder
 
 if TYPE_CHECKING:
@@ -34,6 +39,7 @@ if TYPE_CHECKING:
     help="A synchronous rule that takes over the exchange of the script's DDP modules.",
 )
 @click.option("--exchange", metavar="auto|ROUTE[:CODEC]", help="How that rule exchanges vectors.")
+@shares_option
 @click.option("--out", metavar="DIR", help="Record the run there, for watch, report and plot.")
 @click.option("--log", metavar="tensorboard|wandb|mlflow", help="Show curves there during the run.")
 @click.option("-m", "--module", is_flag=True, help="SCRIPT is a module, as for python -m.")
@@ -45,16 +51,19 @@ def run(script: str, arguments: tuple[str, ...], dry_run: bool, module: bool, **
 
     Everything after SCRIPT goes to the script.
     """
-    from arignote.base.control import RULE_VARIABLE, RUN_VARIABLE
+    from arignote.base.control import RULE_VARIABLE, RUN_VARIABLE, SHARES_VARIABLE
     from arignote.launch.run_folder import claim_folder
     from arignote.launch.script import prepare_script, run_recorded, run_script
-    from arignote.launch.script_rule import rule_variables
+    from arignote.launch.script_rule import check_shares, rule_variables
     from arignote.recorder.events import OUT_VARIABLE
 
     resolved = _settings(given)
     settings, log = resolved.launch, resolved.recorder.log
     _check_script(script, module=module)
     variables = rule_variables(given["rule"], given["exchange"], settings)
+    if given["shares"] is not None:
+        check_shares(given["shares"], settings)
+        variables[SHARES_VARIABLE] = given["shares"]
     folder = Path(given["out"]) if given["out"] else None
     if folder is None and log != "none":
         folder = new_run_folder(script if module else Path(script).stem)

@@ -13,6 +13,7 @@ from arignote.cli.options import (
     devices_option,
     given_layers,
     placement_options,
+    shares_option,
     trust_option,
     where_options,
 )
@@ -53,6 +54,7 @@ def _completes(registry: Registry) -> Any:
     metavar="K",
     help="Train as K workers; the result is bitwise identical for any -n.",
 )
+@shares_option
 @click.option("--epochs", type=int, help="Passes over the data set.")
 @click.option("--steps", type=int, help="Stop after so many steps.")
 @click.option("--precision", metavar="fp32|bf16|fp16", help="Number format of the computation.")
@@ -163,6 +165,7 @@ def settings_of(given: dict[str, Any], resumed: Path | None, *, here: bool = Tru
         "run.seed": given["seed"],
         "train.batch_size": given["batch_size"],
         "train.logical_workers": given.get("logical_workers"),
+        "train.shares": given.get("shares"),
         "train.epochs": given["epochs"],
         "train.steps": given["steps"],
         "train.precision": given["precision"],

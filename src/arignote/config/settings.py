@@ -122,6 +122,9 @@ class Train(Section):
     logical_workers: Annotated[int, Field(ge=0, le=2**16)] = 0
     """Train as this many workers, with bitwise identical results on any number of processes up to
     it; see [Runs](runs.md#logical-workers). 0: each process is one worker."""
+    shares: str = ""
+    """[Divide each step's samples](performance.md#unlike-workers) among the workers in this ratio,
+    such as `2,1`."""
     balance: bool = False
     """Give faster workers larger parts of a batch (synchronous rules only); results then depend on
     measured times."""

@@ -6,6 +6,7 @@
     DDP's constructor       gets our reducer, which starts a session      reducer.py
     new optimizers          are offered to the reducers                   optimizers.py
     collectives             are counted and timed                         collectives.py
+    DataLoaders             are divided, if there are shares              loaders.py
 
 If the workers' weights differ, so can the decisions of their scripts. `progress.py` keeps the
 workers in step, and `buffers.py` replaces DDP's broadcast. What we do for a framework is in
@@ -22,15 +23,17 @@ from typing import Any
 import torch
 from torch.nn.modules.module import register_module_module_registration_hook
 
-from arignote.base.control import EXCHANGE_VARIABLE, RULE_VARIABLE
+from arignote.base.control import EXCHANGE_VARIABLE, RULE_VARIABLE, SHARES_VARIABLE
 from arignote.base.internals import ddp as internals
 from arignote.ddp import accelerate, collectives, hint, optimizers, process_group, unused
-from arignote.ddp.refusals import refuse
+from arignote.ddp.refusals import refuse, refuse_shares_without_rule
 
 
 def install() -> None:
     """Prepare this process for the rule that its variables name, or mention that there is one."""
     if not (os.environ.get(RULE_VARIABLE) or os.environ.get(EXCHANGE_VARIABLE)):
+        if os.environ.get(SHARES_VARIABLE):
+            register_module_module_registration_hook(refuse_shares_without_rule)
         hint.mention_rule_at_first_wrapper()
         return
     accelerate.prepare()

@@ -7,6 +7,7 @@ is one in every step, the workers wait for the link there, whatever the rule doe
 from __future__ import annotations
 
 import inspect
+import os
 import threading
 import time
 from collections import Counter, defaultdict
@@ -17,6 +18,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 
 from arignote.base import internals
+from arignote.base.control import SHARES_VARIABLE
+from arignote.base.errors import UserError
 from arignote.base.internals.ddp import BROADCAST_OF_WEIGHTS, Collective
 from arignote.base.log import logger
 from arignote.ddp import accelerate, lightning
@@ -60,6 +63,7 @@ class Waits:
     def __init__(self) -> None:
         self.is_watching = False
         """Only worker 0 watches, and only under a rule that does not wait in every step itself."""
+        self.total_seconds = 0.0
         self._has_reported = False
         self._has_reported_weights = False
         self._calls: Counter[Place] = Counter()
@@ -71,6 +75,7 @@ class Waits:
 
     def note(self, place: Place, seconds: float) -> None:
         """A collective has ended."""
+        self.total_seconds += seconds
         if not self.is_watching:
             return
         if place.name == BROADCAST_OF_WEIGHTS:
@@ -157,6 +162,8 @@ def _call(progress: Progress, collective: Collective, run: Callable[[], Any]) ->
             return run()
     progress.before_collective(str(place), blocks=collective.blocks)
     begun = time.perf_counter()
+    if os.environ.get(SHARES_VARIABLE):
+        _refuse_unequal_sizes(progress, collective, place)
     try:
         returned = run()
     except RuntimeError:
@@ -166,6 +173,21 @@ def _call(progress: Progress, collective: Collective, run: Callable[[], Any]) ->
     if collective.blocks:
         waits.note(place, time.perf_counter() - begun)
     return returned
+
+
+def _refuse_unequal_sizes(progress: Progress, collective: Collective, place: Place) -> None:
+    """Raise a UserError where gloo would abort, and NCCL would hang or return garbage."""
+    tensor = collective.tensor
+    if tensor is None or tensor.ndim == 0:
+        return
+    shapes = progress.comm.allgather_object(list(tensor.shape), collective.name)
+    other = next((shape for shape in shapes if shape != shapes[0]), None)
+    if other is not None:
+        raise UserError(
+            f"{place} got shapes {tuple(shapes[0])} and {tuple(other)}, because shares give the "
+            "workers batches of different sizes: pass it sums or padded tensors, or leave out the "
+            "shares"
+        )
 
 
 def _size(group: Any) -> int:

@@ -1,8 +1,8 @@
 """Our reducer, which starts a session for a DDP module and tells it of the script's passes.
 
 The session has DDP's meanings: the forward pass decides whether the next backward pass
-synchronizes, all workers weigh alike, buffers follow worker 0, and optimizers are found instead of
-named.
+synchronizes, all workers weigh alike unless they have shares, buffers follow worker 0, and
+optimizers are found instead of named.
 """
 
 from __future__ import annotations
@@ -17,7 +17,6 @@ from arignote.base import control
 from arignote.base.internals import ddp as internals_ddp
 from arignote.config.exchange_spec import exchange_spec
 from arignote.config.rule_spec import RuleSpec, rule_spec
-from arignote.data.base import tensors_in
 from arignote.ddp import optimizers, process_group, refusals, unused, workers
 from arignote.ddp.steps import Steps
 from arignote.replica.base import overwrite
@@ -90,8 +89,7 @@ class Reducer:
     def before_forward(self, inputs: Any) -> None:
         """See `internals_ddp.Reducer.before_forward`."""
         if (steps := self._open()) is not None:
-            rows = (len(tensor) for tensor in tensors_in(inputs) if tensor.ndim)
-            steps.before_forward(next(rows, 0))
+            steps.before_forward(inputs)
 
     def expect_backward(self) -> None:
         """See `internals_ddp.Reducer.expect_backward`."""

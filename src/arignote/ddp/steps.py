@@ -6,20 +6,24 @@ import math
 import weakref
 from collections.abc import Set
 from functools import partial
+from typing import Any
 
 import torch
 from torch import nn
 from torch.optim import Optimizer
 
 from arignote.base.log import logger
+from arignote.data.base import tensors_in
 from arignote.ddp import collectives, trainer, unused
 from arignote.ddp.buffers import BufferBroadcast
 from arignote.ddp.optimizers import Order, parameter_ids
 from arignote.ddp.refusals import refuse, rule_option
+from arignote.ddp.shares import WeightedSteps
 from arignote.replica.base import checksum_of
 from arignote.session.entry_point import EntryPoint
 from arignote.session.optimizer_steps import Step
 from arignote.session.session import Session
+from arignote.session.shares import division_for
 
 _CHANGES_WITHOUT_STEP = 3
 """If the weights change so often between two steps, the script updates them in some other way."""
@@ -52,6 +56,11 @@ class Steps(EntryPoint):
         """The steps that optimizers of other tensors have made in place of the module's own."""
         self._stepped: weakref.WeakSet[Optimizer] = weakref.WeakSet()
         """Those of them that have made one since the last forward pass."""
+        self._weighted: WeightedSteps | None = None
+        self._all_samples = 0.0
+        if (division := division_for(session.rule)) is not None:
+            self._weighted = WeightedSteps(session, division)
+        session.speed_watch.other_waits = lambda: collectives.waits.total_seconds
         if session.backward is not None:
             session.backward.in_no_sync = True
         else:
@@ -170,8 +179,8 @@ class Steps(EntryPoint):
 
     # Passes
 
-    def before_forward(self, rows: int) -> None:
-        """A forward pass with gradients begins, whose first input has so many rows."""
+    def before_forward(self, inputs: Any) -> None:
+        """A forward pass with gradients begins."""
         self._end_expecting()
         self._find_master_weights()
         if self._has_begun_pass:
@@ -179,7 +188,11 @@ class Steps(EntryPoint):
         self._has_begun_pass = False
         self._order.before_forward()
         if self.session.module.training:
+            rows = next((len(tensor) for tensor in tensors_in(inputs) if tensor.ndim), 0)
             self._rows += rows
+            self.session.speed_watch.batch = rows
+        if self._weighted is not None:
+            self._weighted.before_forward(inputs)
         if self._progress is not None and any(layer.training for layer in self._synced_layers):
             self._progress.before_collective("SyncBatchNorm", blocks=False)
 
@@ -203,6 +216,8 @@ class Steps(EntryPoint):
         session = self.session
         self._has_begun_pass = True
         session.loops.is_in_step = True
+        if self._weighted is not None:
+            self._weighted.on_pass()
         if not self._is_expecting:
             return
         self._is_expecting = False
@@ -224,10 +239,16 @@ class Steps(EntryPoint):
             self._progress.before_step(self._clock)
 
     def before_rule(self, step: Step) -> None:
+        if self._weighted is not None:
+            samples, self._all_samples = self._weighted.take_samples()
+            # The rule would drop a step without samples.
+            step.samples = samples or 1.0
         if self._progress is not None and self._clock is not None:
             self._progress.before_rule(self._clock, _learning_rate(self.session))
 
     def count_samples(self, step: Step) -> tuple[float, float]:
+        if self._weighted is not None:
+            return step.samples, self._all_samples
         # The rows are only reported. In the mean, all workers weigh alike.
         rows = self._rows
         self._rows = 0

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
 from traceback import walk_stack
+from typing import Any
 
 
 def count_tokens_alone() -> None:
@@ -11,11 +13,51 @@ def count_tokens_alone() -> None:
 
     To count those of all workers, it would wait for them in every step.
     """
+    for trainer in _calling_trainers():
+        trainer.args.average_tokens_across_devices = False
+
+
+def weigh_tokens(share_of: Callable[[Any], float]) -> None:
+    """Prepare a Trainer that is wrapping its model for batches of unequal sizes.
+
+    Args:
+        share_of: returns the size of a batch, divided by the mean size of all workers' batches.
+    """
+    for trainer in _calling_trainers():
+        if not isinstance(trainer.training_step, _WeightedStep):
+            trainer.training_step = _WeightedStep(trainer, share_of)
+
+
+class _WeightedStep:
+    """Wraps `Trainer.training_step`.
+
+    We multiply each gradient by its share, which suits a mean over the batch. But a loss that is
+    divided by the tokens of all workers is weighted already. We cannot see whether a model uses
+    that count, so we multiply it by the share too, which is right in both cases.
+    """
+
+    def __init__(self, trainer: Any, share_of: Callable[[Any], float]) -> None:
+        self._trainer = trainer
+        self._original = trainer.training_step
+        self._share_of = share_of
+
+    def __call__(self, model: Any, inputs: Any, num_items_in_batch: Any = None) -> Any:
+        share = self._share_of(inputs)
+        if num_items_in_batch is not None and self._trainer.args.average_tokens_across_devices:
+            num_items_in_batch = num_items_in_batch * share
+        # The Trainer logs the plain mean of what its workers return.
+        return self._original(model, inputs, num_items_in_batch) * share
+
+
+def is_fetching_for_training() -> bool:
+    """Return whether a Trainer asks for training batches; its model may still be in eval mode."""
+    return any(frame.f_code.co_name == "get_batch_samples" for frame, _ in walk_stack(None))
+
+
+def _calling_trainers() -> list[Any]:
+    """The Trainer registers nowhere, but it is among our callers."""
     trainer = getattr(sys.modules.get("transformers.trainer"), "Trainer", None)
     if trainer is None:
-        return
-    # The Trainer registers nowhere, but it is among our callers.
-    for frame, _ in walk_stack(None):
-        caller = frame.f_locals.get("self")
-        if isinstance(caller, trainer):
-            caller.args.average_tokens_across_devices = False
+        return []
+    callers = [frame.f_locals.get("self") for frame, _ in walk_stack(None)]
+    return [caller for caller in callers if isinstance(caller, trainer)]

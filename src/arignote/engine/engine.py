@@ -25,6 +25,7 @@ from arignote.engine.events import EventLog
 from arignote.engine.few_rounds import defaults_need_long_run
 from arignote.engine.logical import LogicalWorkers
 from arignote.engine.slow_link import LinkWatch, has_met
+from arignote.engine.unlike_workers import SpeedWatch
 from arignote.exchange.buffer_mean import BufferMean
 from arignote.exchange.exchange import open_exchange
 from arignote.recorder.phases import Recorder
@@ -89,6 +90,8 @@ class Engine:
     logical: LogicalWorkers | None = None
     rule_option: str = "--rule {}"
     """How the user chooses a rule, with `{}` for its name."""
+    speed_watch: SpeedWatch | None = None
+    """None if the run could not use shares."""
     all_stop: bool = False
     """Whether all workers have learned in a step that one of them is to stop."""
 
@@ -118,6 +121,8 @@ class Engine:
             self._warn(defaults_need_long_run(rule.options))
         if self._link_watch is not None and has_met(rule, step_input):
             self._watch_link(replica)
+        if self.speed_watch is not None and not self._stops_alone:
+            self._warn(self.speed_watch.after_step(step_input.samples))
         rule.recorder.steps += 1
         rule.recorder.samples += round(step_input.samples)
         return result

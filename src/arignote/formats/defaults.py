@@ -72,6 +72,7 @@ SETTINGS: dict[str, Any] = {
     "train.validation_batch_size": 0,
     "train.deterministic": False,
     "train.logical_workers": 0,
+    "train.shares": "",
     "optimizer.fused": None,
     "schedule.max_scaling": 0.0,
 }

@@ -11,6 +11,7 @@ from arignote.base.errors import UserError
 from arignote.config.exchange_spec import AUTO, ExchangeSpec
 from arignote.config.rule_spec import RuleSpec
 from arignote.config.settings import Launch
+from arignote.config.shares import Shares
 from arignote.launch.placement import devices_here, place
 
 _AUTOLOAD = "TORCH_DEVICE_BACKEND_AUTOLOAD"
@@ -47,6 +48,15 @@ def rule_variables(rule: str | None, exchange: str | None, settings: Launch) -> 
     codec = _with_full_path(codec, exchange_spec.codec, separators=":,")
     variables[EXCHANGE_VARIABLE] = route + colon + codec
     return variables
+
+
+def check_shares(text: str, settings: Launch) -> None:
+    """Raise a UserError unless `text` is empty, or has a share for each worker of the whole run."""
+    if not text:
+        return
+    shares = Shares.parse(text, settings.workers)
+    if 0 < settings.min_workers < settings.workers:
+        raise UserError(f"{shares.option} needs all its workers: leave out --min-workers")
 
 
 def _refuse_unsuited(rule: RuleSpec) -> None:

@@ -21,6 +21,7 @@ from arignote.config.logical import check_logical, launch_for
 from arignote.config.model_source import find_model
 from arignote.config.registry import DATA, MODELS
 from arignote.config.settings import Settings
+from arignote.config.shares import Shares
 from arignote.launch.command import Launched, prepare
 from arignote.launch.ending import conclude, failed, reason
 from arignote.launch.forkserver.stub import REPLACEABLE
@@ -37,6 +38,7 @@ from arignote.launch.run_folder import (
     refuse_begun,
     restored_unless_begun,
 )
+from arignote.launch.script_rule import check_shares
 from arignote.launch.supervise import Outcome, stop_signals
 from arignote.recorder.display import Display
 from arignote.recorder.events import EventTail
@@ -211,6 +213,23 @@ def _check_start(run_folder: Path, settings: Settings) -> None:
     prepare_run(settings, run_folder, resume=True)
 
 
+def _check_shares(settings: Settings) -> None:
+    train = settings.train
+    if not train.shares:
+        return
+    check_shares(train.shares, settings.launch)
+    shares = Shares.parse(train.shares, settings.launch.workers)
+    shares.counts(train.batch_size * settings.launch.workers)
+    others = {
+        "train.balance": train.balance,
+        "--logical-workers": train.logical_workers,
+        f"the asynchronous rule {settings.run.rule}": settings.run.rule.options.asynchronous,
+    }
+    for name, is_used in others.items():
+        if is_used:
+            raise UserError(f"{shares.option} and {name} both divide the work: use one of them")
+
+
 def check(settings: Settings, *, resume: bool = False) -> None:
     """Find the mistakes in the settings that can be found without starting a process.
 
@@ -230,6 +249,7 @@ def check(settings: Settings, *, resume: bool = False) -> None:
         )
     options.check(settings)
     check_logical(settings)
+    _check_shares(settings)
     settings.run.exchange.check_rule(str(settings.run.rule), options.carries)
     if options.asynchronous and settings.train.batch_norm == "synchronized":
         raise UserError(

@@ -313,10 +313,10 @@ class EASGDSync(Periodic):
         self._center = [vector.clone() for vector in replica.parameters]
 
     def round(self, replica: Replica, weight: float | None) -> None:
-        """Move the center to c + n beta (mean - c), with a mean in which all weigh alike."""
+        """Move the center to c + n beta (mean - c), with a mean that only shares weight."""
         for mean, vector in zip(self._means, replica.parameters, strict=True):
             mean.copy_(vector)
-        self.average(self._means)
+        self.average(self._means, self._own_weight)
         for mean, center, vector in zip(self._means, self._center, replica.parameters, strict=True):
             vector.sub_(vector - center, alpha=self.options.alpha)
             center.add_(mean - center, alpha=self._rate)

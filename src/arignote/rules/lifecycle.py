@@ -105,6 +105,16 @@ class Lifecycle:
         """`start` may add lines that the user is shown."""
         self.steps = 0
         self._replaced_weights = replaced.Replacements()
+        self._batch_sizes: list[float] = []
+        """With shares, each worker's samples in a full batch; it is changed in place."""
+
+    @property
+    def _own_weight(self) -> float | None:
+        """This worker's weight by the shares, as `average` takes it; None if all weigh alike."""
+        sizes = self._batch_sizes
+        if len(set(sizes)) <= 1:
+            return None
+        return sizes[self.comm.rank] * len(sizes) / sum(sizes)
 
     @cached_property
     def _worker_means(self) -> Consensus:
@@ -299,7 +309,7 @@ class Lifecycle:
         weights: Sequence[torch.Tensor] = ()
         if self.weights_are_local:
             weights = replica.parameters
-        with self._worker_means.mean(replica, weights):
+        with self._worker_means.mean(replica, weights, self._own_weight):
             yield
 
     def flush(self, replica: Replica) -> None:

@@ -18,8 +18,8 @@ Assran, Loizou, Ballas, Rabbat, arXiv 1811.10792: push-sum over the directed exp
 one peer. x is not stored: the replica's z and w determine it, and a message carries (z, w/2).
 Difference: a message is mixed in exactly tau steps late, not at most, so the speed of the workers
 does not change the training; with tau = 0 all w_i are 1 at the end of every step. All gradients
-count the same, however many samples they are of. Where a codec rounds what is sent, the sender
-keeps the rounding error.
+count the same, however many samples they are of, unless shares scale the steps. Where a codec
+rounds what is sent, the sender keeps the rounding error.
 
 Messages in flight at a checkpoint are received and saved, and mixed in when they are due: a run
 that saves trains like one that does not. The consensus includes them. For each worker up to tau + 1
@@ -114,14 +114,15 @@ class SGP(Lockstep):
 
     def update(self, replica: Replica, step_input: StepInput) -> None:
         """Make a step with the gradient at z, and apply it to x."""
-        if self.weight == 1:
+        divisor = self.weight / (self._own_weight or 1)
+        if divisor == 1:
             # Then z is x, and the optimizer's step needs no scaling.
             self.local_step(replica, step_input)
             return
         before = [vector.clone() for vector in replica.parameters]
         self.local_step(replica, step_input)
         for vector, old in zip(replica.parameters, before, strict=True):
-            stretch_(vector, old, self.weight)
+            stretch_(vector, old, divisor)
 
     def settle(self, replica: Replica) -> None:
         """Push, and mix in the message that is due."""

@@ -139,6 +139,7 @@ class TwoLevel(Rule):
             # A round of the outer rule changes all weights, so the update cannot be sharded.
             options = options.model_copy(update={"sharded": "off"})
         self.inner = self._open(inner, options, self._host, self._exchange_inside(replica))
+        self.outer._batch_sizes = self._batch_sizes
         self.outer.step_with(self.inner)
         self.outer.start(replica)
         self.inner.start(replica)

@@ -57,6 +57,7 @@ from arignote.script.same_data import (
 from arignote.script.sampler import ShardedBatchSampler
 from arignote.session.batches import BatchInfo, Loop, Loops, batch_info
 from arignote.session.process import at_line
+from arignote.session.shares import Division
 
 _INSPECTED_BATCHES = 100
 """So many batches of a loader are searched for padded targets."""
@@ -75,6 +76,7 @@ class ShardedLoader:
         counter: see `ShardedBatchSampler`.
         name: tells the collective calls of two loaders apart; equal on all workers.
         before_first_epoch: all workers call it when they begin their first loop over this loader.
+        division: None without shares.
 
     Raises:
         UserError: `loader` cannot be divided among the workers.
@@ -94,8 +96,10 @@ class ShardedLoader:
         counter: BatchCounter | None,
         name: str = "loader",
         before_first_epoch: Callable[[], None] | None = None,
+        division: Division | None = None,
     ) -> None:
         self._given: Any = loader
+        self._division = division
         self._before_first_epoch = before_first_epoch
         if isinstance(loader, ShardedLoader):
             raise UserError("this loader is already sharded: call replica.shard on it only once")
@@ -226,6 +230,8 @@ class ShardedLoader:
                 self._loops.on_phase("calc" if loop.trains else None)
                 loop.answer(False)
             self._in_epoch = False
+            if self._division is not None and loop.epoch is not None:
+                self._division.end_epoch(loop.epoch)
             if loop.trains and loop.batch.share is not None and self._may_be_cycled:
                 self._may_be_cycled = False
                 _refuse_cycle(this())
@@ -244,12 +250,18 @@ class ShardedLoader:
         return bool(self._comm.allreduce_scalars([needed], what)[0])
 
     def _sampled(self, sampler: ShardedBatchSampler, loop: Loop) -> Iterator[tuple[BatchInfo, Any]]:
+        if self._division is not None and self._given.batch_sampler is not None:
+            dataset = self._given.dataset
+            loop.epoch = self._division.begin_epoch(dataset, in_training_mode=self._training())
+            sampler.epoch = loop.epoch
+            sampler.shares = self._division.shares
         sampler.begin_epoch()
         batches = iter(self._loader)
         for batch in batches:
             if not sampler.has_begun:
                 # This subclass of DataLoader does not draw from the sampler that it has now.
                 self._sampler = None
+                loop.epoch = None
                 yield from self._streamed(loop, self._whole_epoch(chain([batch], batches)))
                 return
             if not sampler.ahead:
@@ -431,7 +443,8 @@ def _refuse_cycle(iterator: object) -> None:
     if any(type(user) is cycle for user in gc.get_referrers(iterator)):
         raise UserError(
             "itertools.cycle would replay the uneven last batches of this epoch without their "
-            "weights: use `while True: yield from loader`, or build the loader with drop_last=True"
+            "weights: use `while True: yield from loader`, or build the loader with drop_last=True "
+            "and use no shares"
         )
 
 

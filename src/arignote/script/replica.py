@@ -146,6 +146,7 @@ class AttachedReplica:
             counter=counter,
             name=f"loader {here.sharded}",
             before_first_epoch=lambda: _before_first_epoch(this()),
+            division=self._stepping.division,
         )
         self._session.attachment.on_close.append(partial(_outlive, weakref.ref(loader)))
         if counter is not None:

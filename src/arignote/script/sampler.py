@@ -15,9 +15,11 @@ from arignote.base.seeds import load_random_state, random_state
 from arignote.comm.base import Communicator
 from arignote.comm.counter import BatchCounter
 from arignote.comm.objects import broadcast_over
+from arignote.config.shares import Shares, counts_like, own_slice
 from arignote.script.same_data import check_indices
 from arignote.session.batches import BatchInfo, batch_info
 from arignote.session.process import at_line
+from arignote.session.shares import Epoch
 
 _CHUNK = 4096
 """Worker 0 broadcasts this many batches per worker at a time, since a sampler may be infinite."""
@@ -72,6 +74,9 @@ class ShardedBatchSampler:
         """After a resume, the random states before `iter(loader)` drew from them."""
         self._first_batch: list[int] = []
         """The indices of this epoch's first batch, by which a resume checks the order."""
+        self.epoch: Epoch | None = None
+        self.shares: Shares | None = None
+        """The loader sets these two before each epoch, if there are shares."""
 
     def __len__(self) -> int:
         batches = len(self._sampler)
@@ -161,6 +166,7 @@ class ShardedBatchSampler:
                 self._length = 0  # The sampler is checked only once.
             if number == 0:
                 self._first_batch = sorted(_indices(chunk[:1]))
+                self._note_full_step(chunk[: self.comm.size])
             if number == 0 and resume is not None:
                 # The order is drawn, so training goes on with the random state of the checkpoint.
                 load_random_state(self._before_iter["global"])
@@ -182,14 +188,32 @@ class ShardedBatchSampler:
                 "from a global generator or a torch.Generator in its attribute `generator`"
             )
 
+    def _note_full_step(self, group: list[Any]) -> None:
+        if self.epoch is None or self.shares is None or not group:
+            return
+        self.epoch.full = (1,) * self.comm.size
+        if self.epoch.is_divided:
+            self.epoch.full = self.shares.counts(sum(map(len, group)))
+
+    def _by_shares(self, group: list[Any]) -> list[Any]:
+        """Return the batches of a step, divided anew if the shares apply."""
+        if self.epoch is None or not self.epoch.is_divided:
+            return group
+        indices = [index for batch in group for index in batch]
+        if len(indices) < self.comm.size:
+            return group
+        counts = counts_like(self.epoch.full, len(indices))
+        return [indices[own_slice(counts, rank)] for rank in range(self.comm.size)]
+
     def _in_step(self, chunk: list[Any]) -> Iterator[Any]:
         workers = self.comm.size
         rank = self.comm.rank
         for start in range(0, len(chunk), workers):
             group = chunk[start : start + workers]
-            missing = workers - len(group)
-            if missing and self.drop_last:
+            if len(group) < workers and self.drop_last:
                 return
+            group = self._by_shares(group)
+            missing = workers - len(group)
             counts = [_length(batch) for batch in group] + [0] * missing
             self.ahead.append(batch_info(counts, rank))
             if rank < len(group):

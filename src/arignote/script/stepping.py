@@ -16,6 +16,7 @@ from arignote.base.errors import UserError
 from arignote.session.entry_point import EntryPoint
 from arignote.session.optimizer_steps import Step, parameters_of
 from arignote.session.session import Session
+from arignote.session.shares import Weighting, division_for
 
 
 class Stepping(EntryPoint):
@@ -41,9 +42,27 @@ class Stepping(EntryPoint):
         """What this worker, and all workers, had trained on at the rule's last step."""
         self._exchanges: dict[Optimizer | None, int] = defaultdict(int)
         """The number of exchanges at the last step of each optimizer, and of any (None)."""
+        self.division = division_for(session.rule)
+        self._weighting: Weighting | None = None
+        if self.division is not None:
+            self._weighting = Weighting(self.division, session.rule)
+
+    def on_pass(self) -> None:
+        weighting = self._weighting
+        if weighting is None:
+            return
+        epoch = self._loops.train(self._session.comm.size).epoch
+        if epoch is None:
+            advice = "train within a loop over replica.shard of a map-style DataLoader with batches"
+            raise weighting.division.refusal("draws its own batches", advice)
+        weighting.note_training(epoch)
+        weighting.tell_rule(epoch.full)
 
     def before_step(self, step: Step) -> None:
         optimizer = step.optimizer
+        if self._weighting is not None and not self._weighting.has_begun:
+            # The script sets its gradients by hand, or has a closure.
+            self.on_pass()
         # With a closure, the gradients are computed only within the optimizer's step.
         if step.arguments and callable(step.arguments[0]):
             closure = self._with_mean_loss(optimizer, step.arguments[0])

@@ -14,6 +14,7 @@ import torch
 
 from arignote.base import internals
 from arignote.base.errors import UserError
+from arignote.session.shares import Epoch
 
 
 @dataclass(frozen=True)
@@ -61,6 +62,8 @@ class Loop:
     """Whether the samples of a batch could not be counted."""
     likelihood: tuple[bool, bool] = (True, True)
     """Whether gradients were enabled when the last batch was taken, and training was likely."""
+    epoch: Epoch | None = None
+    """None unless there are shares, and they could divide its batches."""
     tell: Callable[[bool], object] | None = None
     """Set while workers without a batch wait to hear whether this step needs them."""
 
@@ -202,7 +205,7 @@ class Loops:
         for loop in loops:
             some = loop.batch.counts
             other = loops[-1].batch.counts
-            if not _weigh_alike(some, other):
+            if not weigh_alike(some, other):
                 raise UserError(
                     "one step uses batches of two sharded loaders, which give the workers "
                     f"{list(some)} and {list(other)} samples, so no weighting is right for both: "
@@ -210,7 +213,7 @@ class Loops:
                 )
         # If the pass before had a single batch, the script has only skipped one.
         mixes = any(
-            loop.covered != 1 and not _weigh_alike(batch.counts, loop.batch.counts)
+            loop.covered != 1 and not weigh_alike(batch.counts, loop.batch.counts)
             for loop in loops
             for batch in loop.unused
         )
@@ -218,11 +221,12 @@ class Loops:
             raise UserError(
                 "the loop takes further batches before it calls backward() for one, so the uneven "
                 "last batches of an epoch cannot be weighted: call backward() for each batch "
-                "before you take the next, or build the loader with drop_last=True"
+                "before you take the next, or build the loader with drop_last=True and use no "
+                "shares"
             )
 
 
-def _weigh_alike(some: Sequence[int], other: Sequence[int]) -> bool:
+def weigh_alike(some: Sequence[int], other: Sequence[int]) -> bool:
     """Return whether two lists of batch sizes give each worker the same weight."""
     # This compares a / sum(some) with b / sum(other), without the rounding of a division.
     return all(a * sum(other) == b * sum(some) for a, b in zip(some, other, strict=False))

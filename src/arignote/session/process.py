@@ -112,6 +112,7 @@ class Process:
                 RUN_VARIABLE,
                 control.RULE_VARIABLE,
                 control.EXCHANGE_VARIABLE,
+                control.SHARES_VARIABLE,
                 OUT_VARIABLE,
                 faults.VARIABLE,
             ):

@@ -26,10 +26,12 @@ from torch.optim import Optimizer
 
 from arignote.base import internals
 from arignote.base.log import logger
+from arignote.config.shares import shares_option
 from arignote.engine.batch_norm import sum_with, synchronized_class
 from arignote.engine.checkpoints import weights_sha256
 from arignote.engine.engine import Engine, StopFlag
 from arignote.engine.events import EventLog
+from arignote.engine.unlike_workers import SpeedWatch
 from arignote.replica.gradients.weighted import WeightedSum
 from arignote.replica.module_replica import ModuleReplica
 from arignote.rules.base import Rule, StepInput
@@ -103,6 +105,7 @@ class Session:
         self.recorder.start()
 
     def _start_engine(self, choices: Choices, out: Path | None) -> None:
+        parameters = sum(parameter.numel() for parameter in self.replica.trained)
         log = EventLog(
             out,
             self.rule,
@@ -110,11 +113,13 @@ class Session:
             model=Path(sys.argv[0]).name,
             data="",
             rule=self.name,
-            parameters=sum(parameter.numel() for parameter in self.replica.trained),
+            parameters=parameters,
         )
         self.engine = Engine(
             self.rule, log, stop_flag, prints=True, rule_option=choices.advice.rule_option
         )
+        self.speed_watch = SpeedWatch(self.comm, self.recorder, parameters, shares_option)
+        self.engine.speed_watch = self.speed_watch
         self.events = None
         if out is not None:
             # The events may outlive the module, so they must not refer to it strongly.

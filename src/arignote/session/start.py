@@ -24,6 +24,7 @@ from arignote.session.entry_point import Choices
 from arignote.session.optimizer_steps import unwrapped
 from arignote.session.process import Process, at_line, process
 from arignote.session.session import Session
+from arignote.session.shares import check_same_shares
 
 
 def start_session(
@@ -51,6 +52,7 @@ def start_session(
     groups.workers.timeout_seconds = timeout_seconds
     trained = {id(parameter) for parameter in trained_parameters(module, optimizers)}
     checks.check_same_model(module, groups.workers, at_line(choices.advice.start))
+    check_same_shares(groups.workers)
     _make_room(here, trained)
     own_comm = None
     if here.attachments:

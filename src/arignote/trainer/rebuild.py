@@ -56,6 +56,7 @@ def rebuild_if_outdated(settings: Settings, task: Task, engine: Engine) -> None:
         groups=old.groups,
         seed=old.seed,
     )
+    rule._batch_sizes = old._batch_sizes
     task.rebuild(exchange.route, optimizer_state)
     if logical is not None:
         logical.follow(rule, task.replica)

@@ -14,6 +14,7 @@ from typing import TypeAlias
 from arignote.comm.base import Communicator
 from arignote.comm.counter import open_counter
 from arignote.config.settings import Settings
+from arignote.config.shares import Shares, counts_like, own_slice
 from arignote.data.loading.pool import SampleRequest
 from arignote.data.sharding import (
     Indices,
@@ -141,22 +142,33 @@ class Sampler:
         """Samples of all workers in a step; the last step of an epoch may have fewer."""
         self._is_synchronous = not settings.run.rule.options.asynchronous
         self.balance = Balance(comm) if settings.train.balance and logical is None else None
+        self.counts: tuple[int, ...] = ()
+        """With shares, each worker's samples in a full step."""
+        self._lines = []
+        # A run's settings also serve one process that evaluates it.
+        if settings.train.shares and comm.size > 1:
+            shares = Shares.parse(settings.train.shares, comm.size)
+            self.counts = shares.counts(self.global_batch_size)
+            self._lines.append(shares.describe(self.counts))
 
     @property
     def max_samples(self) -> int:
         """Maximum number of samples in a part."""
+        if self.counts:
+            return max(self.counts)
         return -(-self.global_batch_size // (self._workers if self.balance is None else 1))
 
     def warnings(self) -> list[str]:
-        """One line if the batch is larger than the training set."""
+        """One line for the shares, and one if the batch is larger than the training set."""
         asked, workers = self._settings.train.batch_size, self._workers
         share = -(-self._train_size // workers)
         if asked <= share:
-            return []
+            return list(self._lines)
         each = f" on each of {workers} workers" if workers > 1 else ""
         return [
+            *self._lines,
             f"a batch of {asked}{each} is more than the {self._train_size} training samples: every "
-            f"step uses all of them, with the learning rate for --batch-size {share}"
+            f"step uses all of them, with the learning rate for --batch-size {share}",
         ]
 
     def steps_left(self, consumed: int) -> int:
@@ -174,11 +186,13 @@ class Sampler:
     def indices(self, epoch: int, consumed: int, part: int) -> Indices:
         """The sample indices of a part of the step at `consumed`; may be empty."""
         order, size = self.order(epoch), self._settings.train.batch_size
+        batch = order[consumed : consumed + self._step]
+        if self.counts:
+            return batch[own_slice(counts_like(self.counts, len(batch)), part)]
         if self.balance is None:
             return worker_batch(
                 order, consumed=consumed, batch_size=size, rank=part, workers=self._workers
             )
-        batch = order[consumed : consumed + self._step]
         return batch[shared_slice(len(batch), rank=part, shares=self.balance.shares)]
 
     def upcoming(

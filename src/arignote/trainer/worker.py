@@ -45,6 +45,7 @@ from arignote.engine.engine import Engine, StopFlag, open_rule
 from arignote.engine.events import EventLog
 from arignote.engine.logical import LogicalWorkers
 from arignote.engine.memory import MemoryStore
+from arignote.engine.unlike_workers import SpeedWatch
 from arignote.exchange.exchange import Exchange
 from arignote.formats.settings import SECTION, version_of
 from arignote.models.base import Model
@@ -186,6 +187,8 @@ def build_trainer(
     pretrained = {} if resume or memory.found else _load_pretrained(settings, task, comm)
     if isinstance(task, TorchTask):
         sum_with(task.replica.module, rule)
+        rule._batch_sizes[:] = task.sampler.counts
+    parameters = sum(shape.numel() for shapes in task.replica.shapes for shape in shapes)
     event_log = EventLog(
         run_folder,
         rule,
@@ -193,7 +196,7 @@ def build_trainer(
         model=run.model,
         data=run.data,
         rule=str(run.rule),
-        parameters=sum(shape.numel() for shapes in task.replica.shapes for shape in shapes),
+        parameters=parameters,
     )
     event_log.open(peers=[asdict(peer) for peer in groups.whole.peers])
     event_log.event("placement", workers=[asdict(location) for location in where])
@@ -206,6 +209,8 @@ def build_trainer(
             "identical to a run on one kind of machine"
         )
     engine = Engine(rule, event_log, stop, logical=logical)
+    if isinstance(task, TorchTask) and logical is None and not settings.train.balance:
+        engine.speed_watch = SpeedWatch(comm, rule.recorder, parameters, "--shares {}".format)
     saver = Saver(store, settings, task, engine, computed_with(where), memory, resuming=resume)
     prefetches = isinstance(task, TorchTask) and task.feed.costs()["loaders"] > 0
     scheduler = open_scheduler(rule, comm, rule.recorder, prefetches=prefetches)
@@ -233,6 +238,11 @@ def _build_task(
     model_class: Any = find_model(settings.run.model).load()
     if isinstance(model_class, type) and issubclass(model_class, Model):
         return TorchTask(model_class(), settings, comm, exchange.route, device, server, logical)
+    if settings.train.shares:
+        raise UserError(
+            f"--shares is for an arignote.Model, but {settings.run.model} draws its own batches: "
+            "leave it out"
+        )
     if logical is not None:
         raise UserError(
             f"--logical-workers is for an arignote.Model, but {settings.run.model} loads its own "

@@ -117,3 +117,15 @@ def test_calibration(predict: Any, tmp_path: Path) -> None:
 def test_mistakes_take_one_line(predict: Any, option: str, value: str, message: str) -> None:
     (line,) = predict(option, value, code=2).err.splitlines()
     assert message in line
+
+
+def test_the_speeds_of_the_hosts_give_shares(predict: Any) -> None:
+    options = ("--speeds", "2,1", "--batch-size", 6, "--rules", "trickle", "--link", "100gbit")
+    found = json.loads(predict(*options, "--json").out)
+    assert found["shares"] == "2,1"
+    speeds = [found[rows][-1]["over_one_machine"] for rows in ("rows", "rows_with_shares")]
+    assert speeds == pytest.approx([1.0, 1.5], abs=0.01)
+    assert "With --shares 2,2,1,1:" in predict(*options, "--nproc-per-node", 2).out
+    assert "leave out -n and --straggler" in predict(*options, "-n3", code=2).err
+    assert "expected positive numbers" in predict("--speeds", "1,0", code=2).err
+    assert "by --speeds" in predict("--set", "train.shares=2,1", code=2).err

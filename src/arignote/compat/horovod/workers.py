@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import os
 from collections.abc import Iterable, Sequence
 from numbers import Integral
 from typing import Any
@@ -10,6 +11,8 @@ from typing import Any
 import torch.distributed as dist
 
 from arignote.base import internals
+from arignote.base.control import SHARES_VARIABLE
+from arignote.base.errors import UserError
 from arignote.comm.base import Communicator
 from arignote.comm.process_groups import require_mpi
 from arignote.compat.horovod.coordinator import Coordinator
@@ -87,6 +90,11 @@ def init(comm: Any = None, process_sets: Any = None) -> None:
         )
     if _coordinator is not None:
         return
+    if os.environ.get(SHARES_VARIABLE):
+        process()  # From now on, an error takes one line.
+        raise UserError(
+            "shares are for DDP scripts and arignote.attach, not Horovod: leave them out"
+        )
     # A check must not run within a forward pass, which may be part of a checkpoint.
     internals.require("the kinds of backward passes", "hvd.SyncBatchNorm")
     # Handlers run in reverse order, and that of `init_process_group` must run before ours: it

@@ -28,6 +28,8 @@ class DDPOptions(RuleOptions):
 
     def check(self, settings: Settings) -> None:
         train = settings.train
+        if train.shares:
+            raise UserError("ddp cannot weight its workers: leave out train.shares")
         if train.compile or train.balance or train.batch_norm == "synchronized":
             raise UserError(
                 "ddp is not measured with train.compile, train.balance or "

@@ -12,6 +12,7 @@ from arignote.config.exchange_spec import AUTO, ExchangeSpec
 from arignote.config.registry import CODECS, RULES
 from arignote.config.rule_spec import RuleSpec
 from arignote.config.settings import Settings
+from arignote.config.shares import fastest_counts, ratio_text
 from arignote.recorder.summary import markdown_table
 from arignote.tools.predict.formulas import (
     Cluster,
@@ -129,7 +130,7 @@ def predictions(costs: Costs, cluster: Cluster, choices: Sequence[Choice]) -> li
     alone, found = costs.compute_seconds + costs.local_update_seconds, []
     one_machine = None
     if cluster.hosts > 1:
-        one_host = replace(cluster, workers=cluster.local, straggler=1.0)
+        one_host = replace(cluster, workers=cluster.local, straggler=1.0, paces=())
         (one_machine,) = predictions(costs, one_host, [PLAIN])
     for choice in choices:
         if codec := costs.codecs.get(codec_of(choice.exchange)):
@@ -139,6 +140,16 @@ def predictions(costs: Costs, cluster: Cluster, choices: Sequence[Choice]) -> li
                 Prediction(choice, cluster.workers, step, efficiency, compression, one_machine)
             )
     return found
+
+
+def with_shares(
+    costs: Costs, cluster: Cluster, choices: Sequence[Choice], batch_size: int
+) -> tuple[str, list[Prediction]]:
+    """Return the best shares for the cluster's paces, and the synchronous choices with them."""
+    counts = fastest_counts(batch_size * cluster.workers, [1 / pace for pace in cluster.paces])
+    paces = (pace * count / batch_size for pace, count in zip(cluster.paces, counts, strict=True))
+    synchronous = [choice for choice in choices if not choice.rule.options.asynchronous]
+    return ratio_text(counts), predictions(costs, replace(cluster, paces=tuple(paces)), synchronous)
 
 
 def best(rows: Sequence[Prediction]) -> Prediction:

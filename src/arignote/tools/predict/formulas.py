@@ -149,6 +149,8 @@ class Cluster:
     """The threads of each worker."""
     link_mbit: int = 0
     """The setting `launch.link_mbit`. With 0, the rate of `link` is rounded as in a run."""
+    paces: tuple[float, ...] = ()
+    """How many times as long each worker computes as was measured; it replaces `straggler`."""
 
     @property
     def hosts(self) -> int:
@@ -257,10 +259,13 @@ class _Formulas:
         self.follows_link = exchange.route in ("auto", "hier", "ring") and exchange.codec == "fp32"
         self.within_host = costs.copy_seconds if cluster.local > 1 else 0.0
         """The time of an average in shared memory."""
-        self.lag = (cluster.straggler - 1) * costs.compute_seconds
-        """How much longer the straggler's step takes."""
+        paces = cluster.paces or (*[1.0] * (cluster.workers - 1), cluster.straggler)
+        self.lags = [(pace - 1) * costs.compute_seconds for pace in paces]
+        """How much longer each worker's step takes."""
+        self.lag = max(self.lags)
+        self.mean_lag = sum(self.lags) / cluster.workers
         self.alone = costs.compute_seconds + costs.local_update_seconds
-        self.calc = self.alone + self.lag / cluster.workers
+        self.calc = self.alone + self.mean_lag
         """Mean computation time if all workers take the same number of steps."""
 
     def waiting(self, group: int, period: float) -> float:
@@ -270,7 +275,7 @@ class _Formulas:
         factor = math.sqrt(costs.correlation + (1 - costs.correlation) / period)
         deviation = factor * costs.spread * costs.compute_seconds
         slowest = max(self.lag, deviation * expected_maximum(group))
-        return slowest - self.lag / self.cluster.workers
+        return slowest - self.mean_lag
 
     def tcp(self, sent_bytes: float) -> float:
         """Return the processor time to send `sent_bytes` and to receive as many."""
@@ -365,7 +370,7 @@ class _Formulas:
     def bsp(self, options: Any) -> Step:
         costs, cluster = self.costs, self.cluster
         sync = self.waiting(cluster.workers, 1) + self.barrier()
-        compute = costs.compute_seconds + self.lag / cluster.workers
+        compute = costs.compute_seconds + self.mean_lag
         update, (busy, duration) = costs.update_seconds, self.average()
         if options.delay:
             # The swap of old and new gradients takes two copies.
@@ -443,7 +448,7 @@ class _Formulas:
         paces = [own] * cluster.local
         # While they compute, workers on other hosts ask worker 0 for their next batch.
         paces += [max(own, 2 * cluster.link.latency_seconds)] * (cluster.workers - cluster.local)
-        paces[-1] = max(paces[-1], own + self.lag)
+        paces = [max(pace, own + lag) for pace, lag in zip(paces, self.lags, strict=True)]
         return Step(cluster.workers / sum(1 / pace for pace in paces) - comm, comm, 0.0, limit)
 
     def with_server(self, period: float) -> Step:

@@ -1,0 +1,77 @@
+"""See the iterations over every DataLoader, and choose the indices that they load."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterable
+from typing import Any, Protocol
+
+from arignote.base.internals.patches import Patch
+from arignote.base.lazy import torch
+
+_OURS = "_arignote_iteration"
+
+
+class Iteration(Protocol):
+    """Follows one iteration over a loader."""
+
+    def indices(self) -> Iterable[Any] | None:
+        """Return what replaces the loader's batch sampler, if anything."""
+
+    def note_batch(self, batch: Any, iterator: object) -> None:
+        """The loader's `iterator` returns a batch."""
+
+    def note_end(self) -> None:
+        """It has no further batch."""
+
+
+def patches_of_loaders(begin: Callable[[Any], Iteration]) -> list[Patch]:
+    """Return the patches that call `begin(loader)` in `iter(loader)`; the loader stays as it is."""
+    loaders: Any = torch.utils.data.dataloader
+
+    def wrap_iter(original: Any) -> Any:
+        @functools.wraps(original)
+        def iterate(loader: Any) -> Any:
+            vars(loader)[_OURS] = begin(loader)
+            try:
+                return original(loader)
+            finally:
+                del vars(loader)[_OURS]
+
+        return iterate
+
+    def wrap_start(original: Any) -> Any:
+        @functools.wraps(original)
+        def start(iterator: Any, loader: Any, *arguments: Any, **options: Any) -> None:
+            original(iterator, loader, *arguments, **options)
+            iteration = vars(loader).get(_OURS)
+            vars(iterator)[_OURS] = iteration
+            if iteration is not None and (indices := iteration.indices()) is not None:
+                iterator._sampler_iter = iter(indices)
+
+        return start
+
+    return [
+        Patch(lambda: loaders.DataLoader, "__iter__", wrap_iter),
+        Patch(lambda: loaders._BaseDataLoaderIter, "__init__", wrap_start),
+        # A loader with processes calls this before it hands out the first indices of an epoch.
+        Patch(lambda: loaders._BaseDataLoaderIter, "_reset", wrap_start),
+        Patch(lambda: loaders._BaseDataLoaderIter, "__next__", _wrap_next),
+    ]
+
+
+def _wrap_next(original: Any) -> Any:
+    @functools.wraps(original)
+    def next_batch(iterator: Any) -> Any:
+        iteration = vars(iterator).get(_OURS)
+        if iteration is None:
+            return original(iterator)
+        try:
+            batch = original(iterator)
+        except StopIteration:
+            iteration.note_end()
+            raise
+        iteration.note_batch(batch, iterator)
+        return batch
+
+    return next_batch

@@ -1,0 +1,263 @@
+"""With shares, divide the batches of a DDP script's loaders, and find the one of a forward pass.
+
+All full steps of an epoch have the same counts. So we need not know how far a script or its
+framework reads ahead, unless the epoch ends with a short step.
+"""
+
+from __future__ import annotations
+
+import threading
+import weakref
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+import torch
+from torch import nn
+
+from arignote.base import internals
+from arignote.base.internals.loaders import patches_of_loaders
+from arignote.config.shares import counts_like, own_slice
+from arignote.data.base import tensors_in
+from arignote.ddp import trainer
+from arignote.ddp.samplers import global_batches
+from arignote.session.batches import BatchInfo, Loop, batch_info, weigh_alike
+from arignote.session.process import process
+from arignote.session.shares import Division, Epoch
+
+_OWN_BATCHES = (
+    "draws its own batches",
+    "train on a map-style DataLoader with a batch_size and a DistributedSampler, or on one that "
+    "Accelerate or Lightning has prepared, and begin the loop after the model is wrapped",
+)
+Counts = tuple[int, ...]
+
+
+class Batch(NamedTuple):
+    """The batch of a forward pass."""
+
+    epoch: Epoch
+    info: BatchInfo
+
+
+class _History:
+    """What all iterations over one loader have shown."""
+
+    def __init__(self) -> None:
+        self.counts: set[Counts] = set()
+        """Those of its divided batches."""
+        self.is_read_ahead = False
+
+
+class Iteration:
+    """One iteration over a DataLoader; see `internals.loaders.Iteration`."""
+
+    def __init__(self, loaders: Loaders, loader: Any) -> None:
+        self._loaders = loaders
+        self._history = loaders.histories.setdefault(loader, _History())
+        self._ahead: deque[Counts] = deque()
+        self._counts: Counts = ()
+        self._rows = 0
+        """The rows of all tensors of the last batch, if they are its samples."""
+        self._iterator: Callable[[], object] = lambda: None
+        self.unused = 0
+        """The batches since the last forward pass."""
+        self.has_ended = False
+        self.epoch: Epoch | None = None
+        """None if we cannot divide this loader."""
+        self._steps = global_batches(loader.batch_sampler, loaders.workers)
+        if self._steps and self._steps.size and getattr(loader, "in_order", True):
+            self.epoch = loaders.begin_epoch(loader.dataset, self._steps.size)
+
+    @property
+    def is_divided(self) -> bool:
+        """Whether its batches follow the shares."""
+        return self.epoch is not None and self.epoch.is_divided
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the script may take further batches."""
+        return not self.has_ended and self._iterator() is not None
+
+    @property
+    def may_train(self) -> bool:
+        """False if it has ended undivided, as a validation does."""
+        return self.is_divided or not self.has_ended
+
+    def indices(self) -> Iterator[list[Any]] | None:
+        """See `internals.loaders.Iteration.indices`."""
+        return self._own_batches() if self.is_divided else None
+
+    def _own_batches(self) -> Iterator[list[Any]]:
+        assert self.epoch is not None
+        assert self._steps is not None
+        for indices in self._steps.draw():
+            counts = counts_like(self.epoch.full, len(indices))
+            self._ahead.append(counts)
+            yield indices[own_slice(counts, self._loaders.rank)]
+
+    def note_batch(self, batch: Any, iterator: object) -> None:
+        """See `internals.loaders.Iteration.note_batch`."""
+        self._iterator = weakref.ref(iterator)
+        self.unused += 1
+        self._loaders.touch(self)
+        if not self.is_divided:
+            return
+        self._counts = self._ahead.popleft()
+        self._history.counts |= {self._counts}
+        if self.unused > 1 or threading.current_thread() is not threading.main_thread():
+            self._history.is_read_ahead = True
+        own = self._counts[self._loaders.rank]
+        rows = {shape[0] for shape in _shapes(batch)}
+        self._rows = own if rows == {own} else 0
+
+    def note_end(self) -> None:
+        """See `internals.loaders.Iteration.note_end`."""
+        self.has_ended = True
+        self._loaders.touch(self)
+        if self.epoch is not None:
+            self._loaders.division.end_epoch(self.epoch)
+
+    def batch_for(self, shapes: Sequence[torch.Size]) -> Batch:
+        """Return the batch from which inputs of these shapes were made.
+
+        Raises:
+            UserError: that is not known.
+        """
+        rank = self._loaders.rank
+        refusal = self._loaders.division.refusal
+        if self.epoch is None:
+            raise refusal(*_OWN_BATCHES)
+        if not self.is_divided:
+            return Batch(self.epoch, batch_info(self.epoch.full, rank))
+        possible = [self._counts]
+        if self._history.is_read_ahead or self.has_ended:
+            possible = list(self._history.counts)
+        if len(possible) > 1 and shapes:
+            possible = [counts for counts in possible if counts[rank] == shapes[0][0]]
+        if len(possible) != 1:
+            what = "reads batches ahead, among which we cannot tell the short last one"
+            raise refusal(what, "build the loader with drop_last=True")
+        return Batch(self.epoch, batch_info(possible[0], rank))
+
+    def may_have_given(self, shapes: Sequence[torch.Size], samples: float) -> bool:
+        """Return whether inputs of these shapes can hold a whole batch of so many samples."""
+        if not (self._rows and shapes):
+            return True
+        # A script may flatten its batch, join several views of it, or put the time first.
+        return any(shape[0] % samples == 0 or samples in shape[1:2] for shape in shapes)
+
+
+def _shapes(inputs: Any) -> list[torch.Size]:
+    return [one.shape for one in tensors_in(inputs) if one.ndim and not one.is_nested]
+
+
+class Loaders:
+    """The iterations over all loaders of this process.
+
+    Attributes:
+        loop: the sessions weigh gradients by its batch.
+        batches: how often a divided loader was read.
+    """
+
+    def __init__(self, division: Division) -> None:
+        self.division = division
+        self.rank = process().groups.workers.rank
+        self.workers = process().groups.workers.size
+        self.modules: weakref.WeakSet[nn.Module] = weakref.WeakSet()
+        self.histories: weakref.WeakKeyDictionary[Any, _History] = weakref.WeakKeyDictionary()
+        self.loop = Loop()
+        self.batches = 0
+        self._touched: deque[Iteration] = deque(maxlen=64)
+        """Those that were read since the last forward pass, the latest at the end."""
+        self._chosen: list[Iteration] = []
+        self._trained: list[Iteration] = []
+        """Those of the last forward pass, and of the last backward pass."""
+        self.hold = internals.Change(self._install).hold
+        """Loaders are followed for as long as a session holds this."""
+
+    def _install(self) -> Callable[[], None]:
+        patches = patches_of_loaders(lambda loader: Iteration(self, loader))
+        holders = [patch.hold() for patch in patches]
+        process().loops.take(self.loop, BatchInfo())
+
+        def undo() -> None:
+            self.loop.batch = BatchInfo()
+            self.modules.clear()
+            self._chosen = []
+            self._trained = []
+            process().loops.end(self.loop)
+            for holder in holders:
+                holder.remove()
+
+        return undo
+
+    def begin_epoch(self, dataset: Any, samples: int) -> Epoch:
+        """A loop begins, in whose full steps all workers together take so many samples."""
+        is_training = any(layer.training for one in self.modules for layer in one.modules())
+        epoch = self.division.begin_epoch(dataset, in_training_mode=is_training)
+        if trainer.is_fetching_for_training():
+            epoch.is_divided = True
+        epoch.full = (samples // self.workers,) * self.workers
+        if epoch.is_divided:
+            epoch.full = self.division.shares.counts(samples)
+        return epoch
+
+    def touch(self, iteration: Iteration) -> None:
+        """The script has read from `iteration`."""
+        self.batches += iteration.is_divided
+        is_latest = bool(self._touched) and self._touched[-1] is iteration
+        if not is_latest and (iteration.is_divided or torch.is_grad_enabled()):
+            self._touched.append(iteration)
+
+    def _choose(self) -> list[Iteration]:
+        """Return the iterations whose batches the script is working on."""
+        touched = [self._touched.popleft() for _ in range(len(self._touched))]
+        for iteration in touched:
+            iteration.unused = 0
+        likely = [one for one in touched if one.may_train]
+        running = [one for one in likely if one.is_divided and one.is_open]
+        earlier = [one for one in self._chosen if one.may_train] or self._trained
+        self._chosen = running or likely[-1:] or earlier or touched[-1:]
+        return self._chosen
+
+    def note_training(self, batch: Batch) -> None:
+        """A backward pass for `batch` begins."""
+        self.loop.batch = batch.info
+        self._trained = self._chosen
+
+    def batch_for(self, inputs: Any) -> Batch:
+        """Return the batch of a forward pass.
+
+        Raises:
+            UserError: no weight is known to be right for these inputs.
+        """
+        refusal = self.division.refusal
+        shapes = _shapes(inputs)
+        found = {one: one.batch_for(shapes) for one in self._choose()}
+        if not found:
+            raise refusal(*_OWN_BATCHES)
+        batches = list(found.values())
+        if not all(weigh_alike(one.info.counts, batches[0].info.counts) for one in batches):
+            advice = "give them the same batch size and drop_last=True"
+            raise refusal("trains on two loaders whose batches divide differently", advice)
+        together = sum(one.info.samples for one in batches)
+        for iteration, batch in found.items():
+            if any(iteration.may_have_given(shapes, n) for n in (batch.info.samples, together)):
+                return batch
+        what = (
+            f"trains on inputs of shape {tuple(shapes[0])} where its batch has {together} samples"
+        )
+        raise refusal(what, "pass each batch of the loader to the model whole")
+
+
+_loaders: Loaders | None = None
+
+
+def loaders_for(division: Division) -> Loaders:
+    """Return the `Loaders` that all sessions share."""
+    global _loaders
+    if _loaders is None:
+        _loaders = Loaders(division)
+    _loaders.division = division
+    return _loaders

@@ -1,0 +1,99 @@
+"""Find the samples that all workers together would take in each step, without communication."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from functools import partial
+from itertools import chain, islice, tee
+from typing import Any
+
+from torch.utils.data import BatchSampler, DistributedSampler
+
+_DISTRIBUTED = ("DistributedSampler", "DistributedSamplerWrapper")
+"""These classes of torch and Lightning deal out one order of the samples to the workers in turn."""
+_PACKAGES = ("torch", "accelerate", "lightning", "lightning_fabric")
+
+
+@dataclass(frozen=True)
+class GlobalBatches:
+    """What the batch samplers of all workers yield together."""
+
+    draw: Callable[[], Iterator[list[Any]]]
+    """It yields the indices of each step of a new epoch."""
+    size: int
+    """The samples of a full step."""
+
+
+def global_batches(batch_sampler: Any, workers: int) -> GlobalBatches | None:
+    """Return None unless we know what the other workers' `batch_sampler` yields."""
+    kind = _kind(batch_sampler)
+    if kind == "SkipBatchSampler":
+        # Accelerate resumes with it.
+        whole = global_batches(batch_sampler.batch_sampler, workers)
+        if whole is None:
+            return None
+        skipped = batch_sampler.skip_batches
+        return GlobalBatches(lambda: islice(whole.draw(), skipped, None), whole.size)
+    if kind == "BatchSamplerShard" and _has_equal_shards(batch_sampler, workers):
+        size = batch_sampler.batch_size
+        if not batch_sampler.split_batches:
+            size *= workers
+        return GlobalBatches(partial(_join_shards, batch_sampler), size)
+    if kind == "BatchSampler" and _is_distributed(batch_sampler.sampler, workers):
+        size = min(batch_sampler.batch_size, len(batch_sampler.sampler)) * workers
+        return GlobalBatches(partial(_join_replicas, batch_sampler), size)
+    return None
+
+
+def _kind(sampler: Any) -> str:
+    """Return the name of the library's class that defines how `sampler` iterates, or nothing."""
+    owner = next((one for one in type(sampler).__mro__ if "__iter__" in vars(one)), object)
+    return owner.__name__ if owner.__module__.partition(".")[0] in _PACKAGES else ""
+
+
+def _is_distributed(sampler: Any, workers: int) -> bool:
+    return _kind(sampler) in _DISTRIBUTED and sampler.num_replicas == workers
+
+
+def _has_equal_shards(shard: Any, workers: int) -> bool:
+    is_even = shard.even_batches or shard.drop_last
+    # With such a sampler, each worker's shard is cut from another order.
+    is_divided_twice = isinstance(getattr(shard.batch_sampler, "sampler", None), DistributedSampler)
+    has_size = shard.batch_size is not None
+    return is_even and has_size and not is_divided_twice and shard.num_processes == workers
+
+
+def _join_replicas(batch_sampler: Any) -> Iterator[list[Any]]:
+    """Draw as the only replica of a DistributedSampler, but keep its padding."""
+    whole = copy.copy(batch_sampler.sampler)
+    size = batch_sampler.batch_size * whole.num_replicas
+    whole.rank = 0
+    whole.num_replicas = 1
+    whole.num_samples = whole.total_size
+    return iter(BatchSampler(whole, size, batch_sampler.drop_last))
+
+
+@dataclass
+class _Drawn:
+    """Stands in for a batch sampler, whose random order must be drawn only once."""
+
+    batches: Iterator[Any]
+    batch_size: int
+
+    def __iter__(self) -> Iterator[list[Any]]:
+        # Accelerate extends the last batch in place.
+        return map(list, self.batches)
+
+
+def _join_shards(shard: Any) -> Iterator[list[Any]]:
+    """Run Accelerate's sampler for each worker."""
+    shards = []
+    for rank, batches in enumerate(tee(shard.batch_sampler, shard.num_processes)):
+        theirs = copy.copy(shard)
+        theirs.process_index = rank
+        theirs.batch_sampler = _Drawn(batches, shard.batch_size)
+        shards.append(theirs)
+    for parts in zip(*shards, strict=True):
+        yield list(chain(*parts))

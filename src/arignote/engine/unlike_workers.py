@@ -1,0 +1,137 @@
+"""Find out whether some workers are slower than others, and say which shares would help.
+
+Each worker times its first steps without its waits, and sends worker 0 one short message. Nobody
+waits for that message, so it does not disturb a rule whose workers never wait for each other.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from statistics import median, quantiles
+from typing import NamedTuple
+
+import torch
+
+from arignote.comm.base import Communicator, Request
+from arignote.config.shares import fastest_counts, ratio_text
+from arignote.recorder.phases import Recorder
+
+_TAG = 9
+_WARM_UP_STEPS = 4
+_LEAST_STEPS = 10
+_KEPT_STEPS = 1000
+_LEAST_SECONDS = 5.0
+"""A shorter training says little, and nobody minds its speed."""
+_LEAST_GAIN = 1.1
+
+
+class Report(NamedTuple):
+    """The steps of one worker."""
+
+    parameters: float
+    """It tells this report from a late one for an earlier model."""
+    batch: float
+    step_seconds: float
+    """The median length of a step, with its waits."""
+    quick: float
+    usual: float
+    slow: float
+    """The quartiles of the seconds in which it loaded data and computed."""
+
+
+def advice(reports: Sequence[Report], option: Callable[[str], str]) -> str:
+    """Return the line for the user, or an empty text if other shares would gain little."""
+    if not all(one.batch >= 1 and one.usual > 0 for one in reports):
+        return ""
+    speeds = [one.batch / one.usual for one in reports]
+    counts = fastest_counts(round(sum(one.batch for one in reports)), speeds)
+    factors = [(one, count / one.batch) for one, count in zip(reports, counts, strict=True)]
+    slowest = max(reports, key=lambda one: one.usual)
+    exchange = max(0.0, slowest.step_seconds - slowest.usual)
+    gain = (slowest.usual + exchange) / (max(one.usual * by for one, by in factors) + exchange)
+    # Noise must not cause the line, so slow steps with shares must beat quick ones without.
+    is_clear = max(one.slow * by for one, by in factors) < slowest.quick
+    if gain < _LEAST_GAIN or not is_clear:
+        return ""
+    return (
+        f"worker {speeds.index(min(speeds))} has {min(speeds) / max(speeds):.0%} of the speed of "
+        f"worker {speeds.index(max(speeds))}: {option(ratio_text(counts))} would divide the "
+        f"batches to match, and make the steps up to {gain:.2f} times as fast, but a larger batch "
+        "needs more memory"
+    )
+
+
+class SpeedWatch:
+    """Follows one worker's steps, until it has reported them.
+
+    Args:
+        option: returns how this user sets some shares.
+
+    Attributes:
+        batch: the samples of a batch, if an entry point knows that they are not those of a step.
+        other_waits: returns the seconds of waits so far that the recorder takes for computation.
+    """
+
+    def __init__(
+        self, comm: Communicator, recorder: Recorder, parameters: int, option: Callable[[str], str]
+    ) -> None:
+        self._comm = comm
+        self._recorder = recorder
+        self._parameters = parameters
+        self._option = option
+        self.batch = 0.0
+        self.other_waits: Callable[[], float] = lambda: 0.0
+        self._count = 0
+        self._steps: deque[tuple[float, float, float]] = deque(maxlen=_KEPT_STEPS)
+        self._total = 0.0
+        self._busy = 0.0
+        self._watched_seconds = 0.0
+        self._reports: dict[int, Report] = {}
+        self._sent: Request | None = None
+        # Workers that take turns on the same cores have no speeds of their own.
+        self._is_done = comm.size == 1 or comm.oversubscribed
+
+    def after_step(self, samples: float) -> str:
+        """Return the line for the user at most once, on worker 0, and otherwise an empty text."""
+        if self._is_done:
+            return ""
+        if len(self._steps) < _LEAST_STEPS or self._watched_seconds < _LEAST_SECONDS:
+            self._note(self.batch or samples)
+            return ""
+        comm = self._comm
+        if comm.rank > 0:
+            message = torch.tensor(self._report(), dtype=torch.float64, device="cpu")
+            self._sent = comm.send(message, 0, _TAG)
+            self._is_done = True
+            return ""
+        self._receive()
+        if len(self._reports) < comm.size - 1:
+            return ""
+        self._is_done = True
+        others = [self._reports[rank] for rank in comm.others]
+        return advice([self._report(), *others], self._option)
+
+    def _note(self, batch: float) -> None:
+        seconds = self._recorder.seconds
+        total = sum(seconds.values())
+        busy = seconds["calc"] + seconds["wait"] - self.other_waits()
+        self._count += 1
+        if self._count > _WARM_UP_STEPS:
+            self._steps.append((batch, total - self._total, busy - self._busy))
+            self._watched_seconds += total - self._total
+        self._total = total
+        self._busy = busy
+
+    def _report(self) -> Report:
+        batches, totals, busy = zip(*self._steps, strict=True)
+        return Report(self._parameters, median(batches), median(totals), *quantiles(busy))
+
+    def _receive(self) -> None:
+        comm = self._comm
+        while (source := comm.probe(_TAG)) is not None:
+            message = torch.empty(len(Report._fields), dtype=torch.float64, device="cpu")
+            comm.wait([comm.receive(message, source, _TAG)], "the speed of a worker")
+            report = Report(*message.tolist())
+            if report.parameters == self._parameters:
+                self._reports[source] = report

@@ -1,0 +1,188 @@
+"""Shares in a script: which loops are divided by them, and how the rule learns their weights.
+
+A loop is divided or not from its first batch on, because loaders work ahead. Only a backward pass
+shows that it trains, so we guess, and check the guess. The weights always follow the actual counts.
+"""
+
+from __future__ import annotations
+
+import os
+import weakref
+from collections.abc import Callable
+from dataclasses import dataclass
+from traceback import walk_stack
+from typing import Any
+
+import torch
+
+from arignote.base.control import SHARES_VARIABLE
+from arignote.base.errors import UserError
+from arignote.base.log import logger
+from arignote.comm.base import Communicator
+from arignote.config.shares import Shares, shares_option
+from arignote.rules.base import Rule
+
+Stack = tuple[tuple[str, int], ...]
+_REMEMBERED = 8
+"""So many earlier training loops are recognized."""
+
+
+@dataclass(eq=False)
+class Epoch:
+    """One iteration over a loader that we could divide."""
+
+    dataset: Callable[[], Any]
+    stack: Stack
+    """The calls through which the script has begun it."""
+    is_divided: bool
+    full: tuple[int, ...] = ()
+    """Each worker's samples in its first step."""
+    trains: bool = False
+
+
+class Division:
+    """Decides which loops of a script are divided by `shares`."""
+
+    def __init__(self, shares: Shares, rank: int) -> None:
+        self.shares = shares
+        self._rank = rank
+        self._trained: list[Epoch] = []
+        self._ended: Epoch | None = None
+        """A divided epoch that has ended since the last backward pass."""
+        self._said: set[str] = set()
+
+    def begin_epoch(self, dataset: Any, *, in_training_mode: bool) -> Epoch:
+        """The script begins a loop over `dataset`."""
+        stack = tuple((frame.f_code.co_filename, line) for frame, line in walk_stack(None))
+        likeness = [(one.dataset() is dataset, one.stack == stack) for one in self._trained]
+        # Some scripts call train() only within the loop, and others validate without eval().
+        has_trained = any(map(all, likeness))
+        is_plausible = not likeness or any(map(any, likeness))
+        trains = has_trained or (in_training_mode and is_plausible)
+        return Epoch(_reference(dataset), stack, trains and torch.is_grad_enabled())
+
+    def end_epoch(self, epoch: Epoch) -> None:
+        """The loader has yielded its last batch."""
+        if epoch.is_divided and not epoch.trains:
+            self._ended = epoch
+
+    def forget(self) -> None:
+        """A further module begins to train, perhaps on other data."""
+        self._trained.clear()
+        self._ended = None
+
+    def note_training(self, epoch: Epoch) -> None:
+        """A backward pass follows a batch of `epoch`."""
+        if not epoch.trains:
+            epoch.trains = True
+            self._remember(epoch)
+            self._say(self._line_for(epoch))
+        if self._ended is not None and not self._ended.trains:
+            self._say(
+                f"{self.shares.option} has divided the batches of a loop that did not train: call "
+                "model.eval() before a validation, or run its whole loop under torch.no_grad()"
+            )
+        self._ended = None
+
+    def _remember(self, epoch: Epoch) -> None:
+        others = [
+            one
+            for one in self._trained
+            if one.stack != epoch.stack or one.dataset() is not epoch.dataset()
+        ]
+        self._trained = [*others[-_REMEMBERED:], epoch]
+
+    def _line_for(self, epoch: Epoch) -> str:
+        if epoch.is_divided:
+            return self.shares.describe(epoch.full)
+        return (
+            f"{self.shares.option} does not apply to this loop before its next epoch, because it "
+            "began like a validation: in eval mode, or on other data than the training so far"
+        )
+
+    def _say(self, line: str) -> None:
+        if self._rank == 0 and line not in self._said:
+            self._said.add(line)
+            logger.warning(line)
+
+    def refusal(self, what: str, advice: str) -> UserError:
+        """Return the error for a script that does `what`."""
+        return UserError(
+            f"{self.shares.option} cannot serve a script that {what}: {advice}, or leave out the "
+            "shares"
+        )
+
+
+def _reference(dataset: Any) -> Callable[[], Any]:
+    try:
+        return weakref.ref(dataset)
+    except TypeError:
+        # A list has no weak references.
+        return lambda: dataset
+
+
+def check_same_shares(comm: Communicator) -> None:
+    """Raise a UserError unless all workers have the same shares, or none; collective."""
+    texts = comm.allgather_object(os.environ.get(SHARES_VARIABLE, ""), "the shares")
+    for peer, text in zip(comm.peers, texts, strict=True):
+        if text != texts[0]:
+            raise UserError(
+                f"{peer} has {SHARES_VARIABLE}={text!r}, but worker 0 has {texts[0]!r}: set the "
+                "same on all hosts"
+            )
+
+
+_division: Division | None = None
+
+
+def division_for(rule: Rule) -> Division | None:
+    """Return the division for a new session, which all share; None without shares.
+
+    Raises:
+        UserError: the shares do not suit the workers or the rule.
+    """
+    global _division
+    text = os.environ.get(SHARES_VARIABLE)
+    if not text:
+        return None
+    shares = Shares.parse(text, rule.comm.size, shares_option(text))
+    if rule.options.asynchronous:
+        raise UserError(
+            f"{shares.option} is for synchronous rules; with this one, each worker takes batches "
+            "at its own speed anyway: leave it out"
+        )
+    if rule.comm.size == 1:
+        return None
+    if _division is None or _division.shares != shares:
+        _division = Division(shares, rule.comm.rank)
+    _division.forget()
+    return _division
+
+
+class Weighting:
+    """Tells the rule of one session how the batches are divided."""
+
+    def __init__(self, division: Division, rule: Rule) -> None:
+        self.division = division
+        self._rule = rule
+        self.has_begun = False
+        # A resumed script may validate or save before its first step.
+        self.tell_rule(division.shares.ratio)
+
+    def note_training(self, epoch: Epoch) -> None:
+        """The module trains on a batch of `epoch`; the first call is collective.
+
+        Raises:
+            UserError: the workers have divided their batches differently.
+        """
+        if not self.has_begun:
+            self.has_begun = True
+            found = self._rule.comm.allgather_object(epoch.full, "the first batch")
+            if any(counts != found[0] for counts in found):
+                advice = "give all workers the same batch size, and put all in training mode"
+                raise self.division.refusal("has unlike loaders on its workers", advice)
+        self.division.note_training(epoch)
+
+    def tell_rule(self, counts: tuple[float, ...]) -> None:
+        """Let the workers weigh in this ratio from the rule's next step on."""
+        self._rule._batch_sizes[:] = counts
