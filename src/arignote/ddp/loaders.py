@@ -164,7 +164,8 @@ class Loaders:
         self.division = division
         self.rank = process().groups.workers.rank
         self.workers = process().groups.workers.size
-        self.modules: weakref.WeakSet[nn.Module] = weakref.WeakSet()
+        self._modules: weakref.WeakKeyDictionary[nn.Module, bool] = weakref.WeakKeyDictionary()
+        """Those whose mode tells whether a loop trains, and whether each has trained."""
         self.histories: weakref.WeakKeyDictionary[Any, _History] = weakref.WeakKeyDictionary()
         self.loop = Loop()
         self.batches = 0
@@ -183,7 +184,7 @@ class Loaders:
 
         def undo() -> None:
             self.loop.batch = BatchInfo()
-            self.modules.clear()
+            self._modules.clear()
             self._chosen = []
             self._trained = []
             process().loops.end(self.loop)
@@ -192,9 +193,17 @@ class Loaders:
 
         return undo
 
+    def add_module(self, module: nn.Module) -> None:
+        """The script has wrapped `module`."""
+        for other, has_trained in list(self._modules.items()):
+            # The model of a finished training usually stays in training mode.
+            if has_trained:
+                del self._modules[other]
+        self._modules[module] = False
+
     def begin_epoch(self, dataset: Any, samples: int) -> Epoch:
         """A loop begins, in whose full steps all workers together take so many samples."""
-        is_training = any(layer.training for one in self.modules for layer in one.modules())
+        is_training = any(layer.training for one in self._modules for layer in one.modules())
         epoch = self.division.begin_epoch(dataset, in_training_mode=is_training)
         if trainer.is_fetching_for_training():
             epoch.is_divided = True
@@ -221,10 +230,11 @@ class Loaders:
         self._chosen = running or likely[-1:] or earlier or touched[-1:]
         return self._chosen
 
-    def note_training(self, batch: Batch) -> None:
+    def note_training(self, module: nn.Module, batch: Batch) -> None:
         """A backward pass for `batch` begins."""
         self.loop.batch = batch.info
         self._trained = self._chosen
+        self._modules[module] = True
 
     def batch_for(self, inputs: Any) -> Batch:
         """Return the batch of a forward pass.

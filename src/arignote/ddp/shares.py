@@ -27,7 +27,7 @@ class WeightedSteps:
         self._all_samples = 0.0
         """Those of the backward passes since the rule's last step."""
         holder = loaders.hold()
-        loaders.modules.add(session.module)
+        loaders.add_module(session.module)
         session.attachment.on_close.append(lambda _: holder.remove())
         trainer.weigh_tokens(lambda inputs: loaders.batch_for(inputs).info.share or 1.0)
 
@@ -55,7 +55,7 @@ class WeightedSteps:
         batch = self._found or self._loaders.batch_for(())
         if isinstance(batch, UserError):
             raise batch
-        self._loaders.note_training(batch)
+        self._loaders.note_training(self._module, batch)
         self._weighting.note_training(batch.epoch)
         if not self._samples:
             # If this worker skips the step, its rule runs without `take_samples`.
