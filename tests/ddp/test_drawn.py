@@ -10,6 +10,7 @@ import dataclasses
 import json
 import os
 import random
+from itertools import cycle
 
 import drawn_scripts
 import pytest
@@ -22,6 +23,7 @@ SEED = int(os.environ.get("ARIGNOTE_HABIT_SEED", "0"))
 MOST_CRASHES = 3
 pytestmark = pytest.mark.timeout(400 + 2 * EXAMPLES)
 
+SHARES = ("", "", "3,2", "1,2")
 TRICKLE = ("trickle:one_in=7,delay=1", "trickle:one_in=15,delay=2")
 LOCAL_SGD = ("local-sgd:period=3", "local-sgd:period=4")
 PERIOD, OUTER_RATE, OUTER_MOMENTUM = 4, 0.9, 0.5
@@ -65,7 +67,9 @@ def draw(rules, **fields):
             missing.difference_update(add(variants, missing))
     for _ in range(EXAMPLES):
         add(chance.choice(list(rules)), ())
-    return scripts
+    # The scripts of one rule follow each other, so each rule gets all shares.
+    shares = cycle(chance.sample(SHARES, len(SHARES)))
+    return [dataclasses.replace(script, shares=next(shares)) for script in scripts]
 
 
 def equal_scripts():

@@ -43,6 +43,14 @@ def test_bsp_ends_with_the_weights_of_torchrun(cli, shares, counts, kinds):
     check_against_torchrun(cli.folder, cli.environment, len(counts), jobs)
 
 
+@pytest.mark.slow
+def test_the_trainer_trickles_with_shares_and_without_collectives_in_its_steps(cli):
+    job = "trickle:one_in=3,delay=2/trainer"
+    ended = cli("run", "-n", "2", "--rule", "bsp", "--shares", "2,1", DRIVER, job, timeout=200)
+    assert "batches of 3 + 1 samples" in ended.err
+    assert set(json.loads((cli.folder / job / "collectives.json").read_text())) <= {0, 4, 8, 11}
+
+
 def test_attach_the_other_rules_and_the_refusals(cli):
     script = TESTS / "worker_checks/shares.py"
     run_workers(cli, 2, script, ARIGNOTE_RULE="bsp", ARIGNOTE_SHARES="2,1")

@@ -43,7 +43,6 @@ AXES = {
     "counter": ("no_counter", "integer_counter", "float_counter"),
     "average": ("no_average", "average_on_worker_0"),
     "logging": ("no_logging", "reduced_loss"),
-    "shares": ("no_shares", "shares_3_1", "shares_2_3"),
 }
 """A script has one habit of each axis. The first is the plain one."""
 ON_ONE_WORKER = {"overflow_on_one", "nan_on_one", "nan_on_one_before_barrier"}
@@ -69,6 +68,7 @@ class Script:
     has_equal_data: bool
     steps: int
     seed: int
+    shares: str = ""
 
     def has(self, *habits):
         """Return whether it has any of these habits."""
@@ -80,16 +80,10 @@ class Script:
         """The rows of the table that get no gradient, and that the script may set."""
         return slice(-100 if self.has("many_rows_set_midway") else -2, None)
 
-    @property
-    def shares(self):
-        """The value of ARIGNOTE_SHARES."""
-        found = [habit.split("_")[1:] for habit in self.habits if habit.startswith("shares_")]
-        return ",".join(*found) if found else ""
-
     def __str__(self):
         plain = {axis[0] for axis in AXES.values()}
         habits = ", ".join(habit for habit in self.habits if habit not in plain)
-        return f"{self.rule or 'DDP'} with seed {self.seed} and {habits}"
+        return f"{self.rule or 'DDP'} with seed {self.seed}, shares {self.shares!r} and {habits}"
 
 
 class Net(nn.Module):
@@ -249,7 +243,8 @@ class Training:
         self.loader = None
         if script.shares and not is_alone:
             samples = range(20 * script.steps)
-            self.loader = iter(DataLoader(samples, 5, sampler=DistributedSampler(samples)))
+            sampler = DistributedSampler(samples)
+            self.loader = iter(DataLoader(samples, 5, sampler=sampler, generator=torch.Generator()))
         if script.has("average_on_worker_0"):
             ema = torch.optim.swa_utils.get_ema_multi_avg_fn(0.9)
             self.average = torch.optim.swa_utils.AveragedModel(self.model, multi_avg_fn=ema).eval()

@@ -135,6 +135,7 @@ class Trickle(Lockstep):
         if self._rule_within_host is not None:
             host_comm = self._rule_within_host.comm
         self._transport = Transport(self.comm, host_comm, self.exchange.link.mbit)
+        self._transport.batch_sizes = self._batch_sizes
         self.exchange.announcement = {}
         self._weights = Weights(replica, self._transport)
         self._consensus_weights: Sequence[torch.Tensor] = ()

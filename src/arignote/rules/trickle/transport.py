@@ -71,8 +71,9 @@ class Transport:
         self.firsts: list[int] = comm.allgather_object(first, "the start of trickle")
         """For each worker, the rank of the one that sends for it."""
         senders = sorted(set(self.firsts))
-        self.shares = [self.firsts.count(sender) / comm.size for sender in senders]
-        """The weight of each sender in a mean: the fraction of the workers that it sends for."""
+        self._sender_of = [senders.index(one) for one in self.firsts]
+        self.batch_sizes: list[float] = []
+        """Those of all workers; empty if they weigh alike."""
         self.sender = senders.index(first)
         self.senders = len(senders)
         self.uses_network = first == comm.rank
@@ -85,6 +86,13 @@ class Transport:
         self._is_timed = False
         self._transfer_seconds = 0.0
         """How long the last message was arriving; 0 if that is unknown, or was already sent."""
+
+    @property
+    def shares(self) -> list[float]:
+        """The weight of each sender in a mean: the fraction of the samples that it sends for."""
+        sizes = np.bincount(self._sender_of, self.batch_sizes or None)
+        shares: list[float] = (sizes / sizes.sum()).tolist()
+        return shares
 
     def reserve(self, steps: int, encoded_bytes: int, tensors: int, *, is_timed: bool) -> None:
         """Forget the all-gathers, which must have arrived, and make room for so many steps.
@@ -196,7 +204,7 @@ class Transport:
         leaving = messages[:, Flags._fields.index("leaving")].tolist()
         if any(leaving) and not all(leaving):
             self.gathers.abandon()
-            gone = round(self._comm.size * float(np.dot(leaving, self.shares)))
+            gone = sum(leaving[sender] for sender in self._sender_of)
             raise UserError(
                 f"{gone} of {self._comm.size} workers ended their loop while others are at {what}: "
                 "give every worker the same number of batches"
