@@ -17,13 +17,14 @@ FRAMEWORKS += ("trainer", "trainer-resumed", "trainer-classifier")
 FRAMEWORKS += ("lightning", "lightning-resumed", "lightning-sampler")
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(800)
 @pytest.mark.parametrize(
     ("shares", "counts", "kinds"),
     [
         pytest.param("2,1", (8, 4), PLAIN, id="plain"),
-        pytest.param("1,2.5", (3, 9), FRAMEWORKS, id="frameworks", marks=pytest.mark.slow),
-        pytest.param("4,2,1", (10, 5, 3), PLAIN + FRAMEWORKS, id="three", marks=pytest.mark.slow),
+        pytest.param("1,2.5", (3, 9), FRAMEWORKS, id="frameworks"),
+        pytest.param("4,2,1", (10, 5, 3), PLAIN + FRAMEWORKS, id="three"),
     ],
 )
 def test_bsp_ends_with_the_weights_of_torchrun(cli, shares, counts, kinds):
@@ -53,7 +54,10 @@ def test_the_trainer_trickles_with_shares_and_without_collectives_in_its_steps(c
 
 def test_attach_the_other_rules_and_the_refusals(cli):
     script = TESTS / "worker_checks/shares.py"
-    run_workers(cli, 2, script, ARIGNOTE_RULE="bsp", ARIGNOTE_SHARES="2,1")
+    first, _ = run_workers(cli, 2, script, ARIGNOTE_RULE="bsp", ARIGNOTE_SHARES="2,1")
+    before, after = first.stderr.split("a validation in training mode")
+    assert "did not train" not in before
+    assert "did not train" in after
 
 
 @pytest.mark.slow

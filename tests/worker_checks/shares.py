@@ -3,6 +3,7 @@
 import copy
 import gc
 import os
+import sys
 from unittest.mock import patch
 
 import pytest
@@ -94,6 +95,18 @@ def check_rules():
         assert_like_one_process(model.module, DataLoader(data, 8, drop_last=True))
 
 
+def check_loops_under_bsp():
+    model = wrapped()
+    some = TensorDataset(*data[:42])
+    for _ in range(2):
+        pairs = zip(loader_of(6, some), loader_of(6, some), strict=True)
+        assert train(model, (one for one, _ in pairs)) == [[8, 8, 8, 4], [4, 4, 4, 2]][rank]
+    assert_like_one_process(model.module, [*DataLoader(some, 12)] * 2)
+    print("a validation in training mode", file=sys.stderr, flush=True)
+    list(loader_of(6, some))
+    train(model, loader_of(6, some))
+
+
 def gather_rows(model):
     for inputs, _ in loader_of(6):
         outputs = model(inputs).detach()
@@ -145,4 +158,5 @@ check_attach()
 check_resume_of_attach()
 check_refusals_of_attach()
 check_rules()
+check_loops_under_bsp()
 check_refusals()

@@ -63,6 +63,7 @@ class Iteration:
         self.unused = 0
         """The batches since the last forward pass."""
         self.has_ended = False
+        self.has_trained = False
         self.epoch: Epoch | None = None
         """None if we cannot divide this loader."""
         self._steps = global_batches(loader.batch_sampler, loaders.workers)
@@ -115,7 +116,7 @@ class Iteration:
         """See `internals.loaders.Iteration.note_end`."""
         self.has_ended = True
         self._loaders.touch(self)
-        if self.epoch is not None:
+        if self.epoch is not None and not self.has_trained:
             self._loaders.division.end_epoch(self.epoch)
 
     def batch_for(self, shapes: Sequence[torch.Size]) -> Batch:
@@ -234,6 +235,8 @@ class Loaders:
         """A backward pass for `batch` begins."""
         self.loop.batch = batch.info
         self._trained = self._chosen
+        for iteration in self._trained:
+            iteration.has_trained = True
         self._modules[module] = True
 
     def batch_for(self, inputs: Any) -> Batch:
