@@ -11,8 +11,9 @@ import math
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from itertools import zip_longest
 
 from arignote.base.lazy import torch
 from arignote.comm.base import Communicator, Request
@@ -81,20 +82,35 @@ class Gathers:
         Args:
             is_timed: note when the messages arrive, if a thread can; see `seconds_between`.
         """
+        incoming = [[row] for row in rows]
+        outgoing = [incoming[self.comm.rank]] * self.comm.size
+        return self.start_all_to_all(outgoing, incoming, is_timed=is_timed)
+
+    def start_all_to_all(
+        self,
+        outgoing: Sequence[Sequence[torch.Tensor]],
+        incoming: Sequence[Sequence[torch.Tensor]],
+        *,
+        is_timed: bool = False,
+        tag: int = _TAG,
+    ) -> Gather:
+        """Begin to send the vectors `outgoing[q]` to worker q, and fill `incoming[q]` from it."""
         comm = self.comm
         gather = Gather()
-        pieces = [row.split(self._piece_bytes) for row in rows]
         receives: dict[int, deque[Request]] = {other: deque() for other in comm.others}
         # On one host there is no network, and a wait copies the messages at once.
         # Gloo has a thread of its own, which moves the data but notes no times.
         may_poll = comm.thread_multiple and comm.host_count > 1 and (is_timed or not comm.uses_gloo)
         with self._lock:
-            for number, own in enumerate(pieces[comm.rank]):
-                for other in comm.others:
-                    receive = comm.receive(pieces[other][number], other, _TAG)
-                    receives[other].append(receive)
-                    gather.requests.append(receive)
-                    gather.requests.append(comm.send(own, other, _TAG))
+            for other in comm.others:
+                for piece in self._pieces(incoming[other]):
+                    receives[other].append(comm.receive(piece, other, tag))
+                gather.requests.extend(receives[other])
+            # The receivers take turns, so that all their links are busy from the beginning.
+            for pieces in zip_longest(*(self._pieces(outgoing[other]) for other in comm.others)):
+                for other, piece in zip(comm.others, pieces, strict=True):
+                    if piece is not None:
+                        gather.requests.append(comm.send(piece, other, tag))
             self._open.append(gather)
             if is_timed and may_poll:
                 for other, requests in receives.items():
@@ -106,6 +122,15 @@ class Gathers:
                 self._thread = threading.Thread(target=self._poll, name="gathers", daemon=True)
                 self._thread.start()
         return gather
+
+    def _pieces(self, vectors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+        pieces: list[torch.Tensor] = []
+        for vector in vectors:
+            if vector.numel() > self._piece_bytes:
+                pieces += vector.split(self._piece_bytes)
+            elif vector.numel():
+                pieces.append(vector)
+        return pieces
 
     def wait(self, gather: Gather, what: str) -> None:
         """Wait until the others' messages have arrived, and this worker's own has left.

@@ -36,7 +36,7 @@ keeps the workers close to z with any learning rate. What they agree on is kept:
 The mean weighs the workers alike, whatever their batches. The first steps are timed in order to
 choose G and D; they have G = 127, D = 1, s = c = 1 and k = 0. That is so with fixed options too.
 Later, G and D follow the link and the steps (`follower.py`), unless they are fixed. At a change,
-all messages in flight are added at once.
+all messages in flight are added at once. Many senders compress the mean too (`slices.py`).
 
 The error feedback follows Stich et al., arXiv 1809.07599, and its decay SparseLoCo (arXiv
 2508.15706). The late mean is that of Overlap-Local-SGD (Wang et al., arXiv 2002.09539).
@@ -82,6 +82,8 @@ class TrickleOptions(RuleOptions):
     """A message has one of so many weights; 0: what the link carries, at most one in 15."""
     delay: Annotated[int, Field(ge=0, le=64)] = 0
     """Steps until a message is used; 0: as many as it needs to arrive."""
+    slices: Literal["auto", "on", "off"] = "auto"
+    """Each sender averages one slice of the messages, which saves bytes from three senders on."""
 
     @property
     def carries(self) -> Literal["gradients", "weights", "deltas"]:
@@ -163,14 +165,18 @@ class Trickle(Lockstep):
     def _begin_trial(self) -> None:
         """Forget the amount, so that the next steps are timed in order to choose it."""
         given = Amount(self.options.one_in, self.options.delay)
-        self._choice = Choice(given, self._transport, self._weights.message_bytes)
+        self._choice = Choice(
+            given, self.options.slices, self._transport, self._weights.message_bytes
+        )
         self._stretch = 1.0
         self._step_ended = -math.inf
         self._wait_ended = -math.inf
         self._weights.allocate_messages(_TRIAL)
 
     def _use_amount(self, chosen: Amount) -> None:
-        self._weights.allocate_messages(chosen, is_timed=self._choice.follows_link)
+        self._weights.allocate_messages(
+            chosen, is_timed=self._choice.follows_link, is_sliced=self._choice.is_sliced
+        )
         self.exchange.announcement = self._choice.announcement
 
     def adopt(self, replica: Replica) -> None:
@@ -178,9 +184,7 @@ class Trickle(Lockstep):
         self._weights.adopt(replica)
 
     def _drop_messages(self) -> None:
-        """Drop the messages in flight, whose content returns to the residual; collective."""
-        self._transport.wait_for_all(f"step {self.steps}")
-        self._transport.in_flight.clear()
+        self._transport.drop(f"step {self.steps}")
 
     def _restart_from(self, replica: Replica, starts: replaced.Values) -> None:
         if self._transport.senders > 1:
@@ -262,6 +266,7 @@ class Trickle(Lockstep):
     def _receive(self, replica: Replica, sent: Amount) -> tuple[bool, bool]:
         """Wait for the messages that are due; return whether to add them, and whether to stop."""
         transport = self._transport
+        transport.reduce_due(sent.delay, f"step {self.steps}")
         if len(transport.in_flight) < sent.delay:
             return False, False
         oldest = transport.in_flight[0]
@@ -366,9 +371,7 @@ class Trickle(Lockstep):
         self._transport.gathers.close()
 
     def deliver(self) -> None:
-        for gather in self._transport.in_flight:
-            for part in gather.parts:
-                self._transport.gathers.wait(part, f"step {self.steps}")
+        self._transport.deliver(f"step {self.steps}")
 
     def common_state(self) -> Sequence[torch.Tensor]:
         # Within `consensus`, a script saves those weights, from which all workers then start.
@@ -379,12 +382,16 @@ class Trickle(Lockstep):
         transport = self._transport
         self._synchronize()
         in_flight = list(transport.in_flight)
+        remainder = {}
         if self._consensus_weights:
             in_flight = []  # Those weights contain them.
+        elif transport.slices is not None:
+            remainder = transport.slices.state_dict()
         return {
             **super().state_dict(),
             **self._choice.state_dict(),
             **self._weights.state_dict(is_consensus=bool(self._consensus_weights)),
+            "remainder": remainder,
             "firsts": transport.firsts,
             "stretch": self._stretch,
             "flights": [transport.encoded(gather).clone() for gather in in_flight],
@@ -403,14 +410,25 @@ class Trickle(Lockstep):
         self._begin_trial()
         self._stretch = float(state["stretch"])
         self._choice.load_state_dict(state)
-        if self._choice.amount is not None:
-            self._use_amount(self._choice.amount)
-        # If the stored messages do not fit the options, their content returns to the residual.
-        if list(self._choice.amount or ()) == list(state["amount"]):
+        if self._choice.amount is None:
             self._load_messages(state)
+            return
+        stored = Amount(*state["amount"])
+        was_sliced = bool(state.get("is_sliced"))
+        if (stored, was_sliced) == (self._choice.amount, self._choice.is_sliced):
+            self._use_amount(stored)
+            self._load_messages(state)
+            return
+        # The stored messages do not fit the options, so their content returns to the residual.
+        self._weights.allocate_messages(stored, is_sliced=was_sliced)
+        self._load_messages(state)
+        self._drop_messages()
+        self._use_amount(self._choice.amount)
 
     def _load_messages(self, state: dict[str, Any]) -> None:
         transport = self._transport
+        if transport.slices is not None and state["remainder"]:
+            transport.slices.load_state_dict(state["remainder"])
         for number, messages in enumerate(state["flights"]):
             gather = transport.next_gather()
             transport.encoded(gather).copy_(messages)

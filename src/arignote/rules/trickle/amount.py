@@ -17,6 +17,8 @@ LADDER = (15, 21, 31, 42, 63, 90, 127, 361, 511, 723, 1023, 1447, 2047, 2895, 40
 More than one in 15 costs processor time, and did not lower the loss."""
 SPARSEST = 127
 """If the link needs a larger `one_in`, it cannot keep up: most of a step stays in the residual."""
+_SLICED_SENDERS = 4
+_SLICED_BEYOND = 42
 LONGEST_DELAY = 8
 """With a still longer latency, the workers rather wait."""
 _LOAD = 0.8
@@ -36,6 +38,8 @@ class Link(NamedTuple):
 
     latency_seconds: float
     bytes_per_second: float
+    hops: int = 1
+    """With slices, the bytes are those of two hops, and each hop has the latency."""
 
 
 class Amount(NamedTuple):
@@ -86,7 +90,7 @@ def choose(
         fixed: the user's options; 0 leaves one open.
     """
     # If the latency is more than the longest delay can hide, waiting makes the steps longer.
-    step_seconds = max(step_seconds, link.latency_seconds / (LONGEST_DELAY - 1))
+    step_seconds = max(step_seconds, link.latency_seconds / (LONGEST_DELAY / link.hops - 1))
     budget_bytes = _LOAD * step_seconds * link.bytes_per_second
     fitting = (one_in for one_in in LADDER if bytes_for(one_in) <= budget_bytes)
     smallest = min(LADDER, key=bytes_for)
@@ -96,5 +100,16 @@ def choose(
     # If even that message takes longer than a step, the link sets the pace.
     pace_seconds = max(step_seconds, transfer_seconds)
     steps = (link.latency_seconds + transfer_seconds) / pace_seconds + _SLACK
-    delay = fixed.delay or min(math.ceil(steps), LONGEST_DELAY)
-    return Amount(one_in, delay)
+    needed = math.ceil(steps)
+    if link.hops == 2:
+        # The means are half of the bytes, and leave before the step's new message.
+        needed += math.ceil(steps - transfer_seconds / 2 / pace_seconds)
+    return Amount(one_in, fixed.delay or min(needed, LONGEST_DELAY))
+
+
+def wants_slices(option: str, senders: int, fixed: Amount, direct: Amount) -> bool:
+    """Return whether to use slices, if whole messages to all senders would have `direct`."""
+    if option != "auto":
+        return option == "on"
+    # Slices lengthen the delay and compress twice, which pays only if much more can be sent.
+    return not any(fixed) and senders >= _SLICED_SENDERS and direct.one_in > _SLICED_BEYOND

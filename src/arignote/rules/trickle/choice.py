@@ -29,15 +29,23 @@ class Choice:
 
     Args:
         given: the user's options; 0 leaves one open.
-        bytes_for: returns the size of a message for a value of `one_in`.
+        slices: the option of that name.
+        bytes_for: returns the bytes for each other sender, for `one_in` and `is_sliced`.
     """
 
     def __init__(
-        self, given: Amount, transport: Transport, bytes_for: Callable[[int], int]
+        self,
+        given: Amount,
+        slices: str,
+        transport: Transport,
+        bytes_for: Callable[[int, bool], int],
     ) -> None:
         self._given = given
         self._transport = transport
-        self._bytes_for = bytes_for
+        self._slices = slices
+        self._bytes_for_layout = bytes_for
+        self.is_sliced = slices == "on"
+        """This is decided once, with the first amount."""
         self.amount: Amount | None = None
         self.announcement: dict[str, Any] = {}
         """What is to be said about the amount, as `Exchange.announcement`."""
@@ -47,6 +55,15 @@ class Choice:
         self._printed_changes = 0
         self._last_printed_step = 0
         self._has_warned = False
+
+    def _bytes_for(self, one_in: int) -> int:
+        return self._bytes_for_layout(one_in, self.is_sliced)
+
+    def _follow_from(self, chosen: Amount, latency_seconds: float, baseline: Baseline) -> None:
+        hops = 1 + self.is_sliced
+        self._follower = Follower(
+            chosen, self._given, self._bytes_for, latency_seconds, baseline, hops
+        )
 
     @property
     def follows_link(self) -> bool:
@@ -78,8 +95,10 @@ class Choice:
         step_seconds = max(seconds for seconds, _ in found)
         link = amount.Link(*found[0][1])
         chosen = amount.choose(link, step_seconds, self._bytes_for, given)
-        baseline = Baseline(step_seconds)
-        self._follower = Follower(chosen, given, self._bytes_for, link.latency_seconds, baseline)
+        self.is_sliced = amount.wants_slices(self._slices, transport.senders, given, chosen)
+        if self.is_sliced:
+            chosen = amount.choose(link._replace(hops=2), step_seconds, self._bytes_for, given)
+        self._follow_from(chosen, link.latency_seconds, Baseline(step_seconds))
         reason = (
             f"chosen for steps of {1e3 * step_seconds:,.0f} ms, about {self._rate_text(link)} and "
             f"{1e3 * link.latency_seconds:,.0f} ms of latency"
@@ -126,10 +145,10 @@ class Choice:
     def _use(self, chosen: Amount, reason: str, remark: str = "") -> Amount:
         self.amount = chosen
         sent = (self._transport.senders - 1) * self._bytes_for(chosen.one_in)
-        message = (
-            f"trickle:one_in={chosen.one_in},delay={chosen.delay} ({reason}) · worker 0 sends "
-            f"{size_text(sent)} in a step{remark}"
-        )
+        spec = f"trickle:one_in={chosen.one_in},delay={chosen.delay}"
+        if self.is_sliced:
+            spec += ",slices=on"
+        message = f"{spec} ({reason}) · worker 0 sends {size_text(sent)} in a step{remark}"
         self.announcement = {"message": message, "step_bytes": sent}
         return chosen
 
@@ -146,6 +165,7 @@ class Choice:
             "trial_seconds": trial_seconds,
             "amount": list(self.amount or ()),
             "timings": timings,
+            "is_sliced": self.is_sliced,
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -154,13 +174,12 @@ class Choice:
         self._fastest_seconds = float(state.get("trial_seconds") or math.inf)
         if not state["amount"]:
             return
+        if self._slices == "auto":
+            self.is_sliced = bool(state.get("is_sliced"))
         stored = Amount(*state["amount"])
         wanted = Amount(self._given.one_in or stored.one_in, self._given.delay or stored.delay)
         self._use(wanted, "as in the checkpoint" if wanted == stored else "as set")
         # A run of 0.3.0 has no timings, nor has one with fixed options. It keeps its amount.
         if state.get("timings") and not all(self._given):
             latency_seconds, *seconds = state["timings"]
-            baseline = Baseline(*seconds)
-            self._follower = Follower(
-                wanted, self._given, self._bytes_for, latency_seconds, baseline
-            )
+            self._follow_from(wanted, latency_seconds, Baseline(*seconds))

@@ -110,6 +110,7 @@ class Follower:
         fixed: the user's options; 0 leaves one open.
         bytes_for: returns the size of a message for a value of `one_in`.
         latency_seconds: that of the link, which is measured only once.
+        hops: see `Link`.
     """
 
     def __init__(
@@ -119,7 +120,9 @@ class Follower:
         bytes_for: Callable[[int], int],
         latency_seconds: float,
         baseline: Baseline,
+        hops: int = 1,
     ) -> None:
+        self._hops = hops
         self.amount = amount
         self._fixed = fixed
         self._bytes_for = bytes_for
@@ -174,7 +177,7 @@ class Follower:
 
     def _link(self, timing: Timing) -> Link:
         rate = self._bytes_for(self.amount.one_in) / timing.transfer_seconds
-        return Link(self.latency_seconds, rate)
+        return Link(self.latency_seconds, rate, self._hops)
 
     def _wanted(self, timing: Timing) -> Amount:
         seconds = work_seconds(timing, self.baseline)

@@ -4,6 +4,8 @@ A message has a header with control flags and samples of the step, then the enco
 (`code.py`), and then the rates of weight decay. While the amount follows the link, its sender's
 timing travels in front of the header (`follower.py`).
 
+With slices, the encoded steps take two hops (`slices.py`), and their mean has one more slot.
+
 A sender is a worker, or all workers of a host that `bsp` keeps equal. Then only the first of them
 uses the network, and broadcasts what it receives.
 """
@@ -21,6 +23,7 @@ from arignote.base.lazy import torch
 from arignote.comm.base import Communicator
 from arignote.comm.gathers import Gather, Gathers
 from arignote.rules.trickle.follower import Timing
+from arignote.rules.trickle.slices import MEANS_TAG, Slices
 
 SAMPLE_ELEMENTS = 512
 _FLAG_BYTES = 4
@@ -51,6 +54,8 @@ class AllGather:
     """The row of `Transport.buffer` for the first sender. The others follow it."""
     parts: list[Gather] = field(default_factory=list)
     """The headers travel apart from the rest, because a sender that leaves sends no more."""
+    means: Gather | None = None
+    """With slices, the second hop, once it has been started."""
     has_arrived: bool = False
 
 
@@ -82,6 +87,9 @@ class Transport:
         """The all-gathers that the common weights lack, oldest first. Some may have arrived."""
         self.buffer = torch.zeros(0, 0, dtype=torch.uint8, device="cpu")
         """A ring buffer with one message in each row, which is called its slot."""
+        self.is_sliced = False
+        self.slices: Slices | None = None
+        """With slices, those of the current code, on the workers that use the network."""
         self._rates_at = 0
         self._is_timed = False
         self._transfer_seconds = 0.0
@@ -107,26 +115,39 @@ class Transport:
         self._is_timed = is_timed and self._comm.host_count > 1
         self._transfer_seconds = 0.0
         slot_bytes = TIMING_BYTES + encoded_bytes + RATE_BYTES * tensors
-        self.buffer = self.buffer.new_zeros(steps * self.senders, slot_bytes)
+        self.buffer = self.buffer.new_zeros(steps * self._slots_per_step, slot_bytes)
+
+    @property
+    def _slots_per_step(self) -> int:
+        return self.senders + self.is_sliced
 
     def next_gather(self) -> AllGather:
         """Return an all-gather with free slots, which is not started yet."""
         if not self.in_flight:
             return AllGather(0)
-        after_newest = self.in_flight[-1].first_slot + self.senders
+        after_newest = self.in_flight[-1].first_slot + self._slots_per_step
         return AllGather(after_newest % len(self.buffer))
 
     def slots(self, gather: AllGather) -> torch.Tensor:
         """Return a view of the rows of `buffer` for all senders."""
         return self.buffer[gather.first_slot : gather.first_slot + self.senders]
 
+    def _slots_with_mean(self, gather: AllGather) -> torch.Tensor:
+        return self.buffer[gather.first_slot : gather.first_slot + self._slots_per_step]
+
+    def terms(self, gather: AllGather) -> dict[int, float]:
+        """Return the slots that add up to the mean of the senders, each with its factor."""
+        if self.is_sliced:
+            return {gather.first_slot + self.senders: 1.0}
+        return dict(enumerate(self.shares, gather.first_slot))
+
     def messages(self, gather: AllGather) -> torch.Tensor:
         """Return a view of the messages of all senders, without their timings."""
         return self.slots(gather)[:, TIMING_BYTES:]
 
     def encoded(self, gather: AllGather) -> torch.Tensor:
-        """Return a view of the messages of all senders, without their rates of weight decay."""
-        return self.messages(gather)[:, : self._rates_at]
+        """Return a view of all slots of a step, without timings and rates of weight decay."""
+        return self._slots_with_mean(gather)[:, TIMING_BYTES : TIMING_BYTES + self._rates_at]
 
     def decay_rates(self, gather: AllGather) -> torch.Tensor:
         """Return a view of the rates of weight decay, of shape (senders, tensors)."""
@@ -173,11 +194,58 @@ class Transport:
         self.gathers.comm.timeout_seconds = self._comm.timeout_seconds
         self.gathers.comm.timeout_name = self._comm.timeout_name
         first_byte = 0 if self._is_timed else TIMING_BYTES
-        parts = [self.slots(gather)[:, first_byte : TIMING_BYTES + HEADER_BYTES]]
-        if not flags.leaving:
-            parts.append(messages[:, HEADER_BYTES:])
-        gather.parts = [self.gathers.start(part, is_timed=self._is_timed) for part in parts]
-        return (self.senders - 1) * sum(part.shape[1] for part in parts)
+        headers = self.slots(gather)[:, first_byte : TIMING_BYTES + HEADER_BYTES]
+        gather.parts = [self.gathers.start(headers, is_timed=self._is_timed)]
+        sent_bytes = (self.senders - 1) * headers.shape[1]
+        if flags.leaving:
+            return sent_bytes
+        if self.slices is not None:
+            return sent_bytes + self._scatter(gather, self.slices)
+        bodies = messages[:, HEADER_BYTES:]
+        gather.parts.append(self.gathers.start(bodies, is_timed=self._is_timed))
+        return sent_bytes + (self.senders - 1) * bodies.shape[1]
+
+    def _scatter(self, gather: AllGather, slices: Slices) -> int:
+        """Send each slice to its owner; return the bytes that this worker sends in both hops."""
+        slots = self.slots(gather)
+        rates = self.messages(gather)[:, self._rates_at :]
+        own = self.sender
+        senders = range(self.senders)
+        outgoing = [[*slices.of(slots[own], other), rates[own]] for other in senders]
+        incoming = [[*slices.of(slots[other], own), rates[other]] for other in senders]
+        started = self.gathers.start_all_to_all(outgoing, incoming, is_timed=self._is_timed)
+        gather.parts.append(started)
+        mean = slices.of(slots[own], own)
+        return sum(len(part) for q in senders if q != own for part in outgoing[q] + mean)
+
+    def reduce(self, gather: AllGather, what: str) -> None:
+        """Wait for the first hop. With slices, average the own one, and start the second hop."""
+        if gather.has_arrived or gather.means is not None or not self.uses_network:
+            return
+        headers, *bodies = gather.parts
+        self.gathers.wait(headers, what)
+        if self.flags(gather).leaving:
+            return  # A sender that leaves sends only its header.
+        self.gathers.wait(bodies[0], what)
+        self._transfer_seconds = self.gathers.seconds_between(*gather.parts)
+        if self.slices is None:
+            return
+        self._transfer_seconds *= 2  # The second hop has as many bytes.
+        slots = self._slots_with_mean(gather)
+        self.slices.reduce(slots, self.shares)
+        means = [self.slices.of(slots[-1], owner) for owner in range(self.senders)]
+        own = [means[self.sender]] * self.senders
+        gather.means = self.gathers.start_all_to_all(own, means, tag=MEANS_TAG)
+
+    def reduce_due(self, delay: int, what: str) -> None:
+        """With slices, begin the second hop of the messages that have had half of their delay."""
+        age = (delay + 1) // 2
+        if not self.is_sliced or len(self.in_flight) < age:
+            return
+        for gather in list(self.in_flight)[: len(self.in_flight) - age + 1]:
+            self.reduce(gather, what)
+            if self.flags(gather).leaving:
+                break  # No later message will come, and `wait` raises the error.
 
     def wait(self, gather: AllGather, what: str) -> None:
         """Wait until an all-gather has arrived; collective among the workers of a sender.
@@ -189,16 +257,13 @@ class Transport:
         if gather.has_arrived:
             return
         messages = self.messages(gather)
-        for part in gather.parts:
-            self.gathers.wait(part, what)
-            if self.flags(gather).leaving:
-                break  # A sender that leaves sends only its header.
-        if gather.parts and not self.flags(gather).leaving:
-            self._transfer_seconds = self.gathers.seconds_between(*gather.parts)
+        self.reduce(gather, what)
+        if gather.means is not None:
+            self.gathers.wait(gather.means, what)
         if self._host_comm is not None:
             # The worker that uses the network must time out first, since it knows who is missing.
             self._host_comm.timeout_seconds = 2 * self._comm.timeout_seconds
-            self._host_comm.broadcast_(self.slots(gather), what)
+            self._host_comm.broadcast_(self._slots_with_mean(gather), what)
             self._host_comm.timeout_seconds = self._comm.timeout_seconds
         gather.has_arrived = True
         leaving = messages[:, Flags._fields.index("leaving")].tolist()
@@ -215,6 +280,20 @@ class Transport:
         self.send(self.next_gather(), Flags(leaving=True), what)
         self.wait_for_all(what)
         self.in_flight.pop()
+
+    def drop(self, what: str) -> None:
+        """Drop the messages in flight, whose content returns to the residuals; collective."""
+        self.wait_for_all(what)
+        if self.slices is not None:
+            for gather in self.in_flight:
+                self.slices.undo(self._slots_with_mean(gather), self.shares)
+        self.in_flight.clear()
+
+    def deliver(self, what: str) -> None:
+        """Wait for the transfers that were started, and start no other one."""
+        for gather in self.in_flight:
+            for part in filter(None, [*gather.parts, gather.means]):
+                self.gathers.wait(part, what)
 
     def wait_for_all(self, what: str) -> None:
         """Wait until all all-gathers have arrived; see `wait`."""

@@ -18,6 +18,7 @@ from arignote.rules.trickle.code import Code, Coefficients, Slots, divide_up
 from arignote.rules.trickle.origins import Origin, Origins
 from arignote.rules.trickle.passes.base import Messages, Step, Vector
 from arignote.rules.trickle.passes.fastest import FastestPass
+from arignote.rules.trickle.slices import Slices
 from arignote.rules.trickle.transport import (
     HEADER_BYTES,
     RATE_BYTES,
@@ -55,6 +56,7 @@ class Weights:
         self._transport = transport
         self._tensors = replaced.parts_of(replica)
         self.segments = segments_of(self._tensors)
+        self._lengths = [segment.stop - segment.start for segment in self.segments]
         self._origins = Origins(replica)
         self._has_step = False
         """Whether the next pass follows the step for which `prepare_step` was called."""
@@ -94,27 +96,45 @@ class Weights:
         for part, values in starts.items():
             part.of(self.common).view(values.shape).copy_(values.detach())
             self._vectors[part.vector].lower_bits[part.start : part.stop] = 0
+            if self._transport.slices is not None:
+                offset = sum(map(len, self.common[: part.vector]))
+                self._transport.slices.part(offset + part.start, offset + part.stop).zero_()
         # The weights may have changed since the optimizer's step, which thus counts as an edit.
         self._has_step = False
 
-    def allocate_messages(self, sent: Amount, *, is_timed: bool = False) -> None:
+    def allocate_messages(
+        self, sent: Amount, *, is_timed: bool = False, is_sliced: bool = False
+    ) -> None:
         """Use another amount from now on, and forget the messages, which must have arrived."""
         self._code = self._code_for(sent.one_in)
+        self._transport.is_sliced = is_sliced
+        self._transport.slices = self._new_slices()
         encoded_bytes = self._code.message_bytes - TIMING_BYTES
         # A step writes its message while those of `delay` earlier steps are still needed.
         steps = sent.delay + 1
         self._transport.reserve(steps, encoded_bytes, len(self._tensors), is_timed=is_timed)
 
-    def _code_for(self, one_in: int) -> Code:
-        lengths = [segment.stop - segment.start for segment in self.segments]
-        return Code(one_in, lengths, TIMING_BYTES + HEADER_BYTES)
+    def _new_slices(self) -> Slices | None:
+        """Return the slices of the current code, with the remainder so far; collective."""
+        transport = self._transport
+        if not (transport.is_sliced and transport.uses_network):
+            return None
+        slices = Slices(self._code, self._lengths, transport.gathers.comm)
+        if transport.slices is not None:
+            slices.load_state_dict(transport.slices.state_dict())
+        return slices
 
-    def message_bytes(self, one_in: int) -> int:
-        """Return the size of a message for a value of `one_in`; each step asks for several."""
+    def _code_for(self, one_in: int) -> Code:
+        return Code(one_in, self._lengths, TIMING_BYTES + HEADER_BYTES)
+
+    def message_bytes(self, one_in: int, is_sliced: bool = False) -> int:
+        """Return what a step sends to each other sender; each step asks for several values."""
         if one_in not in self._message_bytes:
-            encoded_bytes = self._code_for(one_in).message_bytes - TIMING_BYTES
-            self._message_bytes[one_in] = encoded_bytes + RATE_BYTES * len(self._tensors)
-        return self._message_bytes[one_in]
+            self._message_bytes[one_in] = Code(one_in, self._lengths).message_bytes
+        encoded_bytes = self._message_bytes[one_in]
+        if is_sliced:
+            encoded_bytes = 2 * encoded_bytes // self._transport.senders
+        return HEADER_BYTES + encoded_bytes + RATE_BYTES * len(self._tensors)
 
     def wait_for_devices(self) -> None:
         """Wait until the GPUs have made the step, which the encoding would wait for anyway."""
@@ -140,12 +160,14 @@ class Weights:
         if self._has_step:
             origins = self._origins.after_step(replica, tensors)
         kept = [1.0] * len(tensors)
+        shares: list[float] = []
         if is_due:
+            shares = list(transport.terms(transport.in_flight[0]).values())
             kept = self._kept_by_decay(transport.in_flight[0])
         for one, members in zip(self._passes, self._members, strict=True):
             buffer = transport.buffer.to(one.vector.device)
             step = Step(tensors[members], origins[members], kept[members], coefficients)
-            one.advance(step, Messages(self._code, buffer, slots, transport.shares))
+            one.advance(step, Messages(self._code, buffer, slots, shares))
             if not buffer.is_cpu:
                 transport.buffer[slots.new] = buffer[slots.new]
         self._describe_step(gather)
@@ -176,8 +198,7 @@ class Weights:
         own = [gather.first_slot + transport.sender for gather in transport.in_flight]
         arrived: list[int] = []
         if is_due:
-            first = transport.in_flight[0].first_slot
-            arrived = list(range(first, first + transport.senders))
+            arrived = list(transport.terms(transport.in_flight[0]))
         return Slots(own, arrived, new.first_slot + transport.sender)
 
     def _kept_by_decay(self, arrived: AllGather) -> list[float]:
@@ -216,6 +237,6 @@ class Weights:
             # The sum is formed in the dtype of z, which may be wider than that of the weights.
             values = segment.of(self.common).clone()
             for gather in transport.in_flight:
-                for slot, share in zip(transport.slots(gather), transport.shares, strict=True):
-                    self._code.add_(values, number, slot, share)
+                for slot, share in transport.terms(gather).items():
+                    self._code.add_(values, number, transport.buffer[slot], share)
             segment.of(weights).copy_(values)

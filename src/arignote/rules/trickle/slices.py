@@ -1,0 +1,165 @@
+"""With many senders, `trickle` averages by a reduce-scatter and an all-gather.
+
+Each sender owns a slice of the blocks, and receives only that slice of the others' messages. It
+compresses their mean again, with an error feedback of its own:
+
+    v     <- v + mean_j q_j                     the remainder, which only the owner has
+    p     <- Q(v)                               sent to all, who use it in place of that mean
+    v     <- v - p
+
+So n senders each send 2 (n - 1) / n messages instead of n - 1. If all q_j are equal, so is p.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import accumulate, pairwise
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import numpy.typing as npt
+
+from arignote.base.jit import Floats, jit
+from arignote.base.lazy import torch
+from arignote.rules.trickle.code import COLUMNS, Code, _add, _encode_block
+
+if TYPE_CHECKING:
+    from arignote.comm.base import Communicator
+
+MEANS_TAG = 2
+"""The means have their own tag, because a sender that leaves sends its header before them."""
+_MOVE_TAG = 3
+
+
+class Slices:
+    """The slices of the messages of one `Code`, and this sender's remainder.
+
+    Elements are counted through all vectors of the code.
+
+    Args:
+        lengths: the elements of each vector.
+        comm: the senders.
+    """
+
+    def __init__(self, code: Code, lengths: Sequence[int], comm: Communicator) -> None:
+        self._code = code
+        self._comm = comm
+        vectors = pairwise(accumulate(lengths, initial=0))
+        starts = [np.arange(start, stop, code.height * COLUMNS) for start, stop in vectors]
+        bounds = np.concatenate([*starts, [sum(lengths)]])
+        # Equal numbers of elements give nearly the same slices for every height of the blocks.
+        even = np.arange(comm.size + 1) * sum(lengths) // comm.size
+        self._blocks = [range(*ends) for ends in pairwise(np.searchsorted(bounds, even).tolist())]
+        own = self._blocks[comm.rank]
+        self._first = int(bounds[own.start])
+        self._bounds = bounds[own.start : own.stop + 1] - self._first
+        """Where each own block begins in the remainder, and where the last one ends."""
+        self.remainder = torch.zeros(int(self._bounds[-1]), dtype=torch.float32, device="cpu")
+
+    def of(self, slot: torch.Tensor, owner: int) -> list[torch.Tensor]:
+        """Return views of the bytes that hold the scales and the codes of a sender's slice."""
+        blocks = self._blocks[owner]
+        scales_at, codes_at = self._code.starts[0]
+        scales = slot.view(torch.float32)[scales_at:][blocks.start : blocks.stop]
+        codes = slot.view(self._code.dtype)[codes_at:]
+        codes = codes[blocks.start * COLUMNS : blocks.stop * COLUMNS]
+        return [scales.view(torch.uint8), codes.view(torch.uint8)]
+
+    def reduce(self, slots: torch.Tensor, shares: Sequence[float]) -> None:
+        """Write the own slice of p into the last slot; the others have the senders' messages."""
+        self._add_and_encode(slots, shares)
+
+    def undo(self, slots: torch.Tensor, shares: Sequence[float]) -> None:
+        """Take back what `reduce` has done to the remainder, because the messages are dropped."""
+        self._add_and_encode(slots, [*(-share for share in shares), 1.0])
+
+    def _add_and_encode(self, slots: torch.Tensor, factors: Sequence[float]) -> None:
+        code = self._code
+        first_block = self._blocks[self._comm.rank].start
+        scales_at, codes_at = code.starts[0]
+        _owners_pass(
+            self.remainder.numpy(),
+            self._bounds,
+            slots.view(torch.float32).numpy(),
+            slots.view(code.dtype).numpy(),
+            (scales_at + first_block, codes_at + first_block * COLUMNS),
+            np.array(factors, np.float32),
+            code.tables,
+            code.height,
+            code.levels,
+        )
+
+    def part(self, start: int, stop: int) -> torch.Tensor:
+        """Return a view of the remainder of these elements, as far as this sender owns them."""
+        return _between(self.remainder, self._first, start, stop)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the remainder, and the element with which it begins."""
+        return {"first": self._first, "values": self.remainder}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Take over the senders' remainders, which may be those of another code; collective."""
+        comm = self._comm
+        what = "trickle's new slices"
+        first = int(state["first"])
+        values = state["values"].cpu()
+        had = first, first + len(values)
+        has = self._first, self._first + len(self.remainder)
+        # With another height, less than a block at each end of a slice has a new owner.
+        requests = []
+        for other, (other_had, other_has) in enumerate(comm.allgather_object([had, has], what)):
+            leaving = _between(values, first, *other_has)
+            coming = self.part(*other_had)
+            if other == comm.rank:
+                coming.copy_(leaving)
+                continue
+            if len(leaving):
+                requests.append(comm.send(leaving, other, _MOVE_TAG))
+            if len(coming):
+                requests.append(comm.receive(coming, other, _MOVE_TAG))
+        comm.wait(requests, what)
+
+
+def _between(values: torch.Tensor, first: int, start: int, stop: int) -> torch.Tensor:
+    """Return those elements from `start` to `stop` that `values` has, which begins at `first`."""
+    return values[max(start - first, 0) : max(stop - first, 0)]
+
+
+@jit
+def _owners_pass(
+    remainder: Floats,
+    bounds: npt.NDArray[Any],
+    scales: Floats,
+    codes: npt.NDArray[Any],
+    starts: tuple[int, int],
+    factors: Floats,
+    tables: tuple[npt.NDArray[Any], Floats],
+    height: int,
+    levels: int,
+) -> None:
+    """Add each slot that has a factor to the remainder. If one slot is left, move p into it.
+
+    Args:
+        scales: the slots as float32, and `codes` the same memory as uint8 or int16.
+        starts: the indexes of the slice's first scale and first code in a slot.
+    """
+    offsets, multiples = tables
+    padded = np.zeros(height * COLUMNS, np.float32)
+    keys = np.zeros(COLUMNS, np.int32)
+    picked = np.zeros(COLUMNS, np.float32)
+    for block in range(len(bounds) - 1):
+        values = remainder[bounds[block] : bounds[block + 1]]
+        scale_at = starts[0] + block
+        at = starts[1] + block * COLUMNS
+        for slot, factor in enumerate(factors):
+            _add(values, codes[slot], at, scales[slot, scale_at] * factor, offsets, multiples)
+        if len(factors) == len(codes):
+            continue
+        whole = values
+        if len(values) < len(padded):
+            whole = padded
+            whole[: len(values)] = values
+            whole[len(values) :] = 0
+        scale = _encode_block(whole, levels, keys, picked, codes[-1, at : at + COLUMNS])
+        scales[-1, scale_at] = scale
+        _add(values, codes[-1], at, -scale, offsets, multiples)
