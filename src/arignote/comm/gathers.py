@@ -127,7 +127,7 @@ class Gathers:
         pieces: list[torch.Tensor] = []
         for vector in vectors:
             if vector.numel() > self._piece_bytes:
-                pieces += vector.split(self._piece_bytes)
+                pieces += torch.split(vector, self._piece_bytes)
             elif vector.numel():
                 pieces.append(vector)
         return pieces

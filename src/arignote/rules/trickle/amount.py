@@ -18,7 +18,7 @@ More than one in 15 costs processor time, and did not lower the loss."""
 SPARSEST = 127
 """If the link needs a larger `one_in`, it cannot keep up: most of a step stays in the residual."""
 _SLICED_SENDERS = 4
-_SLICED_BEYOND = 42
+_SLICED_BEYOND = 63
 LONGEST_DELAY = 8
 """With a still longer latency, the workers rather wait."""
 _LOAD = 0.8

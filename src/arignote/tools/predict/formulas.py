@@ -202,10 +202,10 @@ def is_trickle(rule: RuleSpec) -> bool:
     return across_hosts.name == "trickle"
 
 
-def trickle_bytes(parameters: int, one_in: int) -> int:
+def trickle_bytes(parameters: int, one_in: int, part: float = 1.0) -> int:
     """Return the size of a message: one or two bytes for a code, and four for every 64 codes."""
     each = (1 if one_in < 128 else 2) + 4 / 64
-    return HEADER_BYTES + round(each * parameters / one_in)
+    return HEADER_BYTES + round(part * each * parameters / one_in)
 
 
 def require_formula(rule: RuleSpec) -> None:
@@ -431,7 +431,12 @@ class _Formulas:
         size_for = partial(trickle_bytes, costs.parameters)
         fixed = amount.Amount(options.one_in, options.delay)
         slowest = self.alone + self.lag + encoding
-        one_in, delay = amount.choose(amount.Link(latency, rate), slowest, size_for, fixed)
+        chosen = amount.choose(amount.Link(latency, rate), slowest, size_for, fixed)
+        if amount.wants_slices(options.slices, senders, fixed, chosen):
+            size_for = partial(size_for, part=2 / senders)
+            chosen = amount.choose(amount.Link(latency, rate, hops=2), slowest, size_for, fixed)
+            latency *= 2
+        one_in, delay = chosen
         size = size_for(one_in)
         decoding = _COPIES_PER_BYTE * costs.copy_seconds * senders * size / costs.parameters
         calc = self.calc + encoding + decoding
