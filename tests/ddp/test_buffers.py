@@ -10,7 +10,8 @@ import torch
 from thread_communicator import run_threads, thread_comms
 from torch import nn
 
-from arignote.ddp.buffers import BufferBroadcast
+from arignote.base.errors import UserError
+from arignote.ddp.buffers import BufferBroadcast, broadcast_at_start
 from script import Script
 
 
@@ -287,3 +288,11 @@ def test_the_module_is_not_kept_alive():
     assert reference() is None
     for step in range(1, 10):
         assert [broadcast.after_step(step, 0) for broadcast in broadcasts] == ["", ""]
+
+
+def test_buffers_of_other_sizes_are_refused_at_the_start():
+    def start(comm):
+        broadcast_at_start([torch.ones(2 + comm.rank)], comm)
+
+    with pytest.raises(UserError, match="buffers differ in number or size"):
+        run_threads(thread_comms(2), start)

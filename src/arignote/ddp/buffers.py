@@ -24,15 +24,17 @@ import threading
 import weakref
 import zlib
 from collections import defaultdict, deque
-from collections.abc import Set
+from collections.abc import Sequence, Set
 from dataclasses import dataclass
 
 import torch
 from torch import Tensor, nn
 
+from arignote.base.errors import UserError
 from arignote.comm.base import Communicator, Request
 from arignote.replica.base import overwrite
 from arignote.replica.buffers import buffers_of
+from arignote.rules import bulk
 
 _DELAY_STEPS = 4
 """A frame has this many steps to arrive."""
@@ -63,6 +65,23 @@ _INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64, 16:
 """The dtype that holds the bits of an element, by the size of that element."""
 _COUNTING = {torch.int8, *_INTEGERS.values(), torch.half, torch.bfloat16, torch.float, torch.double}
 """The dtypes that a counter may have."""
+
+
+def broadcast_at_start(buffers: Sequence[Tensor], comm: Communicator) -> None:
+    """Give `buffers` worker 0's values at once, as DDP's constructor does; collective.
+
+    Raises:
+        UserError: the workers have different buffers.
+    """
+    # Tensors without memory of their own have no bytes to compare.
+    dense = [buffer for buffer in buffers if buffer.data_ptr()]
+    sizes = comm.allgather_object([buffer.nbytes for buffer in dense], _WHAT)
+    if any(theirs != sizes[0] for theirs in sizes):
+        raise UserError(
+            "the workers' buffers differ in number or size: build the same ones on all workers, or "
+            "pass broadcast_buffers=False to DDP"
+        )
+    bulk.broadcast_differing_(dense, comm, _WHAT)
 
 
 class BufferBroadcast:

@@ -131,23 +131,10 @@ class Lifecycle:
         untrained = [*replica.named_buffers().values(), *replica.counters, *replica.constants]
         self._check_same_shapes(replica, untrained)
         if self.comm.size > 1:
-            # Seeded or pretrained tensors are equal already, and a slow link would need minutes.
-            differing = self._differing([*_trained_tensors(replica), *untrained])
-            bulk.broadcast_(differing, self.comm, "the broadcast of the initial weights")
+            tensors = [*_trained_tensors(replica), *untrained]
+            bulk.broadcast_differing_(tensors, self.comm, "the broadcast of the initial weights")
         replica.publish_parameters()
         self.exchange.prepare(self.exchanged(replica), replica.shapes)
-
-    def _differing(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-        """Return the tensors that are not bitwise identical on all workers; collective."""
-        from arignote.replica.base import checksum_of
-
-        own = [checksum_of([tensor]) for tensor in tensors]
-        by_worker = self.comm.allgather_object(own, _COMPARISON)
-        differing = []
-        for tensor, *checksums in zip(tensors, *by_worker, strict=True):
-            if len(set(checksums)) > 1:
-                differing.append(tensor)
-        return differing
 
     def _check_same_shapes(self, replica: Replica, untrained: Sequence[torch.Tensor]) -> None:
         """Raise a UserError unless all workers have tensors of the same shapes; collective."""

@@ -11,9 +11,10 @@ from torch import nn
 from arignote.base.errors import UserError
 from arignote.base.log import logger
 from arignote.comm.base import Communicator
-from arignote.replica.base import checksum_of, overwrite
+from arignote.replica.base import checksum_of
 from arignote.replica.buffers import buffers_of
 from arignote.replica.module_replica import fingerprint, layout_of
+from arignote.rules import bulk
 from arignote.rules.base import Rule
 from arignote.rules.bsp.options import BSPOptions
 
@@ -91,10 +92,7 @@ def share_random_buffers(module: nn.Module, comm: Communicator) -> None:
     if len(set(weights)) == 1:
         # The workers were seeded alike, so their buffers differ on purpose.
         return
-    for name in differing:
-        host = local[name].detach().to("cpu", copy=True).contiguous()
-        comm.broadcast_(host, what)
-        overwrite(local[name], host)
+    bulk.broadcast_([local[name] for name in differing], comm, what)
     if comm.rank == 0:
         logger.warning(
             f"the workers built different weights, so all take worker 0's, and its buffer "
