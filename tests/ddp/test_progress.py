@@ -18,6 +18,10 @@ GO_ON = (
     "a_skip_by_one_after_a_skip_by_all",
     "a_skip_before_synchronized_batch_norm",
     "two_modules_do_not_wait_for_each_other",
+    "one_optimizer_for_several_modules",
+    "a_skip_with_one_optimizer_for_several_modules",
+    "a_skip_before_a_validation_in_inference_mode",
+    "the_start_sends_only_buffers_that_differ",
 )
 ARE_TOLD = ("unequal_rates", "gathers_in_every_step", "update_by_hand", "unknown_call")
 TRICKLE = "trickle:one_in=3,delay=2"
@@ -85,6 +89,17 @@ def test_uneven_batches_before_a_barrier_are_named(cli, rule):
 def test_the_causes_are_named_over_mpi_too(cli, name, words):
     cli.environment["TIMEOUT_SECONDS"] = "1000"
     assert re.search(words, cli("run", "-n", "2", "--rule", TRICKLE, SCRIPT, name, code=2).err)
+
+
+@pytest.mark.slow
+def test_worker_0_may_leave_before_the_last_steps_of_another(cli):
+    name = "goes_on_after_the_exit_of_worker_0"
+    rule = "local-sgd:period=16"
+    with started_workers(cli, 2, SCRIPT, name, ARIGNOTE_RULE=rule) as (first, second):
+        assert first().returncode == 0
+        (cli.folder / "other-has-exited").touch()
+        ended = second()
+    assert ended.returncode == 0, ended.stderr
 
 
 @pytest.mark.parametrize("rule", [TRICKLE, slow("streaming-diloco:period=4"), slow("bsp")])

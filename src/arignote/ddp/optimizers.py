@@ -20,8 +20,11 @@ _RECENT_STEPS = 16
 
 created: weakref.WeakKeyDictionary[Optimizer, None] = weakref.WeakKeyDictionary()
 """All optimizers of this process, in the order of their creation."""
-reducers: weakref.WeakSet[Any] = weakref.WeakSet()
-"""They are offered each optimizer, and told of its steps."""
+reducers: weakref.WeakKeyDictionary[Any, None] = weakref.WeakKeyDictionary()
+"""They are offered each optimizer, and told of its steps.
+
+The rules of modules that share an optimizer run in this order, so all workers must have the same.
+"""
 _has_stepped: weakref.WeakSet[Optimizer] = weakref.WeakSet()
 
 

@@ -43,6 +43,7 @@ _UNEVEN_ADVICE = (
     "give every worker the same number of batches, and decide an early stop by a value that all "
     "workers share, such as an all_reduce of the loss"
 )
+_MakeStep = Callable[[Callable[["Clock"], None]], None]
 
 
 @dataclass(eq=False)
@@ -50,7 +51,9 @@ class Clock:
     """The steps of one module whose rule runs in `optimizer.step()`."""
 
     number: int
-    step_without_update: weakref.WeakMethod[Callable[[], None]]
+    make_skipped_step: weakref.WeakMethod[_MakeStep]
+    """It runs the rule without an update, and so the rules of modules with the same optimizer.
+    Before that, it passes the clocks of those modules to its argument, which counts their step."""
     steps: int = 0
     open_passes: int = 0
     """Its synchronizing backward passes since its last step."""
@@ -78,9 +81,9 @@ class Progress:
         self._only_waits_for_ends = False
         self._warnings: set[str] = set()
 
-    def add_clock(self, step_without_update: Callable[[], None]) -> Clock:
+    def add_clock(self, make_skipped_step: _MakeStep) -> Clock:
         """Return the clock for a further module; all workers add theirs in the same order."""
-        clock = Clock(len(self._clocks), weakref.WeakMethod(step_without_update))
+        clock = Clock(len(self._clocks), weakref.WeakMethod(make_skipped_step))
         self._clocks.append(clock)
         return clock
 
@@ -244,14 +247,17 @@ class Progress:
         return True
 
     def _make_skipped_step(self, clock: Clock, theirs: StepEntry) -> None:
-        self._count_step(theirs._replace(learning_rate=math.nan))
-        # Only the passes that have followed the other worker's step still wait for one.
-        clock.open_passes = min(clock.open_passes, self._position.passes - theirs.position.passes)
+        def count(one: Clock) -> None:
+            self._count_step(StepEntry(one.number, theirs.position, math.nan))
+            # Only the passes that have followed the other worker's step still wait for one.
+            one.open_passes = min(one.open_passes, self._position.passes - theirs.position.passes)
+
+        count(clock)
         # What the script did instead of the step must not count as usual.
         self._last_time.clear()
-        step = clock.step_without_update()
+        step = clock.make_skipped_step()
         if step is not None:
-            step()
+            step(count)
 
     def _count_step(self, step: StepEntry) -> None:
         clock = self._clocks[step.module]

@@ -18,6 +18,7 @@ from arignote.base.internals import ddp as internals_ddp
 from arignote.config.exchange_spec import exchange_spec
 from arignote.config.rule_spec import RuleSpec, rule_spec
 from arignote.ddp import optimizers, process_group, refusals, unused, workers
+from arignote.ddp.buffers import broadcast_at_start
 from arignote.ddp.steps import Steps
 from arignote.replica.base import overwrite
 from arignote.replica.buffers import buffers_of, load_buffers
@@ -34,7 +35,7 @@ class Reducer:
     def __init__(self, ddp: Any) -> None:
         self._ddp = weakref.ref(ddp)
         self._steps: Steps | None = None
-        optimizers.reducers.add(self)
+        optimizers.reducers[self] = None
         if _exchanges_weights(_rule()):
             # That broadcast would make the workers wait for each other in every step. A copy of a
             # wrapper comes here too, and one worker may evaluate it alone.
@@ -50,15 +51,21 @@ class Reducer:
         refusals.check_wrapper(ddp, process().groups.workers.size)
         unused.note_wrapper()
         # The start of a rule gives all workers worker 0's tensors, which DDP does only if asked.
-        own_buffers = {name: buffer.clone() for name, buffer in buffers_of(ddp.module).items()}
+        own_buffers = {}
+        common_buffers = []
+        for name, buffer in buffers_of(ddp.module).items():
+            if syncs_buffers and name not in ddp.parameters_to_ignore:
+                common_buffers.append(buffer)
+            else:
+                own_buffers[name] = buffer.clone()
         ignored = [p for n, p in ddp.module.named_parameters() if n in ddp.parameters_to_ignore]
         own_values = [parameter.detach().clone() for parameter in ignored]
         session = _start(ddp)
         load_buffers(ddp.module, own_buffers)
         for parameter, values in zip(ignored, own_values, strict=True):
             overwrite(parameter.data, values)
-        if syncs_buffers:
-            internals_ddp.broadcast_buffers_of(ddp)
+        # The rule has left out the buffers that are not persistent.
+        broadcast_at_start(common_buffers, session.comm)
         self._follow(ddp, session)
 
     def _follow(self, ddp: Any, session: Session) -> None:

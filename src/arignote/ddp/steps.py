@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import weakref
-from collections.abc import Set
+from collections.abc import Callable, Set
 from functools import partial
 from typing import Any
 
@@ -17,6 +17,7 @@ from arignote.data.base import tensors_in
 from arignote.ddp import collectives, trainer, unused
 from arignote.ddp.buffers import BufferBroadcast
 from arignote.ddp.optimizers import Order, parameter_ids
+from arignote.ddp.progress import Clock
 from arignote.ddp.refusals import refuse, rule_option
 from arignote.ddp.shares import WeightedSteps
 from arignote.replica.base import checksum_of
@@ -70,11 +71,16 @@ class Steps(EntryPoint):
             layers = session.module.modules()
             self._synced_layers = [one for one in layers if isinstance(one, nn.SyncBatchNorm)]
             if self._progress is not None:
-                self._clock = self._progress.add_clock(self._step_without_update)
+                self._clock = self._progress.add_clock(self._make_skipped_step)
                 collectives.waits.is_watching = session.comm.rank == 0
                 clock = self._clock
                 progress = self._progress
                 session.attachment.on_close.append(lambda _: progress.after_rule(clock))
+
+    @property
+    def clock(self) -> Clock | None:
+        """What counts the module's steps, if several workers exchange its weights."""
+        return self._clock
 
     def _hook_parameters(self) -> None:
         """See backward passes begin, without touching their gradients."""
@@ -148,7 +154,7 @@ class Steps(EntryPoint):
             if self._progress is not None and self._clock is not None:
                 self._progress.before_rule(self._clock, math.nan)
                 self._progress.after_rule(self._clock)
-            self._step_without_update()
+            Session.step_without_update([self.session])
 
     def _look_for_unseen_updates(self) -> None:
         """Say so if the weights change, but no optimizer's step lets the rule run."""
@@ -270,10 +276,21 @@ class Steps(EntryPoint):
             collectives.waits.after_step(self._clock.number, is_first=self._steps == 0)
         self._after_rule()
 
-    def _step_without_update(self) -> None:
-        if not self.session.is_closed:
-            self.session.step_without_update()
-            self._after_rule()
+    def _make_skipped_step(self, count: Callable[[Clock], None]) -> None:
+        """See `Clock.make_skipped_step`."""
+        if self.session.is_closed:
+            return
+        sessions = self.session.stepping_together
+        for session in sessions:
+            steps = session.entry_point
+            if steps is not self and isinstance(steps, Steps) and steps.clock is not None:
+                count(steps.clock)
+        # The script may be validating. Later steps could not write to tensors from that mode.
+        with torch.inference_mode(False):
+            Session.step_without_update(sessions)
+
+    def after_skipped_step(self) -> None:
+        self._after_rule()
 
     def _after_rule(self) -> None:
         self._steps += 1

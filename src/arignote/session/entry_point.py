@@ -68,3 +68,6 @@ class EntryPoint:
 
     def after_step(self, step: Step) -> None:
         """An optimizer's step has ended, and with `step.runs_rule` the rule's step too."""
+
+    def after_skipped_step(self) -> None:
+        """The rule has run in `Session.step_without_update`."""

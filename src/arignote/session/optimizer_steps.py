@@ -82,6 +82,11 @@ def listen(optimizer: Optimizer, listener: Listener) -> OptimizerSteps:
     return steps
 
 
+def listeners_of(optimizer: Optimizer) -> list[Listener]:
+    """Return the listeners of an optimizer that has some, in the order in which they are told."""
+    return _by_optimizer[id(optimizer)].listeners
+
+
 @internals.not_compiled
 def _after_overflow(optimizer: Any) -> None:
     steps = _by_optimizer.get(id(unwrapped(optimizer)))
@@ -137,7 +142,7 @@ class OptimizerSteps:
 
     def skip(self) -> None:
         """Tell the listeners of a step that has no update."""
-        _end(self._begin((), {}), _nothing)
+        _end(self._begin((), {}), no_update)
 
     def _replace_step(self) -> None:
         optimizer = self._optimizer
@@ -257,8 +262,8 @@ def parameters_of(optimizer: Optimizer) -> list[torch.Tensor]:
     return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 
-def _nothing() -> None:
-    pass
+def no_update() -> None:
+    """Stand for an update that is skipped, or that has happened already."""
 
 
 @internals.not_compiled
@@ -275,7 +280,7 @@ def _tell_of_update(steps: _Steps) -> None:
 @internals.not_compiled
 def _end_after_update(steps: _Steps) -> None:
     _tell_of_update(steps)
-    _end(steps, _nothing)
+    _end(steps, no_update)
 
 
 def _end(steps: _Steps, update: Callable[[], None]) -> None:
@@ -293,7 +298,7 @@ def _end(steps: _Steps, update: Callable[[], None]) -> None:
 
     listener.end_step(step, update_for_others)
     if not has_updated:
-        _end(others, _nothing)
+        _end(others, no_update)
 
 
 def _postponed(before: Sequence[tuple[torch.Tensor, torch.Tensor]]) -> Callable[[], None]:

@@ -17,6 +17,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -249,13 +250,34 @@ class Session:
         self._after_step(ran_rule=step.runs_rule)
         self.entry_point.after_step(step)
 
-    def step_without_update(self) -> None:
-        """Run the rule for a step that the script has skipped on this worker; collective."""
-        assert self.weights is not None
-        self.weights.before_update(None, runs_rule=True)
-        self._run_rule(lambda: None, samples=1.0)
+    @property
+    def stepping_together(self) -> list[Session]:
+        """The sessions whose rules run in the same `optimizer.step()`, in order; this one too."""
+        if not self.optimizers:
+            return [self]
+        last = self.optimizers[-1]
+        listeners = optimizer_steps.listeners_of(last)
+        return [one for one in listeners if isinstance(one, Session) and one.optimizers[-1] is last]
+
+    @staticmethod
+    def step_without_update(sessions: Sequence[Session]) -> None:
+        """Run these rules for a step that the script has skipped on this worker; collective.
+
+        They are prepared and nested as in the other workers' `optimizer.step()`, so that their
+        collectives come in the same order.
+        """
+        step = optimizer_steps.no_update
+        for session in sessions:
+            assert session.weights is not None
+            session.weights.before_update(None, runs_rule=True)
+            step = partial(session._end_skipped_step, step)
+        step()
+
+    def _end_skipped_step(self, update: Callable[[], None]) -> None:
+        self._run_rule(update, samples=1.0)
         self._report(0.0, 0.0, counted=1.0)
         self._after_step(ran_rule=True)
+        self.entry_point.after_skipped_step()
 
     def _run_rule(self, update: Callable[[], None], samples: float) -> None:
         replica = self.replica

@@ -7,12 +7,15 @@ import sys
 import time
 from datetime import timedelta
 from pathlib import Path
+from unittest.mock import patch
 
 import torch
 import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import parameters_to_vector
+
+from arignote.rules import bulk
 
 TIMEOUT_SECONDS = float(os.environ.get("TIMEOUT_SECONDS", "60"))
 dist.init_process_group("gloo", timeout=timedelta(seconds=TIMEOUT_SECONDS))
@@ -171,6 +174,72 @@ def two_modules_do_not_wait_for_each_other():
     Path("ahead").touch()
 
 
+def with_one_optimizer(rule, skipped=()):
+    os.environ["ARIGNOTE_RULE"] = rule
+    model = nn.Sequential(*(DistributedDataParallel(nn.Linear(4, 4)) for _ in range(4)))
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    for step in range(8):
+        optimizer.zero_grad()
+        backward(model)
+        if (rank, step) not in skipped:
+            optimizer.step()
+    dist.barrier()
+    return model
+
+
+def one_optimizer_for_several_modules():
+    """Their rules wait for each other, unless all workers run them in the same order."""
+    assert workers_agree(with_one_optimizer(LOCAL_SGD))
+
+
+def a_skip_with_one_optimizer_for_several_modules():
+    skipped = {(1, 0), (0, 3), (0, 4), (1, 7)}
+    for rule in (LOCAL_SGD, "bsp:scheme=weights"):
+        assert workers_agree(with_one_optimizer(rule, skipped)), rule
+    for rule in (TRICKLE, "easgd-sync:period=1"):
+        found = weights_of_all(with_one_optimizer(rule, skipped))
+        assert all(weights.isfinite().all() for weights in found), rule
+
+
+def a_skip_before_a_validation_in_inference_mode():
+    """Worker 1 catches up there, and begins to receive a buffer that takes several steps."""
+    os.environ["ARIGNOTE_RULE"] = LOCAL_SGD
+    module = nn.Linear(4, 2)
+    module.register_buffer("table", torch.zeros(30_000))
+    model = DistributedDataParallel(module)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    module.table += 0.5 + rank
+    train(model, optimizer, 4)
+    backward(model)
+    if rank != 1:
+        optimizer.step()
+    with torch.inference_mode():
+        dist.all_reduce(torch.ones(1))
+    train(model, optimizer, 3)
+    assert module.table.eq(0.5).all()
+
+
+def the_start_sends_only_buffers_that_differ():
+    for rule in ("bsp", TRICKLE):
+        os.environ["ARIGNOTE_RULE"] = rule
+        torch.manual_seed(0)
+        module = nn.Linear(4, 2)
+        module.register_buffer("mask", torch.ones(1000))
+        module.register_buffer("queue", torch.full([3], rank))
+        module.register_buffer("projection", torch.full([5], rank), persistent=False)
+        module.register_buffer("own", torch.full([7], rank), persistent=False)
+        DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(module, ["own"])
+        with (
+            patch.object(bulk, "broadcast_", wraps=bulk.broadcast_) as ours,
+            patch.object(dist, "_broadcast_coalesced") as torchs,
+        ):
+            DistributedDataParallel(module)
+        torchs.assert_not_called()
+        assert [len(tensor) for call in ours.call_args_list for tensor in call.args[0]] == [3, 5]
+        assert not module.queue.any() and not module.projection.any()
+        assert module.own.eq(rank).all()
+
+
 def wait_for_file(name):
     deadline = time.monotonic() + 60
     while not Path(name).exists():
@@ -253,6 +322,16 @@ def waits_for_the_exit_of_the_other():
     if rank == 0:
         wait_for_file("other-has-exited")
     sys.exit()
+
+
+def goes_on_after_the_exit_of_worker_0():
+    """Worker 1 makes its last steps, which need worker 0's buffers, after that has left."""
+    model = DistributedDataParallel(nn.Sequential(nn.Linear(4, 2), nn.BatchNorm1d(2)))
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    train(model, optimizer, 16)
+    if rank == 1:
+        wait_for_file("other-has-exited")
+    train(model, optimizer, 15)
 
 
 def evaluation():

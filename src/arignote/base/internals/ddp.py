@@ -307,13 +307,6 @@ def broadcasts_buffers(ddp: Any) -> bool:
     return bool(vars(ddp).get("forward_sync_buffers", vars(ddp).get("broadcast_buffers")))
 
 
-def broadcast_buffers_of(ddp: Any) -> None:
-    """Give all workers worker 0's buffers, as DDP does before a forward pass; collective."""
-    ddp._assign_modules_buffers()
-    if ddp.modules_buffers:
-        ddp._sync_buffers()
-
-
 def stop_broadcasting_buffers(ddp: Any) -> None:
     """Let DDP's forward pass leave the buffers alone, and so wait for nobody."""
     ddp.modules_buffers = []
