@@ -108,9 +108,10 @@ def start(store, ranks, seconds=60.0):
 def test_each_start_has_new_keys_and_names_who_is_missing():
     store = dist.HashStore()
     for _ in range(2):
-        parts, peers = zip(*(one.result() for one in start(store, [2, 1, 0])), strict=True)
-        assert [peer.rank for peer in peers[0]] == [0, 1, 2]
-        assert len({peer.host for peer in peers[0]}) == 1
+        members = [one.result() for one in start(store, [2, 1, 0])]
+        parts = [one.store for one in members]
+        assert [peer.rank for peer in members[0].peers] == [0, 1, 2]
+        assert len({peer.host for peer in members[0].peers}) == 1
         assert not parts[0].check(["address"])
         parts[1].set("address", "here")
         assert parts[2].get("address") == b"here"
@@ -139,7 +140,7 @@ def test_a_store_that_cannot_be_used(monkeypatch):
 
 def test_an_interface_that_does_not_exist(monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "none0")
-    with pytest.raises(LostWorkerError, match=r"cannot connect .*none0.*set GLOO_SOCKET_IFNAME"):
+    with pytest.raises(UserError, match=r"cannot connect .*none0.*set GLOO_SOCKET_IFNAME"):
         gloo.join_gloo(Rendezvous(0, 1, store=dist.HashStore()), 1.0)
 
 

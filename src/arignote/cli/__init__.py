@@ -17,8 +17,9 @@ from arignote.cli.bench import bench
 from arignote.cli.chaos import chaos
 from arignote.cli.compare import compare
 from arignote.cli.data import data
+from arignote.cli.doctor import doctor
 from arignote.cli.inference import evaluate, export, infer
-from arignote.cli.info import completion, doctor, list_families, plot, report, watch
+from arignote.cli.info import completion, list_families, plot, report, watch
 from arignote.cli.old_bench import centre, straggler
 from arignote.cli.predict import predict
 from arignote.cli.prepare import prepare

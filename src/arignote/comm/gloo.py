@@ -8,6 +8,7 @@ sum in the order of ranks, and notice workers that have made different calls.
 from __future__ import annotations
 
 import json
+import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -20,10 +21,12 @@ import torch
 
 from arignote.base import internals
 from arignote.base.errors import LostWorkerError
+from arignote.comm import agreement, waiting
 from arignote.comm.base import Communicator, Peer, Request, ScalarsRequest
 from arignote.comm.diagnosis import Diagnosing, checksum
 from arignote.comm.gloo_messages import SHORT_BYTES, Bytes, Inbox, Messages, Transfer
-from arignote.comm.rendezvous import Rendezvous, dist, first_line, wait_for_workers
+from arignote.comm.interfaces import Endpoint, choose_interfaces, likely_cause, unusable_interfaces
+from arignote.comm.rendezvous import Members, Rendezvous, dist, first_line, wait_for_workers
 from arignote.comm.watchdog import StatusQueries
 
 _GATHER, _VECTOR, _STATUS = 1 << 15, (1 << 15) + 1, (1 << 15) + 2
@@ -40,26 +43,72 @@ def join_gloo(rendezvous: Rendezvous, timeout_seconds: float) -> GlooCommunicato
     """Return the communicator of all workers.
 
     Raises:
-        UserError: as `wait_for_workers`, or this torch is too new.
+        UserError: as `wait_for_workers`, or an interface or a variable is wrong, or this
+            torch is too new.
         LostWorkerError: a worker did not come in time, or cannot be reached.
     """
     internals.require("its profiler", "training without MPI")
-    store, peers = wait_for_workers(rendezvous, timeout_seconds)
-    rank, timeout = rendezvous.rank, timedelta(seconds=_CONNECT_SECONDS)
-    try:
-        group = dist.ProcessGroupGloo(dist.PrefixStore("gloo", store), rank, len(peers), timeout)
-    except RuntimeError as error:
-        raise LostWorkerError(
-            f"{peers[rank]} cannot connect to the other workers ({first_line(error)}): set "
-            "GLOO_SOCKET_IFNAME to the interface between the hosts, and open the firewall on it"
-        ) from None
-    messages = Messages(group)
-    numbers = [next(messages.numbers)] * len(peers)
-    communicator = GlooCommunicator(messages, rank, peers, numbers, timeout_seconds)
-    communicator.store = store
-    # Worker 0 may run the store, and must not end while the others still read it.
-    communicator.synchronize("the start of gloo")
+    members = wait_for_workers(rendezvous, timeout_seconds)
+    members.refuse(agreement.conflicts(members.notes))
+    hosts = [peer.host for peer in members.peers]
+    if hosts.index(hosts[members.rank]) == members.rank:
+        for line in agreement.harmless_differences(members.notes):
+            waiting.say(line)
+    endpoints = choose_interfaces(members)
+    members.refuse(unusable_interfaces(members, endpoints))
+    return connect(members, endpoints, timeout_seconds)
+
+
+def connect(
+    members: Members, endpoints: Sequence[Endpoint], timeout_seconds: float
+) -> GlooCommunicator:
+    """Connect workers that have met and have chosen their interfaces; collective.
+
+    Raises:
+        LostWorkerError: a worker cannot be reached.
+    """
+    peers = members.peers
+    others = [endpoints[rank] for rank in members.remote] or endpoints
+    places = ", ".join(dict.fromkeys(map(str, others)))
+    advice = f"{likely_cause(endpoints)}; `arignote doctor --nnodes N` tests that"
+    with waiting.notice(f"waiting for gloo's connections to {places}: {advice}"):
+        try:
+            messages = Messages(_open_group(members))
+        except RuntimeError as error:
+            raise LostWorkerError(
+                f"{peers[members.rank]} cannot connect to the other workers on {places} "
+                f"({first_line(error)}): {advice}"
+            ) from None
+        numbers = [next(messages.numbers)] * len(peers)
+        communicator = GlooCommunicator(messages, members.rank, peers, numbers, timeout_seconds)
+        communicator.store = members.store
+        # Worker 0 may run the store, and must not end while the others still read it.
+        communicator.synchronize("the start of gloo")
     return communicator
+
+
+def _open_group(members: Members) -> Any:
+    """Open gloo's group in a thread, because gloo overruns its timeout if a port is blocked."""
+    store = dist.PrefixStore("gloo", members.store)
+    timeout = timedelta(seconds=_CONNECT_SECONDS)
+    results: list[Any] = []
+
+    def construct() -> None:
+        try:
+            results.append(dist.ProcessGroupGloo(store, members.rank, len(members.peers), timeout))
+        except RuntimeError as error:
+            results.append(error)
+
+    thread = threading.Thread(target=construct, name="arignote-connect", daemon=True)
+    thread.start()
+    # gloo connects to one peer after the other.
+    seconds = _CONNECT_SECONDS + len(members.peers)
+    thread.join(seconds)
+    if not results:
+        raise RuntimeError(f"no answer within {seconds:g} s")
+    if isinstance(results[0], RuntimeError):
+        raise results[0]
+    return results[0]
 
 
 class GlooCommunicator(Diagnosing):

@@ -13,8 +13,8 @@ import sys
 import time
 import uuid
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
@@ -24,6 +24,7 @@ from urllib.parse import parse_qsl, urlencode
 from arignote.base.errors import LostWorkerError, UserError
 from arignote.base.internals.ddp import default_store
 from arignote.base.lazy import LazyModule
+from arignote.comm import agreement, waiting
 from arignote.comm.base import Peer
 
 dist: Any = LazyModule("torch.distributed")
@@ -31,6 +32,8 @@ _ADDRESS_VARIABLES = ("MASTER_ADDR", "MASTER_PORT")
 _NAMESPACES = ("pid", "net", "mnt", "user")
 """Workers that differ in one of these cannot open each other's memory, sockets or files."""
 _NAP_SECONDS = 0.01
+_LEAVE_SECONDS = 5.0
+_GATHER_SECONDS = 60.0
 
 
 @dataclass(frozen=True)
@@ -43,6 +46,65 @@ class Rendezvous:
     store: Any = None
     timeout: timedelta | None = None
     """How long to wait for the others, if the script has said so."""
+    advice: str = ""
+    """What to check if a worker does not come, unless the workers run a script."""
+
+
+@dataclass(frozen=True)
+class Members:
+    """The workers that have met in the store, and have no other connection yet."""
+
+    store: Any
+    """A part of torch's store that only this start of the workers uses."""
+    rank: int
+    peers: tuple[Peer, ...]
+    notes: agreement.Notes
+    master: str
+    """The name or address at which this worker has reached the store."""
+
+    @property
+    def remote(self) -> list[int]:
+        """The ranks that this worker cannot reach over loopback."""
+        own = self.notes[self.rank]["network"]
+        return [rank for rank, note in enumerate(self.notes) if note["network"] != own]
+
+    def gather(self, name: str, item: Any) -> list[Any]:
+        """Return the items of all workers, ordered by rank; collective, and once for each name."""
+        with _store_errors(self.rank):
+            self.store.set(f"{name}/{self.rank}", json.dumps(item))
+            if missing := self._wait(name, _GATHER_SECONDS):
+                raise LostWorkerError(
+                    f"{missing[0]} has stopped answering at the start: see its output"
+                )
+            return [json.loads(text) for text in self.store.multi_get(self._keys(name))]
+
+    def refuse(self, problems: Iterable[str]) -> None:
+        """Raise a UserError with the first of these lines, which all workers have found."""
+        for line in problems:
+            self.leave()
+            raise UserError(line)
+
+    def leave(self) -> None:
+        """Stop using the store, but keep it open until the others have read what they need."""
+        # torchrun closes its store when any of its workers fails.
+        is_under_first_torchrun = os.environ.get("GROUP_RANK") == "0"
+        with suppress(dist.DistError):
+            self.store.set(f"left/{self.rank}", "")
+            if self.rank == 0 or is_under_first_torchrun:
+                self._wait("left", _LEAVE_SECONDS)
+
+    def _keys(self, name: str) -> list[str]:
+        return [f"{name}/{peer.rank}" for peer in self.peers]
+
+    def _wait(self, name: str, seconds: float) -> list[Peer]:
+        """Wait for a key of every worker; return those that have missed the deadline."""
+        keys = self._keys(name)
+        deadline = time.monotonic() + seconds
+        while not self.store.check(keys):
+            if time.monotonic() > deadline:
+                return [peer for peer in self.peers if not self.store.check([keys[peer.rank]])]
+            time.sleep(_NAP_SECONDS)
+        return []
 
 
 def default_group_size() -> int:
@@ -109,23 +171,73 @@ def _number(variable: str, default: int) -> int:
         raise UserError(f"{variable} is {os.environ[variable]!r}: expected a number") from None
 
 
-def wait_for_workers(rendezvous: Rendezvous, seconds: float) -> tuple[Any, tuple[Peer, ...]]:
-    """Wait for all workers; return a part of the store that is new, and the workers.
+def wait_for_workers(rendezvous: Rendezvous, seconds: float) -> Members:
+    """Wait until all workers have come to the store.
 
     Raises:
-        UserError: the rank or the address of the store is not valid.
+        UserError: the rank or the address of the store is not valid, or the workers' versions
+            of Arignote cannot work together.
         LostWorkerError: the store cannot be reached, or a worker did not come in time.
     """
     rank, size, store = rendezvous.rank, rendezvous.size, rendezvous.store
     if not 0 <= rank < size:
         raise UserError(f"got rank {rank} among {size} workers: set RANK to 0 to {size - 1}")
     timeout = rendezvous.timeout or timedelta(seconds=seconds)
-    try:
+    with _store_errors(rank):
         if store is None:
-            store = next(dist.rendezvous(rendezvous.init_method, rank, size, timeout=timeout))[0]
-        start = _Start(dist.PrefixStore("arignote", store), rank, size, timeout.total_seconds())
+            store = _open_store(rendezvous, timeout)
+        if rule := _rule_setting():
+            store.set(waiting.RULE_KEY, f"worker {rank} on {platform.node()}, which has {rule}")
+        start = _Start(dist.PrefixStore("arignote", store), rendezvous, timeout.total_seconds())
         fresh = start.lead() if rank == 0 else start.follow()
         notes = [json.loads(fresh.get(_key(other))) for other in range(size)]
+    hosts = host_names([(note["name"], note["system"]) for note in notes])
+    peers = tuple(Peer(other, hosts[other], note["pid"]) for other, note in enumerate(notes))
+    members = Members(fresh, rank, peers, notes, _host_of(store) or notes[0]["name"])
+    members.refuse(agreement.incompatible_versions(notes))
+    return members
+
+
+def _open_store(rendezvous: Rendezvous, timeout: timedelta) -> Any:
+    notices = waiting.store_notices.hold()
+    try:
+        place = rendezvous.init_method, rendezvous.rank, rendezvous.size
+        return next(dist.rendezvous(*place, timeout=timeout))[0]
+    finally:
+        notices.remove()
+
+
+def _host_of(store: Any) -> str:
+    """Return the host that serves a store. A file has none, so MASTER_ADDR stands in."""
+    while isinstance(store, dist.PrefixStore):
+        store = store.underlying_store
+    if isinstance(store, dist.TCPStore):
+        return str(store.host)
+    return os.environ.get("MASTER_ADDR", "")
+
+
+def _rule_setting() -> str:
+    names = filter(os.environ.get, agreement.RULE_VARIABLES)
+    return " ".join(f"{name}={os.environ[name]}" for name in names)
+
+
+def _advice_for_absence(size: int) -> str:
+    if rule := _rule_setting():
+        return (
+            f"check that every host has Arignote and {rule}, and that all {size} workers were "
+            "started and get to init_process_group"
+        )
+    return (
+        f"check that all {size} workers were started, with the same script and variables, and "
+        "that all of them make the first call of arignote"
+    )
+
+
+@contextmanager
+def _store_errors(rank: int) -> Iterator[None]:
+    """Turn the errors of torch's store into ours."""
+    try:
+        yield
     except ValueError as error:
         raise UserError(f"the rendezvous of the workers failed: {first_line(error)}") from None
     except dist.DistError as error:
@@ -133,8 +245,6 @@ def wait_for_workers(rendezvous: Rendezvous, seconds: float) -> tuple[Any, tuple
             f"worker {rank} cannot reach torch's rendezvous store ({first_line(error)}): check "
             "that all workers were started, and that they reach MASTER_ADDR at MASTER_PORT"
         ) from None
-    hosts = host_names([(note["name"], note["system"]) for note in notes])
-    return fresh, tuple(Peer(other, hosts[other], note["pid"]) for other, note in enumerate(notes))
 
 
 def first_line(error: Exception) -> str:
@@ -156,12 +266,12 @@ def host_names(hosts: Sequence[tuple[str, str]]) -> list[str]:
     return names
 
 
-def _system() -> str:
+def _system(namespaces: Sequence[str] = _NAMESPACES) -> str:
     """Identify the machine and the container, since several may have the same host name."""
     parts = []
     with suppress(OSError):
         parts.append(Path("/proc/sys/kernel/random/boot_id").read_text().strip())
-    for name in _NAMESPACES:
+    for name in namespaces:
         with suppress(OSError):
             parts.append(str(Path("/proc/self/ns", name).readlink()))
     return " ".join(parts)
@@ -178,10 +288,17 @@ class _Start:
     start. An answer to the word of a dead worker does no harm.
     """
 
-    def __init__(self, store: Any, rank: int, size: int, seconds: float) -> None:
-        self._store, self._rank, self._size, self._seconds = store, rank, size, seconds
-        self._deadline = time.monotonic() + seconds
-        self._note = json.dumps({"name": platform.node(), "system": _system(), "pid": os.getpid()})
+    def __init__(self, store: Any, rendezvous: Rendezvous, seconds: float) -> None:
+        self._store = store
+        self._rank = rendezvous.rank
+        self._size = rendezvous.size
+        self._advice = rendezvous.advice or _advice_for_absence(rendezvous.size)
+        self._seconds = seconds
+        self._begun = time.monotonic()
+        self._has_spoken = False
+        place = {"name": platform.node(), "system": _system(), "pid": os.getpid()}
+        place["network"] = _system(["net"]) or platform.node()
+        self._note = json.dumps(place | agreement.own_setup())
 
     def lead(self) -> Any:
         """Tell the others the name of this start, and return its store when all have come."""
@@ -212,13 +329,18 @@ class _Start:
         return fresh
 
     def _pause(self, missing: Sequence[int]) -> None:
-        if time.monotonic() > self._deadline:
-            names = ", ".join(f"worker {rank}" for rank in missing)
+        waited = time.monotonic() - self._begun
+        names = ", ".join(f"worker {rank}" for rank in missing)
+        if waited > self._seconds:
             raise LostWorkerError(
-                f"{names} did not join the run within {self._seconds:g} s: check that all "
-                f"{self._size} workers were started, with the same script and variables, and that "
-                "all of them make the first call of arignote"
+                f"{names} did not join the run within {self._seconds:g} s: {self._advice}"
             )
+        if waited > waiting.NOTICE_SECONDS and not self._has_spoken:
+            self._has_spoken = True
+            first_of_host = self._rank - _number("LOCAL_RANK", 0)
+            # The first worker that has come speaks for its host.
+            if all(rank in missing for rank in range(first_of_host, self._rank)):
+                waiting.say(f"waiting for {names} to join the run: {self._advice}")
         time.sleep(_NAP_SECONDS)
 
 

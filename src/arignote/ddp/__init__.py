@@ -7,6 +7,7 @@
     new optimizers          are offered to the reducers                   optimizers.py
     collectives             are counted and timed                         collectives.py
     DataLoaders             are divided, if there are shares              loaders.py
+    TCPStore's constructor  says whom it waits for, also in torchrun      comm/waiting.py
 
 If the workers' weights differ, so can the decisions of their scripts. `progress.py` keeps the
 workers in step, and `buffers.py` replaces DDP's broadcast. What we do for a framework is in
@@ -25,6 +26,7 @@ from torch.nn.modules.module import register_module_module_registration_hook
 
 from arignote.base.control import EXCHANGE_VARIABLE, RULE_VARIABLE, SHARES_VARIABLE
 from arignote.base.internals import ddp as internals
+from arignote.comm.waiting import store_notices
 from arignote.ddp import accelerate, collectives, hint, optimizers, process_group, unused
 from arignote.ddp.refusals import refuse, refuse_shares_without_rule
 
@@ -41,6 +43,7 @@ def install() -> None:
     optimizers.watch()
     patches = internals.patches_of_process_group(process_group.init_process_group)
     patches += internals.patches_of_collectives(collectives.call)
+    patches.append(store_notices)
     if internals.can_replace_reducer():
         patches += internals.patches_of_ddp(_new_reducer)
     for patch in patches:

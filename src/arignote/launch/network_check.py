@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import os
-import socket
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from ipaddress import ip_address, ip_network
 from statistics import median
+
+from arignote.base.network import route_to
 
 Addresses = Mapping[str, Sequence[str]]
 """The IP addresses of each interface of a host."""
@@ -23,23 +24,23 @@ _LEAST_MBIT = 500
 
 def interface_to(host: str, addresses: Addresses) -> str | None:
     """The interface through which packets leave for `host`; None if no route is known."""
-    with suppress(OSError, UnicodeError):
-        for family, kind, _, _, target in socket.getaddrinfo(host, 9, type=socket.SOCK_DGRAM):
-            with suppress(OSError), socket.socket(family, kind) as probe:
-                # Connecting a datagram socket sends nothing; it only asks the routing table.
-                probe.connect(target)
-                own = probe.getsockname()[0].partition("%")[0]
-                return next((name for name, its in addresses.items() if own in its), None)
-    return None
+    route = route_to(host)
+    if route is None:
+        return None
+    return next((name for name, its in addresses.items() if route[0] in its), None)
 
 
-def missing_interfaces(hosts: Mapping[str, Addresses], arguments: Sequence[str]) -> Iterator[str]:
+def missing_interfaces(
+    hosts: Mapping[str, Addresses],
+    arguments: Sequence[str],
+    variables: Sequence[str] = _INTERFACE_VARIABLES,
+) -> Iterator[str]:
     """A line for each host that has none of the interfaces that a setting names.
 
     Args:
         arguments: those of mpirun, where `--mca NAME VALUE` overrides a variable.
     """
-    for variable in _INTERFACE_VARIABLES:
+    for variable in variables:
         setting, value = variable, os.environ.get(variable, "")
         if (name := variable.partition("_MCA_")[2]) and name in arguments[:-1]:
             setting, value = name, arguments[arguments.index(name) + 1]

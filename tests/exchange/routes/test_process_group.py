@@ -15,13 +15,14 @@ from thread_communicator import run_threads, thread_comms
 
 from arignote.base import accelerator
 from arignote.base.errors import LostWorkerError, UserError
+from arignote.base.network import interface_of
 from arignote.comm.base import Communicator
 from arignote.config.registry import CODECS
 from arignote.exchange.codecs.fp32 import FP32
 from arignote.exchange.exchange import Exchange
 from arignote.exchange.routes import rendezvous
 from arignote.exchange.routes.nccl import NCCL, dist
-from arignote.exchange.routes.rendezvous import addresses, interface_of, open_store
+from arignote.exchange.routes.rendezvous import addresses, open_store
 
 CPU = torch.device("cpu")
 

@@ -94,14 +94,6 @@ def addresses() -> list[str]:
     return [*found[socket.AF_INET], *found[socket.AF_INET6]]
 
 
-def interface_of(address: str) -> str:
-    """The name of the network interface with `address`; empty if there is none."""
-    for name, entries in psutil.net_if_addrs().items():
-        if any(entry.address == address for entry in entries):
-            return name
-    return ""
-
-
 def _reach(candidates: list[list[Any]]) -> tuple[list[Any], str]:
     """The first [address, port] that works, and our local address; empty if none works."""
     for address, port in candidates:

@@ -33,12 +33,13 @@ from rich.table import Table
 from arignote import __version__
 from arignote.base import failure
 from arignote.base.control import die_with_parent
+from arignote.base.network import interface_of
 from arignote.base.topology import processor_name
 from arignote.comm.base import Communicator
 from arignote.comm.process_groups import ProcessGroups, open_groups
 from arignote.config.load import resolve
 from arignote.config.settings import Settings
-from arignote.exchange.routes.rendezvous import interface_of, open_store
+from arignote.exchange.routes.rendezvous import open_store
 
 _WHAT = "a round of the benchmark"
 _MIN_ROUNDS, _MAX_ROUNDS = 5, 100

@@ -1,0 +1,33 @@
+"""The network interfaces and routes of this host."""
+
+from __future__ import annotations
+
+import socket
+from contextlib import suppress
+
+
+def interface_addresses() -> dict[str, list[str]]:
+    """Return the IP addresses of each interface, IPv4 first."""
+    import psutil
+
+    families = (socket.AF_INET, socket.AF_INET6)
+    return {
+        name: [entry.address.partition("%")[0] for entry in entries if entry.family in families]
+        for name, entries in psutil.net_if_addrs().items()
+    }
+
+
+def interface_of(address: str) -> str:
+    """Return the name of the interface with `address`; empty if there is none."""
+    return next((name for name, its in interface_addresses().items() if address in its), "")
+
+
+def route_to(host: str) -> tuple[str, str] | None:
+    """Return the source and target address of packets for `host`; None if no route is known."""
+    with suppress(OSError, UnicodeError):
+        for family, kind, _, _, target in socket.getaddrinfo(host, 9, type=socket.SOCK_DGRAM):
+            with suppress(OSError), socket.socket(family, kind) as probe:
+                # Connecting a datagram socket sends nothing; it only asks the routing table.
+                probe.connect(target)
+                return probe.getsockname()[0].partition("%")[0], probe.getpeername()[0]
+    return None

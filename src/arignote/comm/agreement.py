@@ -1,0 +1,74 @@
+"""Compare the versions and variables of hosts that somebody has set up one by one."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import arignote
+from arignote.base.control import EXCHANGE_VARIABLE, RULE_VARIABLE
+from arignote.base.lazy import torch
+
+PROTOCOL = 1
+"""Raise this number if workers can no longer train together with those of the last release."""
+RULE_VARIABLES = (RULE_VARIABLE, EXCHANGE_VARIABLE)
+"""They must be equal for a DDP script. A script with `attach` does not read them."""
+_EQUAL_VARIABLES = ("ARIGNOTE_SHARES",)
+_WORKER_0_VARIABLES = ("ARIGNOTE_OUT", "ARIGNOTE_LINK_MBIT")
+
+Notes = Sequence[Mapping[str, Any]]
+"""Each worker's `own_setup`, with the `name` of its host."""
+
+
+def own_setup() -> dict[str, Any]:
+    """Return what the other workers compare with their own."""
+    names = (*RULE_VARIABLES, *_EQUAL_VARIABLES, *_WORKER_0_VARIABLES)
+    variables = {name: os.environ.get(name, "") for name in names}
+    versions = {"Arignote": arignote.__version__, "torch": str(torch.__version__)}
+    return {"protocol": PROTOCOL, **versions, **variables}
+
+
+def incompatible_versions(notes: Notes) -> Iterator[str]:
+    """Yield a line if the workers would not understand each other's messages."""
+    if rank := _first_unlike(notes, "protocol"):
+        yield (
+            f"{_contrast(notes, rank, 'Arignote')}, and they cannot work together: install the "
+            "same version on all hosts"
+        )
+
+
+def conflicts(notes: Notes, names: Sequence[str] = _EQUAL_VARIABLES) -> Iterator[str]:
+    """Yield a line for each variable that must be equal, and is not."""
+    return _differences(notes, names, "set the same on all hosts")
+
+
+def harmless_differences(notes: Notes) -> Iterator[str]:
+    """Yield a line for each difference with which a run can go on."""
+    advice = "install the same version on all hosts if the run fails or must be repeatable"
+    yield from _differences(notes, ("Arignote", "torch"), advice)
+    yield from _differences(notes, _WORKER_0_VARIABLES, "the run follows worker 0")
+
+
+def _differences(notes: Notes, keys: Sequence[str], advice: str) -> Iterator[str]:
+    for key in keys:
+        if rank := _first_unlike(notes, key):
+            yield f"{_contrast(notes, rank, key)}: {advice}"
+
+
+def _first_unlike(notes: Notes, key: str) -> int | None:
+    values = [note.get(key, "") for note in notes]
+    return next((rank for rank, value in enumerate(values) if value != values[0]), None)
+
+
+def _contrast(notes: Notes, rank: int, key: str) -> str:
+    return ", but ".join(
+        f"worker {one} on {notes[one]['name']} has {_value(notes[one], key)}" for one in (rank, 0)
+    )
+
+
+def _value(note: Mapping[str, Any], key: str) -> str:
+    if not key.isupper():
+        # Only that release joins a run without telling its version.
+        return f"{key} {note.get(key, '0.3.0')}"
+    return f"{key}={note[key]}" if note.get(key) else f"no {key}"

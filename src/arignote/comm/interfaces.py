@@ -1,0 +1,124 @@
+"""Choose the network interface on which gloo listens.
+
+gloo takes the interface in GLOO_SOCKET_IFNAME, or else the address of the host's name. On stock
+Debian and Ubuntu, that is 127.0.1.1, which no other host can reach.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from ipaddress import ip_address
+
+from arignote.base.network import interface_addresses, interface_of, route_to
+from arignote.comm.rendezvous import Members
+
+INTERFACE_VARIABLE = "GLOO_SOCKET_IFNAME"
+
+
+@dataclass(frozen=True)
+class Endpoint:
+    """Where one worker's gloo listens."""
+
+    host: str
+    interface: str
+    address: str
+    """It is empty if the host has no such interface."""
+    routed: str
+    """The interface that leads to the other hosts; empty if none is known."""
+    is_chosen: bool = False
+    """Whether we have chosen the interface in place of loopback."""
+
+    def __str__(self) -> str:
+        return f"{self.host} at {self.address} ({self.interface})"
+
+    @property
+    def is_off_route(self) -> bool:
+        """Whether another interface than this one leads to the other hosts."""
+        return self.routed not in ("", self.interface)
+
+    @property
+    def remedy(self) -> str:
+        """What to do if this is the wrong interface."""
+        if self.routed:
+            return f"set {INTERFACE_VARIABLE}={self.routed} on {self.host}"
+        return f"set {INTERFACE_VARIABLE} on {self.host} to the interface between the hosts"
+
+
+def choose_interfaces(members: Members) -> list[Endpoint]:
+    """Move this worker from loopback if it has remote peers; return all endpoints; collective."""
+    host = members.peers[members.rank].host
+    routed = ""
+    if members.remote:
+        routes = members.gather("route", route_to(members.master))
+        candidates = map(interface_of, _addresses_toward_peers(members, routes))
+        routed = next(filter(None, candidates), "")
+    named = os.environ.get(INTERFACE_VARIABLE, "")
+    # torch ignores a value of one character.
+    if len(named) > 1:
+        own = Endpoint(host, named, _address_of(named), routed)
+    elif _is_loopback(address := _default_address()) and routed:
+        # The variable also serves the script's own groups of gloo. NCCL does not read it.
+        os.environ[INTERFACE_VARIABLE] = routed
+        own = Endpoint(host, routed, _address_of(routed), routed, is_chosen=True)
+    else:
+        own = Endpoint(host, interface_of(address) or "its name", address, routed)
+    return [Endpoint(**fields) for fields in members.gather("endpoint", asdict(own))]
+
+
+def unusable_interfaces(members: Members, endpoints: Sequence[Endpoint]) -> Iterator[str]:
+    """Yield a line for each endpoint with which gloo is certain to fail."""
+    for one in dict.fromkeys(endpoints):
+        if not one.address:
+            cause = f"it has no interface {one.interface} with an address"
+        elif members.remote and _is_loopback(one.address):
+            cause = f"gloo would listen on the loopback address {one.address}"
+        else:
+            continue
+        yield f"{one.host} cannot connect to the other workers, because {cause}: {one.remedy}"
+
+
+def likely_cause(endpoints: Sequence[Endpoint]) -> str:
+    """Return why connections to these endpoints may fail, and what to do."""
+    for one in endpoints:
+        if one.is_off_route:
+            return f"{one.interface} is probably the wrong interface, so {one.remedy}"
+    return "a firewall probably blocks the port, so open all TCP ports between the hosts"
+
+
+def _addresses_toward_peers(members: Members, routes: Sequence[list[str] | None]) -> Iterator[str]:
+    """Yield addresses at which remote peers may reach this host if it has them, the best first."""
+    theirs = [route for rank in members.remote if (route := routes[rank])]
+    # The master has the address at which the others have reached it.
+    yield from (target for _, target in theirs if not _is_loopback(target))
+    # If that address was translated, or the store is a file, the way to a peer remains.
+    targets = [members.master, *(source for source, _ in theirs)]
+    targets += dict.fromkeys(members.notes[rank]["name"] for rank in members.remote)
+    for source, _ in filter(None, map(route_to, targets)):
+        if not _is_loopback(source):
+            yield source
+
+
+def _default_address() -> str:
+    """Return what torch gives gloo: the first address of the host's name that it can bind."""
+    with suppress(OSError, UnicodeError):
+        found = socket.getaddrinfo(socket.gethostname(), None, type=socket.SOCK_STREAM)
+        for family, kind, _, _, place in found:
+            with suppress(OSError), socket.socket(family, kind) as trial:
+                trial.bind(place)
+                return str(place[0])
+    return "127.0.0.1"
+
+
+def _address_of(interfaces: str) -> str:
+    """Return the first address of interfaces such as `eth0,eth1`; empty if one has no address."""
+    known = interface_addresses()
+    found = [known.get(name, []) for name in interfaces.removesuffix(",").split(",")]
+    return found[0][0] if all(found) else ""
+
+
+def _is_loopback(address: str) -> bool:
+    return ip_address(address).is_loopback

@@ -1,0 +1,110 @@
+"""Measure the links and the workers of hosts that have met without MPI."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from itertools import combinations
+from statistics import median
+from typing import Any
+
+import torch
+
+from arignote.base import accelerator
+from arignote.base.devices import ACCELERATOR, CPU
+from arignote.comm.base import Communicator
+from arignote.comm.links import measure_rate
+from arignote.tools.doctor.checks import Link
+
+_WHAT = "the measurement of the links"
+_TAG = 5
+_PINGS = 9
+_LEAST_BYTES = 1 << 18
+_MOST_BYTES = 1 << 26
+_MESSAGE_SECONDS = 0.5
+_COMPUTE_SECONDS = 2.0
+
+
+def measure_links(comm: Communicator, seconds: float) -> list[Link]:
+    """Measure one pair of hosts after the other, and begin none after `seconds`; collective."""
+    links = []
+    end = time.monotonic() + seconds
+    for first, second in combinations(range(comm.size), 2):
+        if any(comm.allgather_object(time.monotonic() >= end, _WHAT)):
+            break
+        round_trip = median(_transfer(comm, first, second, 1) for _ in range(_PINGS))
+        link = Link(
+            first=comm.peers[first].host,
+            second=comm.peers[second].host,
+            there_mbit=_mbit(comm, first, second, round_trip),
+            back_mbit=_mbit(comm, second, first, round_trip),
+            latency_us=round_trip / 2 * 1e6,
+        )
+        links.append(link)
+    return links
+
+
+def _mbit(comm: Communicator, source: int, target: int, round_trip: float) -> float:
+    seconds_for = partial(_transfer, comm, source, target)
+    enough = max(_MESSAGE_SECONDS, 15 * round_trip)
+    return 8e-6 * measure_rate(seconds_for, _LEAST_BYTES, _MOST_BYTES, enough, confirms=True)
+
+
+def _transfer(comm: Communicator, source: int, target: int, size: int) -> float:
+    """Return the seconds from sending `size` bytes to their acknowledgment; collective."""
+    message = torch.zeros(size, dtype=torch.uint8)
+    answer = torch.zeros(1, dtype=torch.uint8)
+    arrival = [comm.receive(message, source, _TAG)] if comm.rank == target else []
+    comm.synchronize(_WHAT)
+    begun = time.perf_counter()
+    if comm.rank == source:
+        comm.wait([comm.send(message, target, _TAG), comm.receive(answer, target, _TAG)], _WHAT)
+    elif comm.rank == target:
+        comm.wait(arrival, _WHAT)
+        comm.wait([comm.send(answer, source, _TAG)], _WHAT)
+    return float(comm.allgather_object(time.perf_counter() - begun, _WHAT)[source])
+
+
+def measure_workers(count: int) -> dict[str, Any]:
+    """Return the device and the speed of each of this host's workers, while all of them compute."""
+    if accelerator.available():
+        numbers = [worker % accelerator.count() for worker in range(count)]
+        with ThreadPoolExecutor(count) as pool:
+            rates = list(pool.map(_gflops, [torch.device(ACCELERATOR, n) for n in numbers]))
+        return {"devices": [accelerator.name(number) for number in numbers], "gflops": rates}
+    if count > 1 and "OMP_NUM_THREADS" not in os.environ:
+        torch.set_num_threads(1)  # torchrun does the same.
+    with ThreadPoolExecutor(count) as pool:
+        total = sum(pool.map(_gflops, [torch.device(CPU)] * count))
+    # These workers share the cores, so they only differ by chance.
+    return {"devices": [CPU] * count, "gflops": [total / count] * count}
+
+
+def _gflops(device: torch.device) -> float:
+    """Return the GFLOP/s of matrix products in fp32."""
+    width = 4096 if accelerator.is_gpu(device) else 512
+    matrix = torch.rand(width, width, device=device)
+
+    def multiply() -> None:
+        (matrix @ matrix)[0, 0].item()  # Reading a value waits for the device.
+
+    multiply()
+    products = 0
+    begun = time.perf_counter()
+    while (seconds := time.perf_counter() - begun) < _COMPUTE_SECONDS:
+        multiply()
+        products += 1
+    return 2e-9 * width**3 * products / seconds
+
+
+def shares_for(speeds: Sequence[float]) -> list[int]:
+    """Return the smallest whole numbers that are within 12 % of the ratio of these speeds."""
+    least = 1
+    while True:
+        exact = [least * speed / min(speeds) for speed in speeds]
+        if all(abs(round(share) - share) <= 0.12 * share for share in exact):
+            return [round(share) for share in exact]
+        least += 1

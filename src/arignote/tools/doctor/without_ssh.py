@@ -1,0 +1,187 @@
+"""`arignote doctor --nnodes`: one process on each host, which meet as torchrun's workers do."""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+from typing import Any
+
+from pydantic import BaseModel
+
+from arignote.base.control import RULE_VARIABLE
+from arignote.base.errors import LostWorkerError, UserError
+from arignote.base.network import interface_addresses
+from arignote.comm import agreement, waiting
+from arignote.comm.gloo import connect
+from arignote.comm.interfaces import (
+    INTERFACE_VARIABLE,
+    Endpoint,
+    choose_interfaces,
+    likely_cause,
+    unusable_interfaces,
+)
+from arignote.comm.rendezvous import Members, Rendezvous, dist, first_line, wait_for_workers
+from arignote.launch.network_check import missing_interfaces
+from arignote.tools.doctor import speeds
+from arignote.tools.doctor.checks import Link
+
+_PROBE_SECONDS = 5.0
+_MEASURE_SECONDS = 60.0
+"""How much longer a host may take to answer while it measures."""
+_RETRY_SECONDS = 0.2
+_BSP_MBIT = 5000
+"""Half of 10-gigabit Ethernet. For a slower link, we suggest trickle."""
+
+
+class Findings(BaseModel):
+    """What the hosts have found together. It is the same on all of them."""
+
+    hosts: dict[str, dict[str, Any]] = {}
+    links: list[Link] = []
+    links_left_out: int = 0
+    variables: dict[str, dict[str, str]] = {}
+    """What to set on each host."""
+    advice: list[str] = []
+
+
+def examine_together(
+    master: tuple[str, int],
+    rank: int,
+    size: int,
+    *,
+    workers: int,
+    timeout_seconds: float,
+    link_seconds: float,
+) -> Findings:
+    """Meet the other hosts, check the ways between them, and measure them; collective.
+
+    Args:
+        master: the address and the port of the first host.
+        workers: how many workers this host will have.
+
+    Raises:
+        UserError: the port is in use, or the versions of Arignote cannot work together.
+    """
+    found = Findings()
+    absence = (
+        "start this command on every host, each with its own --node-rank, and check that no "
+        f"firewall blocks port {master[1]} of {master[0]}"
+    )
+    try:
+        store = _open_store(master, rank, timeout_seconds)
+        rendezvous = Rendezvous(rank, size, store=store, advice=absence)
+        members = wait_for_workers(rendezvous, timeout_seconds)
+        endpoints = choose_interfaces(members)
+        _describe(found, members, endpoints)
+        problems = list(unusable_interfaces(members, endpoints))
+        problems = problems or list(_blocked_ports(members, endpoints))
+        found.advice += problems
+        if problems:
+            members.leave()
+            return found
+        comm = connect(members, endpoints, timeout_seconds + _MEASURE_SECONDS)
+        found.links = speeds.measure_links(comm, link_seconds)
+        found.links_left_out = size * (size - 1) // 2 - len(found.links)
+        measured = comm.allgather_object(speeds.measure_workers(workers), "the hosts' speeds")
+        comm.close()
+    except LostWorkerError as error:
+        found.advice.append(str(error))
+        return found
+    for facts, its in zip(found.hosts.values(), measured, strict=True):
+        facts.update(its)
+    _suggest_variables(found, members, endpoints)
+    return found
+
+
+def _open_store(master: tuple[str, int], rank: int, seconds: float) -> Any:
+    if rank > 0:
+        with waiting.notice(waiting.waiting_for_master(*master)):
+            _wait_for_port(master, seconds)
+    timeout = timedelta(seconds=seconds)
+    # The first host listens on all addresses, and may be unable to reach the one that others use.
+    address = master[0] if rank else "localhost"
+    try:
+        return dist.TCPStore(
+            address, master[1], is_master=rank == 0, timeout=timeout, wait_for_workers=False
+        )
+    except RuntimeError as error:
+        raise UserError(
+            f"port {master[1]} of {master[0]} cannot be used ({first_line(error)}): end the "
+            "program that has it, or give all hosts another --master-port"
+        ) from None
+
+
+def _wait_for_port(master: tuple[str, int], seconds: float) -> None:
+    deadline = time.monotonic() + seconds
+    while cause := _probe(master):
+        if time.monotonic() > deadline:
+            raise LostWorkerError(
+                f"this host cannot reach port {master[1]} of {master[0]} ({cause}): check "
+                "--master-addr, start this command there with --node-rank 0, and open that port "
+                "in the firewall"
+            )
+        time.sleep(_RETRY_SECONDS)
+
+
+def _probe(place: tuple[str, int]) -> str:
+    """Return why no connection to this address and port comes about; empty if one does."""
+    try:
+        socket.create_connection(place, _PROBE_SECONDS).close()
+    except (OSError, UnicodeError) as error:
+        return getattr(error, "strerror", None) or str(error)
+    return ""
+
+
+def _describe(found: Findings, members: Members, endpoints: Sequence[Endpoint]) -> None:
+    """Add what each host has, and how the hosts differ."""
+    notes = members.notes
+    for rank, (note, one) in enumerate(zip(notes, endpoints, strict=True)):
+        name = f"{one.host} (node {rank})" if one.host in found.hosts else one.host
+        found.hosts[name] = {
+            "arignote": note["Arignote"],
+            "torch": note["torch"],
+            "interface": one.interface,
+            "address": one.address,
+        }
+    found.advice += agreement.conflicts(notes, agreement.RULE_VARIABLES)
+    found.advice += agreement.conflicts(notes)
+    found.advice += agreement.harmless_differences(notes)
+    own = {endpoints[members.rank].host: interface_addresses()}
+    missing = list(missing_interfaces(own, [], ["NCCL_SOCKET_IFNAME"]))
+    for lines in members.gather("nccl", missing):
+        found.advice += lines
+
+
+def _blocked_ports(members: Members, endpoints: Sequence[Endpoint]) -> Iterator[str]:
+    """Listen as gloo would, and yield a line for each host that another cannot reach."""
+    address = endpoints[members.rank].address
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    with socket.create_server(("", 0), family=family) as listener:
+        places = members.gather("port", [address, listener.getsockname()[1]])
+        with ThreadPoolExecutor(len(places)) as pool:
+            causes = members.gather("probes", list(pool.map(_probe, map(tuple, places))))
+    for rank, target in enumerate(endpoints):
+        failed = [other for other, its in enumerate(causes) if its[rank] and other != rank]
+        if failed:
+            sources = ", ".join(endpoints[other].host for other in failed)
+            yield (
+                f"{sources} cannot reach port {places[rank][1]} of {target} "
+                f"({causes[failed[0]][rank]}): {likely_cause([target])}"
+            )
+
+
+def _suggest_variables(found: Findings, members: Members, endpoints: Sequence[Endpoint]) -> None:
+    is_slow = any(min(link.there_mbit, link.back_mbit) < _BSP_MBIT for link in found.links)
+    rule = "trickle" if is_slow else "bsp"
+    common = {RULE_VARIABLE: members.notes[0][RULE_VARIABLE] or rule}
+    shares = speeds.shares_for([one for facts in found.hosts.values() for one in facts["gflops"]])
+    if len(set(shares)) > 1:
+        common["ARIGNOTE_SHARES"] = ",".join(map(str, shares))
+    for host, endpoint in zip(found.hosts, endpoints, strict=True):
+        found.variables[host] = dict(common)
+        if endpoint.is_chosen:
+            # A run with a rule chooses it too, but plain torch does not.
+            found.variables[host][INTERFACE_VARIABLE] = endpoint.interface

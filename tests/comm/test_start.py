@@ -1,0 +1,141 @@
+"""What workers without MPI choose, compare and say before they are connected."""
+
+from __future__ import annotations
+
+import os
+import queue
+import socket
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
+
+import pytest
+import torch.distributed as dist
+
+from arignote.base.errors import LostWorkerError, UserError
+from arignote.comm import agreement, gloo, interfaces, missing_rule, rendezvous, waiting
+from arignote.comm.base import Peer
+from arignote.comm.rendezvous import Members, Rendezvous, wait_for_workers
+
+PEERS = (Peer(0, "a", 1), Peer(1, "b", 2))
+
+
+@pytest.fixture(autouse=True)
+def loopback(monkeypatch):
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+
+
+@pytest.fixture
+def said(monkeypatch):
+    """The lines about waits, which come at once."""
+    lines = queue.Queue()
+    monkeypatch.setattr(waiting, "NOTICE_SECONDS", 0.01)
+    monkeypatch.setattr(waiting, "say", lines.put)
+    return lines
+
+
+def join_with(monkeypatch, second):
+    """Join two workers, of which the second has this setup; return their futures."""
+    setups = [agreement.own_setup(), second]
+    own = threading.local()
+    monkeypatch.setattr(agreement, "own_setup", lambda: own.setup)
+    store = dist.HashStore()
+
+    def join(rank):
+        own.setup = setups[rank]
+        gloo.join_gloo(Rendezvous(rank, 2, store=store), 60.0).close()
+
+    with ThreadPoolExecutor(2) as pool:
+        return [pool.submit(join, rank) for rank in range(2)]
+
+
+def test_harmless_differences_get_one_line_each(monkeypatch, capsys):
+    changes = {"Arignote": "9.9", "torch": "8.8", "ARIGNOTE_OUT": "run"}
+    for worker in join_with(monkeypatch, agreement.own_setup() | changes):
+        worker.result()
+    ours, torch, variable = capsys.readouterr().err.splitlines()
+    assert "has Arignote 9.9, but worker 0" in ours
+    assert "has torch 8.8, but worker 0" in torch
+    assert variable.endswith("has no ARIGNOTE_OUT: the run follows worker 0")
+
+
+def test_different_shares_stop_all_workers(monkeypatch):
+    for worker in join_with(monkeypatch, agreement.own_setup() | {"ARIGNOTE_SHARES": "2,1"}):
+        with pytest.raises(UserError, match=r"ARIGNOTE_SHARES=2,1, but .* has no ARIGNOTE_SHARES"):
+            worker.result()
+
+
+def test_a_release_with_other_messages_is_refused(monkeypatch):
+    with pytest.raises(UserError, match=r"^worker 1 .* Arignote 0.3.0, .* cannot work together"):
+        join_with(monkeypatch, {})[0].result()
+
+
+def test_a_late_worker_is_named_once_and_may_still_come(monkeypatch, said):
+    monkeypatch.setenv("ARIGNOTE_RULE", "trickle")
+    store = dist.HashStore()
+    with ThreadPoolExecutor(1) as pool:
+        first = pool.submit(wait_for_workers, Rendezvous(0, 2, store=store), 60.0)
+        line = said.get(timeout=60)
+        wait_for_workers(Rendezvous(1, 2, store=store), 60.0)
+        assert len(first.result().peers) == 2
+    assert line.startswith("waiting for worker 1 ")
+    assert "ARIGNOTE_RULE=trickle" in line
+    assert line not in said.queue
+
+
+def test_a_worker_that_ends_after_the_rendezvous(monkeypatch):
+    monkeypatch.setattr(rendezvous, "_GATHER_SECONDS", 0)
+    with pytest.raises(LostWorkerError, match=r"^worker 1 \(host b.* has stopped answering"):
+        Members(dist.HashStore(), 0, PEERS, [], "").gather("route", None)
+
+
+def test_an_error_of_gloo_takes_one_line(monkeypatch):
+    def refused(*_):
+        raise RuntimeError("refused\nand a traceback")
+
+    monkeypatch.setattr(gloo.dist, "ProcessGroupGloo", refused)
+    with pytest.raises(LostWorkerError, match=r"cannot connect .*127.0.0.1.*\(refused\): a fire"):
+        gloo.join_gloo(Rendezvous(0, 1, store=dist.HashStore()), 60.0)
+
+
+@pytest.mark.parametrize("has_rule", [False, True])
+def test_a_host_without_a_rule_speaks_only_if_another_has_one(monkeypatch, said, has_rule):
+    """As with NCCL, `init_process_group` returns before the workers have met."""
+    listener = socket.create_server(("127.0.0.1", 0))
+    place = listener.getsockname()
+    store = dist.TCPStore(*place, is_master=True, master_listen_fd=listener.detach())
+    if has_rule:
+        store.set(waiting.RULE_KEY, "worker 0")
+    monkeypatch.setattr(dist, "get_backend", lambda: "nccl")
+    before = set(threading.enumerate())
+    missing_rule._init_process_group(lambda init_method: None, f"tcp://127.0.0.1:{place[1]}")
+    for thread in set(threading.enumerate()) - before:
+        thread.join()
+    assert [line.partition(",")[0] for line in said.queue] == ["waiting for worker 0"] * has_rule
+
+
+@pytest.mark.parametrize(
+    ("default", "master", "their_route", "remote", "expected"),
+    [
+        ("127.0.1.1", "b", ["127.0.0.1", "127.0.1.1"], [1], "eth0"),
+        ("127.0.1.1", "a", ["10.0.0.2", "10.8.0.1"], [1], "wg0"),
+        ("127.0.1.1", "a", ["10.0.0.2", "192.0.2.1"], [1], "eth0"),
+        ("127.0.1.1", "b", None, [], ""),
+        ("10.8.0.1", "b", None, [1], ""),
+    ],
+    ids=["to the master", "where it was reached", "translated", "one host", "a usable name"],
+)
+def test_the_choice_of_the_interface(monkeypatch, default, master, their_route, remote, expected):
+    addresses = {"lo": ["127.0.0.1"], "eth0": ["10.0.0.1"], "wg0": ["10.8.0.1"]}
+    routes = dict.fromkeys(["b", "10.0.0.2"], ("10.0.0.1", "10.0.0.2"))
+    routes["a"] = ("127.0.0.1", "127.0.1.1")
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "")
+    monkeypatch.setattr("arignote.base.network.interface_addresses", lambda: addresses)
+    monkeypatch.setattr(interfaces, "interface_addresses", lambda: addresses)
+    monkeypatch.setattr(interfaces, "route_to", routes.get)
+    monkeypatch.setattr(interfaces, "_default_address", lambda: default)
+    members = SimpleNamespace(rank=0, peers=PEERS, remote=remote, master=master)
+    members.notes = [{"name": "a"}, {"name": "unknown"}]
+    members.gather = lambda name, own: [own, their_route] if name == "route" else [own]
+    interfaces.choose_interfaces(members)
+    assert os.environ["GLOO_SOCKET_IFNAME"] == expected
