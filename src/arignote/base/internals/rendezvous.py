@@ -8,14 +8,15 @@ from collections.abc import Callable
 from typing import Any
 
 from arignote.base.internals.patches import Patch
-from arignote.base.lazy import torch
+from arignote.base.lazy import LazyModule
 
+_dist: Any = LazyModule("torch.distributed")
 _ELASTIC = "torch.distributed.elastic.rendezvous.dynamic_rendezvous"
 
 
 def patch_of_store(around: Callable[..., None]) -> Patch:
     """Return the patch that turns the constructor of TCPStore into `around(original, ...)`."""
-    return Patch(lambda: torch.distributed.TCPStore, "__init__", functools.partial(_wrap, around))
+    return Patch(lambda: _dist.TCPStore, "__init__", functools.partial(_wrap, around))
 
 
 def has_elastic_rendezvous() -> bool:
