@@ -7,14 +7,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import arignote
-from arignote.base.control import EXCHANGE_VARIABLE, RULE_VARIABLE
+from arignote.base.control import EXCHANGE_VARIABLE, RULE_VARIABLE, SHARES_VARIABLE
 from arignote.base.lazy import torch
 
 PROTOCOL = 1
 """Raise this number if workers can no longer train together with those of the last release."""
 RULE_VARIABLES = (RULE_VARIABLE, EXCHANGE_VARIABLE)
 """They must be equal for a DDP script. A script with `attach` does not read them."""
-_EQUAL_VARIABLES = ("ARIGNOTE_SHARES",)
+_EQUAL_VARIABLES = (SHARES_VARIABLE,)
 _WORKER_0_VARIABLES = ("ARIGNOTE_OUT", "ARIGNOTE_LINK_MBIT")
 
 Notes = Sequence[Mapping[str, Any]]

@@ -11,7 +11,7 @@ from typing import Any
 
 from pydantic import BaseModel
 
-from arignote.base.control import RULE_VARIABLE
+from arignote.base.control import RULE_VARIABLE, SHARES_VARIABLE
 from arignote.base.errors import LostWorkerError, UserError
 from arignote.base.network import interface_addresses
 from arignote.comm import agreement, waiting
@@ -179,7 +179,7 @@ def _suggest_variables(found: Findings, members: Members, endpoints: Sequence[En
     common = {RULE_VARIABLE: members.notes[0][RULE_VARIABLE] or rule}
     shares = speeds.shares_for([one for facts in found.hosts.values() for one in facts["gflops"]])
     if len(set(shares)) > 1:
-        common["ARIGNOTE_SHARES"] = ",".join(map(str, shares))
+        common[SHARES_VARIABLE] = ",".join(map(str, shares))
     for host, endpoint in zip(found.hosts, endpoints, strict=True):
         found.variables[host] = dict(common)
         if endpoint.is_chosen:
