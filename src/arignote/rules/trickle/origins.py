@@ -52,6 +52,15 @@ class Origin(NamedTuple):
         return Origin(self.first, self.second, a, self.b * root, is_adam=True)
 
 
+def all_corrected(origins: Sequence[Origin]) -> Sequence[Origin]:
+    """Complete the origins that still have a counter, with one wait for their GPU."""
+    counters = [origin.steps for origin in origins if origin.steps is not None]
+    if not counters:
+        return origins
+    steps = iter(torch.stack(counters).tolist())
+    return [one if one.steps is None else one.corrected(next(steps)) for one in origins]
+
+
 class Origins:
     """Finds the origins of a replica's tensors, in the order of `replica.shapes`."""
 
@@ -141,7 +150,7 @@ def _of_adam(weights: Tensor, state: Mapping[str, Any], group: _Group) -> Origin
     betas = float(group["betas"][0]), float(group["betas"][1])
     steps = state["step"]
     origin = Origin(first, second, group["lr"], group["eps"], 1.0, True, betas, steps)
-    if steps.is_cpu or steps.dtype != torch.float32:
+    if steps.is_cpu or steps.device != weights.device or steps.dtype != torch.float32:
         return origin.corrected(steps.item())
     return origin
 

@@ -14,6 +14,7 @@ from torch import Tensor
 
 from arignote.base.jit import Floats, jit
 from arignote.rules.trickle.code import COLUMNS, _add, _encode_block, _mask
+from arignote.rules.trickle.origins import all_corrected
 from arignote.rules.trickle.passes import tables
 from arignote.rules.trickle.passes.base import (
     DECAY_LIMIT,
@@ -41,6 +42,7 @@ class NumbaPass(Pass):
     def advance(self, step: Step, messages: Messages) -> None:
         vector = self.vector
         code, buffer, slots, shares = messages
+        step = step._replace(origins=all_corrected(step.origins))
         samples = vector.samples.numpy()
         addresses = tables.addresses_of(step)
         numbers = tables.numbers_of(step).astype(samples.dtype)

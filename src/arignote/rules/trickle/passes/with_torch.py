@@ -17,7 +17,7 @@ from torch import Tensor
 from arignote.base import internals
 from arignote.replica.base import overwrite
 from arignote.rules.trickle.code import COLUMNS, Code, Coefficients, divide_up
-from arignote.rules.trickle.origins import Origin
+from arignote.rules.trickle.origins import all_corrected
 from arignote.rules.trickle.passes.base import (
     DECAY_LIMIT,
     NEW,
@@ -155,7 +155,7 @@ class TorchPass(Pass):
         if messages.code is not self._code:
             self._code = messages.code
             self._chunks = [chunk for chunk in self._cut(messages.code) if chunk.length]
-        step = step._replace(origins=_corrected(step.origins))
+        step = step._replace(origins=all_corrected(step.origins))
         samples = self.vector.samples
         samples[NEW] = self._probes.read(step.tensors, step.tensors[0])
         samples[ORIGIN] = _origin_of(self._probes, samples[NEW], step)
@@ -186,15 +186,6 @@ class TorchPass(Pass):
         if vector.has_lower_bits:
             lower_bits = weights.sub_(rounded).to(vector.lower_bits.dtype)
             internals.for_each("copy_", chunk.of_vector(vector.lower_bits), chunk.views(lower_bits))
-
-
-def _corrected(origins: Sequence[Origin]) -> Sequence[Origin]:
-    """Complete the origins whose counters are on a GPU, with one wait for all."""
-    counters = [origin.steps for origin in origins if origin.steps is not None]
-    if not counters:
-        return origins
-    steps = iter(torch.stack(counters).tolist())
-    return [one if one.steps is None else one.corrected(next(steps)) for one in origins]
 
 
 def _origin_of(chunk: _Chunk, weights: Tensor, step: Step) -> Tensor:

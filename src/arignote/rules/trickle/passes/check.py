@@ -1,0 +1,112 @@
+"""Compare two passes on a small drawn step, since no test of ours has seen the user's GPU."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from arignote.rules.trickle.code import Code, Coefficients, Slots
+from arignote.rules.trickle.origins import Origin
+from arignote.rules.trickle.passes.base import Messages, Pass, Step, Vector
+from arignote.rules.trickle.passes.with_torch import TorchPass
+
+_CPU = torch.device("cpu")
+_COEFFICIENTS = Coefficients(stretch=1.3, residual_decay=0.2, overshoot=1.5)
+Results = dict[str, Tensor]
+
+
+@dataclass
+class Example:
+    """A step that has every kind of origin. It is the same on every device."""
+
+    dtype: torch.dtype
+    height: int
+    shapes: Sequence[tuple[int, ...]] = ((1201,), (2, 3, 5, 2), (77,), (9,))
+    """Tensors with four dimensions are channels_last."""
+    shares: Sequence[float] = (0.7, 0.3)
+    delay: int = 2
+    coefficients: Coefficients = _COEFFICIENTS
+    is_skipped: bool = False
+    seed: int = 0
+
+    def _draw(self, shape: Sequence[int]) -> Tensor:
+        return torch.from_numpy(self._random.standard_normal(shape, np.float32))
+
+    def _tensor(self, shape: Sequence[int], device: torch.device) -> Tensor:
+        layout = torch.channels_last if len(shape) == 4 else torch.contiguous_format
+        return self._draw(shape).to(self.dtype).contiguous(memory_format=layout).to(device)
+
+    def _origin(self, number: int, weights: Tensor) -> Origin:
+        first = self._tensor(weights.shape, weights.device)
+        second = self._tensor(weights.shape, weights.device).abs_()
+        steps = torch.full((), 3.0, dtype=torch.float32, device=weights.device)
+        adam = Origin(first, second, 0.1, 0.2, is_adam=True, betas=(0.8, 0.9), steps=steps)
+        kinds = adam, Origin(first, second, 0.1, -0.2, 0.9), adam.corrected(5), Origin()
+        return kinds[number % len(kinds)]
+
+    def _messages(self, segments: dict[int, range], device: torch.device) -> Messages:
+        code = Code(self.height, [len(elements) for elements in segments.values()], header_bytes=4)
+        new = self.delay + len(self.shares)
+        buffer = torch.zeros(new + 1, code.message_bytes, dtype=torch.uint8, device=_CPU)
+        for message in buffer[:new]:
+            for number, elements in segments.items():
+                parts = code._parts(message, number, slice(0, len(elements)))
+                code._encode(self._draw([len(elements)]), 1.0, *parts)
+        slots = Slots(list(range(self.delay)), list(range(self.delay, new)), new)
+        return Messages(code, buffer.to(device), slots, self.shares)
+
+    def run(self, build: Callable[[Vector], Pass], device: torch.device = _CPU) -> Results:
+        """Make the step with the pass that `build` returns; the results are on the CPU."""
+        self._random = np.random.default_rng(self.seed)
+        tensors = [self._tensor(shape, device) for shape in self.shapes]
+        origins = [self._origin(*numbered) for numbered in enumerate(tensors)]
+        length = sum(tensor.numel() for tensor in tensors)
+        segments = {0: range(length // 9), 1: range(length // 9, length)}
+        vector = Vector(tensors, segments, slice(1, None, 7))
+        vector.common.copy_(self._draw([length]))
+        vector.lower_bits.copy_(0.1 * self._draw(vector.lower_bits.shape))
+        messages = self._messages(segments, device)
+        chosen = build(vector)
+        chosen.sample(tensors)
+        if not self.is_skipped:
+            tensors[0].neg_()
+        kept = [0.9**number for number in range(len(tensors))]
+        chosen.advance(Step(tensors, origins, kept, self.coefficients), messages)
+        return _results(vector, tensors, messages)
+
+
+def _results(vector: Vector, tensors: Sequence[Tensor], messages: Messages) -> Results:
+    common = vector.common.cpu()
+    weights = torch.cat([tensor.cpu().reshape(-1) for tensor in tensors]).to(common.dtype)
+    if vector.has_lower_bits:
+        weights += vector.lower_bits.cpu()
+    sent = torch.zeros_like(common)
+    message = messages.buffer[messages.slots.new].cpu()
+    for number, elements in vector.segments.items():
+        messages.code.add_(sent[elements.start : elements.stop], number, message, 1.0)
+    samples = vector.samples.cpu()
+    return {"common weights": common, "weights": weights, "messages": sent, "samples": samples}
+
+
+def difference(found: Results, wanted: Results) -> str:
+    """Return what differs, or an empty string. Only the common weights must be equal exactly."""
+    for name, values in wanted.items():
+        tolerance = 0.0 if name == "common weights" else 2e-4
+        is_close = torch.isclose(found[name], values, tolerance, tolerance, equal_nan=True)
+        is_close |= ~(found[name].isfinite() | values.isfinite())
+        # A GPU divides less exactly, so a rare element may be rounded to the other side.
+        if int((~is_close).sum()) > (2 if tolerance else 0):
+            return f"its {name} differ from those of the CPU"
+    return ""
+
+
+def fault_of(build: Callable[[Vector], Pass], dtype: torch.dtype, device: torch.device) -> str:
+    """Return how a pass differs from torch's operations on the CPU, for both sizes of a code."""
+    for example in (Example(dtype, height=18), Example(dtype, height=130)):
+        if fault := difference(example.run(build, device), example.run(TorchPass)):
+            return fault
+    return ""

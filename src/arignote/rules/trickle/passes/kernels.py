@@ -1,0 +1,318 @@
+"""The Triton kernels for the formula in `base.py`. One program works on one block of a message.
+
+Sizes and counts are arguments at run time, so a new amount compiles nothing. Elements are counted
+in 64 bits. bfloat16 is converted by hand, because older GPUs have no instruction for it.
+"""
+
+# mypy: disable-error-code="untyped-decorator"
+from __future__ import annotations
+
+from typing import Any
+
+import triton
+import triton.language as tl
+
+from arignote.rules.trickle import code
+from arignote.rules.trickle.passes import base, tables
+
+# A kernel can only read globals of this type.
+PROBES = tl.constexpr(256)
+"""The samples that one program reads."""
+_ROWS = tl.constexpr(16)
+"""A program has so many rows of its block in its registers, which is called a tile."""
+_COLUMNS = tl.constexpr(code.COLUMNS)
+_MOST_HEIGHT = tl.constexpr(code.MOST_HEIGHT)
+_ROUNDING_MARGIN = tl.constexpr(code._ROUNDING_MARGIN)
+_DECAY_LIMIT = tl.constexpr(base.DECAY_LIMIT)
+_INFINITY_BITS = tl.constexpr(0x7F800000)
+_SKIPPED = tl.constexpr(1)
+_MOVED = tl.constexpr(2)
+"""What a sample says of the optimizer's step. The largest value of all samples counts."""
+
+
+@triton.jit
+def _magnitude(values: tl.tensor) -> Any:
+    return values.to(tl.int32, bitcast=True) & 0x7FFFFFFF
+
+
+@triton.jit
+def _widen(stored: tl.tensor) -> Any:
+    """Convert to float32; int16 stands for bfloat16."""
+    if stored.dtype == tl.int16:
+        values = (stored.to(tl.int32) << 16).to(tl.float32, bitcast=True)
+    else:
+        values = stored.to(tl.float32)
+    return values
+
+
+@triton.jit
+def _narrow(values: tl.tensor, dtype: tl.constexpr) -> Any:
+    """Invert `_widen`, rounding to the nearest even number."""
+    if dtype == tl.int16:
+        bits = values.to(tl.int32, bitcast=True)
+        rounded = (bits + 0x7FFF + ((bits >> 16) & 1)) >> 16
+        stored = tl.where(_magnitude(values) > _INFINITY_BITS, 0x7FC0, rounded).to(tl.int16)
+    else:
+        stored = values.to(dtype)
+    return stored
+
+
+@triton.jit
+def _load(address: tl.tensor, at: tl.tensor, inside: tl.tensor, dtype: tl.constexpr) -> Any:
+    """Read elements of the tensor at `address`, or zeros if that is 0."""
+    return _widen(tl.load(address.to(tl.pointer_type(dtype)) + at, inside & (address != 0), 0))
+
+
+@triton.jit
+def _in_memory(row: tl.tensor, index: tl.tensor) -> Any:
+    """Return where the elements of a channels_last tensor are."""
+    channels = tl.load(row + tables.CHANNELS)
+    pixels = tl.load(row + tables.PIXELS)
+    rest = index // pixels
+    return (rest // channels * pixels + index % pixels) * channels + rest % channels
+
+
+@triton.jit
+def _origin(
+    row: tl.tensor,
+    numbers: tl.tensor,
+    weights: tl.tensor,
+    at: tl.tensor,
+    inside: tl.tensor,
+    dtype: tl.constexpr,
+) -> Any:
+    """Compute the formula in `origins.py`."""
+    first = _load(tl.load(row + tables.FIRST), at, inside, dtype)
+    second = _load(tl.load(row + tables.SECOND), at, inside, dtype)
+    a = tl.load(numbers + tables.A)
+    b = tl.load(numbers + tables.B)
+    origin = tl.load(numbers + tables.C) * weights + (a * first + b * second)
+    # If the host has made the bias correction, the betas are 0, and these factors are 1.
+    counter = tl.load(row + tables.STEPS)
+    steps = tl.maximum(tl.load(counter.to(tl.pointer_type(tl.float32)), counter != 0, 1.0), 1.0)
+    root = tl.sqrt(1 - tl.exp(steps * tl.log(tl.load(numbers + tables.BETA2))))
+    a = a * root / (1 - tl.exp(steps * tl.log(tl.load(numbers + tables.BETA1))))
+    of_adam = weights + a * first / (tl.sqrt(second) + b * root)
+    origin = tl.where(tl.load(row + tables.IS_ADAM) != 0, of_adam, origin)
+    return _widen(_narrow(origin, dtype))
+
+
+@triton.jit(do_not_specialize=["count"])
+def sample(
+    addresses: tl.tensor,
+    numbers: tl.tensor,
+    verdict: tl.tensor,
+    probes: tl.tensor,
+    samples: tl.tensor,
+    count: tl.tensor,
+    dtype: tl.constexpr,
+    is_after_step: tl.constexpr,
+) -> None:
+    """Write the rows of `Vector.samples`, and after the step also whether it was skipped."""
+    number = tl.program_id(0) * PROBES + tl.arange(0, PROBES)
+    inside = number < count
+    tensor = tl.load(probes + number, inside, 0)
+    row = addresses + tensor * tables.ADDRESS_COLUMNS
+    at = _in_memory(row, tl.load(probes + count + number, inside, 0))
+    weights = _load(tl.load(row + tables.WEIGHTS), at, inside, dtype)
+    if is_after_step:
+        origin = _origin(row, numbers + tensor * tables.NUMBER_COLUMNS, weights, at, inside, dtype)
+        tl.store(samples + count * base.NEW + number, weights, inside)
+        tl.store(samples + count * base.ORIGIN + number, origin, inside)
+        old = tl.load(samples + count * base.OLD + number, inside, 0.0)
+        said = tl.where(weights == old, tl.where(weights == origin, 0, _SKIPPED), _MOVED)
+        tl.atomic_max(verdict, tl.max(tl.where(inside, said, 0), 0))
+    else:
+        tl.store(samples + count * base.OLD + number, weights, inside)
+
+
+@triton.jit
+def _search(ascending: tl.tensor, stride: tl.constexpr, count: tl.tensor, value: tl.tensor) -> Any:
+    """Return the index of the last of `count` items that is at most `value`."""
+    low = count * 0
+    high = count
+    while high - low > 1:
+        middle = (low + high) // 2
+        is_below = tl.load(ascending + middle * stride) <= value
+        low = tl.where(is_below, middle, low)
+        high = tl.where(is_below, high, middle)
+    return low
+
+
+@triton.jit
+def _shifted(pointer: tl.tensor, byte_count: tl.tensor) -> Any:
+    return pointer + byte_count // (pointer.dtype.element_ty.primitive_bitwidth // 8)
+
+
+@triton.jit
+def _decode(
+    scale: tl.tensor,
+    codes: tl.tensor,
+    slot_at: tl.tensor,
+    share: tl.tensor,
+    rows: tl.tensor,
+    levels: tl.tensor,
+) -> Any:
+    """Return which elements of a tile a message adds to, what it adds, and which codes are 0."""
+    found = tl.load(_shifted(codes, slot_at) + tl.arange(0, _COLUMNS)[None, :]).to(tl.int32)
+    # As on CPUs, the code 0 adds 0 times the scale to the first row, which passes a NaN on.
+    rest = tl.maximum(found - 1, 0)
+    multiple = tl.where(found == 0, 0, (rest // 2 % levels + 1) * (1 - 2 * (rest % 2)))
+    added = multiple.to(tl.float32) * (tl.load(_shifted(scale, slot_at)) * share)
+    return rows == rest // 2 // levels, added, found == 0
+
+
+@triton.jit
+def _keep_largest(
+    keys: tl.tensor, largest: tl.tensor, values: tl.tensor, rows: tl.tensor, inside: tl.tensor
+) -> Any:
+    """Merge a tile into the largest elements so far; `code._encode_block` explains the keys."""
+    new_keys = tl.where(inside, (_magnitude(values) | _MOST_HEIGHT) - rows, 0)
+    return tl.maximum(keys, new_keys), tl.where(new_keys > keys, values, largest)
+
+
+@triton.jit
+def _encode(
+    keys: tl.tensor,
+    largest: tl.tensor,
+    scale: tl.tensor,
+    codes: tl.tensor,
+    levels: tl.tensor,
+    overshoot: tl.tensor,
+) -> Any:
+    """Write a block of a message; return the row and the value that each column sends."""
+    key = tl.max(keys, 0)
+    picked = tl.sum(tl.where(keys == key[None, :], largest, 0.0), 0)
+    row = _MOST_HEIGHT - (key & _MOST_HEIGHT)
+    top = tl.max(_magnitude(picked), 0).to(tl.float32, bitcast=True)
+    exact = tl.abs(picked) / top * (levels + _ROUNDING_MARGIN) + 0.5
+    # It may be NaN. The upper bound keeps the code valid however a GPU divides tiny numbers.
+    multiple = tl.where(exact >= 1, tl.minimum(exact, levels), 0.0).to(tl.int32)
+    is_negative = (picked < 0).to(tl.int32)
+    found = tl.where(multiple > 0, 2 * (row * levels + multiple) - 1 + is_negative, 0)
+    tl.store(codes + tl.arange(0, _COLUMNS), found.to(codes.dtype.element_ty))
+    squares = tl.maximum(tl.sum(multiple * multiple, 0), 1)
+    fitted = tl.sum(multiple * tl.abs(picked), 0) / squares * overshoot
+    tl.store(scale, fitted)
+    return tl.where(multiple > 0, row, 0), multiple * (1 - 2 * is_negative) * fitted
+
+
+@triton.jit
+def _formula(
+    residual: tl.tensor,
+    step: tl.tensor,
+    common: tl.tensor,
+    rows: tl.tensor,
+    scale: tl.tensor,
+    codes: tl.tensor,
+    slots: tl.tensor,
+    factors: tl.tensor,
+    own: tl.tensor,
+    arrived: tl.tensor,
+    levels: tl.tensor,
+) -> Any:
+    """Return what may be sent of a tile, its new z, and the change of its weights."""
+    is_free = tl.full((_ROWS, _COLUMNS), 1.0, tl.float32)
+    for number in range(own):
+        is_hit, added, is_empty = _decode(scale, codes, tl.load(slots + number), -1.0, rows, levels)
+        residual = tl.where(is_hit, residual + added, residual)
+        is_free = tl.where(is_hit, is_free * is_empty.to(tl.float32), is_free)
+    limit = tl.abs(step) * _DECAY_LIMIT
+    decay = tl.minimum(tl.maximum(tl.load(factors + 1) * residual, -limit), limit)
+    # These drop a NaN, which must reach the weights as it does on CPUs.
+    decay = tl.where(_magnitude(residual) > _INFINITY_BITS, residual, decay)
+    change = (tl.load(factors) - 1) * step - decay
+    residual = residual + step + change
+    residual = tl.where(tl.load(factors + 2) > 1, residual * is_free, residual)
+    for number in range(arrived):
+        share = tl.load(factors + 3 + number)
+        is_hit, added, _ = _decode(scale, codes, tl.load(slots + own + number), share, rows, levels)
+        common = tl.where(is_hit, common + added, common)
+        change = tl.where(is_hit, change + added, change)
+    if arrived > 0:
+        is_hit, added, _ = _decode(scale, codes, tl.load(slots), -1.0, rows, levels)
+        change = tl.where(is_hit, change + added, change)
+    return residual, common, change
+
+
+@triton.jit(do_not_specialize=["tensors", "segment_count", "own", "arrived", "height", "levels"])
+def advance(
+    addresses: tl.tensor,
+    numbers: tl.tensor,
+    verdict: tl.tensor,
+    segments: tl.tensor,
+    bounds: tl.tensor,
+    slots: tl.tensor,
+    factors: tl.tensor,
+    all_common: tl.tensor,
+    lower_bits: tl.tensor,
+    all_scales: tl.tensor,
+    all_codes: tl.tensor,
+    tensors: tl.tensor,
+    segment_count: tl.tensor,
+    own: tl.tensor,
+    arrived: tl.tensor,
+    height: tl.tensor,
+    levels: tl.tensor,
+    dtype: tl.constexpr,
+) -> None:
+    """Make the step of one block, which may have pieces of several tensors.
+
+    Args:
+        slots: the first byte of the `own` messages, of those that have `arrived`, and of the new.
+        factors: s, k and c, and then the share of each message that has arrived.
+        all_scales: the messages as float32; `all_codes` is the same memory.
+    """
+    block = tl.program_id(0).to(tl.int64)
+    number = _search(segments + tables.FIRST_BLOCK, tables.SEGMENT_COLUMNS, segment_count, block)
+    segment = segments + number * tables.SEGMENT_COLUMNS
+    block -= tl.load(segment + tables.FIRST_BLOCK)
+    start = tl.load(segment + tables.START) + block * height * _COLUMNS
+    stop = tl.minimum(start + height * _COLUMNS, tl.load(segment + tables.STOP))
+    scale = all_scales + tl.load(segment + tables.SCALES_AT) + block
+    codes = all_codes + tl.load(segment + tables.CODES_AT) + block * _COLUMNS
+    has_stepped = tl.load(verdict) != _SKIPPED
+    keys = tl.zeros((_ROWS, _COLUMNS), tl.int32)
+    largest = tl.zeros((_ROWS, _COLUMNS), tl.float32)
+    first = _search(bounds, 1, tensors, start)
+    for tensor in range(first, _search(bounds, 1, tensors, stop - 1) + 1):
+        row = addresses + tensor * tables.ADDRESS_COLUMNS
+        own_numbers = numbers + tensor * tables.NUMBER_COLUMNS
+        memory = tl.load(row + tables.WEIGHTS).to(tl.pointer_type(dtype))
+        begins = tl.load(bounds + tensor)
+        low = tl.maximum(begins - start, 0).to(tl.int32)
+        high = (tl.minimum(tl.load(bounds + tensor + 1), stop) - start).to(tl.int32)
+        for first_row in range(low // _COLUMNS, (high + _COLUMNS - 1) // _COLUMNS, _ROWS):
+            rows = first_row + tl.arange(0, _ROWS)[:, None]
+            place = rows * _COLUMNS + tl.arange(0, _COLUMNS)[None, :]
+            inside = (low <= place) & (place < high)
+            at = start - begins + place
+            if tl.load(row + tables.PIXELS) > 1:
+                at = _in_memory(row, at)
+
+            weights = _widen(tl.load(memory + at, inside, 0))
+            origin = _origin(row, own_numbers, weights, at, inside, dtype)
+            origin = tl.where(has_stepped & (_magnitude(origin) < _INFINITY_BITS), origin, weights)
+            step = weights - origin
+            common = tl.load(all_common + start + place, inside, 0.0)
+            common *= tl.load(own_numbers + tables.KEPT)
+            if dtype != tl.float32:
+                lower = _widen(tl.load(lower_bits + start + place, inside, 0))
+                origin += lower
+                weights += lower
+
+            residual = origin - common
+            residual, common, change = _formula(
+                residual, step, common, rows, scale, codes, slots, factors, own, arrived, levels
+            )
+            keys, largest = _keep_largest(keys, largest, residual, rows, inside)
+
+            weights += change
+            stored = _narrow(weights, dtype)
+            tl.store(memory + at, stored, inside)
+            tl.store(all_common + start + place, common, inside)
+            if dtype != tl.float32:
+                left = _narrow(weights - _widen(stored), tl.int16)
+                tl.store(lower_bits + start + place, left, inside)
+    new = tl.load(slots + own + arrived)
+    _encode(keys, largest, _shifted(scale, new), _shifted(codes, new), levels, tl.load(factors + 2))

@@ -1,0 +1,100 @@
+"""The pass on GPUs: one kernel for all tensors, and a small one that samples them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import accumulate
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+import torch
+import triton.language as tl
+from torch import Tensor
+
+from arignote.base import accelerator
+from arignote.rules.trickle.code import divide_up
+from arignote.rules.trickle.passes import kernels, tables
+from arignote.rules.trickle.passes.base import Messages, Pass, Step, Vector
+
+_DTYPES = {torch.float32: tl.float32, torch.float16: tl.float16, torch.bfloat16: tl.int16}
+_ALIGNMENT = 16
+"""Triton compiles a kernel again for a pointer that is no multiple of this."""
+OPTIONS = {"enable_fp_fusion": False}
+"""A fused multiply-add would give z other bits than it has on a CPU."""
+
+
+class TritonPass(Pass):
+    """Queues its work on the current stream, and never waits for it."""
+
+    def __init__(self, vector: Vector) -> None:
+        super().__init__(vector)
+        self._dtype = _DTYPES[vector.dtype]
+        self._probes, self._bounds = upload(vector.device, vector.probes, vector.bounds)
+
+    def sample(self, tensors: Sequence[Tensor]) -> None:
+        (addresses,) = upload(self.vector.device, tables.addresses_of_weights(tensors))
+        # Before the step, the kernel reads only the first of these.
+        self._sample(addresses, addresses, addresses, is_after_step=False)
+
+    def _sample(self, *of_step: Tensor, is_after_step: bool) -> None:
+        samples = self.vector.samples
+        count = samples.shape[1]
+        arguments = *of_step, self._probes, samples, count, self._dtype, is_after_step
+        launch(kernels.sample, divide_up(count, kernels.PROBES.value), *arguments)
+
+    def advance(self, step: Step, messages: Messages) -> None:
+        vector = self.vector
+        code, buffer, slots, shares = messages
+        segment_rows, blocks = tables.segments_of(vector.segments, code)
+        *of_step, segments, slots_at, factors = upload(
+            vector.device,
+            tables.addresses_of(step),
+            tables.numbers_of(step).astype(np.float32),
+            np.zeros(1, np.int32),
+            segment_rows,
+            np.array([*slots.own, *slots.arrived, slots.new], np.int64) * buffer.stride(0),
+            np.array([*step.coefficients, *shares], np.float32),
+        )
+        self._sample(*of_step, is_after_step=True)
+        launch(
+            kernels.advance,
+            blocks,
+            *of_step,
+            segments,
+            self._bounds,
+            slots_at,
+            factors,
+            vector.common,
+            vector.lower_bits.view(torch.int16),
+            buffer.view(torch.float32),
+            buffer.view(code.dtype),
+            len(step.tensors),
+            len(segment_rows),
+            len(slots.own),
+            len(slots.arrived),
+            code.height,
+            code.levels,
+            self._dtype,
+        )
+
+
+def launch(kernel: Any, programs: int, *arguments: Any) -> None:
+    """Queue a kernel on the device of its first argument."""
+    with accelerator.using(arguments[0].device):
+        kernel[(programs,)](*arguments, **OPTIONS)
+
+
+def upload(device: torch.device, *arrays: npt.NDArray[Any]) -> list[Tensor]:
+    """Return the flattened arrays on `device`, with one copy and without a wait."""
+    sizes = [divide_up(array.nbytes, _ALIGNMENT) * _ALIGNMENT for array in arrays]
+    starts = list(accumulate(sizes, initial=0))
+    # Torch does not reuse pinned memory before a copy from it has ended.
+    pinned = accelerator.host_memory(starts.pop(), torch.uint8, device)
+    for start, array in zip(starts, arrays, strict=True):
+        pinned.numpy()[start : start + array.nbytes] = array.reshape(-1).view(np.uint8)
+    there = pinned.to(device, non_blocking=True)
+    return [
+        there[start : start + array.nbytes].view(getattr(torch, array.dtype.name))
+        for start, array in zip(starts, arrays, strict=True)
+    ]

@@ -1,0 +1,48 @@
+"""Drawn inputs for the passes of trickle."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+import numpy as np
+import torch
+
+from arignote.rules.trickle.code import Coefficients
+from arignote.rules.trickle.passes.check import Example
+
+
+@dataclass
+class Spoiled(Example):
+    """A fraction of all values is `value`: in the weights, the state, z and the messages."""
+
+    value: float = 0.0
+    fraction: float = 0.0
+
+    def _draw(self, shape):
+        is_spoiled = torch.from_numpy(self._random.random(shape) < self.fraction)
+        return super()._draw(shape).masked_fill(is_spoiled, self.value)
+
+
+def drawn_steps(count, dtypes):
+    """The first nine have every kind of case."""
+    for seed in range(count):
+        random = np.random.default_rng(seed)
+        height = (18, 130, 7, 127, 3, 8191, 128, 1)[seed % 8]
+        longest = min(100 * height, 1300)
+        shapes = [(longest + int(random.integers(99)),), (2, 3, 1, int(random.integers(2, 9)))]
+        shapes += [(int(random.integers(1, 70)),), (seed % 2,)]
+        shares = random.dirichlet(np.ones(1 + seed % 3)).tolist() if seed % 9 != 7 else []
+        spoiled = {2: (0, 0.8), 3: (math.nan, 0.01), 4: (math.nan, 0.003), 5: (math.inf, 0.01)}
+        spoiled[8] = 0, 1
+        yield Spoiled(
+            dtypes[(seed + seed // 9) % len(dtypes)],
+            height,
+            shapes,
+            shares,
+            int(random.integers(bool(shares), 4)),
+            Coefficients(1 + random.random(), 0.4 * random.random(), 1.0 if seed % 4 == 2 else 1.6),
+            seed % 9 == 6,
+            seed,
+            *spoiled.get(seed % 9, ()),
+        )

@@ -1,0 +1,120 @@
+"""Checks of trickle's Triton kernels that need no GPU; the argument names one.
+
+They have a process of their own, because torch behaves differently once it can import Triton.
+"""
+
+from __future__ import annotations
+
+import ast
+import importlib.util
+import re
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+
+import numpy as np
+import torch
+import triton
+from drawn_steps import drawn_steps
+from triton.backends.compiler import GPUTarget
+
+from arignote.rules.trickle.code import Code, Coefficients, Slots
+from arignote.rules.trickle.origins import Origin
+from arignote.rules.trickle.passes import kernels, with_triton
+from arignote.rules.trickle.passes.base import Messages, Step, Vector
+from arignote.rules.trickle.passes.check import Example, difference
+from arignote.rules.trickle.passes.fastest import FastestPass
+from arignote.rules.trickle.passes.with_triton import TritonPass
+
+DTYPES = torch.float32, torch.bfloat16, torch.float16
+
+
+def agrees(count="9"):
+    for example in drawn_steps(int(count), DTYPES):
+        fault = difference(example.run(TritonPass), example.run(FastestPass))
+        assert not fault, f"{example}: {fault}"
+
+
+def far_offsets():
+    """Only the end of a huge tensor is a segment, so the rest never gets any memory."""
+    found = []
+    for build, start in ((TritonPass, 2**31 + 5), (FastestPass, 0)):
+        torch.manual_seed(0)
+        weights = torch.empty(start + 300)
+        vector = Vector([weights], {0: range(start, start + 300)}, slice(start, None, 7))
+        vector.common[start:] = torch.randn(300)
+        weights[start:] = torch.randn(300)
+        code = Code(3, [300])
+        buffer = torch.zeros(1, code.message_bytes, dtype=torch.uint8)
+        step = Step([weights], [Origin(weights, a=0.1)], [0.9], Coefficients(1.3, 0.2, 1.0))
+        build(vector).advance(step, Messages(code, buffer, Slots([], [], 0), []))
+        found.append([weights[start:], vector.common[start:], buffer[0, 8:], vector.samples[:, :9]])
+    torch.testing.assert_close(*found)
+
+
+def compiles(backend, architecture, warp_size):
+    """Triton gets the arguments of real launches, but only compiles for them."""
+    target = GPUTarget(backend, ast.literal_eval(architecture), int(warp_size))
+    driver = SimpleNamespace(
+        get_current_target=lambda: target,
+        get_current_device=lambda: 0,
+        get_current_stream=lambda _: 0,
+    )
+    triton.runtime.driver.set_active(driver)
+    binaries = set()
+
+    def compile_only(kernel, programs, *arguments):
+        stages = kernel.warmup(*arguments, grid=(programs,), **with_triton.OPTIONS).asm
+        binaries.add(stages["cubin" if backend == "cuda" else "hsaco"])
+        assert not re.search(r"fmuladd|f(add|mul) (\w+ )*(contract|fast)", stages["llir"])
+        # NVIDIA's assembler may fuse only products that name no rounding.
+        assert not re.search(r"\bmul\.f32", stages.get("ptx", ""))
+
+    with_triton.launch = compile_only
+    for dtype in DTYPES:
+        for height in (15, 361):
+            Example(dtype, height).run(TritonPass)
+    assert len(binaries) == 4 * len(DTYPES)
+    Example(torch.float32, 1, [(4096,)], shares=[1.0], delay=16).run(TritonPass)
+    assert len(binaries) == 4 * len(DTYPES), "another amount has compiled another kernel"
+
+
+def needs_every_line():
+    """Take out each statement whose loss would not simply leave a name undefined."""
+    source = Path(kernels.__file__).read_text()
+    survivors = []
+    for statement in _updates(ast.parse(source)):
+        lines = source.splitlines()
+        lines[statement.lineno - 1 : statement.end_lineno] = [" " * statement.col_offset + "pass"]
+        path = Path(f"without_{statement.lineno}.py").resolve()
+        path.write_text("\n".join(lines))
+        spec = importlib.util.spec_from_file_location(path.stem, path)
+        with_triton.kernels = importlib.util.module_from_spec(spec)
+        spec.loader.exec_module(with_triton.kernels)
+        try:
+            agrees()
+        except (AssertionError, triton.TritonError):
+            continue
+        survivors.append(ast.unparse(statement))
+    assert not survivors, survivors
+
+
+def _updates(module):
+    # Without one of its lines, the search would not end.
+    for function in (one for one in module.body if getattr(one, "name", "_search") != "_search"):
+        known = {argument.arg for argument in function.args.args}
+        statements = [node for node in ast.walk(function) if isinstance(node, ast.stmt)]
+        for node in sorted(statements, key=lambda node: node.lineno):
+            if isinstance(node, ast.Assign):
+                names = set(re.findall(r"\w+", ast.unparse(node.targets[0])))
+                if names <= known:
+                    yield node
+                known |= names
+            is_call = isinstance(node, ast.Expr) and isinstance(node.value, ast.Call)
+            if is_call or isinstance(node, ast.AugAssign):
+                yield node
+
+
+if __name__ == "__main__":
+    with np.errstate(all="ignore"):
+        globals()[sys.argv[1]](*sys.argv[2:])
