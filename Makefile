@@ -21,12 +21,14 @@ PINNED := --constraint constraints.txt
 setup: $(READY)
 
 $(READY): pyproject.toml constraints.txt
-	@echo "setting up $(VENV) (a minute or more, 2.5 GB)"
+	@echo "setting up $(VENV) (a minute or more, 3.2 GB)"
 	@test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 	@$(BIN)/python $(PIP) $(PINNED) --no-deps uv torch
 	@$(BIN)/python $(UV) $(PINNED) --editable '.[dev]'
 	@# A second MPI, beside the first, so that the tests can run under both.
 	@$(BIN)/python $(UV) $(PINNED) --no-deps --prefix $(CURDIR)/$(VENV)/mpich mpich
+	@# Only the tests of our kernels get Triton, because torch behaves differently if it finds it.
+	@$(BIN)/python $(UV) $(PINNED) --no-deps --target $(VENV)/triton 'triton; sys_platform == "linux"'
 	@$(BIN)/python $(COMPILE)
 	@touch $(READY)
 

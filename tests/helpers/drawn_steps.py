@@ -31,7 +31,7 @@ def drawn_steps(count, dtypes):
         height = (18, 130, 7, 127, 3, 8191, 128, 1)[seed % 8]
         longest = min(100 * height, 1300)
         shapes = [(longest + int(random.integers(99)),), (2, 3, 1, int(random.integers(2, 9)))]
-        shapes += [(int(random.integers(1, 70)),), (seed % 2,)]
+        shapes += [(int(random.integers(1, 70)),), (seed % 2,), (7,)]
         shares = random.dirichlet(np.ones(1 + seed % 3)).tolist() if seed % 9 != 7 else []
         spoiled = {2: (0, 0.8), 3: (math.nan, 0.01), 4: (math.nan, 0.003), 5: (math.inf, 0.01)}
         spoiled[8] = 0, 1

@@ -133,7 +133,7 @@ def keep_for_current_stream(tensor: torch.Tensor) -> None:
 
 def host_memory(elements: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
     """Return a host vector, pinned so that `device` can copy to and from it asynchronously."""
-    return torch.empty(elements, dtype=dtype, pin_memory=is_gpu(device))
+    return torch.empty(elements, dtype=dtype, device="cpu", pin_memory=is_gpu(device))
 
 
 class PinnedMemory:

@@ -40,7 +40,7 @@ class _FileCopy:
 
     def buffer(self, piece: int) -> torch.Tensor:
         length = min(_PIECE_BYTES, self.size - piece * _PIECE_BYTES)
-        return torch.zeros(length, dtype=torch.uint8)
+        return torch.zeros(length, dtype=torch.uint8, device="cpu")
 
 
 def copy_files(comm: Communicator, offers: Mapping[str, Path], wants: Mapping[str, Path]) -> str:

@@ -66,6 +66,8 @@ class Replica(ABC):
     """Whether `Rule.average_gradients` runs at the end of each backward (`arignote.attach`)."""
     gradient_comm: Communicator | None = None
     """The workers whose gradients are averaged before each update, if any; the rule sets it."""
+    _is_in_place: bool = False
+    """Whether `parameters` are copies that `_tensors` avoids."""
     clip_norm: float = 0.0
     """The 2-norm to which `update` clips the gradient; 0 if it does not."""
     shapes: tuple[tuple[torch.Size, ...], ...]

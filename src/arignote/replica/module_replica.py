@@ -84,7 +84,7 @@ class ModuleReplica(BaseModuleReplica):
         self._allocate = allocate
         # Complex numbers come first in their vector, where they are aligned.
         self.trained.sort(key=lambda parameter: not parameter.is_complex())
-        self.in_place = in_place
+        self._is_in_place = in_place
         if in_place:
             refuse_shared_memory(self.trained)
         self.flat_weights = None
@@ -92,6 +92,7 @@ class ModuleReplica(BaseModuleReplica):
             # A rule that edits the weights in place needs no copies in the route's memory.
             for_weights = plain_vector if in_place else allocate
             self.flat_weights = FlatCopies(self.trained, for_weights)
+            self.free_copies()
         self._lay_out()
 
     def _lay_out(self) -> None:
@@ -110,13 +111,13 @@ class ModuleReplica(BaseModuleReplica):
         return self.flat_weights.vectors
 
     def _tensors(self) -> list[torch.Tensor]:
-        if not self.in_place:
+        if not self._is_in_place or self.flat_weights is None:
             return super()._tensors()
-        self.free_copies()
+        self.flat_weights.collect()
         return [real(tensor) for tensor in self._in_order]
 
     def free_copies(self) -> None:
-        if self.in_place and self.flat_weights is not None:
+        if self._is_in_place and self.flat_weights is not None:
             self.flat_weights.free()
 
     @property

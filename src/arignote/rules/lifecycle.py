@@ -35,7 +35,9 @@ def _checksum_of_shapes(shapes: Sequence[object]) -> int:
 
 
 def _trained_tensors(replica: Replica) -> Sequence[torch.Tensor]:
-    """Return a view of `replica.parameters` for each trained tensor of the model."""
+    """Return each trained tensor of the model, or its view of `replica.parameters`."""
+    if replica._is_in_place:
+        return replica._tensors()
     vectors = replica.parameters
     flat_shapes = [(sum(shape.numel() for shape in shapes),) for shapes in replica.shapes]
     if [vector.shape for vector in vectors] != flat_shapes:
@@ -194,12 +196,16 @@ class Lifecycle:
 
     def _agree_on_replaced(self, replica: Replica) -> bool:
         """Start anew from the replaced weights of all, and return if there were any; collective."""
-        starts = replaced.share(self._replaced_weights, replica, self.comm)
+        starts = replaced.share(self._replaced_weights, replica, self.comm, self._room_for_starts())
         self._replaced_weights.clear()
         if starts:
             self._restart_from(replica, starts)
             self.comm.synchronize("the start from replaced weights")
         return bool(starts)
+
+    def _room_for_starts(self) -> Sequence[torch.Tensor]:
+        """Return the vectors into which `_restart_from` copies its `starts`, if there are any."""
+        return ()
 
     def _restart_from(self, replica: Replica, starts: replaced.Values) -> None:
         """Treat some tensors as if the training had begun with `starts`; collective.

@@ -65,14 +65,41 @@ def read(vectors: Sequence[torch.Tensor], parts: Iterable[Part]) -> Values:
     return {part: part.of(vectors).clone() for part in parts}
 
 
+def current(replica: Replica, parts: Iterable[Part], *, lasting: bool) -> Values:
+    """Return these parts of the weights, without more memory on a GPU if the replica allows it.
+
+    Args:
+        lasting: whether the values must stay when the weights change; otherwise they may be views.
+    """
+    if not replica._is_in_place:
+        return read(replica.parameters, parts)
+    tensors = _tensors_of(replica)
+    values = {}
+    for part in parts:
+        tensor = tensors[part].detach()
+        if lasting or not tensor.is_contiguous():
+            tensor = tensor.to("cpu", copy=True, memory_format=torch.contiguous_format)
+        values[part] = tensor.view(-1)
+    return values
+
+
+def _tensors_of(replica: Replica) -> Values:
+    return dict(zip(parts_of(replica), replica._tensors(), strict=True))
+
+
 def write(vectors: Sequence[torch.Tensor], values: Values) -> None:
     """Copy `values` to their places in `vectors`."""
     for part, value in values.items():
         part.of(vectors).copy_(value)
 
 
-def means_of(own: Values, replica: Replica, comm: Communicator) -> tuple[Values, list[Part]]:
+def means_of(
+    own: Values, replica: Replica, comm: Communicator, room: Values | None = None
+) -> tuple[Values, list[Part]]:
     """Average each part over the workers that pass values for it; collective.
+
+    Args:
+        room: where the means may be written, which saves memory.
 
     Returns:
         The means, and the parts for which some workers have passed nothing.
@@ -95,7 +122,7 @@ def means_of(own: Values, replica: Replica, comm: Communicator) -> tuple[Values,
                 continue
             # The mean of equal values must be bitwise identical to them, so one worker adds them.
             senders = [min(senders)]
-        means[part] = torch.empty_like(part.of(replica.parameters))
+        means[part] = room[part] if room else torch.empty_like(part.of(replica.parameters))
         added = own[part] if comm.rank in senders else None
         terms.append(bulk.Term(added, len(senders), means[part]))
     bulk.average_(terms, comm, _WHAT)
@@ -103,27 +130,41 @@ def means_of(own: Values, replica: Replica, comm: Communicator) -> tuple[Values,
     return means, lacking
 
 
-def share(starts: Replacements, replica: Replica, comm: Communicator) -> Values:
+def share(
+    starts: Replacements, replica: Replica, comm: Communicator, into: Sequence[torch.Tensor] = ()
+) -> Values:
     """Return what the replaced tensors start from, equal on all workers; collective.
 
     Workers that have not replaced a tensor get what the others have made of it since.
 
     Args:
         starts: the new values of the tensors that this worker has replaced.
+        into: vectors whose parts may be overwritten with the result.
     """
     _drop_borderline_edits(starts, comm)
-    agreed, lacking = means_of(starts, replica, comm)
+    room = {part: part.of(into) for part in parts_of(replica) if into}
+    agreed, lacking = means_of(starts, replica, comm, room)
     if lacking:
-        trained = read(replica.parameters, (part for part in lacking if part in starts))
-        means, _ = means_of(trained, replica, comm)
-        write(replica.parameters, means)
-        replica.publish_parameters()
+        _hand_on(lacking, starts, replica, comm)
         if comm.rank == 0:
             logger.warning(
                 "only some workers have loaded or replaced weights, so the others take the trained "
                 "parameters from them: to replace frozen ones and buffers too, load on all workers"
             )
     return agreed
+
+
+def _hand_on(parts: Sequence[Part], starts: Values, replica: Replica, comm: Communicator) -> None:
+    """Give all workers the mean weights of those that have `starts` for them; collective."""
+    from arignote.replica.base import overwrite
+
+    weights = current(replica, parts, lasting=False)
+    trained = {part: values for part, values in weights.items() if part in starts}
+    means, _ = means_of(trained, replica, comm, weights)
+    tensors = _tensors_of(replica)
+    for part, mean in means.items():
+        overwrite(tensors[part], mean.view(tensors[part].shape))
+    replica.publish_parameters()
 
 
 def _drop_borderline_edits(starts: Replacements, comm: Communicator) -> None:

@@ -181,7 +181,7 @@ class TwoLevel(Rule):
         from arignote.exchange.exchange import Exchange, open_exchange
 
         route = self.exchange.route
-        device = replica.parameters[0].device
+        device = replica._tensors()[0].device
         if route.name in ("hier", "shm") and device.type == "cpu":
             # On one host, both of them sum in place.
             return Exchange(route.for_thread(self._host), FP32())

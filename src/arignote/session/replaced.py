@@ -117,12 +117,14 @@ class ReplacedWeights:
         replica = self._replica
         parts = self._with_set_rows(self._take_change())
         replica.collect_parameters()
-        if parts:
-            rule._weights_replaced(replica, replaced.read(replica.parameters, parts))
         is_in_step = not (rule.options.asynchronous or rule._restarts_alone)
         # Before the first step, no worker should spend a period on weights that it is to give up.
         asks_now = rule.steps == 0 or not rule._agrees_in_rounds
-        agrees = runs_rule and is_in_step and asks_now and rule._any_has_replaced()
+        may_agree = runs_rule and is_in_step and asks_now
+        if parts:
+            starts = replaced.current(replica, parts, lasting=not may_agree)
+            rule._weights_replaced(replica, starts)
+        agrees = may_agree and rule._any_has_replaced()
         if agrees:
             rule._agree_on_replaced(replica)
             self._before = self._sample()
@@ -151,7 +153,7 @@ class ReplacedWeights:
             return
         replica.collect_parameters()
         parts, _ = self._judge(self._sample())
-        rule._replaced_weights.update(replaced.read(replica.parameters, parts))
+        rule._replaced_weights.update(replaced.current(replica, parts, lasting=False))
         if rule._agree_on_replaced(replica):
             self._forget()
 
@@ -313,7 +315,7 @@ class ReplacedWeights:
         starts = {Part(*place): values for *place, values in saved}
         rule._replaced_weights.clear()
         if not same_workers:
-            rule._replaced_weights.update(replaced.read(replica.parameters, starts))
+            rule._replaced_weights.update(replaced.current(replica, starts, lasting=False))
             rule._agree_on_replaced(replica)
         elif starts:
             like = replica.parameters

@@ -145,7 +145,6 @@ class Trickle(Lockstep):
         self._is_step_prepared = False
         self._is_finished = False
         self._begin_trial()
-        replica.free_copies()
         self._advise_two_levels()
 
     def _advise_two_levels(self) -> None:
@@ -185,6 +184,9 @@ class Trickle(Lockstep):
 
     def _drop_messages(self) -> None:
         self._transport.drop(f"step {self.steps}")
+
+    def _room_for_starts(self) -> Sequence[torch.Tensor]:
+        return self._weights.common
 
     def _restart_from(self, replica: Replica, starts: replaced.Values) -> None:
         if self._transport.senders > 1:
@@ -300,13 +302,7 @@ class Trickle(Lockstep):
         """Do the arithmetic of a step, and return the all-gather with the new message."""
         # Until the workers agree on replaced weights, z is still that of the old ones. So these
         # tensors must keep what the optimizer has made of them.
-        kept: replaced.Values = {}
-        if self._replaced_weights:
-            kept = replaced.read(replica.parameters, self._replaced_weights)
-        gather = self._weights.advance(replica, coefficients, is_due=is_due)
-        if kept:
-            replaced.write(replica.parameters, kept)
-        return gather
+        return self._weights.advance(replica, coefficients, self._replaced_weights, is_due=is_due)
 
     def _trial_step(self, replica: Replica, step_input: StepInput) -> StepResult:
         """Time a step, without its waits. After enough of them, choose the amount instead."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING, Any
 
@@ -144,14 +144,21 @@ class Weights:
 
     def prepare_step(self, replica: Replica) -> None:
         """Note what tells the optimizer's coming step from the script's changes."""
+        replica.free_copies()
         tensors = replica._tensors()
         self._origins.before_step(replica, tensors)
         for one, members in zip(self._passes, self._members, strict=True):
             one.sample(tensors[members])
         self._has_step = True
 
-    def advance(self, replica: Replica, coefficients: Coefficients, *, is_due: bool) -> AllGather:
-        """Do the arithmetic of a step, and return the all-gather with the new message."""
+    def advance(
+        self, replica: Replica, coefficients: Coefficients, held: Collection[Part], *, is_due: bool
+    ) -> AllGather:
+        """Do the arithmetic of a step, and return the all-gather with the new message.
+
+        Args:
+            held: the tensors whose weights must stay as they are.
+        """
         transport = self._transport
         gather = transport.next_gather()
         slots = self._slots_for(gather, is_due=is_due)
@@ -166,7 +173,8 @@ class Weights:
             kept = self._kept_by_decay(transport.in_flight[0])
         for one, members in zip(self._passes, self._members, strict=True):
             buffer = transport.buffer.to(one.vector.device)
-            step = Step(tensors[members], origins[members], kept[members], coefficients)
+            numbers = [n for n, part in enumerate(self._tensors[members]) if part in held]
+            step = Step(tensors[members], origins[members], kept[members], coefficients, numbers)
             one.advance(step, Messages(self._code, buffer, slots, shares))
             if not buffer.is_cpu:
                 transport.buffer[slots.new] = buffer[slots.new]

@@ -43,7 +43,7 @@ class Trial:
         verdict = [f"problem: {problem}" for problem in self.problems] or ["nothing is wrong"]
         notes = [f"- {route}: {note}" for route, one in self.routes.items() for note in _notes(one)]
         table = markdown_table(rows).rstrip()
-        runs = [["run", "result", "difference to one process", "how"]]
+        runs = [["run", "result", "difference to the CPU", "how"]]
         runs += [[name, *_run_cells(found)] for name, found in self.runs.items()]
         second = [markdown_table(runs).rstrip(), ""] if self.runs else []
         return "\n".join([" · ".join(facts), "", table, "", *notes, "", *second, *verdict])
@@ -155,8 +155,12 @@ def _try_routes(
             trial.problems.append(f"{route} does not give the right weights: do not use it")
     if refusal := trial.routes.get("auto", {}).get("refused"):
         trial.problems.append(f"no route works: {refusal}")
+    for found in attempt.results("trickle"):
+        trial.runs.update(found)
+        if not found["trickle"].get("difference", 0) <= whole_runs.TOLERANCE:
+            trial.problems.append("trickle does not give the weights that it gives on CPUs")
     if attempt.failure is not None:
-        last = next(reversed(trial.routes), "the start")
+        last = next(reversed(trial.routes | trial.runs), "the start")
         trial.problems.append(f"{last} has failed: {attempt.failure}")
     return next(iter(attempt.results("moved")), {})
 

@@ -3,7 +3,7 @@
 They train a tiny model over each route, once without a pause and once with a resume in the middle.
 Worker 0 also trains it alone, on the CPU, with the batches of all. It prints a line of JSON before
 and after each route, so that the launcher can name the one that crashes or hangs. Before that, it
-trains the reference for `whole_runs.py`.
+trains the reference for `whole_runs.py`. At the end, they check the rule trickle.
 """
 
 from __future__ import annotations
@@ -29,7 +29,9 @@ from arignote.config.load import nest, resolve
 from arignote.config.model_source import find_model
 from arignote.config.settings import Launch, Settings
 from arignote.engine.engine import StopFlag
-from arignote.tools.doctor import whole_runs
+from arignote.rules.trickle.passes.check import fault_of
+from arignote.rules.trickle.passes.fastest import FastestPass
+from arignote.tools.doctor import pass_time, whole_runs
 from arignote.trainer.device import with_device_defaults
 from arignote.trainer.loop import Trainer
 from arignote.trainer.worker import build_trainer
@@ -117,6 +119,25 @@ def _check(
     }
 
 
+def _check_trickle(
+    given: Mapping[str, Any], groups: ProcessGroups, folder: Path, device: torch.device
+) -> dict[str, Any]:
+    """Train with trickle on the workers' devices and on their CPUs, and time its pass."""
+    given = {**given, "run.rule": "trickle:one_in=3,delay=2", "train.steps": 2 * _STEPS}
+    weights = weights_of(trainer_for(given, groups, folder / "devices"))
+    on_cpus = trainer_for({**given, "launch.devices": ["cpu"]}, groups, folder / "cpus")
+    initial = _weights_now(on_cpus)
+    wanted = weights_of(on_cpus)
+    difference = float((weights - wanted).norm() / (wanted - initial).norm())
+    own = [difference, fault_of(FastestPass, torch.float32, device)]
+    differences, faults = zip(*groups.workers.allgather_object(own, "the comparison"), strict=True)
+    how = pass_time.describe(device) if groups.workers.rank == 0 else ""
+    groups.workers.synchronize("the timing of trickle")
+    if any(faults):
+        return {"difference": 1.0, "how": max(faults)}
+    return {"difference": float(torch.tensor(differences).max()), "how": how}
+
+
 def main(folder: Path, launch: Launch) -> None:
     """Check every route; if a worker fails, report that and exit."""
     die_with_parent()
@@ -158,6 +179,8 @@ def main(folder: Path, launch: Launch) -> None:
             say(route=route)
             found = _check(given | {"run.exchange": route}, groups, folder / route, alone)
             say(route=route, **found)
+        say(trickle={})
+        say(trickle=_check_trickle(given, groups, folder / "trickle", device))
         groups.whole.close()
     except BaseException as error:
         failure.report_and_exit(error, rank)

@@ -85,13 +85,15 @@ class Messages(NamedTuple):
 
 
 class Step(NamedTuple):
-    """What an optimizer's step has left. Each sequence has an item for each tensor."""
+    """What an optimizer's step has left. The first three have an item for each tensor."""
 
     tensors: Sequence[Tensor]
     origins: Sequence[Origin]
     kept: Sequence[float]
     """The fraction of z that weight decay leaves."""
     coefficients: Coefficients
+    held: Sequence[int] = ()
+    """The numbers of the tensors whose weights must stay as they are."""
 
 
 class Pass(ABC):

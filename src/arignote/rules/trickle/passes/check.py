@@ -75,7 +75,9 @@ class Example:
         if not self.is_skipped:
             tensors[0].neg_()
         kept = [0.9**number for number in range(len(tensors))]
-        chosen.advance(Step(tensors, origins, kept, self.coefficients), messages)
+        chosen.advance(
+            Step(tensors, origins, kept, self.coefficients, held=[len(tensors) - 1]), messages
+        )
         return _results(vector, tensors, messages)
 
 

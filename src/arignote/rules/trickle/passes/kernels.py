@@ -307,7 +307,7 @@ def advance(
             )
             keys, largest = _keep_largest(keys, largest, residual, rows, inside)
 
-            weights += change
+            weights = tl.where(tl.load(row + tables.IS_HELD) != 0, weights, weights + change)
             stored = _narrow(weights, dtype)
             tl.store(memory + at, stored, inside)
             tl.store(all_common + start + place, common, inside)

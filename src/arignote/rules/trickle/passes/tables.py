@@ -16,7 +16,7 @@ from arignote.rules.trickle.passes.base import Step, Vector
 Table = npt.NDArray[np.int64]
 Numbers = npt.NDArray[np.float64]
 
-WEIGHTS, CHANNELS, PIXELS, FIRST, SECOND, IS_ADAM, STEPS, ADDRESS_COLUMNS = range(8)
+WEIGHTS, CHANNELS, PIXELS, IS_HELD, FIRST, SECOND, IS_ADAM, STEPS, ADDRESS_COLUMNS = range(9)
 """The columns of `addresses_of`. A missing tensor has the address 0."""
 A, B, C, BETA1, BETA2, KEPT, NUMBER_COLUMNS = range(7)
 """The columns of `numbers_of`."""
@@ -61,6 +61,7 @@ def addresses_of_weights(tensors: Sequence[Tensor]) -> Table:
 def addresses_of(step: Step) -> Table:
     """Return a row for each tensor, which is valid as long as `step` is alive."""
     table = addresses_of_weights(step.tensors)
+    table[list(step.held), IS_HELD] = 1
     table[:, FIRST] = [_address(origin.first) for origin in step.origins]
     table[:, SECOND] = [_address(origin.second) for origin in step.origins]
     table[:, IS_ADAM] = [origin.is_adam for origin in step.origins]

@@ -188,6 +188,8 @@ def _begin_piece(
 @jit
 def _end_piece(row: Table, start: int, change: _Values) -> None:
     """Add `change` to a tensor, from its element `start` on."""
+    if row[tables.IS_HELD]:
+        return
     if row[tables.PIXELS] > 1:
         _move(row, np.int64(tables.WEIGHTS), start, change, np.bool_(True))
         return

@@ -179,7 +179,10 @@ class TorchPass(Pass):
             origin += lower_bits
             weights += lower_bits
         blocks = Blocks(messages, chunk.scales_at, chunk.codes_at, chunk.length)
-        weights += change_of(origin.sub_(common), moved, common, blocks, step.coefficients)
+        change = change_of(origin.sub_(common), moved, common, blocks, step.coefficients)
+        held = [change[piece.in_chunk] for piece in chunk.pieces if piece.tensor in step.held]
+        internals.for_each("zero_", held)
+        weights += change
         internals.for_each("copy_", chunk.of_vector(vector.common), chunk.views(common))
         rounded = weights.to(vector.dtype)
         chunk.write(step.tensors, rounded)

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 import torch
+import triton
 import triton.language as tl
 from torch import Tensor
 
@@ -81,6 +82,8 @@ class TritonPass(Pass):
 
 def launch(kernel: Any, programs: int, *arguments: Any) -> None:
     """Queue a kernel on the device of its first argument."""
+    if not (isinstance(kernel, triton.JITFunction) or arguments[0].is_cpu):
+        raise RuntimeError("TRITON_INTERPRET is set, and the interpreter cannot read a GPU")
     with accelerator.using(arguments[0].device):
         kernel[(programs,)](*arguments, **OPTIONS)
 

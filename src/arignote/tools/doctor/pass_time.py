@@ -1,0 +1,68 @@
+"""Time the pass of trickle, and a fused AdamW step over the same weights."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+
+import torch
+
+from arignote.base import accelerator
+from arignote.rules.trickle.code import Code, Slots
+from arignote.rules.trickle.coefficients import coefficients_for
+from arignote.rules.trickle.origins import _of_adam
+from arignote.rules.trickle.passes.base import Messages, Step, Vector
+from arignote.rules.trickle.passes.fastest import FastestPass, has_kernel
+
+GPU_WEIGHTS = 1 << 25
+_CPU_WEIGHTS = 1 << 22
+_TENSORS = 16
+_ONE_IN = 63
+_REPEATS = 3
+
+
+def describe(device: torch.device) -> str:
+    """Return a phrase with both times, for two senders and a delay of 2."""
+    count = _CPU_WEIGHTS
+    means = "Numba"
+    if accelerator.is_gpu(device):
+        count = GPU_WEIGHTS
+        means = "Triton" if has_kernel(torch.float32, device) else "torch's operations"
+    tensors = [torch.randn(count // _TENSORS, device=device) for _ in range(_TENSORS)]
+    for tensor in tensors:
+        tensor.grad = torch.randn_like(tensor)
+    optimizer = torch.optim.AdamW(tensors, fused=True)
+    adam_ms = _milliseconds(optimizer.step, device)
+    pass_ms = _milliseconds(_pass_after(optimizer, count), device)
+    return (
+        f"its pass with {means} takes {pass_ms:.1f} ms for {count / 1e6:.0f} M weights, "
+        f"and fused AdamW {adam_ms:.1f} ms"
+    )
+
+
+def _pass_after(optimizer: torch.optim.AdamW, count: int) -> Callable[[], None]:
+    (group,) = optimizer.param_groups
+    tensors = group["params"]
+    vector = Vector(tensors, {0: range(count)}, slice(0))
+    vector.common.zero_()
+    code = Code(_ONE_IN, [count])
+    buffer = torch.zeros(4, code.message_bytes, dtype=torch.uint8, device=vector.device)
+    messages = Messages(code, buffer, Slots([0, 2], [0, 1], 3), [0.5, 0.5])
+    origins = [_of_adam(tensor, optimizer.state[tensor], group) for tensor in tensors]
+    step = Step(tensors, origins, [0.999] * _TENSORS, coefficients_for(_ONE_IN, 1.2, 0.5))
+    chosen = FastestPass(vector)
+    chosen.advance(step, messages)
+    # Empty messages would be faster to add than real ones.
+    buffer[:3] = buffer[3]
+    return lambda: chosen.advance(step, messages)
+
+
+def _milliseconds(work: Callable[[], object], device: torch.device) -> float:
+    """Return the shortest of a few times, since the first one allocates memory."""
+    times = []
+    for _ in range(_REPEATS):
+        begun = time.perf_counter()
+        work()
+        accelerator.Mark(device).wait()
+        times.append(time.perf_counter() - begun)
+    return 1e3 * min(times)
