@@ -216,6 +216,7 @@ def test_the_doctor_trains_over_every_route_and_with_the_defaults(gpus):
     assert found["machines"]["precision"] == "bf16" or not gpus.is_simulated
     assert "during backward" in runs["train"]["how"]
     assert runs["train with a restart"]["how"] == "from the copy in memory"
+    assert runs["trickle"]["difference"] < 1e-2 and "fused AdamW" in runs["trickle"]["how"]
     assert runs["a DDP script"]["difference"] < 1e-2
     tried = {route for route, found in routes.items() if found.get("resumes")}
     assert tried | {"nccl"} == routes.keys()

@@ -22,7 +22,9 @@ def test_every_route_for_cpus_is_right(mpi_cli):
     assert results == right | dict.fromkeys(("ipc", "nccl"), "not available")
     assert lines[-1] == "nothing is wrong"
     runs = dict(map(str.strip, line.split("|")[1:3]) for line in lines[-5:-2])
-    assert runs == dict.fromkeys(("train", "train with a restart", "a DDP script"), "right")
+    assert runs == dict.fromkeys(
+        ("trickle", "train", "train with a restart", "a DDP script"), "right"
+    )
     [report] = mpi_cli.folder.iterdir()
     assert "\n".join(lines) in report.read_text()
     assert "was killed by SIGKILL; the run went on from step 1" in report.read_text()

@@ -71,6 +71,8 @@ class Reducer:
     def _follow(self, ddp: Any, session: Session) -> None:
         self._steps = Steps(session)
         session.entry_point = self._steps
+        if not session.rule.exchanges_gradients:
+            internals_ddp.stop_splitting_graphs(ddp)
         if session.rule.exchanges_weights:
             internals_ddp.stop_broadcasting_buffers(ddp)
             if internals_ddp.broadcasts_buffers(ddp):

@@ -61,6 +61,10 @@ def open_rule(
     comm = groups.workers
     device_types = comm.allgather_object(device.type, "the devices of the models")
     is_mixed = len(set(device_types)) > 1
+    across_hosts = getattr(spec.options, "outer", spec).type
+    if how.is_auto and is_gpu(device) and not across_hosts._uses_route:
+        # NCCL would take time and memory to start, and may hang between distant hosts.
+        how = ExchangeSpec("asa")
     exchange = open_exchange(how, comm, device, is_mixed=is_mixed)
     recorder = recorder_for(device)
     rule: Rule = spec.type(spec.options, comm, exchange, recorder, groups=groups, **options)

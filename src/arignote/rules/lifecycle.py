@@ -79,6 +79,8 @@ class Lifecycle:
     _agrees_in_rounds: bool = False
     """Whether the rule calls `_agree_on_replaced` in its rounds. If not, the workers need an
     all-reduce in every step to learn whether one of them has replaced weights."""
+    _uses_route: bool = True
+    """Whether the rule sends weights or gradients through its exchange."""
     _edits_in_place: bool = False
     """Whether the rule's steps use `replica._tensors` instead of `replica.parameters`."""
 

@@ -56,7 +56,7 @@ class _Remains(Replica):
 
     def __init__(self, replica: ModuleReplica) -> None:
         self.parameters = ()
-        if replica.flat_weights is not None and not replica.in_place:
+        if replica.flat_weights is not None and not replica._is_in_place:
             self.parameters = replica.flat_weights.vectors
         self.shapes = replica.shapes
 

@@ -3,7 +3,7 @@
 Tensors stay in host memory, but claim to be on a device (`tensors`). Their operations are queued on
 streams, and only run when something waits for them (`streams`). So code that mixes devices fails as
 it does on a GPU, and code that lacks a wait computes wrong values. `runtime` stands for
-`torch.cuda`, and `nccl` for torch's NCCL backend.
+`torch.cuda`, `nccl` for torch's NCCL backend, and `kernels` for Triton's launches.
 
 It shows neither speed nor a limit of memory, and it knows nothing of cuDNN, the driver or a real
 NCCL. With ARIGNOTE_SIMULATED_GPU_SKIP_WAITS=1, a stream does not wait for another one.
@@ -19,8 +19,9 @@ __all__ = ["counts", "install", "machine"]
 
 def install() -> None:
     """Call it before anything imports Arignote's routes; there is no way back."""
-    from simulated_gpu import nccl, runtime, tensors
+    from simulated_gpu import kernels, nccl, runtime, tensors
 
     tensors.install()
     runtime.install()
     nccl.install()
+    kernels.install()

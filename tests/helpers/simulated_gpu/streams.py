@@ -60,6 +60,11 @@ def plain():
         yield
 
 
+def _count_wait():
+    counts["waits"] += 1
+    counts["waits of the main thread"] += threading.current_thread() is threading.main_thread()
+
+
 def index_of(device=None):
     if not isinstance(device, int | None) and torch.device(device).type != "cuda":
         raise ValueError(f"Expected a cuda device, but got: {device}")
@@ -101,7 +106,7 @@ class Stream:
                 self._running.release()
 
     def synchronize(self):
-        counts["waits"] += 1
+        _count_wait()
         self.run()
 
     def follow(self, other, until=None):
@@ -172,7 +177,7 @@ class Event:
         return self.stream.finished >= self.position
 
     def synchronize(self):
-        counts["waits"] += 1
+        _count_wait()
         self.stream.run(self.position)
 
     def elapsed_time(self, later):

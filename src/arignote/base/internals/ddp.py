@@ -11,6 +11,7 @@ import inspect
 import sys
 import weakref
 from collections.abc import Callable
+from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import Any, NamedTuple, Protocol
 
@@ -305,6 +306,11 @@ def patch_of_optimizers(created: Callable[[Any], None]) -> Patch:
 def broadcasts_buffers(ddp: Any) -> bool:
     """Return whether DDP's forward pass is meant to give all workers worker 0's buffers."""
     return bool(vars(ddp).get("forward_sync_buffers", vars(ddp).get("broadcast_buffers")))
+
+
+def stop_splitting_graphs(ddp: Any) -> None:
+    """Hide `ddp` from `torch.compile`, which would cut the model at each bucket of gradients."""
+    ddp._inside_ddp_forward = nullcontext
 
 
 def stop_broadcasting_buffers(ddp: Any) -> None:

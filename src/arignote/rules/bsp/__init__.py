@@ -126,7 +126,9 @@ class BSP(Rule):
         if self.comm.size == 1:
             return Replicated(self, replica, options)
         one_host = self.comm.host_count == 1
-        vectors = [*replica.gradients, *replica.parameters]
+        vectors = list(replica.gradients)
+        if not replica._is_in_place:
+            vectors += replica.parameters
         why_not = self.exchange.reason_not_to_shard(vectors) or replica.reason_not_to_shard()
         # A GPU updates all weights quickly, so there it is better to overlap the exchange.
         by_itself = one_host and not options.required and not self.exchange.is_on_gpus

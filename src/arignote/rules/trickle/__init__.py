@@ -107,6 +107,7 @@ class Trickle(Lockstep):
     options: TrickleOptions
     averages = False
     _agrees_in_rounds = True
+    _uses_route = False
     _edits_in_place = True
     _distorts_edits = False
     _has_advised = False

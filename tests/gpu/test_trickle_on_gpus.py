@@ -1,0 +1,31 @@
+"""A DDP script under trickle has the losses on GPUs that it has on CPUs."""
+
+import pytest
+
+SLOW = pytest.mark.slow
+
+
+@pytest.mark.parametrize(
+    ("rule", "workers", "hosts", "has_triton"),
+    [
+        pytest.param("trickle:one_in=3,delay=2", 2, "", False),
+        pytest.param("trickle:one_in=3,delay=1", 2, "", True, marks=SLOW),
+        pytest.param("bsp/trickle:one_in=3,delay=2,slices=on", 3, "aab", True, marks=SLOW),
+    ],
+)
+def test_the_losses_are_those_of_cpus_also_after_a_resume(gpus, rule, workers, hosts, has_triton):
+    if gpus.count < workers:
+        pytest.skip(f"this needs {workers} GPUs")
+    is_interpreted = has_triton and gpus.is_simulated
+    variables = {"HOSTS": hosts, "TRITON_INTERPRET": str(int(is_interpreted))}
+    found = gpus.job(workers, "trickle.py", options=("--rule", rule), **variables)
+    wanted = found["cpus"]["losses"]
+    assert wanted[-1] < 0.3 * wanted[0]
+    assert found["gpus"]["losses"] == pytest.approx(wanted, rel=1e-3)
+    assert ("kernels" in found["gpus"]) == is_interpreted
+    if hosts:
+        return
+    assert found["mixed"]["losses"] == pytest.approx(wanted, rel=1e-3)
+    assert found["nccl groups"] == 0
+    # Torch's operations also read the counters of the fused optimizer.
+    assert found["gpus"].get("waits of the main thread", 0) <= (1 if has_triton else 2)

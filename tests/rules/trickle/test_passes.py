@@ -1,0 +1,92 @@
+"""All passes make the same step, and give the common weights the same bits."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+from drawn_steps import drawn_steps
+
+from arignote.rules.trickle.passes import fastest, tables, with_torch
+from arignote.rules.trickle.passes.base import Vector
+from arignote.rules.trickle.passes.check import difference
+from arignote.rules.trickle.passes.with_numba import NumbaPass
+from arignote.rules.trickle.passes.with_torch import TorchPass
+
+TESTS = Path(__file__).parents[2]
+TRITON = Path(sys.prefix, "triton")
+
+
+@pytest.mark.parametrize("chunk", [200, 1 << 20])
+def test_numba_agrees_with_torch(chunk, monkeypatch):
+    monkeypatch.setattr(with_torch, "_CPU_CHUNK_ELEMENTS", chunk)
+    for example in drawn_steps(18, [torch.float32]):
+        assert not difference(example.run(NumbaPass), example.run(TorchPass)), example
+
+
+def test_compiled_code_gets_only_tensors_that_a_table_describes():
+    matrix = torch.zeros(4, 6)
+    vector = Vector([matrix], {0: range(24)}, slice(0))
+    assert tables.can_address(vector, [matrix]) and tables.can_address(vector, [matrix.t()])
+    for other in (matrix.half(), matrix[:3], torch.zeros(4, 12)[:, ::2], matrix[0].expand(4, 6)):
+        assert not tables.can_address(vector, [other])
+
+
+class OneBitOff(TorchPass):
+    def advance(self, step, messages):
+        super().advance(step, messages)
+        self.vector.common.view(torch.int32)[5] += 1
+
+
+def missing(vector):
+    raise ImportError("No module named 'triton'")
+
+
+@pytest.mark.parametrize(
+    ("build", "reason"),
+    [(TorchPass, ""), (OneBitOff, "its common weights differ"), (missing, "No module named")],
+)
+def test_a_kernel_that_is_missing_or_wrong_gets_one_line(build, reason, monkeypatch, caplog):
+    monkeypatch.setattr(fastest, "_with_triton", build)
+    assert fastest.has_kernel.__wrapped__(torch.float32, torch.device("cpu")) == (not reason)
+    assert len(caplog.text.splitlines()) == bool(reason) and reason in caplog.text
+
+
+@pytest.mark.skipif(not TRITON.joinpath("triton").is_dir(), reason="`make setup` adds it on Linux")
+@pytest.mark.parametrize(
+    "check",
+    [
+        "agrees",
+        *(
+            pytest.param(check, marks=pytest.mark.slow)
+            for check in (
+                "agrees 27",
+                "far_offsets",
+                "needs_every_line",
+                "compiles cuda 75 32",
+                "compiles cuda 89 32",
+                "compiles hip 'gfx942' 64",
+            )
+        ),
+    ],
+)
+def test_the_triton_kernel(check, tmp_path):
+    variables = {
+        "PYTHONPATH": os.pathsep.join([str(TRITON), str(TESTS / "helpers")]),
+        "TRITON_INTERPRET": str(int(not check.startswith("compiles"))),
+        "TRITON_CACHE_DIR": str(tmp_path),
+    }
+    command = [sys.executable, TESTS / "worker_checks" / "trickle_kernels.py", *check.split()]
+    done = subprocess.run(
+        command,
+        cwd=tmp_path,
+        env=os.environ | variables,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr[-3000:]
