@@ -1,4 +1,4 @@
-"""The peak of the memory that trickle adds, from its start over a loaded checkpoint to its steps."""
+"""The peak of the memory that trickle adds, at its start, at a load and in its steps."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from arignote.recorder.phases import Recorder
 from arignote.rules import bulk
 from arignote.rules.trickle.passes import with_torch
 
-TENSORS, LENGTH = 16, 1 << 16
+TENSORS, LENGTH = 32, 1 << 16
 
 
 class Peak(TorchDispatchMode):
