@@ -126,21 +126,11 @@ def _read(row: Table, column: int, start: int, room: _Values) -> Any:
 
 
 @jit
-def _write_origin(
-    row: Table, numbers: _Values, start: int, weights: _Values, origin: _Values, room: _Values
-) -> None:
-    """Write the origin of `weights`, which are the elements of a row's tensor from `start` on."""
-    first = _read(row, np.int64(tables.FIRST), start, room[0, : len(weights)])
-    second = _read(row, np.int64(tables.SECOND), start, room[1, : len(weights)])
-    a = numbers[tables.A]
-    b = numbers[tables.B]
-    c = numbers[tables.C]
-    if row[tables.IS_ADAM]:
-        for i in range(len(weights)):
-            origin[i] = weights[i] + a * first[i] / (np.sqrt(second[i]) + b)
-    else:
-        for i in range(len(weights)):
-            origin[i] = c * weights[i] + (a * first[i] + b * second[i])
+def _origin(weight: Any, first: Any, second: Any, a: Any, b: Any, c: Any, is_adam: int) -> Any:
+    """Compute the formula in `origins.py` for one element."""
+    if is_adam:
+        return weight + a * first / (np.sqrt(second) + b)
+    return c * weight + (a * first + b * second)
 
 
 @jit
@@ -152,12 +142,13 @@ def _sample(addresses: Table, probes: Table, found: _Values) -> None:
 
 @jit
 def _sample_origins(addresses: Table, numbers: _Values, probes: Table, samples: _Values) -> None:
-    room = np.empty((2, 1), samples.dtype)
+    room = np.empty(1, samples.dtype)
     for i in range(samples.shape[1]):
-        tensor = probes[0, i]
-        weights = samples[NEW, i : i + 1]
-        origin = samples[ORIGIN, i : i + 1]
-        _write_origin(addresses[tensor], numbers[tensor], probes[1, i], weights, origin, room)
+        row = addresses[probes[0, i]]
+        first = _read(row, np.int64(tables.FIRST), probes[1, i], room)[0]
+        second = _read(row, np.int64(tables.SECOND), probes[1, i], room)[0]
+        a, b, c = numbers[probes[0, i], : tables.C + 1]
+        samples[ORIGIN, i] = _origin(samples[NEW, i], first, second, a, b, c, row[tables.IS_ADAM])
 
 
 @jit
@@ -171,12 +162,15 @@ def _begin_piece(
     room: _Values,
 ) -> None:
     """Let z decay, and write d and origin - z, for the part of a tensor that is in one block."""
-    weights = _read(row, np.int64(tables.WEIGHTS), start, room[2, : len(step)])
-    _write_origin(row, numbers, start, weights, residual, room)
+    weights = _read(row, np.int64(tables.WEIGHTS), start, room[0, : len(step)])
+    first = _read(row, np.int64(tables.FIRST), start, room[1, : len(step)])
+    second = _read(row, np.int64(tables.SECOND), start, room[2, : len(step)])
+    a, b, c = numbers[: tables.C + 1]
+    is_adam = row[tables.IS_ADAM]
     kept = numbers[tables.KEPT]
     for i in range(len(step)):
         value = weights[i]
-        origin = residual[i]
+        origin = _origin(value, first[i], second[i], a, b, c, is_adam)
         if not np.isfinite(origin):
             origin = value
         decayed = common[i] * kept
