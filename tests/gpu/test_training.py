@@ -23,6 +23,7 @@ QUICK = {
     "recurrent, by default": {"run.model": "RecurrentWithDropout", "train.steps": 4, **WITH_BF16},
     "pooled": {"run.model": "Pooled", "train.steps": 4},
     "two levels": {"run.rule": "bsp/streaming-diloco:period=4,fragments=2"},
+    "trickle": {"run.rule": "trickle:one_in=3,delay=2"},
     "numpy": {"run.model": "InNumPy", "run.rule": "local-sgd:period=2"},
     "one worker on a CPU": {"launch.devices": ["cuda", "cpu"]},
     "nccl fails": {"machine": {"nccl_error": NCCL_ERROR}},
@@ -40,6 +41,8 @@ SLOW = {
     **{rule: {"run.rule": f"{rule}:period=2"} for rule in PERIODIC},
     **{rule: {"run.rule": rule} for rule in ("asgd", "gosgd", "adpsgd", "bsp:delay=1")},
     "streaming-diloco": {"run.rule": "streaming-diloco:period=4,fragments=2,delay=1"},
+    "trickle with slices": {"run.rule": "trickle:one_in=3,delay=2,slices=on"},
+    "trickle, recurrent": {"run.rule": "trickle:one_in=3,delay=1", "run.model": "Recurrent"},
     "weights": {"run.rule": "bsp:scheme=weights", "run.model": "Normalized"},
     **{
         f"through the host: {way}": {"run.exchange": way}

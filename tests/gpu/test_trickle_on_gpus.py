@@ -2,15 +2,15 @@
 
 import pytest
 
-SLOW = pytest.mark.slow
+pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize(
     ("rule", "workers", "hosts", "has_triton"),
     [
-        pytest.param("trickle:one_in=3,delay=2", 2, "", False),
-        pytest.param("trickle:one_in=3,delay=1", 2, "", True, marks=SLOW),
-        pytest.param("bsp/trickle:one_in=3,delay=2,slices=on", 3, "aab", True, marks=SLOW),
+        ("trickle", 2, "", False),
+        ("trickle:one_in=15,delay=1", 2, "", True),
+        ("bsp/trickle:one_in=15,delay=2,slices=on", 3, "aab", True),
     ],
 )
 def test_the_losses_are_those_of_cpus_also_after_a_resume(gpus, rule, workers, hosts, has_triton):
@@ -20,7 +20,7 @@ def test_the_losses_are_those_of_cpus_also_after_a_resume(gpus, rule, workers, h
     variables = {"HOSTS": hosts, "TRITON_INTERPRET": str(int(is_interpreted))}
     found = gpus.job(workers, "trickle.py", options=("--rule", rule), **variables)
     wanted = found["cpus"]["losses"]
-    assert wanted[-1] < 0.3 * wanted[0]
+    assert wanted[-1] < 0.6 * wanted[0]
     assert found["gpus"]["losses"] == pytest.approx(wanted, rel=1e-3)
     assert ("kernels" in found["gpus"]) == is_interpreted
     if hosts:

@@ -33,6 +33,8 @@ def agrees(count="9"):
     for example in drawn_steps(int(count), DTYPES):
         fault = difference(example.run(TritonPass), example.run(FastestPass))
         assert not fault, f"{example}: {fault}"
+        if example.seed % 9 in (0, 1):
+            assert not difference(example.reduce(with_triton.reduce), example.reduce(None)), example
 
 
 def far_offsets():
@@ -70,13 +72,17 @@ def compiles(backend, architecture, warp_size):
         # NVIDIA's assembler may fuse only products that name no rounding.
         assert not re.search(r"\bmul\.f32", stages.get("ptx", ""))
 
+    def reduce_to_nothing(remainder, bounds, scales, codes, *rest):
+        with_triton.reduce(remainder, bounds, scales.clone(), codes.clone(), *rest)
+
     with_triton.launch = compile_only
     for dtype in DTYPES:
         for height in (15, 361):
             Example(dtype, height).run(TritonPass)
-    assert len(binaries) == 4 * len(DTYPES)
+            Example(dtype, height).reduce(reduce_to_nothing)
+    assert len(binaries) == 4 * len(DTYPES) + 2
     Example(torch.float32, 1, [(4096,)], shares=[1.0], delay=16).run(TritonPass)
-    assert len(binaries) == 4 * len(DTYPES), "another amount has compiled another kernel"
+    assert len(binaries) == 4 * len(DTYPES) + 2, "another amount has compiled another kernel"
 
 
 def needs_every_line():
@@ -96,7 +102,8 @@ def needs_every_line():
         except (AssertionError, triton.TritonError):
             continue
         survivors.append(ast.unparse(statement))
-    assert not survivors, survivors
+    # The interpreter has only one thread.
+    assert survivors == ["tl.debug_barrier()"], survivors
 
 
 def _updates(module):

@@ -11,7 +11,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from common import report, simulation
 
-STEPS = 8
+STEPS = 9
 GPU = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
 CPU = torch.device("cpu")
 torch.cuda.set_device(GPU)
@@ -27,6 +27,18 @@ if hosts := os.environ.get("HOSTS"):
         original(rule, replica)
 
     two_level.TwoLevel.start = start
+else:
+    from arignote.rules.trickle import amount, choice
+
+    # An amount that is left open must not depend on timing here. It changes once.
+    def follow(chooser, timing, step):
+        if step == 6 and chooser.follows_link:
+            chooser.amount = amount.Amount(2, 1)
+            return chooser.amount
+        return None
+
+    amount.choose = lambda *_, **__: amount.Amount(3, 2)
+    choice.Choice.follow = follow
 dist.init_process_group("nccl")
 RANK = dist.get_rank()
 

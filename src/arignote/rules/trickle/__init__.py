@@ -49,13 +49,16 @@ import math
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from pydantic import Field
 
+from arignote.base.accelerator import DeviceClock, is_gpu
 from arignote.base.errors import UserError
 from arignote.base.lazy import torch
 from arignote.base.log import logger
+from arignote.recorder.phases import Clock, HostClock
 from arignote.rules import replaced
 from arignote.rules.base import RuleOptions, StepInput, StepResult
 from arignote.rules.consensus import restored
@@ -141,6 +144,9 @@ class Trickle(Lockstep):
         self._transport.batch_sizes = self._batch_sizes
         self.exchange.announcement = {}
         self._weights = Weights(replica, self._transport)
+        self._step_clock: Clock = HostClock(self._clock)
+        if is_gpu(self._transport.device):
+            self._step_clock = DeviceClock(self._transport.device)
         self._consensus_weights: Sequence[torch.Tensor] = ()
         """The replica's weights within `consensus`, and empty outside of it."""
         self._is_step_prepared = False
@@ -170,7 +176,7 @@ class Trickle(Lockstep):
         )
         self._stretch = 1.0
         self._step_ended = -math.inf
-        self._wait_ended = -math.inf
+        self._wait_ended: Any = None
         self._weights.allocate_messages(_TRIAL)
 
     def _use_amount(self, chosen: Amount) -> None:
@@ -214,11 +220,9 @@ class Trickle(Lockstep):
             return self._step_without_messages(replica, step_input)
         if self._choice.amount is None:
             return self._trial_step(replica, step_input)
-        if self._choice.follows_link:
-            self._weights.wait_for_devices()
-        step_seconds = self._clock() - self._wait_ended
+        computing = self._wait_ended, self._step_clock.now()
         is_due, stop = self._receive(replica, self._choice.amount)
-        self._wait_ended = self._clock()
+        self._wait_ended = self._step_clock.now()
         # Until messages arrive, nothing says that the workers disagree.
         measured = 1.0
         if is_due:
@@ -237,9 +241,16 @@ class Trickle(Lockstep):
         else:
             stop = self._receive_all()
             gather = self._advance_to(chosen, replica, coefficients)
-        transport.write_timing(gather, step_seconds)
+        transport.background.run(partial(self._write_timing, gather, *computing))
         self._send(gather, step_input.stop)
         return dataclasses.replace(step_input.alone(), stop=stop)
+
+    def _write_timing(self, gather: AllGather, begun: Any, ended: Any) -> None:
+        """Tell the others how long the step has computed; a GPU has ended it by now."""
+        seconds = None
+        if begun is not None:
+            seconds = self._step_clock.seconds(begun, ended, wait=False)
+        self._transport.write_timing(gather, math.inf if seconds is None else seconds)
 
     def _receive_all(self) -> bool:
         """Wait for all messages in flight, which ends a backlog; return whether to stop."""
@@ -257,12 +268,14 @@ class Trickle(Lockstep):
         # Only the first pass finds a step d. What a pass encodes stays in the residual, unless it
         # is sent.
         first = self._advance(replica, coefficients, is_due=True)
+        transport.background.wait()
         samples = transport.samples(first)[transport.sender].clone()
         while transport.in_flight:
             self._advance(replica, coefficients, is_due=True)
         self._use_amount(chosen)
         without_step = coefficients_for(chosen.one_in, stretch=1.0, disagreement=0.0)
         gather = self._advance(replica, without_step, is_due=False)
+        transport.background.wait()
         transport.samples(gather)[transport.sender] = samples
         return gather
 
@@ -365,6 +378,7 @@ class Trickle(Lockstep):
         self._synchronize()
         self._is_finished = True
         super().finish(replica)
+        self._transport.background.close()
         self._transport.gathers.close()
 
     def deliver(self) -> None:

@@ -113,6 +113,14 @@ class Code:
         codes = message.view(self.dtype)[codes_at + first * COLUMNS : codes_at + stop * COLUMNS]
         return scales, codes.view(-1, COLUMNS)
 
+    def bytes_of(self, number: int, length: int) -> list[slice]:
+        """Return where a message has the scales and the codes of a vector of this length."""
+        blocks = divide_up(length, self._block_elements)
+        scales_at, codes_at = self.starts[number]
+        size = self.dtype.itemsize
+        scales = slice(scales_at * _SCALE_BYTES, (scales_at + blocks) * _SCALE_BYTES)
+        return [scales, slice(codes_at * size, (codes_at + blocks * COLUMNS) * size)]
+
     def decode(self, codes: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         """Return the index and the multiple that each code of shape (..., blocks, 64) sends."""
         device = codes.device

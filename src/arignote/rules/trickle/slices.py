@@ -12,13 +12,14 @@ So n senders each send 2 (n - 1) / n messages instead of n - 1. If all q_j are e
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import numpy.typing as npt
 
+from arignote.base.accelerator import SideStream
 from arignote.base.jit import Floats, jit
 from arignote.base.lazy import torch
 from arignote.rules.trickle.code import COLUMNS, Code, _add, _encode_block
@@ -55,19 +56,38 @@ class Slices:
         self._bounds = bounds[own.start : own.stop + 1] - self._first
         """Where each own block begins in the remainder, and where the last one ends."""
         self.remainder = torch.zeros(int(self._bounds[-1]), dtype=torch.float32, device="cpu")
+        self._on_gpu: tuple[Callable[..., None], torch.device, SideStream] | None = None
+
+    def use_kernel(self, kernel: Callable[..., None], device: torch.device) -> None:
+        """Let `reduce` move the remainder to a GPU; the rarer methods move it back."""
+        self._on_gpu = kernel, device, SideStream(device)
 
     def of(self, slot: torch.Tensor, owner: int) -> list[torch.Tensor]:
         """Return views of the bytes that hold the scales and the codes of a sender's slice."""
+        return [part.view(torch.uint8) for part in self._parts(slot, owner)]
+
+    def _parts(self, slots: torch.Tensor, owner: int) -> tuple[torch.Tensor, torch.Tensor]:
         blocks = self._blocks[owner]
         scales_at, codes_at = self._code.starts[0]
-        scales = slot.view(torch.float32)[scales_at:][blocks.start : blocks.stop]
-        codes = slot.view(self._code.dtype)[codes_at:]
-        codes = codes[blocks.start * COLUMNS : blocks.stop * COLUMNS]
-        return [scales.view(torch.uint8), codes.view(torch.uint8)]
+        scales = slice(scales_at + blocks.start, scales_at + blocks.stop)
+        codes = slice(codes_at + blocks.start * COLUMNS, codes_at + blocks.stop * COLUMNS)
+        return slots.view(torch.float32)[..., scales], slots.view(self._code.dtype)[..., codes]
 
     def reduce(self, slots: torch.Tensor, shares: Sequence[float]) -> None:
         """Write the own slice of p into the last slot; the others have the senders' messages."""
-        self._add_and_encode(slots, shares)
+        if self._on_gpu is None or not len(self.remainder):
+            self._add_and_encode(slots, shares)
+            return
+        kernel, device, stream = self._on_gpu
+        scales, codes = self._parts(slots, self._comm.rank)
+        # On the stream that trains, the second hop would have to wait for the backward pass.
+        with stream.inside():
+            self.remainder = self.remainder.to(device)
+            kernel(self.remainder, self._bounds, scales, codes, shares, self._code.levels)
+
+    def _on_host(self) -> torch.Tensor:
+        self.remainder = self.remainder.cpu()
+        return self.remainder
 
     def undo(self, slots: torch.Tensor, shares: Sequence[float]) -> None:
         """Take back what `reduce` has done to the remainder, because the messages are dropped."""
@@ -78,7 +98,7 @@ class Slices:
         first_block = self._blocks[self._comm.rank].start
         scales_at, codes_at = code.starts[0]
         _owners_pass(
-            self.remainder.numpy(),
+            self._on_host().numpy(),
             self._bounds,
             slots.view(torch.float32).numpy(),
             slots.view(code.dtype).numpy(),
@@ -91,7 +111,7 @@ class Slices:
 
     def part(self, start: int, stop: int) -> torch.Tensor:
         """Return a view of the remainder of these elements, as far as this sender owns them."""
-        return _between(self.remainder, self._first, start, stop)
+        return _between(self._on_host(), self._first, start, stop)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the remainder, and the element with which it begins."""

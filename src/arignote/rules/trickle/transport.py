@@ -13,15 +13,19 @@ uses the network, and broadcasts what it receives.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from functools import partial
+from typing import Any, NamedTuple
 
 import numpy as np
 
+from arignote.base import accelerator
 from arignote.base.errors import UserError
 from arignote.base.lazy import torch
 from arignote.comm.base import Communicator
 from arignote.comm.gathers import Gather, Gathers
+from arignote.rules.trickle.background import Background
 from arignote.rules.trickle.follower import Timing
 from arignote.rules.trickle.slices import MEANS_TAG, Slices
 
@@ -54,6 +58,7 @@ class AllGather:
     """The row of `Transport.buffer` for the first sender. The others follow it."""
     parts: list[Gather] = field(default_factory=list)
     """The headers travel apart from the rest, because a sender that leaves sends no more."""
+    is_reduced: bool = False
     means: Gather | None = None
     """With slices, the second hop, once it has been started."""
     has_arrived: bool = False
@@ -87,6 +92,10 @@ class Transport:
         """The all-gathers that the common weights lack, oldest first. Some may have arrived."""
         self.buffer = torch.zeros(0, 0, dtype=torch.uint8, device="cpu")
         """A ring buffer with one message in each row, which is called its slot."""
+        self.device = self.buffer.device
+        """Where the messages are computed."""
+        self.background = Background()
+        """It starts all transfers. A step waits for the jobs of the one before, at its beginning."""
         self.is_sliced = False
         self.slices: Slices | None = None
         """With slices, those of the current code, on the workers that use the network."""
@@ -102,6 +111,12 @@ class Transport:
         shares: list[float] = (sizes / sizes.sum()).tolist()
         return shares
 
+    def use_gpu(self, device: torch.device) -> None:
+        """Pin the buffer, and wait for the messages of this GPU in a thread, if MPI allows one."""
+        self.device = device
+        if self.gathers.comm.thread_multiple:
+            self.background.start(device)
+
     def reserve(self, steps: int, encoded_bytes: int, tensors: int, *, is_timed: bool) -> None:
         """Forget the all-gathers, which must have arrived, and make room for so many steps.
 
@@ -115,7 +130,9 @@ class Transport:
         self._is_timed = is_timed and self._comm.host_count > 1
         self._transfer_seconds = 0.0
         slot_bytes = TIMING_BYTES + encoded_bytes + RATE_BYTES * tensors
-        self.buffer = self.buffer.new_zeros(steps * self._slots_per_step, slot_bytes)
+        size = steps * self._slots_per_step * slot_bytes
+        memory = accelerator.host_memory(size, torch.uint8, self.device)
+        self.buffer = memory.zero_().view(-1, slot_bytes)
 
     @property
     def _slots_per_step(self) -> int:
@@ -195,15 +212,18 @@ class Transport:
         self.gathers.comm.timeout_name = self._comm.timeout_name
         first_byte = 0 if self._is_timed else TIMING_BYTES
         headers = self.slots(gather)[:, first_byte : TIMING_BYTES + HEADER_BYTES]
-        gather.parts = [self.gathers.start(headers, is_timed=self._is_timed)]
+        self._start_part(gather, self.gathers.start, headers)
         sent_bytes = (self.senders - 1) * headers.shape[1]
         if flags.leaving:
             return sent_bytes
         if self.slices is not None:
             return sent_bytes + self._scatter(gather, self.slices)
         bodies = messages[:, HEADER_BYTES:]
-        gather.parts.append(self.gathers.start(bodies, is_timed=self._is_timed))
+        self._start_part(gather, self.gathers.start, bodies)
         return sent_bytes + (self.senders - 1) * bodies.shape[1]
+
+    def _start_part(self, gather: AllGather, start: Callable[..., Gather], *vectors: Any) -> None:
+        self.background.run(lambda: gather.parts.append(start(*vectors, is_timed=self._is_timed)))
 
     def _scatter(self, gather: AllGather, slices: Slices) -> int:
         """Send each slice to its owner; return the bytes that this worker sends in both hops."""
@@ -213,14 +233,13 @@ class Transport:
         senders = range(self.senders)
         outgoing = [[*slices.of(slots[own], other), rates[own]] for other in senders]
         incoming = [[*slices.of(slots[other], own), rates[other]] for other in senders]
-        started = self.gathers.start_all_to_all(outgoing, incoming, is_timed=self._is_timed)
-        gather.parts.append(started)
+        self._start_part(gather, self.gathers.start_all_to_all, outgoing, incoming)
         mean = slices.of(slots[own], own)
         return sum(len(part) for q in senders if q != own for part in outgoing[q] + mean)
 
     def reduce(self, gather: AllGather, what: str) -> None:
         """Wait for the first hop. With slices, average the own one, and start the second hop."""
-        if gather.has_arrived or gather.means is not None or not self.uses_network:
+        if gather.has_arrived or gather.is_reduced or not self.uses_network:
             return
         headers, *bodies = gather.parts
         self.gathers.wait(headers, what)
@@ -231,9 +250,13 @@ class Transport:
         if self.slices is None:
             return
         self._transfer_seconds *= 2  # The second hop has as many bytes.
+        gather.is_reduced = True
+        self.background.run(partial(self._send_mean, gather, self.slices))
+
+    def _send_mean(self, gather: AllGather, slices: Slices) -> None:
         slots = self._slots_with_mean(gather)
-        self.slices.reduce(slots, self.shares)
-        means = [self.slices.of(slots[-1], owner) for owner in range(self.senders)]
+        slices.reduce(slots, self.shares)
+        means = [slices.of(slots[-1], owner) for owner in range(self.senders)]
         own = [means[self.sender]] * self.senders
         gather.means = self.gathers.start_all_to_all(own, means, tag=MEANS_TAG)
 
@@ -258,6 +281,8 @@ class Transport:
             return
         messages = self.messages(gather)
         self.reduce(gather, what)
+        if gather.is_reduced and gather.means is None:
+            self.background.wait()
         if gather.means is not None:
             self.gathers.wait(gather.means, what)
         if self._host_comm is not None:
@@ -277,6 +302,7 @@ class Transport:
 
     def synchronize(self, what: str) -> None:
         """Wait for all all-gathers, and check that no sender has made more steps; collective."""
+        self.background.wait()
         self.send(self.next_gather(), Flags(leaving=True), what)
         self.wait_for_all(what)
         self.in_flight.pop()
@@ -291,11 +317,13 @@ class Transport:
 
     def deliver(self, what: str) -> None:
         """Wait for the transfers that were started, and start no other one."""
+        self.background.wait()
         for gather in self.in_flight:
             for part in filter(None, [*gather.parts, gather.means]):
                 self.gathers.wait(part, what)
 
     def wait_for_all(self, what: str) -> None:
         """Wait until all all-gathers have arrived; see `wait`."""
+        self.background.wait()
         for gather in self.in_flight:
             self.wait(gather, what)

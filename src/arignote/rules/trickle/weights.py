@@ -3,21 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
+from functools import partial
 from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
 
-from arignote.base import accelerator
+from arignote.base.accelerator import Mark, Reading, is_gpu
 from arignote.rules import replaced
 from arignote.rules.replaced import Part
 from arignote.rules.trickle import samples
 from arignote.rules.trickle.amount import Amount
 from arignote.rules.trickle.code import Code, Coefficients, Slots, divide_up
+from arignote.rules.trickle.mirror import Mirror
 from arignote.rules.trickle.origins import Origin, Origins
 from arignote.rules.trickle.passes.base import Messages, Step, Vector
-from arignote.rules.trickle.passes.fastest import FastestPass
+from arignote.rules.trickle.passes.fastest import FastestPass, has_reduce_kernel, reduce_with_triton
 from arignote.rules.trickle.slices import Slices
 from arignote.rules.trickle.transport import (
     HEADER_BYTES,
@@ -71,6 +73,9 @@ class Weights:
         self.common = [vector.common for vector in self._vectors]
         """z, in at least float32. A single sender does not need it."""
         self.adopt(replica)
+        self._on_gpus = [vector for vector in self._vectors if is_gpu(vector.device)]
+        if self._on_gpus:
+            transport.use_gpu(self._on_gpus[0].device)
 
     def _build_vectors(self, tensors: Sequence[torch.Tensor]) -> Iterator[Vector]:
         # An odd stride does not stay in one column of the usual matrices.
@@ -106,6 +111,8 @@ class Weights:
         self, sent: Amount, *, is_timed: bool = False, is_sliced: bool = False
     ) -> None:
         """Use another amount from now on, and forget the messages, which must have arrived."""
+        self._transport.background.wait()
+        self._mirrors: dict[torch.device, Mirror] = {}
         self._code = self._code_for(sent.one_in)
         self._transport.is_sliced = is_sliced
         self._transport.slices = self._new_slices()
@@ -122,6 +129,8 @@ class Weights:
         slices = Slices(self._code, self._lengths, transport.gathers.comm)
         if transport.slices is not None:
             slices.load_state_dict(transport.slices.state_dict())
+        if self._on_gpus and has_reduce_kernel(self._on_gpus[0].dtype, transport.device):
+            slices.use_kernel(reduce_with_triton, transport.device)
         return slices
 
     def _code_for(self, one_in: int) -> Code:
@@ -137,13 +146,14 @@ class Weights:
         return HEADER_BYTES + encoded_bytes + RATE_BYTES * len(self._tensors)
 
     def wait_for_devices(self) -> None:
-        """Wait until the GPUs have made the step, which the encoding would wait for anyway."""
-        for device in {vector.device for vector in self.common}:
-            if accelerator.is_gpu(device):
-                accelerator.wait_for_stream(device)
+        """Wait until the GPUs have made the step."""
+        for vector in self._on_gpus:
+            Mark(vector.device).wait()
 
     def prepare_step(self, replica: Replica) -> None:
         """Note what tells the optimizer's coming step from the script's changes."""
+        # The last step's message has left by now, unless the host is a whole step ahead of its GPU.
+        self._transport.background.wait()
         replica.free_copies()
         tensors = replica._tensors()
         self._origins.before_step(replica, tensors)
@@ -156,44 +166,78 @@ class Weights:
     ) -> AllGather:
         """Do the arithmetic of a step, and return the all-gather with the new message.
 
+        On a GPU, the message is complete only for later jobs of `Transport.background`.
+
         Args:
             held: the tensors whose weights must stay as they are.
         """
         transport = self._transport
+        if not self._has_step:
+            transport.background.wait()
         gather = transport.next_gather()
         slots = self._slots_for(gather, is_due=is_due)
+        kept = [1.0] * len(self._tensors)
+        shares: list[float] = []
+        if is_due:
+            oldest = transport.in_flight.popleft()
+            shares = list(transport.terms(oldest).values())
+            kept = self._kept_by_decay(oldest)
+        steps = self._steps(replica, kept, coefficients, held)
+        buffers = self._buffers_with(slots.arrived)
+        for one, step, buffer in zip(self._passes, steps, buffers, strict=True):
+            one.advance(step, Messages(self._code, buffer, slots, shares))
+        readings = [Reading(vector.samples) for vector in self._vectors if self._has_step]
+        copies = [mark for mirror in self._mirrors.values() for mark in mirror.download(slots.new)]
+        transport.background.run(partial(self._complete, gather, copies, readings))
+        self._has_step = False
+        return gather
+
+    def _steps(
+        self,
+        replica: Replica,
+        kept: list[float],
+        coefficients: Coefficients,
+        held: Collection[Part],
+    ) -> Iterator[Step]:
+        """Yield what the optimizer has left of each vector."""
         tensors = replica._tensors()
         origins = [Origin()] * len(tensors)
         if self._has_step:
             origins = self._origins.after_step(replica, tensors)
-        kept = [1.0] * len(tensors)
-        shares: list[float] = []
-        if is_due:
-            shares = list(transport.terms(transport.in_flight[0]).values())
-            kept = self._kept_by_decay(transport.in_flight[0])
-        for one, members in zip(self._passes, self._members, strict=True):
-            buffer = transport.buffer.to(one.vector.device)
-            numbers = [n for n, part in enumerate(self._tensors[members]) if part in held]
-            step = Step(tensors[members], origins[members], kept[members], coefficients, numbers)
-            one.advance(step, Messages(self._code, buffer, slots, shares))
-            if not buffer.is_cpu:
-                transport.buffer[slots.new] = buffer[slots.new]
-        self._describe_step(gather)
-        self._has_step = False
-        if is_due:
-            transport.in_flight.popleft()
-        return gather
+        for members in self._members:
+            numbers = [number for number, part in enumerate(self._tensors[members]) if part in held]
+            yield Step(tensors[members], origins[members], kept[members], coefficients, numbers)
 
-    def _describe_step(self, gather: AllGather) -> None:
-        """Write the rates of weight decay and some elements of d, and check the origins."""
+    def _buffers_with(self, arrived: Sequence[int]) -> list[torch.Tensor]:
+        """Return the messages on the device of each vector, including these new slots."""
+        host = self._transport.buffer
+        on_device = {host.device: host}
+        for device in {vector.device for vector in self._vectors} - {host.device}:
+            # A mirror is built this late so that it has the messages of a checkpoint too.
+            if device not in self._mirrors:
+                self._mirrors[device] = Mirror(host, device, self._bytes_written_on(device))
+            self._mirrors[device].upload(arrived)
+            on_device[device] = self._mirrors[device].buffer
+        return [on_device[vector.device] for vector in self._vectors]
+
+    def _bytes_written_on(self, device: torch.device) -> list[slice]:
+        written = []
+        for number, segment in enumerate(self.segments):
+            if self._vectors[segment.vector].device == device:
+                written += self._code.bytes_of(number, self._lengths[number])
+        return written
+
+    def _complete(self, gather: AllGather, copies: list[Mark], readings: list[Reading]) -> None:
+        """Wait for the message, add its rates and some elements of d, and check the origins."""
+        for copy in copies:
+            copy.wait()
         transport = self._transport
         rates = np.array(self._origins.decay_rates)
         transport.decay_rates(gather).numpy()[transport.sender] = rates
         header = transport.samples(gather)[transport.sender].zero_()
-        if not self._has_step:
-            return
-        for vector, members in zip(self._vectors, self._members, strict=True):
-            found = vector.samples.cpu().numpy()
+        # A pass without a step has no readings.
+        for reading, vector, members in zip(readings, self._vectors, self._members, strict=False):
+            found = reading.get().numpy()
             step = samples.true_step(vector, found, rates[members])
             if samples.contradict(vector, found, step):
                 self._origins.keeps_copies = True

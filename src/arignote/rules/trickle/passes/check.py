@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
@@ -9,13 +10,17 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from arignote.comm.serial import SerialCommunicator
 from arignote.rules.trickle.code import Code, Coefficients, Slots
 from arignote.rules.trickle.origins import Origin
 from arignote.rules.trickle.passes.base import Messages, Pass, Step, Vector
 from arignote.rules.trickle.passes.with_torch import TorchPass
+from arignote.rules.trickle.slices import Slices
 
 _CPU = torch.device("cpu")
 _COEFFICIENTS = Coefficients(stretch=1.3, residual_decay=0.2, overshoot=1.5)
+_HEIGHTS = 18, 130
+"""One for each size of a code."""
 Results = dict[str, Tensor]
 
 
@@ -80,6 +85,20 @@ class Example:
         )
         return _results(vector, tensors, messages)
 
+    def reduce(self, on_gpu: Callable[..., None] | None, device: torch.device = _CPU) -> Results:
+        """Make two steps of a slice's owner, with this kernel or else with Numba."""
+        self._random = np.random.default_rng(self.seed)
+        length = math.prod(self.shapes[0])
+        code, buffer, _, shares = self._messages({0: range(length)}, _CPU)
+        slices = Slices(code, [length], SerialCommunicator())
+        if on_gpu is not None:
+            slices.use_kernel(on_gpu, device)
+        for _ in range(2):
+            slices.reduce(buffer[self.delay :], shares)
+        sent = torch.zeros(length, dtype=torch.float32, device=_CPU)
+        code.add_(sent, 0, buffer[-1], 1.0)
+        return {"remainders": slices.part(0, length), "means": sent}
+
 
 def _results(vector: Vector, tensors: Sequence[Tensor], messages: Messages) -> Results:
     common = vector.common.cpu()
@@ -107,8 +126,18 @@ def difference(found: Results, wanted: Results) -> str:
 
 
 def fault_of(build: Callable[[Vector], Pass], dtype: torch.dtype, device: torch.device) -> str:
-    """Return how a pass differs from torch's operations on the CPU, for both sizes of a code."""
-    for example in (Example(dtype, height=18), Example(dtype, height=130)):
+    """Return how a pass differs from torch's operations on the CPU, or an empty string."""
+    for height in _HEIGHTS:
+        example = Example(dtype, height)
         if fault := difference(example.run(build, device), example.run(TorchPass)):
+            return fault
+    return ""
+
+
+def fault_of_reduce(kernel: Callable[..., None], device: torch.device) -> str:
+    """Return how a kernel for the owner of a slice differs from the CPU, or an empty string."""
+    for height in _HEIGHTS:
+        example = Example(torch.float32, height)
+        if fault := difference(example.reduce(kernel, device), example.reduce(None)):
             return fault
     return ""

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import cache
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -21,27 +22,41 @@ def _with_triton(vector: Vector) -> Pass:
     return TritonPass(vector)
 
 
+def reduce_with_triton(*arguments: Any) -> None:
+    """See `with_triton.reduce`, which is imported only now."""
+    from arignote.rules.trickle.passes.with_triton import reduce
+
+    reduce(*arguments)
+
+
 @cache
 def has_kernel(dtype: torch.dtype, device: torch.device) -> bool:
-    """Return whether the Triton kernel is right on a GPU; if it is not, say so once."""
-    fault = _fault_of_kernel(dtype, device)
-    if fault:
-        logger.warning(
-            f"trickle cannot use its Triton kernel on {device} ({fault}), so it uses torch's "
-            "operations, which need many more launches"
-        )
-    return not fault
+    """Return whether the kernel for the pass is right on a GPU; if it is not, say so once."""
+    instead = "torch's operations, which need many more launches"
+    return _is_right(lambda: check.fault_of(_with_triton, dtype, device), device, instead)
 
 
-def _fault_of_kernel(dtype: torch.dtype, device: torch.device) -> str:
-    if dtype == torch.float64:
-        return "the weights are float64"
+@cache
+def has_reduce_kernel(dtype: torch.dtype, device: torch.device) -> bool:
+    """Return the same for the kernel that averages a slice."""
+    if not has_kernel(dtype, device):
+        return False
+    instead = "the CPU to average its slice"
+    return _is_right(lambda: check.fault_of_reduce(reduce_with_triton, device), device, instead)
+
+
+def _is_right(find_fault: Callable[[], str], device: torch.device, instead: str) -> bool:
     try:
-        return check.fault_of(_with_triton, dtype, device)
+        fault = find_fault()
     except Exception as error:
         # Triton may be missing, lack a C compiler, or not know this GPU.
         last_line = str(error).strip().rpartition("\n")[2]
-        return f"{type(error).__name__}: {last_line}"
+        fault = f"{type(error).__name__}: {last_line}"
+    if fault:
+        logger.warning(
+            f"trickle cannot use its Triton kernel on {device} ({fault}), so it uses {instead}"
+        )
+    return not fault
 
 
 class FastestPass(Pass):

@@ -180,7 +180,7 @@ def _encode(
     levels: tl.tensor,
     overshoot: tl.tensor,
 ) -> Any:
-    """Write a block of a message; return the row and the value that each column sends."""
+    """Write a block of a message; return the row that each column sends, and what is left there."""
     key = tl.max(keys, 0)
     picked = tl.sum(tl.where(keys == key[None, :], largest, 0.0), 0)
     row = _MOST_HEIGHT - (key & _MOST_HEIGHT)
@@ -194,7 +194,7 @@ def _encode(
     squares = tl.maximum(tl.sum(multiple * multiple, 0), 1)
     fitted = tl.sum(multiple * tl.abs(picked), 0) / squares * overshoot
     tl.store(scale, fitted)
-    return tl.where(multiple > 0, row, 0), multiple * (1 - 2 * is_negative) * fitted
+    return row, picked - multiple * (1 - 2 * is_negative) * fitted
 
 
 @triton.jit
@@ -316,3 +316,43 @@ def advance(
                 tl.store(lower_bits + start + place, left, inside)
     new = tl.load(slots + own + arrived)
     _encode(keys, largest, _shifted(scale, new), _shifted(codes, new), levels, tl.load(factors + 2))
+
+
+@triton.jit(do_not_specialize=["blocks", "senders", "levels"])
+def reduce(
+    remainder: tl.tensor,
+    bounds: tl.tensor,
+    shares: tl.tensor,
+    all_scales: tl.tensor,
+    all_codes: tl.tensor,
+    mean_scales: tl.tensor,
+    mean_codes: tl.tensor,
+    blocks: tl.tensor,
+    senders: tl.tensor,
+    levels: tl.tensor,
+) -> None:
+    """Compute the formula in `slices.py` for one block; `all_scales` has a row for each sender."""
+    block = tl.program_id(0).to(tl.int64)
+    memory = remainder + tl.load(bounds + block)
+    length = (tl.load(bounds + block + 1) - tl.load(bounds + block)).to(tl.int32)
+    keys = tl.zeros((_ROWS, _COLUMNS), tl.int32)
+    largest = tl.zeros((_ROWS, _COLUMNS), tl.float32)
+    for first_row in range(0, (length + _COLUMNS - 1) // _COLUMNS, _ROWS):
+        rows = first_row + tl.arange(0, _ROWS)[:, None]
+        place = rows * _COLUMNS + tl.arange(0, _COLUMNS)[None, :]
+        values = tl.load(memory + place, place < length, 0.0)
+        for sender in range(senders):
+            at = sender * blocks + block
+            codes = all_codes + at * _COLUMNS
+            is_hit, added, _ = _decode(
+                all_scales + at, codes, 0, tl.load(shares + sender), rows, levels
+            )
+            values = tl.where(is_hit, values + added, values)
+        tl.store(memory + place, values, place < length)
+        keys, largest = _keep_largest(keys, largest, values, rows, place < length)
+    own_codes = mean_codes + block * _COLUMNS
+    row, left = _encode(keys, largest, mean_scales + block, own_codes, levels, 1.0)
+    # Other threads have stored these elements above.
+    tl.debug_barrier()
+    sent = row * _COLUMNS + tl.arange(0, _COLUMNS)
+    tl.store(memory + sent, left, sent < length)

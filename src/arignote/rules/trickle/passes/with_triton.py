@@ -30,6 +30,8 @@ class TritonPass(Pass):
 
     def __init__(self, vector: Vector) -> None:
         super().__init__(vector)
+        if vector.dtype not in _DTYPES:
+            raise NotImplementedError(f"the weights are {vector.dtype}")
         self._dtype = _DTYPES[vector.dtype]
         self._probes, self._bounds = upload(vector.device, vector.probes, vector.bounds)
 
@@ -80,6 +82,33 @@ class TritonPass(Pass):
         )
 
 
+def reduce(
+    remainder: Tensor,
+    bounds: tables.Table,
+    scales: Tensor,
+    codes: Tensor,
+    shares: Sequence[float],
+    levels: int,
+) -> None:
+    """Do what `Slices.reduce` does, on the device of `remainder`, and wait for the result.
+
+    Args:
+        scales: those of the slice in host memory, with a row for each sender and one for the mean.
+        codes: its codes, likewise.
+    """
+    factors = np.array(shares, np.float32)
+    inputs = upload(remainder.device, bounds, factors, scales[:-1].numpy(), codes[:-1].numpy())
+    sizes = [codes[-1].nbytes, scales[-1].nbytes]
+    mean = remainder.new_empty(sum(sizes), dtype=torch.uint8)
+    mean_codes, mean_scales = mean.split_with_sizes(sizes)
+    outputs = mean_scales.view(scales.dtype), mean_codes.view(codes.dtype)
+    blocks = len(bounds) - 1
+    launch(kernels.reduce, blocks, remainder, *inputs, *outputs, blocks, len(shares), levels)
+    mean_codes, mean_scales = accelerator.Reading(mean).get().split_with_sizes(sizes)
+    scales[-1] = mean_scales.view(scales.dtype)
+    codes[-1] = mean_codes.view(codes.dtype)
+
+
 def launch(kernel: Any, programs: int, *arguments: Any) -> None:
     """Queue a kernel on the device of its first argument."""
     if not (isinstance(kernel, triton.JITFunction) or arguments[0].is_cpu):
@@ -95,7 +124,7 @@ def upload(device: torch.device, *arrays: npt.NDArray[Any]) -> list[Tensor]:
     # Torch does not reuse pinned memory before a copy from it has ended.
     pinned = accelerator.host_memory(starts.pop(), torch.uint8, device)
     for start, array in zip(starts, arrays, strict=True):
-        pinned.numpy()[start : start + array.nbytes] = array.reshape(-1).view(np.uint8)
+        np.ndarray(array.shape, array.dtype, pinned.numpy(), start)[:] = array
     there = pinned.to(device, non_blocking=True)
     return [
         there[start : start + array.nbytes].view(getattr(torch, array.dtype.name))
