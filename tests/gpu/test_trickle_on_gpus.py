@@ -18,7 +18,9 @@ def test_the_losses_are_those_of_cpus_also_after_a_resume(gpus, rule, workers, h
         pytest.skip(f"this needs {workers} GPUs")
     is_interpreted = has_triton and gpus.is_simulated
     variables = {"HOSTS": hosts, "TRITON_INTERPRET": str(int(is_interpreted))}
-    found = gpus.job(workers, "trickle.py", options=("--rule", rule), **variables)
+    # Hosts that are only pretended must not share memory.
+    options = "--rule", rule, "--exchange", "asa" if hosts else "auto"
+    found = gpus.job(workers, "trickle.py", options=options, **variables)
     wanted = found["cpus"]["losses"]
     assert wanted[-1] < 0.6 * wanted[0]
     assert found["gpus"]["losses"] == pytest.approx(wanted, rel=1e-3)

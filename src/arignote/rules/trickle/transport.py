@@ -95,7 +95,7 @@ class Transport:
         self.device = self.buffer.device
         """Where the messages are computed."""
         self.background = Background()
-        """It starts all transfers. A step waits for the jobs of the one before, at its beginning."""
+        """It starts all transfers. Each step first waits for the jobs of the step before."""
         self.is_sliced = False
         self.slices: Slices | None = None
         """With slices, those of the current code, on the workers that use the network."""

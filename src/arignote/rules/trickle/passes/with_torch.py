@@ -31,6 +31,8 @@ from arignote.rules.trickle.passes.base import (
 
 _CHUNK_ELEMENTS = 1 << 23
 """A chunk has about so many elements, which bounds the temporary memory."""
+_MOST_CHUNKS = 64
+"""A large model has longer chunks, which bounds the calls."""
 _CPU_CHUNK_ELEMENTS = 1 << 18
 """On a CPU, calls are cheap, and a chunk should stay in the cache."""
 
@@ -129,20 +131,23 @@ class TorchPass(Pass):
 
     def _cut(self, code: Code) -> Iterator[_Chunk]:
         size = code.height * COLUMNS
-        most = _CPU_CHUNK_ELEMENTS if self.vector.common.is_cpu else _CHUNK_ELEMENTS
+        most = max(_CHUNK_ELEMENTS, len(self.vector.common) // _MOST_CHUNKS)
+        if self.vector.common.is_cpu:
+            most = _CPU_CHUNK_ELEMENTS
         most = divide_up(most, size) * size
         bounds = self.vector.bounds.tolist()
         chunk = _Chunk()
         for number, elements in self.vector.segments.items():
             scales_at, codes_at = code.starts[number]
-            for start in range(0, len(elements), most):
-                part = elements[start : start + most]
+            start = 0
+            while start < len(elements):
                 block = start // size
-                follows = chunk.scales_at + chunk.length // size == scales_at + block
-                if not (chunk.length and follows and chunk.length + len(part) <= most):
+                if chunk.length in (0, most):
                     yield chunk
                     chunk = _Chunk(scales_at + block, codes_at + block * COLUMNS)
+                part = elements[start : start + most - chunk.length]
                 chunk.append(part, bounds)
+                start += len(part)
                 chunk.length += -chunk.length % size
         yield chunk
 
