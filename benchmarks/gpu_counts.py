@@ -77,7 +77,7 @@ def count_step(shapes, kind, device, dtype=torch.float32):
         )
     transport = Transport(SerialCommunicator(), None, 0)
     transport.senders = 2
-    transport.shares = [0.5, 0.5]
+    transport._sender_of = [0, 1]
     with patch.object(trickle_weights, "FastestPass", kind):
         weights = trickle_weights.Weights(replica, transport)
     weights.allocate_messages(AMOUNT)

@@ -46,9 +46,19 @@ def attaching(rule):
     return prepare
 
 
+def wrap(module, _):
+    def check(*_):
+        # The compiler asks this, and would cut the model at buckets that trickle never sends.
+        assert nn.parallel.DistributedDataParallel._get_active_ddp_module() is None
+
+    if os.environ.get("ARIGNOTE_RULE", "").startswith("trickle"):
+        module.register_forward_hook(check)
+    return nn.parallel.DistributedDataParallel(module)
+
+
 for rule in sys.argv[1:]:
     train(rule, attaching(rule))
 if not sys.argv[1:]:
     dist.init_process_group("gloo")
-    train("ddp", lambda module, _: nn.parallel.DistributedDataParallel(module))
+    train("ddp", wrap)
     dist.destroy_process_group()

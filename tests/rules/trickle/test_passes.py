@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
@@ -56,6 +57,7 @@ def test_a_kernel_that_is_missing_or_wrong_gets_one_line(build, reason, monkeypa
     assert len(caplog.text.splitlines()) == bool(reason) and reason in caplog.text
 
 
+@pytest.mark.timeout(900)
 @pytest.mark.skipif(not TRITON.joinpath("triton").is_dir(), reason="`make setup` adds it on Linux")
 @pytest.mark.parametrize(
     "check",
@@ -90,3 +92,15 @@ def test_the_triton_kernel(check, tmp_path):
         check=False,
     )
     assert done.returncode == 0, done.stderr[-3000:]
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not TRITON.joinpath("triton").is_dir(), reason="`make setup` adds it on Linux")
+def test_the_counts_for_gpt2():
+    variables = os.environ | {"PYTHONPATH": str(TRITON), "TRITON_INTERPRET": "1"}
+    command = [sys.executable, TESTS.parent / "benchmarks" / "gpu_counts.py"]
+    found = json.loads(subprocess.check_output(command, env=variables))
+    assert (
+        found["124 M, Triton"] == found["1.5 B, Triton"] == {"launches and copies": 8, "waits": 1}
+    )
+    assert found["bytes for a weight, torch.float32"] == 24

@@ -251,11 +251,11 @@ class Transport:
             return
         self._transfer_seconds *= 2  # The second hop has as many bytes.
         gather.is_reduced = True
-        self.background.run(partial(self._send_mean, gather, self.slices))
+        self.background.run(partial(self._send_mean, gather, self.slices, self.shares))
 
-    def _send_mean(self, gather: AllGather, slices: Slices) -> None:
+    def _send_mean(self, gather: AllGather, slices: Slices, shares: list[float]) -> None:
         slots = self._slots_with_mean(gather)
-        slices.reduce(slots, self.shares)
+        slices.reduce(slots, shares)
         means = [slices.of(slots[-1], owner) for owner in range(self.senders)]
         own = [means[self.sender]] * self.senders
         gather.means = self.gathers.start_all_to_all(own, means, tag=MEANS_TAG)
