@@ -64,7 +64,7 @@ def test_the_origin_is_what_weight_decay_alone_makes(kind, options):
 def test_the_state_and_a_copy_give_the_same_run_even_with_a_skipped_step(kind, monkeypatch):
     def work(comm):
         run = Run(comm, RULE, kind=kind).train(7)
-        run.replica._session.step_without_update()
+        run.replica._session.step_without_update([run.replica._session])
         found = run.train(2).end()
         assert not run.rule._weights._origins.keeps_copies
         return found
