@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import ast
 import importlib.util
+import multiprocessing
 import re
 import sys
 from pathlib import Path
@@ -17,6 +18,7 @@ import torch
 import triton
 from drawn_steps import drawn_steps
 from triton.backends.compiler import GPUTarget
+from triton.runtime.interpreter import InterpreterBuilder
 
 from arignote.rules.trickle.code import Code, Coefficients, Slots
 from arignote.rules.trickle.origins import Origin
@@ -27,6 +29,10 @@ from arignote.rules.trickle.passes.fastest import FastestPass
 from arignote.rules.trickle.passes.with_triton import TritonPass
 
 DTYPES = torch.float32, torch.bfloat16, torch.float16
+
+# On a GPU, a minimum or a maximum drops a NaN. The interpreter would keep it.
+InterpreterBuilder.create_minnumf = lambda builder, a, b: builder.binary_op(a, b, np.fmin)
+InterpreterBuilder.create_maxnumf = lambda builder, a, b: builder.binary_op(a, b, np.fmax)
 
 
 def agrees(count="9"):
@@ -88,6 +94,8 @@ def compiles(backend, architecture, warp_size):
 def needs_every_line():
     """Take out each statement whose loss would not simply leave a name undefined."""
     source = Path(kernels.__file__).read_text()
+    torch.set_num_threads(1)  # Torch's threads do not survive a fork.
+    agrees("1")
     survivors = []
     for statement in _updates(ast.parse(source)):
         lines = source.splitlines()
@@ -97,11 +105,12 @@ def needs_every_line():
         spec = importlib.util.spec_from_file_location(path.stem, path)
         with_triton.kernels = importlib.util.module_from_spec(spec)
         spec.loader.exec_module(with_triton.kernels)
-        try:
-            agrees()
-        except (AssertionError, triton.TritonError):
-            continue
-        survivors.append(ast.unparse(statement))
+        # A wrong kernel may write anywhere, so it gets a process of its own.
+        child = multiprocessing.get_context("fork").Process(target=agrees)
+        child.start()
+        child.join()
+        if child.exitcode == 0:
+            survivors.append(ast.unparse(statement))
     # The interpreter has only one thread.
     assert survivors == ["tl.debug_barrier()"], survivors
 

@@ -7,10 +7,13 @@ from functools import partial
 
 import pytest
 import torch
-from attached_run import Run, on_workers
+from attached_run import Run, attach_to, build, flat, on_workers
 from torch import nn
 from torch.optim import SGD, Adam, AdamW, RMSprop
 
+from arignote.config.rule_spec import rule_spec
+from arignote.exchange.exchange import open_exchange
+from arignote.recorder.phases import Recorder
 from arignote.replica.module_replica import ModuleReplica
 from arignote.replica.torch_replica import plain_vector
 from arignote.rules.trickle import origins
@@ -92,3 +95,22 @@ def test_a_hook_that_hides_the_step_brings_the_copy_back_also_after_a_resume():
 
     hooked, plain = (on_workers(partial(work, kind=kind), 2) for kind in (with_hook, SGD))
     torch.testing.assert_close(hooked, plain)
+
+
+def test_the_lower_bits_of_16_bit_weights_are_restored_also_from_0_3_0():
+    def work(comm):
+        module, spec = build(0).bfloat16(), rule_spec(RULE)
+        optimizer = SGD(module.parameters(), 0.02)
+        rule = spec.type(spec.options, comm, open_exchange("asa", comm), Recorder())
+        replica = attach_to(module, (optimizer,), rule, spec.name)
+        wanted = flat(module) / 1024
+        old = replica.rule_state()
+        del old["rule"]["lower_bits"], old["rule"]["keeps_copies"]
+        old["rule"]["before"] = [flat(module).float() + wanted]
+        replica.load_rule_state([old], same_workers=True)
+        replica.load_rule_state([replica.rule_state()], same_workers=True)
+        (found,) = replica.rule_state()["rule"]["lower_bits"]
+        rule.finish(replica._session.replica)
+        return found - wanted
+
+    assert not on_workers(work, 2).any()

@@ -274,13 +274,14 @@ class Weights:
         """Restore what `state_dict` returned."""
         self._origins.keeps_copies = bool(state.get("keeps_copies"))
         for number, vector in enumerate(self._vectors):
-            vector.lower_bits.zero_()
             if state.get("lower_bits"):
                 vector.lower_bits.copy_(state["lower_bits"][number])
             elif state["before"] and vector.has_lower_bits:
                 # 0.3.0 stored the sum of the weights and their lower bits.
                 whole = state["before"][number]
                 vector.lower_bits.copy_(whole - whole.to(vector.dtype))
+            else:
+                vector.lower_bits.zero_()
 
     def write_consensus(self, weights: Sequence[torch.Tensor]) -> None:
         """Set `weights` to z with all messages in flight, which must have arrived."""
