@@ -21,8 +21,10 @@ from arignote.rules.trickle.amount import LADDER, Amount, Link, choose
 
 WINDOW = 12
 """The steps that a decision looks at."""
+_STEPS_APART = 3
+"""A decision in every step would slow short steps. This number divides the window."""
 _VOTES = 9
-"""So many of them must ask for a change, which a pause or a few slow steps cannot do."""
+"""So many steps of the window must ask for a change, which a few slow ones cannot do."""
 _MARGIN = 0.2
 """An amount stays if it would be right for steps that are longer or shorter by this part."""
 _CLEAR_FACTOR = 1.5
@@ -143,7 +145,7 @@ class Follower:
         """Note a step. If `amount` changes, return the link and the step that it is chosen for."""
         self._timings.append(timing)
         self._steps += 1
-        if self._steps < WINDOW:
+        if self._steps < WINDOW or self._steps % _STEPS_APART:
             return None
         usual = Timing(*map(median, zip(*self._timings, strict=True)))
         if self._steps == WINDOW:
