@@ -11,6 +11,7 @@ from attached_run import Run, attach_to, build, flat, on_workers
 from torch import nn
 from torch.optim import SGD, Adam, AdamW, RMSprop
 
+from arignote.base import accelerator
 from arignote.config.rule_spec import rule_spec
 from arignote.exchange.exchange import open_exchange
 from arignote.recorder.phases import Recorder
@@ -20,6 +21,7 @@ from arignote.rules.trickle import origins
 from arignote.rules.trickle.origins import Origins
 
 RULE = "trickle:one_in=3,delay=1"
+NESTEROV_ALONE = {"momentum": 0.8, "nesterov": True, "weight_decay": 0.0}
 
 
 def evaluated(origin, weights):
@@ -40,13 +42,18 @@ def evaluated(origin, weights):
         (SGD, {"maximize": True}),
         (SGD, {"momentum": 0.8, "dampening": 0.5}),
         (SGD, {"momentum": 0.8, "nesterov": True, "foreach": True}),
+        (SGD, {**NESTEROV_ALONE, "foreach": True}),
+        (SGD, {**NESTEROV_ALONE, "foreach": True, "maximize": True}),
+        (SGD, {**NESTEROV_ALONE, "foreach": False}),
+        (SGD, {**NESTEROV_ALONE, "fused": False}),
         (RMSprop, {}),
     ],
 )
-def test_the_origin_is_what_weight_decay_alone_makes(kind, options):
+def test_the_origin_is_what_weight_decay_alone_makes(kind, options, monkeypatch):
+    monkeypatch.setattr(accelerator, "is_gpu", lambda _: True)
     torch.manual_seed(0)
     module = nn.Linear(5, 3, dtype=torch.float64)
-    optimizer = kind(module.parameters(), lr=0.1, weight_decay=0.2, **options)
+    optimizer = kind(module.parameters(), lr=0.1, **{"weight_decay": 0.2, **options})
     replica = ModuleReplica(
         module, [optimizer], allocate=plain_vector, gradients=False, weights=True, in_place=True
     )

@@ -21,7 +21,7 @@ import torch
 from torch import Tensor
 from torch.optim import SGD, Adam, AdamW, Optimizer
 
-from arignote.base import internals
+from arignote.base import accelerator, internals
 from arignote.replica.base import Replica, by_dtype, real
 from arignote.replica.module_replica import ModuleReplica
 from arignote.replica.torch_replica import TorchReplica
@@ -166,6 +166,8 @@ def _of_sgd(
     c = 1 - decay_rate
     if momentum and not group["nesterov"]:
         return Origin(buffer, a=c * rate, c=c)
+    if momentum and _adds_momentum_to_gradient(group, weights.device):
+        return Origin(_like(weights, gradient), a=rate)
     # The step has the gradient itself, and with it a multiple of the old weights.
     left = 1 - rate * float(group["weight_decay"])
     if not left:
@@ -173,6 +175,15 @@ def _of_sgd(
     c /= left
     sign = -1 if group["maximize"] else 1
     return Origin(buffer, _like(weights, gradient), c * rate * momentum, c * rate * sign, c)
+
+
+def _adds_momentum_to_gradient(group: _Group, device: torch.device) -> bool:
+    """Return whether Nesterov's step on a GPU overwrites `.grad`, as it does with `foreach`."""
+    if not accelerator.is_gpu(device):
+        return False
+    is_default = group["foreach"] is None and group["fused"] is None
+    works_on_copy = group["weight_decay"] or group["maximize"]
+    return bool(group["foreach"] or is_default) and not works_on_copy
 
 
 def _like(weights: Tensor, values: Tensor) -> Tensor:
