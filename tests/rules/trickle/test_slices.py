@@ -11,6 +11,7 @@ from thread_communicator import run_threads, thread_comms
 from torch import nn
 
 from arignote.base.errors import UserError
+from arignote.comm.serial import SerialCommunicator
 from arignote.config.rule_spec import RuleSpec
 from arignote.exchange.exchange import open_exchange
 from arignote.recorder.phases import Recorder
@@ -19,7 +20,9 @@ from arignote.rules import trickle
 from arignote.rules.base import StepInput
 from arignote.rules.trickle import amount
 from arignote.rules.trickle.amount import Amount, Link
+from arignote.rules.trickle.code import Code
 from arignote.rules.trickle.follower import Follower
+from arignote.rules.trickle.slices import Slices
 from arignote.rules.trickle.transport import HEADER_BYTES
 
 RULE = "trickle:one_in=7,delay=3,slices=on"
@@ -137,6 +140,38 @@ def test_validating_and_resuming_change_no_bit():
         return worker.train(4).end()
 
     assert torch.equal(on_hosts(interrupted), on_hosts(lambda comm: Worker(comm).train(18).end()))
+
+
+def test_loading_the_own_state_changes_no_bit():
+    def work(comm):
+        worker = Worker(comm).train(8)
+        worker.rule.load_state_dict(worker.rule.state_dict())
+        return worker.train(2).end()
+
+    assert torch.equal(on_hosts(work), on_hosts(lambda comm: Worker(comm).train(10).end()))
+
+
+def test_the_remainders_of_all_amounts_are_allocated_on_one_stream():
+    streams = set()
+    for one_in in (15, 21):
+        slices = Slices(Code(one_in, [ELEMENTS]), [ELEMENTS], SerialCommunicator())
+        slices.use_kernel(print, torch.device("cpu"))
+        streams.add(slices._on_gpu[-1])
+    assert len(streams) == 1
+
+
+@pytest.mark.usefixtures("no_decay")
+def test_unequal_shares_lose_no_work():
+    shares = torch.tensor([0.5, 0.125, 0.375])
+
+    def work(comm):
+        worker = Worker(comm)
+        worker.rule._batch_sizes[:] = [4, 1, 3]
+        return worker.train(12).end()
+
+    own, common, done, remainder = on_hosts(work, "abc").unbind(1)
+    torch.testing.assert_close(shares @ own + remainder.sum(0), shares @ done, rtol=0, atol=1e-4)
+    assert rule_setup.same_bits(common, [common[0]] * 3)
 
 
 def test_loaded_weights_get_no_old_remainder():

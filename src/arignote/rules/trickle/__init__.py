@@ -410,7 +410,8 @@ class Trickle(Lockstep):
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._drop_messages()
+        # Dropping the messages would change the remainder, to which `state` may still refer.
+        self._transport.wait_for_all(f"step {self.steps}")
         if state["firsts"] != self._transport.firsts:
             raise UserError(
                 "this state of bsp/trickle is from workers that were grouped into other hosts: "

@@ -13,6 +13,7 @@ So n senders each send 2 (n - 1) / n messages instead of n - 1. If all q_j are e
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import cache
 from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING, Any
 
@@ -60,7 +61,7 @@ class Slices:
 
     def use_kernel(self, kernel: Callable[..., None], device: torch.device) -> None:
         """Let `reduce` move the remainder to a GPU; the rarer methods move it back."""
-        self._on_gpu = kernel, device, SideStream(device)
+        self._on_gpu = kernel, device, _stream_of(device)
 
     def of(self, slot: torch.Tensor, owner: int) -> list[torch.Tensor]:
         """Return views of the bytes that hold the scales and the codes of a sender's slice."""
@@ -138,6 +139,13 @@ class Slices:
             if len(coming):
                 requests.append(comm.receive(coming, other, _MOVE_TAG))
         comm.wait(requests, what)
+
+
+@cache
+def _stream_of(device: torch.device) -> SideStream:
+    # Torch reuses freed memory only on its stream. With a stream for each amount, every change
+    # would leave the memory of one more remainder reserved.
+    return SideStream(device)
 
 
 def _between(values: torch.Tensor, first: int, start: int, stop: int) -> torch.Tensor:
