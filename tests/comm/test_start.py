@@ -70,6 +70,14 @@ def test_a_release_with_other_messages_is_refused(monkeypatch):
         join_with(monkeypatch, {})[0].result()
 
 
+@pytest.mark.parametrize(("step", "age"), [(1, "an older"), (-1, "a newer")])
+def test_two_builds_with_one_number_are_told_apart(step, age):
+    first = agreement.own_setup() | {"name": "a"}
+    second = first | {"name": "b", "protocol": agreement.PROTOCOL + step}
+    (line,) = agreement.incompatible_versions([first, second])
+    assert f"worker 0 on a has Arignote {first['Arignote']} in {age} build" in line
+
+
 def test_a_late_worker_is_named_once_and_may_still_come(monkeypatch, said):
     monkeypatch.setenv("ARIGNOTE_RULE", "trickle")
     store = dist.HashStore()
@@ -107,11 +115,46 @@ def test_a_host_without_a_rule_speaks_only_if_another_has_one(monkeypatch, said,
     if has_rule:
         store.set(waiting.RULE_KEY, "worker 0")
     monkeypatch.setattr(dist, "get_backend", lambda: "nccl")
+    monkeypatch.setattr(dist, "group", SimpleNamespace(WORLD=dist.ProcessGroup(0, 1)))
     before = set(threading.enumerate())
     missing_rule._init_process_group(lambda init_method: None, f"tcp://127.0.0.1:{place[1]}")
     for thread in set(threading.enumerate()) - before:
         thread.join()
     assert [line.partition(",")[0] for line in said.queue] == ["waiting for worker 0"] * has_rule
+
+
+def test_a_job_without_a_rule_hears_nothing_when_its_store_closes(capfd):
+    listener = socket.create_server(("127.0.0.1", 0))
+    place = listener.getsockname()
+    stores = [dist.TCPStore(*place, is_master=True, master_listen_fd=listener.detach())]
+
+    def pauses():
+        yield False
+        stores.clear()
+        capfd.readouterr()
+        yield False
+        yield True
+
+    is_stopped = pauses()
+    missing_rule._look(place, SimpleNamespace(wait=lambda _: next(is_stopped)))
+    assert not stores
+    assert capfd.readouterr().err == ""
+
+
+def test_the_search_for_a_rule_ends_with_the_group(monkeypatch):
+    events = queue.Queue()
+    monkeypatch.setattr(missing_rule, "_look", lambda _, stopped: events.put(stopped))
+    monkeypatch.setattr(dist, "get_backend", lambda: "nccl")
+
+    def init(init_method):
+        dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+
+    missing_rule._init_process_group(init, "tcp://127.0.0.1:1")
+    stopped = events.get(timeout=60)
+    was_stopped = stopped.is_set()
+    dist.destroy_process_group()
+    assert not was_stopped
+    assert stopped.is_set()
 
 
 @pytest.mark.parametrize(

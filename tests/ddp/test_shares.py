@@ -82,6 +82,14 @@ def test_a_refusal_is_one_line(cli, words, line):
 
 
 @pytest.mark.slow
+def test_shares_without_a_rule_are_not_ignored_under_other_launchers(cli):
+    script = TESTS / "ddp/user_scripts/uneven.py"
+    ended = run_workers(cli, 2, script, "plain", code=2, ARIGNOTE_SHARES="2,1")
+    assert "needs a rule to use shares: add ARIGNOTE_RULE=bsp" in ended[0].stderr
+    assert "Traceback" not in ended[0].stderr
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", ["bsp", "trickle"])
 def test_a_slow_worker_is_noticed_although_the_script_waits_for_it(cli, rule):
     (cli.folder / "slow.py").write_text(

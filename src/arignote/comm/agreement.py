@@ -32,10 +32,11 @@ def own_setup() -> dict[str, Any]:
 def incompatible_versions(notes: Notes) -> Iterator[str]:
     """Yield a line if the workers would not understand each other's messages."""
     if rank := _first_unlike(notes, "protocol"):
-        yield (
-            f"{_contrast(notes, rank, 'Arignote')}, and they cannot work together: install the "
-            "same version on all hosts"
-        )
+        contrast = _contrast(notes, rank, "Arignote")
+        if _value(notes[rank], "Arignote") == _value(notes[0], "Arignote"):
+            is_older = notes[0].get("protocol", 0) < notes[rank].get("protocol", 0)
+            contrast += " in an older build" if is_older else " in a newer build"
+        yield f"{contrast}, and they cannot work together: install the same build on all hosts"
 
 
 def conflicts(notes: Notes, names: Sequence[str] = _EQUAL_VARIABLES) -> Iterator[str]:

@@ -11,6 +11,7 @@ import inspect
 import os
 import socket
 import threading
+import weakref
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import timedelta
@@ -50,10 +51,17 @@ def _init_process_group(original: Callable[..., None], *arguments: Any, **option
     thread.start()
     # A thread that returns from torch while Python shuts down would abort the process.
     atexit.register(stop)
-    original(*arguments, **options)
+    try:
+        original(*arguments, **options)
+    except BaseException:
+        stopped.set()
+        raise
     # gloo has met all workers by now. NCCL only waits for them in its first collective.
     if torch.distributed.get_backend() == "gloo":
         stop()
+    else:
+        # After `destroy_process_group`, the port may belong to another store.
+        weakref.finalize(torch.distributed.group.WORLD, stopped.set)
 
 
 def _master(given: Mapping[str, Any]) -> tuple[str, int] | None:
@@ -74,8 +82,12 @@ def _look(master: tuple[str, int], stopped: threading.Event) -> None:
         for _ in range(_LOOKS):
             if stopped.wait(waiting.NOTICE_SECONDS):
                 return
+            # torch would print a traceback for a store that is not open yet, or has closed.
+            if not _is_open(master):
+                store = None
+                continue
             store = store or _connect(master)
-            if store is not None and store.check([waiting.RULE_KEY]):
+            if store.check([waiting.RULE_KEY]):
                 waiting.say(
                     f"waiting for {store.get(waiting.RULE_KEY).decode()}, while this host has no "
                     "such variable: set the same on all hosts, and start them again"
@@ -83,13 +95,15 @@ def _look(master: tuple[str, int], stopped: threading.Event) -> None:
                 return
 
 
-def _connect(master: tuple[str, int]) -> Any:
-    """Return a client of the store, or None if that is not open yet."""
+def _is_open(master: tuple[str, int]) -> bool:
     try:
-        # torch would print each of its attempts.
         socket.create_connection(master, _CONNECT_SECONDS).close()
-    except OSError:
-        return None
+    except (OSError, UnicodeError):
+        return False
+    return True
+
+
+def _connect(master: tuple[str, int]) -> Any:
     dist: Any = torch.distributed
     timeout = timedelta(seconds=_CONNECT_SECONDS)
     return dist.TCPStore(*master, timeout=timeout, wait_for_workers=False)

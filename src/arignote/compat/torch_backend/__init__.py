@@ -23,11 +23,13 @@ def register() -> None:
             "arignote", _create, extended_api=True, devices=["cpu", "cuda"]
         )
         dist.register_rendezvous_handler("mpi", _rendezvous)
-        if os.environ.keys() & {"ARIGNOTE_RULE", "ARIGNOTE_EXCHANGE", "ARIGNOTE_STARTED"}:
+        names = ("ARIGNOTE_RULE", "ARIGNOTE_EXCHANGE", "ARIGNOTE_STARTED")
+        has_rule_or_launcher = any(map(os.environ.get, names))
+        if has_rule_or_launcher or os.environ.get("ARIGNOTE_SHARES"):
             from arignote import ddp
 
             ddp.install()
-        elif _is_first_worker_of_one_of_several_hosts():
+        if not has_rule_or_launcher and _is_first_worker_of_one_of_several_hosts():
             from arignote.comm import missing_rule
 
             missing_rule.watch()
