@@ -84,6 +84,22 @@ def test_the_state_and_a_copy_give_the_same_run_even_with_a_skipped_step(kind, m
     torch.testing.assert_close(from_state, on_workers(work, 2))
 
 
+@pytest.mark.parametrize("fused", [False, True])
+def test_an_overflow_in_the_first_step_does_not_bring_the_copy_back(fused):
+    def work(comm):
+        run = Run(comm, RULE, kind=partial(AdamW, fused=fused))
+        scaler = torch.amp.GradScaler("cpu")
+        loss = sum(parameter.sum() for parameter in run.module.parameters())
+        scaler.scale(torch.inf * loss).backward()
+        scaler.step(run.optimizer)
+        run.optimizer.zero_grad()
+        found = run.train(2).end()
+        assert not run.rule._weights._origins.keeps_copies
+        return found
+
+    on_workers(work, 2)
+
+
 def test_a_hook_that_hides_the_step_brings_the_copy_back_also_after_a_resume():
     def with_hook(parameters, rate):
         optimizer = SGD(parameters, rate)

@@ -8,7 +8,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from arignote.rules.trickle.passes.base import NEW, OLD, ORIGIN, Vector, is_skipped
+from arignote.rules.trickle.passes.base import NEW, OLD, ORIGIN, Vector
 
 _Values = npt.NDArray[Any]
 _TOLERANCE = 0.1
@@ -24,7 +24,8 @@ def true_step(vector: Vector, samples: _Values, decay_rates: _Values) -> _Values
 
 def contradict(vector: Vector, samples: _Values, step: _Values) -> bool:
     """Return whether the origins do not explain `step`, as when a hook changes the weights."""
-    if is_skipped(samples):
+    # A skipped step says nothing, even if it is the first and the optimizer has no state yet.
+    if np.array_equal(samples[NEW], samples[OLD]):
         return False
     with np.errstate(all="ignore"):
         rounding = torch.finfo(vector.dtype).eps * np.abs(samples[NEW])
