@@ -4,6 +4,7 @@ import copy
 import gc
 import os
 import sys
+from itertools import cycle, islice
 from unittest.mock import patch
 
 import pytest
@@ -107,15 +108,74 @@ def check_loops_under_bsp():
     train(model, loader_of(6, some))
 
 
+def sizes_of_two_loaders(model, first, second):
+    sizes = set()
+    for _ in range(2):
+        others = iter(second)
+        for inputs, _ in first:
+            more, _ = next(others)
+            model(torch.cat([inputs, more])).mean().backward()
+            sizes |= {len(inputs), len(more)}
+    return sizes
+
+
+def check_two_datasets():
+    sets = [TensorDataset(*data[:24]) for _ in range(2)]
+    assert sizes_of_two_loaders(wrapped(), *(loader_of(6, one) for one in sets)) == {(8, 4)[rank]}
+
+
+def check_two_datasets_of_attach():
+    model, _, replica = attached()
+    loaders = [replica.shard(DataLoader(TensorDataset(*data[:24]), 6)) for _ in range(2)]
+    assert sizes_of_two_loaders(model, *loaders) == {(8, 4)[rank]}
+    replica.detach()
+
+
+def validate(model, batches=None):
+    model.eval()
+    list(islice(loader_of(6), batches))
+    model.train()
+
+
+def check_validation_that_is_cut_short():
+    model = wrapped()
+    some = TensorDataset(*data[:24])
+    for batch in islice(cycle(loader_of(6, some)), 6):
+        train(model, [batch])
+        validate(model, 1)
+    assert_like_one_process(model.module, [*DataLoader(some, 12)] * 3)
+
+
+def validate_and_draw(model):
+    validate(model)
+    train(model, [data[:6]])
+
+
+def restart_in_eval_mode(model):
+    train(model, loader_of(6))
+    train(model.eval(), loader_of(6))
+
+
+def add_undivided_loader(_):
+    model = DistributedDataParallel(nn.MultiheadAttention(5, 1))
+    for (inputs, _), (more, _) in zip(loader_of(6), DataLoader(data, 6), strict=False):
+        model(inputs, more, more)[0].mean().backward()
+
+
+def go_on_with_undivided_loader(model):
+    train(model, loader_of(6, drop_last=True))
+    train(model, [next(iter(DataLoader(data, 16)))])
+
+
 def gather_rows(model):
     for inputs, _ in loader_of(6):
         outputs = model(inputs).detach()
         dist.all_gather([torch.empty_like(outputs) for _ in range(2)], outputs)
 
 
-def peek_and_draw(model):
+def peek_and_draw(model, size=6):
     next(iter(loader_of(6)))
-    train(model, [data[:6]])
+    train(model, [data[:size]])
 
 
 def zip_loaders(model):
@@ -134,6 +194,11 @@ def check_refusals():
         ("draws its own batches", lambda model: train(model, [data[:6]])),
         (r"inputs of shape \(6, 5\) where its batch has [84] samples", peek_and_draw),
         (r"all_gather \(shares.py:\d+\) got shapes \(8, 1\) and \(4, 1\)", gather_rows),
+        (r"shape \(16, 5\) on all workers", lambda model: peek_and_draw(model, 16)),
+        ("draws its own batches", validate_and_draw),
+        ("a new training loop in eval mode", restart_in_eval_mode),
+        ("a loader that is not divided", add_undivided_loader),
+        ("a loader that is not divided", go_on_with_undivided_loader),
         ("two loaders whose batches divide differently", zip_loaders),
         ("unlike loaders", lambda model: train(model, loader_of(6 + rank))),
         ("reads batches ahead", lambda m: train(m, [(x[None], y[None]) for x, y in loader_of(6)])),
@@ -157,6 +222,9 @@ gc.freeze()  # It makes the collections at the start of each session quick.
 check_attach()
 check_resume_of_attach()
 check_refusals_of_attach()
+check_two_datasets_of_attach()
 check_rules()
+check_two_datasets()
+check_validation_that_is_cut_short()
 check_loops_under_bsp()
 check_refusals()

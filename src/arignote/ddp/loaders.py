@@ -23,7 +23,7 @@ from arignote.ddp import trainer
 from arignote.ddp.samplers import global_batches
 from arignote.session.batches import BatchInfo, Loop, batch_info, weigh_alike
 from arignote.session.process import process
-from arignote.session.shares import Division, Epoch
+from arignote.session.shares import WHOLE_BATCHES, Division, Epoch
 
 _OWN_BATCHES = (
     "draws its own batches",
@@ -38,6 +38,8 @@ class Batch(NamedTuple):
 
     epoch: Epoch
     info: BatchInfo
+    shapes: Sequence[torch.Size] = ()
+    """Those of the inputs, if they must differ between the workers."""
 
 
 class _History:
@@ -63,7 +65,8 @@ class Iteration:
         self.unused = 0
         """The batches since the last forward pass."""
         self.has_ended = False
-        self.has_trained = False
+        self.shapes: list[torch.Size] = []
+        """Those of the tensors of the last batch."""
         self.epoch: Epoch | None = None
         """None if we cannot divide this loader."""
         self._steps = global_batches(loader.batch_sampler, loaders.workers)
@@ -82,8 +85,8 @@ class Iteration:
 
     @property
     def may_train(self) -> bool:
-        """False if it has ended undivided, as a validation does."""
-        return self.is_divided or not self.has_ended
+        """False if the script has left it undivided, as it does with a validation."""
+        return self.is_divided or self.is_open
 
     def indices(self) -> Iterator[list[Any]] | None:
         """See `internals.loaders.Iteration.indices`."""
@@ -101,6 +104,7 @@ class Iteration:
         """See `internals.loaders.Iteration.note_batch`."""
         self._iterator = weakref.ref(iterator)
         self.unused += 1
+        self.shapes = _shapes(batch)
         self._loaders.touch(self)
         if not self.is_divided:
             return
@@ -109,14 +113,14 @@ class Iteration:
         if self.unused > 1 or threading.current_thread() is not threading.main_thread():
             self._history.is_read_ahead = True
         own = self._counts[self._loaders.rank]
-        rows = {shape[0] for shape in _shapes(batch)}
+        rows = {shape[0] for shape in self.shapes}
         self._rows = own if rows == {own} else 0
 
     def note_end(self) -> None:
         """See `internals.loaders.Iteration.note_end`."""
         self.has_ended = True
         self._loaders.touch(self)
-        if self.epoch is not None and not self.has_trained:
+        if self.epoch is not None:
             self._loaders.division.end_epoch(self.epoch)
 
     def batch_for(self, shapes: Sequence[torch.Size]) -> Batch:
@@ -139,7 +143,9 @@ class Iteration:
         if len(possible) != 1:
             what = "reads batches ahead, among which we cannot tell the short last one"
             raise refusal(what, "build the loader with drop_last=True")
-        return Batch(self.epoch, batch_info(possible[0], rank))
+        info = batch_info(possible[0], rank)
+        must_differ = self._rows and info.share is not None
+        return Batch(self.epoch, info, shapes if must_differ else ())
 
     def may_have_given(self, shapes: Sequence[torch.Size], samples: float) -> bool:
         """Return whether inputs of these shapes can hold a whole batch of so many samples."""
@@ -151,6 +157,22 @@ class Iteration:
 
 def _shapes(inputs: Any) -> list[torch.Size]:
     return [one.shape for one in tensors_in(inputs) if one.ndim and not one.is_nested]
+
+
+def _has_undivided_input(
+    shapes: Sequence[torch.Size], fresh: list[Iteration], found: dict[Iteration, Batch]
+) -> bool:
+    """Return whether an input has the shape of a new undivided batch, and suits none in `found`."""
+    suspects = {shape for one in fresh if not one.is_divided for shape in one.shapes}
+    suspects &= set(shapes)
+    together = sum(batch.info.samples for batch in found.values())
+    for iteration, batch in found.items():
+        samples = batch.info.samples
+        suspects = {shape for shape in suspects if shape[0] not in (samples, together)}
+        if iteration in fresh:
+            # Two views of a new batch may happen to be as large as a batch of the validation.
+            suspects = {one for one in suspects if not iteration.may_have_given([one], samples)}
+    return bool(suspects)
 
 
 class Loaders:
@@ -220,15 +242,14 @@ class Loaders:
         if not is_latest and (iteration.is_divided or torch.is_grad_enabled()):
             self._touched.append(iteration)
 
-    def _choose(self) -> list[Iteration]:
+    def _choose(self, touched: list[Iteration]) -> list[Iteration]:
         """Return the iterations whose batches the script is working on."""
-        touched = [self._touched.popleft() for _ in range(len(self._touched))]
         for iteration in touched:
             iteration.unused = 0
         likely = [one for one in touched if one.may_train]
         running = [one for one in likely if one.is_divided and one.is_open]
         earlier = [one for one in self._chosen if one.may_train] or self._trained
-        self._chosen = running or likely[-1:] or earlier or touched[-1:]
+        self._chosen = running or likely[-1:] or earlier
         return self._chosen
 
     def note_training(self, module: nn.Module, batch: Batch) -> None:
@@ -236,7 +257,8 @@ class Loaders:
         self.loop.batch = batch.info
         self._trained = self._chosen
         for iteration in self._trained:
-            iteration.has_trained = True
+            if iteration.epoch is not None and iteration.is_divided:
+                self.division.remember(iteration.epoch)
         self._modules[module] = True
 
     def batch_for(self, inputs: Any) -> Batch:
@@ -247,13 +269,18 @@ class Loaders:
         """
         refusal = self.division.refusal
         shapes = _shapes(inputs)
-        found = {one: one.batch_for(shapes) for one in self._choose()}
+        touched = [self._touched.popleft() for _ in range(len(self._touched))]
+        fresh = [one for one in touched if one.unused]
+        found = {one: one.batch_for(shapes) for one in self._choose(touched)}
         if not found:
             raise refusal(*_OWN_BATCHES)
         batches = list(found.values())
         if not all(weigh_alike(one.info.counts, batches[0].info.counts) for one in batches):
             advice = "give them the same batch size and drop_last=True"
             raise refusal("trains on two loaders whose batches divide differently", advice)
+        if _has_undivided_input(shapes, fresh, found):
+            advice = "give each training loader a DistributedSampler, and use all from the start"
+            raise refusal("also trains on a loader that is not divided", advice)
         together = sum(one.info.samples for one in batches)
         for iteration, batch in found.items():
             if any(iteration.may_have_given(shapes, n) for n in (batch.info.samples, together)):
@@ -261,7 +288,7 @@ class Loaders:
         what = (
             f"trains on inputs of shape {tuple(shapes[0])} where its batch has {together} samples"
         )
-        raise refusal(what, "pass each batch of the loader to the model whole")
+        raise refusal(what, WHOLE_BATCHES)
 
 
 _loaders: Loaders | None = None

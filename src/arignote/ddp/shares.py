@@ -55,8 +55,8 @@ class WeightedSteps:
         batch = self._found or self._loaders.batch_for(())
         if isinstance(batch, UserError):
             raise batch
+        self._weighting.note_training(batch.epoch, batch.shapes)
         self._loaders.note_training(self._module, batch)
-        self._weighting.note_training(batch.epoch)
         if not self._samples:
             # If this worker skips the step, its rule runs without `take_samples`.
             self._weighting.tell_rule(batch.epoch.full)

@@ -230,7 +230,7 @@ class ShardedLoader:
                 self._loops.on_phase("calc" if loop.trains else None)
                 loop.answer(False)
             self._in_epoch = False
-            if self._division is not None and loop.epoch is not None and not loop.trains:
+            if self._division is not None and loop.epoch is not None:
                 self._division.end_epoch(loop.epoch)
             if loop.trains and loop.batch.share is not None and self._may_be_cycled:
                 self._may_be_cycled = False

@@ -56,6 +56,8 @@ class Stepping(EntryPoint):
             advice = "train within a loop over replica.shard of a map-style DataLoader with batches"
             raise weighting.division.refusal("draws its own batches", advice)
         weighting.note_training(epoch)
+        for other in self._loops.training_epochs:
+            weighting.division.remember(other)
         weighting.tell_rule(epoch.full)
 
     def before_step(self, step: Step) -> None:

@@ -154,6 +154,11 @@ class Loops:
         return bool(self._open)
 
     @property
+    def training_epochs(self) -> list[Epoch]:
+        """With shares, the epochs of the open loops that train."""
+        return [loop.epoch for loop in self._open if loop.trains and loop.epoch]
+
+    @property
     def has_unused_batch(self) -> bool:
         """Whether the script has taken a batch for training, and has not trained on it yet."""
         return any(loop.unused and all(loop.likelihood) for loop in self._open)

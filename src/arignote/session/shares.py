@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from traceback import walk_stack
 from typing import Any
@@ -23,6 +23,7 @@ from arignote.config.shares import Shares, shares_option
 from arignote.rules.base import Rule
 
 Stack = tuple[tuple[str, int], ...]
+WHOLE_BATCHES = "pass each batch of the loader to the model whole"
 _REMEMBERED = 8
 """So many earlier training loops are recognized."""
 
@@ -38,6 +39,8 @@ class Epoch:
     full: tuple[int, ...] = ()
     """Each worker's samples in its first step."""
     trains: bool = False
+    is_doubtful: bool = False
+    """Whether it follows a divided training, and only eval mode has kept it undivided."""
 
 
 class Division:
@@ -59,7 +62,10 @@ class Division:
         has_trained = any(map(all, likeness))
         is_plausible = not likeness or any(map(any, likeness))
         trains = has_trained or (in_training_mode and is_plausible)
-        return Epoch(_reference(dataset), stack, trains and torch.is_grad_enabled())
+        epoch = Epoch(_reference(dataset), stack, trains and torch.is_grad_enabled())
+        if is_plausible and not trains:
+            epoch.is_doubtful = any(one.is_divided for one in self._trained)
+        return epoch
 
     def end_epoch(self, epoch: Epoch) -> None:
         """The loader has yielded its last batch."""
@@ -72,10 +78,17 @@ class Division:
         self._ended = None
 
     def note_training(self, epoch: Epoch) -> None:
-        """A backward pass follows a batch of `epoch`."""
+        """A backward pass follows a batch of `epoch`.
+
+        Raises:
+            UserError: other workers may have divided this epoch, and this one has not.
+        """
+        if epoch.is_doubtful and not epoch.is_divided:
+            # Often only worker 0 validates, and the others are still in training mode.
+            advice = "call model.train() at the end of each validation"
+            raise self.refusal("begins a new training loop in eval mode", advice)
         if not epoch.trains:
-            epoch.trains = True
-            self._remember(epoch)
+            self.remember(epoch)
             self._say(self._line_for(epoch))
         if self._ended is not None and not self._ended.trains:
             self._say(
@@ -84,7 +97,11 @@ class Division:
             )
         self._ended = None
 
-    def _remember(self, epoch: Epoch) -> None:
+    def remember(self, epoch: Epoch) -> None:
+        """Divide later loops that are like `epoch`, which trains, perhaps beside another one."""
+        if epoch.trains:
+            return
+        epoch.trains = True
         others = [
             one
             for one in self._trained
@@ -169,19 +186,29 @@ class Weighting:
         # A resumed script may validate or save before its first step.
         self.tell_rule(division.shares.ratio)
 
-    def note_training(self, epoch: Epoch) -> None:
+    def note_training(self, epoch: Epoch, shapes: Sequence[torch.Size] = ()) -> None:
         """The module trains on a batch of `epoch`; the first call is collective.
 
+        Args:
+            shapes: those of the module's inputs, if they must differ between the workers.
+
         Raises:
-            UserError: the workers have divided their batches differently.
+            UserError: the workers have divided their batches differently, or do not use them.
         """
         if not self.has_begun:
             self.has_begun = True
-            found = self._rule.comm.allgather_object(epoch.full, "the first batch")
-            if any(counts != found[0] for counts in found):
-                advice = "give all workers the same batch size, and put all in training mode"
-                raise self.division.refusal("has unlike loaders on its workers", advice)
+            self._compare_first_batch(epoch, shapes)
         self.division.note_training(epoch)
+
+    def _compare_first_batch(self, epoch: Epoch, shapes: Sequence[torch.Size]) -> None:
+        own = epoch.full, [list(shape) for shape in shapes]
+        found = self._rule.comm.allgather_object(own, "the first batch")
+        if any(counts != found[0][0] for counts, _ in found):
+            advice = "give all workers the same batch size, and put all in training mode"
+            raise self.division.refusal("has unlike loaders on its workers", advice)
+        if shapes and all(one == found[0] for one in found):
+            what = f"trains on inputs of shape {tuple(shapes[0])} on all workers"
+            raise self.division.refusal(what, WHOLE_BATCHES)
 
     def tell_rule(self, counts: tuple[float, ...]) -> None:
         """Let the workers weigh in this ratio from the rule's next step on."""
