@@ -125,6 +125,14 @@ def test_a_resume_with_other_options_loses_no_work(first):
     check_that_no_work_is_lost(on_hosts(work))
 
 
+def test_a_resume_cannot_turn_the_slices_off():
+    def work(comm):
+        with pytest.raises(UserError, match="remainders slices=off would lose"):
+            Worker(comm).train(6).resumed("trickle:slices=off")
+
+    run_threads(thread_comms(3, hosts="abc"), work)
+
+
 def test_equal_steps_leave_the_weights_of_one_process():
     own, _, work, _ = on_hosts(lambda comm: Worker(comm, seed=0).train(20).end(), "abc").unbind(1)
     torch.testing.assert_close(own, work, rtol=0, atol=1e-4)

@@ -33,7 +33,7 @@ keeps the workers close to z with any learning rate. What they agree on is kept:
 - An element that only the script sets has d_i = 0, so it is not stretched and does not decay.
 - Weight decay shrinks z as well as x_i, so it does not collect in u_i.
 
-The mean weighs the workers alike, whatever their batches. The first steps are timed in order to
+The mean weighs the workers alike, unless they have shares. The first steps are timed in order to
 choose G and D; they have G = 127, D = 1, s = c = 1 and k = 0. That is so with fixed options too.
 Later, G and D follow the link and the steps (`follower.py`), unless they are fixed. At a change,
 all messages in flight are added at once. Many senders compress the mean too (`slices.py`).
@@ -416,6 +416,11 @@ class Trickle(Lockstep):
             raise UserError(
                 "this state of bsp/trickle is from workers that were grouped into other hosts: "
                 "resume with as many workers on each host, or with another number of workers"
+            )
+        if state.get("is_sliced") and self.options.slices == "off":
+            raise UserError(
+                "this state of trickle has slices, whose remainders slices=off would lose: leave "
+                "that option out"
             )
         super().load_state_dict(state)
         self._weights.load_state_dict(state)
