@@ -20,6 +20,9 @@ def ddp_example(*sizes, **names):
 
 
 FIXED = [
+    Script(
+        ddp_example(2, 2, 1, 2, 0, buffer="GrowingHistory", aside="detached_and_attached_again")
+    ),
     Script(ddp_example(2, layer="LocalBatchNorm", loop="accumulated_without_sync")),
     Script(ddp_example(2, buffer="ReassignedCenter"), broadcast_buffers=False),
     Script(ddp_example(2, model="Routed", optimizer="adam"), find_unused_parameters=True),

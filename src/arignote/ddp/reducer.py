@@ -54,9 +54,11 @@ class Reducer:
         own_buffers = {}
         common_buffers = []
         for name, buffer in buffers_of(ddp.module).items():
-            if syncs_buffers and name not in ddp.parameters_to_ignore:
+            is_common = syncs_buffers and name not in ddp.parameters_to_ignore
+            if is_common:
                 common_buffers.append(buffer)
-            else:
+            # The end of an earlier wrapper's session averages the buffers, but worker 0's count.
+            if not is_common or process().groups.workers.rank == 0:
                 own_buffers[name] = buffer.clone()
         ignored = [p for n, p in ddp.module.named_parameters() if n in ddp.parameters_to_ignore]
         own_values = [parameter.detach().clone() for parameter in ignored]
