@@ -23,6 +23,7 @@ def test_plain_scripts(cli):
     run_and_compare(cli, 2, names(RULES, PLAIN))
 
 
+@pytest.mark.slow
 def test_peculiar_scripts_and_every_synchronous_rule(cli):
     periodic = ("slowmo", "post-local", "sparseloco", "easgd-sync", "swap", "bsp/diloco")
     rules = [f"{rule}:period=4" for rule in periodic]

@@ -2,6 +2,8 @@
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 EARLY = {
     "one_module": 3,
     "two_modules": 0,

@@ -50,6 +50,7 @@ def test_workers_that_never_exchange(cli, before, after, warns):
     assert len(re.findall(r"never exchanged anything.* --rule bsp.*\.attach", printed)) == warns
 
 
+@pytest.mark.slow
 def test_accelerate_on_cpus(cli):
     program = Path(__file__).parents[1] / "worker_checks/not_alone.py"
     printed = cli("run", "-n", "2", str(program))

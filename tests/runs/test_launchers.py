@@ -30,6 +30,7 @@ def two_by_torchrun(*options):
     return *TORCHRUN, "--nproc-per-node=2", *address, *options
 
 
+@pytest.mark.slow
 def test_the_bits_of_mpi(cli):
     variants = ["bsp", "bsp@asa:fp32", "bsp:overlap=on@ring:fp32", "local-sgd:period=4"]
     variants += ["streaming-diloco:period=8", "sgp", "trickle:one_in=8,delay=2"]

@@ -4,6 +4,8 @@ import json
 import shutil
 from pathlib import Path
 
+import pytest
+
 EXAMPLES = Path(__file__).parents[2] / "examples"
 CODEC = """
 from arignote.exchange.codecs.fp16 import FP16
@@ -39,6 +41,7 @@ for step in range(6):
 """
 
 
+@pytest.mark.slow
 def test_a_module_keeps_its_rule_when_the_fork_server_restarts_it(cli):
     package = cli.folder / "package"
     package.mkdir()

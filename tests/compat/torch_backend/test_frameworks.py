@@ -11,7 +11,8 @@ import pytest
 PROGRAM = str(Path(__file__).parents[2] / "worker_checks/frameworks.py")
 
 
-@pytest.mark.parametrize("size", ["2", pytest.param("3", marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("size", ["2", "3"])
 def test_the_weights_of_one_process(cli: Any, size: str) -> None:
     cli("run", "-n", size, PROGRAM, ".", "ddp", "fsdp", "lightning", "accelerate")
 

@@ -46,7 +46,7 @@ LIGHTNING = [
 @pytest.mark.parametrize(
     ("framework", "starts"),
     [
-        pytest.param("accelerate", BRIEFLY, id="briefly"),
+        pytest.param("accelerate", BRIEFLY, id="briefly", marks=pytest.mark.slow),
         pytest.param("accelerate", ACCELERATE, id="accelerate", marks=pytest.mark.slow),
         pytest.param("transformers", TRAINER, id="transformers", marks=pytest.mark.slow),
         pytest.param("lightning", LIGHTNING, id="lightning", marks=pytest.mark.slow),

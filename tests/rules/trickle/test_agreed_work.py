@@ -77,7 +77,11 @@ def embedding_after_noise(comm, make_optimizer, set_at=None, rows=0, dtype=None,
 @pytest.mark.parametrize(("set_at", "rows"), [(0, 3), (30, 3), (30, 4)])
 @pytest.mark.parametrize(
     ("kind", "workers", "dtype"),
-    [(ADAMW, 2, torch.float32), (ADAMW, 3, torch.bfloat16), (SGD, 2, torch.float32)],
+    [
+        (ADAMW, 2, torch.float32),
+        pytest.param(ADAMW, 3, torch.bfloat16, marks=pytest.mark.slow),
+        (SGD, 2, torch.float32),
+    ],
 )
 def test_rows_that_only_the_script_sets_keep_their_values(kind, workers, dtype, set_at, rows):
     optimizer = partial(kind, lr=0.002, weight_decay=0)
