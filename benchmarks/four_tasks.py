@@ -1,10 +1,11 @@
 """Four ordinary training scripts in one file; `second_machine.py` launches them.
 
-    torchrun --nproc-per-node 2 benchmarks/four_tasks.py TASK DATA STEPS RATE SEED [--peer NAME]
+    torchrun --nproc-per-node 2 benchmarks/four_tasks.py TASK DATA STEPS RATE SEED --batch B
 
-DATA is a folder with input.txt (Tiny Shakespeare) and cifar10/{train,test}/CLASS/*.jpg. Worker 0
-validates its own weights after each quarter of the run, and prints one line of JSON at the end.
-The learning rate rises during the first twentieth of the steps, and then falls to 0 in a line.
+DATA is a folder with input.txt (Tiny Shakespeare) and cifar10/{train,test}/CLASS/*.jpg. A seed
+fixes the order of the samples, whatever the number of workers. The learning rate rises during the
+first twentieth of the steps, and then falls to 0 in a line. At the end, worker 0 validates its own
+weights, and prints one line of JSON.
 """
 
 from __future__ import annotations
@@ -12,15 +13,13 @@ from __future__ import annotations
 import argparse
 import functools
 import json
+import math
 import os
 import sys
 import tempfile
 import time
-from collections.abc import Callable
-from contextlib import ExitStack
-from datetime import timedelta
+from collections.abc import Callable, Iterable
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -30,55 +29,40 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.nn.parallel import DistributedDataParallel
 
-RANK, WORKERS = int(os.environ.get("RANK", 0)), int(os.environ.get("WORLD_SIZE", 1))
-TOKENS = 64
-BATCH_SIZES = {"distilgpt2": 2, "lora": 2, "resnet18": 16, "gpt-nano": 5}
-Scores = dict[str, float]
+RANK = int(os.environ.get("RANK", 0))
+WORKERS = int(os.environ.get("WORLD_SIZE", 1))
+HELD_TOKENS = 8192
+_ONE_BUCKET = {"bucket_cap_mb": 1000, "find_unused_parameters": True}
+Batch = tuple[torch.Tensor, torch.Tensor]
 
 
 class Progress:
-    """Times the steps, and validates between them."""
+    """Notes the time on the wall clock at the beginning of the training, and after each step."""
 
-    def __init__(self, args: argparse.Namespace, model: nn.Module, score: Callable[[], Scores]):
-        self._args, self._model, self._score = args, model, score
-        self.seconds: list[float] = []
-        self.forward_seconds: list[float] = []
-        """The processor time of each forward pass, which shows how fast the machine is just now."""
-        self.scores: dict[int, Scores] = {}
-        model.register_forward_pre_hook(self._begin_forward)
-        model.register_forward_hook(self._end_forward)
-        self.begin()
+    def __init__(self, args: argparse.Namespace, model: nn.Module) -> None:
+        self._args = args
+        self._model = model
+        self._times: list[float] = []
 
-    def _begin_forward(self, *_: Any) -> None:
-        self._forward_begun = time.thread_time()
+    def note(self) -> bool:
+        """Read the clock, and return whether a timed stretch is over."""
+        self._times.append(time.time())
+        return 0 < self._args.timed_steps < len(self._times)
 
-    def _end_forward(self, *_: Any) -> None:
-        if self._model.training:
-            self.forward_seconds.append(time.thread_time() - self._forward_begun)
-
-    def begin(self) -> None:
-        """Start the clock of the next step."""
-        self._begun = time.perf_counter()
-
-    def end_step(self) -> None:
-        """Note the time of a step, and validate if that is due."""
-        self.seconds.append(time.perf_counter() - self._begun)
-        step, steps = len(self.seconds), self._args.steps
-        every = steps // max(1, self._args.validations)
-        if RANK == 0 and self._args.validations and step % every == 0:
+    def report(self, held: Batch, score: Callable[[torch.Tensor, torch.Tensor], float]) -> None:
+        """Print the times of a stretch, or else the scores of equal parts of the validation set."""
+        if RANK:
+            return
+        trained = [one for one in self._model.parameters() if one.requires_grad]
+        result: dict[str, Any] = {"weights": sum(one.numel() for one in trained)}
+        if self._args.timed_steps:
+            result["times"] = self._times
+        else:
+            parts = [*zip(held[0].chunk(16), held[1].chunk(16), strict=True)][: self._args.parts]
+            self._model.eval()
             with torch.no_grad():
-                self._model.eval()
-                self.scores[step] = self._score()
-                self._model.train()
-        self.begin()
-
-    def report(self) -> None:
-        """Print the results."""
-        trained = sum(p.nbytes for p in self._model.parameters() if p.requires_grad)
-        times = {"seconds": self.seconds, "forward_seconds": self.forward_seconds}
-        line = json.dumps({**times, "scores": self.scores, "bytes": trained})
-        if RANK == 0:
-            sys.stdout.write(f"{line}\n")
+                result["scores"] = [round(score(*part), 4) for part in parts]
+        sys.stdout.write(f"{json.dumps(result)}\n")
 
 
 def add_powersgd(args: argparse.Namespace, wrapper: DistributedDataParallel) -> None:
@@ -89,8 +73,8 @@ def add_powersgd(args: argparse.Namespace, wrapper: DistributedDataParallel) -> 
     def compress(state, bucket):
         future = hook.powerSGD_hook(state, bucket)
         # On one host, the hook's later collectives race with DDP's own, and gloo aborts.
-        # A timed run does not validate, and must not be slowed by this wait.
-        if args.validations:
+        # A timed run has two hosts, and must not be slowed by this wait.
+        if not args.timed_steps:
             future.wait()
         return future
 
@@ -100,62 +84,25 @@ def add_powersgd(args: argparse.Namespace, wrapper: DistributedDataParallel) -> 
     wrapper.register_comm_hook(state, compress)
 
 
-def add_torchft(args: argparse.Namespace, model: nn.Module, optimizer: Any, stack: ExitStack):
-    """Let torchft's DiLoCo follow `optimizer`; each worker is a replica group of its own."""
-    from torchft import Manager, ProcessGroupGloo
-    from torchft.coordination import LighthouseServer
-    from torchft.local_sgd import DiLoCo
-
-    patience, (host, port) = timedelta(minutes=20), args.lighthouse
-    if RANK == 0:
-        bind = f"{'127.0.0.1' if host == '127.0.0.1' else '0.0.0.0'}:{port}"
-        stack.callback(LighthouseServer(bind=bind, min_replicas=WORKERS).shutdown)
-    own = "127.0.0.1" if host == "127.0.0.1" else os.uname().nodename
-    store = dist.TCPStore(own, 0, is_master=True, wait_for_workers=False)
-    manager = Manager(
-        ProcessGroupGloo(patience),
-        load_state_dict=lambda state: None,
-        state_dict=dict,
-        min_replica_size=WORKERS,
-        use_async_quorum=False,
-        init_sync=False,
-        **dict.fromkeys(("timeout", "quorum_timeout", "connect_timeout"), patience),
-        rank=0,
-        world_size=1,
-        store_addr=own,
-        store_port=store.port,
-        hostname=own,
-        lighthouse_addr=f"http://{host}:{port}",
-        replica_id=f"worker{RANK}",
-    )
-    stack.callback(lambda: (manager.shutdown(wait=False), store))
-    # It would exchange frozen parameters too.
-    trained = nn.ParameterList(p for p in model.parameters() if p.requires_grad)
-    outer = torch.optim.SGD(trained, lr=0.7, momentum=args.outer_momentum, nesterov=True)
-    # Without a bucket, each tensor would wait for its own round trips.
-    options = {"pin_memory": False, "use_bucketization": True}
-    stack.enter_context(DiLoCo(manager, [trained], optimizer, outer, args.period, **options))
+def sample_order(count: int, args: argparse.Namespace) -> torch.Tensor:
+    """Return the indices of the samples, of shape (steps, workers, batch)."""
+    generator = torch.Generator().manual_seed(args.seed)
+    needed = args.steps * WORKERS * args.batch
+    epochs = [torch.randperm(count, generator=generator) for _ in range(math.ceil(needed / count))]
+    return torch.cat(epochs)[:needed].view(args.steps, WORKERS, args.batch)
 
 
-def own_rows(count: int, args: argparse.Namespace, *, of_all: bool = False) -> torch.Tensor:
-    """Return the indices of this worker's batches, or those of all workers in turn."""
-    batch_size, generator = BATCH_SIZES[args.task], torch.Generator().manual_seed(args.seed)
-    order = torch.randperm(count, generator=generator)[: args.steps * WORKERS * batch_size]
-    batches = order.view(args.steps, WORKERS, batch_size)
-    return batches.flatten(0, 1) if of_all else batches[:, RANK]
-
-
-def fine_tune(args: argparse.Namespace, stack: ExitStack) -> Progress:
+def fine_tune(args: argparse.Namespace) -> None:
     """Fine-tune distilgpt2 with Hugging Face's Trainer, wholly or with LoRA."""
     import transformers
 
     tokenizer = transformers.AutoTokenizer.from_pretrained(args.model)
-    text = (args.data / "input.txt").read_text()[:200_000]
+    text = (args.data / "input.txt").read_text()[:400_000]
     tokens = torch.tensor(tokenizer(text, verbose=False).input_ids)
-    rows = tokens[: len(tokens) // TOKENS * TOKENS].view(-1, TOKENS)
+    rows = tokens.unfold(0, args.tokens, args.tokens)
     rows = rows[torch.randperm(len(rows), generator=torch.Generator().manual_seed(0))]
-    held, rows = rows[:24], rows[24:]
-    rows = rows[own_rows(len(rows), args, of_all=args.peer != "torchft").flatten()]
+    held, rows = rows.tensor_split([HELD_TOKENS // args.tokens])
+    rows = rows[sample_order(len(rows), args).flatten()]
     no_dropout = dict.fromkeys(("attn_pdrop", "embd_pdrop", "resid_pdrop"), 0.0)
     model = transformers.AutoModelForCausalLM.from_pretrained(args.model, **no_dropout)
     if args.task == "lora":
@@ -163,163 +110,153 @@ def fine_tune(args: argparse.Namespace, stack: ExitStack) -> Progress:
 
         lora = peft.LoraConfig(r=8, target_modules="all-linear", fan_in_fan_out=True)
         model = peft.get_peft_model(model, lora)
-
-    def score() -> Scores:
-        losses = [float(model(input_ids=part, labels=part).loss) for part in held.split(4)]
-        return {"loss": sum(losses) / len(losses)}
-
-    progress = Progress(args, model, score)
+    progress = Progress(args, model)
 
     class Follow(transformers.TrainerCallback):
         def on_train_begin(self, *_: Any, **__: Any) -> None:
-            if args.peer == "powersgd":
+            if args.powersgd:
                 add_powersgd(args, trainer.model_wrapped)
-            if args.peer == "torchft":
-                add_torchft(args, model, trainer.optimizer.optimizer, stack)
-            progress.begin()
+            progress.note()
 
-        def on_step_end(self, *_: Any, **__: Any) -> None:
-            progress.end_step()
+        def on_step_end(self, _settings: Any, _state: Any, control: Any, **_: Any) -> None:
+            control.should_training_stop |= progress.note()
 
-    settings = transformers.TrainingArguments(
-        stack.enter_context(tempfile.TemporaryDirectory()),
-        per_device_train_batch_size=BATCH_SIZES[args.task],
-        max_steps=args.steps,
-        learning_rate=args.rate,
-        warmup_steps=max(1, args.steps // 20),
-        train_sampling_strategy="sequential",
-        use_cpu=True,
-        ddp_find_unused_parameters=args.peer == "powersgd",
-        ddp_bucket_cap_mb=1000 if args.peer == "powersgd" else None,
-        ddp_broadcast_buffers=False,
-        save_strategy="no",
-        logging_strategy="no",
-        disable_tqdm=True,
-        report_to=[],
-    )
-    samples = [{"input_ids": row, "labels": row} for row in rows]
-    trainer = transformers.Trainer(model, settings, train_dataset=samples, callbacks=[Follow()])
-    trainer.train()
-    return progress
+    with tempfile.TemporaryDirectory() as folder:
+        settings = transformers.TrainingArguments(
+            folder,
+            per_device_train_batch_size=args.batch,
+            max_steps=args.steps,
+            learning_rate=args.rate,
+            warmup_steps=max(1, args.steps // 20),
+            train_sampling_strategy="sequential",
+            use_cpu=True,
+            ddp_find_unused_parameters=args.powersgd,
+            ddp_bucket_cap_mb=1000 if args.powersgd else None,
+            ddp_broadcast_buffers=False,
+            save_strategy="no",
+            logging_strategy="no",
+            disable_tqdm=True,
+            report_to=[],
+        )
+        samples = [{"input_ids": row, "labels": row} for row in rows]
+        trainer = transformers.Trainer(model, settings, train_dataset=samples, callbacks=[Follow()])
+        trainer.train()
+    progress.report((held, held), lambda ids, labels: float(model(ids, labels=labels).loss))
 
 
-def read_images(paths: list[Path], classes: list[str]) -> tuple[torch.Tensor, torch.Tensor]:
-    """Return normalized images of 64 x 64 pixels, and the numbers of their folders."""
+def read_images(folder: Path) -> Batch:
+    """Return the images as bytes, and their classes. A file beside the folder keeps them."""
     from PIL import Image
 
-    pixels = torch.from_numpy(np.stack([Image.open(path).convert("RGB") for path in paths]))
-    images = (pixels.permute(0, 3, 1, 2).contiguous() / 255 - 0.45) / 0.225
-    images = nn.functional.interpolate(images, scale_factor=2, mode="bilinear")
-    return images, torch.tensor([classes.index(path.parent.name) for path in paths])
+    decoded = folder.with_suffix(".pt")
+    if not decoded.exists():
+        paths = sorted(folder.glob("*/*.jpg"), key=lambda path: (path.name, path.parent))
+        pixels = np.stack([Image.open(path).convert("RGB") for path in paths])
+        _, classes = np.unique([path.parent.name for path in paths], return_inverse=True)
+        # Another worker may write the same file meanwhile.
+        own = folder.with_suffix(f".{os.getpid()}")
+        torch.save((torch.from_numpy(pixels), torch.from_numpy(classes)), own)
+        own.replace(decoded)
+    pixels, classes = torch.load(decoded, mmap=True)
+    return pixels.permute(0, 3, 1, 2), classes
 
 
-def classify(args: argparse.Namespace, stack: ExitStack) -> Progress:
-    """Fine-tune a ResNet-18 from ImageNet on CIFAR-10, with SGD."""
-    from safetensors.torch import load_file
+def classify(args: argparse.Namespace) -> None:
+    """Train a CNN with batch norm from scratch on CIFAR-10, with SGD."""
 
-    from arignote.models.resnet import ResNet18
+    def block(inputs: int, outputs: int, pool: int = 1) -> nn.Module:
+        convolution = nn.Conv2d(inputs, outputs, 3, padding=1, bias=False)
+        pooling = nn.MaxPool2d(pool) if pool > 1 else nn.Identity()
+        return nn.Sequential(convolution, pooling, nn.BatchNorm2d(outputs), nn.ReLU())
 
-    train, test = (sorted(args.data.glob(f"cifar10/{part}/*/*.jpg")) for part in ("train", "test"))
-    classes = sorted({path.parent.name for path in test})
-    # The class only builds torchvision's layers here, with the stem for large images.
-    shapes = SimpleNamespace(sample_shape=(3, 224, 224), classes=classes)
-    model = ResNet18.build(SimpleNamespace(**vars(ResNet18), width=64, dataset=shapes))
-    pretrained = load_file(Path(args.model, "model.safetensors"))
-    model.load_state_dict({k: v for k, v in pretrained.items() if "fc." not in k}, strict=False)
-    held, answers = read_images(test[::5], classes)
+    def accuracy(pixels: torch.Tensor, answers: torch.Tensor) -> float:
+        return 100 * float((model(pixels / 64 - 2).argmax(1) == answers).double().mean())
 
-    def score() -> Scores:
-        scores = torch.cat([model(part) for part in held.split(32)])
-        accuracy = 100 * float((scores.argmax(1) == answers).double().mean())
-        return {"loss": float(cross_entropy(scores, answers)), "accuracy": accuracy}
-
-    batches = [read_images([train[i] for i in row], classes) for row in own_rows(len(train), args)]
-    optimizer = torch.optim.SGD(model.parameters(), args.rate, momentum=0.9, fused=True)
-    return loop(args, model, optimizer, batches, Progress(args, model, score), stack)
+    blocks = block(3, 24, pool=2), block(24, 48, pool=2), block(48, 96, pool=2), block(96, 128)
+    model = nn.Sequential(*blocks, nn.AvgPool2d(2), nn.Flatten(), nn.Linear(512, 10))
+    images, classes = read_images(args.data / "cifar10/train")
+    order = sample_order(len(images), args)[:, RANK]
+    batches = ((images[rows] / 64 - 2, classes[rows]) for rows in order)
+    optimizer = torch.optim.SGD(model.parameters(), args.rate, 0.9, weight_decay=5e-4, fused=True)
+    loop(args, model, optimizer, batches).report(read_images(args.data / "cifar10/test"), accuracy)
 
 
-def pretrain(args: argparse.Namespace, stack: ExitStack) -> Progress:
-    """Train gpt-nano from scratch on characters, with AdamW."""
+def pretrain(args: argparse.Namespace) -> None:
+    """Train a small GPT from scratch on characters, with AdamW."""
     from arignote.models.language import Decoder
 
+    def loss(inputs: torch.Tensor, targets: torch.Tensor) -> float:
+        return float(cross_entropy(model(inputs).flatten(0, 1), targets.flatten()))
+
     # Subnormal numbers slow the later backward passes by up to a half, and each run differently.
-    torch.set_flush_denormal(not args.validations)
+    torch.set_flush_denormal(True)
     text = torch.frombuffer(bytearray((args.data / "input.txt").read_bytes()), dtype=torch.uint8)
     alphabet, tokens = text.unique(return_inverse=True)
-    rows = tokens.unfold(0, TOKENS + 1, TOKENS)
-    rows, held = rows[: len(rows) * 9 // 10], rows[len(rows) * 9 // 10 :: 8]
-    model = Decoder(len(alphabet), TOKENS, layers=5, width=128, heads=4, dropout=0.0)
-
-    def score() -> Scores:
-        scores = torch.cat([model(part) for part in held[:, :-1].split(16)])
-        return {"loss": float(cross_entropy(scores.flatten(0, 1), held[:, 1:].flatten()))}
-
-    batches = [(batch[:, :-1], batch[:, 1:].flatten()) for batch in rows[own_rows(len(rows), args)]]
+    tokens, held = tokens.tensor_split([len(tokens) * 9 // 10])
+    rows = tokens.unfold(0, args.tokens + 1, 1)
+    held = held.unfold(0, args.tokens + 1, args.tokens)
+    held = held[: len(held) // 16 * 16]
+    model = Decoder(len(alphabet), args.tokens, layers=2, width=96, heads=3, dropout=0.0)
+    order = sample_order(len(rows), args)[:, RANK]
+    batches = [(batch[:, :-1], batch[:, 1:].flatten()) for batch in rows[order]]
     optimizer = torch.optim.AdamW(model.parameters(), args.rate, (0.9, 0.99), fused=True)
-    return loop(args, model, optimizer, batches, Progress(args, model, score), stack)
+    loop(args, model, optimizer, batches).report((held[:, :-1], held[:, 1:]), loss)
 
 
 def loop(
     args: argparse.Namespace,
     model: nn.Module,
     optimizer: torch.optim.Optimizer,
-    batches: list[tuple[torch.Tensor, torch.Tensor]],
-    progress: Progress,
-    stack: ExitStack,
+    batches: Iterable[Batch],
 ) -> Progress:
     """Train in the usual loop of a DDP script."""
     wrapper = model
-    if args.peer == "torchft":
-        add_torchft(args, model, optimizer, stack)
-    elif WORKERS > 1:
+    if WORKERS > 1:
         dist.init_process_group("gloo")
-        one_bucket = {"bucket_cap_mb": 1000, "find_unused_parameters": True}
-        wrapper = DistributedDataParallel(model, **(one_bucket if args.peer else {}))
-    if args.peer == "powersgd":
+        wrapper = DistributedDataParallel(model, **(_ONE_BUCKET if args.powersgd else {}))
+    if args.powersgd:
         add_powersgd(args, wrapper)
     warm_up = max(1, args.steps // 20)
     schedule = torch.optim.lr_scheduler.LambdaLR(
         optimizer, lambda step: min((step + 1) / warm_up, 1 - step / args.steps)
     )
-    progress.begin()
+    progress = Progress(args, model)
+    progress.note()
     for inputs, targets in batches:
         optimizer.zero_grad()
         cross_entropy(wrapper(inputs).flatten(0, -2), targets).backward()
-        if args.task == "gpt-nano":
+        if args.task == "gpt":
             nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()
         schedule.step()
-        progress.end_step()
+        if progress.note():
+            break
     return progress
 
 
 def main() -> None:
     """Train the task that the command line names."""
+    tasks = {"distilgpt2": fine_tune, "lora": fine_tune, "cnn": classify, "gpt": pretrain}
     parser = argparse.ArgumentParser()
-    parser.add_argument("task", choices=BATCH_SIZES)
+    parser.add_argument("task", choices=tasks)
     for name, kind in (("data", Path), ("steps", int), ("rate", float), ("seed", int)):
         parser.add_argument(name, type=kind)
+    parser.add_argument("--batch", type=int, required=True, help="the samples of each worker")
+    parser.add_argument("--tokens", type=int, default=64, help="the length of a sample")
     parser.add_argument("--model", help="the folder of the pretrained model")
-    parser.add_argument("--validations", type=int, default=4)
-    parser.add_argument("--peer", choices=("powersgd", "torchft"))
-    parser.add_argument("--period", type=int, help="of torchft's DiLoCo")
-    parser.add_argument("--outer-momentum", type=float, help="of torchft's DiLoCo")
+    parser.add_argument("--parts", type=int, default=16, help="sixteenths of the validation set")
+    parser.add_argument("--timed-steps", type=int, default=0, help="time so many, and then stop")
+    parser.add_argument("--powersgd", action="store_true")
     args = parser.parse_args()
-    if args.peer == "torchft":
-        args.lighthouse = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]) + 1
-        for name in ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE"):
-            del os.environ[name]
     # All workers build the same weights, and DDP would need minutes to broadcast them.
     begin = functools.partialmethod(DistributedDataParallel.__init__, init_sync=False)
     DistributedDataParallel.__init__ = begin
     torch.set_num_threads(1)
     torch.manual_seed(args.seed)
-    train = {"resnet18": classify, "gpt-nano": pretrain}.get(args.task, fine_tune)
-    with ExitStack() as stack:
-        train(args, stack).report()
-        if dist.is_initialized():
-            dist.barrier()
-            dist.destroy_process_group()
+    tasks[args.task](args)
+    if dist.is_initialized():
+        dist.barrier()
+        dist.destroy_process_group()
 
 
 if __name__ == "__main__":

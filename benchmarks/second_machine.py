@@ -1,289 +1,253 @@
-"""Measure what a second machine gives on a slow link, with each method, for `four_tasks.py`.
+"""Measure how much sooner two hosts on a slow link finish the same samples, and with what quality.
 
-    python benchmarks/second_machine.py DATA runs/second-machine
+    python benchmarks/second_machine.py DATA RESULTS [TABLE...]
 
-DATA is the folder that `four_tasks.py` describes. The results of all runs are kept in the second
-folder, so an interrupted study goes on where it was. It takes some hours on two cores, and needs
-root (`scripts/netlab`), transformers, peft and torchft.
-
-Losses come from runs on this host, where `trickle` uses the compression ratio that it has chosen in
-a first run at 10 Mbit/s. Times come from two emulated hosts. A peer that would need more than
-`LONGEST_SECONDS` for one exchange is not timed: its time is calculated from its bytes, which favors
-it.
+DATA is the folder that `four_tasks.py` describes. The file RESULTS keeps the raw result of each
+run, so an interrupted study goes on where it was. The study needs root (`scripts/netlab`),
+transformers and peft. Times come from the wall clock on two emulated hosts, and are not corrected.
+The quality comes from one host, with fixed options for `trickle`.
 """
 
 from __future__ import annotations
 
-import json
-import os
 import re
-import shlex
-import socket
-import subprocess
-import sys
+from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from itertools import pairwise
 from pathlib import Path
-from statistics import mean
-from typing import Any
+from statistics import mean, median
 
 import click
-from unchanged_script import NETLAB, echo_headings, echo_row
+import numpy as np
+from study import ALONE, BESIDE_COPY, DDP, MBIT, POWERSGD, Result, Run, Study
+from unchanged_script import echo_headings, echo_row
 
-SCRIPT = Path(__file__).with_name("four_tasks.py")
-SEEDS, LINKS_MBIT, ROUND_TRIP = (0, 1, 2), (10, 100), "50ms"
-OUTER_MOMENTUM, WARM_UP_STEPS, LONGEST_SECONDS = 0.6, 2, 20
-ONE, DDP, TRICKLE = "one machine", "DDP", "`trickle`"
-POWERSGD, DILOCO, TORCHFT = "DDP, PowerSGD", "`diloco`", "torchft's DiLoCo"
-IN_HOSTS = "`bsp/trickle`"
-METHODS = ONE, DDP, TRICKLE, IN_HOSTS, DILOCO, POWERSGD, TORCHFT
-UNSETTLED_STEPS = 6
-"""In the first steps, `trickle` compiles its pass and chooses its compression ratio."""
-Result = dict[str, Any]
+SEEDS = (0, 1)
+TUNING_SEED = 9
+TURNS = range(3)
+_LONGEST_SECONDS = 20
+"""If one step of DDP needs the link for longer, it is not timed."""
 
 
 @dataclass(frozen=True)
 class Task:
-    """A task of `four_tasks.py`, and its settings."""
+    """A task of `four_tasks.py`."""
 
-    name: str
-    steps: int
-    rates: tuple[float, ...]
-    """DDP tries these, and all methods use its best one."""
-    period: int
-    """Of both kinds of DiLoCo."""
-    model: str = ""
-    workers: int = 2
-
-
-TASKS = {
-    "distilgpt2": Task("distilgpt2", 32, (1e-4, 2e-4, 4e-4), 8, "distilbert/distilgpt2"),
-    "distilgpt2, LoRA": Task("lora", 32, (3e-3, 1e-2, 3e-2), 8, "distilbert/distilgpt2"),
-    "ResNet-18": Task("resnet18", 128, (0.008, 0.02, 0.05), 16, "timm/resnet18.a1_in1k"),
-    "gpt-nano": Task("gpt-nano", 384, (4e-3, 8e-3, 1.6e-2), 16),
-    "gpt-nano, 4 workers": Task("gpt-nano", 384, (2e-3, 4e-3, 8e-3), 16, workers=4),
-}
+    title: str
+    run: Run
+    """DDP's run, with the learning rate at which the tuning begins."""
+    stretch: int
+    """The steps that are timed in one turn."""
+    trickle: str
+    """The options for the quality, which should be those that the timed runs choose."""
+    rivals: tuple[str, ...] = ()
+    """Our other rules for slow links, with the options that they advise for this length."""
+    alone: Run | None = None
+    """The run of one machine, if it does not have a worker's batch."""
 
 
-def with_torchrun(script: list[str], workers: int, is_across: bool) -> list[str]:
-    """Return the command that starts `script` with torchrun, on this host or on two."""
-    # A peer may lie outside the environment, and ssh passes no variable on.
-    path = f"PYTHONPATH={os.environ.get('PYTHONPATH', '')}"
-    run = ["env", path, "OMP_NUM_THREADS=1", sys.executable, "-m", "torch.distributed.run"]
-    if is_across:
-        run = ["env", "GLOO_SOCKET_IFNAME=eth0", *run, "--nnodes=2", "--master-addr=h0"]
-        first, second = (shlex.join([*run, f"--node-rank={rank}", *script]) for rank in range(2))
-        return ["sh", "-ec", f"ssh h1 {shlex.quote(second)} & {first}; wait $!"]
-    with socket.create_server(("127.0.0.1", 0)) as unused:
-        address = "--master-addr=127.0.0.1", f"--master-port={unused.getsockname()[1]}"
-    return ["env", "GLOO_SOCKET_IFNAME=lo", *run, f"--nproc-per-node={workers}", *address, *script]
+def _rivals(period: int, sparse_period: int) -> tuple[str, ...]:
+    outer = f"period={period},outer_momentum=0.5"
+    return f"diloco:{outer}", f"streaming-diloco:{outer}", f"sparseloco:period={sparse_period}"
 
 
-def with_rule(script: list[str], rule: str, workers: int, is_across: bool) -> list[str]:
-    """Return the command that starts `script` with one of our rules."""
-    where = f"--hosts=h0:{workers // 2},h1:{workers // 2}" if is_across else f"-n{workers}"
-    # Emulated hosts share their cores, so both would bind their worker to the same one.
-    settings = "--set=launch.threads=1", "--set=launch.bind=false"
-    return [sys.executable, "-m", "arignote", "run", f"--rule={rule}", where, *settings, *script]
+FULL = Task("distilgpt2", Run("distilgpt2", 200, 2, 2e-4), 8, "one_in=42,delay=2")
+LORA = Task("distilgpt2, LoRA", Run("lora", 200, 1, 4e-3), 16, "one_in=15,delay=1")
+CNN = Task("CNN", Run("cnn", 2000, 32, 0.04), 160, "one_in=15,delay=2", _rivals(20, 5))
+GPT = Task("small GPT", Run("gpt", 3000, 4, 4e-3), 300, "one_in=21,delay=3", _rivals(30, 7))
+TASKS = FULL, LORA, CNN, GPT
+FOUR_SENDERS = "trickle:one_in=31,delay=6,slices=on"
+UNLIKE = Task(
+    "distilgpt2, LoRA",
+    Run("lora", 40, 6, 4e-3, tokens=32, parts=8, shares="2,1"),
+    6,
+    LORA.trickle,
+    alone=Run("lora", 40, 12, 4e-3, ALONE, workers=1, tokens=32),
+)
 
 
-@dataclass
-class Study:
-    """Makes each run once, and remembers its result."""
-
-    data: Path
-    folder: Path
-
-    def run(
-        self,
-        task: Task,
-        method: str,
-        rate: float,
-        seed: int,
-        *,
-        mbit: int | None = None,
-        **how: Any,
-    ) -> Result:
-        """Return the result of a run: with `mbit` a timed one, and across hosts unless it is 0."""
-        steps, rule = how.get("steps", task.steps), how.get("rule", "trickle")
-        workers = 1 if method == ONE else task.workers
-        # A time does not depend on the rate.
-        kind = f"{rate} {seed} {steps}" if mbit is None else f"{steps} timed {mbit}"
-        label = rule if method in (TRICKLE, IN_HOSTS) else method
-        name = f"{task.name} {workers} {label} {kind}"
-        path = self.folder / (re.sub(r"[^\w.=-]+", "_", name) + ".json")
-        if not path.exists():
-            script = [str(SCRIPT), task.name, str(self.data), str(steps), str(rate), str(seed)]
-            if mbit is not None:
-                script.append("--validations=0")
-            if method == IN_HOSTS:
-                mbit = LINKS_MBIT[0]  # On one host, all workers would be one sender.
-            command = self._command(task, method, rule, script, bool(mbit))
-            if mbit:
-                link = "2", f"{mbit}mbit", f"--delay={ROUND_TRIP}"
-                command = [sys.executable, str(NETLAB), *link, "--", *command]
-            click.echo(name, err=True)
-            path.write_text(json.dumps(_result_of(command)))
-        result: Result = json.loads(path.read_text())
-        return result
-
-    def _command(
-        self, task: Task, method: str, rule: str, script: list[str], is_across: bool
-    ) -> list[str]:
-        if task.model:
-            from huggingface_hub import snapshot_download
-
-            files = ["*.json", "*.txt", "*.safetensors"]
-            script = [*script, f"--model={snapshot_download(task.model, allow_patterns=files)}"]
-        if method == DILOCO:
-            rule = f"diloco:period={task.period},outer_momentum={OUTER_MOMENTUM}"
-        if method in (DILOCO, TRICKLE, IN_HOSTS):
-            return with_rule(script, rule, task.workers, is_across)
-        outer = f"--period={task.period}", f"--outer-momentum={OUTER_MOMENTUM}"
-        peer = {POWERSGD: ["--peer=powersgd"], TORCHFT: ["--peer=torchft", *outer]}.get(method, [])
-        if method == ONE:
-            return ["env", "OMP_NUM_THREADS=1", sys.executable, *script]
-        return with_torchrun([*script, *peer], task.workers, is_across)
-
-    def best_rate(self, task: Task) -> float:
-        """Return the learning rate with which DDP ends at the lowest loss."""
-
-        def loss(rate: float, seeds: tuple[int, ...]) -> float:
-            return mean(last(self.run(task, DDP, rate, seed))["loss"] for seed in seeds)
-
-        best = sorted(task.rates, key=lambda rate: loss(rate, SEEDS[:1]))
-        # From scratch, one seed says little about a rate near the limit.
-        return best[0] if task.model else min(best[:2], key=lambda rate: loss(rate, SEEDS))
-
-    def whole_run(self, task: Task, method: str, mbit: int) -> Result:
-        """Return a timed run of all steps, of one machine or of `trickle`."""
-        rule = self.chosen_rule(task, TRICKLE) if mbit == LINKS_MBIT[0] else "trickle"
-        return self.run(task, method, task.rates[1], SEEDS[0], mbit=mbit, rule=rule)
-
-    def step_seconds(self, task: Task, method: str, mbit: int) -> tuple[float, bool]:
-        """Return the time of a step, and whether it was measured."""
-        rate, seed = task.rates[1], SEEDS[0]
-        if method in (ONE, TRICKLE):
-            run, alone = self.whole_run(task, method, mbit), self.whole_run(task, ONE, 0)
-            return mean(run["seconds"][UNSETTLED_STEPS:]) / slowdown(run, alone), True
-        period = task.period if method in (DILOCO, TORCHFT) else 1
-        line = 8e-6 * self.run(task, DDP, rate, seed)["bytes"] / mbit
-        if line > LONGEST_SECONDS and method != POWERSGD:
-            alone = self.step_seconds(task, ONE, 0)[0]
-            return (max(alone, line) if method == DDP else alone + line / period), False
-        stretch = 3 if method in (DDP, POWERSGD) else task.period
-        # Short steps cost little, so they get more chances to meet a fast moment.
-        steps = WARM_UP_STEPS + stretch * (1 if task.model else 4)
-        return fastest(self.run(task, method, rate, seed, mbit=mbit, steps=steps), stretch), True
-
-    def chosen_rule(self, task: Task, method: str) -> str:
-        """Return `trickle` or `bsp/trickle`, with the options chosen by two hosts at 10 Mbit/s."""
-        pair = next(one for one in TASKS.values() if one.name == task.name)
-        first = self.run(pair, TRICKLE, pair.rates[1], SEEDS[0], mbit=LINKS_MBIT[0])
-        one_in, delay = first["choice"]
-        if method == IN_HOSTS:
-            return f"bsp/trickle:one_in={one_in},delay={delay}"
-        # Each worker sends to all others, so more of them must send less.
-        return f"trickle:one_in={one_in * (task.workers - 1)},delay={delay}"
+def one_machine(run: Run) -> Run:
+    """Return the run in which one worker takes the same samples, in more steps."""
+    return run.but(method=ALONE, workers=1, steps=run.steps * run.workers)
 
 
-def _result_of(command: list[str]) -> Result:
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    if done.returncode:
-        raise click.ClickException(f"{shlex.join(command)} failed:\n{done.stderr}")
-    lines = (line for line in done.stdout.splitlines() if line.startswith('{"seconds"'))
-    choices = re.findall(r"trickle:one_in=(\d+),delay=(\d+)", done.stdout + done.stderr)
-    return {**json.loads(next(lines)), "choice": [int(n) for n in choices[-1]] if choices else []}
+def results_of(study: Study, runs: list[Run]) -> list[Result]:
+    """Return the results of runs of one kind, which use both cores."""
+    if runs[0].method == DDP and runs[0].task != "cnn":
+        # Without batch norm, one process with the whole batch computes the same, and sooner.
+        runs = [run.but(workers=1, batch=run.batch * run.workers) for run in runs]
+    with ThreadPoolExecutor(2 if runs[0].workers == 1 else 1) as pool:
+        return list(pool.map(study.result, runs))
 
 
-def fastest(result: Result, steps: int) -> float:
-    """Return the mean step in the fastest stretch of so many, since the machine's speed drifts."""
-    seconds = result["seconds"][WARM_UP_STEPS:]
-    return min(mean(seconds[first : first + steps]) for first in range(len(seconds) - steps + 1))
+def best_of(study: Study, runs: list[Run]) -> Run:
+    """Return the run with the highest accuracy or the lowest loss."""
+    scores = [mean(result["scores"]) for result in results_of(study, runs)]
+    best = max if runs[0].task == "cnn" else min
+    return runs[scores.index(best(scores))]
 
 
-def slowdown(result: Result, other: Result) -> float:
-    """Return how much slower the machine was than in another run, by the same forward passes."""
-    own, theirs = (mean(run["forward_seconds"][UNSETTLED_STEPS:]) for run in (result, other))
-    return own / theirs
+def tuned(study: Study, run: Run) -> Run:
+    """Return `run` with a rate that beats its half and its double in a tenth of the steps."""
+    short = run.but(steps=run.steps // 10, seed=TUNING_SEED, parts=4)
+    while True:
+        best = best_of(study, [short.but(rate=short.rate * factor) for factor in (1, 0.5, 2)])
+        if best == short:
+            return run.but(rate=best.rate)
+        short = best
 
 
-def last(result: Result) -> dict[str, float]:
-    """Return the scores at the end of a run."""
-    scores: dict[str, float] = [*result["scores"].values()][-1]
-    return scores
+def by_seed(study: Study, run: Run) -> list[Result]:
+    """Return the results of all seeds."""
+    return results_of(study, [run.but(seed=seed) for seed in SEEDS])
 
 
-def steps_to(loss: float, results: list[Result]) -> float | None:
-    """Return the steps after which the mean loss of the seeds reaches `loss`, by interpolation."""
-    curve = [
-        (int(step), mean(result["scores"][step]["loss"] for result in results))
-        for step in results[0]["scores"]
-    ]
-    if curve[0][1] <= loss:
-        return curve[0][0]
-    for (early, high), (late, low) in pairwise(curve):
-        if low <= loss:
-            return early + (late - early) * (high - loss) / (high - low)
-    return None
-
-
-def quality(results: list[Result], of_ddp: list[Result]) -> list[str]:
+def quality(study: Study, run: Run, ddp: Run) -> list[str]:
     """Return the cells with the score of each seed, and with their distance from DDP's."""
-    name = "accuracy" if "accuracy" in last(results[0]) else "loss"
-    own, theirs = ([last(result)[name] for result in runs] for runs in (results, of_ddp))
-    ours, ddp = mean(own), mean(theirs)
-    if name == "accuracy":
-        return [", ".join(f"{score:.1f}" for score in own) + " %", f"{ours - ddp:+.1f} points"]
-    return [", ".join(f"{score:.3f}" for score in own), f"{100 * (ours / ddp - 1):+.1f} %"]
+    own = np.array([result["scores"] for result in by_seed(study, run)])
+    theirs = np.array([result["scores"] for result in by_seed(study, ddp)])
+    # Both sides are scored on the same parts, whose differences give the validation's error.
+    differences = (own - theirs).mean(0)
+    scores = ", ".join(f"{score:.0f} %" for score in own.mean(1))
+    unit = "points"
+    if run.task != "cnn":
+        differences *= 100 / theirs.mean()
+        scores = ", ".join(f"{score:.2f}" for score in own.mean(1))
+        unit = "%"
+    error = differences.std(ddof=1) / len(differences) ** 0.5
+    return [scores, f"{differences.mean():+.1f} ± {error:.1f} {unit}"]
 
 
-def echo_task(study: Study, title: str) -> None:
-    """Print the rows of one task."""
-    task = TASKS[title]
-    rate, results = study.best_rate(task), {}
-    for method in METHODS:
-        if method != IN_HOSTS or task.workers > 2:
-            rule = study.chosen_rule(task, method)
-            results[method] = [study.run(task, method, rate, seed, rule=rule) for seed in SEEDS]
-    goal = mean(last(one)["loss"] for one in results[ONE])
-    for method, runs in results.items():
-        speeds, times = ["", ""], ["", ""]
-        # Two cores cannot time four workers.
-        if task.workers == 2 and method != ONE:
-            for column, mbit in enumerate(LINKS_MBIT):
-                alone = study.step_seconds(task, ONE, 0)[0]
-                seconds, is_measured = study.step_seconds(task, method, mbit)
-                speeds[column] = f"{'' if is_measured else '≤ '}{2 * alone / seconds:.2f}"
-                steps = steps_to(goal, runs)
-                part = f"{steps * seconds / (task.steps * alone):.2f}" if steps else ""
-                times[column] = f"{'' if is_measured else '≥ '}{part}" if steps else "never"
-        first = f"{title}, rate {rate:g}" if method == ONE else ""
-        name = f"`{study.chosen_rule(task, method)}`" if method in (TRICKLE, IN_HOSTS) else method
-        echo_row(first, name, *quality(runs, results[DDP]), *speeds, *times)
+def stretch(study: Study, run: Run, steps: int, turn: int = 0) -> tuple[float, Result]:
+    """Return the mean seconds of so many steps after the warm-up, and the raw result."""
+    # In its first steps, `trickle` measures the link, and does not yet wait for messages.
+    warm_up = 6 if run.method == "trickle" else 2
+    result = study.result(run.but(timed_steps=warm_up + steps, seed=turn))
+    return (result["times"][-1] - result["times"][warm_up]) / steps, result
+
+
+def with_range(values: Iterable[float], form: str) -> str:
+    """Return the median, and the range in brackets."""
+    ordered = sorted(values)
+    return f"{median(ordered):{form}} ({ordered[0]:{form}} to {ordered[-1]:{form}})"
+
+
+def echo_speed(study: Study, tasks: Iterable[Task] = TASKS) -> None:
+    """Print how much sooner `trickle` finishes; the three sides take turns."""
+    sooner = f"sooner than {BESIDE_COPY}", "than an idle one"
+    steps = "step, ms: two hosts, beside a copy, idle"
+    starts = "before the first step, s: two hosts, idle", "warm-up, s"
+    echo_headings("task", *sooner, steps, *starts, "chosen")
+    for task in tasks:
+        alone = task.alone or one_machine(task.run)
+        sides = task.run.but(method="trickle"), alone.but(method=BESIDE_COPY), alone
+        turns = [[stretch(study, run, task.stretch, turn) for run in sides] for turn in TURNS]
+        seconds = np.array([[step for step, _ in turn] for turn in turns])
+        ratios = seconds[:, 1:] * alone.steps / (seconds[:, :1] * task.run.steps)
+        of_hosts = [turn[0][1] for turn in turns]
+        begun = [median(turn[side][1]["times"][0] for turn in turns) for side in (0, 2)]
+        # This is what the first steps take beyond ordinary ones.
+        warm_up = median(
+            result["times"][-1] - result["times"][0] - step * result["run"]["timed_steps"]
+            for result, step in zip(of_hosts, seconds[:, 0], strict=True)
+        )
+        chosen = sorted({result["choices"][-1].partition(":")[2] for result in of_hosts})
+        echo_row(
+            task.title,
+            *(with_range(column, ".2f") for column in ratios.T),
+            "; ".join(f"{1e3 * step:,.0f}" for step in np.median(seconds, 0)),
+            "; ".join(f"{moment:.0f}" for moment in begun),
+            f"{warm_up:.0f}",
+            ", ".join(f"`{options}`" for options in chosen),
+        )
+
+
+def echo_quality(study: Study) -> None:
+    """Print the quality of DDP, of `trickle` and of one machine."""
+    echo_headings("task", "method", "rate", "loss or accuracy by seed", "beside DDP")
+    for task in TASKS:
+        ddp = tuned(study, task.run)
+        echo_row(task.title, DDP, f"{ddp.rate:g}", quality(study, ddp, ddp)[0], "")
+        for run in ddp.but(method=f"trickle:{task.trickle}"), tuned(study, one_machine(task.run)):
+            echo_row("", name_of(run), f"{run.rate:g}", *quality(study, run, ddp))
+
+
+def name_of(run: Run) -> str:
+    """Return the method in Markdown."""
+    return f"`{run.method}`" if ":" in run.method else run.method
+
+
+def rival_speed(study: Study, task: Task, method: str) -> str:
+    """Return how much sooner than one machine beside a copy a method finishes, from one stretch."""
+    alone = one_machine(task.run).but(method=BESIDE_COPY)
+    turns = [stretch(study, alone, task.stretch, turn) for turn in TURNS]
+    two_steps = 2 * median(seconds for seconds, _ in turns)
+    line_seconds = 32e-6 * turns[0][1]["weights"] / MBIT
+    if method == DDP and line_seconds > _LONGEST_SECONDS:
+        return f"at most {two_steps / line_seconds:.2f} (calculated)"
+    period = re.search(r"period=(\d+)", method)
+    steps = 4 * int(period[1]) if period else 4
+    return f"{two_steps / stretch(study, task.run.but(method=method), steps)[0]:.2f}"
+
+
+def echo_rivals(study: Study) -> None:
+    """Print the speed of the other methods, and their quality in the small tasks."""
+    echo_headings("task", "method", "sooner", "loss or accuracy by seed", "beside DDP")
+    for task in TASKS:
+        echo_row(task.title, DDP, rival_speed(study, task, DDP), "", "")
+        if not task.rivals:
+            echo_row("", POWERSGD, rival_speed(study, task, POWERSGD), "", "")
+            continue
+        ddp = tuned(study, task.run)
+        best = best_of(study, [ddp.but(method=rule) for rule in task.rivals])
+        for run in ddp.but(method=POWERSGD), best:
+            speed = rival_speed(study, task, run.method)
+            echo_row("", name_of(run), speed, *quality(study, run, ddp))
+
+
+def echo_limit(study: Study) -> None:
+    """Print the small GPT's loss with sparser messages, and with four senders."""
+    echo_headings("workers", "method", "loss by seed", "beside DDP")
+    ddp = tuned(study, GPT.run)
+    runs = [ddp.but(method=f"trickle:one_in={one_in},delay=2") for one_in in (127, 511, 2047)]
+    # If two workers end no better than this, the second one has added nothing.
+    runs.append(tuned(study, one_machine(GPT.run)).but(steps=ddp.steps))
+    for run in runs:
+        echo_row(str(run.workers), name_of(run), *quality(study, run, ddp))
+    ddp = tuned(study, GPT.run.but(workers=4))
+    run = ddp.but(method=FOUR_SENDERS)
+    echo_row("4", name_of(run), *quality(study, run, ddp))
+
+
+def echo_unlike(study: Study) -> None:
+    """Print the speed and the quality with shares, if the second host has half a core."""
+    echo_speed(study, [UNLIKE])
+    click.echo()
+    ddp = UNLIKE.run.but(shares="")
+    run = UNLIKE.run.but(method=f"trickle:{UNLIKE.trickle}")
+    echo_headings("method", "loss by seed", "beside DDP")
+    echo_row(DDP, quality(study, ddp, ddp)[0], "")
+    echo_row(name_of(run), *quality(study, run, ddp))
+
+
+TABLES = {
+    "speed": echo_speed,
+    "quality": echo_quality,
+    "rivals": echo_rivals,
+    "limit": echo_limit,
+    "unlike": echo_unlike,
+}
 
 
 @click.command()
 @click.argument("data", type=click.Path(path_type=Path, resolve_path=True))
-@click.argument("folder", type=click.Path(path_type=Path))
-def main(data: Path, folder: Path) -> None:
-    """Print quality, speed over one machine's, and the time to one machine's loss over its own."""
-    folder.mkdir(parents=True, exist_ok=True)
-    study = Study(data, folder)
-    links = [f"{what}, {mbit} Mbit/s" for what in ("speed", "time") for mbit in LINKS_MBIT]
-    echo_headings("task", "method", "loss or accuracy by seed", "beside DDP", *links)
-    for title in TASKS:
-        echo_task(study, title)
-    click.echo()
-    ours = f"`trickle` at {LINKS_MBIT[0]} Mbit/s, s"
-    echo_headings("a whole run", "one machine, s", ours, "speed", "time of its forward pass")
-    for title, task in TASKS.items():
-        if task.workers == 2:
-            alone = study.whole_run(task, ONE, 0)
-            run = study.whole_run(task, TRICKLE, LINKS_MBIT[0])
-            one, two = sum(alone["seconds"]), sum(run["seconds"])
-            ratios = 2 * one / two, slowdown(run, alone)
-            echo_row(title, f"{one:.1f}", f"{two:.1f}", *(f"{ratio:.2f}" for ratio in ratios))
+@click.argument("results", type=click.Path(path_type=Path))
+@click.argument("tables", nargs=-1, type=click.Choice(list(TABLES)))
+def main(data: Path, results: Path, tables: tuple[str, ...]) -> None:
+    """Print the named tables, or all of them."""
+    for name in tables or TABLES:
+        TABLES[name](Study(data, results))
+        click.echo()
 
 
 if __name__ == "__main__":
