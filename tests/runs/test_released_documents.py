@@ -39,7 +39,7 @@ ONLY_CHECKED = {
     r"--devices cuda": "needs GPUs",
     r"^arignote resize": "needs a run that goes on meanwhile; tests/runs/test_resize.py has one",
     r"^(salloc|bsub) ": "needs a scheduler",
-    r"--hosts|--hostfile": "needs other hosts",
+    r"--hosts|--hostfile|--nnodes": "needs other hosts",
     r"my_transforms\.py": "needs torchvision and albumentations",
 }
 """Commands that cannot run here, with the reason. Their options and settings are checked."""
