@@ -26,7 +26,7 @@ SEEDS = (0, 1)
 TUNING_SEED = 9
 TURNS = range(3)
 _LONGEST_SECONDS = 20
-"""If one step of DDP needs the link for longer, it is not timed."""
+"""If the weights need the link for longer, methods that send them whole are not timed."""
 
 
 @dataclass(frozen=True)
@@ -51,10 +51,10 @@ def _rivals(period: int, sparse_period: int) -> tuple[str, ...]:
     return f"diloco:{outer}", f"streaming-diloco:{outer}", f"sparseloco:period={sparse_period}"
 
 
-FULL = Task("distilgpt2", Run("distilgpt2", 200, 2, 2e-4), 8, "one_in=42,delay=2")
-LORA = Task("distilgpt2, LoRA", Run("lora", 200, 1, 4e-3), 16, "one_in=15,delay=1")
+FULL = Task("distilgpt2", Run("distilgpt2", 200, 2, 2e-4), 8, "one_in=42,delay=2", _rivals(10, 4))
+LORA = Task("distilgpt2, LoRA", Run("lora", 200, 1, 4e-3), 16, "one_in=15,delay=1", _rivals(10, 4))
 CNN = Task("CNN", Run("cnn", 2000, 32, 0.04), 160, "one_in=15,delay=2", _rivals(20, 5))
-GPT = Task("small GPT", Run("gpt", 3000, 4, 4e-3), 300, "one_in=21,delay=3", _rivals(30, 7))
+GPT = Task("small GPT", Run("gpt", 3000, 4, 4e-3), 300, "one_in=15,delay=3", _rivals(30, 7))
 TASKS = FULL, LORA, CNN, GPT
 FOUR_SENDERS = "trickle:one_in=31,delay=6,slices=on"
 UNLIKE = Task(
@@ -177,32 +177,46 @@ def name_of(run: Run) -> str:
     return f"`{run.method}`" if ":" in run.method else run.method
 
 
-def rival_speed(study: Study, task: Task, method: str) -> str:
-    """Return how much sooner than one machine beside a copy a method finishes, from one stretch."""
-    alone = one_machine(task.run).but(method=BESIDE_COPY)
-    turns = [stretch(study, alone, task.stretch, turn) for turn in TURNS]
-    two_steps = 2 * median(seconds for seconds, _ in turns)
-    line_seconds = 32e-6 * turns[0][1]["weights"] / MBIT
-    if method == DDP and line_seconds > _LONGEST_SECONDS:
-        return f"at most {two_steps / line_seconds:.2f} (calculated)"
-    period = re.search(r"period=(\d+)", method)
-    steps = 4 * int(period[1]) if period else 4
-    return f"{two_steps / stretch(study, task.run.but(method=method), steps)[0]:.2f}"
+def step_seconds(study: Study, task: Task, run: Run) -> list[float]:
+    """Return the mean step of each turn."""
+    return [stretch(study, run, task.stretch, turn)[0] for turn in TURNS]
+
+
+def rival_step(study: Study, task: Task, method: str) -> tuple[float, bool]:
+    """Return the seconds of a step in one stretch, and whether that is only the link's time."""
+    _, alone = stretch(study, one_machine(task.run), task.stretch)
+    line_seconds = 32e-6 * alone["weights"] / MBIT
+    found = re.search(r"period=(\d+)", method)
+    period = int(found[1]) if found else 1
+    if line_seconds > _LONGEST_SECONDS and (method == DDP or "diloco" in method):
+        return line_seconds / period, True
+    rounds = 4
+    if found and task in (FULL, LORA):
+        rounds = 2
+    return stretch(study, task.run.but(method=method), rounds * period)[0], False
+
+
+def echo_rival_speeds(study: Study) -> None:
+    """Print how much sooner than one machine beside a copy the other methods finish."""
+    echo_headings("task", DDP, POWERSGD, *(f"`{rule.partition(':')[0]}`" for rule in GPT.rivals))
+    for task in TASKS:
+        alone = one_machine(task.run).but(method=BESIDE_COPY)
+        two_steps = 2 * median(step_seconds(study, task, alone))
+        cells = []
+        for method in DDP, POWERSGD, *task.rivals:
+            seconds, is_bound = rival_step(study, task, method)
+            cells.append(f"{'at most ' if is_bound else ''}{two_steps / seconds:.2f}")
+        echo_row(task.title, *cells)
 
 
 def echo_rivals(study: Study) -> None:
-    """Print the speed of the other methods, and their quality in the small tasks."""
-    echo_headings("task", "method", "sooner", "loss or accuracy by seed", "beside DDP")
-    for task in TASKS:
-        echo_row(task.title, DDP, rival_speed(study, task, DDP), "", "")
-        if not task.rivals:
-            echo_row("", POWERSGD, rival_speed(study, task, POWERSGD), "", "")
-            continue
+    """Print the quality of PowerSGD, and of our other rule that is best with the first seed."""
+    echo_headings("task", "method", "loss or accuracy by seed", "beside DDP")
+    for task in CNN, GPT:
         ddp = tuned(study, task.run)
         best = best_of(study, [ddp.but(method=rule) for rule in task.rivals])
         for run in ddp.but(method=POWERSGD), best:
-            speed = rival_speed(study, task, run.method)
-            echo_row("", name_of(run), speed, *quality(study, run, ddp))
+            echo_row(task.title, name_of(run), *quality(study, run, ddp))
 
 
 def echo_limit(study: Study) -> None:
@@ -232,6 +246,7 @@ def echo_unlike(study: Study) -> None:
 
 TABLES = {
     "speed": echo_speed,
+    "rival-speeds": echo_rival_speeds,
     "quality": echo_quality,
     "rivals": echo_rivals,
     "limit": echo_limit,

@@ -189,8 +189,8 @@ def unmarked_commands() -> list[str]:
     return list(dict.fromkeys(re.findall(r"^(?:\$ )?arignote ([^#\n]*)", text, re.M)))
 
 
-ELSEWHERE = r"--host|^resize|^submit|/shared|my_transforms"
-"""Commands covered by tests/cluster/test_pages.py or `test_torchvision_and_albumentations`."""
+ELSEWHERE = r"--host|--nnodes|^resize|^submit|/shared|my_transforms"
+"""Commands covered by tests/cluster, tests/netlab or `test_torchvision_and_albumentations`."""
 
 
 @pytest.mark.slow
@@ -207,7 +207,7 @@ def test_commands_for_one_machine(cli: Any) -> None:
             briefly += SHORTENED["loader"].split() if line.startswith("bench loader") else ()
             briefly += ["--epochs=1"] if line.startswith("compare") else ()
             # A script that gets its rule from the command line is one for DDP.
-            command = re.sub(r"(--rule \S+) train\.py", r"\1 examples/ddp_digits.py", line)
+            command = re.sub(r"(--rule .+) train\.py", r"\1 examples/ddp_digits.py", line)
             cli(*shlex.split(command), *briefly, timeout=300)
 
 
@@ -474,7 +474,7 @@ def test_every_option_that_the_readme_names_exists() -> None:
 
 def test_the_headline_figures_are_those_of_their_pages() -> None:
     rows = re.findall(r"^\| \[.*?\]\((\S+)#(\S+)\)(.*)", README, re.M)
-    assert 1 <= len(rows) <= 4
+    assert 1 <= len(rows) <= 3
     for path, anchor, text in rows:
         sections = re.split(r"^## ", (ROOT / path).read_text(), flags=re.M)
         (section,) = (one for one in sections if one.lower().replace(" ", "-").startswith(anchor))

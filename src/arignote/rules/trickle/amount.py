@@ -16,7 +16,9 @@ LADDER = (15, 21, 31, 42, 63, 90, 127, 361, 511, 723, 1023, 1447, 2047, 2895, 40
 
 More than one in 15 costs processor time, and did not lower the loss."""
 SPARSEST = 127
-"""If the link needs a larger `one_in`, it cannot keep up: most of a step stays in the residual."""
+"""The largest measured `one_in` that kept most of a second worker's gain in the loss.
+
+See "The limit of trickle" in docs/benchmarks/across-hosts.md."""
 _SLICED_SENDERS = 4
 _SLICED_BEYOND = 63
 LONGEST_DELAY = 8
