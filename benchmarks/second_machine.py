@@ -115,7 +115,7 @@ def quality(study: Study, run: Run, ddp: Run) -> list[str]:
         scores = ", ".join(f"{score:.2f}" for score in own.mean(1))
         unit = "%"
     error = differences.std(ddof=1) / len(differences) ** 0.5
-    return [scores, f"{differences.mean():+.1f} ± {error:.1f} {unit}"]
+    return [scores, f"{differences.mean():+.1f} ± {error:.1g} {unit}"]
 
 
 def stretch(study: Study, run: Run, steps: int, turn: int = 0) -> tuple[float, Result]:
@@ -126,6 +126,11 @@ def stretch(study: Study, run: Run, steps: int, turn: int = 0) -> tuple[float, R
     return (result["times"][-1] - result["times"][warm_up]) / steps, result
 
 
+def whole_seconds(step: float, result: Result) -> float:
+    """Return how long a timed run takes with its start, if its other steps take `step` seconds."""
+    return result["times"][-1] + step * (result["run"]["steps"] - result["run"]["timed_steps"])
+
+
 def with_range(values: Iterable[float], form: str) -> str:
     """Return the median, and the range in brackets."""
     ordered = sorted(values)
@@ -134,7 +139,7 @@ def with_range(values: Iterable[float], form: str) -> str:
 
 def echo_speed(study: Study, tasks: Iterable[Task] = TASKS) -> None:
     """Print how much sooner `trickle` finishes; the three sides take turns."""
-    sooner = f"sooner than {BESIDE_COPY}", "than an idle one"
+    sooner = f"sooner than {BESIDE_COPY}", "than an idle one", "the same with the start"
     steps = "step, ms: two hosts, beside a copy, idle"
     starts = "before the first step, s: two hosts, idle", "warm-up, s"
     echo_headings("task", *sooner, steps, *starts, "chosen")
@@ -144,6 +149,7 @@ def echo_speed(study: Study, tasks: Iterable[Task] = TASKS) -> None:
         turns = [[stretch(study, run, task.stretch, turn) for run in sides] for turn in TURNS]
         seconds = np.array([[step for step, _ in turn] for turn in turns])
         ratios = seconds[:, 1:] * alone.steps / (seconds[:, :1] * task.run.steps)
+        with_start = median(whole_seconds(*turn[2]) / whole_seconds(*turn[0]) for turn in turns)
         of_hosts = [turn[0][1] for turn in turns]
         begun = [median(turn[side][1]["times"][0] for turn in turns) for side in (0, 2)]
         # This is what the first steps take beyond ordinary ones.
@@ -155,6 +161,7 @@ def echo_speed(study: Study, tasks: Iterable[Task] = TASKS) -> None:
         echo_row(
             task.title,
             *(with_range(column, ".2f") for column in ratios.T),
+            f"{with_start:.2f}",
             "; ".join(f"{1e3 * step:,.0f}" for step in np.median(seconds, 0)),
             "; ".join(f"{moment:.0f}" for moment in begun),
             f"{warm_up:.0f}",
