@@ -32,6 +32,13 @@ def test_unlike_hosts_get_a_share_for_each_worker(monkeypatch, slower, shares):
     assert first == second
     assert (len(first.links), first.advice) == (1, [])
     assert [one.get("ARIGNOTE_SHARES") for one in first.variables.values()] == [shares] * 2
+    # tests/surface has only one host, so these are the keys that 0.4.0 promised for `--json`.
+    printed = first.model_dump()
+    assert printed.keys() >= {"hosts", "links", "links_left_out", "variables", "advice"}
+    (link,) = printed["links"]
+    assert link.keys() >= {"first", "second", "there_mbit", "back_mbit", "latency_us"}
+    for facts in printed["hosts"].values():
+        assert facts.keys() >= {"arignote", "torch", "interface", "address", "gflops"}
 
 
 @pytest.mark.parametrize(
