@@ -116,7 +116,7 @@ class Shares:
         """Return the line with which a run begins."""
         return (
             f"with {self.option}, the workers train on batches of {' + '.join(map(str, counts))} "
-            "samples, and count by their part: the loss must be a mean over the batch"
+            "samples, and are weighted by these sizes: the loss must be a mean over the batch"
         )
 
 

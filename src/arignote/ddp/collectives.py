@@ -114,8 +114,9 @@ class Waits:
             if any(place.module.startswith(module) for place in places)
         ]
         return (
-            f"the script's own collectives make the workers wait for each other in every step, "
-            f"which the rule cannot hide: {names}; a step of {1e3 * seconds / steps:,.1f} ms has "
+            "the script's or its framework's own collectives make the workers wait for each other "
+            f"in every step, which the rule cannot hide: {names}; "
+            f"a step of {1e3 * seconds / steps:,.1f} ms has "
             f"{self._calls.total() / steps:.3g} of them, which take "
             f"{1e3 * sum(self._seconds.values()) / steps:,.1f} ms; on a slow link, "
             + (", and ".join(advice) or "call them less often, or make the steps longer")
@@ -125,7 +126,11 @@ class Waits:
         if self._has_reported_weights:
             return
         self._has_reported_weights = True
-        line = f"{place} has sent all of worker 0's weights to the others, in {seconds:.2g} s"
+        # A sender returns once the kernel has its bytes, which may be long before they arrive.
+        line = (
+            f"{place} has sent all of worker 0's weights to the others, which took {seconds:.2g} s "
+            "here and may take them longer"
+        )
         callers = [frame.f_globals.get("__name__", "") for frame, _ in walk_stack(None)]
         if lightning.is_among(callers):
             line += f": {lightning.WEIGHTS_ADVICE}"

@@ -9,7 +9,7 @@ WRAPPERS_OF_COLLECTIVES = tuple(
 """These modules call a collective for somebody else, whose place a warning should name."""
 _ADVICE_BY_MODULE = {
     "loops.training_epoch_loop": (
-        "use larger batches, since Lightning always checks for SIGTERM with a broadcast before each"
+        "use larger batches, since Lightning checks for SIGTERM with a broadcast before each batch"
     ),
     "trainer.connectors.logger_connector": "log without sync_dist in training_step",
 }
