@@ -21,7 +21,7 @@ def test_every_route_for_cpus_is_right(mpi_cli):
     right = dict.fromkeys(("auto", "shm", "asa", "ring", "hier", "allreduce"), "right")
     assert results == right | dict.fromkeys(("ipc", "nccl"), "not available")
     assert lines[-1] == "nothing is wrong"
-    runs = dict(map(str.strip, line.split("|")[1:3]) for line in lines[-5:-2])
+    runs = dict(map(str.strip, line.split("|")[1:3]) for line in lines[-6:-2])
     assert runs == dict.fromkeys(
         ("trickle", "train", "train with a restart", "a DDP script"), "right"
     )
