@@ -19,8 +19,11 @@ def run_and_compare(cli, workers, jobs):
     check_against_torchrun(cli.folder, cli.environment, workers, jobs)
 
 
-def test_plain_scripts(cli):
-    run_and_compare(cli, 2, names(RULES, PLAIN))
+@pytest.mark.parametrize(
+    "rules", [RULES[:1], pytest.param(RULES[1:], marks=pytest.mark.slow)], ids="+".join
+)
+def test_plain_scripts(cli, rules):
+    run_and_compare(cli, 2, names(rules, PLAIN))
 
 
 @pytest.mark.slow

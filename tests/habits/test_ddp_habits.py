@@ -50,7 +50,8 @@ def scripts(workers):
 
 
 @pytest.mark.timeout(600 + 2 * EXAMPLES)
-@pytest.mark.parametrize("size", [2, pytest.param(3, marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("size", [2, 3])
 def test_scripts_equal_real_ddp(cli, size, record_property) -> None:
     # The thread outlives the workers that it starts, which would end with it.
     with (

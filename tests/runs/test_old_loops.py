@@ -29,6 +29,7 @@ def test_results_are_those_of_the_first_release(cli):
     assert MISSED not in ended.err
 
 
+@pytest.mark.slow
 def test_a_loop_that_attach_cannot_see_and_one_that_only_looks_old(cli):
     (cli.folder / "hidden.py").write_text("""
 import torch, arignote

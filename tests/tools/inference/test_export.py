@@ -107,6 +107,7 @@ def test_onnx(trained: Any, tmp_path: Path) -> None:
 
 
 @pytest.mark.compiles
+@pytest.mark.slow
 def test_a_large_onnx_program_has_its_weights_beside_it(
     trained: Any, tmp_path: Path, monkeypatch: Any
 ) -> None:
