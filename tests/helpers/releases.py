@@ -6,7 +6,14 @@ from typing import Any
 
 import stored
 
-COMMITS = {1: "ca5bfa8", 2: "b4032a4", 3: "90e22e8", "3-0.2.0": "e36254d8", "3-0.3.0": "a5c4da92"}
+COMMITS = {
+    1: "ca5bfa8",
+    2: "b4032a4",
+    3: "90e22e8",
+    "3-0.2.0": "e36254d8",
+    "3-0.3.0": "a5c4da92",
+    "3-0.4.0": "a7932395",
+}
 """By what follows `format-` in the archive's name. 3 is format 3 as it was before its release."""
 NEWEST = list(COMMITS)[-1]
 
@@ -38,6 +45,15 @@ ADDED["3-0.3.0"] = ADDED["3-0.2.0"] | {
     # AdamW's steps are stretched, by more than 1.5 only with more than two senders.
     "trickle-adamw": {"run.rule": "trickle:one_in=15,delay=2", **_ADAMW},
     "trickle-three": {"run.rule": "trickle:one_in=5,delay=3", "launch.workers": 3, **_ADAMW},
+}
+ADDED["3-0.4.0"] = ADDED["3-0.3.0"] | {
+    "trickle-slices": {
+        "run.rule": "trickle:one_in=5,delay=4,slices=on",
+        "launch.workers": 3,
+        **_ADAMW,
+    },
+    "shares": {"train.shares": "3,1"},
+    "trickle-shares": {"run.rule": "trickle:one_in=5,delay=2", "train.shares": "3,1", **_ADAMW},
 }
 
 

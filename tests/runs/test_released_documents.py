@@ -28,10 +28,10 @@ from arignote.cli import main
 from arignote.launch import resize, script, train
 from arignote.launch.placement import place
 from arignote.tools.doctor import checks as doctor
-from arignote.tools.doctor import self_test
+from arignote.tools.doctor import self_test, without_ssh
 
 ROOT = Path(__file__).parents[2]
-RELEASES = ("ca5bfa8", "b4032a4", "e36254d8", "a5c4da92")
+RELEASES = ("ca5bfa8", "b4032a4", "e36254d8", "a5c4da92", "a7932395")
 PAGE = r"README\.md|CONTRIBUTING\.md|docs/[\w-]+\.md"
 pytestmark = pytest.mark.slow
 
@@ -275,10 +275,15 @@ def only_check(folder: Path, monkeypatch, line: str) -> None:
         reached.append(place(settings))
         raise SystemExit(0)
 
+    def meet(master, *_, **__):
+        reached.append(master)
+        raise SystemExit(0)
+
     monkeypatch.chdir(folder)
     for name in re.findall(r'"([A-Z_]+)"', line):
         monkeypatch.setenv(name, "made-up")
     monkeypatch.setattr(doctor, "examine", examine)
+    monkeypatch.setattr(without_ssh, "examine_together", meet)
     monkeypatch.setattr(self_test, "try_training", stop)
     monkeypatch.setattr(script, "prepare_script", stop)
     monkeypatch.setattr(train, "train", lambda settings, *_, **__: reached.append(settings))

@@ -14,12 +14,13 @@ with trickle_of_0_3_0.formula():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("version", "loops"), [("3-0.2.0", 4), ("3-0.3.0", 5)])
+@pytest.mark.parametrize(("version", "loops"), [("3-0.2.0", 4), ("3-0.3.0", 5), ("3-0.4.0", 5)])
 def test_an_own_loop_resumes_to_the_weights_of_the_release(cli, version, loops):
     stored.unpack(version, cli.folder)
     script = WITH_THE_OLD_TRICKLE.format(helpers=str(stored.FORMATS.with_name("helpers")))
     (cli.folder / "patched.py").write_text(script)
-    cli("run", "-n", "2", "--set", "launch.threads=1", "patched.py", "resume")
+    program = "patched.py" if version == "3-0.3.0" else "loop.py"
+    cli("run", "-n", "2", "--set", "launch.threads=1", program, "resume")
     undisturbed = sorted((cli.folder / "whole").iterdir())
     assert len(undisturbed) == loops
     for then in undisturbed:
