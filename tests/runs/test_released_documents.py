@@ -322,7 +322,9 @@ optimizer.zero_grad()
 images = texts = models[0](real + arignote.rank())
 logits, targets, loss = images.view(4, 6, 2), labels.view(4, 6), loss_fn(images, labels)
 """
-"""The fragments of 0.2.0 about an own loop each follow a forward pass."""
+"""Fragments about the details of an own loop each follow a forward pass."""
+ATTACH = "replica = arignote.attach(model, optimizer)\nloader = replica.shard(loader)\n"
+"""The reference assumes these lines from the page before it."""
 
 
 @pytest.mark.parametrize(("release", "page"), released_examples() if HAS_HISTORY else NO_HISTORY)
@@ -339,6 +341,8 @@ def test_fragments(cli, folder_of, release, page):
             subprocess.run(command, cwd=cli.folder, env=cli.environment, check=True)
         elif (release, page) == ("e36254d8", "docs/own-loop.md"):
             script += FORWARD + code
+        elif page == "docs/loop-reference.md":
+            script = (script or ATTACH) + FORWARD + code
         else:
             script += re.sub(r"^(-.*\n|[+ ])", "", code, flags=re.M) if language == "diff" else code
     if script:
