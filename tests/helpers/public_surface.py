@@ -148,6 +148,15 @@ def names() -> Iterator[str]:
     yield from (f"name extra {name}" for name in extras)
 
 
+def variables() -> Iterator[str]:
+    """Every environment variable that the manual lists and that the source uses."""
+    section = (ROOT / "docs/settings.md").read_text().partition("## Environment variables")[2]
+    source = "".join(path.read_text() for path in (ROOT / "src").rglob("*.py"))
+    for name in re.findall(r"^- `(\w+)`", section, re.MULTILINE):
+        if f'"{name}"' in source:
+            yield f"variable {name}"
+
+
 def json_keys(name: str) -> Iterator[str]:
     """Run the command `JSON[name]` in the current folder, and list the keys that it prints."""
     Path("text.txt").write_text("abcdefgh" * 50)

@@ -30,8 +30,15 @@ def test_nothing_has_disappeared(prefixes, today):
     assert not broken, ADVICE + "\n".join(broken)
 
 
+def test_no_environment_variable_has_disappeared():
+    promised = surface.promised("variable ")
+    assert "variable ARIGNOTE_SHARES" in promised
+    broken = surface.broken(promised, surface.variables())
+    assert not broken, ADVICE + "\n".join(broken)
+
+
 @pytest.mark.parametrize(
-    "today", [surface.python, surface.commands, surface.settings, surface.names]
+    "today", [surface.python, surface.commands, surface.settings, surface.names, surface.variables]
 )
 def test_what_is_new_is_listed(today):
     surface.assert_listed(today())
@@ -50,7 +57,8 @@ def test_a_new_name_fails_until_it_is_listed(monkeypatch, tmp_path):
 
 def test_every_line_is_checked():
     kinds = {line.split()[0] for line in surface.read(surface.RELEASED)}
-    assert kinds == {"python", "abstract", "command", "requires", "setting", "name", "json"}
+    checked = {"python", "abstract", "command", "requires", "setting", "name", "json", "variable"}
+    assert kinds == checked
     assert {line.split()[1] for line in surface.promised("json ")} == set(surface.JSON)
     assert set(surface.read(surface.WITHDRAWN)) <= set(surface.read(surface.RELEASED))
 
