@@ -152,7 +152,7 @@ def _start(ddp: Any) -> Session:
         advice, weighs_gradients=False, averages_buffers=False, names_optimizers=False
     )
     seconds = process_group.timeout.total_seconds()
-    workers.before_wrapper(seconds)
+    workers.before_wrapper(ddp, seconds)
     return start_session(ddp.module, (), rule, exchange, choices, timeout_seconds=seconds)
 
 

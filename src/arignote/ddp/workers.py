@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from arignote.comm import diagnosis
 from arignote.ddp import collectives
 from arignote.ddp.process_group import TIMEOUT_NAME
@@ -9,7 +11,7 @@ from arignote.ddp.progress import Progress
 from arignote.session.process import at_line, process
 
 
-def before_wrapper(timeout_seconds: float) -> None:
+def before_wrapper(ddp: Any, timeout_seconds: float) -> None:
     """Prepare the start of a session, which is a collective of the script like any other."""
     here = process()
     workers = here.groups.workers
