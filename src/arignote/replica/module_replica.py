@@ -16,6 +16,7 @@ from torch import nn
 
 from arignote.replica.base import Allocate, FlatCopies, by_dtype, real, shapes_of
 from arignote.replica.gradients.flat import FlatGradients
+from arignote.replica.optimizers import behind, only_follows
 from arignote.replica.torch_replica import (
     BaseModuleReplica,
     is_normalizing,
@@ -122,7 +123,19 @@ class ModuleReplica(BaseModuleReplica):
 
     @property
     def normalizes_steps(self) -> bool:
-        return all(map(is_normalizing, self.optimizers))
+        return all(map(is_normalizing, self.updating_optimizers()))
+
+    def updating_optimizers(self) -> list[torch.optim.Optimizer]:
+        """Return the optimizers that make the steps, without those that wrap or follow them."""
+        leading = (one for one in self.optimizers if not self.is_follower(one))
+        return list({id(inner): inner for one in leading for inner in behind(one)}.values())
+
+    def is_follower(self, optimizer: torch.optim.Optimizer) -> bool:
+        """Return whether `optimizer` only follows the steps of the others."""
+        # In a DDP script, such an optimizer becomes the last one only if it steps in their place.
+        if optimizer is self.optimizers[-1] and not self._follows_optimizers:
+            return False
+        return only_follows(optimizer, self.optimizers, self.trained)
 
     @property
     def learning_rate(self) -> float:

@@ -41,6 +41,8 @@ class Step:
     """The weight of this worker's step in the rule's mean."""
     runs_rule: bool = False
     """Whether the optimizer is the last one of its module."""
+    only_follows: bool = False
+    """Whether it follows a step that is complete, as that of an EMA does."""
     is_dropped: bool = False
     """Whether the update must not happen, because this worker has only repeated a batch."""
     weights_first: Sequence[torch.Tensor] = ()

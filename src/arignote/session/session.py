@@ -200,13 +200,16 @@ class Session:
             logger.warning(line)
 
     def add_optimizer(self, optimizer: Optimizer) -> None:
-        """Follow the steps of a further optimizer, which becomes the last one.
+        """Follow the steps of a further optimizer, which becomes the last one if it trains.
 
         Raises:
             UserError: the rule cannot work with it.
         """
         checks.check_optimizers([optimizer], self.rule, self.name)
-        self.optimizers.append(optimizer)
+        if self.weights is not None and self.optimizers and self.replica.is_follower(optimizer):
+            self.optimizers.insert(0, optimizer)
+        else:
+            self.optimizers.append(optimizer)
         self._followed.append(optimizer_steps.listen(optimizer, self))
 
     def begin_pass(self) -> None:
@@ -218,6 +221,9 @@ class Session:
     def begin_step(self, step: Step) -> None:
         """See `Listener.begin_step`; it may be collective."""
         rule = self.rule
+        if self.weights is not None and self.weights.only_follows(step.optimizer):
+            step.only_follows = True
+            return
         if self.backward is not None:
             self.backward.refuse_after_failure()
         self.entry_point.before_step(step)
@@ -237,11 +243,14 @@ class Session:
 
     def after_update(self, step: Step) -> None:
         """See `Listener.after_update`."""
-        if self.weights is not None:
+        if self.weights is not None and not step.only_follows:
             self.weights.after_update(step.optimizer, runs_rule=step.runs_rule)
 
     def end_step(self, step: Step, update: Callable[[], None]) -> None:
         """See `Listener.end_step`; it may be collective."""
+        if step.only_follows:
+            update()
+            return
         if step.runs_rule:
             self._run_rule(update, step.samples)
             self._report(*self.entry_point.count_samples(step), counted=step.samples)

@@ -2,7 +2,8 @@
 
 The rule changes the module's weights, but it is not the only one to do so. The script may replace
 them (`replaced.py`). The optimizer may overwrite them from master weights, which must then follow
-the exchange (`masters.py`), or from something else, which is reported (`overwrites.py`).
+the exchange (`masters.py`), or from something else, which is reported (`overwrites.py`). So is
+a weight decay that works against the other workers (`coupled_decay.py`).
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from torch.optim import Optimizer
 from arignote.base.log import logger
 from arignote.replica.module_replica import ModuleReplica
 from arignote.rules.base import Rule
+from arignote.session.coupled_decay import DecayCheck
 from arignote.session.masters import MasterWeights
 from arignote.session.overwrites import OverwriteCheck
 from arignote.session.replaced import ReplacedWeights
@@ -34,11 +36,20 @@ class LocalWeights:
             self.replaced = ReplacedWeights(replica, rule)
         self.masters = MasterWeights(replica.trained)
         self._overwrites = None
+        self._decay = None
+        self._is_step_complete = False
         if rule.comm.size > 1:
+            self._decay = DecayCheck(replica, rule.comm)
             self._overwrites = OverwriteCheck(replica.module, replica.trained, self.masters)
+
+    def only_follows(self, optimizer: Optimizer) -> bool:
+        """Return whether the step that `optimizer` begins is of no concern to the rule."""
+        is_last = optimizer is self._replica.optimizers[-1]
+        return self._is_step_complete and not is_last and self._replica.is_follower(optimizer)
 
     def before_backward(self) -> None:
         """A backward pass begins."""
+        self._is_step_complete = False
         if self.replaced is not None:
             self.replaced.before_backward()
 
@@ -54,6 +65,8 @@ class LocalWeights:
             self.masters.follow_weights()
         if optimizer is not None and self._overwrites is not None:
             self._overwrites.before_update()
+        if optimizer is not None and self._decay is not None:
+            self._decay.before_update(optimizer)
 
     def from_current_weights(self, update: Callable[[], None]) -> Callable[[], None]:
         """Return `update` for a rule that may change the weights before it."""
@@ -67,6 +80,8 @@ class LocalWeights:
     def after_update(self, optimizer: Optimizer, *, runs_rule: bool) -> None:
         """The optimizer has changed the weights, or their masters."""
         self.masters.after_update(optimizer)
+        if self._decay is not None and (warning := self._decay.after_update(optimizer)):
+            logger.warning(warning)
         if runs_rule and self._overwrites is not None:
             warning = self._overwrites.after_update(self._replica.optimizers)
             if warning and self._is_first_worker:
@@ -74,6 +89,7 @@ class LocalWeights:
 
     def after_step(self, *, ran_rule: bool) -> None:
         """A step has ended, and with `ran_rule` its exchange too."""
+        self._is_step_complete = ran_rule
         if ran_rule:
             self.masters.follow_weights()
             if self._overwrites is not None:

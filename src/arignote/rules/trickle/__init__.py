@@ -114,6 +114,7 @@ class Trickle(Lockstep):
     _edits_in_place = True
     _distorts_edits = False
     _has_advised = False
+    _has_named_optimizer = False
     _clock = staticmethod(time.perf_counter)
 
     @property
@@ -233,6 +234,8 @@ class Trickle(Lockstep):
             # The next step uses it.
             self._stretch = measured
             self.recorder.note("stretch", self._stretch)
+        elif is_due:
+            self._name_unknown_optimizer(replica)
         chosen = None
         if is_due:
             chosen = self._choice.follow(transport.timing(transport.in_flight[0]), self.steps)
@@ -244,6 +247,19 @@ class Trickle(Lockstep):
         transport.background.run(partial(self._write_timing, gather, *computing))
         self._send(gather, step_input.stop)
         return dataclasses.replace(step_input.alone(), stop=stop)
+
+    def _name_unknown_optimizer(self, replica: Replica) -> None:
+        from arignote.rules.trickle.origins import unknown_beside_adam
+
+        if self._has_named_optimizer or self.comm.rank > 0:
+            return
+        if name := unknown_beside_adam(replica):
+            self._has_named_optimizer = True
+            logger.warning(
+                f"trickle does not know the optimizer {name}, so it does not lengthen the steps of "
+                "the others either, and may learn more slowly than DDP: if it only follows the "
+                "weights, give it no lr, and step it last"
+            )
 
     def _write_timing(self, gather: AllGather, begun: Any, ended: Any) -> None:
         """Tell the others how long the step has computed; a GPU has ended it by now."""

@@ -24,7 +24,7 @@ from torch.optim import SGD, Adam, AdamW, Optimizer
 from arignote.base import accelerator, internals
 from arignote.replica.base import Replica, by_dtype, real
 from arignote.replica.module_replica import ModuleReplica
-from arignote.replica.torch_replica import TorchReplica
+from arignote.replica.torch_replica import TorchReplica, is_normalizing
 from arignote.rules.trickle import weight_decay
 
 _Group = Mapping[str, Any]
@@ -129,9 +129,18 @@ class Origins:
         return origins
 
 
+def unknown_beside_adam(replica: Replica) -> str:
+    """Return the name of an unknown optimizer for whose sake Adam's steps get no stretch."""
+    optimizers = _optimizers_of(replica)
+    if not any(map(is_normalizing, optimizers)):
+        return ""
+    unknown = (one for one in optimizers if not (is_normalizing(one) or isinstance(one, SGD)))
+    return next((type(one).__name__ for one in unknown), "")
+
+
 def _optimizers_of(replica: Replica) -> list[Optimizer]:
     if isinstance(replica, ModuleReplica):
-        return replica.optimizers
+        return replica.updating_optimizers()
     if isinstance(replica, TorchReplica):
         return [replica.optimizer]
     return []

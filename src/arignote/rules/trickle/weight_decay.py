@@ -32,13 +32,18 @@ def decay_rates(
     return [rates.get(id(tensor), 0.0) for tensor in parameters]
 
 
+def is_decoupled(optimizer: torch.optim.Optimizer, group: Mapping[str, Any]) -> bool:
+    """Return whether the decay of a parameter group is known to stay out of the gradient."""
+    is_named = any(_DECOUPLED.search(kind.__name__) for kind in type(optimizer).__mro__)
+    return is_named or bool(group.get("decoupled_weight_decay"))
+
+
 def rate_of(optimizer: torch.optim.Optimizer, group: Mapping[str, Any]) -> float:
     """Return the fraction that weight decay takes from a parameter group, or 0 if it is unknown."""
     if not group.get("weight_decay") or group.get("lr") is None:
         return 0.0
     rate = float(group["lr"]) * float(group["weight_decay"])
-    is_named = any(_DECOUPLED.search(kind.__name__) for kind in type(optimizer).__mro__)
-    if is_named or group.get("decoupled_weight_decay"):
+    if is_decoupled(optimizer, group):
         return rate
     if not isinstance(optimizer, torch.optim.SGD):
         # Adam and its like normalize the decay together with the gradient.

@@ -1,0 +1,52 @@
+"""Which of a script's optimizers make its steps, and which only wrap or follow those."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from arignote.replica.torch_replica import is_normalizing
+
+
+def behind(optimizer: Optimizer) -> list[Optimizer]:
+    """Return the optimizers like Adam that `optimizer` wraps, or else itself.
+
+    A wrapper of SGD counts as an optimizer of its own, because LARS is written that way.
+    """
+    inner = _innermost(optimizer, set())
+    if inner == [optimizer] or not all(map(is_normalizing, inner)):
+        return [optimizer]
+    return inner if _ids([optimizer]) <= _ids(inner) else [optimizer]
+
+
+def only_follows(
+    optimizer: Optimizer, optimizers: Sequence[Optimizer], trained: Sequence[Tensor]
+) -> bool:
+    """Return whether it has no learning rate, and others train its weights, as with an EMA."""
+    if _has_rate(optimizer):
+        return False
+    own = _ids([optimizer]) & set(map(id, trained))
+    return bool(own) and own <= _ids(filter(_has_rate, optimizers))
+
+
+def _has_rate(optimizer: Optimizer) -> bool:
+    # Its groups would not tell, because it may share them with the optimizer that it follows.
+    return any("lr" in getattr(one, "defaults", ["lr"]) for one in _innermost(optimizer, set()))
+
+
+def _innermost(optimizer: Optimizer, outer: set[int]) -> list[Optimizer]:
+    """Return the optimizers in its attributes, at any depth, or else itself."""
+    outer = outer | {id(optimizer)}
+    found = []
+    for value in vars(optimizer).values():
+        for item in value if isinstance(value, list | tuple) else [value]:
+            if isinstance(item, Optimizer) and id(item) not in outer:
+                found += _innermost(item, outer)
+    return found or [optimizer]
+
+
+def _ids(optimizers: Iterable[Optimizer]) -> set[int]:
+    groups = (group for optimizer in optimizers for group in optimizer.param_groups)
+    return {id(parameter) for group in groups for parameter in group["params"]}

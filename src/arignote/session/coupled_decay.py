@@ -1,0 +1,222 @@
+"""Notice a weight decay with which one worker erases what another one learns.
+
+Adam, RMSprop and their relatives add the decay to the gradient, and normalize the sum. So where a
+worker's data gives no gradient, it takes full steps toward 0. That does no harm if no worker has a
+gradient there, or if each has one now and then.
+
+Each worker therefore follows the same few elements through its first steps. At powers of two, it
+tells worker 0 which of them it *learns*, and which it *erases*. Nobody waits for these messages.
+"""
+
+from __future__ import annotations
+
+import math
+import zlib
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+from torch.optim import SGD, Optimizer
+
+from arignote.base.accelerator import Reading
+from arignote.comm.base import Communicator, Request
+from arignote.replica.module_replica import ModuleReplica
+from arignote.replica.optimizers import behind
+from arignote.rules.trickle.weight_decay import is_decoupled
+
+_TAG = 12
+_ELEMENTS = 15_000
+"""With two bits for each, a message is short enough for `probe`."""
+_MESSAGE = np.dtype([("key", "<u4"), ("steps", "<u4"), ("flags", "u1", (2, _ELEMENTS // 8))])
+_REPORT_STEPS = (16, 32, 64, 128, 256, 512, 1024)
+_LEARNING_STEPS = 12
+"""A worker learns an element that had a gradient in so many steps.
+
+If two workers draw from the same data, the chance that one of them gets all twelve is 2**-11.
+"""
+_AMPLIFIED = 30
+"""An erased element shrinks this many times faster than under AdamW. A momentum of 0.9 gives 10."""
+_LEAST_LOSS = 0.01
+"""It has also lost this part of its size, which a decay far below Adam's eps does not take."""
+_LEAST_SHARE = 0.02
+"""The part of a tensor's learned elements that must be erased; see `test_coupled_decay.py`."""
+_LEAST_ELEMENTS = 4
+
+_Decayed = Sequence[tuple[Tensor, Mapping[str, Any]]]
+"""Parameters, each with its group."""
+
+
+class DecayCheck:
+    """Watches the optimizers of `replica` whose weight decay may be a part of the gradient."""
+
+    def __init__(self, replica: ModuleReplica, comm: Communicator) -> None:
+        self._replica = replica
+        self._comm = comm
+        self._names = {id(p): name for name, p in replica.module.named_parameters()}
+        self._tallies: dict[int, _Tally] = {}
+        """By a checksum of the parameters' names and shapes, which is equal on all workers."""
+        self._updating: dict[int, tuple[int, _Decayed]] = {}
+        """That key and the parameters, by the id of an optimizer that is within its step."""
+        self._flags: defaultdict[tuple[int, int], NDArray[np.uint8]] = defaultdict(
+            lambda: np.zeros((2, _ELEMENTS), np.uint8)
+        )
+        """What any worker learns and what any erases, by the key and the number of steps."""
+        self._sent: list[tuple[Request, Tensor]] = []
+        self._has_warned = False
+
+    def before_update(self, optimizer: Optimizer) -> None:
+        """Note the weights that `optimizer` is about to change."""
+        decayed = self._decayed_by(optimizer)
+        if not decayed:
+            return
+        names = [self._names.get(id(parameter), "a parameter") for parameter, _ in decayed]
+        sizes = [parameter.numel() for parameter, _ in decayed]
+        key = zlib.crc32(repr((names, sizes)).encode())
+        if key not in self._tallies:
+            self._tallies[key] = _Tally(type(optimizer).__name__, names, sizes)
+        if self._tallies[key].steps < _REPORT_STEPS[-1]:
+            self._tallies[key].before_update(decayed)
+            self._updating[id(optimizer)] = key, decayed
+
+    def _decayed_by(self, optimizer: Optimizer) -> _Decayed:
+        decayed = []
+        for inner in behind(optimizer):
+            is_seen_itself = inner is not optimizer and inner in self._replica.optimizers
+            if is_seen_itself or isinstance(inner, SGD):
+                continue
+            for group in inner.param_groups:
+                has_decay = group.get("weight_decay") and group.get("lr") is not None
+                if has_decay and not is_decoupled(inner, group):
+                    trained = (p for p in group["params"] if p.requires_grad and p.numel())
+                    decayed += [(p, group) for p in trained if p.is_floating_point()]
+        return decayed[: _ELEMENTS // 2]
+
+    def after_update(self, optimizer: Optimizer) -> str:
+        """Return a warning at most once, on worker 0, and otherwise an empty string."""
+        messages = []
+        if id(optimizer) in self._updating:
+            key, decayed = self._updating.pop(id(optimizer))
+            tally = self._tallies[key]
+            tally.after_update(decayed)
+            if tally.steps in _REPORT_STEPS:
+                fields = key, tally.steps, np.packbits(tally.flags(), axis=1)
+                messages.append(torch.from_numpy(np.array([fields], _MESSAGE).view(np.uint8)))
+        comm = self._comm
+        if comm.rank > 0:
+            self._sent += [(comm.send(message, 0, _TAG), message) for message in messages]
+            self._sent = [sent for sent in self._sent if not sent[0].done()]
+            return ""
+        while self._tallies and (source := comm.probe(_TAG)) is not None:
+            messages.append(torch.empty(_MESSAGE.itemsize, dtype=torch.uint8, device="cpu"))
+            comm.wait([comm.receive(messages[-1], source, _TAG)], "the check of the weight decay")
+        return "".join(map(self._read, messages))
+
+    def _read(self, message: Tensor) -> str:
+        key, steps, bits = message.numpy().view(_MESSAGE)[0]
+        # The message may be a late one for an earlier model.
+        if self._has_warned or key not in self._tallies:
+            return ""
+        self._flags[key, steps] |= np.unpackbits(bits, axis=1)
+        warning = self._tallies[key].warning(self._flags[key, steps])
+        self._has_warned = bool(warning)
+        return warning
+
+
+class _Tally:
+    """What the steps of one optimizer have done to a sample of its weights."""
+
+    def __init__(self, optimizer_name: str, names: Sequence[str], sizes: Sequence[int]) -> None:
+        self._optimizer_name = optimizer_name
+        self._names = names
+        self._strides = _strides_for(sizes)
+        self._lengths: NDArray[Any] = -(-np.array(sizes) // self._strides)
+        self.steps = 0
+        """The steps that are counted. The last one is not, so that no GPU is waited for."""
+        self._uncounted: tuple[list[Reading], list[list[float]]] | None = None
+        elements = self._lengths.sum()
+        self._with_gradient = np.zeros(elements, int)
+        """The steps in which an element's gradient has outweighed its decay."""
+        self._lost = np.zeros(elements)
+        self._lost_if_decoupled = np.zeros(elements)
+        self._largest = np.zeros(elements)
+
+    def before_update(self, decayed: _Decayed) -> None:
+        self._before = self._sample([parameter for parameter, _ in decayed])
+
+    def after_update(self, decayed: _Decayed) -> None:
+        if self._uncounted is not None:
+            self._count(*self._uncounted)
+        parameters = [parameter for parameter, _ in decayed]
+        # With a closure, the gradients did not exist before the update.
+        gradients = [_gradient_of(parameter) for parameter in parameters]
+        groups = {id(group): group for _, group in decayed}
+        # A rate may be a tensor on a GPU, so it is read only once.
+        rates = {key: [float(one["lr"]), float(one["weight_decay"])] for key, one in groups.items()}
+        readings = [self._before, self._sample(parameters), self._sample(gradients)]
+        self._uncounted = readings, [rates[id(group)] for _, group in decayed]
+
+    def _sample(self, tensors: Sequence[Tensor]) -> Reading:
+        parts = []
+        for tensor, stride in zip(tensors, self._strides, strict=True):
+            if tensor.is_contiguous() or tensor.ndim == 1:
+                part = tensor.detach().view(-1)[::stride]
+            else:
+                positions = torch.arange(0, tensor.numel(), stride, device=tensor.device)
+                part = tensor.detach().take(positions)
+            parts.append(part.to(tensors[0].device))
+        return Reading(torch.cat(parts))
+
+    def _count(self, readings: list[Reading], rates: list[list[float]]) -> None:
+        before, after, gradient = (r.get().double().nan_to_num(0, 0, 0).abs() for r in readings)
+        rate, decay = np.array(rates).repeat(self._lengths, axis=0).T
+        size = before.numpy()
+        self.steps += 1
+        # Some optimizers leave the decay in `.grad`, so the limit must be higher than that.
+        self._with_gradient += gradient.numpy() > 2 * decay * size
+        self._lost += size - after.numpy()
+        self._lost_if_decoupled += rate * decay * size
+        self._largest = np.maximum(self._largest, size)
+
+    def flags(self) -> NDArray[np.bool_]:
+        """Return which elements this worker learns, and which it erases, as two rows."""
+        limit = np.maximum(_AMPLIFIED * self._lost_if_decoupled, _LEAST_LOSS * self._largest)
+        flags = np.zeros((2, _ELEMENTS), bool)
+        flags[0, : len(limit)] = self._with_gradient >= _LEARNING_STEPS
+        flags[1, : len(limit)] = (self._with_gradient == 0) & (self._lost > limit)
+        return flags
+
+    def warning(self, flags: NDArray[np.uint8]) -> str:
+        """Return the line for the union of the workers' `flags`, if they work against another."""
+        parts = np.split(flags, self._lengths.cumsum()[:-1], axis=1)
+        for name, (learned, erased) in zip(self._names, parts, strict=True):
+            if (learned & erased).sum() >= max(_LEAST_ELEMENTS, _LEAST_SHARE * learned.sum()):
+                return (
+                    f"the weight_decay of {self._optimizer_name} erases on one worker what another "
+                    f"learns in {name}, because it becomes a full step toward 0 where a worker's "
+                    "data gives no gradient: use AdamW, weight_decay=0, or the rule bsp"
+                )
+        return ""
+
+
+def _gradient_of(parameter: Tensor) -> Tensor:
+    if parameter.grad is None:
+        return parameter.new_zeros(1).expand(parameter.numel())
+    return parameter.grad.to_dense()
+
+
+def _strides_for(sizes: Sequence[int]) -> list[int]:
+    """Divide one half of the sample equally among the tensors, and the other half by size."""
+    half = _ELEMENTS // 2
+    total = sum(sizes)
+    strides = []
+    for size in sizes:
+        stride = math.ceil(size / (half // len(sizes) + half * size // total))
+        # With a common divisor, the sample could stay in some columns.
+        while math.gcd(stride, size) > 1:
+            stride += 1
+        strides.append(stride)
+    return strides
