@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import os
+import sys
 from pathlib import Path
 
 import torch
+
+from arignote.base import topology
+from arignote.comm import waiting
 
 WRAPPERS_OF_COLLECTIVES = ("accelerate.utils", "accelerate.state", "accelerate.accelerator")
 """These modules call a collective for somebody else, whose place a warning should name."""
@@ -26,7 +30,24 @@ def prepare() -> None:
         os.environ.setdefault("ACCELERATE_USE_CPU", "true")
 
 
+def mention_unused_accelerator() -> None:
+    """Say so if `prepare` has missed a device, whose extension of torch was loaded after it."""
+    is_on_cpu = "accelerate" in sys.modules and os.environ.get("ACCELERATE_USE_CPU") == "true"
+    if not is_on_cpu or _may_have_gpus():
+        return
+    device = torch.accelerator.current_accelerator(check_available=True)
+    # Accelerate has no DDP on Apple's GPUs.
+    if device is not None and device.type != "mps":
+        waiting.say(
+            "Accelerate trains on the CPU, because `import torch` has found no GPU: set "
+            f"ACCELERATE_USE_CPU=false to train on {device.type}"
+        )
+
+
 def _may_have_gpus() -> bool:
-    # We must not ask the driver yet, because the script may still choose its visible devices.
+    # We must not start CUDA yet, because the script may still choose its visible devices.
     builds = [build for build in _GPU_FILES if getattr(torch.version, build, None)]
-    return any(Path(name).exists() for build in builds for name in _GPU_FILES[build])
+    if any(Path(name).exists() for build in builds for name in _GPU_FILES[build]):
+        return True
+    # NVIDIA's files may only appear at the first use of the driver. NVML does not start CUDA.
+    return "cuda" in builds and bool(topology.nvidia_gpus())

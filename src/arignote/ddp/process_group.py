@@ -19,7 +19,7 @@ import torch
 from arignote.base.control import EXCHANGE_VARIABLE, RULE_VARIABLE
 from arignote.base.errors import UserError
 from arignote.base.internals import ddp as internals
-from arignote.ddp import unused
+from arignote.ddp import accelerate, unused
 from arignote.ddp.refusals import refuse
 
 timeout = timedelta(minutes=30)
@@ -49,6 +49,8 @@ def init_process_group(original: Callable[..., None], *arguments: Any, **options
     if not internals.can_replace_reducer():
         refuse(f"the DDP of torch {torch.__version__}", "upgrade Arignote, or use an older torch")
     unused.note_group(workers.rank)
+    if workers.local_rank == 0:
+        accelerate.mention_unused_accelerator()
     if not isinstance(workers, GlooCommunicator):
         original("arignote", "mpi://", timeout=timeout)
         return
