@@ -150,3 +150,23 @@ def test_gpus_that_torch_will_see(machine, build, variables, count):
 def test_why_there_is_no_gpu(machine, build, driver, variables, line):
     machine(build, driver, **variables)
     assert topology.why_no_gpu("unknown error").startswith(line)
+
+
+@pytest.mark.parametrize(
+    ("build", "vendor", "visible", "expected"),
+    [
+        (CPU, "0x10de", "0", True),
+        (CUDA, "0x10de", "", False),
+        (CUDA, "0x1002", "0", False),
+        (ROCM, "0x1002", "0", True),
+    ],
+)
+def test_a_gpu_without_a_driver(tmp_path, monkeypatch, build, vendor, visible, expected):
+    (tmp_path / "card").mkdir()
+    (tmp_path / "card/class").write_text("0x030000\n")
+    (tmp_path / "card/vendor").write_text(vendor)
+    monkeypatch.setattr(topology, "_PCI", tmp_path)
+    monkeypatch.setattr(topology, "torch_build", lambda: build)
+    monkeypatch.setitem(sys.modules, "pynvml", fake_nvml(driver=False))
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
+    assert topology.has_gpu() == expected

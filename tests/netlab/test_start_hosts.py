@@ -7,6 +7,7 @@ import re
 import shlex
 import shutil
 import sys
+from pathlib import Path
 
 import pytest
 from torch_launch import TORCHRUN, hide_mpi
@@ -39,6 +40,16 @@ DOCKER = (
     "ip link add docker0 type bridge; ip address add 172.17.$N.1/24 dev docker0; "
     "ip link set docker0 up"
 )
+GPU = Path(__file__).parents[1] / "gpu"
+ON_GPUS = f"PYTHONPATH={shlex.quote(str(GPU / 'simulated'))}:$PYTHONPATH"
+DOCTOR_ON_GPUS = """
+import os, sys, simulated_gpu
+from arignote.cli import main
+from arignote.tools.doctor import speeds
+speeds._GPU_WIDTH = 8
+simulated_gpu.machine.nccl_version = 2, 20 + int(os.environ["HOST"]), 0
+main(sys.argv[1:])
+"""
 
 
 def firewall(ports):
@@ -130,7 +141,7 @@ def test_doctor_measures_and_prints_the_variables(netlab):
     assert [len(host["gflops"]) for host in found["hosts"].values()] == [1, 4]
     (link,) = found["links"]
     assert 0 < link["there_mbit"] < 30
-    assert re.search("on h1: export ARIGNOTE_RULE=trickle .*GLOO_SOCKET_IFNAME=eth0\n", text)
+    assert re.search("on h1: export ARIGNOTE_RULE=bsp/trickle .*GLOO_SOCKET_IFNAME=eth0\n", text)
     assert text.endswith("nothing is wrong\nexit 0\n")
 
 
@@ -156,3 +167,33 @@ def test_doctor_names_the_host_with_the_firewall(netlab):
 def test_doctor_names_a_blocked_master_port(netlab):
     for out in on_hosts(netlab, f"{DOCTOR} --timeout=5", setup=firewall(29500)):
         assert re.search("advice: .* port 29500 of h0.*\nexit 1", out)
+
+
+@slow
+@pytest.mark.simulated_gpu
+@pytest.mark.parametrize(("card", "verb"), [("ib0", "uses"), ("br-1", "may also use")])
+def test_a_wrong_interface_of_nccl_gets_a_remedy_that_works(netlab, card, verb):
+    script = shlex.quote(str(GPU / "programs" / "own_group.py"))
+    worker = WORKER.replace("train.py", f"{script} plain eth0")
+    command = f"{ON_GPUS} ARIGNOTE_RULE=trickle {worker}"
+    for out in on_hosts(netlab, command, setup=f"{UBUNTU}; {DOCKER.replace('docker0', card)}"):
+        assert out.endswith("exit 0\n"), out
+        found = json.loads(re.search("RESULT (.*)", out)[1])
+        collectives, warnings = found["plain"]
+        assert collectives == 0
+        for host, line in zip(["h0", "h1"], warnings, strict=True):
+            assert f"NCCL {verb} {card} on {host}" in line
+            assert line.endswith(f"set NCCL_SOCKET_IFNAME=eth0 on {host}")
+        assert found["eth0"] == [1, []]
+
+
+@slow
+@pytest.mark.simulated_gpu
+def test_doctor_compares_and_tries_nccl(netlab):
+    (netlab.folder / "on_gpus.py").write_text(DOCTOR_ON_GPUS)
+    command = f"HOST=$N {ON_GPUS} {PYTHON} on_gpus.py doctor {NODE} --seconds=0"
+    setup = f"if [ $N = 1 ]; then {DOCKER.replace('docker0', 'ib0')}; fi"
+    for out in on_hosts(netlab, command, setup=setup):
+        assert "h1 has NCCL 2.21.0, but worker 0 on h0 has NCCL 2.20.0" in out
+        assert re.findall("on (h.): export .*NCCL_SOCKET_IFNAME=eth0", out) == ["h1"]
+        assert out.endswith("set NCCL_SOCKET_IFNAME=eth0 on h1\nexit 1\n")

@@ -46,6 +46,30 @@ def why_none() -> str:
     return why_no_gpu(str(said[0].message).partition(". ")[0] if said else "")
 
 
+def why_unusable(most: int | None = None) -> str:
+    """Like `why_none`, but also run a kernel on each accelerator, or on the first `most`.
+
+    Torch calls a GPU available even if it is full, or if this build has no kernels for it.
+    """
+    if problem := why_none():
+        return problem
+    for index in range(count())[:most]:
+        try:
+            torch.ones(1, device=torch.device(ACCELERATOR, index)).item()
+        except RuntimeError as error:
+            return f"on GPU {index}, {explain_failure(error)}"
+    return ""
+
+
+def explain_failure(error: RuntimeError) -> str:
+    """Return in one line why a small computation has failed on a GPU, and what to do."""
+    cause = str(error).strip().partition("\n")[0]
+    advice = "check the driver, and install a torch that is built for this GPU"
+    if is_out_of_memory(error):
+        advice = "end the programs that fill its memory"
+    return f"a small computation has failed ({cause}): {advice}"
+
+
 def count() -> int:
     """Return the number of accelerators that this process sees."""
     return torch.cuda.device_count()
@@ -74,12 +98,19 @@ def name(index: int) -> str:
     return torch.cuda.get_device_name(index)
 
 
+def nccl_version() -> str:
+    """Return a version such as `2.27.3`, or an empty string if torch is built without NCCL."""
+    if not torch.distributed.is_nccl_available():
+        return ""
+    nccl: Any = torch.cuda.nccl
+    return ".".join(map(str, nccl.version()[:3]))
+
+
 def versions() -> list[str]:
     """Return lines with the versions of NCCL and of the driver, as far as they are known."""
     lines = []
-    if torch.distributed.is_nccl_available():
-        nccl: Any = torch.cuda.nccl
-        lines.append(f"NCCL {'.'.join(map(str, nccl.version()))}")
+    if nccl := nccl_version():
+        lines.append(f"NCCL {nccl}")
     with suppress(OSError):
         lines += Path("/proc/driver/nvidia/version").read_text().splitlines()[:1]
     return lines
@@ -232,14 +263,12 @@ class SideStream:
 
     @contextmanager
     def inside(self) -> Iterator[None]:
-        """Make this the thread's current stream within the context.
-
-        A new thread must call `use` first: this also touches the thread's previous device.
-        """
+        """Make this the thread's current stream within the context."""
         if self._stream is None:
             yield
             return
-        with torch.cuda.stream(self._stream):
+        # Alone, `stream` also touches the previous device, which is GPU 0 without `set_device`.
+        with using(self._device), torch.cuda.stream(self._stream):
             yield
 
     def follow(self, mark: Mark | None = None) -> None:

@@ -17,6 +17,16 @@ def interface_addresses() -> dict[str, list[str]]:
     }
 
 
+def idle_interfaces() -> set[str]:
+    """Return the interfaces that are down or have no carrier, as far as the system tells."""
+    import psutil
+
+    try:
+        return {name for name, state in psutil.net_if_stats().items() if not state.isup}
+    except OSError:
+        return set()
+
+
 def interface_of(address: str) -> str:
     """Return the name of the interface with `address`; empty if there is none."""
     return next((name for name, its in interface_addresses().items() if address in its), "")

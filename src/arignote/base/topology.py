@@ -56,12 +56,9 @@ def describe_topology() -> dict[str, str]:
     allowed = allowed_cpus()
     sockets = {_read(_SYSTEM / f"cpu/cpu{cpu}/topology/physical_package_id") for cpu in allowed}
     nodes = sorted(_SYSTEM.glob("node/node[0-9]*"), key=lambda node: int(node.name[4:]))
-    # The bus also shows the GPUs that torch does not see.
     gpus = [
         (_read(device / "numa_node"), f"{maker} GPU {device.name}")
-        for device in sorted(_PCI.glob("*"))
-        if _read(device / "class").startswith(("0x03", "0x12"))
-        and (maker := _GPU_MAKERS.get(_read(device / "vendor")))
+        for device, maker in _gpus_on_bus().items()
     ]
 
     def cores(cpus: frozenset[int]) -> str:
@@ -79,6 +76,16 @@ def describe_topology() -> dict[str, str]:
     if len(nodes) != 1 and (rest := [gpu for home, gpu in gpus if not home.isdecimal()]):
         rows["near no known node"] = ", ".join(rest)
     return rows
+
+
+def _gpus_on_bus() -> dict[Path, str]:
+    """Return the maker of each GPU on the PCI bus, including those that torch does not see."""
+    return {
+        device: maker
+        for device in sorted(_PCI.glob("*"))
+        if _read(device / "class").startswith(("0x03", "0x12"))
+        and (maker := _GPU_MAKERS.get(_read(device / "vendor")))
+    }
 
 
 def _read(path: Path) -> str:
@@ -205,6 +212,18 @@ def count_gpus() -> int | None:
     if visible is None:
         return count
     return min(count, count_visible(visible))
+
+
+def has_gpu() -> bool:
+    """Return whether this machine has a GPU that the user has not hidden, working or not."""
+    is_for_amd = bool(torch_build().hip)
+    variables = VISIBLE_OF_AMD if is_for_amd else (VISIBLE,)
+    if any(os.environ.get(variable) in ("", "-1") for variable in variables):
+        return False
+    # Many processors include graphics of AMD, so those only count if torch is built for them.
+    makers = ("NVIDIA", "AMD") if is_for_amd else ("NVIDIA",)
+    # Under WSL, only the driver knows the GPU.
+    return any(maker in makers for maker in _gpus_on_bus().values()) or bool(nvidia_gpus())
 
 
 def why_no_gpu(reason: str = "") -> str:

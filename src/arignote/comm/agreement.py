@@ -10,7 +10,7 @@ import arignote
 from arignote.base.control import EXCHANGE_VARIABLE, RULE_VARIABLE, SHARES_VARIABLE
 from arignote.base.lazy import torch
 
-PROTOCOL = 1
+PROTOCOL = 2
 """Raise this number if workers can no longer train together with those of the last release."""
 RULE_VARIABLES = (RULE_VARIABLE, EXCHANGE_VARIABLE)
 """They must be equal for a DDP script. A script with `attach` does not read them."""
@@ -51,6 +51,11 @@ def harmless_differences(notes: Notes) -> Iterator[str]:
     yield from _differences(notes, _WORKER_0_VARIABLES, "the run follows worker 0")
 
 
+def different_nccl(notes: Notes) -> Iterator[str]:
+    """Yield a line if the notes differ in `NCCL`, whose recent versions refuse all others."""
+    return _differences(notes, ("NCCL",), "install the same build of torch on all hosts")
+
+
 def _differences(notes: Notes, keys: Sequence[str], advice: str) -> Iterator[str]:
     for key in keys:
         if rank := _first_unlike(notes, key):
@@ -69,7 +74,7 @@ def _contrast(notes: Notes, rank: int, key: str) -> str:
 
 
 def _value(note: Mapping[str, Any], key: str) -> str:
-    if not key.isupper():
+    if not key.startswith("ARIGNOTE_"):
         # Only that release joins a run without telling its version.
         return f"{key} {note.get(key, '0.3.0')}"
     return f"{key}={note[key]}" if note.get(key) else f"no {key}"

@@ -21,7 +21,7 @@ INTERFACE_VARIABLE = "GLOO_SOCKET_IFNAME"
 
 @dataclass(frozen=True)
 class Endpoint:
-    """Where one worker's gloo listens."""
+    """Where one worker's gloo or NCCL listens."""
 
     host: str
     interface: str
@@ -31,6 +31,8 @@ class Endpoint:
     """The interface that leads to the other hosts; empty if none is known."""
     is_chosen: bool = False
     """Whether we have chosen the interface in place of loopback."""
+    variable: str = INTERFACE_VARIABLE
+    """The variable that chooses the interface."""
 
     def __str__(self) -> str:
         return f"{self.host} at {self.address} ({self.interface})"
@@ -44,8 +46,8 @@ class Endpoint:
     def remedy(self) -> str:
         """What to do if this is the wrong interface."""
         if self.routed:
-            return f"set {INTERFACE_VARIABLE}={self.routed} on {self.host}"
-        return f"set {INTERFACE_VARIABLE} on {self.host} to the interface between the hosts"
+            return f"set {self.variable}={self.routed} on {self.host}"
+        return f"set {self.variable} on {self.host} to the interface between the hosts"
 
 
 def choose_interfaces(members: Members) -> list[Endpoint]:
@@ -67,6 +69,12 @@ def choose_interfaces(members: Members) -> list[Endpoint]:
     else:
         own = Endpoint(host, interface_of(address) or "its name", address, routed)
     return [Endpoint(**fields) for fields in members.gather("endpoint", asdict(own))]
+
+
+def interface_of_gloo() -> str:
+    """Return the interface on which gloo listens after `choose_interfaces`; empty if unknown."""
+    named = os.environ.get(INTERFACE_VARIABLE, "")
+    return named.partition(",")[0] if len(named) > 1 else interface_of(_default_address())
 
 
 def unusable_interfaces(members: Members, endpoints: Sequence[Endpoint]) -> Iterator[str]:

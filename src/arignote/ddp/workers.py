@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from arignote.comm import diagnosis
-from arignote.ddp import collectives
+from arignote.ddp import collectives, group_trial
 from arignote.ddp.process_group import TIMEOUT_NAME
 from arignote.ddp.progress import Progress
 from arignote.session.process import at_line, process
@@ -24,7 +24,9 @@ def before_wrapper(ddp: Any, timeout_seconds: float) -> None:
         diagnosis.observers.append(collectives.progress.while_waiting)
         here.before_leaving = _end_of_script
     collectives.progress.comm.timeout_seconds = timeout_seconds
-    collectives.progress.before_collective(at_line("DistributedDataParallel"))
+    place = at_line("DistributedDataParallel")
+    collectives.progress.before_collective(place)
+    group_trial.try_group(ddp.process_group, ddp.device, workers, place)
 
 
 def _end_of_script() -> bool:

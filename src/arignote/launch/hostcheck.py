@@ -31,7 +31,7 @@ import arignote
 from arignote.base.devices import same_for_all
 from arignote.base.errors import UserError
 from arignote.base.limits import free_memory_bytes
-from arignote.base.topology import count_cores, describe_topology, nvidia_gpus
+from arignote.base.topology import count_cores, describe_topology, has_gpu, nvidia_gpus
 from arignote.config.settings import Launch
 from arignote.launch.command import prepare
 from arignote.launch.hosts import find_allocation, is_here
@@ -53,7 +53,7 @@ mpi4py.rc.initialize = False
 from mpi4py import MPI
 print(" ".join(MPI.Get_library_version().strip("\\0 \\n").splitlines()[0].split(",")[0].split()))
 """
-_TORCH = "from arignote import accelerator; print(accelerator.why_none())"
+_TORCH = "from arignote.base import accelerator; print(accelerator.why_unusable())"
 _START = """
 import os, sys
 os.environ.update({environment!r})
@@ -80,6 +80,8 @@ class HostFacts(BaseModel):
     """In /dev/shm; 0 if there is none."""
     gpus: list[dict[str, Any]]
     """NVIDIA's: `name`, `free_gib`, `gib`."""
+    has_gpu: bool = False
+    """Whether there is one, even without a driver."""
     gpu_problem: str = ""
     """Why torch cannot use a GPU; empty if it can, or was not asked."""
     executable: str = ""
@@ -125,6 +127,7 @@ def collect_facts(*, with_torch: bool = False, others: Sequence[str] = ()) -> Ho
         free_memory_gib=round(free_memory_bytes() / 2**30, 1),
         free_shared_memory_gib=shared_gib,
         gpus=nvidia_gpus(),
+        has_gpu=has_gpu(),
         gpu_problem=run_child([sys.executable, "-c", _TORCH]) if with_torch else "",
     )
 
@@ -267,7 +270,7 @@ def shortages(hosts: Mapping[str, HostFacts], slots: Mapping[str, int]) -> Itera
             )
         if facts.free_shared_memory_gib < 1:
             yield f"{host}: less than 1 GiB is free in /dev/shm: enlarge it (docker: --shm-size=8g)"
-        if facts.gpus and facts.gpu_problem:
+        if (facts.gpus or facts.has_gpu) and facts.gpu_problem:
             yield f"{host}: torch cannot use its GPUs: {facts.gpu_problem}"
 
 

@@ -17,6 +17,7 @@ import threading
 import time
 import uuid
 from collections import deque
+from types import SimpleNamespace
 
 import numpy as np
 import torch
@@ -180,6 +181,37 @@ class ProcessGroupNCCL:
         machine.nccl_groups -= 1
 
 
+class ScriptGroup(dist.ProcessGroup):
+    """What `init_process_group("nccl")` creates under torch's launchers. It only has all_reduce."""
+
+    Options = SimpleNamespace
+
+    def __init__(self, store, rank, size, options):
+        super().__init__(rank, size)
+        self._backend = ProcessGroupNCCL(store, rank, size, options._timeout)
+
+    def allreduce(self, tensors, opts=None):
+        return self._backend.allreduce(tensors, opts)
+
+    def _set_sequence_number_for_group(self):
+        pass
+
+    def _get_sequence_number_for_group(self):
+        return self._backend._calls
+
+    def _set_group_name(self, name):
+        self._name = name
+
+    @property
+    def group_name(self):
+        return self._name
+
+    def shutdown(self):
+        self._backend.shutdown()
+
+
 def install():
+    dist.distributed_c10d.is_nccl_available = lambda: True
+    dist.distributed_c10d.ProcessGroupNCCL = ScriptGroup
     dist.is_nccl_available = lambda: True
     dist.ProcessGroupNCCL = ProcessGroupNCCL

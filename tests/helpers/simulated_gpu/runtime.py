@@ -69,7 +69,7 @@ cuda = SimpleNamespace(
     get_device_properties=_of_device(lambda index: SimpleNamespace(uuid=f"GPU-{index}")),
     get_device_capability=_of_device(lambda index: tuple(machine.capability)),
     mem_get_info=_of_device(lambda index: (1 << 30, 1 << 30)),
-    nccl=SimpleNamespace(version=lambda: (2, 0, 0)),
+    nccl=SimpleNamespace(version=lambda: machine.nccl_version),
     get_rng_state=_random_state,
     set_rng_state=_set_random_state,
     current_stream=streams.current_stream,

@@ -26,6 +26,7 @@ class Machine:
     is_cuda_aware: bool = False
     capability: tuple[int, int] = (7, 0)
     can_pin: bool = True
+    nccl_version: tuple[int, ...] = (2, 0, 0)
     nccl_error: str = ""
     pending_error: str = ""
     """CUDA keeps an error until the next kernel reports it."""

@@ -2,26 +2,30 @@
 
 from __future__ import annotations
 
+import re
 import socket
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import Mock
 
 import pytest
+import torch
 import torch.distributed as dist
 
+from arignote.base import accelerator
 from arignote.cli import main
 from arignote.tools.doctor import speeds, without_ssh
 
 NODE = "--nnodes 2 --master-addr 127.0.0.1 --node-rank"
 
 
-@pytest.mark.parametrize(("slower", "shares"), [(49.0, "2,1,1"), (96.0, None)])
-def test_unlike_hosts_get_a_share_for_each_worker(monkeypatch, slower, shares):
+def examined(monkeypatch, *measured):
+    """Return the findings of a host with one worker and a host with two, on a slow link."""
     store = dist.HashStore()
-    rates = {1: [100.0], 2: [slower, slower]}
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     monkeypatch.setattr(without_ssh, "_open_store", lambda *_: store)
+    monkeypatch.setattr(without_ssh, "_BSP_MBIT", float("inf"))
     monkeypatch.setattr(speeds, "_MOST_BYTES", 1)
-    monkeypatch.setattr(speeds, "measure_workers", lambda count: {"gflops": rates[count]})
+    monkeypatch.setattr(speeds, "measure_workers", lambda count: measured[count - 1])
 
     def examine(rank):
         options = {"workers": rank + 1, "timeout_seconds": 60, "link_seconds": 60}
@@ -30,6 +34,57 @@ def test_unlike_hosts_get_a_share_for_each_worker(monkeypatch, slower, shares):
     with ThreadPoolExecutor(2) as pool:
         first, second = pool.map(examine, range(2))
     assert first == second
+    return first
+
+
+def host(device, *gflops):
+    return {"devices": [device] * len(gflops), "gflops": list(gflops)}
+
+
+@pytest.mark.parametrize(
+    ("given", "rule"),
+    [("", "bsp/trickle"), ("trickle:delay=1", "bsp/trickle:delay=1"), ("diloco", "diloco")],
+)
+def test_a_host_with_several_workers_sends_one_message(monkeypatch, given, rule):
+    monkeypatch.setenv("ARIGNOTE_RULE", given)
+    found = examined(monkeypatch, host("cpu", 1), host("cpu", 1, 1))
+    assert list(found.variables.values()) == [{"ARIGNOTE_RULE": rule}] * 2
+
+
+@pytest.mark.parametrize(
+    ("is_available", "words"), [(False, "no driver"), (True, "on GPU 0, .*no kernel image")]
+)
+def test_a_gpu_that_does_not_work_is_named_and_gets_no_share(monkeypatch, is_available, words):
+    with monkeypatch.context() as patch:
+        patch.setattr(speeds.topology, "has_gpu", lambda: not is_available)
+        patch.setattr(accelerator, "available", lambda: is_available)
+        patch.setattr(accelerator, "why_no_gpu", lambda _: "no driver")
+        patch.setattr(accelerator, "count", lambda: 1)
+        patch.setattr(accelerator.torch, "ones", Mock(side_effect=RuntimeError("no kernel image")))
+        broken = speeds.measure_workers(1)
+    found = examined(monkeypatch, broken, host("A100", 300, 100))
+    (advice,) = found.advice
+    assert re.search(f"torch cannot use its GPUs: {words}", advice)
+    assert "ARIGNOTE_SHARES" not in str(found.variables)
+
+
+def test_a_host_without_a_gpu_beside_one_with_gpus(monkeypatch):
+    (advice,) = examined(monkeypatch, host("cpu", 1), host("A100", 300, 300)).advice
+    assert advice.startswith("torch finds no GPU on ")
+
+
+@pytest.mark.parametrize(("has_bf16", "dtype"), [(True, torch.bfloat16), (False, torch.float16)])
+def test_gpus_are_timed_in_16_bits(monkeypatch, has_bf16, dtype):
+    monkeypatch.setattr(accelerator, "computes_bf16", lambda _: has_bf16)
+    monkeypatch.setattr(speeds, "_COMPUTE_SECONDS", 0.001)
+    monkeypatch.setattr(torch, "rand", Mock(return_value=torch.ones(1, 1)))
+    speeds._gflops(torch.device("cuda", 0))
+    assert torch.rand.call_args.kwargs["dtype"] == dtype
+
+
+@pytest.mark.parametrize(("slower", "shares"), [(49.0, "2,1,1"), (96.0, None)])
+def test_unlike_hosts_get_a_share_for_each_worker(monkeypatch, slower, shares):
+    first = examined(monkeypatch, host("cpu", 100.0), host("cpu", slower, slower))
     assert (len(first.links), first.advice) == (1, [])
     assert [one.get("ARIGNOTE_SHARES") for one in first.variables.values()] == [shares] * 2
     # tests/surface has only one host, so these are the keys that 0.4.0 promised for `--json`.

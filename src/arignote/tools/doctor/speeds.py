@@ -13,7 +13,7 @@ from typing import Any
 
 import torch
 
-from arignote.base import accelerator
+from arignote.base import accelerator, topology
 from arignote.base.devices import ACCELERATOR, CPU
 from arignote.comm.base import Communicator
 from arignote.comm.links import measure_rate
@@ -26,6 +26,8 @@ _LEAST_BYTES = 1 << 18
 _MOST_BYTES = 1 << 26
 _MESSAGE_SECONDS = 0.5
 _COMPUTE_SECONDS = 2.0
+_CPU_WIDTH = 512
+_GPU_WIDTH = 4096
 
 
 def measure_links(comm: Communicator, seconds: float) -> list[Link]:
@@ -69,12 +71,29 @@ def _transfer(comm: Communicator, source: int, target: int, size: int) -> float:
 
 
 def measure_workers(count: int) -> dict[str, Any]:
-    """Return the device and the speed of each of this host's workers, while all of them compute."""
-    if accelerator.available():
-        numbers = [worker % accelerator.count() for worker in range(count)]
-        with ThreadPoolExecutor(count) as pool:
-            rates = list(pool.map(_gflops, [torch.device(ACCELERATOR, n) for n in numbers]))
-        return {"devices": [accelerator.name(number) for number in numbers], "gflops": rates}
+    """Return the device and the speed of each of this host's workers, while all of them compute.
+
+    If the host has a GPU that does not work, `gpu_problem` says why, and nothing is measured.
+    """
+    problem = accelerator.why_unusable(count)
+    if not problem:
+        try:
+            return _measure_gpus(count)
+        except RuntimeError as error:
+            problem = accelerator.explain_failure(error)
+    if accelerator.available() or topology.has_gpu():
+        return {"devices": [], "gflops": [], "gpu_problem": problem}
+    return _measure_cpus(count)
+
+
+def _measure_gpus(count: int) -> dict[str, Any]:
+    numbers = [worker % accelerator.count() for worker in range(count)]
+    with ThreadPoolExecutor(count) as pool:
+        rates = list(pool.map(_gflops, [torch.device(ACCELERATOR, n) for n in numbers]))
+    return {"devices": [accelerator.name(number) for number in numbers], "gflops": rates}
+
+
+def _measure_cpus(count: int) -> dict[str, Any]:
     if count > 1 and "OMP_NUM_THREADS" not in os.environ:
         torch.set_num_threads(1)  # torchrun does the same.
     with ThreadPoolExecutor(count) as pool:
@@ -84,9 +103,14 @@ def measure_workers(count: int) -> dict[str, Any]:
 
 
 def _gflops(device: torch.device) -> float:
-    """Return the GFLOP/s of matrix products in fp32."""
-    width = 4096 if accelerator.is_gpu(device) else 512
-    matrix = torch.rand(width, width, device=device)
+    """Return the GFLOP/s of matrix products, in the precision in which such a device trains."""
+    width = _CPU_WIDTH
+    dtype = torch.float32
+    if accelerator.is_gpu(device):
+        width = _GPU_WIDTH
+        # The GPU that is faster in fp32 may be the slower one in 16 bits.
+        dtype = torch.bfloat16 if accelerator.computes_bf16(device) else torch.float16
+    matrix = torch.rand(width, width, dtype=dtype, device=device)
 
     def multiply() -> None:
         (matrix @ matrix)[0, 0].item()  # Reading a value waits for the device.

@@ -5,22 +5,23 @@ from __future__ import annotations
 import socket
 import time
 from collections.abc import Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from typing import Any
 
 from pydantic import BaseModel
 
+from arignote.base import accelerator
 from arignote.base.control import RULE_VARIABLE, SHARES_VARIABLE
+from arignote.base.devices import CPU
 from arignote.base.errors import LostWorkerError, UserError
 from arignote.base.network import interface_addresses
-from arignote.comm import agreement, waiting
+from arignote.comm import agreement, nccl_setup, ports, waiting
+from arignote.comm.base import Communicator
 from arignote.comm.gloo import connect
 from arignote.comm.interfaces import (
     INTERFACE_VARIABLE,
     Endpoint,
     choose_interfaces,
-    likely_cause,
     unusable_interfaces,
 )
 from arignote.comm.rendezvous import Members, Rendezvous, dist, first_line, wait_for_workers
@@ -28,7 +29,6 @@ from arignote.launch.network_check import missing_interfaces
 from arignote.tools.doctor import speeds
 from arignote.tools.doctor.checks import Link
 
-_PROBE_SECONDS = 5.0
 _MEASURE_SECONDS = 60.0
 """How much longer a host may take to answer while it measures."""
 _RETRY_SECONDS = 0.2
@@ -77,7 +77,8 @@ def examine_together(
         endpoints = choose_interfaces(members)
         _describe(found, members, endpoints)
         problems = list(unusable_interfaces(members, endpoints))
-        problems = problems or list(_blocked_ports(members, endpoints))
+        if not problems:
+            problems += ports.unreachable([endpoints[rank]], rank, members.gather).values()
         found.advice += problems
         if problems:
             members.leave()
@@ -86,13 +87,15 @@ def examine_together(
         found.links = speeds.measure_links(comm, link_seconds)
         found.links_left_out = size * (size - 1) // 2 - len(found.links)
         measured = comm.allgather_object(speeds.measure_workers(workers), "the hosts' speeds")
+        for facts, its in zip(found.hosts.values(), measured, strict=True):
+            facts.update(its)
+        found.advice += _missing_gpus(found)
+        most_workers = max(comm.allgather_object(workers, "the numbers of workers"))
+        _suggest_variables(found, _rule(found, members, most_workers), endpoints)
+        _examine_nccl(found, comm)
         comm.close()
     except LostWorkerError as error:
         found.advice.append(str(error))
-        return found
-    for facts, its in zip(found.hosts.values(), measured, strict=True):
-        facts.update(its)
-    _suggest_variables(found, members, endpoints)
     return found
 
 
@@ -129,7 +132,7 @@ def _wait_for_port(master: tuple[str, int], seconds: float) -> None:
 def _probe(place: tuple[str, int]) -> str:
     """Return why no connection to this address and port comes about; empty if one does."""
     try:
-        socket.create_connection(place, _PROBE_SECONDS).close()
+        socket.create_connection(place, ports.CONNECT_SECONDS).close()
     except (OSError, UnicodeError) as error:
         return getattr(error, "strerror", None) or str(error)
     return ""
@@ -150,34 +153,51 @@ def _describe(found: Findings, members: Members, endpoints: Sequence[Endpoint]) 
     found.advice += agreement.conflicts(notes)
     found.advice += agreement.harmless_differences(notes)
     own = {endpoints[members.rank].host: interface_addresses()}
-    missing = list(missing_interfaces(own, [], ["NCCL_SOCKET_IFNAME"]))
+    missing = list(missing_interfaces(own, [], [nccl_setup.INTERFACE_VARIABLE]))
     for lines in members.gather("nccl", missing):
         found.advice += lines
 
 
-def _blocked_ports(members: Members, endpoints: Sequence[Endpoint]) -> Iterator[str]:
-    """Listen as gloo would, and yield a line for each host that another cannot reach."""
-    address = endpoints[members.rank].address
-    family = socket.AF_INET6 if ":" in address else socket.AF_INET
-    with socket.create_server(("", 0), family=family) as listener:
-        places = members.gather("port", [address, listener.getsockname()[1]])
-        with ThreadPoolExecutor(len(places)) as pool:
-            causes = members.gather("probes", list(pool.map(_probe, map(tuple, places))))
-    for rank, target in enumerate(endpoints):
-        failed = [other for other, its in enumerate(causes) if its[rank] and other != rank]
-        if failed:
-            sources = ", ".join(endpoints[other].host for other in failed)
+def _missing_gpus(found: Findings) -> Iterator[str]:
+    """Yield a line for each host whose GPU does not work, or that lacks one while others don't."""
+    with_gpus = [host for host, facts in found.hosts.items() if set(facts["devices"]) - {CPU}]
+    for host, facts in found.hosts.items():
+        if problem := facts.get("gpu_problem"):
+            yield f"{host}: torch cannot use its GPUs: {problem}"
+        elif with_gpus and host not in with_gpus:
             yield (
-                f"{sources} cannot reach port {places[rank][1]} of {target} "
-                f"({causes[failed[0]][rank]}): {likely_cause([target])}"
+                f"torch finds no GPU on {host}, but one on {with_gpus[0]}: run `arignote doctor` "
+                f'on {host} to see why, or let the script use the backend "gloo" on all hosts'
             )
 
 
-def _suggest_variables(found: Findings, members: Members, endpoints: Sequence[Endpoint]) -> None:
+def _examine_nccl(found: Findings, comm: Communicator) -> None:
+    """Add NCCL's versions and interfaces, if all hosts would use it; collective."""
+    what = "the trial of NCCL's interfaces"
+    uses_nccl = accelerator.available() and bool(accelerator.nccl_version())
+    if not all(comm.allgather_object(uses_nccl, what)):
+        return
+    setup = nccl_setup.examine(comm, what)
+    found.advice += setup.problems
+    for host, version, one in zip(found.hosts, setup.versions, setup.endpoints, strict=True):
+        found.hosts[host] |= {"nccl": version, "nccl_interface": one.interface}
+        if better := setup.better_interfaces.get(one.host):
+            found.variables[host][nccl_setup.INTERFACE_VARIABLE] = better
+
+
+def _rule(found: Findings, members: Members, most_workers: int) -> str:
+    """Return the user's rule or one that suits the links, with one sender for each host."""
     is_slow = any(min(link.there_mbit, link.back_mbit) < _BSP_MBIT for link in found.links)
-    rule = "trickle" if is_slow else "bsp"
-    common = {RULE_VARIABLE: members.notes[0][RULE_VARIABLE] or rule}
-    shares = speeds.shares_for([one for facts in found.hosts.values() for one in facts["gflops"]])
+    rule: str = members.notes[0][RULE_VARIABLE] or ("trickle" if is_slow else "bsp")
+    if most_workers > 1 and rule.partition(":")[0] == "trickle":
+        return f"bsp/{rule}"
+    return rule
+
+
+def _suggest_variables(found: Findings, rule: str, endpoints: Sequence[Endpoint]) -> None:
+    common = {RULE_VARIABLE: rule}
+    rates = [facts["gflops"] for facts in found.hosts.values()]
+    shares = speeds.shares_for([one for its in rates for one in its]) if all(rates) else []
     if len(set(shares)) > 1:
         common[SHARES_VARIABLE] = ",".join(map(str, shares))
     for host, endpoint in zip(found.hosts, endpoints, strict=True):

@@ -1,0 +1,113 @@
+"""Try with plain sockets whether the workers reach each other where gloo or NCCL would listen.
+
+Those libraries take minutes to give up, and cannot be interrupted. This trial takes seconds.
+"""
+
+from __future__ import annotations
+
+import socket
+import threading
+import uuid
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import asdict
+from typing import Any
+
+from arignote.comm.interfaces import Endpoint, likely_cause
+
+CONNECT_SECONDS = 5.0
+"""Linux repeats a lost request to connect after 1 s and after 3 s, so two of them may be lost."""
+_LOOK_SECONDS = 0.02
+_MOST_THREADS = 256
+
+Gather = Callable[[str, Any], list[Any]]
+"""It takes a name and a JSON value, and returns those of all workers, as `Members.gather` does."""
+
+
+def unreachable(own: Sequence[Endpoint], rank: int, gather: Gather) -> dict[Endpoint, str]:
+    """Return the endpoints that some worker cannot reach, each with a line of advice; collective.
+
+    All workers get the same answer. Of those with equal endpoints, the first acts for all. So
+    nothing listens in a run on one host.
+
+    Args:
+        own: the endpoints of this worker; at least one.
+    """
+    told = gather("trial/endpoints", [asdict(one) for one in own])
+    acting = [worker for worker, its in enumerate(told) if told.index(its) == worker]
+    if len(acting) == 1:
+        return {}
+    with ExitStack() as stack:
+        offers = [stack.enter_context(_listening(one)) for one in own if rank in acting]
+        targets = [
+            offer | {"worker": worker}
+            for worker, its in enumerate(gather("trial/ports", offers))
+            for offer in its
+        ]
+
+        def dial(target: dict[str, Any]) -> str:
+            return _dial(target) if rank in acting and target["worker"] != rank else ""
+
+        with ThreadPoolExecutor(_MOST_THREADS) as pool:
+            causes = gather("trial/causes", list(pool.map(dial, targets)))
+    lines = {}
+    for number, target in enumerate(targets):
+        if failed := [worker for worker in acting if causes[worker][number]]:
+            endpoint = Endpoint(**target["endpoint"])
+            sources = ", ".join(told[worker][0]["host"] for worker in failed)
+            port = f"port {target['place'][1]} of " if "place" in target else ""
+            lines[endpoint] = (
+                f"{sources} cannot reach {port}{endpoint} ({causes[failed[0]][number]}): "
+                f"{likely_cause([endpoint])}"
+            )
+    return lines
+
+
+@contextmanager
+def _listening(endpoint: Endpoint) -> Iterator[dict[str, Any]]:
+    """Listen on any port of `endpoint`, and yield what the others need for `_dial`."""
+    offer: dict[str, Any] = {"endpoint": asdict(endpoint), "word": uuid.uuid4().hex}
+    address = endpoint.address
+    if address.startswith("fe80:"):
+        address += f"%{endpoint.interface}"
+    try:
+        family, _, _, _, place = socket.getaddrinfo(address, 0, type=socket.SOCK_STREAM)[0]
+        listener = socket.create_server(place, family=family, backlog=socket.SOMAXCONN)
+    except OSError as error:
+        yield offer | {"failure": error.strerror or str(error)}
+        return
+    listener.settimeout(_LOOK_SECONDS)
+    ended = threading.Event()
+
+    def answer() -> None:
+        while not ended.is_set():
+            with suppress(OSError), listener.accept()[0] as connection:
+                connection.sendall(offer["word"].encode())
+
+    thread = threading.Thread(target=answer, name="arignote-ports", daemon=True)
+    thread.start()
+    try:
+        yield offer | {"place": list(listener.getsockname())}
+    finally:
+        ended.set()
+        thread.join()
+        listener.close()
+
+
+def _dial(offer: dict[str, Any]) -> str:
+    """Return why the worker that made this offer cannot be reached; empty if it can."""
+    if "failure" in offer:
+        return str(offer["failure"])
+    place = tuple(offer["place"])
+    word = offer["word"].encode()
+    try:
+        with socket.socket(socket.AF_INET6 if ":" in place[0] else socket.AF_INET) as connection:
+            connection.settimeout(CONNECT_SECONDS)
+            connection.connect(place)
+            with connection.makefile("rb") as stream:
+                answer = stream.read(len(word))
+    except OSError as error:
+        return error.strerror or str(error)
+    # A proxy may accept every connection, and a private address may mean another machine here.
+    return "" if answer == word else "something else answers there"
