@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import queue
-import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
@@ -13,9 +12,10 @@ import pytest
 import torch.distributed as dist
 
 from arignote.base.errors import LostWorkerError, UserError
-from arignote.comm import agreement, gloo, interfaces, missing_rule, rendezvous, waiting
+from arignote.comm import agreement, gloo, interfaces, rendezvous, waiting
 from arignote.comm.base import Peer
 from arignote.comm.rendezvous import Members, Rendezvous, wait_for_workers
+from arignote.compat import torch_backend
 
 PEERS = (Peer(0, "a", 1), Peer(1, "b", 2))
 
@@ -106,55 +106,17 @@ def test_an_error_of_gloo_takes_one_line(monkeypatch):
         gloo.join_gloo(Rendezvous(0, 1, store=dist.HashStore()), 60.0)
 
 
-@pytest.mark.parametrize("has_rule", [False, True])
-def test_a_host_without_a_rule_speaks_only_if_another_has_one(monkeypatch, said, has_rule):
-    """As with NCCL, `init_process_group` returns before the workers have met."""
-    listener = socket.create_server(("127.0.0.1", 0))
-    place = listener.getsockname()
-    store = dist.TCPStore(*place, is_master=True, master_listen_fd=listener.detach())
-    if has_rule:
-        store.set(waiting.RULE_KEY, "worker 0")
-    monkeypatch.setattr(dist, "get_backend", lambda: "nccl")
-    monkeypatch.setattr(dist, "group", SimpleNamespace(WORLD=dist.ProcessGroup(0, 1)))
-    before = set(threading.enumerate())
-    missing_rule._init_process_group(lambda init_method: None, f"tcp://127.0.0.1:{place[1]}")
-    for thread in set(threading.enumerate()) - before:
-        thread.join()
-    assert [line.partition(",")[0] for line in said.queue] == ["waiting for worker 0"] * has_rule
-
-
-def test_a_job_without_a_rule_hears_nothing_when_its_store_closes(capfd):
-    listener = socket.create_server(("127.0.0.1", 0))
-    place = listener.getsockname()
-    stores = [dist.TCPStore(*place, is_master=True, master_listen_fd=listener.detach())]
-
-    def pauses():
-        yield False
-        stores.clear()
-        capfd.readouterr()
-        yield False
-        yield True
-
-    is_stopped = pauses()
-    missing_rule._look(place, SimpleNamespace(wait=lambda _: next(is_stopped)))
-    assert not stores
-    assert capfd.readouterr().err == ""
-
-
-def test_the_search_for_a_rule_ends_with_the_group(monkeypatch):
-    events = queue.Queue()
-    monkeypatch.setattr(missing_rule, "_look", lambda _, stopped: events.put(stopped))
-    monkeypatch.setattr(dist, "get_backend", lambda: "nccl")
-
-    def init(init_method):
-        dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
-
-    missing_rule._init_process_group(init, "tcp://127.0.0.1:1")
-    stopped = events.get(timeout=60)
-    was_stopped = stopped.is_set()
-    dist.destroy_process_group()
-    assert not was_stopped
-    assert stopped.is_set()
+def test_a_job_without_a_rule_keeps_torchs_init_process_group(monkeypatch):
+    for name, value in {"WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "1", "LOCAL_RANK": "0"}.items():
+        monkeypatch.setenv(name, value)
+    # `import torch` has made these two calls already.
+    monkeypatch.setattr(dist.Backend, "register_backend", lambda *_, **__: None)
+    monkeypatch.setattr(dist, "register_rendezvous_handler", lambda *_: None)
+    original = dist.init_process_group
+    threads = set(threading.enumerate())
+    torch_backend.register()
+    assert dist.init_process_group is original
+    assert set(threading.enumerate()) <= threads
 
 
 @pytest.mark.parametrize(

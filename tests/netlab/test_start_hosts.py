@@ -105,11 +105,12 @@ def test_a_named_loopback_stops_both_hosts(netlab):
 @slow
 @pytest.mark.parametrize("host", [0, 1])
 def test_a_variable_on_one_host(netlab, host):
-    commands = [TRAIN, TRAIN]
+    # The host without a rule prints nothing for which the test could wait.
+    commands = [f"echo waiting for worker; {TRAIN}"] * 2
     commands[host] = f"{RULE} {TRAIN}"
     outs = on_hosts(netlab, *commands, until="waiting for worker")
     assert re.search(f"arignote: waiting for worker {1 - host} .*every host .*{RULE}", outs[host])
-    assert f"arignote: waiting for worker {host} on h{host}, which has {RULE}," in outs[1 - host]
+    assert "arignote:" not in outs[1 - host]
 
 
 @slow

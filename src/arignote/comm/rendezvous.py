@@ -186,8 +186,6 @@ def wait_for_workers(rendezvous: Rendezvous, seconds: float) -> Members:
     with _store_errors(rank):
         if store is None:
             store = _open_store(rendezvous, timeout)
-        if rule := _rule_setting():
-            store.set(waiting.RULE_KEY, f"worker {rank} on {platform.node()}, which has {rule}")
         start = _Start(dist.PrefixStore("arignote", store), rendezvous, timeout.total_seconds())
         fresh = start.lead() if rank == 0 else start.follow()
         notes = [json.loads(fresh.get(_key(other))) for other in range(size)]

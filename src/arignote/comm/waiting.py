@@ -14,8 +14,6 @@ from typing import Any
 from arignote.base.internals import rendezvous as internals
 
 NOTICE_SECONDS = 15.0
-RULE_KEY = "arignote/rule"
-"""The key in torch's store at which workers with a rule tell of it to those without one."""
 
 
 def say(line: str) -> None:

@@ -29,15 +29,6 @@ def register() -> None:
             from arignote import ddp
 
             ddp.install()
-        if not has_rule_or_launcher and _is_first_worker_of_one_of_several_hosts():
-            from arignote.comm import missing_rule
-
-            missing_rule.watch()
-
-
-def _is_first_worker_of_one_of_several_hosts() -> bool:
-    has_other_hosts = os.environ.get("WORLD_SIZE", "1") != os.environ.get("LOCAL_WORLD_SIZE", "1")
-    return has_other_hosts and os.environ.get("LOCAL_RANK", "0") == "0"
 
 
 def _create(options: Any, backend_options: Any) -> Any:
