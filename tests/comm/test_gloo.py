@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
@@ -13,6 +14,7 @@ import torch
 import torch.distributed as dist
 
 from arignote.base.errors import LostWorkerError, UserError
+from arignote.comm import gloo_messages
 from arignote.comm.base import Peer
 from arignote.comm.gloo import GlooCommunicator, join_gloo
 from arignote.comm.gloo_messages import SHORT_BYTES, Messages
@@ -126,6 +128,34 @@ def test_a_worker_may_end_first_and_what_it_has_sent_arrives():
         assert got.all()
 
     on_workers(2, work)
+
+
+@pytest.mark.parametrize("waits_at", ["the end", "a step"])
+def test_a_worker_closes_while_its_goodbye_is_held_back(monkeypatch, waits_at):
+    """Its peer's listener hears nothing, as if the reset had cut an envelope off."""
+    monkeypatch.setattr(gloo_messages, "_GRACE_SECONDS", 0.1)
+    monkeypatch.setattr(gloo_messages, "CHECK_SECONDS", 0.05)
+    store = dist.HashStore()
+    groups = on_threads(2, lambda rank: dist.ProcessGroupGloo(store, rank, 2, timedelta(minutes=1)))
+    is_over = threading.Event()
+
+    class Deaf(Messages):
+        def _listen(self, source):
+            is_over.wait()  # Without an open receive, gloo keeps the goodbye in its queue.
+
+    peers = Peer(0, "a", 1), Peer(1, "b", 2)
+    comm = GlooCommunicator(Deaf(groups[0]), 0, peers, [1, 1], 20.0)
+    comm.store = store
+    with ThreadPoolExecutor() as pool:
+        first = pool.submit(Messages(groups[1]).close, 20.0 if waits_at == "the end" else 0.0)
+        try:
+            if waits_at == "a step":
+                with pytest.raises(LostWorkerError, match=r"^worker 1 .* has ended or lost"):
+                    comm.synchronize("step 1")
+            comm.close()
+        finally:
+            is_over.set()
+        first.result()
 
 
 def test_the_end_has_a_deadline():

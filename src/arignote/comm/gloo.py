@@ -24,7 +24,7 @@ from arignote.base.errors import LostWorkerError
 from arignote.comm import agreement, waiting
 from arignote.comm.base import Communicator, Peer, Request, ScalarsRequest
 from arignote.comm.diagnosis import Diagnosing, checksum
-from arignote.comm.gloo_messages import SHORT_BYTES, Bytes, Inbox, Messages, Transfer
+from arignote.comm.gloo_messages import CHECK_SECONDS, SHORT_BYTES, Bytes, Inbox, Messages, Transfer
 from arignote.comm.interfaces import Endpoint, choose_interfaces, likely_cause, unusable_interfaces
 from arignote.comm.rendezvous import Members, Rendezvous, dist, first_line, wait_for_workers
 from arignote.comm.watchdog import StatusQueries
@@ -266,6 +266,9 @@ class GlooCommunicator(Diagnosing):
             peers = [request.peer for request in pending]
             if time.monotonic() - begun > self.timeout_seconds:
                 return set(peers)
+            if time.monotonic() - begun > CHECK_SECONDS:
+                for peer in set(peers):
+                    self._messages.check_connection(self.peers[peer].rank)
             self.still_waiting(what, begun, peers)
         self._waited(what, begun)
         return set()

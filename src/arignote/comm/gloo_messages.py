@@ -41,6 +41,10 @@ _HEADER = struct.Struct("<qi?3x")
 """The channel, the number of bytes in this envelope, and whether more envelopes follow."""
 _ENVELOPES, _GOODBYE = 0, -1
 """Gloo's tag for all envelopes, and the channel of a worker's last one."""
+_UNUSED_TAG = 1
+"""Nothing is sent with this tag, since the channels of the first communicator lie above it."""
+CHECK_SECONDS = 1.0
+"""How often a wait checks its connections."""
 _FOREVER = timedelta(days=3650)
 _SENT_AT_ONCE = 64
 """A thread waits for this many envelopes together, only to free their memory."""
@@ -98,6 +102,8 @@ class Messages:
         self._sent: list[Any] = []
         self._dismissed: set[int] = set()
         """The workers to which this one has said goodbye."""
+        self._checked_at: dict[int, float] = defaultdict(float)
+        self._closed_since: dict[int, float] = {}
         self._open: set[Transfer] = set()
         """Gloo forgets a message whose request is dropped."""
         self._receives = {other: deque[tuple[Any, Bytes]]() for other in self._others}
@@ -172,6 +178,24 @@ class Messages:
         since = max(transfer.awaited_since, self.gone[transfer.other])
         return time.monotonic() - since > _GRACE_SECONDS
 
+    def check_connection(self, other: int) -> None:
+        """Notice that `other` has ended, if gloo has not told the listener; call it in long waits.
+
+        Gloo closes a connection with a reset, which discards what is still queued. It wakes nobody
+        for a message that is cut off. And a full link may drop the reset, which is only repeated
+        in answer to a packet. A new receive sends one, and fails if the connection is closed.
+        """
+        now = time.monotonic()
+        if other not in self._others or now - self._checked_at[other] < CHECK_SECONDS:
+            return
+        self._checked_at[other] = now
+        try:
+            _begin(self._group.recv, np.empty(1, np.uint8), other, _UNUSED_TAG)
+        except RuntimeError:
+            # The listener must first file what has arrived.
+            if now - self._closed_since.setdefault(other, now) > _GRACE_SECONDS:
+                self._note_gone(other)
+
     def _in_background(self, job: Callable[[], object]) -> None:
         """Run `job` in a thread that has nothing else to do, since any job may block."""
         with self.changed:
@@ -226,12 +250,18 @@ class Messages:
 
         The other workers' threads answer a goodbye at once, which shows that they have received
         everything before it. So this does not wait for the end of their scripts.
+
+        If two goodbyes cross, neither worker needs anything more. The first to get one may close
+        while its own is still queued, so a closed connection counts as an answer too.
         """
         for other in self._others:
             self._say_goodbye(other)
         deadline = time.monotonic() + seconds
-        for listener in self._listeners:
-            listener.join(max(0.0, deadline - time.monotonic()))
+        for other, listener in zip(self._others, self._listeners, strict=True):
+            while other not in self.gone and time.monotonic() < deadline:
+                listener.join(min(seconds, CHECK_SECONDS))
+                if listener.is_alive():
+                    self.check_connection(other)
         silent = [other for other in self._others if other not in self.gone]
         # A thread that returned from gloo while Python shuts down would abort the process. The
         # only way to wake them all now is a wait that times out.

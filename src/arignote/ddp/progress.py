@@ -9,7 +9,8 @@ learning rates together, and stop together. If their weights differ, one worker 
 - **Learning rates** that differ are reported.
 - A worker that waits for one that has **left its loop** stops, and names that cause.
 
-At **the end of its script**, a worker leaves if it can, and otherwise waits without a deadline.
+At **the end of its script**, a worker leaves if it can, and otherwise waits as long as the
+others' hosts answer.
 """
 
 from __future__ import annotations
@@ -24,9 +25,10 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from arignote.base import internals
-from arignote.base.errors import UserError
+from arignote.base.errors import LostWorkerError, UserError
 from arignote.base.log import logger
 from arignote.comm.base import Communicator
+from arignote.comm.keepalive import Keepalive
 from arignote.ddp.journal import ENDED, LEFT_GROUP, Journal, Peer, Position, StepEntry
 
 _PASS = "a backward pass"
@@ -69,6 +71,7 @@ class Progress:
     def __init__(self, comm: Communicator) -> None:
         self.comm = comm
         self.workers = comm.size
+        self._keepalive = Keepalive(comm)
         self._journal = Journal(comm)
         self._clocks: list[Clock] = []
         self._position = Position(0, 0)
@@ -180,13 +183,25 @@ class Progress:
     def _without_deadline(self) -> Iterator[None]:
         comm = self.comm
         timeout_seconds = comm.timeout_seconds
-        comm.timeout_seconds = math.inf
-        comm.nap_seconds = _IDLE_NAP_SECONDS
         try:
-            yield
+            with self._keepalive:
+                comm.timeout_seconds = math.inf
+                comm.nap_seconds = _IDLE_NAP_SECONDS
+                yield
         finally:
             comm.timeout_seconds = timeout_seconds
             comm.nap_seconds = 0.0
+
+    def _refuse_vanished_host(self, what: str) -> None:
+        awaited = [self.comm.peers[one.rank] for one in self._journal.peers if one.doing != ENDED]
+        lost = [peer for peer in awaited if self._keepalive.has_vanished(peer.host)]
+        # An error would make the launcher kill a worker that is still saving.
+        if lost and (lost == awaited or not self._only_waits_for_ends):
+            raise LostWorkerError(
+                f"the host of {lost[0]} has not answered for {self._keepalive.timeout_seconds:g} "
+                f"s, while worker {self.comm.rank} waits at {what}: check that host, and whether "
+                "it has saved its results"
+            )
 
     # Skipped steps
 
@@ -291,6 +306,7 @@ class Progress:
 
         Raises:
             UserError: the wait would never end.
+            LostWorkerError: a host has vanished.
         """
         # The threads of an exchange wait too, but they must not use the journal beside the script.
         is_main = threading.current_thread() is threading.main_thread()
@@ -298,6 +314,7 @@ class Progress:
             return
         self._journal.send(self._position, self._doing)
         self._journal.read()
+        self._refuse_vanished_host(what)
         is_long = time.monotonic() - begun > _STUCK_SECONDS
         for peer in self._journal.peers:
             if is_long and self._waits_for_us(peer):

@@ -1,8 +1,11 @@
 """DDP loops whose workers decide differently if their weights differ: `apart.py NAME...`."""
 
 import copy
+import ctypes
 import gc
 import os
+import socket
+import subprocess
 import sys
 import time
 from datetime import timedelta
@@ -314,6 +317,19 @@ def long_end():
     if rank == 0:
         time.sleep(TIMEOUT_SECONDS + 2)
         Path("saved").touch()
+
+
+def host_vanishes():
+    """After the training, worker 1 holds the GIL for 16 s, and then loses its network."""
+    train(*start(), 8)
+    if rank == 1:
+        ctypes.PyDLL(None).sleep(16)
+        assert Path(f"/proc/{Path('pid').read_text()}").exists()
+        Path("saved").touch()
+        assert socket.gethostname() == "h1", "this is only for an emulated host"
+        subprocess.run(["ip", "link", "set", "eth0", "down"], check=True)
+        time.sleep(1000)
+    Path("pid").write_text(str(os.getpid()))
 
 
 def waits_for_the_exit_of_the_other():

@@ -1,0 +1,89 @@
+"""Tell a host that has vanished from one whose script is only busy.
+
+A host that loses its power or its network closes no connection. So we turn on TCP's keepalive for
+the connections that gloo or MPI has to it. Its kernel answers those probes whatever its script
+does, even in a call that holds the GIL. A network without TCP, such as InfiniBand, shows nothing.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import struct
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import chain
+from pathlib import Path
+
+from arignote.base.network import interface_addresses
+from arignote.comm.base import Communicator
+
+_TCP_INFO = struct.Struct("=2xBB52xI")
+"""From Linux's `tcp_info`: unanswered retransmissions and probes, and ms since the last answer."""
+_PROBES_IN_A_TIMEOUT = 8
+_MOST_PROBES = 127
+_LONGEST_PAUSE_SECONDS = 32767
+"""These are Linux's limits. With fewer probes, the kernel might give up before we do."""
+
+
+class Keepalive:
+    """Watches the other hosts of `comm` within a `with` block; building it is collective."""
+
+    def __init__(self, comm: Communicator) -> None:
+        own = list(chain(*interface_addresses().values()))
+        self._hosts: dict[str, str] = {}
+        """The host of each remote address."""
+        if comm.host_count > 1:
+            found = comm.allgather_object(own, "the addresses of the hosts")
+            for peer, theirs in zip(comm.peers, found, strict=True):
+                self._hosts |= dict.fromkeys(set(theirs) - set(own), peer.host)
+        self._comm = comm
+        self._connections: list[tuple[str, socket.socket]] = []
+
+    def __enter__(self) -> None:
+        self.timeout_seconds = self._comm.timeout_seconds
+        self._begun = time.monotonic()
+        pause = int(min(1 + self.timeout_seconds / _PROBES_IN_A_TIMEOUT, _LONGEST_PAUSE_SECONDS))
+        for address, connection in _tcp_connections():
+            if address in self._hosts:
+                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, pause)
+                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, pause)
+                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, _MOST_PROBES)
+                connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+                self._connections.append((self._hosts[address], _view(os.dup(connection.fileno()))))
+
+    def __exit__(self, *_: object) -> None:
+        while self._connections:
+            self._connections.pop()[1].close()
+
+    def has_vanished(self, host: str) -> bool:
+        """Return whether `host` was asked, and has answered on no connection within the timeout."""
+        was_asked = False
+        for connection in (one for its_host, one in self._connections if its_host == host):
+            info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+            retransmissions, probes, silent_ms = _TCP_INFO.unpack(info)
+            if min(silent_ms / 1000, time.monotonic() - self._begun) < self.timeout_seconds:
+                return False
+            # The answer to a single one may be on its way.
+            was_asked = was_asked or retransmissions + probes > 1
+        return was_asked
+
+
+def _tcp_connections() -> Iterator[tuple[str, socket.socket]]:
+    """Yield each TCP connection of this process with its remote address; no library lists its."""
+    for link in Path("/proc/self/fd").glob("*"):
+        # Other threads may close a descriptor, and a socket may have no peer.
+        with suppress(OSError):
+            if not link.is_socket():
+                continue
+            with _view(os.dup(int(link.name))) as connection:
+                if connection.proto == socket.IPPROTO_TCP:
+                    address = connection.getpeername()[0]
+                    yield address.removeprefix("::ffff:").partition("%")[0], connection
+
+
+def _view(descriptor: int) -> socket.socket:
+    # With this flag, Python leaves the blocking mode alone even if the script has set a default
+    # timeout. The mode is shared with the descriptor's owner.
+    return socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=descriptor)

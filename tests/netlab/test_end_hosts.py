@@ -1,0 +1,38 @@
+"""A run ends, also on a full link, and if a host vanishes after the training."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import pytest
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+
+SCRIPTS = Path(__file__).parents[1] / "ddp/user_scripts"
+VANISHED = "the host of worker 1 (host h1, pid "
+
+
+def test_four_workers_on_a_full_link_end_every_time(netlab):
+    variables = "OMP_NUM_THREADS=1 ARIGNOTE_LINK_MBIT=1 ARIGNOTE_RULE=trickle:one_in=15,delay=2"
+    host = f"env {variables} {sys.executable} {SCRIPTS}/many_ends.py"
+    both = f"ssh h1 {host} 1 20 & {host} 0 20; wait $!"
+    ended = netlab("2", "1mbit", "--", "sh", "-ec", both, timeout=550)
+    assert ended.out.count("has ended run") == 40
+
+
+def test_a_busy_host_is_waited_for_and_one_that_has_vanished_is_named(netlab):
+    variables = "WORLD_SIZE=2 MASTER_ADDR=h0 MASTER_PORT=29500 ARIGNOTE_RULE=trickle"
+    worker = f"cd {netlab.folder}; env {variables} ARIGNOTE_OUT=out TIMEOUT_SECONDS=8"
+    script = f"{sys.executable} {SCRIPTS}/apart.py host_vanishes"
+    both = f"ssh h1 '{worker} RANK=1 {script}' & {worker} RANK=0 {script}"
+    assert VANISHED in netlab("2", "1gbit", "--", "sh", "-c", both, code=1).err
+    assert (netlab.folder / "saved").exists()
+
+
+def test_that_is_so_over_mpi_too(netlab):
+    netlab.environment["TIMEOUT_SECONDS"] = "8"
+    run = sys.executable, "-m", "arignote", "run", "--hosts=h0:1,h1:1", "--rule=trickle"
+    script = str(SCRIPTS / "apart.py"), "host_vanishes"
+    assert VANISHED in netlab("2", "1gbit", "--", *run, *script, code=1, timeout=200).err
+    assert (netlab.folder / "saved").exists()
