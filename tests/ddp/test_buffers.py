@@ -191,10 +191,30 @@ def test_what_cannot_be_matched_is_skipped_and_the_rest_follows():
     assert second.late is None
     second.late = torch.ones(2)
     run.train(10)
-    assert second.grown.tolist() == second.cast.tolist() == second.expanded.tolist() == [0, 0]
+    assert second.grown.tolist() == second.expanded.tolist() == [0, 0]
+    torch.testing.assert_close(second.cast, torch.ones(2))
     assert second.dropped.tolist() == [7, 7]
     assert second.late.tolist() == [3, 3]
     assert second.cached.tolist() == [0, 0]
+
+
+def test_large_buffers_have_no_copy_and_still_follow(monkeypatch):
+    monkeypatch.setattr("arignote.ddp.buffers._DEVICE_BYTES", 0)
+    monkeypatch.setattr("arignote.ddp.buffers._HOST_BYTES", 40)
+    run = Run(lambda: holder(small=torch.ones(3), set=torch.ones(99), stray=torch.ones(99)))
+    run.train(10)
+    for broadcast in run.broadcasts:
+        known = broadcast._side._buffers.known
+        assert [name for name in known if not known[name].is_meta] == ["small"]
+    run.modules[0].set.data[7] = 5
+    run.modules[1].small += 1
+    run.modules[1].stray += 1
+    run.train(30)
+    assert run.agrees("set")
+    assert run.agrees("small")
+    [(rank, warning)] = run.warnings
+    assert rank == 1
+    assert "stray has changed here but not on worker 0" in warning
 
 
 def drift(module, rank, step):

@@ -6,6 +6,7 @@ other in every step. Under a rule whose workers differ, this takes its place:
 1. Every worker keeps a copy of worker 0's buffers, as far as they are *known*. In the same few
    steps, all workers *look*: they compare their buffers with that copy, and note their values.
    Only a comparison finds every change, since some writes do not raise a tensor's version.
+   Until it changes, a large buffer is compared by a checksum, and the largest have no copy.
 2. Worker 0 begins a *transfer* for each buffer that has changed. While transfers are open, it
    sends one *frame* in each step, with as many of their bytes as its allowance permits.
 3. The others read a frame exactly `_DELAY_STEPS` later, so no result depends on timing. When a
@@ -31,10 +32,12 @@ import torch
 from torch import Tensor, nn
 
 from arignote.base.errors import UserError
+from arignote.base.internals import is_wrapper, plain_parts
 from arignote.comm.base import Communicator, Request
 from arignote.replica.base import overwrite
 from arignote.replica.buffers import buffers_of
-from arignote.rules import bulk
+from arignote.replica.constants import local_checksum, rounded
+from arignote.rules.first_values import broadcast_differing_
 
 _DELAY_STEPS = 4
 """A frame has this many steps to arrive."""
@@ -42,6 +45,10 @@ _LOOK_STEPS = 8
 _LARGE_LOOK_STEPS = 32
 """Large buffers are mostly constant, and it takes time to compare them."""
 _LARGE_BYTES = 1 << 18
+_DEVICE_BYTES = 1 << 20
+"""The smallest buffers are copied on their device up to this sum. A ResNet-50 has a fifth of it."""
+_HOST_BYTES = 1 << 24
+"""The next ones are copied to the host up to this sum, which takes 2,048 steps on the floor."""
 _TRANSFER_STEPS = 32
 """A transfer that takes longer causes the warning."""
 
@@ -73,15 +80,14 @@ def broadcast_at_start(buffers: Sequence[Tensor], comm: Communicator) -> None:
     Raises:
         UserError: the workers have different buffers.
     """
-    # Tensors without memory of their own have no bytes to compare.
-    dense = [buffer for buffer in buffers if buffer.data_ptr()]
-    sizes = comm.allgather_object([buffer.nbytes for buffer in dense], _WHAT)
+    dense = [part for buffer in buffers for part in plain_parts(buffer) if part.numel()]
+    sizes = comm.allgather_object([buffer.numel() for buffer in dense], _WHAT)
     if any(theirs != sizes[0] for theirs in sizes):
         raise UserError(
             "the workers' buffers differ in number or size: build the same ones on all workers, or "
             "pass broadcast_buffers=False to DDP"
         )
-    bulk.broadcast_differing_(dense, comm, _WHAT)
+    broadcast_differing_(dense, comm, _WHAT)
 
 
 class BufferBroadcast:
@@ -104,7 +110,7 @@ class BufferBroadcast:
             self._side = _Receiver(buffers, comm)
 
     def after_step(self, step: int, sent_bytes: int) -> str:
-        """Send or apply what is due; return a warning once on worker 0, and otherwise "".
+        """Send or apply what is due; return a warning at most once, and otherwise "".
 
         Args:
             step: 1, 2, 3 and so on, without a gap.
@@ -116,7 +122,7 @@ class BufferBroadcast:
         if isinstance(self._side, _Sender):
             return self._side.after_step(step, sent_bytes)
         if isinstance(self._side, _Receiver):
-            self._side.after_step(step)
+            return self._side.after_step(step)
         return ""
 
     def deliver(self) -> None:
@@ -138,8 +144,34 @@ class _Buffers:
     def __init__(self, module: nn.Module, ignored: Set[str]) -> None:
         self._module = weakref.ref(module)
         self._ignored = frozenset(ignored)
-        self.known = {name: _copy(buffer) for name, buffer in self.present().items()}
-        """These tensors are replaced, but never changed, so looks can share them."""
+        self.known: dict[str, Tensor] = {}
+        """These tensors are replaced, but never changed, so looks can share them.
+
+        A meta tensor stands for first values of which there is no copy.
+        """
+        self._checksums: dict[str, int] = {}
+        """Those of the known values that are not on their buffer's device."""
+        self.uncorrected = ""
+        """The name of a buffer that has changed here alone, and has no copy."""
+        present = self.present()
+        # The order of the names is that of the transfers, so the sizes must not change it.
+        self.known.update(present)
+        total = 0
+        for name, buffer in sorted(present.items(), key=lambda item: item[1].nbytes):
+            total += buffer.nbytes
+            if total <= _DEVICE_BYTES:
+                self.known[name] = _copy(buffer)
+                continue
+            self._checksums[name] = local_checksum(buffer)
+            if total <= _HOST_BYTES:
+                self.known[name] = _copy(buffer.cpu())
+            else:
+                self.known[name] = torch.empty(buffer.shape, dtype=buffer.dtype, device="meta")
+
+    def learn(self, name: str, value: Tensor) -> None:
+        """Note another value of worker 0's buffer."""
+        self.known[name] = value
+        self._checksums.pop(name, None)
 
     def present(self) -> dict[str, Tensor]:
         """Return the buffers that the module has now."""
@@ -162,11 +194,14 @@ class _Buffers:
         return values
 
     def _value(self, name: str, buffer: Tensor) -> Tensor:
-        if name in self.known and _are_alike(self.known[name], buffer):
+        if name not in self.known or not _are_alike(self.known[name], buffer):
+            return _copy(buffer)
+        if name in self._checksums:
+            is_equal = local_checksum(buffer) == self._checksums[name]
+        else:
             self.known[name] = self.known[name].to(buffer.device)
-            if torch.equal(_words(self.known[name]), _words(buffer)):
-                return self.known[name]
-        return _copy(buffer)
+            is_equal = torch.equal(_words(self.known[name]), _words(buffer))
+        return self.known[name] if is_equal else _copy(buffer)
 
     def correct(self, earlier: dict[str, Tensor]) -> None:
         """Correct the buffers that had these values when worker 0's had the known ones."""
@@ -178,10 +213,14 @@ class _Buffers:
             theirs = self.known[name]
             if buffer is None or not (_are_alike(buffer, own) and _are_alike(buffer, theirs)):
                 continue
+            if theirs.is_meta:
+                self.uncorrected = name
+                continue
+            before = buffer.detach() if own.is_meta else own.to(buffer.device)
             theirs = theirs.to(buffer.device, non_blocking=True)
             # A buffer that was made in inference mode can be written only in that mode.
             with torch.inference_mode(buffer.is_inference()):
-                overwrite(buffer, _corrected(buffer.detach(), own.to(buffer.device), theirs))
+                overwrite(buffer, _corrected(buffer.detach(), before, theirs))
 
 
 @dataclass
@@ -317,7 +356,7 @@ class _Sender:
         if _is_look(step):
             for name, value in self._buffers.look(step, self._transfers.keys()).items():
                 if value is not self._buffers.known.get(name):
-                    self._buffers.known[name] = value
+                    self._buffers.learn(name, value)
                     self._transfers[name] = _Transfer(step, value.cpu())
                     entries.append([name, str(value.dtype).removeprefix("torch."), value.shape])
         if not entries:
@@ -381,8 +420,9 @@ class _Receiver:
         self._head = torch.empty(3, dtype=torch.int64, device="cpu")
         self._head_request: Request | None = comm.receive(self._head, 0, _TAG)
         """It is None once worker 0 has ended."""
+        self._has_warned = False
 
-    def after_step(self, step: int) -> None:
+    def after_step(self, step: int) -> str:
         self._poll()
         due = step - _DELAY_STEPS
         if due in self._looks or self._transfers:
@@ -392,6 +432,14 @@ class _Receiver:
                 self._read(frame, due, values)
         if _is_look(step):
             self._looks[step] = self._buffers.look(step)
+        if self._has_warned or not self._buffers.uncorrected:
+            return ""
+        self._has_warned = True
+        return (
+            f"the buffer {self._buffers.uncorrected} has changed here but not on worker 0, and is "
+            "too large to be set back as under DDP: use the rule bsp if the buffers must be equal, "
+            "or pass broadcast_buffers=False to DDP if each worker may keep its own"
+        )
 
     def _poll(self) -> None:
         """Begin to receive each frame whose head has arrived, and let MPI move the data."""
@@ -435,9 +483,12 @@ class _Receiver:
             name: values[name] for name in sorted(unchanged) if values[name] is not known[name]
         }
         for name, transfer in _pop_complete(self._transfers).items():
-            known[name] = transfer.value
+            value = transfer.value
             if transfer.own is not None:
                 earlier[name] = transfer.own
+                if value.is_floating_point() and transfer.own.is_floating_point():
+                    value = rounded(value, transfer.own.dtype)
+            self._buffers.learn(name, value)
         self._buffers.correct(earlier)
 
     def _begin_transfers(self, announcement: Tensor, step: int, values: dict[str, Tensor]) -> None:
@@ -479,7 +530,7 @@ def _is_plain(buffer: Tensor) -> bool:
     if is_lazy or buffer.is_meta or buffer.is_quantized or buffer.is_nested:
         return False
     # A subclass that wraps other tensors has no memory.
-    if buffer.numel() and not buffer.data_ptr():
+    if is_wrapper(buffer) or (buffer.numel() and not buffer.data_ptr()):
         return False
     strides = zip(buffer.shape, buffer.stride(), strict=True)
     is_expanded = any(length > 1 and stride == 0 for length, stride in strides)

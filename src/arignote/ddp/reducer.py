@@ -17,11 +17,10 @@ from arignote.base import control
 from arignote.base.internals import ddp as internals_ddp
 from arignote.config.exchange_spec import exchange_spec
 from arignote.config.rule_spec import RuleSpec, rule_spec
-from arignote.ddp import optimizers, process_group, refusals, unused, workers
+from arignote.ddp import optimizers, process_group, refusals, unlike_buffers, unused, workers
 from arignote.ddp.buffers import broadcast_at_start
 from arignote.ddp.steps import Steps
-from arignote.replica.base import overwrite
-from arignote.replica.buffers import buffers_of, load_buffers
+from arignote.replica.buffers import buffers_of
 from arignote.replica.gradients.products import nodes_of
 from arignote.session.entry_point import Advice, Choices
 from arignote.session.process import process
@@ -51,21 +50,15 @@ class Reducer:
         refusals.check_wrapper(ddp, process().groups.workers.size)
         unused.note_wrapper()
         # The start of a rule gives all workers worker 0's tensors, which DDP does only if asked.
-        own_buffers = {}
+        ignored = ddp.parameters_to_ignore
+        kept = {id(one) for name, one in ddp.module.named_parameters() if name in ignored}
         common_buffers = []
         for name, buffer in buffers_of(ddp.module).items():
-            is_common = syncs_buffers and name not in ddp.parameters_to_ignore
-            if is_common:
+            if syncs_buffers and name not in ignored:
                 common_buffers.append(buffer)
-            # The end of an earlier wrapper's session averages the buffers, but worker 0's count.
-            if not is_common or process().groups.workers.rank == 0:
-                own_buffers[name] = buffer.clone()
-        ignored = [p for n, p in ddp.module.named_parameters() if n in ddp.parameters_to_ignore]
-        own_values = [parameter.detach().clone() for parameter in ignored]
-        session = _start(ddp)
-        load_buffers(ddp.module, own_buffers)
-        for parameter, values in zip(ignored, own_values, strict=True):
-            overwrite(parameter.data, values)
+            else:
+                kept.add(id(buffer))
+        session = _start(ddp, kept)
         # The rule has left out the buffers that are not persistent.
         broadcast_at_start(common_buffers, session.comm)
         self._follow(ddp, session)
@@ -79,6 +72,8 @@ class Reducer:
             internals_ddp.stop_broadcasting_buffers(ddp)
             if internals_ddp.broadcasts_buffers(ddp):
                 self._steps.broadcast_buffers(ddp.parameters_to_ignore)
+        elif internals_ddp.broadcasts_buffers(ddp):
+            unlike_buffers.take_over(ddp)
         for optimizer in list(optimizers.created):
             self.offer(optimizer)
         session.warn(_description(session))
@@ -135,7 +130,7 @@ def _exchanges_weights(rule: RuleSpec) -> bool:
     return rule.type.exchanges_weights is not False and rule.options.carries != "gradients"
 
 
-def _start(ddp: Any) -> Session:
+def _start(ddp: Any, kept: set[int] | None = None) -> Session:
     rule = _rule()
     exchange = exchange_spec(os.environ.get(control.EXCHANGE_VARIABLE) or "auto")
     if rule.options.asynchronous:
@@ -153,7 +148,9 @@ def _start(ddp: Any) -> Session:
     )
     seconds = process_group.timeout.total_seconds()
     workers.before_wrapper(ddp, seconds)
-    return start_session(ddp.module, (), rule, exchange, choices, timeout_seconds=seconds)
+    return start_session(
+        ddp.module, (), rule, exchange, choices, timeout_seconds=seconds, kept=kept
+    )
 
 
 def _description(session: Session) -> str:

@@ -43,6 +43,7 @@ from torch.utils.dlpack import from_dlpack
 
 from arignote.base.errors import CheckpointError, UserError
 from arignote.base.files import file_sha256, flush, read_bytes
+from arignote.base.internals import is_wrapper
 from arignote.comm.base import Communicator
 from arignote.engine.transfer import copy_files
 from arignote.formats import FORMAT, require_known
@@ -549,6 +550,11 @@ def _pack(value: Any, tensors: dict[str, torch.Tensor]) -> Any:
     if hasattr(value, "__dlpack__") and not isinstance(value, torch.Tensor):
         value = from_dlpack(value)
     if isinstance(value, torch.Tensor):
+        if is_wrapper(value):
+            raise TypeError(
+                f"a checkpoint cannot hold the tensor subclass {type(value).__name__}: save only "
+                "the layers that are trained"
+            )
         key = str(len(tensors))
         tensors[key] = value.detach().cpu().contiguous()
         return {"tensor": key}

@@ -19,6 +19,7 @@ from arignote.base.lazy import torch
 from arignote.base.log import logger
 from arignote.comm.base import Communicator
 from arignote.replica.base import checksum_of
+from arignote.replica.constants import local_checksum
 
 Buffers: TypeAlias = "Mapping[str, torch.Tensor]"
 _SMALL = 1 << 16
@@ -47,8 +48,8 @@ class BufferMean:
         """The buffers that have differed between the workers at least once."""
         self._local: set[str] = set()
         """The buffers that have had different shapes, or that some workers did not have."""
-        self._on_device: dict[str, tuple[torch.Tensor, int]] = {}
-        """A copy of each constant buffer on a GPU, with its checksum."""
+        self._on_device: dict[str, tuple[int, int]] = {}
+        """For each constant buffer on a GPU, its checksum there and that on the host."""
 
     def checksum(self, buffers: Buffers) -> int:
         """Return a number below 2**20 that is equal on all workers unless `survey` is needed."""
@@ -68,9 +69,10 @@ class BufferMean:
             return 0
         if buffer.is_cpu:
             return checksum_of([buffer])
-        # A comparison on the device is much faster than a copy to the host.
-        if name not in self._on_device or not torch.equal(self._on_device[name][0], buffer):
-            self._on_device[name] = buffer.detach().clone(), checksum_of([buffer])
+        # A checksum on the device is much faster than a copy to the host.
+        local = local_checksum(buffer)
+        if name not in self._on_device or self._on_device[name][0] != local:
+            self._on_device[name] = local, checksum_of([buffer])
         return self._on_device[name][1]
 
     def survey(self, buffers: Buffers, what: str) -> set[str]:
@@ -87,7 +89,8 @@ class BufferMean:
         if unfit - self._local and self._comm.peers[self._comm.rank].rank == 0:
             logger.warning(
                 f"the buffer {min(unfit - self._local)} does not have the same shape on all "
-                "workers, so each keeps its own: register a cache with persistent=False"
+                "workers, or not the same dtype, so each keeps its own: register a cache or a "
+                "constant with persistent=False"
             )
         self._local |= unfit
         return unfit

@@ -6,12 +6,14 @@ from __future__ import annotations
 import ctypes
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias
 
 import torch
 import xxhash
+
+from arignote.base.internals import plain_parts
 
 if TYPE_CHECKING:
     from arignote.comm.base import Communicator
@@ -62,6 +64,8 @@ class Replica(ABC):
     """Integer state, such as `num_batches_tracked`; never averaged."""
     constants: tuple[torch.Tensor, ...] = ()
     """Frozen parameters, which are only synchronized at the start."""
+    _kept_at_start: Set[int] = frozenset()
+    """The ids of the buffers and frozen parameters that do not take worker 0's values."""
     averaged_in_backward: bool = False
     """Whether `Rule.average_gradients` runs at the end of each backward (`arignote.attach`)."""
     gradient_comm: Communicator | None = None
@@ -224,8 +228,9 @@ def checksum_of(tensors: Iterable[torch.Tensor]) -> int:
     """Return a checksum of the bits of dense tensors."""
     digest = xxhash.xxh3_64()
     for tensor in tensors:
-        host = tensor.detach().cpu().contiguous()
-        digest.update(memory_of(host))
+        for part in plain_parts(tensor):
+            host = part.detach().cpu().contiguous()
+            digest.update(memory_of(host))
     return digest.intdigest()
 
 

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 import torch
 from torch import nn
 
-from arignote.base.internals import is_persistent, own_buffers, require
+from arignote.base.internals import is_persistent, is_wrapper, own_buffers, require
 from arignote.replica.base import by_dtype, overwrite
 
 
@@ -44,7 +44,7 @@ def buffers_of(module: nn.Module, *, persistent: bool | None = None) -> dict[str
 
 def is_averaged(buffer: torch.Tensor) -> bool:
     """Return whether `buffer` is averaged, which requires a dtype that can hold a mean."""
-    return buffer.is_floating_point() or buffer.is_complex()
+    return (buffer.is_floating_point() or buffer.is_complex()) and not is_wrapper(buffer)
 
 
 def fit_buffers(module: nn.Module, saved: Mapping[str, torch.Tensor]) -> None:

@@ -51,22 +51,6 @@ class _Span(NamedTuple):
     in_piece: slice
 
 
-def broadcast_differing_(tensors: Sequence[torch.Tensor], comm: Communicator, what: str) -> None:
-    """Broadcast those of `tensors` that are not bitwise identical on all workers; collective.
-
-    Seeded or pretrained tensors are equal already, and a slow link would need minutes for them.
-    """
-    from arignote.replica.base import checksum_of
-
-    own = [checksum_of([tensor]) for tensor in tensors]
-    by_worker = comm.allgather_object(own, what)
-    differing = []
-    for tensor, *checksums in zip(tensors, *by_worker, strict=True):
-        if len(set(checksums)) > 1:
-            differing.append(tensor)
-    broadcast_(differing, comm, what)
-
-
 def broadcast_(tensors: Sequence[torch.Tensor], comm: Communicator, what: str) -> None:
     """Give `tensors`, of any dtypes, strides and devices, the values of worker 0; collective."""
     from arignote.replica.base import overwrite

@@ -51,13 +51,14 @@ class Consensus:
             weight: this worker's weight in the mean, as `Rule.average` takes it.
         """
         from arignote.exchange.buffer_mean import BufferMean
+        from arignote.replica.constants import set_aside
 
         buffers = replica.named_buffers()
         if self._comm.size == 1 or not (weights or buffers):
             yield
             return
         what = "the averaging of what is validated and saved"
-        own_buffers = {name: buffer.detach().clone() for name, buffer in buffers.items()}
+        own_buffers = {name: set_aside(buffer) for name, buffer in buffers.items()}
         with restored(replica, weights) as own:
             self._comm.synchronize(what)
             # A lossy codec would put its error into the model that is validated and saved.

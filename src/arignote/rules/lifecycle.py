@@ -13,9 +13,10 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from arignote.base.errors import UserError
+from arignote.base.internals import is_wrapper, plain_parts
 from arignote.comm.process_groups import ProcessGroups
 from arignote.config.rule_spec import RuleOptions
-from arignote.rules import bulk, replaced
+from arignote.rules import replaced
 from arignote.rules.consensus import Consensus, restored
 from arignote.rules.signals import Signals, StepInput, StepResult
 
@@ -44,6 +45,23 @@ def _trained_tensors(replica: Replica) -> Sequence[torch.Tensor]:
         # A script's replica has no flat vectors if its rule exchanges only gradients.
         return vectors
     return [part.of(vectors) for part in replaced.parts_of(replica)]
+
+
+def _untrained_tensors(replica: Replica) -> list[torch.Tensor]:
+    """Return the plain tensors behind the buffers and frozen parameters that all workers share."""
+    found = []
+    for tensor in (*replica.named_buffers().values(), *replica.counters, *replica.constants):
+        if id(tensor) in replica._kept_at_start:
+            continue
+        parts = plain_parts(tensor)
+        if not parts and is_wrapper(tensor):
+            raise UserError(
+                f"a buffer or frozen parameter is of the tensor subclass {type(tensor).__name__}, "
+                "whose values the workers cannot compare: give that class __tensor_flatten__, or "
+                "use a plain tensor"
+            )
+        found += parts
+    return found
 
 
 class Lifecycle:
@@ -132,11 +150,14 @@ class Lifecycle:
         Raises:
             UserError: the workers' parameters differ in shape or order.
         """
-        untrained = [*replica.named_buffers().values(), *replica.counters, *replica.constants]
-        self._check_same_shapes(replica, untrained)
+        # This module imports torch, which the launcher must not do when it reads the options.
+        from arignote.rules.first_values import broadcast_differing_
+
         if self.comm.size > 1:
+            untrained = _untrained_tensors(replica)
+            self._check_same_shapes(replica, untrained)
             tensors = [*_trained_tensors(replica), *untrained]
-            bulk.broadcast_differing_(tensors, self.comm, "the broadcast of the initial weights")
+            broadcast_differing_(tensors, self.comm, "the broadcast of the initial weights")
         replica.publish_parameters()
         self.exchange.prepare(self.exchanged(replica), replica.shapes)
 

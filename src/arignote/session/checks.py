@@ -9,14 +9,15 @@ import torch
 from torch import nn
 
 from arignote.base.errors import UserError
+from arignote.base.internals import plain_parts
 from arignote.base.log import logger
 from arignote.comm.base import Communicator
 from arignote.replica.base import checksum_of
 from arignote.replica.buffers import buffers_of
 from arignote.replica.module_replica import fingerprint, layout_of
-from arignote.rules import bulk
 from arignote.rules.base import Rule
 from arignote.rules.bsp.options import BSPOptions
+from arignote.rules.first_values import broadcast_differing_
 
 
 def check_same_model(module: nn.Module, comm: Communicator, what: str) -> None:
@@ -67,6 +68,20 @@ def refuse_delay(rule: Rule) -> None:
         )
 
 
+def _kind_of(tensor: torch.Tensor) -> list[object]:
+    return [*tensor.shape, "float" if tensor.is_floating_point() else str(tensor.dtype)]
+
+
+def _are_seeded_alike(module: nn.Module, comm: Communicator, what: str) -> bool:
+    """Return whether the parameters are equal wherever their dtypes are; collective."""
+    own = [[str(one.dtype), checksum_of([one])] for one in module.parameters()]
+    for by_worker in zip(*comm.allgather_object(own, what), strict=False):
+        dtypes, checksums = zip(*by_worker, strict=True)
+        if len(set(checksums)) > len(set(dtypes)):
+            return False
+    return True
+
+
 def share_random_buffers(module: nn.Module, comm: Communicator) -> None:
     """If the workers built the module with different seeds, copy worker 0's local buffers too.
 
@@ -77,22 +92,22 @@ def share_random_buffers(module: nn.Module, comm: Communicator) -> None:
     what = "the buffers of the model"
     own = {}
     for name, buffer in local.items():
-        kind = [*buffer.shape, str(buffer.dtype)]
+        kind = [_kind_of(part) for part in plain_parts(buffer)]
         own[name] = [kind, checksum_of([buffer])]
     everyone = comm.allgather_object(own, what)
     differing = []
     for name, (kind, contents) in everyone[0].items():
-        # A broadcast needs the same shape and dtype on all workers.
+        # A broadcast needs the same kind of tensor on all workers.
         can_copy = all(name in theirs and theirs[name][0] == kind for theirs in everyone)
         if can_copy and any(theirs[name][1] != contents for theirs in everyone):
             differing.append(name)
     if not differing:
         return
-    weights = comm.allgather_object(checksum_of(module.parameters()), what)
-    if len(set(weights)) == 1:
+    if _are_seeded_alike(module, comm, what):
         # The workers were seeded alike, so their buffers differ on purpose.
         return
-    bulk.broadcast_([local[name] for name in differing], comm, what)
+    parts = [part for name in differing for part in plain_parts(local[name])]
+    broadcast_differing_(parts, comm, what)
     if comm.rank == 0:
         logger.warning(
             f"the workers built different weights, so all take worker 0's, and its buffer "

@@ -15,7 +15,7 @@ that weigh them, need `backward.py` and `averaging.py`.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence, Set
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -33,6 +33,7 @@ from arignote.engine.checkpoints import weights_sha256
 from arignote.engine.engine import Engine, StopFlag
 from arignote.engine.events import EventLog
 from arignote.engine.unlike_workers import SpeedWatch
+from arignote.replica.constants import set_aside
 from arignote.replica.gradients.weighted import WeightedSum
 from arignote.replica.module_replica import ModuleReplica
 from arignote.rules.base import Rule, StepInput
@@ -59,6 +60,7 @@ class Session:
         name: the rule's name, as the script has given it.
         out: the folder for the events of the run, if they are recorded.
         loops: the script's loops over sharded loaders, which give the batches their weights.
+        kept: the ids of the buffers and frozen parameters that do not take worker 0's values.
 
     Attributes:
         entry_point: it is told of passes and steps; the caller sets it.
@@ -76,6 +78,7 @@ class Session:
         choices: Choices,
         out: Path | None = None,
         loops: Loops | None = None,
+        kept: Set[int] = frozenset(),
     ) -> None:
         checks.refuse_delay(rule)
         self.module = module
@@ -94,6 +97,7 @@ class Session:
             in_place=rule._edits_in_place,
             follows_optimizers=choices.names_optimizers,
         )
+        self.replica._kept_at_start = kept
         self.attachment = Attachment(self, self.replica, rule)
         rule.start(self.attachment.replica)
         for warning in rule.warnings:
@@ -362,13 +366,15 @@ class Session:
             # With another link rate, the rule has set new hooks, which must run before ours.
             self.backward.hook_anew()
 
-    def close_with_consensus(self) -> None:
+    def close_with_consensus(self, *, keeps_buffers: bool = False) -> None:
         """Close, and leave the weights and buffers of `consensus` in the module; collective."""
         agreed = []
+        buffers = {}
         with self.consensus():
             if self.rule.exchanges_weights:
                 agreed = [(tensor, tensor.detach().clone()) for tensor in self.replica.trained]
-            buffers = {n: b.detach().clone() for n, b in self.replica.named_buffers().items()}
+            if not keeps_buffers:
+                buffers = {n: set_aside(b) for n, b in self.replica.named_buffers().items()}
             self._note_weights()
         self.close()
         for tensor, values in agreed:
@@ -413,6 +419,9 @@ class Session:
         if recorded is not None and not recorded.weights_sha256 and self.comm.rank == 0:
             weights = self.module.state_dict().items()
             dense = {k: v for k, v in weights if torch.is_tensor(v) and v.layout == torch.strided}
+            for name in [name for name, one in dense.items() if internals.is_wrapper(one)]:
+                parts = internals.plain_parts(dense.pop(name))
+                dense |= {f"{name}.{number}": part for number, part in enumerate(parts)}
             recorded.weights_sha256 = weights_sha256(dense)
 
     __del__ = _note_weights

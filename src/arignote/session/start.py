@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 from pathlib import Path
 
 import torch
@@ -36,10 +36,15 @@ def start_session(
     *,
     timeout_seconds: float,
     seed: int = 0,
+    kept: Set[int] | None = None,
 ) -> Session:
     """Begin to train `module` with all workers of the run; collective.
 
     An earlier session for the same parameters ends, and leaves its consensus in the module.
+
+    Args:
+        kept: the ids of the buffers and frozen parameters that do not take worker 0's values. If
+            it is given, the end of an earlier session averages no buffer either.
 
     Raises:
         UserError: the rule does not suit the run, the module cannot be trained, or the workers
@@ -53,7 +58,7 @@ def start_session(
     trained = {id(parameter) for parameter in trained_parameters(module, optimizers)}
     checks.check_same_model(module, groups.workers, at_line(choices.advice.start))
     check_same_shares(groups.workers)
-    _make_room(here, trained)
+    _make_room(here, trained, keeps_buffers=kept is not None)
     own_comm = None
     if here.attachments:
         # The messages of two sessions must not mix.
@@ -67,7 +72,9 @@ def start_session(
             checks.check_optimizers([*map(unwrapped, optimizers)], built, rule.name)
         if choices.averages_buffers:
             checks.share_random_buffers(module, groups.workers)
-        session = Session(module, optimizers, built, rule.name, choices, folder, here.loops)
+        session = Session(
+            module, optimizers, built, rule.name, choices, folder, here.loops, kept or set()
+        )
     except UserError:
         if own_comm is not None:
             own_comm.close()
@@ -79,10 +86,10 @@ def start_session(
     return session
 
 
-def detach(session: Session) -> None:
+def detach(session: Session, *, keeps_buffers: bool = False) -> None:
     """End a session, and leave the weights of its consensus in the module; collective."""
     if not session.is_closed:
-        session.close_with_consensus()
+        session.close_with_consensus(keeps_buffers=keeps_buffers)
         _divide_parameters(process())
 
 
@@ -110,7 +117,7 @@ def _folder(here: Process, comm: Communicator) -> Path | None:
     return Path(out)
 
 
-def _make_room(here: Process, trained: set[int]) -> None:
+def _make_room(here: Process, trained: set[int], *, keeps_buffers: bool) -> None:
     """Close what the script has dropped, or what is about to be trained again; collective."""
     if not here.attachments:
         return
@@ -125,7 +132,7 @@ def _make_room(here: Process, trained: set[int]) -> None:
         elif session is not None:
             now = [p for p in session.replica.to_train() if p.requires_grad or id(p) in trained]
             if now and all(id(parameter) in trained for parameter in now):
-                detach(session)
+                detach(session, keeps_buffers=keeps_buffers)
 
 
 def _divide_parameters(here: Process) -> None:

@@ -42,6 +42,31 @@ def sparse_parts(tensor: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
     return tensor._indices(), tensor._values()
 
 
+def is_wrapper(tensor: torch.Tensor) -> bool:
+    """Return whether `tensor` is of a subclass that has no memory of its own."""
+    kind: Any = type(tensor)
+    if kind.__torch_dispatch__ is torch.Tensor.__torch_dispatch__:
+        return False
+    if hasattr(tensor, "__tensor_flatten__"):
+        return True
+    with torch._C.DisableTorchFunctionSubclass():
+        # A view's address is its offset from the null pointer.
+        return tensor.data_ptr() in (0, tensor.storage_offset() * tensor.element_size())
+
+
+def plain_parts(tensor: torch.Tensor) -> list[torch.Tensor]:
+    """Return the dense tensors that hold the values of `tensor`, as far as they can be found."""
+    if not is_wrapper(tensor):
+        if tensor.is_sparse:
+            return list(sparse_parts(tensor.detach()))
+        return [] if tensor.is_meta else [tensor]
+    if hasattr(tensor, "__tensor_flatten__"):
+        inner = [getattr(tensor, name) for name in tensor.__tensor_flatten__()[0]]
+    else:
+        inner = tree_leaves(vars(tensor))
+    return [part for one in inner if torch.is_tensor(one) for part in plain_parts(one)]
+
+
 def concatenated(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
     """Return the elements of `tensors` as one vector, without a call from Python for each."""
     vector: torch.Tensor = _utils._flatten_dense_tensors(tensors)

@@ -1,0 +1,56 @@
+"""Watch and convert tensors that are not trained, without a second copy on their device.
+
+A quantized model keeps its weights in such tensors, and may only just fit.
+"""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+
+from arignote.base.internals import plain_parts
+from arignote.replica.base import checksum_of
+
+_PIECE_BYTES = 1 << 23
+_SMALL_BYTES = 1 << 16
+"""The statistics of a batch norm with 16,384 channels have this size."""
+_MIXER = 0x61C8864680B583EB
+"""An odd number. Every bit of a factor changes the upper bits of its product with it."""
+
+
+def local_checksum(tensor: Tensor) -> int:
+    """Return a checksum that is computed on the tensor's device, and holds only there."""
+    if tensor.is_cpu:
+        return checksum_of([tensor])
+    return hash(tuple(mixed_sum(part) for part in plain_parts(tensor)))
+
+
+def mixed_sum(tensor: Tensor) -> int:
+    """Return a checksum of the bits and their positions, with torch's operations alone."""
+    dense = tensor.detach().resolve_conj().resolve_neg().contiguous()
+    data = dense.as_strided([dense.numel()], [1]).view(torch.uint8)
+    total = torch.zeros((), dtype=torch.int64, device=data.device)
+    for start in range(0, len(data), _PIECE_BYTES):
+        piece = data[start : start + _PIECE_BYTES]
+        words = torch.zeros(-(-len(piece) // 8), dtype=torch.int64, device=data.device)
+        words.view(torch.uint8)[: len(piece)].copy_(piece)
+        words += torch.arange(start, start + len(words), device=data.device).mul_(_MIXER)
+        for _ in range(2):
+            words.bitwise_xor_(words >> 32).mul_(_MIXER)
+        total += words.sum()
+    return int(total)
+
+
+def set_aside(buffer: Tensor) -> Tensor:
+    """Return a copy, which is on the host unless it is small."""
+    device = buffer.device if buffer.nbytes <= _SMALL_BYTES else "cpu"
+    return buffer.detach().to(device, copy=True)
+
+
+def rounded(values: Tensor, dtype: torch.dtype) -> Tensor:
+    """Return floats in another dtype. Finite ones stay finite, as a mask of `finfo.min` must."""
+    largest = torch.finfo(dtype).max
+    if largest < torch.finfo(values.dtype).max:
+        wide = values if values.dtype == torch.float64 else values.float()
+        values = torch.where(wide.isinf(), wide, wide.clamp(-largest, largest))
+    return values.to(dtype)

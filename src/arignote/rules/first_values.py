@@ -1,0 +1,124 @@
+"""Give all workers the values of worker 0, and send only the tensors that differ.
+
+Seeded or pretrained tensors are equal already, and a slow link would need minutes for them.
+
+Unlike machines may keep frozen weights in different dtypes, and each keeps its own. Checksums
+cannot compare those: a number that is rounded to fp16 and then to bf16 is not always the one that
+is rounded to bf16 at once. So the workers compare a few sums with random signs of each block of
+elements. Rounding changes such a sum by less than the precision times the block's norm.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from arignote.base.errors import UserError
+from arignote.comm.base import Communicator
+from arignote.replica.base import checksum_of, overwrite
+from arignote.replica.constants import rounded
+from arignote.rules import bulk
+
+_BLOCK_ELEMENTS = 1 << 16
+"""One new row of an embedding stands out from the rounding of so many (`test_first_values.py`)."""
+_LEAST_BLOCKS = 16
+_SUMS = 4
+_PIECE_ELEMENTS = 1 << 20
+_STAGED_BYTES = 1 << 28
+"""About so much is held on the host in worker 0's dtypes."""
+
+
+class _Unlike(NamedTuple):
+    """A tensor, and its dtype on each worker."""
+
+    tensor: Tensor
+    dtypes: list[torch.dtype]
+
+
+def broadcast_differing_(tensors: Sequence[Tensor], comm: Communicator, what: str) -> None:
+    """Broadcast the plain `tensors` that differ by more than their dtypes explain; collective.
+
+    Raises:
+        UserError: the dtypes of a tensor differ, and are not all floating-point ones.
+    """
+    own = [[str(one.dtype).removeprefix("torch."), checksum_of([one])] for one in tensors]
+    differing = []
+    to_compare = []
+    to_convert = []
+    for tensor, *by_worker in zip(tensors, *comm.allgather_object(own, what), strict=True):
+        names, checksums = zip(*by_worker, strict=True)
+        # Equal bits stay under any dtypes, since packed 4-bit weights may be stored as floats.
+        if len(set(checksums)) == 1:
+            continue
+        dtypes = [getattr(torch, name) for name in names]
+        if len(set(dtypes)) == 1:
+            differing.append(tensor)
+        elif not all(dtype.is_floating_point for dtype in dtypes):
+            raise UserError(
+                f"a buffer or frozen parameter of shape {tuple(tensor.shape)} has the dtypes "
+                f"{' and '.join(dict.fromkeys(names))} on different workers, but only "
+                "floating-point dtypes may differ: build it alike on all workers"
+            )
+        elif len(set(checksums)) > len(set(dtypes)):
+            # It differs even between workers with the same dtype.
+            to_convert.append(_Unlike(tensor, dtypes))
+        else:
+            to_compare.append(_Unlike(tensor, dtypes))
+    bulk.broadcast_(differing, comm, what)
+    if to_compare:
+        to_convert += _beyond_rounding(to_compare, comm, what)
+    _broadcast_converted_(to_convert, comm, what)
+
+
+def _beyond_rounding(unlike: list[_Unlike], comm: Communicator, what: str) -> list[_Unlike]:
+    """Return those whose values on some worker are not those of worker 0; collective."""
+    generator = torch.Generator("cpu").manual_seed(0)
+    bits = torch.randint(2, (_BLOCK_ELEMENTS, _SUMS), generator=generator, device="cpu")
+    signs = 2 * bits.double() - 1
+    own = [_sums_of(one, signs) for one in unlike]
+    firsts = [sums.clone() for sums, _ in own]
+    bulk.broadcast_(firsts, comm, what)
+    agrees = [
+        bool(((sums - first).abs() <= tolerance).all())
+        for (sums, tolerance), first in zip(own, firsts, strict=True)
+    ]
+    by_worker = comm.allgather_object(agrees, what)
+    return [one for one, *votes in zip(unlike, *by_worker, strict=True) if not all(votes)]
+
+
+def _sums_of(unlike: _Unlike, signs: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the sums of each block, and how far rounding may have moved them."""
+    formats = [torch.finfo(dtype) for dtype in unlike.dtypes]
+    precision = max(one.eps for one in formats)
+    smallest = max(one.tiny * one.eps for one in formats)
+    # The limit makes the masks of all dtypes equal, and keeps the sums within float32.
+    largest = min(1e30, *(one.max for one in formats))
+    flat = unlike.tensor.detach().cpu().reshape(-1)
+    length = min(_BLOCK_ELEMENTS, -(-len(flat) // _LEAST_BLOCKS))
+    sums = []
+    norms = []
+    for piece in torch.split(flat, _PIECE_ELEMENTS // length * length):
+        values = piece.double().nan_to_num().clamp_(-largest, largest)
+        blocks = torch.nn.functional.pad(values, (0, -len(values) % length)).view(-1, length)
+        sums.append(blocks @ signs[:length])
+        norms.append(torch.linalg.vector_norm(blocks, dim=1, keepdim=True))
+    return torch.cat(sums).float(), 2 * (precision * torch.cat(norms) + smallest * length**0.5)
+
+
+def _broadcast_converted_(unlike: list[_Unlike], comm: Communicator, what: str) -> None:
+    staged: list[tuple[Tensor, Tensor]] = []
+    for number, (tensor, dtypes) in enumerate(unlike, start=1):
+        received = tensor
+        if tensor.dtype != dtypes[0]:
+            received = torch.empty(tensor.shape, dtype=dtypes[0], device="cpu")
+        staged.append((tensor, received))
+        if number < len(unlike) and sum(values.nbytes for _, values in staged) < _STAGED_BYTES:
+            continue
+        bulk.broadcast_([values for _, values in staged], comm, what)
+        for own, values in staged:
+            if values is not own:
+                overwrite(own, rounded(values, own.dtype))
+        staged.clear()
