@@ -32,6 +32,9 @@ _LOST_PROCESS = re.compile(
 )
 """What torch says if another process is gone. After a death, mpirun ends all loaders' processes."""
 
+likely_cause = ""
+"""Set once shares have changed the script's batches; every later failure ends with it."""
+
 
 class Report(BaseModel):
     """What the launcher prints about the worker that failed first."""
@@ -47,6 +50,8 @@ class Report(BaseModel):
     """Whether the error is an `ArignoteError`."""
     may_pass: bool = False
     """Whether the same step may succeed if it is repeated."""
+    likely_cause: str = ""
+    """The line that follows a traceback."""
 
     @property
     def follows_death(self) -> bool:
@@ -57,7 +62,8 @@ class Report(BaseModel):
         """Return the message for the user."""
         if self.expected:
             return f"{ERROR_PREFIX}{self.message}"
-        return f"arignote: worker {self.rank} on {self.host} failed:\n{self.message.rstrip()}"
+        text = f"arignote: worker {self.rank} on {self.host} failed:\n{self.message.rstrip()}"
+        return f"{text}\narignote: {self.likely_cause}" if self.likely_cause else text
 
 
 def describe(error: BaseException, rank: int) -> Report:
@@ -67,12 +73,15 @@ def describe(error: BaseException, rank: int) -> Report:
     one_text = expected or isinstance(error, ForeignError)
     message = str(error) if one_text else "".join(traceback.format_exception(error))
     code = error.exit_code if isinstance(error, ArignoteError) else 1
+    if expected and likely_cause and "leave out the shares" not in message:
+        message += f"; {likely_cause}"
     return Report(
         rank=rank,
         host=platform.node(),
         exit_code=code,
         message=message,
         expected=expected,
+        likely_cause=likely_cause if isinstance(error, Exception) else "",
         may_pass=isinstance(error, (LostWorkerError, LoaderError))
         or (isinstance(error, RuntimeError) and bool(_LOST_PROCESS.search(str(error)))),
     )

@@ -74,6 +74,15 @@ def shares_option(text: str) -> str:
     return f"{SHARES_VARIABLE}={text}"
 
 
+def as_likely_cause(option: str, counts: Sequence[int] = ()) -> str:
+    """Return the last words of a script that has gone wrong with divided batches."""
+    sizes = f"{' + '.join(map(str, counts))} samples" if counts else "different sizes"
+    return (
+        f"{option} is a likely cause, because it has changed the workers' batches to {sizes}: "
+        "if the script relies on its batch size, leave out the shares"
+    )
+
+
 @dataclass(frozen=True)
 class Shares:
     """One positive number for each worker."""

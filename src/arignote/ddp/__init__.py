@@ -7,6 +7,7 @@
     new optimizers          are offered to the reducers                   optimizers.py
     collectives             are counted and timed                         collectives.py
     DataLoaders             are divided, if there are shares              loaders.py
+    collectives, messages   have their sizes compared, with shares        sizes.py
     TCPStore's constructor  says whom it waits for, also in torchrun      comm/waiting.py
 
 If the workers' weights differ, so can the decisions of their scripts. `progress.py` keeps the
@@ -26,6 +27,7 @@ from torch.nn.modules.module import register_module_module_registration_hook
 
 from arignote.base.control import EXCHANGE_VARIABLE, RULE_VARIABLE, SHARES_VARIABLE
 from arignote.base.internals import ddp as internals
+from arignote.base.internals.sizes import patches_of_calls
 from arignote.comm.waiting import store_notices
 from arignote.ddp import accelerate, collectives, hint, optimizers, process_group, unused
 from arignote.ddp.refusals import refuse, refuse_shares_without_rule
@@ -33,6 +35,12 @@ from arignote.ddp.refusals import refuse, refuse_shares_without_rule
 
 def install() -> None:
     """Prepare this process for the rule that its variables name, or mention that there is one."""
+    if os.environ.get(SHARES_VARIABLE):
+        from arignote.ddp import sizes
+
+        # They come first, so that they run within the patches that keep the workers in step.
+        for patch in patches_of_calls(sizes.checked):
+            patch.hold()
     if not (os.environ.get(RULE_VARIABLE) or os.environ.get(EXCHANGE_VARIABLE)):
         if os.environ.get(SHARES_VARIABLE):
             register_module_module_registration_hook(refuse_shares_without_rule)

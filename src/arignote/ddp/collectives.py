@@ -7,7 +7,6 @@ is one in every step, the workers wait for the link there, whatever the rule doe
 from __future__ import annotations
 
 import inspect
-import os
 import threading
 import time
 from collections import Counter, defaultdict
@@ -18,13 +17,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 
 from arignote.base import internals
-from arignote.base.control import SHARES_VARIABLE
 from arignote.base.errors import UserError
 from arignote.base.internals.ddp import BROADCAST_OF_WEIGHTS, Collective
 from arignote.base.log import logger
 from arignote.ddp import accelerate, lightning
 
 if TYPE_CHECKING:
+    from arignote.comm.base import Communicator
     from arignote.ddp.progress import Progress
 
 _WRAPPERS = (
@@ -43,6 +42,7 @@ progress: Progress | None = None
 """None until several workers train a module."""
 _is_inside = False
 """Whether the main thread is within a collective, which may be built from others."""
+_of_all = threading.local()
 
 
 class Place(NamedTuple):
@@ -161,38 +161,31 @@ def _call(progress: Progress, collective: Collective, run: Callable[[], Any]) ->
         if group is None or group is torch.distributed.group.WORLD:
             progress.leave_group()
         return run()
-    place = _place(collective.name)
+    place = place_of(collective.name)
     if collective.is_among_some or (group is not None and _size(group) != progress.workers):
         with progress.waiting_for_some(str(place)):
             return run()
     progress.before_collective(str(place), blocks=collective.blocks)
     begun = time.perf_counter()
-    if os.environ.get(SHARES_VARIABLE):
-        _refuse_unequal_sizes(progress, collective, place)
+    _of_all.comm = progress.comm
     try:
         returned = run()
+    except UserError:
+        raise
     except RuntimeError:
         # Gloo only says that a connection was closed.
         progress.explain_failure()
         raise
+    finally:
+        _of_all.comm = None
     if collective.blocks:
         waits.note(place, time.perf_counter() - begun)
     return returned
 
 
-def _refuse_unequal_sizes(progress: Progress, collective: Collective, place: Place) -> None:
-    """Raise a UserError where gloo would abort, and NCCL would hang or return garbage."""
-    tensor = collective.tensor
-    if tensor is None or tensor.ndim == 0:
-        return
-    shapes = progress.comm.allgather_object(list(tensor.shape), collective.name)
-    other = next((shape for shape in shapes if shape != shapes[0]), None)
-    if other is not None:
-        raise UserError(
-            f"{place} got shapes {tuple(shapes[0])} and {tuple(other)}, because shares give the "
-            "workers batches of different sizes: pass it sums or padded tensors, or leave out the "
-            "shares"
-        )
+def communicator_of_call() -> Communicator | None:
+    """Return a communicator if this thread is within a collective that all workers call in step."""
+    return getattr(_of_all, "comm", None)
 
 
 def _size(group: Any) -> int:
@@ -200,7 +193,8 @@ def _size(group: Any) -> int:
     return int(group.size()) if isinstance(group, torch.distributed.ProcessGroup) else 0
 
 
-def _place(name: str) -> Place:
+def place_of(name: str) -> Place:
+    """Return where the script or its framework calls the function `name`."""
     for frame, line in walk_stack(inspect.currentframe()):
         module = frame.f_globals.get("__name__", "")
         if not module.startswith(_WRAPPERS):

@@ -23,6 +23,7 @@ from arignote.ddp import trainer
 from arignote.ddp.samplers import global_batches
 from arignote.session.batches import BatchInfo, Loop, batch_info, weigh_alike
 from arignote.session.process import process
+from arignote.session.samplers import kind_of, own_batch_sampler, warning_of_order
 from arignote.session.shares import WHOLE_BATCHES, Division, Epoch
 
 _OWN_BATCHES = (
@@ -70,8 +71,14 @@ class Iteration:
         self.epoch: Epoch | None = None
         """None if we cannot divide this loader."""
         self._steps = global_batches(loader.batch_sampler, loaders.workers)
-        if self._steps and self._steps.size and getattr(loader, "in_order", True):
+        if name := _own_sampler(loader):
+            self.epoch = loaders.division.begin_epoch(
+                loader.dataset, in_training_mode=False, own_sampler=name
+            )
+        elif self._steps and self._steps.size and getattr(loader, "in_order", True):
             self.epoch = loaders.begin_epoch(loader.dataset, self._steps.size)
+        if self.is_divided and (warning := warning_of_order(loader.batch_sampler)):
+            loaders.division.say(warning)
 
     @property
     def is_divided(self) -> bool:
@@ -109,6 +116,8 @@ class Iteration:
         if not self.is_divided:
             return
         self._counts = self._ahead.popleft()
+        assert self.epoch is not None
+        self._loaders.division.note_batch(self.epoch, self._counts)
         self._history.counts |= {self._counts}
         if self.unused > 1 or threading.current_thread() is not threading.main_thread():
             self._history.is_read_ahead = True
@@ -121,7 +130,8 @@ class Iteration:
         self.has_ended = True
         self._loaders.touch(self)
         if self.epoch is not None:
-            self._loaders.division.end_epoch(self.epoch)
+            will_train = trainer.is_fetching_for_training()
+            self._loaders.division.end_epoch(self.epoch, will_train=will_train)
 
     def batch_for(self, shapes: Sequence[torch.Size]) -> Batch:
         """Return the batch from which inputs of these shapes were made.
@@ -149,10 +159,29 @@ class Iteration:
 
     def may_have_given(self, shapes: Sequence[torch.Size], samples: float) -> bool:
         """Return whether inputs of these shapes can hold a whole batch of so many samples."""
-        if not (self._rows and shapes):
-            return True
-        # A script may flatten its batch, join several views of it, or put the time first.
-        return any(shape[0] % samples == 0 or samples in shape[1:2] for shape in shapes)
+        return not (self._rows and shapes) or _can_hold(shapes, samples)
+
+    def seems_split(self, shapes: Sequence[torch.Size], info: BatchInfo) -> bool:
+        """Return whether these inputs look like some of the rows of a divided batch."""
+        if info.share is None or _can_hold(shapes, info.samples):
+            return False
+        rows = {shape[1:] for shape in self.shapes if shape[0] == info.samples}
+        parts = set(shapes) - set(self.shapes)
+        return any(shape[0] < info.samples and shape[1:] in rows for shape in parts)
+
+
+def _can_hold(shapes: Sequence[torch.Size], samples: float) -> bool:
+    # A script may flatten its batch, join several views of it, or put the time first.
+    return any(shape[0] % samples == 0 or samples in shape[1:2] for shape in shapes)
+
+
+def _own_sampler(loader: Any) -> str:
+    """Return the name of what makes the batches of `loader`, if that is the script's own."""
+    if loader.batch_sampler is not None:
+        return own_batch_sampler(loader.batch_sampler)
+    # With `batch_size=None`, a batch sampler is passed as the sampler.
+    is_candidate = kind_of(loader.sampler) in ("", "BatchSamplerShard")
+    return own_batch_sampler(loader.sampler) if is_candidate else ""
 
 
 def _shapes(inputs: Any) -> list[torch.Size]:
@@ -232,7 +261,7 @@ class Loaders:
             epoch.is_divided = True
         epoch.full = (samples // self.workers,) * self.workers
         if epoch.is_divided:
-            epoch.full = self.division.shares.counts(samples)
+            self.division.divide(epoch, samples)
         return epoch
 
     def touch(self, iteration: Iteration) -> None:
@@ -249,7 +278,9 @@ class Loaders:
         likely = [one for one in touched if one.may_train]
         running = [one for one in likely if one.is_divided and one.is_open]
         earlier = [one for one in self._chosen if one.may_train] or self._trained
-        self._chosen = running or likely[-1:] or earlier
+        # A script that reads ahead may have reached the end of its first loop already.
+        whole = [one for one in touched if one.epoch is not None and one.epoch.own_sampler]
+        self._chosen = running or likely[-1:] or earlier or whole[-1:]
         return self._chosen
 
     def note_training(self, module: nn.Module, batch: Batch) -> None:
@@ -259,6 +290,8 @@ class Loaders:
         for iteration in self._trained:
             if iteration.epoch is not None and iteration.is_divided:
                 self.division.remember(iteration.epoch)
+                if batch.info.counts == batch.epoch.full:
+                    self.division.changed.note_training(iteration.epoch.full)
         self._modules[module] = True
 
     def batch_for(self, inputs: Any) -> Batch:
@@ -275,6 +308,9 @@ class Loaders:
         if not found:
             raise refusal(*_OWN_BATCHES)
         batches = list(found.values())
+        if batches[0].epoch.own_sampler:
+            # No divided loader is running, so all inputs weigh as they do without shares.
+            return batches[0]
         if not all(weigh_alike(one.info.counts, batches[0].info.counts) for one in batches):
             advice = "give them the same batch size and drop_last=True"
             raise refusal("trains on two loaders whose batches divide differently", advice)
@@ -284,6 +320,12 @@ class Loaders:
         together = sum(one.info.samples for one in batches)
         for iteration, batch in found.items():
             if any(iteration.may_have_given(shapes, n) for n in (batch.info.samples, together)):
+                if iteration.seems_split(shapes, batch.info):
+                    # The batch has tensors of other lengths too, so we cannot be sure.
+                    self.division.changed.warn(
+                        f"{self.division.shares.option} weights whole batches, but the script "
+                        f"seems to split them: {WHOLE_BATCHES}, or leave out the shares"
+                    )
                 return batch
         what = (
             f"trains on inputs of shape {tuple(shapes[0])} where its batch has {together} samples"

@@ -11,9 +11,10 @@ from typing import Any
 
 from torch.utils.data import BatchSampler, DistributedSampler
 
+from arignote.session.samplers import kind_of
+
 _DISTRIBUTED = ("DistributedSampler", "DistributedSamplerWrapper")
 """These classes of torch and Lightning deal out one order of the samples to the workers in turn."""
-_PACKAGES = ("torch", "accelerate", "lightning", "lightning_fabric")
 
 
 @dataclass(frozen=True)
@@ -28,7 +29,7 @@ class GlobalBatches:
 
 def global_batches(batch_sampler: Any, workers: int) -> GlobalBatches | None:
     """Return None unless we know what the other workers' `batch_sampler` yields."""
-    kind = _kind(batch_sampler)
+    kind = kind_of(batch_sampler)
     if kind == "SkipBatchSampler":
         # Accelerate resumes with it.
         whole = global_batches(batch_sampler.batch_sampler, workers)
@@ -47,14 +48,8 @@ def global_batches(batch_sampler: Any, workers: int) -> GlobalBatches | None:
     return None
 
 
-def _kind(sampler: Any) -> str:
-    """Return the name of the library's class that defines how `sampler` iterates, or nothing."""
-    owner = next((one for one in type(sampler).__mro__ if "__iter__" in vars(one)), object)
-    return owner.__name__ if owner.__module__.partition(".")[0] in _PACKAGES else ""
-
-
 def _is_distributed(sampler: Any, workers: int) -> bool:
-    return _kind(sampler) in _DISTRIBUTED and sampler.num_replicas == workers
+    return kind_of(sampler) in _DISTRIBUTED and sampler.num_replicas == workers
 
 
 def _has_equal_shards(shard: Any, workers: int) -> bool:

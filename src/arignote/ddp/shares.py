@@ -26,6 +26,8 @@ class WeightedSteps:
         self._samples = 0.0
         self._all_samples = 0.0
         """Those of the backward passes since the rule's last step."""
+        self.knows_samples = True
+        """False for the batches of a script's own sampler, each of which weighs as one sample."""
         holder = loaders.hold()
         loaders.add_module(session.module)
         session.attachment.on_close.append(lambda _: holder.remove())
@@ -61,6 +63,7 @@ class WeightedSteps:
             # If this worker skips the step, its rule runs without `take_samples`.
             self._weighting.tell_rule(batch.epoch.full)
         self._full = batch.epoch.full
+        self.knows_samples = not batch.epoch.own_sampler
         self._samples += batch.info.samples
         self._all_samples += sum(batch.info.counts)
 

@@ -253,11 +253,11 @@ class Steps(EntryPoint):
             self._progress.before_rule(self._clock, _learning_rate(self.session))
 
     def count_samples(self, step: Step) -> tuple[float, float]:
-        if self._weighted is not None:
-            return step.samples, self._all_samples
-        # The rows are only reported. In the mean, all workers weigh alike.
         rows = self._rows
         self._rows = 0
+        if self._weighted is not None and self._weighted.knows_samples:
+            return step.samples, self._all_samples
+        # The rows are only reported. In the mean, all workers weigh alike.
         return rows or step.samples, rows * self.session.comm.size
 
     def after_step(self, step: Step) -> None:

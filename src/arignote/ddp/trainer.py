@@ -40,13 +40,48 @@ class _WeightedStep:
         self._trainer = trainer
         self._original = trainer.training_step
         self._share_of = share_of
+        self._log = _WeightedLog(trainer)
 
     def __call__(self, model: Any, inputs: Any, num_items_in_batch: Any = None) -> Any:
         share = self._share_of(inputs)
         if num_items_in_batch is not None and self._trainer.args.average_tokens_across_devices:
             num_items_in_batch = num_items_in_batch * share
-        # The Trainer logs the plain mean of what its workers return.
-        return self._original(model, inputs, num_items_in_batch) * share
+        loss = self._original(model, inputs, num_items_in_batch)
+        self._log.add(loss, share)
+        return loss
+
+
+class _WeightedLog:
+    """Weights a Trainer's sum of losses just before it logs the plain mean of its workers' sums.
+
+    Until then the sum stays as it is, because `train_loss` takes the steps since the last log from
+    this worker alone.
+    """
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+        self._original = trainer._maybe_log_save_evaluate
+        trainer._maybe_log_save_evaluate = self
+        self._losses: Any = None
+        self._of_step: Any = 0.0
+        self._since_log: Any = 0.0
+        """What the weights would add to the sum."""
+
+    def add(self, loss: Any, share: float) -> None:
+        # The Trainer replaces a loss that is not finite.
+        self._of_step += loss.detach().float().nan_to_num(0.0, 0.0, 0.0) * (share - 1)
+
+    def __call__(self, tr_loss: Any, *arguments: Any, **options: Any) -> Any:
+        if tr_loss is not self._losses:
+            # Each call of `train` has a sum of its own.
+            self._losses = tr_loss
+            self._since_log = 0.0
+        self._since_log += self._of_step
+        self._of_step = 0.0
+        if self._trainer.control.should_log:
+            tr_loss += self._since_log
+            self._since_log = 0.0
+        return self._original(tr_loss, *arguments, **options)
 
 
 def is_fetching_for_training() -> bool:

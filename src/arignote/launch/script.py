@@ -11,10 +11,17 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-from arignote.base.control import RELAY_VARIABLE, RESTARTED_VARIABLE, RULE_VARIABLE, RUN_VARIABLE
+from arignote.base.control import (
+    RELAY_VARIABLE,
+    RESTARTED_VARIABLE,
+    RULE_VARIABLE,
+    RUN_VARIABLE,
+    SHARES_VARIABLE,
+)
 from arignote.base.errors import UserError
 from arignote.config.load import CONFIG_FILE
 from arignote.config.settings import Launch, Settings
+from arignote.config.shares import as_likely_cause
 from arignote.launch import ranks
 from arignote.launch.command import Launched, prepare
 from arignote.launch.ending import failed, raise_report, who
@@ -198,15 +205,22 @@ def run_script(
             f"{settings.start_timeout_seconds:g} s of the first (launch.start_timeout_seconds): "
             f"{outcome.missing or 'one'} exited or hangs before it calls arignote.attach"
         )
+    shares = as_likely_cause(f"--shares {launched.environment.get(SHARES_VARIABLE, '')}")
     if outcome.death is not None:
         # A script that does not call arignote.load may only begin anew.
         can_go_on = outcome.loaded and not settings.restarts
         hint = "; --restarts N starts the script again" if can_go_on else ""
+        if outcome.divided:
+            hint += f"; {shares}"
         raise failed(
             f"{who(outcome.death, None, settings.workers)}; all other processes were ended{hint}"
         )
+    if outcome.divided and outcome.exit_code:
+        sys.stderr.write(f"arignote: {shares}\n")
     rule = launched.environment.get(RULE_VARIABLE)
     if rule and not (outcome.exit_code or outcome.taken_over or script.was_taken_over):
+        if outcome.divided:
+            raise UserError(f"no DistributedDataParallel module has trained; {shares}")
         raise UserError(
             f"--rule {rule} had no effect, because no DistributedDataParallel module has trained: "
             "let the script wrap its model in DDP, or leave out --rule"

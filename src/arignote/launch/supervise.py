@@ -61,6 +61,8 @@ class Outcome:
     """Whether a worker has left a copy with `arignote.snapshot`."""
     taken_over: bool = False
     """Whether a DDP module has trained with the rule of `arignote run --rule`."""
+    divided: bool = False
+    """Whether shares have changed the script's batches."""
     joined: bool = False
     """Whether all workers had joined; then the run's events name them."""
     ended_at: float = 0.0
@@ -178,6 +180,7 @@ class Supervisor:
             loaded=(folder / control.LOADED).exists(),
             copied=(folder / control.COPIED).exists(),
             taken_over=(folder / control.TAKEN_OVER).exists(),
+            divided=(folder / control.DIVIDED).exists(),
             joined=(folder / control.JOINED).exists() if self._script else self._screen.joined,
             ended_at=ended_at,
         )

@@ -57,6 +57,7 @@ from arignote.script.same_data import (
 from arignote.script.sampler import ShardedBatchSampler
 from arignote.session.batches import BatchInfo, Loop, Loops, batch_info
 from arignote.session.process import at_line
+from arignote.session.samplers import own_batch_sampler
 from arignote.session.shares import Division
 
 _INSPECTED_BATCHES = 100
@@ -120,7 +121,9 @@ class ShardedLoader:
         self._sampler: ShardedBatchSampler | None = None
         is_loader = isinstance(loader, DataLoader)
         has_indices = is_loader and not isinstance(self._given.dataset, IterableDataset)
+        self._own_sampler = ""
         if has_indices:
+            self._own_sampler = own_batch_sampler(self._given.batch_sampler)
             _refuse_distributed_sampler(self._given)
         what = at_line("replica.shard")
         can_compare = comm.size > 1 and (has_indices or isinstance(loader, list | tuple))
@@ -138,6 +141,7 @@ class ShardedLoader:
         epoch = one_epoch_of(loader, given)
         if epoch is not None:
             given = epoch
+            self._own_sampler = own_batch_sampler(epoch.repeated)
         elif counts_by_its_sampler(loader, name):
             return  # It is read as a stream.
         is_plain = type(getattr(given, "sampler", given)) in _UNDIVIDED
@@ -206,6 +210,8 @@ class ShardedLoader:
         if announce is not None:
             announce()
         if self._sampler is None:
+            if self._division is not None and self._own_sampler:
+                self._begin_epoch(loop, self._division)
             batches = self._streamed(loop)
         else:
             batches = self._sampled(self._sampler, loop)
@@ -225,6 +231,8 @@ class ShardedLoader:
                     self._inspected += 1
                     loop.is_padded = loop.is_padded or is_padded(leaves_of(batch))
                 self._loops.take(loop, info)
+                if self._division is not None and loop.epoch is not None:
+                    self._division.note_batch(loop.epoch, info.counts)
                 self.samples = info.samples
                 yield batch
                 self._loops.on_phase("calc" if loop.trains else None)
@@ -249,12 +257,16 @@ class ShardedLoader:
         what = f"the last batch of {self._name}"
         return bool(self._comm.allreduce_scalars([needed], what)[0])
 
+    def _begin_epoch(self, loop: Loop, division: Division) -> None:
+        loop.epoch = division.begin_epoch(
+            self._given.dataset, in_training_mode=self._training(), own_sampler=self._own_sampler
+        )
+
     def _sampled(self, sampler: ShardedBatchSampler, loop: Loop) -> Iterator[tuple[BatchInfo, Any]]:
         if self._division is not None and self._given.batch_sampler is not None:
-            dataset = self._given.dataset
-            loop.epoch = self._division.begin_epoch(dataset, in_training_mode=self._training())
+            self._begin_epoch(loop, self._division)
             sampler.epoch = loop.epoch
-            sampler.shares = self._division.shares
+            sampler.division = self._division
         sampler.begin_epoch()
         batches = iter(self._loader)
         for batch in batches:

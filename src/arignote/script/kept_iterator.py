@@ -22,6 +22,7 @@ class OneEpoch:
     def __init__(self, repeating: Any, repeated: Any, length: int) -> None:
         self._repeating = repeating
         self._length = length
+        self.repeated = repeated
         self.sampler = getattr(repeated, "sampler", repeated)
         self.drop_last = getattr(repeated, "drop_last", False)
 

@@ -15,11 +15,12 @@ from arignote.base.seeds import load_random_state, random_state
 from arignote.comm.base import Communicator
 from arignote.comm.counter import BatchCounter
 from arignote.comm.objects import broadcast_over
-from arignote.config.shares import Shares, counts_like, own_slice
+from arignote.config.shares import counts_like, own_slice
 from arignote.script.same_data import check_indices
 from arignote.session.batches import BatchInfo, batch_info
 from arignote.session.process import at_line
-from arignote.session.shares import Epoch
+from arignote.session.samplers import warning_of_order
+from arignote.session.shares import Division, Epoch
 
 _CHUNK = 4096
 """Worker 0 broadcasts this many batches per worker at a time, since a sampler may be infinite."""
@@ -75,7 +76,7 @@ class ShardedBatchSampler:
         self._first_batch: list[int] = []
         """The indices of this epoch's first batch, by which a resume checks the order."""
         self.epoch: Epoch | None = None
-        self.shares: Shares | None = None
+        self.division: Division | None = None
         """The loader sets these two before each epoch, if there are shares."""
 
     def __len__(self) -> int:
@@ -189,11 +190,13 @@ class ShardedBatchSampler:
             )
 
     def _note_full_step(self, group: list[Any]) -> None:
-        if self.epoch is None or self.shares is None or not group:
+        if self.epoch is None or self.division is None or not group:
             return
         self.epoch.full = (1,) * self.comm.size
         if self.epoch.is_divided:
-            self.epoch.full = self.shares.counts(sum(map(len, group)))
+            self.division.divide(self.epoch, sum(map(len, group)))
+            if warning := warning_of_order(self._sampler):
+                self.division.say(warning)
 
     def _by_shares(self, group: list[Any]) -> list[Any]:
         """Return the batches of a step, divided anew if the shares apply."""

@@ -51,13 +51,16 @@ class Stepping(EntryPoint):
         weighting = self._weighting
         if weighting is None:
             return
-        epoch = self._loops.train(self._session.comm.size).epoch
+        loop = self._loops.train(self._session.comm.size)
+        epoch = loop.epoch
         if epoch is None:
             advice = "train within a loop over replica.shard of a map-style DataLoader with batches"
             raise weighting.division.refusal("draws its own batches", advice)
         weighting.note_training(epoch)
         for other in self._loops.training_epochs:
             weighting.division.remember(other)
+            if loop.batch.counts == epoch.full:
+                weighting.division.changed.note_training(other.full)
         weighting.tell_rule(epoch.full)
 
     def before_step(self, step: Step) -> None:

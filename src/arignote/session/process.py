@@ -25,7 +25,7 @@ from arignote.comm.serial import SerialCommunicator
 from arignote.engine import faults
 from arignote.recorder.events import OUT_VARIABLE
 from arignote.rules.parameter_server import serve
-from arignote.session import alone, children
+from arignote.session import alone, changed_batches, children
 from arignote.session.attachment import Attachment
 from arignote.session.batches import BatchInfo, Loops
 
@@ -119,7 +119,7 @@ class Process:
                 os.environ.pop(name, None)
             serial = SerialCommunicator()
             return ProcessGroups(serial, serial, 0)
-        has_launcher = bool(os.environ.keys() & {control.CONTROL_VARIABLE, control.RELAY_VARIABLE})
+        has_launcher = _has_launcher()
         children.prepare_forks(has_launcher=has_launcher)
         if has_launcher:
             die_with_parent()
@@ -177,6 +177,21 @@ class Process:
         except ArignoteError as error:
             failure.report_and_exit(error, self._rank)
         self._undo_patches()
+        self._name_shares()
+
+    def _name_shares(self) -> None:
+        """Write the last line of a script that has gone wrong without a report of ours."""
+        if changed_batches.current is None:
+            return
+        line = changed_batches.current.last_line()
+        # Python sets `last_value` also if the script has an excepthook of its own.
+        has_raised = isinstance(getattr(sys, "last_value", None), Exception)
+        # Our launcher sees the exit code, and names the shares itself.
+        if (has_raised or isinstance(self._status, int)) and not _has_launcher():
+            line = failure.likely_cause
+        if line:
+            sys.stdout.flush()
+            sys.stderr.write(f"arignote: worker {self._rank}: {line}\n")
 
     def _leave_as_child(self) -> None:
         """End a worker that multiprocessing has started, which calls no `sys.excepthook`."""
@@ -186,6 +201,7 @@ class Process:
         if isinstance(self._status, int):
             # `mp.spawn` has written the error to a file. The parent shows that of the worker which
             # ends first, so this one must not wait for the others.
+            self._name_shares()
             sys.stdout.flush()
             sys.stderr.flush()
             _exit(self._status)
@@ -224,6 +240,10 @@ class Process:
             raise SystemExit(status)
         # Python would print a message itself, and exit with status 1.
         raise SystemExit(1)
+
+
+def _has_launcher() -> bool:
+    return bool(os.environ.keys() & {control.CONTROL_VARIABLE, control.RELAY_VARIABLE})
 
 
 _process: Process | None = None

@@ -21,11 +21,14 @@ from arignote.base.log import logger
 from arignote.comm.base import Communicator
 from arignote.config.shares import Shares, shares_option
 from arignote.rules.base import Rule
+from arignote.session import changed_batches
 
 Stack = tuple[tuple[str, int], ...]
 WHOLE_BATCHES = "pass each batch of the loader to the model whole"
 _REMEMBERED = 8
 """So many earlier training loops are recognized."""
+_READ_AHEAD = 2
+"""The loaders of Accelerate and Lightning may take so many batches before the first one trains."""
 
 
 @dataclass(eq=False)
@@ -41,6 +44,10 @@ class Epoch:
     trains: bool = False
     is_doubtful: bool = False
     """Whether it follows a divided training, and only eval mode has kept it undivided."""
+    own_sampler: str = ""
+    """The name of the script's own batch sampler, whose batches stay whole."""
+    taken: int = 0
+    """The divided batches that the script has taken."""
 
 
 class Division:
@@ -53,10 +60,14 @@ class Division:
         self._ended: Epoch | None = None
         """A divided epoch that has ended since the last backward pass."""
         self._said: set[str] = set()
+        self.changed = changed_batches.ChangedBatches(shares.option, rank)
 
-    def begin_epoch(self, dataset: Any, *, in_training_mode: bool) -> Epoch:
+    def begin_epoch(self, dataset: Any, *, in_training_mode: bool, own_sampler: str = "") -> Epoch:
         """The script begins a loop over `dataset`."""
         stack = tuple((frame.f_code.co_filename, line) for frame, line in walk_stack(None))
+        if own_sampler:
+            alike = (1,) * len(self.shares.ratio)
+            return Epoch(_reference(dataset), stack, False, alike, own_sampler=own_sampler)
         likeness = [(one.dataset() is dataset, one.stack == stack) for one in self._trained]
         # Some scripts call train() only within the loop, and others validate without eval().
         has_trained = any(map(all, likeness))
@@ -67,14 +78,29 @@ class Division:
             epoch.is_doubtful = any(one.is_divided for one in self._trained)
         return epoch
 
-    def end_epoch(self, epoch: Epoch) -> None:
+    def divide(self, epoch: Epoch, samples: int) -> None:
+        """Divide a full step of so many samples, before the first batch of `epoch` is loaded."""
+        epoch.full = self.shares.counts(samples)
+        self.say(self.shares.describe(epoch.full))
+        self.changed.note_division(epoch.full)
+
+    def note_batch(self, epoch: Epoch, counts: tuple[int, ...]) -> None:
+        """The script takes a batch of `epoch`."""
+        epoch.taken += epoch.is_divided
+        if counts == epoch.full:
+            self.changed.note_batch(counts)
+
+    def end_epoch(self, epoch: Epoch, *, will_train: bool = False) -> None:
         """The loader has yielded its last batch."""
         if epoch.is_divided and not epoch.trains:
             self._ended = epoch
+        if epoch.taken > _READ_AHEAD and not will_train:
+            self.changed.warn_if_nothing_trains()
 
     def forget(self) -> None:
         """A further module begins to train, perhaps on other data."""
         self._trained.clear()
+        self.changed.forget_training()
         self._ended = None
 
     def note_training(self, epoch: Epoch) -> None:
@@ -89,9 +115,10 @@ class Division:
             raise self.refusal("begins a new training loop in eval mode", advice)
         if not epoch.trains:
             self.remember(epoch)
-            self._say(self._line_for(epoch))
+            if not epoch.is_divided:
+                self.say(self._why_undivided(epoch))
         if self._ended is not None and not self._ended.trains:
-            self._say(
+            self.say(
                 f"{self.shares.option} has divided the batches of a loop that did not train: call "
                 "model.eval() before a validation, or run its whole loop under torch.no_grad()"
             )
@@ -109,15 +136,20 @@ class Division:
         ]
         self._trained = [*others[-_REMEMBERED:], epoch]
 
-    def _line_for(self, epoch: Epoch) -> str:
-        if epoch.is_divided:
-            return self.shares.describe(epoch.full)
+    def _why_undivided(self, epoch: Epoch) -> str:
+        if epoch.own_sampler:
+            return (
+                f"{self.shares.option} does not apply to this loop, because it would mix the "
+                f"batches of the script's own batch sampler ({epoch.own_sampler}): they stay "
+                "whole; to use shares, give the DataLoader a batch_size instead"
+            )
         return (
             f"{self.shares.option} does not apply to this loop before its next epoch, because it "
             "began like a validation: in eval mode, or on other data than the training so far"
         )
 
-    def _say(self, line: str) -> None:
+    def say(self, line: str) -> None:
+        """Say once what all workers see."""
         if self._rank == 0 and line not in self._said:
             self._said.add(line)
             logger.warning(line)
@@ -172,6 +204,7 @@ def division_for(rule: Rule) -> Division | None:
         return None
     if _division is None or _division.shares != shares:
         _division = Division(shares, rule.comm.rank)
+    changed_batches.current = _division.changed
     _division.forget()
     return _division
 

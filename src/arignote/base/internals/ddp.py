@@ -79,13 +79,6 @@ _COLLECTIVES = (
     "scatter",
     "scatter_object_list",
 )
-_INPUTS = {
-    "all_gather": "tensor",
-    "all_gather_into_tensor": "input_tensor",
-    "all_gather_single": "input_tensor",
-    "all_reduce": "tensor",
-    "gather": "tensor",
-}
 _AMONG_SOME = ("new_group", "recv", "recv_object_list", "send", "send_object_list")
 
 
@@ -117,8 +110,6 @@ class Collective(NamedTuple):
     blocks: bool
     is_among_some: bool
     """Whether other workers need not make the call, whatever the group."""
-    tensor: Any = None
-    """What this worker adds to a gather or a sum, which needs one shape on all workers."""
 
 
 awaiting_backward: weakref.WeakKeyDictionary[Reducer, None] = weakref.WeakKeyDictionary()
@@ -266,8 +257,7 @@ def _wrap_collective(around: Callable[..., Any], name: str, original: Any) -> An
             return original(*arguments, **options)
         given = dict(zip(names, arguments, strict=False)) | options
         blocks = not given.get("async_op")
-        tensor = given.get(_INPUTS.get(name, ""))
-        call = Collective(name, given.get("group"), blocks, name in _AMONG_SOME, tensor)
+        call = Collective(name, given.get("group"), blocks, name in _AMONG_SOME)
         return around(call, functools.partial(original, *arguments, **options))
 
     return collective

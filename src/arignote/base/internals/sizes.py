@@ -1,0 +1,147 @@
+"""Read from a call of torch.distributed which sizes the workers must agree on."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+from arignote.base.internals.patches import Patch
+from arignote.base.lazy import torch
+
+_EQUAL = {
+    "_all_gather_base": "input_tensor",
+    "_reduce_scatter_base": "input",
+    "all_gather": "tensor",
+    "all_gather_coalesced": "input_tensor_list",
+    "all_gather_into_tensor": "input_tensor",
+    "all_gather_single": "input_tensor",
+    "all_reduce": "tensor",
+    "all_reduce_coalesced": "tensors",
+    "broadcast": "tensor",
+    "gather": "tensor",
+    "reduce": "tensor",
+    "reduce_scatter": "input_list",
+    "reduce_scatter_single": "input",
+    "reduce_scatter_tensor": "input",
+    "scatter": "tensor",
+}
+"""For each of these collectives, the argument that has the same size on all workers."""
+SENDS = ("isend", "send")
+RECEIVES = ("irecv", "recv")
+"""`batch_isend_irecv` calls these functions too."""
+_OF_OBJECTS = (
+    "all_gather_object",
+    "broadcast_object_list",
+    "gather_object",
+    "recv_object_list",
+    "scatter_object_list",
+    "send_object_list",
+)
+"""They exchange their sizes themselves, so the calls within them need no check."""
+
+
+class Size(NamedTuple):
+    """What a worker sends, or expects."""
+
+    shape: Sequence[int]
+    nbytes: int
+
+
+class Call(NamedTuple):
+    """A call of a function of torch.distributed, with its arguments by name."""
+
+    name: str
+    given: dict[str, Any]
+
+    @property
+    def group(self) -> Any:
+        """Its process group; None if this worker is no member."""
+        group = self.given.get("group") or torch.distributed.group.WORLD
+        return group if isinstance(group, torch.distributed.ProcessGroup) else None
+
+    def sizes(self) -> dict[str, Size | None]:
+        """Return the sizes by channel; the n-th size of a channel is the same on all who use it.
+
+        A receive from any worker returns None for each channel that it may take a message from.
+        """
+        if self.group is None or self.name in _OF_OBJECTS:
+            return {}
+        if self.name in _EQUAL:
+            return {"all": _size(self.given[_EQUAL[self.name]])}
+        if self.name in SENDS + RECEIVES:
+            return self._of_message()
+        rank = self.group.rank()
+        sizes: dict[str, Size | None] = {}
+        parts = zip(self._parts("input"), self._parts("output"), strict=False)
+        for other, (sent, expected) in enumerate(parts):
+            if other != rank:
+                sizes[f"{rank}>{other}"] = sent
+                sizes[f"{other}>{rank}"] = expected
+        return sizes
+
+    def _parts(self, side: str) -> list[Size]:
+        """Return the input or the output of an all-to-all, by worker."""
+        if self.name == "all_to_all":
+            return [_size(tensor) for tensor in self.given[f"{side}_tensor_list"]]
+        tensor = self.given[side]
+        rows = self.given.get(f"{side}_split_sizes")
+        if rows is None or len(rows) == 0:
+            rows = [len(tensor) // self.group.size()] * self.group.size()
+        return [_size(tensor[: int(count)]) for count in rows]
+
+    def _of_message(self) -> dict[str, Size | None]:
+        rank = self.group.rank()
+        tensor = self.given["tensor"]
+        # NCCL ignores tags.
+        tag = int(self.given.get("tag", 0)) if tensor.is_cpu else 0
+        peer = "dst" if self.name in SENDS else "src"
+        if self.given.get(f"group_{peer}") is not None:
+            others = [int(self.given[f"group_{peer}"])]
+        elif self.given.get(peer) is not None:
+            others = [torch.distributed.get_group_rank(self.group, int(self.given[peer]))]
+        else:
+            others = [other for other in range(self.group.size()) if other != rank]
+        size = _size(tensor) if len(others) == 1 else None
+        if self.name in SENDS:
+            return {f"{rank}>{other}/{tag}": size for other in others if other != rank}
+        return {f"{other}>{rank}/{tag}": size for other in others if other != rank}
+
+
+def _size(given: Any) -> Size:
+    tensors = [given] if torch.is_tensor(given) else given
+    shape = max((tuple(tensor.shape) for tensor in tensors), default=())
+    return Size(shape, sum(tensor.numel() * tensor.element_size() for tensor in tensors))
+
+
+def store_of(group: Any) -> Any:
+    """Return the store of a process group; None if torch has not created that group."""
+    c10d: Any = torch.distributed.distributed_c10d
+    return c10d._world.pg_map.get(group, (None, None))[1]
+
+
+def patches_of_calls(around: Callable[[Call, Callable[[], Any]], Any]) -> list[Patch]:
+    """Return the patches that turn each call that moves tensors into `around(call, run)`."""
+    dist: Any = torch.distributed
+    patches = []
+    for name in (*_EQUAL, *SENDS, *RECEIVES, *_OF_OBJECTS, "all_to_all", "all_to_all_single"):
+        if name in vars(dist):
+            # P2POp and the compiler compare functions by identity, so both modules get the same.
+            wrap = functools.cache(functools.partial(_wrap, around, name))
+            patches.append(Patch(lambda: dist, name, wrap))
+            patches.append(Patch(lambda: dist.distributed_c10d, name, wrap))
+    return patches
+
+
+def _wrap(around: Callable[..., Any], name: str, original: Any) -> Any:
+    signature = inspect.signature(original)
+
+    @functools.wraps(original)
+    def call(*arguments: Any, **options: Any) -> Any:
+        if torch.compiler.is_compiling():
+            return original(*arguments, **options)
+        given = signature.bind(*arguments, **options).arguments
+        return around(Call(name, given), functools.partial(original, *arguments, **options))
+
+    return call
