@@ -8,6 +8,7 @@ import numpy as np
 import torch
 
 from arignote.comm.base import Communicator
+from arignote.comm.notes import Notes, Topic
 
 SIZES = (0, 1, 7, 4096, 1_000_003)
 
@@ -173,7 +174,20 @@ def check_split(comm: Communicator) -> None:
     part.close()
 
 
+def check_notes(comm):
+    notes = Notes(comm, Topic.BUFFERS)
+    lengths = [0, 130_000, *range(48, 58), 3]
+    for length in [*lengths, 70_000]:
+        notes.send(comm.others, [length], bytes([comm.rank]) * length)
+    for source in comm.others:
+        for length in lengths:
+            assert notes.next(source, "a note") == ([length], bytes([source]) * length)
+    notes.close("the end")
+    assert not list(notes.arrived("the note that nobody has read"))
+
+
 CHECKS = (
+    check_notes,
     check_allreduce_scalars,
     check_sum,
     check_sum_of_nan,

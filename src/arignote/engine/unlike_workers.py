@@ -11,13 +11,11 @@ from collections.abc import Callable, Sequence
 from statistics import median, quantiles
 from typing import NamedTuple
 
-import torch
-
-from arignote.comm.base import Communicator, Request
+from arignote.comm.base import Communicator
+from arignote.comm.notes import Notes, Topic
 from arignote.config.shares import fastest_counts, ratio_text
 from arignote.recorder.phases import Recorder
 
-_TAG = 9
 _WARM_UP_STEPS = 4
 _LEAST_STEPS = 10
 _KEPT_STEPS = 1000
@@ -88,7 +86,7 @@ class SpeedWatch:
         self._busy = 0.0
         self._watched_seconds = 0.0
         self._reports: dict[int, Report] = {}
-        self._sent: Request | None = None
+        self._notes = Notes(comm, Topic.SPEED)
         # Workers that take turns on the same cores have no speeds of their own.
         self._is_done = comm.size == 1 or comm.oversubscribed
 
@@ -101,11 +99,13 @@ class SpeedWatch:
             return ""
         comm = self._comm
         if comm.rank > 0:
-            message = torch.tensor(self._report(), dtype=torch.float64, device="cpu")
-            self._sent = comm.send(message, 0, _TAG)
+            self._notes.send([0], [float(number) for number in self._report()])
             self._is_done = True
             return ""
-        self._receive()
+        for source, note in self._notes.arrived("the speed of a worker"):
+            report = Report(*note.value)
+            if report.parameters == self._parameters:
+                self._reports[source] = report
         if len(self._reports) < comm.size - 1:
             return ""
         self._is_done = True
@@ -126,12 +126,3 @@ class SpeedWatch:
     def _report(self) -> Report:
         batches, totals, busy = zip(*self._steps, strict=True)
         return Report(self._parameters, median(batches), median(totals), *quantiles(busy))
-
-    def _receive(self) -> None:
-        comm = self._comm
-        while (source := comm.probe(_TAG)) is not None:
-            message = torch.empty(len(Report._fields), dtype=torch.float64, device="cpu")
-            comm.wait([comm.receive(message, source, _TAG)], "the speed of a worker")
-            report = Report(*message.tolist())
-            if report.parameters == self._parameters:
-                self._reports[source] = report

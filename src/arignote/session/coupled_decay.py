@@ -23,15 +23,14 @@ from torch import Tensor
 from torch.optim import SGD, Optimizer
 
 from arignote.base.accelerator import Reading
-from arignote.comm.base import Communicator, Request
+from arignote.comm.base import Communicator
+from arignote.comm.notes import Notes, Topic
 from arignote.replica.module_replica import ModuleReplica
 from arignote.replica.optimizers import behind
 from arignote.rules.trickle.weight_decay import is_decoupled
 
-_TAG = 12
 _ELEMENTS = 15_000
-"""With two bits for each, a message is short enough for `probe`."""
-_MESSAGE = np.dtype([("key", "<u4"), ("steps", "<u4"), ("flags", "u1", (2, _ELEMENTS // 8))])
+"""With two bits for each, a note has less than 4 kB, which any MPI sends at once."""
 _REPORT_STEPS = (16, 32, 64, 128, 256, 512, 1024)
 _LEARNING_STEPS = 12
 """A worker learns an element that had a gradient in so many steps.
@@ -65,7 +64,7 @@ class DecayCheck:
             lambda: np.zeros((2, _ELEMENTS), np.uint8)
         )
         """What any worker learns and what any erases, by the key and the number of steps."""
-        self._sent: list[tuple[Request, Tensor]] = []
+        self._notes = Notes(comm, Topic.DECAY)
         self._has_warned = False
 
     def before_update(self, optimizer: Optimizer) -> None:
@@ -97,30 +96,27 @@ class DecayCheck:
 
     def after_update(self, optimizer: Optimizer) -> str:
         """Return a warning at most once, on worker 0, and otherwise an empty string."""
-        messages = []
+        warning = ""
         if id(optimizer) in self._updating:
             key, decayed = self._updating.pop(id(optimizer))
             tally = self._tallies[key]
             tally.after_update(decayed)
             if tally.steps in _REPORT_STEPS:
-                fields = key, tally.steps, np.packbits(tally.flags(), axis=1)
-                messages.append(torch.from_numpy(np.array([fields], _MESSAGE).view(np.uint8)))
-        comm = self._comm
-        if comm.rank > 0:
-            self._sent += [(comm.send(message, 0, _TAG), message) for message in messages]
-            self._sent = [sent for sent in self._sent if not sent[0].done()]
-            return ""
-        while self._tallies and (source := comm.probe(_TAG)) is not None:
-            messages.append(torch.empty(_MESSAGE.itemsize, dtype=torch.uint8, device="cpu"))
-            comm.wait([comm.receive(messages[-1], source, _TAG)], "the check of the weight decay")
-        return "".join(map(self._read, messages))
+                bits = np.packbits(tally.flags()).tobytes()
+                if self._comm.rank > 0:
+                    self._notes.send([0], [key, tally.steps], bits)
+                else:
+                    warning = self._read(bits, key, tally.steps)
+        if self._tallies and self._comm.rank == 0:
+            for _, note in self._notes.arrived("the check of the weight decay"):
+                warning += self._read(note.data, *note.value)
+        return warning
 
-    def _read(self, message: Tensor) -> str:
-        key, steps, bits = message.numpy().view(_MESSAGE)[0]
-        # The message may be a late one for an earlier model.
+    def _read(self, bits: bytes | bytearray, key: int, steps: int) -> str:
+        # The note may be a late one for an earlier model.
         if self._has_warned or key not in self._tallies:
             return ""
-        self._flags[key, steps] |= np.unpackbits(bits, axis=1)
+        self._flags[key, steps] |= np.unpackbits(np.frombuffer(bits, np.uint8)).reshape(2, -1)
         warning = self._tallies[key].warning(self._flags[key, steps])
         self._has_warned = bool(warning)
         return warning

@@ -10,19 +10,14 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-import torch
-
 from arignote.base.log import logger
-from arignote.comm.base import Request
+from arignote.comm.notes import Notes, Topic
 from arignote.engine.engine import Engine
 from arignote.recorder.events import read_events
-from arignote.recorder.phases import PHASES
 
 EVERY_SECONDS = 1.0
 _REPORT_SECONDS = 2.0
 """Worker 0 waits this long for the others' phases; an asynchronous one may have had no batch."""
-_TAG = 7
-"""The tag of the messages in which the workers report their phases to worker 0."""
 
 
 class LoopEvents:
@@ -50,9 +45,7 @@ class LoopEvents:
         """The sum and the number of the losses since the last event of each kind."""
         self._last: dict[str, tuple[int, float]] = {}
         """The step and the samples at the last event of each kind; empty unless it records."""
-        self._reports: list[tuple[Request, torch.Tensor]] = []
-        """The reports that this worker has sent. A tensor must live until its send completes."""
-        self._received = [0] * self._comm.size
+        self._notes = Notes(self._comm, Topic.PHASES)
 
     def begin(self) -> None:
         """Write that training begins, once: in the first step, when any checkpoint is loaded."""
@@ -107,9 +100,7 @@ class LoopEvents:
         values = self._values("epoch")
         seconds = self._rule.recorder.take_seconds()
         if self._comm.rank:
-            report = torch.tensor([self._rule.steps, *seconds.values()], dtype=torch.float64)
-            request = self._comm.send(report, 0, _TAG)
-            self._reports.append((request, report))
+            self._notes.send([0], [self._rule.steps, seconds])
         else:
             self._log.epoch(seconds=[seconds, *self._others()], step=self._rule.steps, **values)
 
@@ -118,22 +109,14 @@ class LoopEvents:
         found: dict[int, dict[str, float]] = {}
         deadline = time.monotonic() + _REPORT_SECONDS
         while len(found) < self._comm.size - 1 and time.monotonic() < deadline:
-            source = self._comm.probe(_TAG)
-            if source is None:
-                time.sleep(0.0002)
-                continue
-            step, *seconds = self._receive(source)
-            # A report of another step came too late for its own epoch. Asynchronous workers have
-            # no common step by which we could tell that.
-            if step == self._rule.steps or self._rule.options.asynchronous:
-                found[source] = dict(zip(PHASES, seconds, strict=True))
+            time.sleep(0.0002)
+            for source, note in self._notes.arrived("the phases of an epoch"):
+                step, seconds = note.value
+                # A report of another step came too late for its own epoch. Asynchronous workers
+                # have no common step by which we could tell that.
+                if step == self._rule.steps or self._rule.options.asynchronous:
+                    found[source] = seconds
         return [found.get(rank, {}) for rank in range(1, self._comm.size)]
-
-    def _receive(self, source: int) -> list[float]:
-        report = torch.empty(1 + len(PHASES), dtype=torch.float64)
-        self._comm.wait([self._comm.receive(report, source, _TAG)], "the phases of an epoch")
-        self._received[source] += 1
-        return report.tolist()
 
     def validation(self, metrics: Mapping[str, float]) -> None:
         """Write the results of a validation; those before the first step wait for it."""
@@ -159,18 +142,9 @@ class LoopEvents:
 
     def close(self) -> None:
         """Write the last step and the summary, after the rule has finished; collective."""
-        comm = self._comm
         what = "the summary of the run"
-        own = [len(self._reports), bool(self._last)]
-        sent, stepped = zip(*comm.allgather_object(own, what), strict=True)
-        if comm.rank == 0:
-            # Receive the reports that came too late, so that their senders can finish.
-            for source in range(1, comm.size):
-                while self._received[source] < sent[source]:
-                    self._receive(source)
-        if self._reports:
-            comm.wait([request for request, _ in self._reports], what)
-        if any(stepped):
+        self._notes.close(what)
+        if any(self._comm.allgather_object(bool(self._last), what)):
             self.begin()
             self.step(now=True)
             self._log.summarize(
