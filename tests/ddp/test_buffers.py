@@ -11,7 +11,8 @@ from thread_communicator import run_threads, thread_comms
 from torch import nn
 
 from arignote.base.errors import UserError
-from arignote.ddp.buffers import BufferBroadcast, broadcast_at_start
+from arignote.comm.notes import Notes, Topic
+from arignote.ddp.buffers import broadcast_at_start, follow_worker_0
 from script import Script
 
 
@@ -26,6 +27,10 @@ def noise(seed, *shape):
     return torch.randn(shape, generator=torch.Generator().manual_seed(seed))
 
 
+def follow(module, comm, ignored):
+    return follow_worker_0(module, Notes(comm, Topic.BUFFERS), ignored)
+
+
 class Run:
     """Workers that take turns in one thread, where any wait for a later step would fail."""
 
@@ -33,7 +38,7 @@ class Run:
         self.comms = thread_comms(size, timeout_seconds=0.01)
         self.modules = [make() for _ in self.comms]
         pairs = zip(self.modules, self.comms, strict=True)
-        self.broadcasts = [BufferBroadcast(module, comm, ignored) for module, comm in pairs]
+        self.broadcasts = [follow(module, comm, ignored) for module, comm in pairs]
         self.step = 0
         self.warnings = []
         self.messages = []
@@ -93,7 +98,7 @@ def test_a_buffer_of_any_dtype_that_is_set_later_gets_the_bits_of_worker_0(dtype
 def test_constant_buffers_cost_only_the_heads_of_a_few_frames():
     run = Run(lambda: holder(mask=torch.ones(512, 512), empty=torch.full([3], torch.nan)))
     run.train(64)
-    assert [size for _, size in run.messages] == [24] * 11
+    assert [size for _, size in run.messages] == [64] * 11
 
 
 def test_counters_never_go_backward_and_one_that_lags_catches_up():
@@ -204,7 +209,7 @@ def test_large_buffers_have_no_copy_and_still_follow(monkeypatch):
     run = Run(lambda: holder(small=torch.ones(3), set=torch.ones(99), stray=torch.ones(99)))
     run.train(10)
     for broadcast in run.broadcasts:
-        known = broadcast._side._buffers.known
+        known = broadcast._buffers.known
         assert [name for name in known if not known[name].is_meta] == ["small"]
     run.modules[0].set.data[7] = 5
     run.modules[1].small += 1
@@ -264,13 +269,13 @@ def test_workers_may_end_after_different_steps_and_leave_no_message(steps, seed)
 
     def work(comm):
         module = holder(book=torch.zeros(4), large=torch.zeros(100_000))
-        broadcast = BufferBroadcast(module, comm, set())
+        broadcast = follow(module, comm, set())
         module.book += comm.rank + 0.5
         module.large += 1
         for step in range(1, steps[comm.rank] + 1):
             broadcast.after_step(step, 0)
-        broadcast.deliver()
-        broadcast.close()
+        broadcast.end()
+        broadcast._notes.close("the end")
         return module.book[0].item()
 
     expected = [0.5 if count >= 5 else rank + 0.5 for rank, count in enumerate(steps)]
@@ -291,17 +296,15 @@ def test_sends_move_on_while_worker_0_is_elsewhere():
 
     comm = thread_comms(2)[0]
     comm.send = lambda buffer, to, tag: Send()
-    broadcast = BufferBroadcast(holder(), comm, set())
+    broadcast = follow(holder(), comm, set())
     broadcast.after_step(1, 0)
     assert was_polled.wait(20)
-    broadcast.deliver()
-    broadcast.close()
 
 
 def test_the_module_is_not_kept_alive():
     comms = thread_comms(2)
     module = holder(book=torch.zeros(4))
-    broadcasts = [BufferBroadcast(module, comm, set()) for comm in comms]
+    broadcasts = [follow(module, comm, set()) for comm in comms]
     reference = weakref.ref(module)
     del module
     gc.collect()

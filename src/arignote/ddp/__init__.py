@@ -10,8 +10,8 @@
     collectives, messages   have their sizes compared, with shares        sizes.py
     TCPStore's constructor  says whom it waits for, also in torchrun      comm/waiting.py
 
-If the workers' weights differ, so can the decisions of their scripts. `progress.py` keeps the
-workers in step, and `buffers.py` replaces DDP's broadcast. What we do for a framework is in
+If the workers' weights differ, so can the decisions of their scripts. `progress.py` names
+what follows, and `buffers.py` replaces DDP's broadcast. What we do for a framework is in
 `trainer.py`, `accelerate.py` and `lightning.py`.
 
 All this runs within `import torch`, so the engine is only imported when the script gets that far.
@@ -53,7 +53,7 @@ def install() -> None:
     patches += internals.patches_of_collectives(collectives.call)
     patches.append(store_notices)
     if internals.can_replace_reducer():
-        patches += internals.patches_of_ddp(_new_reducer)
+        patches += internals.patches_of_ddp(_new_reducer, _after_backward)
     for patch in patches:
         patch.hold()
     register_module_module_registration_hook(_refuse_fsdp)
@@ -63,6 +63,11 @@ def _new_reducer(ddp: Any) -> Any:
     from arignote.ddp.reducer import Reducer
 
     return Reducer(ddp)
+
+
+def _after_backward() -> None:
+    for reducer in list(optimizers.reducers):
+        reducer.after_backward()
 
 
 def _refuse_fsdp(parent: torch.nn.Module, name: str, child: object) -> None:

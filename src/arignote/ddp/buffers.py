@@ -21,10 +21,9 @@ script has set in the meantime, a later look finds the difference and mends it.
 from __future__ import annotations
 
 import json
-import threading
 import weakref
 import zlib
-from collections import defaultdict, deque
+from collections import defaultdict
 from collections.abc import Sequence, Set
 from dataclasses import dataclass
 
@@ -33,11 +32,13 @@ from torch import Tensor, nn
 
 from arignote.base.errors import UserError
 from arignote.base.internals import is_wrapper, plain_parts
-from arignote.comm.base import Communicator, Request
+from arignote.comm.base import Communicator
+from arignote.comm.notes import Note, Notes
 from arignote.replica.base import overwrite
 from arignote.replica.buffers import buffers_of
 from arignote.replica.constants import local_checksum, rounded
 from arignote.rules.first_values import broadcast_differing_
+from arignote.rules.slots import Slots
 
 _DELAY_STEPS = 4
 """A frame has this many steps to arrive."""
@@ -60,12 +61,6 @@ _FIRST_STEPS = 4
 _FIRST_FLOOR_BYTES = 1 << 16
 """The floor in the first steps, because buffers that start from the first batch are urgent."""
 
-_PIECE_BYTES = 60_000
-"""MPI over TCP and gloo both send a message of this size without waiting for its receiver."""
-_NAP_SECONDS = 0.005
-_TAG = 1
-_END = -1
-"""The allowance in the head of worker 0's last frame."""
 _WHAT = "the broadcast of buffers"
 
 _INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64, 16: torch.int64}
@@ -90,52 +85,17 @@ def broadcast_at_start(buffers: Sequence[Tensor], comm: Communicator) -> None:
     broadcast_differing_(dense, comm, _WHAT)
 
 
-class BufferBroadcast:
-    """Lets the buffers of `module`, which are equal on all workers now, follow worker 0's.
+def follow_worker_0(
+    module: nn.Module, notes: Notes, ignored: Set[str], slots: Slots | None = None
+) -> Sender | Receiver:
+    """Let the buffers of `module`, which are equal on all workers now, follow worker 0's.
 
     Args:
-        comm: nobody else may use it.
         ignored: the names of the buffers that each worker keeps to itself.
+        slots: those of the rule. Then only the steps with a round count.
     """
-
-    def __init__(self, module: nn.Module, comm: Communicator, ignored: Set[str]) -> None:
-        self._comm = comm
-        self._side: _Sender | _Receiver | None = None
-        if comm.size == 1:
-            return
-        buffers = _Buffers(module, ignored)
-        if comm.rank == 0:
-            self._side = _Sender(buffers, comm)
-        else:
-            self._side = _Receiver(buffers, comm)
-
-    def after_step(self, step: int, sent_bytes: int) -> str:
-        """Send or apply what is due; return a warning at most once, and otherwise "".
-
-        Args:
-            step: 1, 2, 3 and so on, without a gap.
-            sent_bytes: what this worker's rule has sent so far.
-
-        Raises:
-            LostWorkerError: a frame of worker 0 did not arrive before the deadline.
-        """
-        if isinstance(self._side, _Sender):
-            return self._side.after_step(step, sent_bytes)
-        if isinstance(self._side, _Receiver):
-            return self._side.after_step(step)
-        return ""
-
-    def deliver(self) -> None:
-        """End this worker's training, so that nobody waits for its later steps; never waits."""
-        if isinstance(self._side, _Sender):
-            self._side.end()
-
-    def close(self) -> None:
-        """Complete all requests and free the communicator; collective, after `deliver`."""
-        if self._side is not None:
-            self._side.drain()
-        self._side = None
-        self._comm.close()
+    buffers = _Buffers(module, ignored)
+    return Sender(buffers, notes) if notes.comm.rank == 0 else Receiver(buffers, notes, slots)
 
 
 class _Buffers:
@@ -274,83 +234,43 @@ def _pop_complete(transfers: dict[str, _Transfer]) -> dict[str, _Transfer]:
     return {name: transfers.pop(name) for name in names}
 
 
-class _Outbox:
-    """Worker 0's open sends.
-
-    MPI moves data only inside its calls. If worker 0 were in a barrier of the script, a worker
-    that still needs a frame would never come to that barrier. So a thread polls what stays open.
-    """
-
-    def __init__(self, comm: Communicator) -> None:
-        self._comm = comm
-        self._requests: deque[Request] = deque()
-        self._lock = threading.Condition()
-        """Only one thread may use the communicator at a time."""
-        self._is_polling = False
-
-    def send(self, messages: list[Tensor]) -> None:
-        """Begin to send these messages to all other workers."""
-        with self._lock:
-            for message in messages:
-                for other in self._comm.others:
-                    self._requests.append(self._comm.send(message, other, _TAG))
-            # Some versions of Python start no thread in an exit handler.
-            may_start = self._comm.thread_multiple and threading.main_thread().is_alive()
-            if self.poll() and may_start and not self._is_polling:
-                self._is_polling = True
-                threading.Thread(target=self._keep_polling, name="buffers", daemon=True).start()
-
-    def poll(self) -> bool:
-        """Return whether a send is still open."""
-        with self._lock:
-            while self._requests and self._requests[0].done():
-                self._requests.popleft()
-            return bool(self._requests)
-
-    def _keep_polling(self) -> None:
-        with self._lock:
-            # After an error in a script, no thread may be inside MPI when that is finalized.
-            while threading.main_thread().is_alive() and self.poll():
-                self._lock.wait(_NAP_SECONDS)
-            self._is_polling = False
-
-    def wait(self) -> None:
-        with self._lock:
-            self._comm.wait(list(self._requests), _WHAT)
-            self._requests.clear()
-
-
-class _Sender:
+class Sender:
     """Worker 0's side.
 
-    A frame has a head of three numbers: the allowance, the length of the announcement, and the
-    length of the body. The body is the announcement of new transfers, followed by the portions.
+    A frame is a note with the allowance and the length of the announcement of new transfers. Its
+    data are that announcement, followed by the portions.
     """
 
-    def __init__(self, buffers: _Buffers, comm: Communicator) -> None:
+    def __init__(self, buffers: _Buffers, notes: Notes) -> None:
         self._buffers = buffers
-        self._outbox = _Outbox(comm)
-        self._receivers = comm.size - 1
+        self._notes = notes
+        self._receivers = notes.comm.others
         self._transfers: dict[str, _Transfer] = {}
+        self._step = 0
         self._spent_bytes = 0
         """What each of the other workers has been sent."""
         self._has_warned = False
-        self._has_ended = False
 
     def after_step(self, step: int, sent_bytes: int) -> str:
-        self._outbox.poll()
-        if self._has_ended or not (_is_look(step) or self._transfers):
+        """Send what is due; return a warning at most once, and otherwise "".
+
+        Args:
+            step: 1, 2, 3 and so on, without a gap. A step without a round repeats the number.
+            sent_bytes: what this worker's rule has sent so far.
+        """
+        if step == self._step or not (_is_look(step) or self._transfers):
             return ""
+        self._step = step
         announcement = self._begin_transfers(step)
         allowance = max(self._allowance(step, sent_bytes) - len(announcement), 0)
-        body = torch.cat([announcement, *_next_portions(self._transfers, allowance)])
-        head = torch.tensor([allowance, len(announcement), len(body)], device="cpu")
-        self._outbox.send([head, *_pieces(body)])
+        portions = _next_portions(self._transfers, allowance)
+        body = b"".join([announcement, *(portion.numpy().data for portion in portions)])
+        self._notes.send(self._receivers, [allowance, len(announcement)], body)
         self._spent_bytes += len(body)
         _pop_complete(self._transfers)
         return self._warning(step)
 
-    def _begin_transfers(self, step: int) -> Tensor:
+    def _begin_transfers(self, step: int) -> bytes:
         """Begin a transfer for each buffer that has changed; return their announcement."""
         entries = []
         if _is_look(step):
@@ -359,15 +279,12 @@ class _Sender:
                     self._buffers.learn(name, value)
                     self._transfers[name] = _Transfer(step, value.cpu())
                     entries.append([name, str(value.dtype).removeprefix("torch."), value.shape])
-        if not entries:
-            return _empty(0)
         # The names of a deep model would otherwise take more than the floor.
-        text = zlib.compress(json.dumps(entries).encode())
-        return torch.frombuffer(bytearray(text), dtype=torch.uint8)
+        return zlib.compress(json.dumps(entries).encode()) if entries else b""
 
     def _allowance(self, step: int, sent_bytes: int) -> int:
         """Return how many bytes each of the other workers may get in this step."""
-        earned = int(sent_bytes * _SHARE / self._receivers)
+        earned = int(sent_bytes * _SHARE / len(self._receivers))
         # The mean of all steps avoids a burst after a round of the rule.
         share = min(earned // step, earned - self._spent_bytes)
         if step <= _FIRST_STEPS:
@@ -389,48 +306,35 @@ class _Sender:
         )
 
     def end(self) -> None:
-        if not self._has_ended:
-            self._has_ended = True
-            self._outbox.send([torch.tensor([_END, 0, 0], device="cpu")])
-
-    def drain(self) -> None:
-        self.end()
-        self._outbox.wait()
+        """Tell the others not to wait for later frames."""
+        self._notes.send(self._receivers, None)
 
 
-@dataclass
-class _Frame:
-    allowance: int
-    announcement: Tensor
-    portions: Tensor
-    requests: list[Request]
-    """The tensors are filled when these are done."""
-
-
-class _Receiver:
+class Receiver:
     """The side of every other worker, which repeats worker 0's steps `_DELAY_STEPS` later."""
 
-    def __init__(self, buffers: _Buffers, comm: Communicator) -> None:
+    def __init__(self, buffers: _Buffers, notes: Notes, slots: Slots | None) -> None:
         self._buffers = buffers
-        self._comm = comm
+        self._notes = notes
+        self._slots = slots
         self._transfers: dict[str, _Transfer] = {}
         self._looks: dict[int, dict[str, Tensor]] = {}
         """This worker's values at each look whose frame it has not read yet."""
-        self._frames: deque[_Frame] = deque()
-        self._head = torch.empty(3, dtype=torch.int64, device="cpu")
-        self._head_request: Request | None = comm.receive(self._head, 0, _TAG)
-        """It is None once worker 0 has ended."""
+        self._repeated_steps = 0
+        self._has_ended = False
         self._has_warned = False
 
-    def after_step(self, step: int) -> str:
-        self._poll()
-        due = step - _DELAY_STEPS
-        if due in self._looks or self._transfers:
-            values = self._looks.pop(due, {})
-            frame = self._next_frame()
-            if frame is not None:
-                self._read(frame, due, values)
-        if _is_look(step):
+    def after_step(self, step: int, sent_bytes: int) -> str:
+        """Wait for the frames that are due, and apply them; see `Sender.after_step`."""
+        self._notes.poll()
+        for due in range(self._repeated_steps + 1, step - _DELAY_STEPS + 1):
+            if not self._has_ended and (due in self._looks or self._transfers):
+                # After skips, the rule may let worker 0 be further behind than our delay.
+                if self._slots is not None and not self._slots.all_have_made(due, _WHAT):
+                    break
+                self._read(self._notes.next(0, _WHAT), due, self._looks.pop(due, {}))
+            self._repeated_steps = due
+        if _is_look(step) and step not in self._looks:
             self._looks[step] = self._buffers.look(step)
         if self._has_warned or not self._buffers.uncorrected:
             return ""
@@ -441,40 +345,21 @@ class _Receiver:
             "or pass broadcast_buffers=False to DDP if each worker may keep its own"
         )
 
-    def _poll(self) -> None:
-        """Begin to receive each frame whose head has arrived, and let MPI move the data."""
-        while self._head_request is not None and self._head_request.done():
-            self._receive_body()
-        for frame in self._frames:
-            frame.requests = [request for request in frame.requests if not request.done()]
+    def end(self) -> None:
+        """Read no further frame."""
+        self._has_ended = True
 
-    def _receive_body(self) -> None:
-        allowance, announced_bytes, body_bytes = self._head.tolist()
-        if allowance == _END:
-            self._head_request = None
-            return
-        body = _empty(body_bytes)
-        requests = [self._comm.receive(piece, 0, _TAG) for piece in _pieces(body)]
-        frame = _Frame(allowance, body[:announced_bytes], body[announced_bytes:], requests)
-        self._frames.append(frame)
-        self._head_request = self._comm.receive(self._head, 0, _TAG)
-
-    def _next_frame(self) -> _Frame | None:
-        """Wait for the next frame; return None if worker 0 has ended before it."""
-        if not self._frames and self._head_request is not None:
-            self._comm.wait([self._head_request], _WHAT)
-            self._receive_body()
-        if not self._frames:
-            return None
-        self._comm.wait(self._frames[0].requests, _WHAT)
-        return self._frames.popleft()
-
-    def _read(self, frame: _Frame, step: int, values: dict[str, Tensor]) -> None:
+    def _read(self, frame: Note, step: int, values: dict[str, Tensor]) -> None:
         """Apply the frame of `step`; `values` are this worker's own if that step had a look."""
-        self._begin_transfers(frame.announcement, step, values)
-        start = 0
-        for portion in _next_portions(self._transfers, frame.allowance):
-            portion.copy_(frame.portions[start : start + len(portion)])
+        if frame.value is None:
+            self.end()
+            return
+        allowance, start = frame.value
+        for name, dtype, shape in json.loads(zlib.decompress(frame.data[:start])) if start else ():
+            value = torch.empty(shape, dtype=getattr(torch, dtype), device="cpu")
+            self._transfers[name] = _Transfer(step, value, values.get(name))
+        for portion in _next_portions(self._transfers, allowance):
+            portion.numpy().data[:] = frame.data[start : start + len(portion)]
             start += len(portion)
         known = self._buffers.known
         # A buffer without a transfer had its known value on worker 0, but perhaps not here.
@@ -490,17 +375,6 @@ class _Receiver:
                     value = rounded(value, transfer.own.dtype)
             self._buffers.learn(name, value)
         self._buffers.correct(earlier)
-
-    def _begin_transfers(self, announcement: Tensor, step: int, values: dict[str, Tensor]) -> None:
-        if not len(announcement):
-            return
-        for name, dtype, shape in json.loads(zlib.decompress(announcement.numpy().tobytes())):
-            value = torch.empty(shape, dtype=getattr(torch, dtype), device="cpu")
-            self._transfers[name] = _Transfer(step, value, values.get(name))
-
-    def drain(self) -> None:
-        while self._next_frame() is not None:
-            pass
 
 
 def _corrected(now: Tensor, own: Tensor, theirs: Tensor) -> Tensor:
@@ -565,11 +439,3 @@ def _words(tensor: Tensor) -> Tensor:
     if data.storage_offset() % 8:
         data = data.clone()
     return data.view(torch.int64)
-
-
-def _empty(length: int) -> Tensor:
-    return torch.empty(length, dtype=torch.uint8, device="cpu")
-
-
-def _pieces(body: Tensor) -> list[Tensor]:
-    return [body[start : start + _PIECE_BYTES] for start in range(0, len(body), _PIECE_BYTES)]

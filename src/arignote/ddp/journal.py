@@ -1,63 +1,55 @@
-"""Each worker tells the others how far its script is, in short messages that nobody waits for.
+"""Each worker tells the others how far its script is, in notes that nobody waits for.
 
 DDP makes every worker run the same synchronizing backward passes and the same collectives. So their
-numbers are a `Position` that means the same on all workers. A message has its sender's position,
-what it does there, and the steps that it has begun since its last message.
+numbers are a `Position` that means the same on all workers. A note has its sender's position, what
+it does there, and the steps that it has begun since its last note.
 """
 
 from __future__ import annotations
 
-import json
 import time
-from collections import deque
-from dataclasses import dataclass, field
+from collections.abc import Callable
+from dataclasses import dataclass
 from typing import NamedTuple
 
-import torch
+from arignote.comm.base import Communicator
+from arignote.comm.notes import Notes, Topic
 
-from arignote.comm.base import Communicator, Request
-
+STEP = "a step"
 LEFT_GROUP = "destroy_process_group"
 ENDED = "the end of its script"
-"""What a worker does after its training. It sends nothing after `ENDED`."""
+"""What a worker may do besides a collective. It sends nothing after `ENDED`."""
 
-_TAG = 1
-_MESSAGE_BYTES = 640
 _MOST_STEPS = 8
-_MOST_CHARACTERS = 120
-"""These bounds let a message fit into its bytes."""
 _SECONDS_APART = 0.25
-"""A running worker reports after this time. It delays a worker that has skipped a step."""
+"""A running worker reports after so many steps or this time. Neither was measured; they only delay
+a warning, or a worker that has skipped a step under a periodic rule."""
 
 
 class Position(NamedTuple):
     """How many synchronizing backward passes and collectives a script has begun."""
 
-    passes: int
-    collectives: int
+    passes: int = 0
+    collectives: int = 0
 
 
 class StepEntry(NamedTuple):
     """One step of a module's rule."""
 
     module: int
-    position: Position
+    number: int
     learning_rate: float
+    position: Position
 
 
 @dataclass
-class Peer:
-    """What we know of another worker."""
+class Worker:
+    """What we know of this worker or of another one."""
 
     rank: int
-    buffer: torch.Tensor
-    receive: Request | None
-    """That of its next message; None after its last one."""
-    position: Position = field(default=Position(0, 0))
+    position: Position
     doing: str = ""
     """The collective in which it waits, `LEFT_GROUP`, `ENDED`, or nothing."""
-    steps: deque[StepEntry] = field(default_factory=deque)
-    """Those of its steps that have not been matched with one of this worker."""
 
     @property
     def has_left(self) -> bool:
@@ -66,67 +58,60 @@ class Peer:
 
 
 class Journal:
-    """This worker's messages, and those of its peers; `comm` must serve nothing else."""
+    """This worker's notes, and those of its peers.
 
-    def __init__(self, comm: Communicator) -> None:
-        self.comm = comm
-        self.peers = []
-        for rank in sorted(comm.others):
-            buffer = torch.zeros(_MESSAGE_BYTES, dtype=torch.uint8, device="cpu")
-            self.peers.append(Peer(rank, buffer, comm.receive(buffer, rank, _TAG)))
+    Args:
+        on_step: it gets each step of each worker, this one's too, with that worker's rank.
+    """
+
+    def __init__(self, comm: Communicator, on_step: Callable[[int, StepEntry], None]) -> None:
+        self.own = Worker(comm.rank, Position())
+        self.peers = [Worker(rank, Position()) for rank in sorted(comm.others)]
+        self.notes = Notes(comm, Topic.PROGRESS)
+        self._on_step = on_step
         self._steps: list[StepEntry] = []
-        self._sent: list[Request] = []
         self._sent_at = time.monotonic()
         self._told: tuple[Position, str] | None = None
 
+    def advance(self, *, passes: int = 0, collectives: int = 0) -> None:
+        """Move this worker's position."""
+        last = self.own.position
+        self.own.position = Position(last.passes + passes, last.collectives + collectives)
+        self.own.doing = ""
+
     def add(self, step: StepEntry) -> None:
-        """Note a step for the next message, which `is_due` then asks for in time."""
+        """Note a step of this worker."""
+        self._on_step(self.own.rank, step)
         self._steps.append(step)
+        if len(self._steps) >= _MOST_STEPS or time.monotonic() - self._sent_at > _SECONDS_APART:
+            self.exchange()
 
-    @property
-    def is_due(self) -> bool:
-        """Whether a worker that is not about to wait should send a message now."""
-        is_full = len(self._steps) >= _MOST_STEPS
-        return is_full or time.monotonic() - self._sent_at > _SECONDS_APART
+    def tell(self, doing: str) -> None:
+        """Tell the others at once what this worker does."""
+        self.own.doing = doing
+        self.exchange()
 
-    def send(self, position: Position, doing: str = "") -> None:
-        """Tell the others what is new, if anything is."""
+    def exchange(self) -> None:
+        """Send what is new, if anything is, and read what has arrived; it never waits."""
         self._sent_at = time.monotonic()
-        if not self._steps and (position, doing) == self._told:
-            return
-        self._told = position, doing
-        # Other characters would take several bytes each.
-        text = doing.encode("ascii", "replace").decode()[:_MOST_CHARACTERS]
-        steps = [[*step[:2], float(f"{step.learning_rate:.6g}")] for step in self._steps]
-        self._steps.clear()
-        data = json.dumps([position, text, steps], separators=(",", ":")).encode()
-        message = torch.frombuffer(bytearray(data.ljust(_MESSAGE_BYTES)), dtype=torch.uint8)
-        self._sent = [request for request in self._sent if not request.done()]
-        self._sent += [self.comm.send(message, peer.rank, _TAG) for peer in self.peers]
-
-    def read(self) -> None:
-        """Take in the messages that have arrived, without waiting."""
-        for peer in self.peers:
-            while peer.receive is not None and peer.receive.done():
-                position, peer.doing, steps = json.loads(peer.buffer.numpy().tobytes())
-                peer.position = Position(*position)
-                for module, at, rate in steps:
-                    peer.steps.append(StepEntry(module, Position(*at), rate))
-                peer.receive = None
-                if peer.doing != ENDED:
-                    peer.receive = self.comm.receive(peer.buffer, peer.rank, _TAG)
-
-    def wait_for(self, peer: Peer, what: str) -> None:
-        """Wait for the next message of `peer`.
-
-        Raises:
-            LostWorkerError: the peer has died, or has sent nothing before the deadline.
-        """
-        if peer.receive is not None:
-            self.comm.wait([peer.receive], what)
+        state = self.own.position, self.own.doing
+        if self._steps or state != self._told:
+            self._told = state
+            self.notes.send(self.notes.comm.others, [*state, self._steps])
+            self._steps.clear()
         self.read()
 
-    def close(self) -> None:
-        """Free the communicator, after all workers have sent `ENDED`; collective."""
-        self.comm.wait(self._sent, ENDED)
-        self.comm.close()
+    def read(self) -> None:
+        """Take in the notes that have arrived."""
+        self.notes.poll()
+        for peer in self.peers:
+            while note := self.notes.take(peer.rank):
+                position, peer.doing, steps = note.value
+                peer.position = Position(*position)
+                for module, number, rate, at in steps:
+                    self._on_step(peer.rank, StepEntry(module, number, rate, Position(*at)))
+
+    def wait_for(self, peer: Worker, what: str) -> None:
+        """Wait for the next note of `peer`; see `Notes.wait`."""
+        self.notes.wait(peer.rank, what)
+        self.read()

@@ -108,6 +108,11 @@ class Reducer:
         if any(parameter.requires_grad for parameter in ddp.parameters()):
             internals_ddp.awaiting_backward[self] = None
 
+    def after_backward(self) -> None:
+        """A backward pass through any module has ended."""
+        if (steps := self._open()) is not None:
+            steps.after_backward()
+
     def before_backward(self, roots: Any) -> None:
         """See `internals_ddp.Reducer.before_backward`."""
         ddp: Any = self._ddp()

@@ -13,14 +13,16 @@ from torch import nn
 from torch.optim import Optimizer
 
 from arignote.base.log import logger
+from arignote.comm.notes import Notes, Topic
 from arignote.data.base import tensors_in
 from arignote.ddp import collectives, trainer, unused
-from arignote.ddp.buffers import BufferBroadcast
+from arignote.ddp.buffers import Receiver, Sender, follow_worker_0
 from arignote.ddp.optimizers import Order, parameter_ids
-from arignote.ddp.progress import Clock
+from arignote.ddp.progress import Progress
 from arignote.ddp.refusals import refuse, rule_option
 from arignote.ddp.shares import WeightedSteps
 from arignote.replica.base import checksum_of
+from arignote.rules.slots import Slots
 from arignote.session.entry_point import EntryPoint
 from arignote.session.optimizer_steps import Step
 from arignote.session.session import Session
@@ -39,8 +41,12 @@ class Steps(EntryPoint):
         self.session = session
         self._order = Order(session.optimizers)
         self._progress = collectives.progress
-        self._clock = None
-        self._buffers: BufferBroadcast | None = None
+        self.number = -1
+        """The module's number in the journal, if several workers exchange its weights."""
+        self._slots: Slots | None = None
+        self._has_new_pass = False
+        """Whether a synchronizing pass has begun whose slot is not open yet."""
+        self._buffers: Sender | Receiver | None = None
         self._synced_layers: list[nn.Module] = []
         """Those whose sums a worker must not reach before it has made a skipped step."""
         self._steps = 0
@@ -71,16 +77,19 @@ class Steps(EntryPoint):
             layers = session.module.modules()
             self._synced_layers = [one for one in layers if isinstance(one, nn.SyncBatchNorm)]
             if self._progress is not None:
-                self._clock = self._progress.add_clock(self._make_skipped_step)
+                self._allow_skips(self._progress)
                 collectives.waits.is_watching = session.comm.rank == 0
-                clock = self._clock
-                progress = self._progress
-                session.attachment.on_close.append(lambda _: progress.after_rule(clock))
 
-    @property
-    def clock(self) -> Clock | None:
-        """What counts the module's steps, if several workers exchange its weights."""
-        return self._clock
+    def _allow_skips(self, progress: Progress) -> None:
+        on_close = self.session.attachment.on_close
+        self.number = number = next(progress.module_numbers)
+        self._slots = slots = self.session.driver.use_slots()
+        if slots is not None:
+            progress.slots.append(slots)
+            on_close.append(lambda _: progress.slots.remove(slots))
+        else:
+            progress.skips.add(number, self._make_skipped_step)
+            on_close.append(lambda _: progress.skips.after_rule(number))
 
     def _hook_parameters(self) -> None:
         """See backward passes begin, without touching their gradients."""
@@ -92,14 +101,14 @@ class Steps(EntryPoint):
             self.session.attachment.hooks.append(handle)
 
     def broadcast_buffers(self, ignored: Set[str]) -> None:
-        """Let the buffers follow those of worker 0 in the background; collective."""
+        """Let the buffers follow those of worker 0 in the background."""
         session = self.session
         if session.comm.size == 1:
             return
-        buffers = BufferBroadcast(session.module, session.comm.split(0), ignored)
-        self._buffers = buffers
-        session.attachment.on_leave.append(buffers.deliver)
-        session.attachment.on_close.append(lambda _: buffers.close())
+        notes = Notes(session.comm, Topic.BUFFERS)
+        self._buffers = follow_worker_0(session.module, notes, ignored, self._slots)
+        session.attachment.on_leave.append(self._buffers.end)
+        session.attachment.on_close.append(lambda _: notes.close("the end of the training"))
 
     # Optimizers
 
@@ -151,10 +160,10 @@ class Steps(EntryPoint):
         self._passes_since_step = 0
         self._checksums.clear()
         while self._steps < steps:
-            if self._progress is not None and self._clock is not None:
-                self._progress.before_rule(self._clock, math.nan)
-                self._progress.after_rule(self._clock)
+            self._before_update()
+            self._announce_step(math.nan)
             Session.step_without_update([self.session])
+            self._after_own_step()
 
     def _look_for_unseen_updates(self) -> None:
         """Say so if the weights change, but no optimizer's step lets the rule run."""
@@ -233,7 +242,26 @@ class Steps(EntryPoint):
         else:
             unused.note_pass_without_optimizer()
         if self._progress is not None:
-            self._progress.on_pass(self._clock)
+            self._progress.on_pass(self.number)
+        self._has_new_pass = True
+
+    def after_backward(self) -> None:
+        """Open the slot of a synchronizing pass that has ended; see `rules/slots.py`."""
+        if self._slots is None or not self._has_new_pass:
+            return
+        self._has_new_pass = False
+        # The pass of a closure lies within a step, where the rule cannot run.
+        if not self.session.is_updating:
+            for _ in range(self._slots.rounds_to_catch_up(f"step {self.session.steps + 1}")):
+                Session.step_without_update([self.session])
+        self._open_slot(self._slots, is_pass=True)
+
+    def _open_slot(self, slots: Slots, *, is_pass: bool) -> None:
+        session = self.session
+        what = f"step {session.steps + 1}"
+        if slots.open(what, is_pass=is_pass, wants_meeting=session.driver.wants_meeting):
+            assert session.weights is not None
+            session.weights.meet()
 
     # Steps
 
@@ -242,15 +270,25 @@ class Steps(EntryPoint):
         if not self.session.is_updating:
             self._order.before_step(step.optimizer)
         if self._progress is not None:
-            self._progress.before_step(self._clock)
+            self._progress.skips.before_step(self.number)
+        self._before_update()
+
+    def _before_update(self) -> None:
+        # The script may have called autograd's engine itself, so that we saw no end of the pass.
+        self.after_backward()
+        if self._slots is not None and not self._slots.is_open:
+            self._open_slot(self._slots, is_pass=False)
 
     def before_rule(self, step: Step) -> None:
         if self._weighted is not None:
             samples, self._all_samples = self._weighted.take_samples()
             # The rule would drop a step without samples.
             step.samples = samples or 1.0
-        if self._progress is not None and self._clock is not None:
-            self._progress.before_rule(self._clock, _learning_rate(self.session))
+        self._announce_step(_learning_rate(self.session))
+
+    def _announce_step(self, learning_rate: float) -> None:
+        if self._progress is not None and self.number >= 0:
+            self._progress.before_rule(self.number, self._steps + 1, learning_rate)
 
     def count_samples(self, step: Step) -> tuple[float, float]:
         rows = self._rows
@@ -271,20 +309,25 @@ class Steps(EntryPoint):
         self._passes_since_step = 0
         if len(self._checksums) <= _CHANGES_WITHOUT_STEP:
             self._checksums.clear()
-        if self._progress is not None and self._clock is not None:
-            self._progress.after_rule(self._clock)
-            collectives.waits.after_step(self._clock.number, is_first=self._steps == 0)
+        self._after_own_step()
+        collectives.waits.after_step(self.number, is_first=self._steps == 0)
         self._after_rule()
 
-    def _make_skipped_step(self, count: Callable[[Clock], None]) -> None:
-        """See `Clock.make_skipped_step`."""
+    def _after_own_step(self) -> None:
+        if self._slots is not None:
+            self._slots.after_step()
+        elif self._progress is not None:
+            self._progress.skips.after_rule(self.number)
+
+    def _make_skipped_step(self, count: Callable[[int], None]) -> None:
+        """See `skips.MakeStep`."""
         if self.session.is_closed:
             return
         sessions = self.session.stepping_together
         for session in sessions:
             steps = session.entry_point
-            if steps is not self and isinstance(steps, Steps) and steps.clock is not None:
-                count(steps.clock)
+            if steps is not self and isinstance(steps, Steps) and steps.number >= 0:
+                count(steps.number)
         # The script may be validating. Later steps could not write to tensors from that mode.
         with torch.inference_mode(False):
             Session.step_without_update(sessions)
@@ -296,7 +339,8 @@ class Steps(EntryPoint):
         self._steps += 1
         if self._buffers is None:
             return
-        if warning := self._buffers.after_step(self._steps, self.session.recorder.wire_bytes):
+        rounds = self._steps if self._slots is None else self._slots.rounds
+        if warning := self._buffers.after_step(rounds, self.session.recorder.wire_bytes):
             logger.warning(warning)
 
 

@@ -6,6 +6,7 @@ from typing import Any
 
 from arignote.comm import diagnosis
 from arignote.ddp import collectives, group_trial
+from arignote.ddp.journal import ENDED
 from arignote.ddp.process_group import TIMEOUT_NAME
 from arignote.ddp.progress import Progress
 from arignote.session.process import at_line, process
@@ -36,11 +37,13 @@ def _end_of_script() -> bool:
     # Exit handlers that run after ours may still call collectives.
     collectives.progress = None
     attachments = process().attachments
-    progress.end()
+    progress.announce_end(ENDED)
     can_leave = progress.comm.uses_gloo and all(one.can_leave_alone for one in attachments)
     if can_leave:
         for attachment in attachments:
-            attachment.leave_alone()
+            # A peer that has skipped its last step says so only at its own end.
+            with progress.without_deadline(attachment.rule.comm):
+                attachment.leave_alone()
     else:
         progress.wait_for_end_of_all()
     diagnosis.observers.remove(progress.while_waiting)

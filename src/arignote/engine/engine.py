@@ -32,6 +32,7 @@ from arignote.recorder.phases import Recorder
 from arignote.replica.base import Replica, checksum_of
 from arignote.rules import replaced
 from arignote.rules.base import Rule, StepInput, StepResult
+from arignote.rules.driver import Driver, uses_route
 
 
 class StopFlag:
@@ -61,8 +62,7 @@ def open_rule(
     comm = groups.workers
     device_types = comm.allgather_object(device.type, "the devices of the models")
     is_mixed = len(set(device_types)) > 1
-    across_hosts = getattr(spec.options, "outer", spec).type
-    if how.is_auto and is_gpu(device) and not across_hosts._uses_route:
+    if how.is_auto and is_gpu(device) and not uses_route(spec):
         # NCCL would take time and memory to start, and may hang between distant hosts.
         how = ExchangeSpec("asa")
     exchange = open_exchange(how, comm, device, is_mixed=is_mixed)
@@ -191,7 +191,7 @@ class Engine:
     def following(self, replica: Replica) -> Iterator[None]:
         """Let the rule start anew from the tensors that the block changes; collective."""
         rule = self.rule
-        if not (rule.exchanges_weights and rule._follows_script):
+        if not (rule.exchanges_weights and Driver(rule).follows_script):
             yield
             return
         replica.collect_parameters()
@@ -202,8 +202,7 @@ class Engine:
         changed = [part for part in before if _checksum(replica, part) != before[part]]
         # As in a script, clipping is a part of the step.
         changed = [p for p in changed if not replaced.is_clipping(samples[p], _sample(replica, p))]
-        rule._replaced_weights.update(replaced.read(replica.parameters, changed))
-        rule._agree_on_replaced(replica)
+        Driver(rule).agree(replica, replaced.read(replica.parameters, changed))
 
     def restore(
         self,
@@ -237,4 +236,4 @@ class Engine:
         if same_rule:
             rule.merge_state_dicts(states)
         else:
-            rule.steps = int(states[0]["steps"])
+            Driver(rule).continue_at(int(states[0]["steps"]))

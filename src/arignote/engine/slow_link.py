@@ -18,8 +18,7 @@ from arignote.comm.link_rate import coarse, find_link_rate
 from arignote.recorder.phases import PHASES
 from arignote.rules.base import Rule, StepInput
 from arignote.rules.bsp import BSP
-from arignote.rules.periodic import Periodic
-from arignote.rules.two_level import TwoLevel
+from arignote.rules.driver import Driver
 
 _FIRST_COMPARISON = 4
 _KEPT = 32
@@ -71,9 +70,7 @@ def has_met(rule: Rule, step_input: StepInput) -> bool:
     """Return whether all workers have waited for each other in the step that `rule` has made."""
     if isinstance(rule, BSP):
         return not step_input.is_averaged
-    if isinstance(rule, TwoLevel):
-        rule = rule.outer
-    return isinstance(rule, Periodic) and rule._step_of_last_round == rule.steps
+    return Driver(rule).has_ended_period
 
 
 class LinkWatch:

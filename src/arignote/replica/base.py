@@ -133,6 +133,14 @@ class Replica(ABC):
             tensors += [part.view(shape) for part, shape in zip(parts, shapes, strict=True)]
         return tensors
 
+    def _updating_optimizers(self) -> list[torch.optim.Optimizer]:
+        """Return the optimizers of torch that make the steps, if the model has such."""
+        return []
+
+    def _optimized_tensors(self) -> Sequence[torch.Tensor]:
+        """Return the parameter by which those optimizers know each of `_tensors`."""
+        return ()
+
     def free_copies(self) -> None:
         """Free `parameters` until their next use, if they are copies that a step does not need."""
 

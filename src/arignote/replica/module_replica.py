@@ -123,12 +123,15 @@ class ModuleReplica(BaseModuleReplica):
 
     @property
     def normalizes_steps(self) -> bool:
-        return all(map(is_normalizing, self.updating_optimizers()))
+        return all(map(is_normalizing, self._updating_optimizers()))
 
-    def updating_optimizers(self) -> list[torch.optim.Optimizer]:
+    def _updating_optimizers(self) -> list[torch.optim.Optimizer]:
         """Return the optimizers that make the steps, without those that wrap or follow them."""
         leading = (one for one in self.optimizers if not self.is_follower(one))
         return list({id(inner): inner for one in leading for inner in behind(one)}.values())
+
+    def _optimized_tensors(self) -> Sequence[torch.Tensor]:
+        return self._in_order
 
     def is_follower(self, optimizer: torch.optim.Optimizer) -> bool:
         """Return whether `optimizer` only follows the steps of the others."""

@@ -24,6 +24,7 @@ from arignote.replica.base import (
     Place,
     Replica,
     Shards,
+    by_dtype,
     lay_out,
     shapes_of,
 )
@@ -258,6 +259,12 @@ class TorchReplica(BaseModuleReplica):
     @property
     def normalizes_steps(self) -> bool:
         return is_normalizing(self.optimizer)
+
+    def _updating_optimizers(self) -> list[torch.optim.Optimizer]:
+        return [self.optimizer]
+
+    def _optimized_tensors(self) -> Sequence[torch.Tensor]:
+        return [tensor for group in by_dtype(self.trained) for tensor in group]
 
     def backward(self, loss: torch.Tensor, samples: float) -> None:
         """Run the backward pass of a step, whose batch has `samples`."""

@@ -1,7 +1,8 @@
 """What the engine calls around the steps of a rule: its start, its state and its end.
 
 Every method has a default that suits a rule which exchanges weights and keeps no state, so the
-author of a rule rarely needs this file. `base.py` has what every author needs.
+author of a rule rarely needs this file. `base.py` has what every author needs. Callers outside
+`rules/` reach the private members through `driver.py`.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from arignote.exchange.exchange import Exchange
     from arignote.recorder.phases import Recorder
     from arignote.replica.base import Replica
+    from arignote.rules.slots import Slots
 
 _COMPARISON = "the comparison of the models"
 
@@ -101,6 +103,7 @@ class Lifecycle:
     """Whether the rule sends weights or gradients through its exchange."""
     _edits_in_place: bool = False
     """Whether the rule's steps use `replica._tensors` instead of `replica.parameters`."""
+    _slots: Slots | None = None
 
     def __init__(
         self,
@@ -200,12 +203,18 @@ class Lifecycle:
         """
         return type(self).adopt is not Lifecycle.adopt and not self.options.asynchronous
 
-    def _weights_replaced(self, replica: Replica, starts: replaced.Values) -> None:
-        """Note that this worker's script has set some tensors to `starts`; not collective."""
-        if self._restarts_alone:
-            self._restart_from(replica, starts)
-        else:
-            self._replaced_weights.update(starts)
+    def _use_slots(self) -> Slots | None:
+        """Follow the backward passes of a DDP script, if the rule can; see `slots.py`."""
+        return None
+
+    @property
+    def _wants_meeting(self) -> bool:
+        """With slots, whether `_meet` is due."""
+        return False
+
+    def _meet(self, replica: Replica) -> bool:
+        """Make the collectives that the next round needs; return whether weights may be changed."""
+        return False
 
     def _before_optimizers(self, replica: Replica) -> None:
         """Called in a script before the first optimizer of a step; not collective."""

@@ -1,7 +1,7 @@
 """Weights that the script has replaced between two steps, and how the workers agree on them.
 
 A rule would take loaded weights for the result of a step. So the entry point tells it which tensors
-are new (`Lifecycle._weights_replaced`), and the rule starts these anew from their new values. If
+are new (`Driver.note_replaced`), and the rule starts these anew from their new values. If
 only some workers have replaced a tensor, the others take theirs. If they have replaced it by
 different values, the mean counts.
 """

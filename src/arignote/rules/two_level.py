@@ -108,10 +108,6 @@ class TwoLevel(Rule):
         return bool(self.options.outer.type._edits_in_place)
 
     @property
-    def _distorts_edits(self) -> bool:
-        return self.outer._distorts_edits
-
-    @property
     def gradient_comm(self) -> Communicator:
         return self._host
 
@@ -147,12 +143,6 @@ class TwoLevel(Rule):
     def adopt(self, replica: Replica) -> None:
         self.outer.adopt(replica)
         self.inner.adopt(replica)
-
-    def _agree_on_replaced(self, replica: Replica) -> bool:
-        return self.outer._agree_on_replaced(replica)
-
-    def _before_optimizers(self, replica: Replica) -> None:
-        self.outer._before_optimizers(replica)
 
     @property
     def _looks_before_update(self) -> bool:

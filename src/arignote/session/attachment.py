@@ -23,6 +23,7 @@ from arignote.engine.few_rounds import too_few_rounds
 from arignote.replica.base import Replica
 from arignote.replica.module_replica import ModuleReplica
 from arignote.rules.base import Rule
+from arignote.rules.driver import Driver
 from arignote.session.events import LoopEvents
 
 _OWNED = "_arignote_replicas"
@@ -171,8 +172,8 @@ class Attachment:
     def leave_alone(self) -> None:
         """Deliver what the other workers still need, before this process ends without them."""
         self.is_closed = True
-        self.rule.deliver()
         self._deliver()
+        self.rule.deliver()
         _check_length(self.rule)
 
     def _deliver(self) -> None:
@@ -198,5 +199,4 @@ class Attachment:
         # The script may keep its replica. The rule's vectors, and those of its route, must go.
         self.replica = None
         self.events = None
-        for name in vars(self.rule).keys() - {"options", "recorder", "steps"}:
-            delattr(self.rule, name)
+        Driver(self.rule).free()

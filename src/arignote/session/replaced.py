@@ -33,6 +33,7 @@ from arignote.replica.module_replica import ModuleReplica
 from arignote.rules import replaced
 from arignote.rules.base import Rule
 from arignote.rules.consensus import restored
+from arignote.rules.driver import Driver
 from arignote.rules.replaced import Part
 from arignote.session.drift import flat_view
 from arignote.session.rows import SetRows
@@ -58,6 +59,7 @@ class ReplacedWeights:
     def __init__(self, replica: ModuleReplica, rule: Rule) -> None:
         self._replica = replica
         self._rule = rule
+        self._driver = Driver(rule)
         pairs = zip(replaced.parts_of(replica), chain(*by_dtype(replica.trained)), strict=True)
         self._tensors = {part: tensor for part, tensor in pairs if tensor.numel()}
         self._addresses: list[int] = []
@@ -68,7 +70,7 @@ class ReplacedWeights:
         self._edits: deque[tuple[int, float]] = deque()
         """The step and the size of each change that the workers may not have compared yet."""
         self._overwrites = 0
-        self._rows = SetRows(replica.module, self._tensors) if rule._distorts_edits else None
+        self._rows = SetRows(replica.module, self._tensors) if self._driver.distorts_edits else None
         self._forget()
         self._lengths = np.array([len(view) for view in self._views])
         self._starts = self._lengths.cumsum() - self._lengths
@@ -113,24 +115,44 @@ class ReplacedWeights:
         Returns:
             Whether the workers have agreed on new weights, which may have changed this worker's.
         """
-        rule = self._rule
+        driver = self._driver
         replica = self._replica
         parts = self._with_set_rows(self._take_change())
         replica.collect_parameters()
-        is_in_step = not (rule.options.asynchronous or rule._restarts_alone)
-        # Before the first step, no worker should spend a period on weights that it is to give up.
-        asks_now = rule.steps == 0 or not rule._agrees_in_rounds
-        may_agree = runs_rule and is_in_step and asks_now
+        may_agree = runs_rule and driver.agrees_before_step
         if parts:
-            starts = replaced.current(replica, parts, lasting=not may_agree)
-            rule._weights_replaced(replica, starts)
-        agrees = may_agree and rule._any_has_replaced()
+            driver.note_replaced(replica, replaced.current(replica, parts, lasting=not may_agree))
+        agrees = may_agree and driver.any_has_replaced()
         if agrees:
-            rule._agree_on_replaced(replica)
+            driver.agree(replica)
             self._before = self._sample()
         if not self._step_goes_on:
-            rule._before_optimizers(replica)
+            driver.before_optimizers(replica)
         return agrees
+
+    def meet(self) -> bool:
+        """Run a meeting of the rule, and return whether it has changed weights; collective."""
+        replica = self._replica
+        before = self._sample()
+        replica.collect_parameters()
+        # Later, the step judges a change, since the script may take it back until then.
+        parts = [] if self._rule.steps else self._judge(before)[0]
+        self._driver.note_replaced(replica, replaced.current(replica, parts, lasting=False))
+        if not self._driver.meet(replica):
+            return False
+        if parts:
+            self._after = before
+        self._follow_rule(before)
+        self._early = None
+        return True
+
+    def _follow_rule(self, before: Reading) -> None:
+        """Note that what has changed since `before` is the rule's work, and not the script's."""
+        old = before.get()
+        now = self._sample().get()
+        known = self._after.get()
+        # Where the script has changed nothing, the sum might be rounded to another value.
+        self._after = Reading(torch.where(known == old, now, known + (now - old)))
 
     def after_step(self, *, ran_rule: bool) -> None:
         """Note the weights that an optimizer's step and its exchange have left."""
@@ -153,8 +175,7 @@ class ReplacedWeights:
             return
         replica.collect_parameters()
         parts, _ = self._judge(self._sample())
-        rule._replaced_weights.update(replaced.current(replica, parts, lasting=False))
-        if rule._agree_on_replaced(replica):
+        if self._driver.agree(replica, replaced.current(replica, parts, lasting=False)):
             self._forget()
 
     def _with_set_rows(self, parts: list[Part]) -> list[Part]:
@@ -187,7 +208,7 @@ class ReplacedWeights:
         oldest = rule.steps - rule.options.steps_apart - _LONGEST_DELAY
         while self._edits and self._edits[0][0] < oldest:
             self._edits.popleft()
-        rule._replaced_weights.edit_size = max((size for _, size in self._edits), default=0.0)
+        self._driver.note_edit(max((size for _, size in self._edits), default=0.0))
         if size and parts:
             self._overwrites += 1
             if self._overwrites == _HABITUAL and rule.comm.rank == 0 and rule.comm.size > 1:
@@ -257,13 +278,8 @@ class ReplacedWeights:
                 replica.collect_parameters()
                 replaced.write(replica.parameters, values)
                 replica.publish_parameters()
-            if self._rule._restarts_alone or self._rule.options.asynchronous:
-                old = before.get()
-                now = self._sample().get()
-                known = self._after.get()
-                # Add what the rule has mixed in. Where the script has changed nothing, take the
-                # new value itself, because the sum might be rounded to another one.
-                self._after = Reading(torch.where(known == old, now, known + (now - old)))
+            if self._driver.restarts_alone or self._rule.options.asynchronous:
+                self._follow_rule(before)
 
     @contextmanager
     def consensus(self) -> Iterator[None]:
@@ -271,11 +287,11 @@ class ReplacedWeights:
         rule = self._rule
         replica = self._replica
         with self._set_aside() as fresh:
-            if rule.options.asynchronous and not rule._restarts_alone:
-                rule._agree_on_replaced(replica)  # Its workers meet nowhere else.
+            if rule.options.asynchronous and not self._driver.restarts_alone:
+                self._driver.agree(replica)  # Its workers meet nowhere else.
             own = fresh
-            if rule._replaced_weights:
-                own = replaced.read(replica.parameters, rule._replaced_weights) | fresh
+            if self._driver.replaced:
+                own = replaced.read(replica.parameters, self._driver.replaced) | fresh
             with rule.consensus(replica), ExitStack() as undo:
                 means = replaced.means_of(own, replica, rule.comm)[0]
                 if means:
@@ -294,7 +310,7 @@ class ReplacedWeights:
         """Return the rule's state, and the script's changes if there are any; collective."""
         with self._set_aside() as fresh:
             state: dict[str, Any] = {"rule": self._rule.state_dict()}
-        starts = self._rule._replaced_weights | fresh
+        starts = self._driver.replaced | fresh
         if starts:
             state["replaced"] = [[*part, values] for part, values in starts.items()]
         # The next change is judged by these, and must be judged alike after a resume.
@@ -313,15 +329,14 @@ class ReplacedWeights:
         replica = self._replica
         saved = chain.from_iterable(state.get("replaced", ()) for state in states)
         starts = {Part(*place): values for *place, values in saved}
-        rule._replaced_weights.clear()
+        self._driver.forget_replaced()
         if not same_workers:
-            rule._replaced_weights.update(replaced.current(replica, starts, lasting=False))
-            rule._agree_on_replaced(replica)
+            self._driver.agree(replica, replaced.current(replica, starts, lasting=False))
         elif starts:
             like = replica.parameters
             # The stored values get the device and the dtype of the weights.
             converted = {part: values.to(part.of(like)) for part, values in starts.items()}
-            rule._weights_replaced(replica, converted)
+            self._driver.note_replaced(replica, converted)
         self._forget()
         own = states[0] if states else {}
         samples = []

@@ -37,6 +37,7 @@ from arignote.replica.constants import set_aside
 from arignote.replica.gradients.weighted import WeightedSum
 from arignote.replica.module_replica import ModuleReplica
 from arignote.rules.base import Rule, StepInput
+from arignote.rules.driver import Driver
 from arignote.session import alone, checks, events, optimizer_steps
 from arignote.session.attachment import Attachment, keep_alive_by_module, undo_keep_alive
 from arignote.session.averaging import Averaging
@@ -83,6 +84,7 @@ class Session:
         checks.refuse_delay(rule)
         self.module = module
         self.rule = rule
+        self.driver = Driver(rule)
         self.name = name
         self.comm = rule.comm
         self.recorder = rule.recorder
@@ -94,7 +96,7 @@ class Session:
             allocate=rule.exchange.route.allocate,
             gradients=rule.exchanges_gradients,
             weights=rule.exchanges_weights,
-            in_place=rule._edits_in_place,
+            in_place=self.driver.edits_in_place,
             follows_optimizers=choices.names_optimizers,
         )
         self.replica._kept_at_start = kept
@@ -240,7 +242,7 @@ class Session:
             step.is_dropped = rule.weights_are_local or not step.runs_rule
         if step.runs_rule:
             self.entry_point.before_rule(step)
-            if rule._looks_before_update:
+            if self.driver.looks_before_update:
                 step.weights_first = self.replica.trained
         if self.weights is not None:
             self.weights.before_update(step.optimizer, runs_rule=step.runs_rule)
@@ -296,7 +298,7 @@ class Session:
         replica = self.replica
         replica.collect_parameters()
         replica.run_update = update
-        if self.weights is not None and self.rule._looks_before_update:
+        if self.weights is not None and self.driver.looks_before_update:
             replica.run_update = self.weights.from_current_weights(update)
         if self.events is not None:
             self.events.begin()

@@ -21,6 +21,7 @@ from arignote.base.log import logger
 from arignote.comm.base import Communicator
 from arignote.config.shares import Shares, shares_option
 from arignote.rules.base import Rule
+from arignote.rules.driver import Driver
 from arignote.session import changed_batches
 
 Stack = tuple[tuple[str, int], ...]
@@ -245,4 +246,4 @@ class Weighting:
 
     def tell_rule(self, counts: tuple[float, ...]) -> None:
         """Let the workers weigh in this ratio from the rule's next step on."""
-        self._rule._batch_sizes[:] = counts
+        Driver(self._rule).weigh_by(counts)

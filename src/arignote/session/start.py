@@ -37,14 +37,16 @@ def start_session(
     timeout_seconds: float,
     seed: int = 0,
     kept: Set[int] | None = None,
+    peers: Communicator | None = None,
 ) -> Session:
-    """Begin to train `module` with all workers of the run; collective.
+    """Begin to train `module` with its peers; all workers of the run must call this.
 
     An earlier session for the same parameters ends, and leaves its consensus in the module.
 
     Args:
         kept: the ids of the buffers and frozen parameters that do not take worker 0's values. If
             it is given, the end of an earlier session averages no buffer either.
+        peers: the workers that have the same tensors as this one; by default all.
 
     Raises:
         UserError: the rule does not suit the run, the module cannot be trained, or the workers
@@ -53,7 +55,7 @@ def start_session(
     here = process()
     exchange.check_rule(rule.name, rule.options.carries)
     _check_run(here, rule)
-    groups = here.groups
+    groups = here.groups if peers is None else ProcessGroups(peers, peers, 0)
     groups.workers.timeout_seconds = timeout_seconds
     trained = {id(parameter) for parameter in trained_parameters(module, optimizers)}
     checks.check_same_model(module, groups.workers, at_line(choices.advice.start))
@@ -109,7 +111,8 @@ def _check_run(here: Process, rule: RuleSpec) -> None:
 def _folder(here: Process, comm: Communicator) -> Path | None:
     """Return the folder for the events of a new session, if they are recorded; collective."""
     out = comm.allgather_object(os.environ.get(OUT_VARIABLE), "the run's folder")[0]
-    if not out:
+    # Of several groups of peers, only that of worker 0 records.
+    if not out or comm.peers[0] != here.groups.workers.peers[0]:
         return None
     # The first module has the run's folder, and each further one a folder in it.
     if here.attached:

@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 from arignote.base.log import logger
 from arignote.replica.module_replica import ModuleReplica
 from arignote.rules.base import Rule
+from arignote.rules.driver import Driver
 from arignote.session.coupled_decay import DecayCheck
 from arignote.session.masters import MasterWeights
 from arignote.session.overwrites import OverwriteCheck
@@ -32,7 +33,7 @@ class LocalWeights:
         self._replica = replica
         self._is_first_worker = rule.comm.rank == 0
         self.replaced = None
-        if rule._follows_script:
+        if Driver(rule).follows_script:
             self.replaced = ReplacedWeights(replica, rule)
         self.masters = MasterWeights(replica.trained)
         self._overwrites = None
@@ -52,6 +53,12 @@ class LocalWeights:
         self._is_step_complete = False
         if self.replaced is not None:
             self.replaced.before_backward()
+
+    def meet(self) -> None:
+        """Let the rule make its collectives, before an update; see `rules/slots.py`."""
+        assert self.replaced is not None
+        if self.replaced.meet():
+            self.masters.follow_weights()
 
     def before_update(self, optimizer: Optimizer | None, *, runs_rule: bool) -> None:
         """A step begins; it may be collective if it `runs_rule`.

@@ -13,6 +13,7 @@ from arignote.config.settings import Settings
 from arignote.engine.batch_norm import sum_with
 from arignote.engine.engine import Engine
 from arignote.exchange.exchange import open_exchange
+from arignote.rules.driver import Driver
 from arignote.trainer.task import Task
 from arignote.trainer.torch_task import TorchTask
 
@@ -56,7 +57,7 @@ def rebuild_if_outdated(settings: Settings, task: Task, engine: Engine) -> None:
         groups=old.groups,
         seed=old.seed,
     )
-    rule._batch_sizes = old._batch_sizes
+    Driver(rule).weigh_by(Driver(old).batch_sizes)
     task.rebuild(exchange.route, optimizer_state)
     if logical is not None:
         logical.follow(rule, task.replica)
@@ -64,4 +65,5 @@ def rebuild_if_outdated(settings: Settings, task: Task, engine: Engine) -> None:
     rule.start(task.replica)
     # Starting has given all workers the buffers of worker 0.
     task.replica.load_buffer_state(buffers)
-    rule.steps, engine.rule = old.steps, rule
+    Driver(rule).continue_at(old.steps)
+    engine.rule = rule

@@ -50,6 +50,7 @@ from arignote.exchange.exchange import Exchange
 from arignote.formats.settings import SECTION, version_of
 from arignote.models.base import Model
 from arignote.recorder.events import EVENTS_FILE
+from arignote.rules.driver import Driver
 from arignote.rules.parameter_server import serve
 from arignote.trainer.device import explain_nondeterminism, explain_out_of_memory
 from arignote.trainer.loop import Trainer
@@ -187,7 +188,7 @@ def build_trainer(
     pretrained = {} if resume or memory.found else _load_pretrained(settings, task, comm)
     if isinstance(task, TorchTask):
         sum_with(task.replica.module, rule)
-        rule._batch_sizes[:] = task.sampler.counts
+        Driver(rule).weigh_by(task.sampler.counts)
     parameters = sum(shape.numel() for shapes in task.replica.shapes for shape in shapes)
     event_log = EventLog(
         run_folder,

@@ -15,6 +15,7 @@ from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import Any, NamedTuple, Protocol
 
+from arignote.base.internals.autograd import is_in_backward
 from arignote.base.internals.compiler import not_compiled
 from arignote.base.internals.patches import Patch, patch_of_backward
 from arignote.base.lazy import torch
@@ -172,7 +173,9 @@ def can_replace_reducer() -> bool:
     return arms and {"reducer", "logger"} <= set(inspect.unwrap(helper).__code__.co_names)
 
 
-def patches_of_ddp(new_reducer: Callable[[Any], Reducer]) -> list[Patch]:
+def patches_of_ddp(
+    new_reducer: Callable[[Any], Reducer], after_backward: Callable[[], None]
+) -> list[Patch]:
     """Return the patches that give each DDP module the reducer `new_reducer(module)`."""
 
     def wrap_constructor(original: Any) -> Any:
@@ -209,6 +212,9 @@ def patches_of_ddp(new_reducer: Callable[[Any], Reducer]) -> list[Patch]:
         for reducer in list(awaiting_backward):
             reducer.before_backward(tensors)
         original(tensors, *arguments, **options)
+        # Reentrant checkpoints run passes within the script's.
+        if not is_in_backward():
+            after_backward()
 
     return [
         patch_of_backward(around_backward),

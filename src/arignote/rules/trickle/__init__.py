@@ -38,6 +38,9 @@ choose G and D; they have G = 127, D = 1, s = c = 1 and k = 0. That is so with f
 Later, G and D follow the link and the steps (`follower.py`), unless they are fixed. At a change,
 all messages in flight are added at once. Many senders compress the mean too (`slices.py`).
 
+In a DDP script, a worker may skip a step. There t counts the rounds of `rules/slots.py`, and the
+collectives lie in its meetings. A step without a round counts as a part of e_i.
+
 The error feedback follows Stich et al., arXiv 1809.07599, and its decay SparseLoCo (arXiv
 2508.15706). The late mean is that of Overlap-Local-SGD (Wang et al., arXiv 2002.09539).
 """
@@ -63,6 +66,7 @@ from arignote.rules import replaced
 from arignote.rules.base import RuleOptions, StepInput, StepResult
 from arignote.rules.consensus import restored
 from arignote.rules.periodic import Lockstep
+from arignote.rules.slots import Slots
 from arignote.rules.trickle.amount import Amount
 from arignote.rules.trickle.choice import Choice
 from arignote.rules.trickle.code import MOST_HEIGHT, Coefficients
@@ -152,6 +156,8 @@ class Trickle(Lockstep):
         """The replica's weights within `consensus`, and empty outside of it."""
         self._is_step_prepared = False
         self._is_finished = False
+        self._has_restarted = False
+        """Whether a meeting since the last step has let z start anew."""
         self._begin_trial()
         self._advise_two_levels()
 
@@ -219,17 +225,24 @@ class Trickle(Lockstep):
         transport = self._transport
         if transport.senders == 1:
             return self._step_without_messages(replica, step_input)
+        if self._has_restarted:
+            self._has_restarted = False
+            self._weights.forget_step()
         if self._choice.amount is None:
             return self._trial_step(replica, step_input)
         computing = self._wait_ended, self._step_clock.now()
-        is_due, stop = self._receive(replica, self._choice.amount)
+        flags = self._receive(replica)
         self._wait_ended = self._step_clock.now()
+        if flags is None:
+            return step_input.alone()
+        is_due = self._is_due
+        stop = flags.stop
         # Until messages arrive, nothing says that the workers disagree.
         measured = 1.0
         if is_due:
             measured = stretch_for(transport.samples(transport.in_flight[0]), transport.shares)
         disagreement = disagreement_for(measured, transport.shares)
-        coefficients = coefficients_for(self._choice.amount.one_in, self._stretch, disagreement)
+        coefficients = coefficients_for(self._weights.amount.one_in, self._stretch, disagreement)
         if is_due and replica.normalizes_steps:
             # The next step uses it.
             self._stretch = measured
@@ -239,7 +252,8 @@ class Trickle(Lockstep):
         chosen = None
         if is_due:
             chosen = self._choice.follow(transport.timing(transport.in_flight[0]), self.steps)
-        if chosen is None:
+        # With slots, the amount changes in the next meeting.
+        if chosen is None or self._slots is not None:
             gather = self._advance(replica, coefficients, is_due=is_due)
         else:
             stop = self._receive_all()
@@ -286,33 +300,58 @@ class Trickle(Lockstep):
         first = self._advance(replica, coefficients, is_due=True)
         transport.background.wait()
         samples = transport.samples(first)[transport.sender].clone()
-        while transport.in_flight:
-            self._advance(replica, coefficients, is_due=True)
-        self._use_amount(chosen)
+        self._change_amount(replica, chosen)
         without_step = coefficients_for(chosen.one_in, stretch=1.0, disagreement=0.0)
         gather = self._advance(replica, without_step, is_due=False)
         transport.background.wait()
         transport.samples(gather)[transport.sender] = samples
         return gather
 
-    def _receive(self, replica: Replica, sent: Amount) -> tuple[bool, bool]:
-        """Wait for the messages that are due; return whether to add them, and whether to stop."""
-        transport = self._transport
-        transport.reduce_due(sent.delay, f"step {self.steps}")
-        if len(transport.in_flight) < sent.delay:
-            return False, False
-        oldest = transport.in_flight[0]
-        transport.wait(oldest, f"step {self.steps}")
-        self.recorder.end("comm")
-        flags = transport.flags(oldest)
+    def _change_amount(self, replica: Replica, chosen: Amount) -> None:
+        """Add all messages in flight, which must have arrived, and use `chosen` from now on."""
+        self._weights.forget_step()
+        while self._transport.in_flight:
+            self._advance(replica, _TRIAL_COEFFICIENTS, is_due=True)
+        self._use_amount(chosen)
+
+    @property
+    def _is_due(self) -> bool:
+        """Whether the next round adds the oldest messages in flight."""
+        return len(self._transport.in_flight) >= self._weights.amount.delay
+
+    @property
+    def _lag(self) -> int:
+        """A round waits for what the peers have sent so many rounds earlier."""
+        delay = self._weights.amount.delay
+        return delay // 2 if self._transport.is_sliced else delay
+
+    def _receive(self, replica: Replica) -> Flags | None:
+        """Wait for the messages that are due; return their flags, or None if no round follows."""
+        slots = self._slots
+        if slots is not None:
+            needed = slots.rounds + 1 - max(self._lag, 1)
+            if self._needs_meeting or not slots.all_have_made(needed, f"step {self.steps}"):
+                return None
+        flags = self._wait_for_due()
+        if flags.has_replaced and slots is not None:
+            return None  # Now this worker asks for a meeting too.
         if flags.has_replaced:
             self._agree_on_replaced(replica)
-        # That agreement may have dropped the messages.
-        is_due = len(transport.in_flight) == sent.delay
-        return is_due, flags.stop
+        return flags
+
+    def _wait_for_due(self) -> Flags:
+        transport = self._transport
+        transport.reduce_due(self._weights.amount.delay, f"step {self.steps}")
+        if not self._is_due:
+            return Flags()
+        transport.wait(transport.in_flight[0], f"step {self.steps}")
+        self.recorder.end("comm")
+        return transport.flags(transport.in_flight[0])
 
     def _send(self, gather: AllGather, stop: bool) -> None:
         self.recorder.end("calc")
+        if self._slots is not None:
+            self._slots.fill()
         flags = Flags(stop, has_replaced=bool(self._replaced_weights))
         sent_bytes = self._transport.send(gather, flags, f"step {self.steps}")
         self.recorder.sent(sent_bytes)
@@ -338,21 +377,84 @@ class Trickle(Lockstep):
         """Time a step, without its waits. After enough of them, choose the amount instead."""
         self._weights.wait_for_devices()
         compute_seconds = self._clock() - self._step_ended
-        result = self._send_signals(step_input).wait(f"step {self.steps}")
-        self.recorder.end("sync")
-        is_due, _ = self._receive(replica, _TRIAL)
-        if self._choice.trial_steps >= TRIAL_STEPS and self._choice.can_choose:
+        result = step_input.alone()
+        if self._slots is None:
+            result = self._send_signals(step_input).wait(f"step {self.steps}")
+            self.recorder.end("sync")
+        if self._receive(replica) is None:
+            return result
+        if self._is_trial_over:
             self._use_amount(self._choice.choose(self.comm))
             self.recorder.end("sync")
             # All workers already know of a request to stop, from `result`.
             self._after_update(replica, dataclasses.replace(step_input, stop=False))
             return result
         begun = self._clock()
-        gather = self._advance(replica, _TRIAL_COEFFICIENTS, is_due=is_due)
+        gather = self._advance(replica, _TRIAL_COEFFICIENTS, is_due=self._is_due)
         self._send(gather, stop=False)
         self._step_ended = self._clock()
         self._choice.note_trial_step(compute_seconds + self._step_ended - begun)
         return result
+
+    @property
+    def _is_trial_over(self) -> bool:
+        choice = self._choice
+        return choice.amount is None and choice.trial_steps >= TRIAL_STEPS and choice.can_choose
+
+    def _use_slots(self) -> Slots | None:
+        if self._transport.senders > 1:
+            self._slots = Slots(self.comm)
+        return self._slots
+
+    @property
+    def _wants_meeting(self) -> bool:
+        # Weights that the script loads before its first step should count from that step on.
+        return self.steps == 0 or self._needs_meeting
+
+    @property
+    def _needs_meeting(self) -> bool:
+        """Whether the next round would have to wait for the same round of the peers."""
+        if self._is_trial_over or self._choice.amount not in (None, self._weights.amount):
+            return True
+        if not self._is_due:
+            return False
+        oldest = self._transport.in_flight[0]
+        return self._transport.has_replaced(oldest) or not (self._lag or oldest.has_arrived)
+
+    def _meet(self, replica: Replica) -> bool:
+        transport = self._transport
+        self.recorder.end("calc")
+        transport.wait_for_all(f"step {self.steps + 1}")
+        is_changed = False
+        if self.steps == 0:
+            is_changed = self._any_has_replaced() and self._agree_on_replaced(replica)
+        elif self._is_due and transport.has_replaced(transport.in_flight[0]):
+            transport.clear_flag(transport.in_flight[0], "has_replaced")
+            is_changed = self._agree_on_replaced(replica)
+            self._has_restarted = is_changed
+        if self._is_trial_over:
+            self._use_amount(self._choice.choose(self.comm))
+        elif self._choice.amount and self._choice.amount != self._weights.amount:
+            self._change_amount(replica, self._choice.amount)
+            is_changed = True
+        self.recorder.end("sync")
+        return is_changed
+
+    def _even_out(self, replica: Replica | None) -> None:
+        """Make the rounds that this worker lacks; without `replica`, only their transfers."""
+        if self._slots is None or self._is_finished:
+            return
+        transport = self._transport
+        self._weights.forget_step()
+        for _ in range(self._slots.rounds_behind("the end of the training")):
+            transport.background.wait()
+            self._wait_for_due()
+            gather = transport.next_gather()
+            if replica is not None:
+                self._advance(replica, _TRIAL_COEFFICIENTS, is_due=self._is_due)
+            elif self._is_due:
+                transport.in_flight.popleft()
+            self._send(gather, stop=False)
 
     def _synchronize(self) -> None:
         """Wait for the messages in flight, between two steps; collective."""
@@ -366,6 +468,7 @@ class Trickle(Lockstep):
     def consensus(self, replica: Replica) -> Iterator[None]:
         """See `Rule.consensus`: z with the messages in flight, for which nothing more is sent."""
         enclosing = self._consensus_weights
+        self._even_out(replica)
         self._synchronize()
         weights: Sequence[torch.Tensor] = ()
         if self._transport.senders > 1:
@@ -391,14 +494,21 @@ class Trickle(Lockstep):
 
     def finish(self, replica: Replica) -> None:
         """See `Rule.finish`; the messages in flight stay, for `consensus`."""
+        self._even_out(None)  # The script may have dropped its module.
         self._synchronize()
         self._is_finished = True
+        if self._slots is not None:
+            self._slots.close("the end of the training")
         super().finish(replica)
         self._transport.background.close()
         self._transport.gathers.close()
 
     def deliver(self) -> None:
-        self._transport.deliver(f"step {self.steps}")
+        what = f"step {self.steps}"
+        if self._slots is None:
+            self._transport.deliver(what)
+        else:
+            self._slots.leave(partial(self._transport.deliver, what), what)
 
     def common_state(self) -> Sequence[torch.Tensor]:
         # Within `consensus`, a script saves those weights, from which all workers then start.
@@ -469,7 +579,7 @@ class Trickle(Lockstep):
             if "decay_rates" in state:
                 transport.decay_rates(gather).copy_(state["decay_rates"][number])
             # A request to stop was meant for the run that has saved.
-            transport.messages(gather)[:, Flags._fields.index("stop")] = 0
+            transport.clear_flag(gather, "stop")
             gather.has_arrived = True
             transport.in_flight.append(gather)
 

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from itertools import chain
 from typing import Any, NamedTuple
 
 import torch
@@ -22,9 +21,8 @@ from torch import Tensor
 from torch.optim import SGD, Adam, AdamW, Optimizer
 
 from arignote.base import accelerator, internals
-from arignote.replica.base import Replica, by_dtype, real
-from arignote.replica.module_replica import ModuleReplica
-from arignote.replica.torch_replica import TorchReplica, is_normalizing
+from arignote.replica.base import Replica, real
+from arignote.replica.torch_replica import is_normalizing
 from arignote.rules.trickle import weight_decay
 
 _Group = Mapping[str, Any]
@@ -70,18 +68,11 @@ class Origins:
         self.decay_rates = [0.0 for shapes in replica.shapes for _ in shapes]
         """The fraction that weight decay takes from each tensor in the current step."""
         self._copies: dict[int, Tensor] = {}
-        trained = getattr(replica, "trained", ())
-        positions = {id(tensor): number for number, tensor in enumerate(trained)}
-        self._positions = [positions[id(one)] for one in chain(*by_dtype(trained))]
-        """Where each tensor is in `replica.trained`. The rule must not keep the module alive."""
-
-    def _parameters(self, replica: Any) -> list[Tensor]:
-        return [replica.trained[position] for position in self._positions]
 
     def before_step(self, replica: Replica, tensors: Sequence[Tensor]) -> None:
         """Note the rates of weight decay, and copy the `tensors` that no state will explain."""
-        optimizers = _optimizers_of(replica)
-        parameters = self._parameters(replica)
+        optimizers = replica._updating_optimizers()
+        parameters = replica._optimized_tensors()
         if parameters:
             self.decay_rates = weight_decay.decay_rates(optimizers, parameters)
         copied: Sequence[int] = range(len(tensors))
@@ -109,14 +100,14 @@ class Origins:
         return origins
 
     def _from_state(self, replica: Replica, tensors: Sequence[Tensor]) -> list[Origin]:
-        optimizer = _optimizers_of(replica)[0]
+        optimizer = replica._updating_optimizers()[0]
         groups: dict[int, _Group] = {}
         for group in optimizer.param_groups:
             # The rate may be a tensor on a GPU, so it is read only once.
             plain = {**group, "lr": float(group["lr"])}
             groups |= dict.fromkeys(map(id, group["params"]), plain)
         origins = []
-        rows = zip(self._parameters(replica), tensors, self.decay_rates, strict=True)
+        rows = zip(replica._optimized_tensors(), tensors, self.decay_rates, strict=True)
         for parameter, weights, decay_rate in rows:
             settings = groups.get(id(parameter))
             state = optimizer.state.get(parameter, {})
@@ -131,19 +122,11 @@ class Origins:
 
 def unknown_beside_adam(replica: Replica) -> str:
     """Return the name of an unknown optimizer for whose sake Adam's steps get no stretch."""
-    optimizers = _optimizers_of(replica)
+    optimizers = replica._updating_optimizers()
     if not any(map(is_normalizing, optimizers)):
         return ""
     unknown = (one for one in optimizers if not (is_normalizing(one) or isinstance(one, SGD)))
     return next((type(one).__name__ for one in unknown), "")
-
-
-def _optimizers_of(replica: Replica) -> list[Optimizer]:
-    if isinstance(replica, ModuleReplica):
-        return replica.updating_optimizers()
-    if isinstance(replica, TorchReplica):
-        return [replica.optimizer]
-    return []
 
 
 def _is_known(optimizer: Optimizer) -> bool:

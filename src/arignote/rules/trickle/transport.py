@@ -179,6 +179,16 @@ class Transport:
         of_senders = self.messages(gather)[:, : len(Flags._fields)]
         return Flags(*of_senders.bool().any(0).tolist())
 
+    def has_replaced(self, gather: AllGather) -> bool:
+        """Return that flag of any sender; before the all-gather has arrived, only of this one."""
+        flags = self.buffer.numpy()[:, TIMING_BYTES + Flags._fields.index("has_replaced")]
+        of_senders = flags[gather.first_slot : gather.first_slot + self.senders]
+        return bool(of_senders.any() if gather.has_arrived else of_senders[self.sender])
+
+    def clear_flag(self, gather: AllGather, name: str) -> None:
+        """Clear a flag of all senders in an all-gather that has arrived."""
+        self.messages(gather)[:, Flags._fields.index(name)] = 0
+
     def _timings(self, gather: AllGather) -> torch.Tensor:
         return self.slots(gather)[:, :TIMING_BYTES].view(torch.float32)
 

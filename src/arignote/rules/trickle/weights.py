@@ -104,7 +104,11 @@ class Weights:
             if self._transport.slices is not None:
                 offset = sum(map(len, self.common[: part.vector]))
                 self._transport.slices.part(offset + part.start, offset + part.stop).zero_()
-        # The weights may have changed since the optimizer's step, which thus counts as an edit.
+        # The weights may have changed since the optimizer's step.
+        self.forget_step()
+
+    def forget_step(self) -> None:
+        """Let the optimizer's last step count as a change by the script."""
         self._has_step = False
 
     def allocate_messages(
@@ -112,6 +116,7 @@ class Weights:
     ) -> None:
         """Use another amount from now on, and forget the messages, which must have arrived."""
         self._transport.background.wait()
+        self.amount = sent
         self._mirrors: dict[torch.device, Mirror] = {}
         self._code = self._code_for(sent.one_in)
         self._transport.is_sliced = is_sliced

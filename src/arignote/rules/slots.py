@@ -1,0 +1,182 @@
+"""Let a rule go on although some workers of a DDP script skip steps.
+
+A synchronizing backward pass opens a *slot*. The following step fills it with a *round*, in which
+the rule sends its message. Otherwise the next pass leaves it empty. Each worker tells the others
+when it opens a slot, and when it fills one. Empty slots have no message, so the n-th rounds of all
+workers belong together.
+
+No skipped step can cause a deadlock, whatever the script calls:
+
+1. All workers make the same passes, and DDP waits for all of them in each. So it is safe to wait
+   for anything that a peer sends before or in this worker's pass.
+2. A round needs an earlier round of each peer. It waits until the peer has made that one, *or* has
+   opened the present slot without it. By 1, one of the two happens.
+3. In the second case, this worker leaves its slot empty too, and sends that step with later ones.
+   So nobody gets further ahead than the rule's delay, which bounds the memory.
+4. A collective of the rule cannot lie in a step, which a peer may skip. It is a *meeting* at the
+   end of a pass, and happens if all ask for it there after the same round. Only those that ask
+   wait for the answers. Until the meeting, they leave their slots empty, so the others catch up.
+
+That alone would pause the exchange while a worker skips. So a worker with more empty slots than
+before its last step asks the others for their rounds, and makes those that it lacks without a step.
+It does so in the pass, which is safe by 1. The argument holds whether it asks or not.
+
+Nothing that a peer has sent after its opening of the present slot is read, so no result depends on
+timing. If all workers make the same steps, each step is a round.
+
+A step without a new pass opens a slot of its own, for which 1 does not hold. So a worker also tells
+the others when it opens no more of those: before a collective of all, and at its end.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import NamedTuple
+
+from arignote.base.errors import UserError
+from arignote.comm.base import Communicator
+from arignote.comm.notes import Notes, Topic
+
+_ALL_CLOSINGS = 1 << 40
+
+
+class _State(NamedTuple):
+    """What a worker tells. Each of the first three counts from the last change of those before."""
+
+    passes: int = 0
+    closings: float = 0
+    """It is infinite once the worker needs nothing more."""
+    extra_steps: int = 0
+    rounds: int = 0
+    wants_meeting: bool = False
+
+    @property
+    def slot(self) -> tuple[int, float, int]:
+        return self.passes, self.closings, self.extra_steps
+
+    @property
+    def has_ended(self) -> bool:
+        return self.closings == math.inf
+
+
+class Slots:
+    """The slots of one module, on this worker and on its peers."""
+
+    def __init__(self, comm: Communicator) -> None:
+        self.comm = comm
+        self.is_open = False
+        """Whether the present slot has had no step yet."""
+        self._notes = Notes(comm, Topic.SLOTS)
+        self._own = _State()
+        self._peers = dict.fromkeys(comm.others, self._own)
+        self._slot = self._own.slot
+        self._passes_at_last_round = 0
+        self._empty = 0
+        """The slots without a step since the last step."""
+        self._usual_empty = 0
+
+    @property
+    def rounds(self) -> int:
+        """The slots that this worker has filled."""
+        return self._own.rounds
+
+    def rounds_to_catch_up(self, what: str) -> int:
+        """At the end of a pass, return the rounds to make without a step before `open`."""
+        self._empty += self.is_open
+        # An accumulation must not ask in each pass, since the answer waits behind our messages.
+        if self._empty <= self._usual_empty:
+            return 0
+        self._tell(_State(self._own.passes, _ALL_CLOSINGS, rounds=self.rounds))
+        self._slot = self._own.slot
+        self._wait_for_all(self._has_opened, what)
+        missing = max(0, *(peer.rounds - self.rounds for peer in self._peers.values()))
+        if missing:
+            self._empty = 0
+        return missing
+
+    def open(self, what: str, *, is_pass: bool, wants_meeting: bool) -> bool:
+        """Open the next slot, and return whether all workers meet now."""
+        state = self._own._replace(extra_steps=self._own.extra_steps + 1)
+        if is_pass:
+            state = _State(state.passes + 1, rounds=self.rounds)
+        self._tell(state._replace(wants_meeting=wants_meeting))
+        self._slot = state.slot
+        self.is_open = True
+        if wants_meeting:
+            self._wait_for_all(self._has_opened, what)
+        return wants_meeting and all(peer == self._own for peer in self._peers.values())
+
+    def after_step(self) -> None:
+        """The script has made the step of the present slot."""
+        self.is_open = False
+        self._usual_empty = self._empty
+        self._empty = 0
+
+    def all_have_made(self, rounds: int, what: str) -> bool:
+        """Return whether all peers have made so many rounds before the present slot."""
+        self._wait_for_all(lambda peer: peer.rounds >= rounds or self._has_opened(peer), what)
+        return all(peer.rounds >= rounds for peer in self._peers.values())
+
+    def fill(self) -> None:
+        """This worker makes a round."""
+        self._passes_at_last_round = self._own.passes
+        self._tell(self._own._replace(rounds=self.rounds + 1, wants_meeting=False))
+
+    def before_collective(self) -> None:
+        """The script is about to wait for all workers, or to end."""
+        self._tell(_State(self._own.passes, self._own.closings + 1, rounds=self.rounds))
+        # In a long validation, nothing else would take these notes out of memory.
+        self._notes.poll()
+        for rank in self._peers:
+            while self._peers[rank].slot < self._own.slot and (note := self._notes.take(rank)):
+                self._peers[rank] = _State(*note.value)
+
+    def rounds_behind(self, what: str) -> int:
+        """Return how many rounds this worker is behind the one with the most; collective.
+
+        Raises:
+            UserError: a worker has left its loop before another one's last round.
+        """
+        own = [self.rounds, self._own.passes, self._passes_at_last_round]
+        rounds, passes, needed = zip(*self.comm.allgather_object(own, what), strict=True)
+        if min(passes) < max(needed):
+            raise UserError(
+                f"{self.comm.peers[passes.index(min(passes))]} has left its loop after "
+                f"{min(passes):,} of {max(needed):,} backward passes: give every worker the same "
+                "number of batches"
+            )
+        return int(max(rounds)) - self.rounds
+
+    def leave(self, deliver: Callable[[], None], what: str) -> None:
+        """Wait until no peer needs this worker; `deliver` completes the messages of its rounds."""
+
+        def is_settled(peer: _State) -> bool:
+            # A peer that has left its loop never is, and whoever observes the wait names it.
+            has_come = peer.passes >= self._passes_at_last_round
+            return has_come and (peer.rounds >= self.rounds or peer.has_ended)
+
+        self._wait_for_all(is_settled, what)
+        is_ahead = any(peer.rounds < self.rounds for peer in self._peers.values())
+        if not is_ahead:
+            deliver()
+        self._tell(_State(self._own.passes, math.inf, rounds=self.rounds))
+        if is_ahead:
+            # Our last rounds will never be complete, but a third worker may need the earlier ones.
+            self._wait_for_all(lambda peer: peer.has_ended, what)
+
+    def close(self, what: str) -> None:
+        """Complete the notes; collective."""
+        self._notes.close(what)
+
+    def _tell(self, state: _State) -> None:
+        self._own = state
+        self._notes.send(self._peers, state)
+
+    def _has_opened(self, peer: _State) -> bool:
+        return peer.slot >= self._slot
+
+    def _wait_for_all(self, is_enough: Callable[[_State], bool], what: str) -> None:
+        for rank in self._peers:
+            while not is_enough(self._peers[rank]):
+                self._peers[rank] = _State(*self._notes.next(rank, what).value)

@@ -1,0 +1,161 @@
+"""DDP loops under trickle in which single workers skip steps: `drawn_skips.py SEED EXAMPLES`.
+
+After each step, the workers wait for each other in a way that we cannot see. Each kind of wait
+meets each kind of skip. No loop may hang, and the common weights must be equal after each round.
+"""
+
+import gc
+import itertools
+import os
+import random
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+from arignote.replica.base import checksum_of
+from arignote.rules.trickle import Trickle
+from arignote.rules.trickle.amount import Amount
+from arignote.rules.trickle.choice import Choice
+
+STEPS = 30
+LOAD_STEP = 7
+FIRST_CHANGE = 8
+"""The amount changes when so many messages have been read, and after twice as many."""
+RULES = (
+    "trickle",
+    "trickle:one_in=3,delay=1",
+    "trickle:one_in=3,delay=2",
+    "trickle:one_in=5,delay=6",
+    "trickle:one_in=3,delay=1,slices=on",
+    "trickle:one_in=3,delay=3,slices=on",
+    "trickle:slices=on",
+)
+SKIPS = {
+    "first steps": range(5),
+    "load": range(LOAD_STEP, LOAD_STEP + 4),
+    "change": range(FIRST_CHANGE + 3, FIRST_CHANGE + 7),
+    "last steps": range(STEPS - 3, STEPS),
+    "long run": range(6, 20),
+}
+
+dist.init_process_group("gloo", timeout=timedelta(seconds=60))
+rank, size = dist.get_rank(), dist.get_world_size()
+rounds = []
+
+
+def noting_send(rule, *arguments, send=Trickle._send, **options):
+    rounds.append((checksum_of(rule.common_state()), rule._transport.buffer.shape))
+    send(rule, *arguments, **options)
+
+
+def scripted_follow(choice, timing, step):
+    choice.read = getattr(choice, "read", 0) + 1
+    chosen = {FIRST_CHANGE: Amount(2, 2), 2 * FIRST_CHANGE: Amount(7, 1)}.get(choice.read)
+    return choice._use(chosen, "by the test") if chosen and choice.follows_link else None
+
+
+def by_recv():
+    for other in range(size):
+        request = dist.isend(torch.ones(1), (rank + other) % size) if other else None
+        if request:
+            dist.recv(torch.ones(1), (rank - other) % size)
+            request.wait()
+
+
+def in_thread():
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(dist.barrier).result()
+
+
+@torch.compile(backend="eager", fullgraph=True)
+def summed(tensor):
+    dist.all_reduce(tensor)
+    return tensor + 1
+
+
+def compiled():
+    assert summed(torch.ones(1)).item() == size + 1
+
+
+def not_at_all():
+    pass
+
+
+def of_all(value):
+    values = [None] * size
+    dist.all_gather_object(values, value)
+    return values
+
+
+def train(rule, wait, skipped, *, passes=1, steps_per_pass=1, loaders=()):
+    os.environ["ARIGNOTE_RULE"] = rule
+    torch.manual_seed(0)
+    module = nn.Sequential(nn.Linear(40, 30), nn.BatchNorm1d(30), nn.Linear(30, 2))
+    model = DistributedDataParallel(module)
+    optimizer = torch.optim.AdamW(model.parameters(), 1e-3)
+    rounds.clear()
+    torch.manual_seed(1 + rank)
+    for step in range(STEPS):
+        if step == LOAD_STEP and rank in loaders:
+            module[2].weight.data.copy_(5 + torch.arange(60).view(2, 30))
+        optimizer.zero_grad()
+        for _ in range(passes):
+            (model(torch.randn(6, 40)) - 1).square().mean().backward()
+        for _ in range(steps_per_pass * ((rank, step) not in skipped)):
+            optimizer.step()
+        wait()
+    return module
+
+
+def check(chance, rule, wait, kind):
+    steps = SKIPS[kind]
+    skipped = {(chance.randrange(size), step) for step in chance.sample(steps, 3)}
+    if kind == "long run":
+        skipped = set(itertools.product([chance.randrange(size)], steps))
+    habits = {"passes": chance.choice([1, 1, 3])}
+    if wait in (dist.barrier, not_at_all):
+        habits["steps_per_pass"] = chance.choice([1, 2])
+    if kind == "load":
+        habits["loaders"] = chance.choice([range(size), [0]])
+    print(rule, wait.__name__, sorted(skipped), habits, file=sys.stderr)
+    module = train(rule, wait, skipped, **habits)
+    by_worker = of_all(rounds)
+    fewest = min(map(len, by_worker))
+    # If only some have loaded, the others learn that in a step, which then has no round either.
+    assert fewest >= STEPS - len(skipped) - (kind == "load")
+    assert all(theirs[:fewest] == rounds[:fewest] for theirs in by_worker)
+    checksums, shapes = zip(*rounds, strict=True)
+    assert len(set(checksums)) > 4
+    if "one_in" not in rule and kind == "change":
+        assert len(set(shapes)) == 4, "the trial, the first choice, and two changes"
+    if kind == "load":
+        assert module[2].weight.min() > 4
+    if chance.random() < 0.5:
+        DistributedDataParallel(module)
+        first, *others = of_all(rounds)
+        assert all(theirs == first for theirs in others), "a new wrapper evens out the rounds"
+
+
+def main(seed, examples):
+    Trickle._send = noting_send
+    Choice.follow = scripted_follow
+    compiled()
+    gc.freeze()  # Each new wrapper collects the garbage, which is slow with all of torch in it.
+    chance = random.Random(seed)
+    unseen = (by_recv, in_thread, compiled)
+    waits = itertools.cycle(unseen)
+    for kind, rule in itertools.product(SKIPS, RULES):
+        check(chance, rule, next(waits), kind)
+    for _ in range(examples):
+        wait = chance.choice([*unseen, dist.barrier, dist.barrier, not_at_all])
+        check(chance, chance.choice(RULES), wait, chance.choice(list(SKIPS)))
+    # The script ends while one worker lacks two rounds.
+    return train(RULES[5], not_at_all, {(1, STEPS - 2), (1, STEPS - 1)})
+
+
+last = main(*map(int, sys.argv[1:]))
