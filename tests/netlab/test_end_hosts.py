@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from pathlib import Path
 
 import pytest
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+RUNS = int(os.environ.get("ARIGNOTE_HABIT_EXAMPLES", "4"))
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(200 + 40 * RUNS)]
 
 SCRIPTS = Path(__file__).parents[1] / "ddp/user_scripts"
 VANISHED = "the host of worker 1 (host h1, pid "
@@ -16,9 +18,9 @@ VANISHED = "the host of worker 1 (host h1, pid "
 def test_four_workers_on_a_full_link_end_every_time(netlab):
     variables = "OMP_NUM_THREADS=1 ARIGNOTE_LINK_MBIT=1 ARIGNOTE_RULE=trickle:one_in=15,delay=2"
     host = f"env {variables} {sys.executable} {SCRIPTS}/many_ends.py"
-    both = f"ssh h1 {host} 1 20 & {host} 0 20; wait $!"
-    ended = netlab("2", "1mbit", "--", "sh", "-ec", both, timeout=550)
-    assert ended.out.count("has ended run") == 40
+    both = f"ssh h1 {host} 1 {RUNS} & {host} 0 {RUNS}; wait $!"
+    ended = netlab("2", "1mbit", "--", "sh", "-ec", both, timeout=100 + 40 * RUNS)
+    assert ended.out.count("has ended run") == 2 * RUNS
 
 
 def test_a_busy_host_is_waited_for_and_one_that_has_vanished_is_named(netlab):

@@ -16,7 +16,7 @@ class WeightedSteps:
 
     def __init__(self, session: Session, division: Division) -> None:
         self._module = session.module
-        self._weighting = Weighting(division, session.rule)
+        self.weighting = Weighting(division, session.rule)
         loaders = loaders_for(division)
         self._loaders = loaders
         self._found: Batch | UserError | None = None
@@ -57,11 +57,11 @@ class WeightedSteps:
         batch = self._found or self._loaders.batch_for(())
         if isinstance(batch, UserError):
             raise batch
-        self._weighting.note_training(batch.epoch, batch.shapes)
+        self.weighting.note_training(batch.epoch, batch.shapes)
         self._loaders.note_training(self._module, batch)
         if not self._samples:
             # If this worker skips the step, its rule runs without `take_samples`.
-            self._weighting.tell_rule(batch.epoch.full)
+            self.weighting.tell_rule(batch.epoch.full)
         self._full = batch.epoch.full
         self.knows_samples = not batch.epoch.own_sampler
         self._samples += batch.info.samples
@@ -69,7 +69,7 @@ class WeightedSteps:
 
     def take_samples(self) -> tuple[float, float]:
         """Return the samples of the step in which the rule runs now: this worker's, and all."""
-        self._weighting.tell_rule(self._full)
+        self.weighting.tell_rule(self._full)
         samples = self._samples, self._all_samples
         self._samples = 0.0
         self._all_samples = 0.0

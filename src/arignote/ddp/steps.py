@@ -228,13 +228,18 @@ class Steps(EntryPoint):
             self.session.begin_pass()
 
     def on_pass(self) -> None:
-        session = self.session
         self._has_begun_pass = True
-        session.loops.is_in_step = True
+        self.session.loops.is_in_step = True
+        if self._is_expecting:
+            self._on_synchronizing_pass()
+        elif self._progress and self._weighted and not self._weighted.weighting.has_begun:
+            # With shares the first pass waits for all, so one that has ended must count as behind.
+            self._progress.on_pass(-1)
         if self._weighted is not None:
             self._weighted.on_pass()
-        if not self._is_expecting:
-            return
+
+    def _on_synchronizing_pass(self) -> None:
+        session = self.session
         self._is_expecting = False
         self._passes_since_step += 1
         if session.optimizers or not session.rule.exchanges_weights:
