@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import importlib
+import subprocess
+import sys
 from typing import Any
 
 import numpy as np
@@ -13,6 +16,8 @@ from arignote.rules import adpsgd, asgd, easgd, gossip
 from arignote.rules.adpsgd import ADPSGD
 from arignote.rules.easgd import Elastic
 from arignote.rules.gosgd import GOSGD
+from arignote.rules.trickle import code
+from arignote.rules.trickle.passes import with_numba
 
 
 @jit
@@ -45,3 +50,47 @@ def test_loaded_loops_are_not_compiled_again() -> None:
 def test_no_loop_is_left_to_the_first_step(module: Any, loops: Any) -> None:
     own = [o for o in vars(module).values() if isinstance(o, Loop)]
     assert set(loops) == {loop for loop in own if loop.__module__ == module.__name__}
+
+
+FILES = {
+    "far": "import numpy\nNEAR = 1\nDEEP = 10\nBY_DOT = 100\nTABLE = numpy.array([1000])",
+    "middle": "from far import DEEP\n@jit\ndef inner(): return DEEP + 10000",
+    "kernel": "import far\nfrom far import NEAR, TABLE\nfrom middle import inner\n"
+    "@jit\ndef outer(): return NEAR + inner() + far.BY_DOT + TABLE[0]",
+}
+
+
+def test_the_cache_serves_no_old_loop_after_a_change_in_another_file(tmp_path, monkeypatch):
+    for name, text in FILES.items():
+        (tmp_path / f"{name}.py").write_text(f"from arignote.base.jit import jit\n{text}\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)
+
+    def result_and_hits():
+        try:
+            outer = importlib.import_module("kernel").outer
+            return outer(), len(outer._compiled.stats.cache_hits)
+        finally:
+            for name in FILES:
+                del sys.modules[name]
+
+    assert result_and_hits() == (11111, 0)
+    for name, old, new, wanted in [
+        ("far", "NEAR = 1", "NEAR = 2", 11112),
+        ("far", "DEEP = 1", "DEEP = 2", 11122),
+        ("far", "BY_DOT = 1", "BY_DOT = 2", 11222),
+        ("far", "[1", "[2", 12222),
+        ("middle", "+ 1", "+ 2", 22222),
+    ]:
+        path = tmp_path / f"{name}.py"
+        path.write_text(path.read_text().replace(old, new))
+        assert result_and_hits() == (wanted, 0)
+    assert result_and_hits() == (22222, 1)
+
+
+def test_the_pass_of_trickle_is_cached_for_all_processes_until_its_code_changes(monkeypatch):
+    before = with_numba._one_pass._fingerprint
+    program = f"from {with_numba.__name__} import _one_pass; print(_one_pass._fingerprint)"
+    assert subprocess.check_output([sys.executable, "-c", program], text=True).strip() == before
+    monkeypatch.setattr(code._encode_block._function, "__code__", (lambda: 0).__code__)
+    assert with_numba._one_pass._fingerprint != before

@@ -8,8 +8,11 @@ compiles them.
 from __future__ import annotations
 
 import functools
+import hashlib
 import inspect
-from collections.abc import Callable, Iterable
+import re
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
 import numpy as np
@@ -37,15 +40,67 @@ class Loop:
     def _compiled(self) -> Any:
         import numba
 
+        # Numba only checks its cache against the function's own file, although it compiles in the
+        # loops and constants of other files. It names the cache's files after the function.
+        self._function.__qualname__ = f"{self._function.__name__}_{self._fingerprint}"
         try:
             return numba.njit(cache=True, **self._options)(self._function)
         except RuntimeError:
             return numba.njit(**self._options)(self._function)
 
     @property
+    def _fingerprint(self) -> str:
+        text = "\n".join(_describe(self, (), set()))
+        return hashlib.sha256(text.encode()).hexdigest()[:16]
+
+    @property
     def _numba_type_(self) -> Any:
         """Numba reads this type, which lets other compiled functions call this one."""
         return self._compiled._numba_type_
+
+
+def _describe(value: Any, names: Sequence[str], seen: set[object]) -> Iterator[str]:
+    """Yield all that Numba compiles in for `value`, in words that are equal in every process.
+
+    Args:
+        names: the names in the function that refers to `value`, which may be attributes of it.
+        seen: the functions and modules that are described already.
+    """
+    parts: list[Any]
+    if isinstance(value, Loop):
+        parts = [*value._options.items(), value._function]
+    elif isinstance(value, FunctionType | ModuleType) and (value, *names) in seen:
+        parts = []
+    elif isinstance(value, FunctionType):
+        seen.add((value, *names))
+        names = _names(value.__code__)
+        parts = [value.__code__, value.__defaults__, *map(value.__globals__.get, names)]
+    elif isinstance(value, ModuleType):
+        seen.add((value, *names))
+        # Numba has its own versions of their functions.
+        is_library = value.__name__.partition(".")[0] in ("numpy", "numba")
+        parts = [] if is_library else [vars(value).get(name) for name in names]
+    elif isinstance(value, CodeType):
+        parts = [value.co_code, value.co_names, value.co_varnames, value.co_consts]
+    elif isinstance(value, np.ndarray | np.generic):
+        parts = [str(value.dtype), value.shape, value.tobytes()]
+    elif isinstance(value, set | frozenset):
+        parts = sorted(value, key=repr)
+    elif isinstance(value, tuple):
+        parts = list(value)
+    elif hasattr(value, "__wrapped__"):  # such as an intrinsic of Numba
+        parts = [value.__wrapped__]
+    else:
+        yield re.sub(r" at 0x\w+", "", repr(value))
+        return
+    for part in parts:
+        yield from _describe(part, names, seen)
+
+
+def _names(code: CodeType) -> list[str]:
+    """Return the names of the globals and attributes in `code` and its inner functions."""
+    inner = [one for one in code.co_consts if isinstance(one, CodeType)]
+    return [*code.co_names, *(name for one in inner for name in _names(one))]
 
 
 def jit(function: Callable[..., Any]) -> Any:
