@@ -46,6 +46,9 @@ JOBS = {
     "lightning-twice": "lit.py --twice",
     "compiled-step": "equal_data.py compiled",
     **{
+        f"{name}-disjoint": f"disjoint.py {name}" for name in ("lightning", "accelerate", "trainer")
+    },
+    **{
         f"{framework}-{precision}": f"equal_data.py {framework} {precision}"
         for framework in ("lightning", "accelerate", "trainer")
         for precision in ("bf16", "fp16")
@@ -179,6 +182,8 @@ def run(rule, job, is_reference):
     dist.barrier()
     dist.destroy_process_group()
     gc.collect()
+    # Each later collection would walk through the frameworks' modules again.
+    gc.freeze()
 
 
 def main():
