@@ -16,7 +16,7 @@ UV  := -m uv pip install --quiet --no-cache
 COMPILE := tests/helpers/compile_imports.py
 PINNED := --constraint constraints.txt
 
-.PHONY: setup train lint types style imports collect test test-all test-lowest test-newest docs clean
+.PHONY: setup train lint types style imports collect pytest test test-all test-lowest test-newest docs clean
 
 setup: $(READY)
 
@@ -37,8 +37,10 @@ train: setup
 	$(BIN)/arignote plot
 
 # mypy takes longest, so the other checks run beside it.
+BESIDE := --no-print-directory --jobs 2
+
 lint: setup
-	@$(MAKE) --no-print-directory --jobs 2 types style imports collect
+	@$(MAKE) $(BESIDE) types style imports collect
 
 types: setup
 	$(BIN)/mypy
@@ -50,19 +52,26 @@ style: setup
 imports: setup
 	$(BIN)/lint-imports
 
+# Containers often set this variable, and each process would then compile what it imports.
+PYTEST := PYTHONDONTWRITEBYTECODE= $(BIN)/python -m pytest
+
 # Import every test file, and keep what is compiled for it, for all processes of the tests.
 collect: setup
-	@$(BIN)/python $(COMPILE) tests
-	@PYTHONDONTWRITEBYTECODE= $(BIN)/python -m pytest --collect-only -qq > $(VENV)/collected \
-	  || { cat $(VENV)/collected; exit 1; }
+	@$(PYTEST) --collect-only -qq > $(VENV)/collected || { cat $(VENV)/collected; exit 1; }
 
-# Two tests at a time; those that start workers run one by one (tests/conftest.py).
-test: lint
-	$(BIN)/python -m pytest -n 2 -m "not slow"
+# Tests often wait for their workers, so three at a time keep two cores busy.
+JOBS  ?= 3
+MARKS := not slow
+
+pytest: style imports collect
+	$(PYTEST) -n $(JOBS) -m "$(MARKS)"
+
+test: setup
+	@$(MAKE) $(BESIDE) types pytest
 
 # Everything, before a release: also the tests that take long.
-test-all: lint $(ALL)
-	$(BIN)/python -m pytest -n 2
+test-all: $(ALL)
+	@$(MAKE) $(BESIDE) types pytest MARKS=
 
 $(ALL): $(DOCS)
 	@$(BIN)/python $(UV) $(PINNED) --editable '.[dev-all]'

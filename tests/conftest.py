@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import json
 import math
 import os
@@ -10,7 +11,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence, Set
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -22,6 +23,7 @@ import psutil
 import pytest
 import torch
 from thread_communicator import run_threads, thread_comms
+from warm_start import pool, stub
 from xdist.scheduler import LoadScopeScheduling
 
 from arignote.comm.location import locate
@@ -41,16 +43,9 @@ from arignote.trainer.worker import build_trainer
 
 MPICH = Path(sys.prefix) / "mpich" / "bin" / "mpiexec"
 TESTS = Path(__file__).parent
-START_WORKERS = (
-    *("tests/runs/", "tests/netlab/", "tests/cluster/", "tests/gpu/", "tests/habits/"),
-    *("tests/ddp/", "tests/compat/horovod/", "tests/compat/torch_backend/"),
-    *("tests/tools/bench/test_cli.py", "tests/tools/doctor/test_doctor.py"),
-    "tests/common/test_every_communicator.py",
-    "tests/repository/test_lean.py",
-    "tests/surface/test_json.py",
-)
-"""Where tests start workers as processes: those use all cores, have deadlines, and look for what
-is left on the machine, so they run one by one. (Of marks, xdist's master knows nothing.)"""
+ONE_BY_ONE = (("tests/netlab/", "tests/cluster/"), ("tests/gpu/",))
+"""Groups of folders whose tests all run in one process of xdist. Emulated links need a quiet
+machine to keep their rates, and the tests of GPUs share their jobs."""
 
 
 # More threads may give a matrix product other bits. So workers in this process have one each, and
@@ -72,30 +67,67 @@ HF_CACHE = TemporaryDirectory(prefix="arignote-hf-")
 os.environ |= {"HF_HUB_OFFLINE": "1", "HF_HOME": HF_CACHE.name}
 
 
-WAIT = "tests/comm/test_lost_worker.py"
-"""These mostly wait for a deadline, so they may run beside other workers."""
-
-
-class OneByOne(LoadScopeScheduling):
-    """Tests as their turn comes, but those that start workers all in one process."""
+class ByFile(LoadScopeScheduling):
+    """Gives each process whole files, so that their fixtures are made once."""
 
     def _split_scope(self, nodeid: str) -> str:
-        if nodeid.startswith(WAIT):
-            return "waiting"
-        return "workers" if nodeid.startswith(START_WORKERS) else nodeid
+        groups = (group[0] for group in ONE_BY_ONE if nodeid.startswith(group))
+        return next(groups, nodeid.partition("::")[0])
 
 
-def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> OneByOne:
-    """What shares the tests out under `pytest -n 2`."""
-    return OneByOne(config, log)
+def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> ByFile:
+    """What shares the tests out under `pytest -n`."""
+    # xdist would leave the files with few tests for the end, and those take longest.
+    config.option.loadscopereorder = False
+    return ByFile(config, log)
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--cold", action="store_true", help="fork no process from a warm one")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Start the pool of warm processes, which the processes of xdist share."""
+    if config.getoption("cold") or not hasattr(os, "pidfd_open"):
+        return
+    if not hasattr(config, "workerinput"):
+        stack = ExitStack()
+        config.add_cleanup(stack.close)
+        os.environ["PYTHONPATH"] = _search_path(stack.enter_context(pool.started()))
+    stub.show_forks(psutil, stub.find_pool())
+
+
+def _search_path(first: object) -> str:
+    return os.pathsep.join(filter(None, [str(first), os.environ.get("PYTHONPATH")]))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Iterator[None]:
+    """Spare the garbage collector the modules and the tests, which stay until the end."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
+    """Let all processes of a test and its fixtures be forked, unless it has the mark `cold`."""
+    with pytest.MonkeyPatch.context() as patch:
+        if item.get_closest_marker("cold"):
+            patch.setenv("PYTHONPATH", pool.without_pools(os.environ.get("PYTHONPATH", "")))
+        elif stub.find_pool():
+            patch.setenv("PYTHONPATH", _search_path(TESTS / "lean"))
+        return (yield)
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Check that only `START_WORKERS` start workers, and that only slow tests download."""
+    """Begin with the longest group, and check that only slow tests download."""
+    items.sort(key=lambda item: not item.nodeid.startswith(ONE_BY_ONE[0]))
     for item in items:
         fixtures = set(getattr(item, "fixturenames", ()))
-        starts = {"cli", "mpi_cli", "netlab"} & fixtures
-        assert not starts or item.nodeid.startswith((*START_WORKERS, WAIT)), item.nodeid
         assert "distilgpt2" not in fixtures or item.get_closest_marker("slow"), item.nodeid
 
 
@@ -166,8 +198,7 @@ def _environment(mpi: str) -> dict[str, str]:
     environment = {k: v for k, v in os.environ.items() if not k.startswith("ARIGNOTE_")}
     # By this the processes of this test session are known from those of another.
     environment["ARIGNOTE_TEST"] = str(os.getpid())
-    before = environment.get("PYTHONPATH", "")
-    environment["PYTHONPATH"] = os.pathsep.join(filter(None, [str(TESTS / "lean"), before]))
+    environment["PYTHONPATH"] = _search_path(TESTS / "lean")
     if mpi == "mpich":
         environment["ARIGNOTE_MPIRUN"] = str(MPICH)
     return environment

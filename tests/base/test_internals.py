@@ -164,6 +164,7 @@ def test_each_kind_is_found(find, source, wanted):
     assert find(ast.parse(source)) == wanted
 
 
+@pytest.mark.cold
 def test_all_assumptions_hold_and_are_tried_without_the_compiler():
     script = (
         "import sys\n"

@@ -1,4 +1,4 @@
-"""Compile the modules that our processes import: `python compile_imports.py [tests]`.
+"""Compile the modules that our processes import: `python compile_imports.py`.
 
 Installers compile every module of every package, which takes minutes, although most are never
 imported. So the Makefile skips that and runs this script. Python would compile a module at its
@@ -17,12 +17,11 @@ arignote.compat.torch_backend.group torch._dynamo
 sklearn.datasets matplotlib.pyplot PIL.Image plotext
 rich.live rich.progress rich.table
 """
-TESTS = "accelerate datasets lightning optax torch.distributed.checkpoint torch.distributed.fsdp"
 
 if __name__ == "__main__":
     sys.dont_write_bytecode = False
     compileall.compile_dir(Path(__file__).parents[2] / "src", quiet=1)
-    for name in (TESTS if sys.argv[1:] == ["tests"] else RUNS).split():
+    for name in RUNS.split():
         import_module(name)
     # Numba imports the rest of itself when it first compiles a function.
     import_module("numba").njit(lambda: 0)()

@@ -2,7 +2,7 @@
 
 Every optimizer of torch imports the compiler, as long an import as that of torch itself, only
 to say that here is nothing to compile. Python reads this file at its start, if its folder is
-on PYTHONPATH (`tests/conftest.py`).
+on PYTHONPATH (`tests/conftest.py`). It also lets `warm_start` save the import of torch itself.
 """
 
 from __future__ import annotations
@@ -10,10 +10,16 @@ from __future__ import annotations
 import importlib
 import sys
 from collections.abc import Callable
-from types import ModuleType
+from importlib.machinery import PathFinder
+from types import ModuleType, SimpleNamespace
 from typing import Any
 
 COMPILER = "torch._dynamo"
+ANSWERS_IN_FORKS = {
+    ("torch.distributed.distributed_c10d", "trace_rules"): {"clear_lru_cache": lambda: None},
+    ("torch.nn.parallel.distributed", "utils"): {"get_optimize_ddp_mode": lambda: "ddp_optimizer"},
+}
+"""What `init_process_group` and DDP ask. After a cold start, they get the real compiler."""
 
 
 class Absent(ModuleType):
@@ -33,8 +39,15 @@ class Absent(ModuleType):
         if name.startswith("__") and name != "__path__":
             raise AttributeError(name)
         if sys.modules.get(COMPILER) is self:
+            question = sys._getframe(1).f_globals.get("__name__"), name
+            is_fork = getattr(sys.modules.get("warm_start.stub"), "is_warm", False)
+            if is_fork and question in ANSWERS_IN_FORKS:
+                return SimpleNamespace(**ANSWERS_IN_FORKS[question])
             del sys.modules[COMPILER]
         return getattr(importlib.import_module(COMPILER), name)
 
 
 sys.modules[COMPILER] = Absent(COMPILER)
+# Another `sitecustomize` may execute this file without having its folder on the path.
+if PathFinder.find_spec("warm_start"):
+    importlib.import_module("warm_start.stub").hand_over()

@@ -27,7 +27,7 @@ def test_no_test_file_lies_outside_the_folders():
 
 
 def test_the_lists_of_tests_name_paths_that_exist():
-    """After a move, a stale path in `START_WORKERS` would let workers compete for the cores."""
+    """After a move, a stale path in `ONE_BY_ONE` would let tests compete for the cores."""
     for name in ("tests/conftest.py", "tests/versions/selection.txt", "CONTRIBUTING.md"):
         paths = re.findall(r"\btests/[\w/]+(?:\.\w+)?", (ROOT / name).read_text(encoding="utf-8"))
         missing = [path for path in paths if "NAME" not in path and not (ROOT / path).exists()]

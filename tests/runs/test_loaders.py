@@ -12,6 +12,8 @@ import psutil
 import pytest
 from PIL import Image
 
+from arignote.base.segments import mapped_segments
+
 
 @pytest.fixture
 def pictures(tmp_path: Path) -> str:
@@ -91,6 +93,7 @@ def test_a_killed_worker_leaves_no_loaders(
     wait_until(lambda: not any(p.is_running() for p in family), 10, "the loaders are gone")
     # Some may belong to a test that runs at the same time.
     left = set(shared.iterdir()) - before
+    left = left.difference(*map(mapped_segments, psutil.pids()))
     wait_until(lambda: not any(path.exists() for path in left), 60, f"{left} are gone")
 
 

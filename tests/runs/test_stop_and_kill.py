@@ -131,6 +131,7 @@ def test_a_worker_in_an_endless_loop_is_named_soon(cli: Any, rule: str) -> None:
 @pytest.mark.parametrize(
     "mpi_cli", ["openmpi", pytest.param("mpich", marks=pytest.mark.slow)], indirect=True
 )
+@pytest.mark.cold
 def test_nothing_is_left_behind_whoever_is_killed(
     mpi_cli: Any, wait_until: Any, reached: Any
 ) -> None:
@@ -166,7 +167,9 @@ def test_nothing_is_left_behind_whoever_is_killed(
     # torch keeps what it has compiled there.
     assert [path for path in temporary.iterdir() if not path.name.startswith("torch")] == []
     assert not any(segment.exists() for segment in shared)
-    assert set(Path("/tmp").glob("hydra_hwloc_xmlfile_*")) <= topologies
+    # Some may belong to a test that runs at the same time.
+    left = set(Path("/tmp").glob("hydra_hwloc_xmlfile_*")) - topologies
+    wait_until(lambda: not any(path.exists() for path in left), 150, f"{left} are gone")
 
 
 def of_this_test() -> list[psutil.Process]:

@@ -1,0 +1,17 @@
+"""Fork the processes of tests from one that has imported torch, instead of importing it in each.
+
+Tests and launchers start Python as they always do. Before it runs its program, `sitecustomize`
+calls `stub.hand_over`:
+
+    stub.py     The new interpreter sends its arguments, variables and open files to the pool. Then
+                it only forwards signals, and ends as its fork does.
+    pool.py     One process for the session. It passes each request to a warm process that has
+                imported torch under the same conditions, which it starts if there is none.
+    warm.py     That process forks a monitor, which forks the program and reports its exit code.
+    program.py  The fork takes the stub's place, and runs the program.
+
+A fork differs from a cold start in its process id, its process group, and two frames at the bottom
+of its stack. A signal to the stub's group reaches the fork but not its children, and SIGSTOP only
+stops the stub. DDP's constructor does not import the compiler there (`sitecustomize.py`).
+Tests that depend on these have the mark `cold`; `pytest --cold` forks nothing.
+"""

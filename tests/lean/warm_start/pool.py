@@ -1,0 +1,98 @@
+"""Pass each stub to a warm process that suits it: `python -m warm_start.pool FOLDER LISTENER`.
+
+It ends when its standard input closes, so also if pytest is killed, and all forks end with it.
+"""
+
+import marshal
+import os
+import select
+import shutil
+import socket
+import subprocess
+import sys
+import tempfile
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from warm_start.stub import MESSAGE_BYTES, SOCKET, credentials
+
+_LEAN = str(Path(__file__).parents[1])
+_WARM = "from warm_start import program, warm; program.run(warm.serve())"
+_MOST_WARM = 12
+"""Each takes about 400 MB. The one that has been idle longest makes room for a new one."""
+
+
+@contextmanager
+def started():
+    """Yield the folder that processes need on their PYTHONPATH to be forked."""
+    # The path of a socket must be short.
+    folder = tempfile.mkdtemp(prefix="arignote-warm-", dir="/tmp")
+    Path(folder, __package__).symlink_to(Path(__file__).parent)
+    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
+        listener.bind(f"{folder}/{SOCKET}")
+        listener.listen(socket.SOMAXCONN)
+        pool = subprocess.Popen(
+            [sys.executable, "-m", __name__, folder, str(listener.fileno())],
+            env=os.environ | {"PYTHONPATH": _LEAN},
+            stdin=subprocess.PIPE,
+            pass_fds=[listener.fileno()],
+            start_new_session=True,
+        )
+    with pool:
+        yield folder
+
+
+def without_pools(path):
+    """Return a PYTHONPATH with which all processes start cold."""
+    return os.pathsep.join(one for one in path.split(os.pathsep) if not Path(one, SOCKET).exists())
+
+
+def _start_warm(request):
+    """Return a new warm process, and the channel to it."""
+    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    variables = {name: os.environ[name] for name in ("PATH", "HOME") if name in os.environ}
+    with theirs:
+        process = subprocess.Popen(
+            [sys.executable, "-c", _WARM],
+            env=variables | request["import_variables"] | {"PYTHONPATH": _LEAN},
+            cwd=_LEAN,
+            stdin=theirs,
+            # Python remembers whether it can seek in a stream, and those of most forks are pipes.
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            preexec_fn=lambda: os.sched_setaffinity(0, request["cores"]),
+        )
+    return process, ours
+
+
+def _serve(listener, warm):
+    while sys.stdin not in select.select([listener, sys.stdin], [], [])[0]:
+        # If the channel closes without an answer, the stub starts cold.
+        with listener.accept()[0] as channel, suppress(OSError, EOFError):
+            request = marshal.loads(channel.recv(MESSAGE_BYTES, socket.MSG_PEEK))
+            if request["credentials"] != credentials():
+                continue
+            variables = request["import_variables"]
+            threads = 1 if variables.get("OMP_NUM_THREADS") == "1" else len(request["cores"])
+            # Forks of one process have the same hashes and addresses. That would hide an order of
+            # a set on which workers disagree, so neighbors come from different processes.
+            key = frozenset(variables.items()), threads, request["has_odd_rank"]
+            warm[key] = warm.pop(key, None) or _start_warm(request)
+            socket.send_fds(warm[key][1], [b"."], [channel.fileno()])
+            if len(warm) > _MOST_WARM:
+                warm.pop(next(iter(warm)))[1].close()
+
+
+def main(folder, listener):
+    warm = {}
+    try:
+        _serve(socket.socket(fileno=int(listener)), warm)
+    finally:
+        for process, _ in warm.values():
+            process.kill()
+            process.wait()
+        shutil.rmtree(folder, ignore_errors=True)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

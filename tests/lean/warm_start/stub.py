@@ -1,0 +1,202 @@
+"""Let a fork run this interpreter's program. Every process imports this, so it imports little."""
+
+import marshal
+import os
+import re
+import signal
+import socket
+import sys
+from contextlib import suppress
+from importlib.machinery import PathFinder
+
+SOCKET = "warm-start.socket"
+"""The pool's folder has this file. It is on PYTHONPATH, which launchers pass on to other hosts."""
+MESSAGE_BYTES = 1 << 17
+MOST_FILES = 250
+NAMESPACES = ("net", "uts", "ipc", "pid", "mnt")
+
+_MODULES = r"torch\.|arignote\.(trainer|launch\.forkserver\.server|tools\.(bench|doctor))"
+"""These import torch. Our launcher does not, so it keeps its terminal and its process group."""
+_LEADS_TO_TORCH = r"torch|import arignote|arignote\.(?!base|cli|launch)|runpy|composed|spawn_main"
+"""Words in a program that make a fork worthwhile. A wrong guess only costs time."""
+_READ_AT_IMPORT = (
+    r"PYTHON(?!PATH)|LANG$|LC_|TZ$|LD_|MALLOC_|GLIBC_|G?OMP_|MKL_|OPENBLAS_|NPY_|NUMBA_|ATEN_"
+    r"|PYTORCH_|TORCH_(?!NCCL_|DEVICE_BACKEND_AUTOLOAD)"
+)
+"""Variables that act when Python starts or a library is loaded, and so cannot be changed later."""
+_NEEDS_COLD_START = rf"""environ\b.*["']({_READ_AT_IMPORT})|getppid|killpg|\.parents\(\)"""
+_RANKS = ("RANK", "OMPI_COMM_WORLD_RANK", "PMI_RANK")
+
+is_warm = False
+"""Whether this is a warm process or a fork of one."""
+
+
+def find_pool():
+    """Return the pool's folder; None if processes start cold."""
+    folders = os.environ.get("PYTHONPATH", "").split(os.pathsep)
+    return next((one for one in folders if os.path.exists(f"{one}/{SOCKET}")), None)
+
+
+def hand_over():
+    """Exit as a fork does that runs the program; return if this process must run it itself."""
+    pool = find_pool()
+    if pool is None:
+        return
+    sys.meta_path.insert(0, _ShowForks(pool))
+    if is_warm or not _can_fork():
+        return
+    files = open_files()
+    # Signals stay pending until there is a fork.
+    blocked = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as channel:
+        fork = _ask(channel, pool, files, blocked)
+        if fork is not None:
+            _stand_in(channel, fork, files)
+    signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
+
+
+def _can_fork():
+    """Return whether the program is likely to import torch, and would not notice the fork."""
+    words = sys.orig_argv[2:] if sys.orig_argv[1:2] == ["-u"] else sys.orig_argv[1:]
+    if not words or os.isatty(0):
+        return False
+    if words[0] == "-m":
+        return bool(re.match(_MODULES, words[1]))
+    # Short programs that look at `sys.modules` test what is imported.
+    if words[0] == "-c" and "sys.modules" not in words[1]:
+        text = words[1]
+    elif words[0].endswith(".py") and os.path.isfile(words[0]):
+        with open(words[0], encoding="utf-8", errors="replace") as file:
+            text = file.read()
+    else:
+        return False
+    return bool(re.search(_LEADS_TO_TORCH, text)) and not re.search(_NEEDS_COLD_START, text)
+
+
+def open_files():
+    """Return the descriptors of this process."""
+    numbers = map(int, os.listdir("/proc/self/fd"))
+    # One of them was that of the listing.
+    return [number for number in numbers if os.path.lexists(f"/proc/self/fd/{number}")]
+
+
+def credentials():
+    """Return what a fork cannot take over, and must have in common with the stub."""
+    with open("/proc/self/status") as status, open("/proc/self/cgroup") as cgroup:
+        rights = [line for line in status if line.startswith(("Uid", "Gid", "Cap", "Seccomp"))]
+        groups = cgroup.read()
+    return [sys.prefix, rights, groups, os.readlink("/proc/self/ns/user"), os.nice(0)]
+
+
+def namespace(kind):
+    return os.readlink(f"/proc/self/ns/{kind}")
+
+
+def _describe(pool, files, blocked):
+    import resource
+
+    variables = {k: v for k, v in os.environ.items() if re.match(_READ_AT_IMPORT, k)}
+    if sys.orig_argv[1] == "-u":
+        variables["PYTHONUNBUFFERED"] = "1"
+    rank = next((os.environ[name] for name in _RANKS if name in os.environ), "0")
+    umask = os.umask(0)
+    os.umask(umask)
+    limits = [value for name, value in vars(resource).items() if name.startswith("RLIMIT_")]
+    return {
+        "import_variables": variables,
+        "has_odd_rank": rank.endswith(tuple("13579")),
+        "credentials": credentials(),
+        "pool": pool,
+        "pid": os.getpid(),
+        "leads_group": os.getpgrp() == os.getpid(),
+        "executable": sys.executable,
+        "command": sys.orig_argv,
+        "argv": sys.argv,
+        "path": sys.path,
+        "environment": dict(os.environ),
+        "folder": os.getcwd(),
+        "files": files,
+        "cores": os.sched_getaffinity(0),
+        "umask": umask,
+        "limits": {limit: resource.getrlimit(limit) for limit in limits},
+        "namespaces": {kind: namespace(kind) for kind in NAMESPACES},
+        "blocked": list(map(int, blocked)),
+        "ignored": [n for n in range(1, 32) if signal.getsignal(n) == signal.SIG_IGN],
+    }
+
+
+def _ask(channel, pool, files, blocked):
+    """Return a descriptor of the forked process; None if there is none."""
+    processes = []
+    try:
+        for pid in (os.getpid(), os.getppid()):
+            processes.append(os.pidfd_open(pid))
+        channel.connect(f"{pool}/{SOCKET}")
+        request = marshal.dumps(_describe(pool, files, blocked))
+        if len(request) > MESSAGE_BYTES or len(processes + files) > MOST_FILES:
+            return None
+        socket.send_fds(channel, [request], processes + files)
+        return next(iter(socket.recv_fds(channel, 1, 1)[1]), None)
+    except OSError:
+        return None
+    finally:
+        for process in processes:
+            os.close(process)
+
+
+def _stand_in(channel, fork, files):
+    def forward(number, _):
+        with suppress(ProcessLookupError):
+            signal.pidfd_send_signal(fork, number)
+
+    # A file must close when the fork closes it. But MPI's launchers take that for the process's
+    # end, and would kill the stub before it has its exit code.
+    for file in set(files) - {0, 1, 2, int(os.environ.get("PMI_FD", 0))}:
+        os.close(file)
+    for number in signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}:
+        signal.signal(number, forward)
+    signal.pthread_sigmask(signal.SIG_SETMASK, [])
+    code = int(channel.recv(16) or -signal.SIGKILL)
+    if code < 0:
+        with suppress(OSError):
+            signal.signal(-code, signal.SIG_DFL)
+        os.kill(os.getpid(), -code)
+    os._exit(code)
+
+
+def stubs_by_fork(pool):
+    """Return the process ids of the stubs, which the forks note in the pool's folder."""
+    ours = namespace("pid")
+    entries = [name.split() for name in os.listdir(pool) if name.startswith(ours)]
+    return {int(fork): int(stub) for _, stub, fork in entries}
+
+
+def show_forks(psutil, pool):
+    """Let psutil count a fork and its children as the stub's, since our launcher looks for them."""
+    real = psutil._ppid_map
+
+    def parents():
+        stubs = stubs_by_fork(pool) if os.path.exists(pool) else {}
+        stubs.pop(os.getpid(), None)  # A fork finds its own children as usual.
+        return {pid: stubs.get(pid) or stubs.get(parent, parent) for pid, parent in real().items()}
+
+    psutil._ppid_map = parents
+
+
+class _ShowForks:
+    """Calls `show_forks` when psutil is imported."""
+
+    def __init__(self, pool):
+        self._pool = pool
+
+    def find_spec(self, name, path=None, target=None):
+        spec = PathFinder.find_spec(name) if name == "psutil" else None
+        if spec is not None:
+            execute = spec.loader.exec_module
+
+            def execute_and_patch(psutil):
+                execute(psutil)
+                show_forks(psutil, self._pool)
+
+            spec.loader.exec_module = execute_and_patch
+        return spec

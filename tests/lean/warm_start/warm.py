@@ -1,0 +1,115 @@
+"""Import the libraries once, and fork for each stub that the pool passes to standard input.
+
+Nothing of Arignote is imported here, so each fork imports it in its own order and environment.
+"""
+
+import gc
+import marshal
+import os
+import select
+import signal
+import socket
+import sys
+from contextlib import suppress
+from importlib import import_module
+from pathlib import Path
+
+from warm_start import program, stub
+
+_LIBRARIES = """
+numpy.random torch torch.fx.experimental.symbolic_shapes numba
+pydantic.main pydantic.fields pydantic.types PIL.Image click cloudpickle statistics
+"""
+"""Not `torch._dynamo`: it notes torch's collectives, so it must come after we have patched them."""
+_AUTOLOAD = "TORCH_DEVICE_BACKEND_AUTOLOAD"
+
+
+class _Sought(set):
+    """The names of all modules that were imported, or looked for in vain."""
+
+    def find_spec(self, name, path=None, target=None):
+        self.add(name)
+
+
+def _import_libraries():
+    sought = _Sought(sys.modules.keys() - {"__main__", "sitecustomize", "warm_start"})
+    sys.meta_path.insert(0, sought)
+    gc.disable()
+    os.environ[_AUTOLOAD] = "0"
+    for name in _LIBRARIES.split():
+        import_module(name)
+    # Numba imports the rest of itself when it first compiles a function.
+    import_module("numba").njit(lambda: 0)()
+    sys.meta_path.remove(sought)
+    # Otherwise a collection in a fork would copy all pages.
+    gc.freeze()
+    gc.enable()
+    return sought
+
+
+def serve():
+    """Serve until the pool closes the channel; return only in a fork, with its request."""
+    stub.is_warm = True
+    pool = os.pidfd_open(os.getppid())
+    del sys.path[0]
+    sought = _import_libraries()
+    with socket.socket(fileno=os.dup(0)) as requests:
+        while True:
+            channels = socket.recv_fds(requests, 1, 1)[1]
+            if not channels:
+                os._exit(0)
+            if not os.fork():
+                break
+            os.close(channels[0])
+            with suppress(ChildProcessError):
+                while os.waitpid(-1, os.WNOHANG)[0]:
+                    pass
+    # An error before the answer closes the channel, and the stub starts cold.
+    channel = socket.socket(fileno=channels[0])
+    message, files, _, _ = socket.recv_fds(channel, stub.MESSAGE_BYTES, stub.MOST_FILES)
+    request = marshal.loads(message)
+    stub_process, parent, *files = files
+    program.enter_namespaces(request, stub_process)
+    os.chdir(request["folder"])
+    if program.would_import_others(request, sought):
+        os._exit(0)
+    # The monitor has the pool's process ids, which may not be those of the stub's namespace.
+    entry = f"{request['namespaces']['pid']} {request['pid']} "
+    if pid := os.fork():
+        try:
+            for file in files:
+                os.close(file)
+            code = _monitor(pid, request, parent, owners=[stub_process, pool])
+            for path in Path(request["pool"]).iterdir():
+                if path.name.startswith(entry):
+                    path.unlink()
+            channel.send(str(code).encode())
+        finally:
+            os._exit(0)
+    Path(request["pool"], f"{entry}{os.getpid()}").touch()
+    program.take_place(request)
+    socket.send_fds(channel, [b"."], [os.pidfd_open(os.getpid())])
+    channel.close()
+    program.take_files(dict(zip(request["files"], files, strict=True)))
+    return request
+
+
+def _monitor(pid, request, parent, owners):
+    """Return the exit code of the fork, which is killed if one of its `owners` ends first."""
+    fork = os.pidfd_open(pid)
+    ended = select.select([fork, parent, *owners], [], [])[0]
+    is_orphan = ended == [parent]
+    if is_orphan:
+        # The fork may have asked for a signal at its parent's death. So its real parent ends too.
+        if os.fork():
+            os._exit(0)
+        ended = select.select([fork, *owners], [], [])[0]
+    if fork not in ended:
+        with suppress(ProcessLookupError):
+            # Launchers give a worker a process group in order to kill all of it.
+            if request["leads_group"] and not is_orphan:
+                os.killpg(pid, signal.SIGKILL)
+        with suppress(ProcessLookupError):
+            signal.pidfd_send_signal(fork, signal.SIGKILL)
+    # Nobody reads the exit code of an orphan.
+    return 0 if is_orphan else os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
