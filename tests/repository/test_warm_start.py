@@ -16,7 +16,7 @@ from warm_start import pool
 
 IS_WARM = "import sys, warm_start.stub as stub; print(stub.is_warm, flush=True)  # torch\n"
 SURROUNDINGS = """
-import atexit, os, resource, signal, tempfile, threading
+import atexit, os, psutil, resource, signal, tempfile, threading
 print(sys.argv, sys.orig_argv, sys.path[0], sorted(globals()), input())
 print("torch" in vars(sys)["modules"])
 print(sorted(item for item in os.environ.items() if item[0] != "PYTHONPATH"))
@@ -24,6 +24,7 @@ print(os.getcwd(), os.umask(0), os.listdir("/proc/self/fd"), os.sched_getaffinit
 print(open("/proc/self/cmdline").read(), "OWN=1" in open("/proc/self/environ").read())
 print(tempfile.gettempdir(), resource.getrlimit(resource.RLIMIT_NOFILE))
 print([signal.getsignal(n) for n in range(1, 32)], signal.pthread_sigmask(signal.SIG_BLOCK, []))
+print(os.getppid(), [one.pid for one in psutil.Process().parents()])
 atexit.register(lambda: print("exit handler", hasattr(sys, "last_value")))
 threading.Thread(target=lambda: (threading.main_thread().join(), print("thread"))).start()
 """

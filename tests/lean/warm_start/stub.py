@@ -7,6 +7,7 @@ import signal
 import socket
 import sys
 from contextlib import suppress
+from functools import wraps
 from importlib.machinery import PathFinder
 
 SOCKET = "warm-start.socket"
@@ -24,7 +25,7 @@ _READ_AT_IMPORT = (
     r"|PYTORCH_|TORCH_(?!NCCL_|DEVICE_BACKEND_AUTOLOAD)"
 )
 """Variables that act when Python starts or a library is loaded, and so cannot be changed later."""
-_NEEDS_COLD_START = rf"""environ\b.*["']({_READ_AT_IMPORT})|getppid|killpg|\.parents\(\)"""
+_NEEDS_COLD_START = rf"""environ\b.*["']({_READ_AT_IMPORT})|killpg"""
 _RANKS = ("RANK", "OMPI_COMM_WORLD_RANK", "PMI_RANK")
 
 is_warm = False
@@ -167,20 +168,28 @@ def _stand_in(channel, fork, files):
 def stubs_by_fork(pool):
     """Return the process ids of the stubs, which the forks note in the pool's folder."""
     ours = namespace("pid")
-    entries = [name.split() for name in os.listdir(pool) if name.startswith(ours)]
+    names = os.listdir(pool) if os.path.exists(pool) else []
+    entries = [name.split() for name in names if name.startswith(ours)]
     return {int(fork): int(stub) for _, stub, fork in entries}
 
 
 def show_forks(psutil, pool):
-    """Let psutil count a fork and its children as the stub's, since our launcher looks for them."""
+    """Let psutil find a fork in the stub's place, since our launcher looks for its workers."""
     real = psutil._ppid_map
+    real_ppid = psutil.Process.ppid
+
+    @wraps(real_ppid)
+    def ppid(process):
+        stub = stubs_by_fork(pool).get(process.pid)
+        return real_ppid(process if stub is None else psutil.Process(stub))
 
     def parents():
-        stubs = stubs_by_fork(pool) if os.path.exists(pool) else {}
+        stubs = stubs_by_fork(pool)
         stubs.pop(os.getpid(), None)  # A fork finds its own children as usual.
         return {pid: stubs.get(pid) or stubs.get(parent, parent) for pid, parent in real().items()}
 
     psutil._ppid_map = parents
+    psutil.Process.ppid = ppid
 
 
 class _ShowForks:
