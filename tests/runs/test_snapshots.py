@@ -54,6 +54,7 @@ def test_the_newer_of_a_checkpoint_and_a_copy_counts(cli):
 
 
 @slow
+@pytest.mark.cold
 def test_a_loader_with_processes_survives_a_request_to_stop(mpi_cli):
     _, undisturbed = run(mpi_cli, "undisturbed", 2, "processes")
     mpi_cli.environment["DEATH"] = "request"
@@ -63,6 +64,7 @@ def test_a_loader_with_processes_survives_a_request_to_stop(mpi_cli):
 
 
 @slow
+@pytest.mark.cold
 def test_a_dead_worker_is_named_although_the_others_lose_their_loaders(cli):
     cli.environment["KILL"] = "5"
     said = cli("run", "-n2", SCRIPT, "processes", code=1).err
