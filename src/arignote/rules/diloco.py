@@ -255,15 +255,13 @@ class StreamingDiLoCo(DiLoCo):
     @contextmanager
     def consensus(self, replica: Replica) -> Iterator[None]:
         """See `Rule.consensus`; the thread must not use the route meanwhile."""
-        for flight in self._flights:
-            self._await(flight)
+        self.deliver()
         with super().consensus(replica):
             yield
 
     def _restart_from(self, replica: Replica, starts: replaced.Values) -> None:
         """See `Rule._restart_from`; the rounds in flight no longer change these tensors."""
-        for flight in self._flights:
-            self._await(flight)
+        self.deliver()
         super()._restart_from(replica, starts)
         for part in starts:
             part.of(self._deltas).zero_()

@@ -293,6 +293,7 @@ class EASGDSync(Periodic):
 
     options_type = EASGDSyncOptions
     options: EASGDSyncOptions
+    _looks_before_update = False
 
     def start(self, replica: Replica) -> None:
         super().start(replica)
@@ -304,10 +305,6 @@ class EASGDSync(Periodic):
         n = self.comm.size
         self._rate = n * self.options.server_rate(1 / n, step_input.epoch)
         return super().step(replica, step_input)
-
-    @property
-    def _looks_before_update(self) -> bool:
-        return False
 
     def adopt(self, replica: Replica) -> None:
         self._center = [vector.clone() for vector in replica.parameters]

@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, Any
 
 from arignote.config.spec import Probability
 from arignote.rules.base import RuleOptions, on_host
-from arignote.rules.gossip import Gossip, keep_rest, keep_rest_, mix, mix_
+from arignote.rules.gossip import Gossip, mix
 
 if TYPE_CHECKING:
     from arignote.comm.messages import PeerMessage
@@ -62,7 +62,6 @@ class GOSGD(Gossip):
     name = "gosgd"
     options_type = GOSGDOptions
     options: GOSGDOptions
-    loops = (mix_, keep_rest_)
 
     weight = 1.0
     """How much of the consensus this worker holds (w_i)."""
@@ -88,16 +87,11 @@ class GOSGD(Gossip):
             return
         skipped = box.full or self.weight < LEAST_WEIGHT
         self.recorder.note("skipped_pushes", float(skipped))
-        if not skipped:
-            self.push(box, to)
-
-    def push(self, box: VectorMailbox, to: int) -> None:
-        """Send half of what this worker holds."""
+        if skipped:
+            return
         with on_host(self._replica.parameters) as mine:
-            arrives = self.send(box, to, [self.weight / 2, self.steps], mine)
-            self.weight /= 2
-            if not box.lossless:
-                keep_rest(mine, arrives)
+            self.send_half(box, to, [self.weight / 2, self.steps], mine)
+        self.weight /= 2
         self.recorder.exchanges += 1
 
     def share(self) -> float:

@@ -1,7 +1,7 @@
 """What the rules without a server have in common: workers that send each other their weights.
 
 `Gossip` is the base of rules whose workers step alone (gosgd, adpsgd). sgp, which keeps step, uses
-the functions and the mailbox only.
+only `PeerToPeer`.
 
 Workers wait for messages only where all of them sync (validation, checkpoint, end): there they
 first receive all that are in flight, so that a saved state has none. A run that saves more often
@@ -26,7 +26,6 @@ from arignote.rules import replaced
 from arignote.rules.base import Rule, StepInput, StepResult, host_of, on_host
 
 if TYPE_CHECKING:
-    from arignote.comm.base import Communicator
     from arignote.comm.messages import PeerMessage
     from arignote.exchange.vector_messages import Array, VectorMailbox
     from arignote.replica.base import Replica
@@ -65,41 +64,14 @@ def mix(mine: Sequence[Array], theirs: Sequence[Array], part: float) -> None:
         mix_(own, other, own.dtype.type(part))
 
 
-def keep_rest(mine: Sequence[Array], arrives: Sequence[Array]) -> None:
-    """Apply `keep_rest_` to all vectors."""
-    for own, other in zip(mine, arrives, strict=True):
-        keep_rest_(own, other)
-
-
 def keep_newer(mine: Sequence[Array], own: int, theirs: Sequence[Array], other: int) -> int:
     """Overwrite the weights of the older generation with the newer ones; return the newer."""
-    if own < other:
-        _overwrite(mine, theirs)
-    elif other < own:
-        _overwrite(theirs, mine)
+    for my_vector, their_vector in zip(mine, theirs, strict=True):
+        if own < other:
+            my_vector[:] = their_vector
+        elif other < own:
+            their_vector[:] = my_vector
     return max(own, other)
-
-
-def _overwrite(targets: Sequence[Array], sources: Sequence[Array]) -> None:
-    for target, source in zip(targets, sources, strict=True):
-        target[:] = source
-
-
-def catch_up(generation: int, replica: Replica, comm: Communicator, what: str) -> int:
-    """Give all workers weights of the newest generation, and return it; collective."""
-    generations = comm.allgather_object(generation, what)
-    newest = max(generations)
-    if min(generations) < newest:
-        own = replaced.read(replica.parameters, replaced.parts_of(replica))
-        if generation == newest:
-            # This worker contributes to the mean for the others, but keeps its own weights.
-            replaced.means_of(own, replica, comm)
-            weights = own
-        else:
-            weights, _ = replaced.means_of({}, replica, comm)
-        replaced.write(replica.parameters, weights)
-        replica.publish_parameters()
-    return int(newest)
 
 
 def own_stream(seed: int, rank: int, steps: int = 0) -> np.random.Generator:
@@ -113,35 +85,75 @@ def own_stream(seed: int, rank: int, steps: int = 0) -> np.random.Generator:
     return np.random.Generator(np.random.PCG64(words))
 
 
-def open_mailbox(
-    rule: Rule, replica: Replica, name: str, loops: Sequence[Any]
-) -> VectorMailbox | None:
-    """Compile `loops`, and return a mailbox for the weights, or None for one worker; collective."""
-    if rule.comm.size == 1:
-        rule.warnings.append(f"{name} with one worker is plain SGD")
-        return None
-    from arignote.exchange.vector_messages import VectorMailbox
-
-    hosts = [host_of(vector) for vector in replica.parameters]
-    load(loops, [host.numpy().dtype for host in hosts])
-    return VectorMailbox(rule.comm, rule.exchange.codec, hosts)
-
-
-class Gossip(Rule):
-    """A rule whose workers step alone and send each other messages."""
+class PeerToPeer(Rule):
+    """A rule whose workers send their weights to single peers, in generations."""
 
     name: ClassVar[str]
     """The rule's name, for warnings."""
     weights_are_local = True
     averages = False
     _restarts_alone = True
-    answered: ClassVar[bool] = False
-    """Whether messages are answered."""
-    loops: ClassVar[Sequence[Any]]
-    """The compiled loops that `send_due` and `receive` use."""
+    loops: ClassVar[Sequence[Any]] = (mix_, keep_rest_)
+    """The compiled loops that it uses."""
 
     _box: VectorMailbox | None = None
+    """None for a single worker."""
     _generation = 0
+
+    def start(self, replica: Replica) -> None:
+        super().start(replica)
+        self._replica = replica
+        if self.comm.size == 1:
+            self.warnings.append(f"{self.name} with one worker is plain SGD")
+            return
+        from arignote.exchange.vector_messages import VectorMailbox
+
+        hosts = [host_of(vector) for vector in replica.parameters]
+        load(self.loops, [host.numpy().dtype for host in hosts])
+        self._box = VectorMailbox(self.comm, self.exchange.codec, hosts)
+
+    def send(
+        self, box: VectorMailbox, to: int, numbers: Sequence[float], vectors: list[Array]
+    ) -> list[Array]:
+        """Send `numbers`, the generation and `vectors`; return what arrives of the vectors."""
+        arrives = box.send_vectors(to, [*numbers, self._generation], vectors)
+        self.recorder.sent(box.size)
+        return arrives
+
+    def send_half(
+        self, box: VectorMailbox, to: int, numbers: Sequence[float], mine: list[Array]
+    ) -> None:
+        """Send the weights, and keep what the codec rounds away, so that their sum is preserved."""
+        arrives = self.send(box, to, numbers, mine)
+        if not box.lossless:
+            for own, other in zip(mine, arrives, strict=True):
+                keep_rest_(own, other)
+
+    def _restart_from(self, replica: Replica, starts: replaced.Values) -> None:
+        self._generation += 1
+
+    def _catch_up(self, what: str) -> None:
+        """Give all workers weights of the newest generation; collective."""
+        replica = self._replica
+        generations = self.comm.allgather_object(self._generation, what)
+        newest = max(generations)
+        if min(generations) == newest:
+            return
+        own = {}
+        if self._generation == newest:
+            own = replaced.read(replica.parameters, replaced.parts_of(replica))
+        means, _ = replaced.means_of(own, replica, self.comm)
+        # A worker that contributes to the mean for the others keeps its own weights.
+        replaced.write(replica.parameters, own or means)
+        replica.publish_parameters()
+        self._generation = newest
+
+
+class Gossip(PeerToPeer):
+    """A rule whose workers step alone and send each other messages."""
+
+    answered: ClassVar[bool] = False
+    """Whether messages are answered."""
 
     @abstractmethod
     def send_due(self, box: VectorMailbox) -> None:
@@ -162,18 +174,13 @@ class Gossip(Rule):
         """Return whether a message holds its sender's weights, rather than a change."""
         return True
 
-    def _restart_from(self, replica: Replica, starts: replaced.Values) -> None:
-        self._generation += 1
-
     def share(self) -> float | None:
         """Return this worker's weight in the consensus, where 1 is the mean; None means 1."""
         return None
 
     def start(self, replica: Replica) -> None:
         super().start(replica)
-        self._replica = replica
         self._random = own_stream(self.seed, self.comm.rank)
-        self._box = open_mailbox(self, replica, self.name, self.loops)
 
     def step(self, replica: Replica, step_input: StepInput) -> StepResult:
         self.local_step(replica, step_input)
@@ -184,14 +191,6 @@ class Gossip(Rule):
         replica.publish_parameters()
         self.recorder.end("calc")
         return step_input.alone()
-
-    def send(
-        self, box: VectorMailbox, to: int, numbers: Sequence[float], vectors: list[Array]
-    ) -> list[Array]:
-        """Send two `numbers` and `vectors`, and return what arrives; see `send_vectors`."""
-        arrives = box.send_vectors(to, [*numbers, self._generation], vectors)
-        self.recorder.sent(box.size)
-        return arrives
 
     def pick(self, box: VectorMailbox) -> int | None:
         """Return a random other worker that still trains, or None if there is none."""
@@ -237,7 +236,7 @@ class Gossip(Rule):
             self.comm.still_waiting(what, begun)
             time.sleep(0 if waited < _YIELD_SECONDS else _NAP_SECONDS)
         signals.wait(what)
-        self._generation = catch_up(self._generation, self._replica, self.comm, what)
+        self._catch_up(what)
         # Receiving a request sends an answer, which takes a second round.
         box.drain(self._receive, what, rounds=2 if self.answered else 1)
         self._replica.publish_parameters()

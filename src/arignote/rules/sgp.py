@@ -39,22 +39,13 @@ from pydantic import Field
 from arignote.base.lazy import torch
 from arignote.rules.base import RuleOptions, StepInput, on_host
 from arignote.rules.consensus import restored
-from arignote.rules.gossip import (
-    catch_up,
-    keep_newer,
-    keep_rest,
-    keep_rest_,
-    mix,
-    mix_,
-    open_mailbox,
-)
+from arignote.rules.gossip import PeerToPeer, keep_newer, mix
 from arignote.rules.periodic import Lockstep
 
 if TYPE_CHECKING:
     from arignote.comm.messages import PeerMessage
-    from arignote.exchange.vector_messages import Array, VectorMailbox
+    from arignote.exchange.vector_messages import Array
     from arignote.replica.base import Replica
-    from arignote.rules.replaced import Values
 
 
 def hop(step: int, workers: int) -> int:
@@ -90,27 +81,19 @@ class SGPOptions(RuleOptions):
     """Steps that a message may be late (the paper's tau); 0: wait for it."""
 
 
-class SGP(Lockstep):
+class SGP(Lockstep, PeerToPeer):
     """Stochastic gradient push."""
 
+    name = "sgp"
     options_type = SGPOptions
     options: SGPOptions
-    averages = False
-    _restarts_alone = True
 
     weight = 1.0
     """The push-sum weight w_i."""
-    _box: VectorMailbox | None = None
-    _generation = 0
 
     def start(self, replica: Replica) -> None:
         super().start(replica)
-        self._replica = replica
         self._flights: deque[Flight] = deque()
-        self._box = open_mailbox(self, replica, "sgp", (mix_, keep_rest_))
-
-    def _restart_from(self, replica: Replica, starts: Values) -> None:
-        self._generation += 1
 
     def update(self, replica: Replica, step_input: StepInput) -> None:
         """Make a step with the gradient at z, and apply it to x."""
@@ -136,25 +119,18 @@ class SGP(Lockstep):
         incoming = box.expect((rank - far) % workers, box.buffer(box.size))
         self._flights.append(Flight(step, incoming))
         with on_host(replica.parameters) as mine:
-            self._push(box, (rank + far) % workers, mine)
+            what = f"the message of step {self.steps}"
+            box.wait_until_sent(what, except_last=self.options.overlap + 1)
+            self.recorder.end("sync")
+            self.send_half(box, (rank + far) % workers, [self.weight / 2], mine)
+            self.weight /= 2
+            self.recorder.end("comm")
             while self._flights and self._flights[0].step <= step - self.options.overlap:
                 flight = self._flights.popleft()
                 self._arrive(flight)
                 self.recorder.end("sync")
                 self._mix(flight, mine)
         self.recorder.exchanges += 1
-        self.recorder.end("comm")
-
-    def _push(self, box: VectorMailbox, to: int, mine: list[Array]) -> None:
-        what = f"the message of step {self.steps}"
-        box.wait_until_sent(what, except_last=self.options.overlap + 1)
-        self.recorder.end("sync")
-        arrives = box.send_vectors(to, [self.weight / 2, self._generation], mine)
-        self.weight /= 2
-        if not box.lossless:
-            # The sender keeps what the codec has rounded away, so the sum of all x stays the same.
-            keep_rest(mine, arrives)
-        self.recorder.sent(box.size)
         self.recorder.end("comm")
 
     def _arrive(self, flight: Flight) -> None:
@@ -172,7 +148,7 @@ class SGP(Lockstep):
         self.weight += flight.weight
         mix(mine, flight.vectors, flight.weight / self.weight)
 
-    def drain(self) -> None:
+    def deliver(self) -> None:
         """Receive all messages that are in flight; they are mixed in when they are due."""
         if self._box is None:
             return
@@ -185,9 +161,9 @@ class SGP(Lockstep):
 
     def _leave_one_generation(self) -> None:
         """Receive all messages, and leave no weights from before a replacement; collective."""
-        self.drain()
-        newest = catch_up(self._generation, self._replica, self.comm, "the last messages")
-        self._generation = newest
+        self.deliver()
+        self._catch_up("the last messages")
+        newest = self._generation
         for flight in self._flights:
             if flight.generation == newest:
                 continue
@@ -213,13 +189,10 @@ class SGP(Lockstep):
         """Like `Rule.finish`; messages that are not yet due stay part of the consensus."""
         if self._box is not None:
             self._box.say_goodbye()
-            self.drain()
+            self.deliver()
             self._box.close("the last messages of the run")
             self._box = None
         super().finish(replica)
-
-    def deliver(self) -> None:
-        self.drain()
 
     def state_dict(self) -> dict[str, Any]:
         self._leave_one_generation()

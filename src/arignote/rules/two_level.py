@@ -98,6 +98,7 @@ class TwoLevel(Rule):
     options: TwoLevelOptions
     weights_are_local = True
     _agrees_in_rounds = True
+    _looks_before_update = False
 
     @property
     def exchanges_gradients(self) -> bool:  # type: ignore[override]
@@ -143,10 +144,6 @@ class TwoLevel(Rule):
     def adopt(self, replica: Replica) -> None:
         self.outer.adopt(replica)
         self.inner.adopt(replica)
-
-    @property
-    def _looks_before_update(self) -> bool:
-        return False
 
     def _open(
         self, rule: RuleSpec, options: RuleOptions, comm: Communicator, exchange: Exchange

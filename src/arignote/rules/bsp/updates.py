@@ -18,7 +18,6 @@ from arignote.base.errors import UserError
 from arignote.exchange.by_link import bucket_elements
 from arignote.rules.base import Rule, StepInput, StepResult
 from arignote.rules.bsp.options import BSPOptions
-from arignote.rules.signals import Signals
 
 if TYPE_CHECKING:
     import torch
@@ -222,7 +221,7 @@ class Replicated(Update):
         else:
             # The control flags queue behind the buckets on the link, which leaves time to multiply
             # the sufficient factors.
-            signals = Signals(self.comm, step_input, stop_on_nan=self.rule.stop_on_nan)
+            signals = self.rule._send_signals(step_input)
             with self.overlap.meanwhile():
                 self.recorder.end("calc")
                 result = signals.wait(f"step {self.rule.steps + 1}")
