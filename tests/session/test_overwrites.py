@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn, optim
 
-from arignote.session import overwrites
+from arignote.replica.probe import Probe
 from arignote.session.masters import MasterWeights
 from arignote.session.overwrites import OverwriteCheck
 
@@ -177,7 +177,7 @@ def test_elements_that_the_script_pins_do_not_count(habit):
 def test_later_it_looks_only_after_powers_of_two(monkeypatch):
     looks = set()
     now = [1]
-    reading = overwrites.Reading
-    monkeypatch.setattr(overwrites, "Reading", lambda x: looks.add(now[-1]) or reading(x))
+    read = Probe.read
+    monkeypatch.setattr(Probe, "read", lambda probe: looks.add(now[-1]) or read(probe))
     warnings_of(sgd, period=4, steps=140, script=lambda step, _: now.append(step + 1))
     assert {step for step in looks if step > 50} == {64, 65, 66, 128, 129, 130}

@@ -30,6 +30,7 @@ from arignote.exchange.buffer_mean import BufferMean
 from arignote.exchange.exchange import open_exchange
 from arignote.recorder.phases import Recorder
 from arignote.replica.base import Replica, checksum_of
+from arignote.replica.probe import every
 from arignote.rules import replaced
 from arignote.rules.base import Rule, StepInput, StepResult
 from arignote.rules.driver import Driver, uses_route
@@ -77,9 +78,8 @@ def _checksum(replica: Replica, part: replaced.Part) -> int:
 
 def _sample(replica: Replica, part: replaced.Part) -> Any:
     values = part.of(replica.parameters)
-    # An odd stride does not stay in one column of the usual matrices.
-    stride = (len(values) // 4096) | 1
-    return values[::stride].to("cpu", torch.float64, copy=True).numpy()
+    # Other positions could judge a change of few elements differently, and so change a run.
+    return every(values, (len(values) // 4096) | 1).to("cpu", torch.float64, copy=True).numpy()
 
 
 @dataclass

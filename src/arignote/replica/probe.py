@@ -2,30 +2,97 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Sequence
+from functools import cached_property
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
-from arignote.replica.base import checksum_of
+from arignote.base.accelerator import Reading
+from arignote.replica.base import checksum_of, real
+
+Values = NDArray[np.float64]
 
 
-def sample(tensor: Tensor, elements: int) -> Tensor:
-    """Return at most so many elements, from the same positions in any memory format."""
-    # An odd stride does not stay in one column of the usual matrices.
-    stride = -(-tensor.numel() // elements) | 1
-    if tensor.is_contiguous():
+def every(tensor: Tensor, stride: int) -> Tensor:
+    """Return one in `stride` elements, from the same positions in any memory format."""
+    if tensor.is_contiguous() or tensor.ndim == 1:
         return tensor.detach().view(-1)[::stride]
     return tensor.detach().take(torch.arange(0, tensor.numel(), stride, device=tensor.device))
 
 
-class Probe:
-    """Reads the same `elements` of each of `tensors` again and again."""
+def sample(tensor: Tensor, elements: int = 64) -> Tensor:
+    """Return at most so many elements. The default is not measured; an update changes most."""
+    # An odd stride does not stay in one column of the usual matrices.
+    return every(tensor, -(-tensor.numel() // elements) | 1)
 
-    def __init__(self, tensors: Iterable[Tensor], elements: int = 64) -> None:
+
+def flat_view(parameter: Tensor) -> Tensor:
+    """Return the elements in the order of their memory; a view unless that memory has gaps."""
+    tensor = real(parameter.detach())
+    by_stride = sorted(range(tensor.ndim), key=tensor.stride, reverse=True)
+    return tensor.permute(by_stride).reshape(-1)
+
+
+def values_of(reading: Reading) -> Values:
+    """Return a reading for arithmetic, with zeros for the elements that are not finite."""
+    return reading.get().double().nan_to_num(0, 0, 0).numpy()
+
+
+class Probe:
+    """Reads the same elements of `tensors` again and again.
+
+    Args:
+        pick: returns those of one tensor, as a vector.
+        keeps_views: saves time in a probe that is read in every step. If a tensor gets other
+            memory, the views keep the old one until the next reading.
+    """
+
+    def __init__(
+        self,
+        tensors: Iterable[Tensor],
+        pick: Callable[[Tensor], Tensor] = sample,
+        *,
+        keeps_views: bool = False,
+    ) -> None:
         self.tensors = list(tensors)
-        self._elements = elements
+        self._pick = pick
+        self._keeps_views = keeps_views
+        self._addresses: list[int] = []
+        self._views: list[Tensor] = []
+        self._has_one_device = False
+
+    def parts(self) -> list[Tensor]:
+        """Return the elements of each tensor, which may be views."""
+        if not self._keeps_views:
+            return list(map(self._pick, self.tensors))
+        addresses = [tensor.data_ptr() for tensor in self.tensors]
+        if addresses != self._addresses:
+            self._views = list(map(self._pick, self.tensors))
+            self._has_one_device = len({view.device for view in self._views}) == 1
+            are_views = [view.data_ptr() for view in self._views] == addresses
+            # A copy does not follow the weights. Without addresses, the next call makes a new one.
+            self._addresses = addresses if are_views else []
+        return self._views
+
+    @cached_property
+    def lengths(self) -> list[int]:
+        """The number of elements that a reading has of each tensor."""
+        return [len(part) for part in self.parts()]
+
+    def join(self, parts: Sequence[Tensor] = ()) -> Tensor:
+        """Return a copy of all elements, or of these pieces of `parts()`, on the first device."""
+        parts = parts or self.parts()
+        if not self._has_one_device:
+            parts = [part.to(parts[0].device) for part in parts]
+        return torch.cat(tuple(parts))
+
+    def read(self) -> Reading:
+        """Begin to copy the elements to the host; no GPU is waited for."""
+        return Reading(self.join())
 
     def checksum(self) -> int:
-        """Return a number that changes with the sampled elements; it waits for their device."""
-        return checksum_of(sample(tensor, self._elements) for tensor in self.tensors)
+        """Return a number that changes with the elements; it waits for their devices."""
+        return checksum_of(self.parts())

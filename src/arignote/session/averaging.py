@@ -20,6 +20,7 @@ from arignote.exchange.buffer_mean import all_equal
 from arignote.replica.base import checksum_of
 from arignote.replica.gradients.weighted import padding_warning
 from arignote.replica.module_replica import ModuleReplica, fingerprint
+from arignote.rules import bulk
 from arignote.rules.base import StepInput, StepResult
 from arignote.session.batches import BatchInfo, Loop
 from arignote.session.drift import DriftCheck
@@ -226,10 +227,7 @@ class Averaging:
         new = [parameter.data for parameter in replica.trained if id(parameter) not in known]
         what = "the weights of a new layer"
         if len(set(comm.allgather_object(checksum_of(new), what))) > 1:
-            for weights in new:
-                host = weights.to("cpu", copy=True).contiguous()
-                comm.broadcast_(host, what)
-                weights.copy_(host)
+            bulk.broadcast_(new, comm, what)
             if after_backward:
                 self._warn(
                     "a new layer had other weights on each worker during its first backward pass, "

@@ -17,7 +17,6 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
-import torch
 from numpy.typing import NDArray
 from torch import Tensor
 from torch.optim import SGD, Optimizer
@@ -27,6 +26,7 @@ from arignote.comm.base import Communicator
 from arignote.comm.notes import Notes, Topic
 from arignote.replica.module_replica import ModuleReplica
 from arignote.replica.optimizers import behind
+from arignote.replica.probe import Probe, every, values_of
 from arignote.rules.trickle.weight_decay import is_decoupled
 
 _ELEMENTS = 15_000
@@ -129,7 +129,7 @@ class _Tally:
         self._optimizer_name = optimizer_name
         self._names = names
         self._strides = _strides_for(sizes)
-        self._lengths: NDArray[Any] = -(-np.array(sizes) // self._strides)
+        self._lengths = np.array([-(-size // self._strides[size]) for size in sizes])
         self.steps = 0
         """The steps that are counted. The last one is not, so that no GPU is waited for."""
         self._uncounted: tuple[list[Reading], list[list[float]]] | None = None
@@ -156,24 +156,15 @@ class _Tally:
         self._uncounted = readings, [rates[id(group)] for _, group in decayed]
 
     def _sample(self, tensors: Sequence[Tensor]) -> Reading:
-        parts = []
-        for tensor, stride in zip(tensors, self._strides, strict=True):
-            if tensor.is_contiguous() or tensor.ndim == 1:
-                part = tensor.detach().view(-1)[::stride]
-            else:
-                positions = torch.arange(0, tensor.numel(), stride, device=tensor.device)
-                part = tensor.detach().take(positions)
-            parts.append(part.to(tensors[0].device))
-        return Reading(torch.cat(parts))
+        return Probe(tensors, lambda tensor: every(tensor, self._strides[tensor.numel()])).read()
 
     def _count(self, readings: list[Reading], rates: list[list[float]]) -> None:
-        before, after, gradient = (r.get().double().nan_to_num(0, 0, 0).abs() for r in readings)
+        size, size_after, gradient = (np.abs(values_of(reading)) for reading in readings)
         rate, decay = np.array(rates).repeat(self._lengths, axis=0).T
-        size = before.numpy()
         self.steps += 1
         # Some optimizers leave the decay in `.grad`, so the limit must be higher than that.
-        self._with_gradient += gradient.numpy() > 2 * decay * size
-        self._lost += size - after.numpy()
+        self._with_gradient += gradient > 2 * decay * size
+        self._lost += size - size_after
         self._lost_if_decoupled += rate * decay * size
         self._largest = np.maximum(self._largest, size)
 
@@ -204,15 +195,15 @@ def _gradient_of(parameter: Tensor) -> Tensor:
     return parameter.grad.to_dense()
 
 
-def _strides_for(sizes: Sequence[int]) -> list[int]:
+def _strides_for(sizes: Sequence[int]) -> dict[int, int]:
     """Divide one half of the sample equally among the tensors, and the other half by size."""
     half = _ELEMENTS // 2
     total = sum(sizes)
-    strides = []
+    strides = {}
     for size in sizes:
         stride = math.ceil(size / (half // len(sizes) + half * size // total))
         # With a common divisor, the sample could stay in some columns.
         while math.gcd(stride, size) > 1:
             stride += 1
-        strides.append(stride)
+        strides[size] = stride
     return strides

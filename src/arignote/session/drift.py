@@ -21,7 +21,7 @@ from arignote.base.accelerator import Reading
 from arignote.base.errors import UserError
 from arignote.comm.base import Communicator
 from arignote.exchange.buffer_mean import all_equal
-from arignote.replica.base import real
+from arignote.replica.probe import Probe, flat_view
 from arignote.session.entry_point import Advice
 
 _WINDOW = 2048
@@ -56,9 +56,6 @@ class DriftCheck:
         self._usual_causes = _USUAL_CAUSES.format(hint=advice.manual_gradients)
         self._module = module
         self._optimizers = optimizers
-        self._addresses: list[int] = []
-        self._flat: list[torch.Tensor] = []
-        self._small: list[torch.Tensor] = []
         self._pattern = torch.empty(0)
         self._turn = 0
         """The number of fingerprints so far, which selects the next window."""
@@ -68,21 +65,24 @@ class DriftCheck:
         self._updates = 0
         self._level = 0.0
         """The fingerprint of the optimizers' settings."""
-        self._cycle = 1
-        """How many fingerprints cover the largest parameter."""
-        self._rounding = 0.0
-        self._several_devices = False
         self._position = [0, 0]
         self._sums: Any = (0.0, 0.0)
         self._settings: list[tuple[int, int, str, float]] = []
-        self._parameters: Sequence[torch.Tensor] = ()
+        self.follow(())
+
+    def follow(self, parameters: Sequence[torch.Tensor]) -> None:
+        """Compare `parameters` from now on."""
+        self._parameters = parameters
+        self._probe = Probe(parameters, flat_view, keeps_views=True)
+        self._rounding = min((torch.finfo(one.dtype).eps for one in parameters), default=0.0)
 
     def take(self, parameters: Sequence[torch.Tensor], step: int) -> None:
         """Take the fingerprints that the next exchange carries; call it after an update.
 
         During backward the weights may differ on purpose, as in sharpness-aware minimization.
         """
-        self._parameters = parameters
+        if parameters is not self._parameters:
+            self.follow(parameters)
         self._step = step
         self._age = 0
         self._updates += 1
@@ -91,23 +91,9 @@ class DriftCheck:
         self._settings = list(self._read_settings())
         # Each setting has its own divisor, so that two which are swapped give another sum.
         self._level = sum(_level(one[-1]) / math.sqrt(n) for n, one in enumerate(self._settings, 1))
-        addresses = [parameter.data_ptr() for parameter in parameters]
-        if addresses != self._addresses:
-            self._lay_out(addresses)
-        windows = self._small.copy()
-        for flat in self._flat:
-            length = flat.shape[0]
-            width = max(_WINDOW, -(-length // _TURNS))
-            window_count = -(-length // width)
-            # The last window overlaps the one before it, so that all have the same width.
-            start = min((self._turn % window_count) * width, length - width)
-            windows.append(flat[start : start + width])
+        windows = [_window(flat, self._turn) for flat in self._probe.parts()]
         self._turn += 1
-        if self._several_devices:
-            windows = [window.to(windows[0].device) for window in windows]
-        sample = torch.cat(windows)
-        if sample.dtype != torch.float32:
-            sample = sample.float()
+        sample = self._probe.join(windows).float()
         if self._pattern.shape != sample.shape or self._pattern.device != sample.device:
             self._pattern = _pattern(len(sample)).to(sample.device, non_blocking=True)
         sums = sample.dot(self._pattern), sample.dot(sample)
@@ -116,24 +102,6 @@ class DriftCheck:
         else:
             # They are read at the next exchange, so that the step need not wait for the device.
             self._sums = Reading(torch.stack(sums))
-
-    def follow(self, parameters: Sequence[torch.Tensor]) -> None:
-        """Compare `parameters` from now on."""
-        self._parameters = parameters
-        self._addresses = []
-        self._flat = []
-        self._small = []
-
-    def _lay_out(self, addresses: list[int]) -> None:
-        flat = [flat_view(parameter) for parameter in self._parameters]
-        is_view = all(f.data_ptr() == a or not len(f) for f, a in zip(flat, addresses, strict=True))
-        # A copy does not follow the weights. Without addresses, the next call makes a new one.
-        self._addresses = addresses if is_view else []
-        self._small = [one for one in flat if len(one) <= _WINDOW]
-        self._flat = [one for one in flat if len(one) > _WINDOW]
-        self._cycle = min(_TURNS, -(-max(map(len, flat)) // _WINDOW))
-        self._rounding = min(torch.finfo(one.dtype).eps for one in flat)
-        self._several_devices = len({one.device for one in flat}) > 1
 
     def _read_settings(self) -> Iterator[tuple[int, int, str, float]]:
         for number, optimizer in enumerate(self._optimizers):
@@ -222,9 +190,11 @@ class DriftCheck:
 
     def _compare_weights(self, comm: Communicator, why: str = "") -> None:
         why = why or self._usual_causes
-        own = [_summary(parameter) for parameter in self._parameters]
+        own = [_summary(flat) for flat in self._probe.parts()]
         everyone = comm.allgather_object(own, _WHAT)
         names = {id(parameter): name for name, parameter in self._module.named_parameters()}
+        # So many fingerprints cover the largest parameter.
+        cycle = min(_TURNS, -(-max(self._probe.lengths, default=0) // _WINDOW))
         for number, parameter in enumerate(self._parameters):
             scale, *first = everyone[0][number]
             for rank, theirs in enumerate(everyone):
@@ -232,7 +202,7 @@ class DriftCheck:
                 if apart > self._tolerance(torch.finfo(parameter.dtype).eps) * scale:
                     name = names.get(id(parameter), f"a tensor of shape {tuple(parameter.shape)}")
                     # The drift may have begun just after its window was last compared.
-                    unseen_steps = 1 if parameter.numel() <= _WINDOW else self._cycle
+                    unseen_steps = 1 if parameter.numel() <= _WINDOW else cycle
                     if self._updates > _TURNS:
                         unseen_steps *= _PERIOD
                     since = self._step + 1 - unseen_steps
@@ -250,11 +220,16 @@ def _describe_position(rank: int, step: int, batch: int) -> str:
     return text
 
 
-def flat_view(parameter: torch.Tensor) -> torch.Tensor:
-    """Return the elements in the order of their memory; a view unless that memory has gaps."""
-    tensor = real(parameter.detach())
-    by_stride = sorted(range(tensor.ndim), key=tensor.stride, reverse=True)
-    return tensor.permute(by_stride).reshape(-1)
+def _window(flat: torch.Tensor, turn: int) -> torch.Tensor:
+    """Return the elements of a parameter that the fingerprint with this number covers."""
+    length = flat.numel()
+    if length <= _WINDOW:
+        return flat
+    width = max(_WINDOW, -(-length // _TURNS))
+    window_count = -(-length // width)
+    # The last window overlaps the one before it, so that all have the same width.
+    start = min((turn % window_count) * width, length - width)
+    return flat[start : start + width]
 
 
 def _pattern(length: int) -> torch.Tensor:
@@ -264,12 +239,11 @@ def _pattern(length: int) -> torch.Tensor:
     return signs.mul_(2).sub_(1)
 
 
-def _summary(parameter: torch.Tensor) -> list[float]:
+def _summary(flat: torch.Tensor) -> list[float]:
     """Return the norm of the largest window, and two signed sums over each window."""
-    flat = flat_view(parameter)
     if not len(flat):
         return [1.0, 0.0]
-    width = min(len(flat), max(_WINDOW, -(-len(flat) // _TURNS)))
+    width = len(_window(flat, 0))
     patterns = _pattern(width).double().repeat(2, 1)
     patterns[1] *= torch.arange(width, device="cpu").sin()
     norm = _SMALLEST * math.sqrt(width)

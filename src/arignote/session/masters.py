@@ -32,6 +32,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import ASGD, Optimizer
 
+from arignote.replica.probe import sample
 from arignote.session.optimizer_steps import parameters_of
 
 _FIRST_STEPS = 4
@@ -232,15 +233,6 @@ class MasterWeights:
         # leave it alone, and the next search sees whether the script has copied it.
         on_trial = [pair for pair in record.stepped if pair.key not in record.proven]
         record.stepped = proven + record.verified(on_trial)
-
-
-def sample(tensor: Tensor, elements: int) -> Tensor:
-    """Return at most so many elements, from the same positions in any memory format."""
-    # An odd stride does not stay in one column of the usual matrices.
-    stride = -(-tensor.numel() // elements) | 1
-    if tensor.is_contiguous():
-        return tensor.detach().view(-1)[::stride]
-    return tensor.detach().take(torch.arange(0, tensor.numel(), stride, device=tensor.device))
 
 
 def _is_plain(tensor: Tensor) -> bool:

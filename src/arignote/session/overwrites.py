@@ -17,18 +17,18 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
-from torch import Tensor, nn
+from torch import nn
 from torch.optim import Optimizer
 
 from arignote.base.accelerator import Reading
-from arignote.session.masters import MasterWeights, sample
+from arignote.replica.probe import Probe, Values, sample, values_of
+from arignote.session.masters import MasterWeights
 from arignote.session.optimizer_steps import parameters_of
-
-_Values = NDArray[np.float64]
 
 _ELEMENTS = 1 << 14
 """About so many elements are read of all parameters together. An exchange may change few."""
@@ -69,8 +69,8 @@ class OverwriteCheck:
         self._parameters = [p for p in parameters if p.is_floating_point() and p.numel()]
         self._names = {id(p): name for name, p in module.named_parameters()}
         self._masters = masters
-        self._elements = max(_FEW_ELEMENTS, _ELEMENTS // max(1, len(self._parameters)))
-        self._lengths = [len(sample(p, self._elements)) for p in self._parameters]
+        elements = max(_FEW_ELEMENTS, _ELEMENTS // max(1, len(self._parameters)))
+        self._probe = Probe(self._parameters, partial(sample, elements=elements))
         self._is_done = not self._parameters
         self._steps = 0
         self._next_look = 0
@@ -86,7 +86,7 @@ class OverwriteCheck:
     def before_update(self) -> None:
         """Note what the script has made of the weights; call it before any optimizer's step."""
         if self._open is not None and self._open.before_update is None:
-            self._open.before_update = self._sample()
+            self._open.before_update = self._probe.read()
 
     def after_update(self, optimizers: Sequence[Optimizer]) -> str:
         """Return a warning, once, or an empty string; call it before the rule's changes."""
@@ -101,7 +101,7 @@ class OverwriteCheck:
             return warning
         is_looking = self._steps >= self._next_look
         if self._complete is not None or is_looking:
-            now = self._sample()
+            now = self._probe.read()
             if self._complete is not None:
                 self._complete.after_update = now
             if is_looking:
@@ -111,53 +111,40 @@ class OverwriteCheck:
     def after_exchange(self) -> None:
         """Note the weights that the rule's step has left, whether it has exchanged or not."""
         if self._open is not None:
-            self._open.after = self._sample()
-
-    def _sample(self) -> Reading:
-        device = self._parameters[0].device
-        return Reading(torch.cat([sample(p, self._elements).to(device) for p in self._parameters]))
+            self._open.after = self._probe.read()
 
     def _by_behavior(self, optimizers: Sequence[Optimizer]) -> str:
         exchange = self._complete
         if exchange is None or exchange.after is None or exchange.after_update is None:
             return ""
-        before = _values(exchange.before.get())
-        added = _values(exchange.after.get()) - before
+        before = values_of(exchange.before)
+        added = values_of(exchange.after) - before
         if not added.any():
             return ""
-        for reading in (exchange.before_update, exchange.after_update):
-            if reading is not None:
-                added[self._is_pinned(_values(reading.get()))] = 0
-        left = _values(exchange.after_update.get()) - before
+        lengths = self._probe.lengths
+        for reading in filter(None, (exchange.before_update, exchange.after_update)):
+            added[_is_pinned(values_of(reading), lengths)] = 0
+        left = values_of(exchange.after_update) - before
         # One optimizer may overwrite its parameters while another one keeps the exchange.
         owners = {id(p): optimizer for optimizer in optimizers for p in parameters_of(optimizer)}
         for owner in (*optimizers, None):
             is_member = [owners.get(id(p)) is owner for p in self._parameters]
-            own = np.repeat(is_member, self._lengths)
-            self._count(owner, added[own], left[own])
+            own = np.repeat(is_member, lengths)
+            is_undone = _is_undone(added[own], left[own])
+            if is_undone:
+                self._undone[owner] += 1
+            elif is_undone is not None:
+                del self._undone[owner]
             if self._undone[owner] == _REPEATS:
-                largest = np.abs(added * own).argmax()
-                return self._undone_warning(int(largest))
+                number = np.cumsum(lengths).searchsorted(np.abs(added * own).argmax(), "right")
+                name = self._names.get(id(self._parameters[number]), "the weights")
+                return (
+                    f"what the exchange added to {name} was gone after the next step, {_REPEATS} "
+                    "times in a row, so the optimizer or the script overwrites the weights, and "
+                    f"{_ADVICE}"
+                )
         self._plan(exchange.step)
         return ""
-
-    def _is_pinned(self, values: _Values) -> NDArray[np.bool_]:
-        """Return which elements are zero, or the largest or smallest of their parameter."""
-        parts = np.split(values, np.cumsum(self._lengths)[:-1])
-        return np.concatenate([(x == 0) | (x == x.max()) | (x == x.min()) for x in parts])
-
-    def _count(self, owner: Optimizer | None, added: _Values, left: _Values) -> None:
-        """Count an exchange, given what it has `added` and what the next update has `left`."""
-        squares = added**2
-        total = squares.sum()
-        if total <= 2 * squares.max(initial=0):
-            return  # A single element may have gone back by chance.
-        is_gone = np.abs(left) < np.abs(added) / 2
-        kept_share = (left * added).sum() / total
-        if squares[is_gone].sum() > _GONE_SHARE * total and abs(kept_share) < 1 - _GONE_SHARE:
-            self._undone[owner] += 1
-        else:
-            del self._undone[owner]
 
     def _plan(self, step: int) -> None:
         """Choose the next step to look at, after an exchange in `step`."""
@@ -172,19 +159,12 @@ class OverwriteCheck:
             periods = -(-distance // self._period)
         self._next_look = step + periods * self._period
 
-    def _undone_warning(self, element: int) -> str:
-        number = int(np.searchsorted(np.cumsum(self._lengths), element, side="right"))
-        name = self._names.get(id(self._parameters[number]), "the weights")
-        return (
-            f"what the exchange added to {name} was gone after the next step, {_REPEATS} times in "
-            f"a row, so the optimizer or the script overwrites the weights, and {_ADVICE}"
-        )
-
     def _by_structure(self, optimizers: Sequence[Optimizer]) -> str:
         if self._steps > _FIRST_STEPS:
             return ""
         for optimizer in optimizers:
-            for place in self._places_near_weights(optimizer):
+            # All copies are started before the first is waited for.
+            for place in _places_near_weights(list(self._unexplained(optimizer))):
                 self._sightings[optimizer, place] += 1
                 if self._sightings[optimizer, place] == _SIGHTINGS:
                     return (
@@ -194,23 +174,8 @@ class OverwriteCheck:
                     )
         return ""
 
-    def _places_near_weights(self, optimizer: Optimizer) -> Iterator[str]:
-        """Yield the places in which most tensors are nearly their parameters."""
-        votes: defaultdict[str, list[bool]] = defaultdict(list)
-        pairs = list(self._with_parameters(optimizer))
-        # All copies are started before the first is waited for.
-        readings = [[Reading(sample(x, _FEW_ELEMENTS)) for x in both] for _, *both in pairs]
-        for (place, _, _), (kept, own) in zip(pairs, readings, strict=True):
-            weights = _values(own.get())
-            difference = _values(kept.get().to(own.get().dtype)) - weights
-            # Constant weights resemble any constant. An equal tensor may yet prove to be a master.
-            if weights.std() > 0 and difference.any():
-                distance = np.sqrt(np.mean(difference**2))
-                votes[place] += [distance < _NEAR * weights.std()] * len(weights)
-        return (place for place, are_near in votes.items() if np.mean(are_near) > 0.5)
-
-    def _with_parameters(self, optimizer: Optimizer) -> Iterator[tuple[str, Tensor, Tensor]]:
-        """Yield each unexplained tensor's place, the tensor, and the parameter that it is for."""
+    def _unexplained(self, optimizer: Optimizer) -> Iterator[tuple[str, Reading, Reading]]:
+        """Yield each unexplained tensor's place, and samples of it and of its parameter."""
         known = set(map(id, self._parameters))
         by_shape = defaultdict(list)
         for parameter in parameters_of(optimizer):
@@ -223,8 +188,35 @@ class OverwriteCheck:
                 owner = alike[counts[place, tensor.shape] % len(alike)]
                 counts[place, tensor.shape] += 1
             if owner is not None and id(owner) in known and owner.numel() == tensor.numel():
-                yield place, tensor, owner
+                kept = sample(tensor, _FEW_ELEMENTS).to(owner.dtype)
+                yield place, Reading(kept), Reading(sample(owner, _FEW_ELEMENTS))
 
 
-def _values(tensor: Tensor) -> _Values:
-    return tensor.double().nan_to_num(0, 0, 0).numpy()
+def _is_pinned(values: Values, lengths: Sequence[int]) -> NDArray[np.bool_]:
+    """Return which elements are zero, or the largest or smallest of their parameter."""
+    parts = np.split(values, np.cumsum(lengths)[:-1])
+    return np.concatenate([(x == 0) | (x == x.max()) | (x == x.min()) for x in parts])
+
+
+def _is_undone(added: Values, left: Values) -> bool | None:
+    """Judge an exchange by what it has `added` and the next update has `left`; None if unclear."""
+    squares = added**2
+    total = squares.sum()
+    if total <= 2 * squares.max(initial=0):
+        return None  # A single element may have gone back by chance.
+    is_gone = np.abs(left) < np.abs(added) / 2
+    kept_share = (left * added).sum() / total
+    return bool(squares[is_gone].sum() > _GONE_SHARE * total and abs(kept_share) < 1 - _GONE_SHARE)
+
+
+def _places_near_weights(samples: Sequence[tuple[str, Reading, Reading]]) -> list[str]:
+    """Return the places in which most tensors are nearly their parameters."""
+    votes: defaultdict[str, list[bool]] = defaultdict(list)
+    for place, kept, own in samples:
+        weights = values_of(own)
+        difference = values_of(kept) - weights
+        # Constant weights resemble any constant. An equal tensor may yet prove to be a master.
+        if weights.std() > 0 and difference.any():
+            distance = np.sqrt(np.mean(difference**2))
+            votes[place] += [distance < _NEAR * weights.std()] * len(weights)
+    return [place for place, are_near in votes.items() if np.mean(are_near) > 0.5]

@@ -1,16 +1,12 @@
 """Notice weights that the script replaces between two steps, by whatever means.
 
-A few elements of every parameter are read after each step and before the next one. If they are
-equal, as after an EMA was swapped in and out again, nothing has happened. Otherwise the change is
-either a part of the step, such as clipping, or a replacement, of which the rule is told
-(`rules/replaced.py`). It is a part of the step if
+A few elements of every parameter are read after each step and before the next one. `edits.py`
+judges a change, and the rule is told of a replacement (`rules/replaced.py`). A change between the
+last backward pass and the step is a part of the step.
 
-- it lies between the last backward pass and the step,
-- it clips the weights to two bounds,
-- it is at most twice as large as the step, as every projection is,
-- or the weights stay similar, and it follows the very first step or resembles recent changes.
-
-`rows.py` finds changes to a few rows, for the rules that need that.
+These samples may miss a few rows, such as the embeddings of new tokens. That does no harm if a rule
+only averages the weights. But an outer optimizer takes such a change for a step, and its momentum
+repeats it several times. So for such rules we also read the first elements of every row.
 """
 
 from __future__ import annotations
@@ -19,31 +15,30 @@ import math
 from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from itertools import chain
+from itertools import chain, compress
 from typing import Any
 
-import numpy as np
 import torch
+from torch import nn
 
 from arignote.base.accelerator import Reading
 from arignote.base.log import logger
-from arignote.exchange.vector_messages import Array
-from arignote.replica.base import by_dtype
+from arignote.replica.base import by_dtype, real
 from arignote.replica.module_replica import ModuleReplica
+from arignote.replica.probe import Probe, flat_view, sample, values_of
 from arignote.rules import replaced
 from arignote.rules.base import Rule
 from arignote.rules.consensus import restored
 from arignote.rules.driver import Driver
 from arignote.rules.replaced import Part
-from arignote.session.drift import flat_view
-from arignote.session.rows import SetRows
+from arignote.session import edits
 
 _ELEMENTS = 64
-"""So many elements of each parameter are read, at most."""
+"""So many elements of each parameter are read, at most. Stored states have this layout."""
+_COLUMNS = 4
+"""So many elements of each row are read. They share a line of the cache."""
 _REMEMBERED_STEPS = 8
 """A change that was a part of a step counts as recent for so many steps."""
-_SIMILAR = 0.7
-"""Weights are similar if the cosine between them is larger than this."""
 _LONGEST_DELAY = 8
 """The workers may need so many steps beyond a period to agree on replaced weights."""
 _HABITUAL = 3
@@ -62,23 +57,29 @@ class ReplacedWeights:
         self._driver = Driver(rule)
         pairs = zip(replaced.parts_of(replica), chain(*by_dtype(replica.trained)), strict=True)
         self._tensors = {part: tensor for part, tensor in pairs if tensor.numel()}
-        self._addresses: list[int] = []
-        self._views: list[torch.Tensor] = []
-        self._is_on_cpu = all(tensor.is_cpu for tensor in replica.trained)
+        self._probe = Probe(self._tensors.values(), _sample_of, keeps_views=True)
+        self._row_parts: list[Part] = []
+        if self._driver.distorts_edits:
+            # Each forward pass shrinks some rows of these, which is a part of the step.
+            shrunk = {id(one.weight) for one in replica.module.modules() if _has_max_norm(one)}
+            self._row_parts = [part for part, one in self._tensors.items() if id(one) not in shrunk]
+        self._rows = Probe([self._tensors[part] for part in self._row_parts], _row_heads)
         self._early: Reading | None = None
         """The sample from the beginning of the last backward pass."""
         self._edits: deque[tuple[int, float]] = deque()
         """The step and the size of each change that the workers may not have compared yet."""
         self._overwrites = 0
-        self._rows = SetRows(replica.module, self._tensors) if self._driver.distorts_edits else None
         self._forget()
-        self._lengths = np.array([len(view) for view in self._views])
-        self._starts = self._lengths.cumsum() - self._lengths
+
+    def _remember(self) -> None:
+        """Take the present weights as those that the script has not touched."""
+        self._after = self._probe.read()
+        self._rows_after = self._rows.join() if self._row_parts else None
+        self._rows_differed: Reading | None = None
+        """Whether they had changed at the beginning of the last backward pass."""
 
     def _forget(self) -> None:
-        if self._rows is not None:
-            self._rows.remember()
-        self._after = self._sample()
+        self._remember()
         self._before = self._after
         self._early = None
         self._steps: deque[tuple[Reading, Reading]] = deque(maxlen=2)
@@ -88,26 +89,11 @@ class ReplacedWeights:
         self._recent: list[tuple[float, int]] = []
         """The size of each recent change, and for how many more steps it counts."""
 
-    def _sample(self) -> Reading:
-        tensors = self._tensors.values()
-        addresses = [tensor.data_ptr() for tensor in tensors]
-        if addresses != self._addresses:
-            flats = [flat_view(tensor) for tensor in tensors]
-            # An odd stride does not stay in one column of the usual matrices.
-            self._views = [flat[:: -(-len(flat) // _ELEMENTS) | 1] for flat in flats]
-            are_views = [flat.data_ptr() for flat in flats] == addresses
-            # A copy does not follow the weights. Without addresses, the next call makes a new one.
-            self._addresses = addresses if are_views else []
-        views = self._views
-        if not self._is_on_cpu:
-            views = [view.to(views[0].device) for view in views]
-        return Reading(torch.cat(views))
-
     def before_backward(self) -> None:
         """Read the weights now, since what follows is a part of the step; no GPU is waited for."""
-        self._early = self._sample()
-        if self._rows is not None:
-            self._rows.before_backward()
+        self._early = self._probe.read()
+        if self._rows_after is not None:
+            self._rows_differed = Reading((self._rows.join() != self._rows_after).any())
 
     def before_step(self, *, runs_rule: bool) -> bool:
         """Tell the rule what the script has replaced since the last step; it may be collective.
@@ -125,7 +111,7 @@ class ReplacedWeights:
         agrees = may_agree and driver.any_has_replaced()
         if agrees:
             driver.agree(replica)
-            self._before = self._sample()
+            self._before = self._probe.read()
         if not self._step_goes_on:
             driver.before_optimizers(replica)
         return agrees
@@ -133,7 +119,7 @@ class ReplacedWeights:
     def meet(self) -> bool:
         """Run a meeting of the rule, and return whether it has changed weights; collective."""
         replica = self._replica
-        before = self._sample()
+        before = self._probe.read()
         replica.collect_parameters()
         # Later, the step judges a change, since the script may take it back until then.
         parts = [] if self._rule.steps else self._judge(before)[0]
@@ -149,16 +135,14 @@ class ReplacedWeights:
     def _follow_rule(self, before: Reading) -> None:
         """Note that what has changed since `before` is the rule's work, and not the script's."""
         old = before.get()
-        now = self._sample().get()
+        now = self._probe.read().get()
         known = self._after.get()
         # Where the script has changed nothing, the sum might be rounded to another value.
         self._after = Reading(torch.where(known == old, now, known + (now - old)))
 
     def after_step(self, *, ran_rule: bool) -> None:
         """Note the weights that an optimizer's step and its exchange have left."""
-        self._after = self._sample()
-        if self._rows is not None:
-            self._rows.remember()
+        self._remember()
         before = self._before
         if self._step_goes_on:
             # Each of several optimizers moves only some weights, so their steps count as one.
@@ -174,14 +158,19 @@ class ReplacedWeights:
         if rule.comm.allreduce_scalars([has_begun or not trains], "the first epoch")[0]:
             return
         replica.collect_parameters()
-        parts, _ = self._judge(self._sample())
+        parts, _ = self._judge(self._probe.read())
         if self._driver.agree(replica, replaced.current(replica, parts, lasting=False)):
             self._forget()
 
     def _with_set_rows(self, parts: list[Part]) -> list[Part]:
-        if self._rows is None:
+        if self._rows_differed is not None and not self._rows_differed.get():
             return parts
-        return sorted({*parts, *self._rows.changed()})
+        if self._rows_after is None or torch.equal(now := self._rows.join(), self._rows_after):
+            return parts
+        olds = self._rows_after.float().split_with_sizes(self._rows.lengths)
+        news = now.float().split_with_sizes(self._rows.lengths)
+        are_set = map(edits.are_rows_set, olds, news)
+        return sorted({*parts, *compress(self._row_parts, are_set)})
 
     def _take_change(self) -> list[Part]:
         early = self._early
@@ -190,7 +179,7 @@ class ReplacedWeights:
             # Nothing had changed when backward began, and any later change is a part of the step.
             self._before = self._after
         else:
-            self._before = self._sample()
+            self._before = self._probe.read()
         parts, size = self._judge(self._before)
         self._note_edit(parts, size)
         self._recent = [(earlier, left - 1) for earlier, left in self._recent if left > 1]
@@ -214,50 +203,19 @@ class ReplacedWeights:
             if self._overwrites == _HABITUAL and rule.comm.rank == 0 and rule.comm.size > 1:
                 logger.warning(_OVERWRITES)
 
-    def _judge(self, sample: Reading) -> tuple[list[Part], float]:
-        """Return the parts that are replaced in `sample`, and the size of a change to remember."""
-        if torch.equal(sample.get(), self._after.get()):
+    def _judge(self, now: Reading) -> tuple[list[Part], float]:
+        """Return the parts that are replaced `now`, and the size of a change to remember."""
+        if torch.equal(now.get(), self._after.get()):
             return [], 0.0
-        old = _values(self._after)
-        new = _values(sample)
-        change = self._sizes(new - old)
-        if not change.any():
-            return [], 0.0
-        is_changed = np.repeat(change > 0, self._lengths)
-        if replaced.is_clipping(old[is_changed], new[is_changed]):
-            return [], 0.0
-        is_similar = _is_similar(old[is_changed], new[is_changed])
-        is_large = change > self._limit(old, is_similar=is_similar)
-        is_replaced = is_large
-        if is_large.any() and not self._recent:
-            # The script makes no regular changes, so the small ones belong to the replacement.
-            is_replaced = change > 0
-        parts = [part for part, is_new in zip(self._tensors, is_replaced, strict=True) if is_new]
-        if self._steps and is_similar:
-            return parts, float(change.max())
-        return parts, 0.0
-
-    def _limit(self, old: Array, *, is_similar: bool) -> Any:
-        """Return, for each parameter, the largest change that is a part of the step."""
-        recent = 0.0
-        if is_similar:
-            recent = max((size for size, _ in self._recent), default=0.0)
-        if not self._steps:
-            return 4 * recent
-        if len(self._steps) == 1 and is_similar:
-            return np.inf
-        moves = np.array([self._sizes(_values(b) - _values(a)) for a, b in self._steps])
-        # A parameter that has hardly moved is measured by the others.
-        moves = np.maximum(moves, moves.mean(1, keepdims=True))
-        # The larger of two moves may be that of a round, which only a regular change undoes.
-        move = moves.max(0) if recent else moves.min(0)
-        precisions = [torch.finfo(tensor.dtype).eps for tensor in self._tensors.values()]
-        return np.maximum(2 * move + precisions * self._sizes(old), 4 * recent)
-
-    def _sizes(self, values: Array) -> Array:
-        """Return the root mean square of each parameter's elements."""
-        sizes: Array = np.sqrt(np.add.reduceat(values**2, self._starts) / self._lengths)
-        return sizes
+        is_replaced, size = edits.judge(
+            values_of(self._after),
+            values_of(now),
+            self._probe.lengths,
+            precisions=[torch.finfo(tensor.dtype).eps for tensor in self._probe.tensors],
+            steps=[values_of(after) - values_of(before) for before, after in self._steps],
+            recent=max((size for size, _ in self._recent), default=0.0),
+        )
+        return list(compress(self._tensors, is_replaced)), size
 
     @contextmanager
     def _set_aside(self) -> Iterator[replaced.Values]:
@@ -267,7 +225,7 @@ class ReplacedWeights:
         reach the replaced weights.
         """
         replica = self._replica
-        before = self._sample()
+        before = self._probe.read()
         replica.collect_parameters()
         parts = self._with_set_rows(self._judge(before)[0])
         values = replaced.read(replica.parameters, parts) if parts else {}
@@ -300,10 +258,8 @@ class ReplacedWeights:
                     replica.publish_parameters()
                 # A `save` within the block must not take these weights for the script's.
                 undo.callback(setattr, self, "_after", self._after)
-                self._after = self._sample()
-                if self._rows is not None:
-                    undo.callback(setattr, self._rows, "known", self._rows.known)
-                    self._rows.remember()
+                undo.callback(setattr, self, "_rows_after", self._rows_after)
+                self._remember()
                 yield
 
     def state(self) -> dict[str, Any]:
@@ -314,7 +270,7 @@ class ReplacedWeights:
         if starts:
             state["replaced"] = [[*part, values] for part, values in starts.items()]
         # The next change is judged by these, and must be judged alike after a resume.
-        state["samples"] = [sample.get() for step in self._steps for sample in step]
+        state["samples"] = [reading.get() for step in self._steps for reading in step]
         if not fresh:
             state["last_sample"] = self._after.get()
         if self._recent:
@@ -339,14 +295,12 @@ class ReplacedWeights:
             self._driver.note_replaced(replica, converted)
         self._forget()
         own = states[0] if states else {}
-        samples = []
         if "samples" in own:
-            samples = own["samples"]
+            readings = list(map(Reading, own["samples"]))
+            self._steps.extend(zip(readings[::2], readings[1::2], strict=True))
         elif rule.steps:
             # Without samples, weights that stay similar count as a part of the step, as in 0.2.0.
-            samples = [self._after.get()] * 2
-        readings = [Reading(sample) for sample in samples]
-        self._steps.extend(zip(readings[::2], readings[1::2], strict=True))
+            self._steps.append((self._after, self._after))
         if same_workers and "last_sample" in own:
             self._after = Reading(own["last_sample"])
         self._edits = deque((int(step), float(size)) for step, size in own.get("edits", ()))
@@ -354,11 +308,19 @@ class ReplacedWeights:
         self._recent = [(float(size), int(left)) for size, left in changes]
 
 
-def _values(sample: Reading) -> Array:
-    return sample.get().double().nan_to_num(0, 0, 0).numpy()
+def _sample_of(tensor: torch.Tensor) -> torch.Tensor:
+    return sample(flat_view(tensor), _ELEMENTS)
 
 
-def _is_similar(old: Array, new: Array) -> bool:
-    # The cosine is compared without a division, since either norm may be 0.
-    norms = np.sqrt((old**2).sum() * (new**2).sum())
-    return bool((old * new).sum() > _SIMILAR * norms)
+def _has_max_norm(layer: nn.Module) -> bool:
+    return isinstance(layer, nn.Embedding | nn.EmbeddingBag) and layer.max_norm is not None
+
+
+def _row_heads(tensor: torch.Tensor) -> torch.Tensor:
+    """Return the first elements of each row, as a vector."""
+    head = real(tensor.detach())
+    while head.ndim > 2:
+        head = head[..., 0]
+    if head.ndim == 2:
+        head = head[:, :_COLUMNS]
+    return head.reshape(-1)

@@ -4,6 +4,16 @@ The rule changes the module's weights, but it is not the only one to do so. The 
 them (`replaced.py`). The optimizer may overwrite them from master weights, which must then follow
 the exchange (`masters.py`), or from something else, which is reported (`overwrites.py`). So is
 a weight decay that works against the other workers (`coupled_decay.py`).
+
+They read through `replica/probe.py`, at these moments of a step:
+
+                     replaced     masters          overwrites   coupled_decay
+    before_backward  reads
+    before_update    judges       verifies         reads        reads
+    after_update                  verifies         reads        reads
+    after_step       reads        follows          reads
+
+The last two need more elements, so they read only in some steps, and judge one step later.
 """
 
 from __future__ import annotations
@@ -36,12 +46,10 @@ class LocalWeights:
         if Driver(rule).follows_script:
             self.replaced = ReplacedWeights(replica, rule)
         self.masters = MasterWeights(replica.trained)
-        self._overwrites = None
-        self._decay = None
+        self._overwrites = OverwriteCheck(replica.module, replica.trained, self.masters)
+        self._decay = DecayCheck(replica, rule.comm)
+        self._has_peers = rule.comm.size > 1
         self._is_step_complete = False
-        if rule.comm.size > 1:
-            self._decay = DecayCheck(replica, rule.comm)
-            self._overwrites = OverwriteCheck(replica.module, replica.trained, self.masters)
 
     def only_follows(self, optimizer: Optimizer) -> bool:
         """Return whether the step that `optimizer` begins is of no concern to the rule."""
@@ -70,9 +78,8 @@ class LocalWeights:
             self.masters.before_update(optimizer)
         if self.replaced is not None and self.replaced.before_step(runs_rule=runs_rule):
             self.masters.follow_weights()
-        if optimizer is not None and self._overwrites is not None:
+        if optimizer is not None and self._has_peers:
             self._overwrites.before_update()
-        if optimizer is not None and self._decay is not None:
             self._decay.before_update(optimizer)
 
     def from_current_weights(self, update: Callable[[], None]) -> Callable[[], None]:
@@ -87,9 +94,9 @@ class LocalWeights:
     def after_update(self, optimizer: Optimizer, *, runs_rule: bool) -> None:
         """The optimizer has changed the weights, or their masters."""
         self.masters.after_update(optimizer)
-        if self._decay is not None and (warning := self._decay.after_update(optimizer)):
+        if warning := self._decay.after_update(optimizer):
             logger.warning(warning)
-        if runs_rule and self._overwrites is not None:
+        if runs_rule and self._has_peers:
             warning = self._overwrites.after_update(self._replica.optimizers)
             if warning and self._is_first_worker:
                 logger.warning(warning)
@@ -99,7 +106,6 @@ class LocalWeights:
         self._is_step_complete = ran_rule
         if ran_rule:
             self.masters.follow_weights()
-            if self._overwrites is not None:
-                self._overwrites.after_exchange()
+            self._overwrites.after_exchange()
         if self.replaced is not None:
             self.replaced.after_step(ran_rule=ran_rule)
