@@ -18,6 +18,7 @@ from arignote.base.log import logger
 if TYPE_CHECKING:
     from arignote.comm.base import Communicator
 
+# No measurement set these thresholds. `test_bulk.py` tries them on simulated links.
 _SMALLEST_PIECE_BYTES = 2**16
 _LARGEST_PIECE_BYTES = 2**25
 _LARGEST_GROWTH = 4

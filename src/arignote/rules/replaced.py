@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from arignote.replica.base import Replica
 
 _WHAT = "the weights that the script has replaced"
+# This is for the Lookahead in `test_replaced.py`; no measurement set it.
 _ALIKE = 8
 """Changes are of about one size if the largest is less than so many times the smallest."""
 

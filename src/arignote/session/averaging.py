@@ -26,6 +26,7 @@ from arignote.session.batches import BatchInfo, Loop
 from arignote.session.drift import DriftCheck
 from arignote.session.entry_point import Choices
 
+# No measurement set these thresholds. `test_averaging.py` pins the first one.
 _SAME_GRADIENTS = 3
 """Warn after this many steps in a row in which all workers computed the same gradient."""
 _PROBED_GRADIENTS = 50

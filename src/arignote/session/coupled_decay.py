@@ -29,6 +29,7 @@ from arignote.replica.optimizers import behind
 from arignote.replica.probe import Probe, every, values_of
 from arignote.rules.trickle.weight_decay import is_decoupled
 
+# These thresholds are reasoned. `test_coupled_decay.py` has the decays that they must tell apart.
 _ELEMENTS = 15_000
 """With two bits for each, a note has less than 4 kB, which any MPI sends at once."""
 _REPORT_STEPS = (16, 32, 64, 128, 256, 512, 1024)

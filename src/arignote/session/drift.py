@@ -24,6 +24,8 @@ from arignote.exchange.buffer_mean import all_equal
 from arignote.replica.probe import Probe, flat_view
 from arignote.session.entry_point import Advice
 
+# Only the cost behind `_PERIOD` was measured. `test_averaging.py` bounds the windows and the
+# tolerance, and `tests/habits/composed/loops.py` has scripts that drift.
 _WINDOW = 2048
 """Every fingerprint covers parameters up to this size completely."""
 _TURNS = 64

@@ -19,6 +19,8 @@ import torch
 from arignote.replica.probe import Values
 from arignote.rules.replaced import is_clipping
 
+# No measurement set these thresholds. `test_edits.py` pins each, and HABITS in `test_replaced.py`
+# and `test_rows.py` have the scripts that they must tell apart.
 _SIMILAR = 0.7
 """Weights are similar if the cosine between them is larger than this."""
 _RESEMBLING = 4

@@ -35,6 +35,7 @@ from torch.optim import ASGD, Optimizer
 from arignote.replica.probe import sample
 from arignote.session.optimizer_steps import parameters_of
 
+# No measurement set these thresholds. `test_masters.py` has the warmups that they must outlast.
 _FIRST_STEPS = 4
 """We search in so many steps at the beginning, and after something has changed."""
 _PATIENT_STEPS = 64

@@ -30,6 +30,8 @@ from arignote.replica.probe import Probe, Values, sample, values_of
 from arignote.session.masters import MasterWeights
 from arignote.session.optimizer_steps import parameters_of
 
+# No measurement set these thresholds. In `test_overwrites.py`, they must name dual averaging and
+# a Lookahead within a few steps, and none of the HARMLESS optimizers.
 _ELEMENTS = 1 << 14
 """About so many elements are read of all parameters together. An exchange may change few."""
 _FEW_ELEMENTS = 64

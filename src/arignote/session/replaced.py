@@ -33,6 +33,7 @@ from arignote.rules.driver import Driver
 from arignote.rules.replaced import Part
 from arignote.session import edits
 
+# No measurement set these thresholds. `test_replaced.py` and `test_rows.py` have their scripts.
 _ELEMENTS = 64
 """So many elements of each parameter are read, at most. Stored states have this layout."""
 _COLUMNS = 4
@@ -42,6 +43,7 @@ _REMEMBERED_STEPS = 8
 _LONGEST_DELAY = 8
 """The workers may need so many steps beyond a period to agree on replaced weights."""
 _HABITUAL = 3
+"""So many replacements by similar weights, as by a Lookahead, get the warning."""
 _OVERWRITES = (
     "the script has overwritten the weights between two steps several times; if it takes them from "
     "a copy of its own, as a Lookahead does, that undoes a part of the exchange: use the rule bsp"

@@ -19,6 +19,7 @@ SPARSEST = 127
 """The largest measured `one_in` that kept most of a second worker's gain in the loss.
 
 See "The limit of trickle" in docs/benchmarks/across-hosts.md."""
+# No recorded measurement set the following. `test_amount.py` checks the amounts that result.
 _SLICED_SENDERS = 4
 _SLICED_BEYOND = 63
 LONGEST_DELAY = 8

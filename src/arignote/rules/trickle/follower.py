@@ -19,6 +19,8 @@ from typing import NamedTuple
 
 from arignote.rules.trickle.amount import LADDER, Amount, Link, choose
 
+# No recorded measurement set these thresholds. On the simulated links of `test_follower.py`, they
+# must follow a change within 30 steps, and ignore noise, bursts and a few odd steps.
 WINDOW = 12
 """The steps that a decision looks at."""
 _STEPS_APART = 3

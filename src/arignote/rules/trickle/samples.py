@@ -11,6 +11,7 @@ import torch
 from arignote.rules.trickle.passes.base import NEW, OLD, ORIGIN, Vector
 
 _Values = npt.NDArray[Any]
+# No measurement set this. The optimizers of `test_origins.py` must stay within it.
 _TOLERANCE = 0.1
 """The origins may be wrong by this fraction of the step, beyond the rounding of the weights."""
 
