@@ -2,8 +2,14 @@
 
 from __future__ import annotations
 
+import itertools
+from unittest.mock import Mock
+
 import pytest
 from torch_launch import run_workers
+
+from arignote.ddp import unused
+from arignote.session.record import Record
 
 SCRIPT = """
 import sys, torch
@@ -33,3 +39,21 @@ def test_the_line_comes_once_and_within_the_loop(cli, case, words):
     during, after = first.stderr.split("the loop has ended")
     assert during.count("ARIGNOTE_RULE has had no effect") == 1 and words in during
     assert "no effect" not in after + second.stderr
+
+
+def test_the_line_comes_in_the_fifth_step(monkeypatch, capsys):
+    monkeypatch.setattr(unused, "of_process", Record(needs_wrapper=True, rank=0))
+    for step in range(1, 8):
+        unused.note_step()
+        assert ("no effect" in capsys.readouterr().err) == (step == 5)
+
+
+def test_updates_by_hand_get_a_warning_and_then_an_error(monkeypatch):
+    monkeypatch.setattr(unused, "of_process", Record())
+    monkeypatch.setattr(unused, "refuse", Mock())
+    session = Mock(record=Record(), optimizers=[], checksum=itertools.count().__next__)
+    for passes in range(1, 257):
+        session.record.passes = passes
+        unused.look_for_unseen_updates(session)
+        assert session.warn.call_count == (passes >= 4)
+        assert unused.refuse.called == (passes == 256)

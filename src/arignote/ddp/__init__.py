@@ -29,8 +29,10 @@ from arignote.base.control import EXCHANGE_VARIABLE, RULE_VARIABLE, SHARES_VARIA
 from arignote.base.internals import ddp as internals
 from arignote.base.internals.sizes import patches_of_calls
 from arignote.comm.waiting import store_notices
-from arignote.ddp import accelerate, collectives, hint, optimizers, process_group, unused
-from arignote.ddp.refusals import refuse, refuse_shares_without_rule
+from arignote.ddp import accelerate, collectives, optimizers, process_group, unused
+from arignote.ddp.refusals import refuse, rule_option, stop
+from arignote.session.alone import at_normal_exit
+from arignote.session.record import of_process
 
 
 def install() -> None:
@@ -41,22 +43,20 @@ def install() -> None:
         # They come first, so that they run within the patches that keep the workers in step.
         for patch in patches_of_calls(sizes.checked):
             patch.hold()
+    register_module_module_registration_hook(_on_new_child)
     if not (os.environ.get(RULE_VARIABLE) or os.environ.get(EXCHANGE_VARIABLE)):
-        if os.environ.get(SHARES_VARIABLE):
-            register_module_module_registration_hook(refuse_shares_without_rule)
-        hint.mention_rule_at_first_wrapper()
         return
     accelerate.prepare()
-    unused.watch()
+    of_process.needs_wrapper = True
+    at_normal_exit(unused.at_exit)
     optimizers.watch()
     patches = internals.patches_of_process_group(process_group.init_process_group)
     patches += internals.patches_of_collectives(collectives.call)
     patches.append(store_notices)
     if internals.can_replace_reducer():
-        patches += internals.patches_of_ddp(_new_reducer, _after_backward)
+        patches += internals.patches_of_ddp(_new_reducer, _after_backward, refuse)
     for patch in patches:
         patch.hold()
-    register_module_module_registration_hook(_refuse_fsdp)
 
 
 def _new_reducer(ddp: Any) -> Any:
@@ -66,10 +66,16 @@ def _new_reducer(ddp: Any) -> Any:
 
 
 def _after_backward() -> None:
-    for reducer in list(optimizers.reducers):
-        reducer.after_backward()
+    for steps in optimizers.open_steps():
+        steps.after_backward()
 
 
-def _refuse_fsdp(parent: torch.nn.Module, name: str, child: object) -> None:
-    if type(parent).__name__ == "FullyShardedDataParallel":
+def _on_new_child(parent: torch.nn.Module, name: str, child: Any) -> None:
+    """See a wrapper get its module."""
+    has_rule = of_process.needs_wrapper
+    if has_rule and type(parent).__name__ == "FullyShardedDataParallel":
         refuse("FSDP")
+    if not has_rule and isinstance(parent, torch.nn.parallel.DistributedDataParallel):
+        if os.environ.get(SHARES_VARIABLE):
+            stop(f"a DDP script needs a rule to use shares: add {rule_option('bsp')}")
+        unused.mention_rules(child)

@@ -35,7 +35,8 @@ _WRAPPERS = (
 )
 _ADVICE = accelerate.ADVICE | lightning.ADVICE
 _STEPS_IN_A_ROW = 8
-"""After so many steps that each had a collective, we take it that all steps have one."""
+"""After so many steps that each had a collective, we take it that all steps have one. This is an
+estimate; `gathers_in_every_step` in tests/ddp/user_scripts/apart.py must reach it."""
 _PLACES_NAMED = 3
 
 progress: Progress | None = None
@@ -162,7 +163,9 @@ def _call(progress: Progress, collective: Collective, run: Callable[[], Any]) ->
             progress.leave_group()
         return run()
     place = place_of(collective.name)
-    if collective.is_among_some or (group is not None and _size(group) != progress.workers):
+    # A worker that is no member of a group only has a placeholder.
+    size = group.size() if isinstance(group, torch.distributed.ProcessGroup) else 0
+    if collective.is_among_some or (group is not None and size != progress.workers):
         with progress.waiting_for_some(str(place)):
             return run()
     progress.before_collective(str(place), blocks=collective.blocks)
@@ -188,22 +191,13 @@ def communicator_of_call() -> Communicator | None:
     return getattr(_of_all, "comm", None)
 
 
-def _size(group: Any) -> int:
-    """Return the size of a process group; a worker that is no member only has a placeholder."""
-    return int(group.size()) if isinstance(group, torch.distributed.ProcessGroup) else 0
-
-
 def place_of(name: str) -> Place:
     """Return where the script or its framework calls the function `name`."""
     for frame, line in walk_stack(inspect.currentframe()):
         module = frame.f_globals.get("__name__", "")
         if not module.startswith(_WRAPPERS):
-            return Place(name, module, _short_name(module, frame.f_code.co_filename), line)
+            file = frame.f_code.co_filename.rpartition("/")[2]
+            if "." in module:  # A library's file has its path within the package.
+                file = module.replace(".", "/") + ".py"
+            return Place(name, module, file, line)
     return Place(name, "", "torch", 0)
-
-
-def _short_name(module: str, file: str) -> str:
-    """Return the name of a script's file, or the path of a library's file within its package."""
-    if "." in module:
-        return module.replace(".", "/") + ".py"
-    return file.rpartition("/")[2]

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import weakref
 from collections import deque
+from collections.abc import Iterator
 from traceback import walk_stack
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch.optim import Optimizer
@@ -14,9 +15,14 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from arignote.base import internals
 from arignote.base.internals.ddp import patch_of_optimizers
 from arignote.ddp import unused
-from arignote.ddp.refusals import SHARDING, is_sharded, refuse
+from arignote.ddp.refusals import SHARDING, is_sharded, refuse, rule_option
+
+if TYPE_CHECKING:
+    from arignote.ddp.steps import Steps
+    from arignote.session.session import Session
 
 _RECENT_STEPS = 16
+"""An optimizer that made none of so many steps is idle. No measurement or test set this."""
 
 created: weakref.WeakKeyDictionary[Optimizer, None] = weakref.WeakKeyDictionary()
 """All optimizers of this process, in the order of their creation."""
@@ -34,6 +40,11 @@ def watch() -> None:
     register_optimizer_step_pre_hook(_before_step)
 
 
+def open_steps() -> list[Steps]:
+    """Return the `Steps` of the wrappers that train, in the order of `reducers`."""
+    return [reducer.steps for reducer in reducers if reducer.steps is not None]
+
+
 def parameter_ids(optimizer: Optimizer) -> set[int]:
     """Return the ids of the tensors that `optimizer` updates."""
     return {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
@@ -44,8 +55,8 @@ def _offer(optimizer: Optimizer) -> None:
     for group in optimizer.param_groups:
         if any(map(is_sharded, group["params"])):
             refuse(SHARDING)
-    for reducer in reducers:
-        reducer.offer(optimizer)
+    for steps in open_steps():
+        steps.optimizers.offer(optimizer)
 
 
 @internals.not_compiled
@@ -60,25 +71,71 @@ def _before_step(optimizer: Optimizer, *_: object) -> None:
         # It may be a copy, or may have got other parameters since it was created.
         _offer(optimizer)
     unused.note_step()
-    for reducer in reducers:
-        reducer.note_step_of(optimizer)
+    for steps in open_steps():
+        steps.optimizers.note_step_of(optimizer)
 
 
-class Order:
-    """Keeps that optimizer of a module last in `optimizers` which ends a step of the script.
+class Optimizers:
+    """Gives a session its optimizers, and keeps that one last which ends a step of the script.
 
     The rule runs in the step of the last one. A script may step them in any order, and may keep
     one that it no longer uses.
     """
 
-    def __init__(self, optimizers: list[Optimizer]) -> None:
-        self._optimizers = optimizers
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self._optimizers = session.optimizers
         self._recent: deque[Optimizer] = deque(maxlen=_RECENT_STEPS)
         """The optimizers that made the last steps."""
         self._since_forward = 0
         """The number of steps since the last forward pass."""
         self._together: list[Optimizer] = []
         """The optimizers that stepped after the same forward pass most recently."""
+        self._strangers: weakref.WeakKeyDictionary[Optimizer, int] = weakref.WeakKeyDictionary()
+        """The steps that optimizers of other tensors have made in place of the module's own."""
+        self._stepped: weakref.WeakSet[Optimizer] = weakref.WeakSet()
+        """Those of them that have made one since the last forward pass."""
+
+    def offer(self, optimizer: Optimizer) -> None:
+        """Follow the steps of `optimizer` from now on, if it has parameters of the module."""
+        session = self._session
+        own = map(id, session.module.parameters())
+        if optimizer in self._optimizers or parameter_ids(optimizer).isdisjoint(own):
+            return
+        name = type(optimizer).__name__
+        if session.rule.exchanges_weights and name == "ZeroRedundancyOptimizer":
+            refuse(f"{name}, which needs equal weights", f"use {rule_option('bsp')}")
+        session.add_optimizer(optimizer)
+
+    def note_step_of(self, optimizer: Optimizer) -> None:
+        """A step of any optimizer of the process begins."""
+        session = self._session
+        if session.weights is None or optimizer in self._optimizers or optimizer in self._stepped:
+            return
+        # Beside an optimizer of the module, a stranger's step may come before the rule's or after.
+        if not (session.record.passes or session.record.rule_steps):
+            return
+        self._stepped.add(optimizer)
+        self._strangers[optimizer] = self._strangers.get(optimizer, 0) + 1
+        if not self._optimizers:
+            # What the script copies afterward is a step, and must not count as loaded weights.
+            session.weights.before_update(None, runs_rule=False)
+
+    def adopt_masters(self) -> Iterator[int]:
+        """Follow each optimizer whose parameters the script has just copied; yield its steps."""
+        session = self._session
+        stepped = [optimizer for optimizer in self._strangers if optimizer in self._stepped]
+        self._stepped.clear()
+        if session.weights is None:
+            return
+        if stepped and not self._optimizers:
+            session.weights.after_step(ran_rule=False)
+        for optimizer in stepped:
+            if session.weights.masters.is_updated_through_copies(optimizer):
+                session.add_optimizer(optimizer)
+                session.record.passes = 0
+                session.record.checksums.clear()
+                yield self._strangers.pop(optimizer)
 
     def before_forward(self) -> None:
         """Make the optimizer the last one whose step has proved to be the last."""
@@ -95,7 +152,7 @@ class Order:
 
     def before_step(self, optimizer: Optimizer) -> None:
         """Make `optimizer` the last one, if the script now uses it in place of that."""
-        if self._since_forward or optimizer in self._together:
+        if self._since_forward or optimizer in self._together or self._session.is_updating:
             return
         last = self._optimizers[-1]
         if optimizer is not last and parameter_ids(optimizer) & parameter_ids(last):

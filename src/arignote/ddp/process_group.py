@@ -19,8 +19,9 @@ import torch
 from arignote.base.control import EXCHANGE_VARIABLE, RULE_VARIABLE
 from arignote.base.errors import UserError
 from arignote.base.internals import ddp as internals
-from arignote.ddp import accelerate, unused
+from arignote.ddp import accelerate
 from arignote.ddp.refusals import refuse
+from arignote.session.record import of_process
 
 timeout = timedelta(minutes=30)
 """The timeout of the script's process group; gloo's default unless the script gives one."""
@@ -48,7 +49,7 @@ def init_process_group(original: Callable[..., None], *arguments: Any, **options
     _check_number(given, "rank", workers.rank)
     if not internals.can_replace_reducer():
         refuse(f"the DDP of torch {torch.__version__}", "upgrade Arignote, or use an older torch")
-    unused.note_group(workers.rank)
+    of_process.rank = workers.rank
     if workers.local_rank == 0:
         accelerate.mention_unused_accelerator()
     if not isinstance(workers, GlooCommunicator):

@@ -9,21 +9,20 @@ from __future__ import annotations
 
 import os
 import weakref
-from typing import Any, NoReturn
-
-from torch.optim import Optimizer
+from typing import Any
 
 from arignote.base import control
 from arignote.base.internals import ddp as internals_ddp
 from arignote.config.exchange_spec import exchange_spec
 from arignote.config.rule_spec import RuleSpec, rule_spec
-from arignote.ddp import optimizers, process_group, refusals, unlike_buffers, unused, workers
+from arignote.ddp import optimizers, process_group, refusals, unlike_buffers, workers
 from arignote.ddp.buffers import broadcast_at_start
 from arignote.ddp.steps import Steps
 from arignote.replica.buffers import buffers_of
 from arignote.replica.gradients.products import nodes_of
 from arignote.session.entry_point import Advice, Choices
 from arignote.session.process import process
+from arignote.session.record import of_process
 from arignote.session.session import Session
 from arignote.session.start import start_session
 
@@ -35,20 +34,18 @@ class Reducer:
         self._ddp = weakref.ref(ddp)
         self._steps: Steps | None = None
         optimizers.reducers[self] = None
-        if _exchanges_weights(_rule()):
+        rule = _rule()
+        # The rule is not built yet, and bsp decides by its options.
+        if rule.type.exchanges_weights is not False and rule.options.carries != "gradients":
             # That broadcast would make the workers wait for each other in every step. A copy of a
             # wrapper comes here too, and one worker may evaluate it alone.
             internals_ddp.stop_broadcasting_buffers(ddp)
-
-    def refuse(self, feature: str) -> NoReturn:
-        """See `internals_ddp.Reducer.refuse`."""
-        refusals.refuse(feature)
 
     def wrapped(self, syncs_buffers: bool) -> None:
         """See `internals_ddp.Reducer.wrapped`."""
         ddp: Any = self._ddp()
         refusals.check_wrapper(ddp, process().groups.workers.size)
-        unused.note_wrapper()
+        of_process.has_wrapper = True
         # The start of a rule gives all workers worker 0's tensors, which DDP does only if asked.
         ignored = ddp.parameters_to_ignore
         kept = {id(one) for name, one in ddp.module.named_parameters() if name in ignored}
@@ -65,7 +62,6 @@ class Reducer:
 
     def _follow(self, ddp: Any, session: Session) -> None:
         self._steps = Steps(session)
-        session.entry_point = self._steps
         if not session.rule.exchanges_gradients:
             internals_ddp.stop_splitting_graphs(ddp)
         if session.rule.exchanges_weights:
@@ -75,43 +71,30 @@ class Reducer:
         elif internals_ddp.broadcasts_buffers(ddp):
             unlike_buffers.take_over(ddp)
         for optimizer in list(optimizers.created):
-            self.offer(optimizer)
+            self._steps.optimizers.offer(optimizer)
         session.warn(_description(session))
 
-    def _open(self) -> Steps | None:
+    @property
+    def steps(self) -> Steps | None:
+        """What follows the module's training; None unless this wrapper has an open session."""
         steps = self._steps
         return None if steps is None or steps.session.is_closed else steps
 
-    def offer(self, optimizer: Optimizer) -> None:
-        """Follow the steps of `optimizer` from now on, if it updates this module."""
-        if (steps := self._open()) is not None:
-            steps.offer(optimizer)
-
-    def note_step_of(self, optimizer: Optimizer) -> None:
-        """A step of any optimizer begins."""
-        if (steps := self._open()) is not None:
-            steps.note_step_of(optimizer)
-
     def before_forward(self, inputs: Any) -> None:
         """See `internals_ddp.Reducer.before_forward`."""
-        if (steps := self._open()) is not None:
-            steps.before_forward(inputs)
+        if self.steps is not None:
+            self.steps.before_forward(inputs)
 
     def expect_backward(self) -> None:
         """See `internals_ddp.Reducer.expect_backward`."""
-        if (steps := self._open()) is not None:
-            steps.expect_backward()
+        if self.steps is not None:
+            self.steps.expect_backward()
             return
         # The wrapper is a copy, or its module was wrapped again in the meantime. A start is
         # collective, and one worker may only evaluate it, so we wait for a backward pass.
         ddp: Any = self._ddp()
         if any(parameter.requires_grad for parameter in ddp.parameters()):
             internals_ddp.awaiting_backward[self] = None
-
-    def after_backward(self) -> None:
-        """A backward pass through any module has ended."""
-        if (steps := self._open()) is not None:
-            steps.after_backward()
 
     def before_backward(self, roots: Any) -> None:
         """See `internals_ddp.Reducer.before_backward`."""
@@ -128,11 +111,6 @@ class Reducer:
 
 def _rule() -> RuleSpec:
     return rule_spec(os.environ.get(control.RULE_VARIABLE) or "bsp")
-
-
-def _exchanges_weights(rule: RuleSpec) -> bool:
-    """Return what the rule will say once it is built; bsp decides by its options."""
-    return rule.type.exchanges_weights is not False and rule.options.carries != "gradients"
 
 
 def _start(ddp: Any, kept: set[int] | None = None) -> Session:

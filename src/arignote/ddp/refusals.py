@@ -7,7 +7,6 @@ from contextlib import suppress
 from typing import Any, NoReturn
 
 from torch.nn import SyncBatchNorm
-from torch.nn.parallel import DistributedDataParallel
 
 from arignote.base.control import RULE_VARIABLE
 from arignote.base.errors import UserError
@@ -30,16 +29,11 @@ def rule_option(rule: str = "") -> str:
 def refuse(feature: str, advice: str = "") -> NoReturn:
     """Stop the run with one line, because `feature` does not go with a rule."""
     advice = advice or f"run the script without {rule_option()}"
-    _stop(f"{rule_option()} cannot take over a script that uses {feature}: {advice}")
+    stop(f"{rule_option()} cannot take over a script that uses {feature}: {advice}")
 
 
-def refuse_shares_without_rule(parent: object, name: str, child: object) -> None:
-    """Stop the run when a DDP wrapper gets its module."""
-    if isinstance(parent, DistributedDataParallel):
-        _stop(f"a DDP script needs a rule to use shares: add {rule_option('bsp')}")
-
-
-def _stop(line: str) -> NoReturn:
+def stop(line: str) -> NoReturn:
+    """Stop the run with this line."""
     from arignote.session.process import process
 
     # A member of the run reports an error in one line, and ends the others.

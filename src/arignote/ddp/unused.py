@@ -1,114 +1,114 @@
-"""Say once, and early, if a script trains without DDP, so that its rule does nothing.
+"""Tell a DDP script once, and early, if no rule trains its model; see `session/record.py`.
 
 A script that wraps its model and only evaluates it is fine.
 """
 
 from __future__ import annotations
 
-import atexit
 import os
 import sys
-from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from torch import nn
+from torch.nn.parameter import is_lazy
 
 from arignote.base import control
-from arignote.ddp.refusals import has_our_launcher, rule_option
-from arignote.session import alone
+from arignote.ddp.refusals import has_our_launcher, refuse, rule_option
+from arignote.session.record import Verdict, of_process, verdict
 
+if TYPE_CHECKING:
+    from arignote.session.session import Session
+
+# No measurement set these three. tests/ddp/test_unused.py pins them.
 _STEPS = 5
 """A script may make a few steps before it wraps its model, for example to try a batch size."""
-
-
-@dataclass
-class _Seen:
-    """What this process has done so far."""
-
-    rank: int | None = None
-    """None until it has created a process group."""
-    has_wrapped: bool = False
-    has_trained: bool = False
-    """Whether a synchronizing backward pass has gone through a wrapper."""
-    has_passes: bool = False
-    """Whether such a pass has gone through a wrapper that has no optimizer, or none yet."""
-    has_unseen_update: bool = False
-    """Whether the weights of that wrapper have changed, which `steps.py` reports."""
-    steps: int = 0
-    has_warned: bool = False
-
-
-_seen = _Seen()
-
-
-def watch() -> None:
-    """Begin to watch this process."""
-    alone.note_exchange()  # Its advice is for scripts that have no rule.
-    atexit.register(_at_exit, os.getpid())
-
-
-def note_group(rank: int) -> None:
-    """The script creates a process group."""
-    _seen.rank = rank
-
-
-def note_wrapper() -> None:
-    """The script has wrapped a module."""
-    _seen.has_wrapped = True
+_LOADS = 2
+"""If the weights change more often between two steps, the script updates them in some other way."""
+_PASSES_WITHOUT_OPTIMIZER = 256
+"""After this many backward passes without an optimizer, a rule that needs one stops the run."""
+_CAUSES: dict[Verdict, str] = {
+    "wrapper not called": "makes optimizer steps, but no synchronizing backward pass has gone "
+    "through its DistributedDataParallel wrapper: call the wrapper, not its module",
+    "no wrapper": "has wrapped no module in DistributedDataParallel: wrap the model",
+    "no group": "has created no process group, so each worker trains alone: call "
+    "init_process_group and wrap the model in DistributedDataParallel, or tell the framework to "
+    "use DDP on several devices",
+}
 
 
 def note_training() -> None:
     """A wrapped module trains with the rule."""
-    if not _seen.has_trained:
-        _seen.has_trained = True
+    if not of_process.is_taken_over:
+        of_process.is_taken_over = True
         control.mark(control.TAKEN_OVER)
-
-
-def note_pass_without_optimizer() -> None:
-    """A backward pass has gone through a wrapper whose rule cannot run yet."""
-    _seen.has_passes = True
-
-
-def note_unseen_update() -> None:
-    """The weights of a wrapped module have changed without its rule."""
-    _seen.has_unseen_update = True
 
 
 def note_step() -> None:
     """An optimizer makes a step."""
-    _seen.steps += 1
-    if _seen.steps == _STEPS and not _seen.has_trained:
+    of_process.steps += 1
+    if of_process.steps == _STEPS:
         _warn()
 
 
-def _at_exit(pid: int) -> None:
-    has_failed = hasattr(sys, "last_value")
-    if os.getpid() != pid or has_failed or _seen.has_trained:
-        return
-    only_evaluates = not _seen.has_unseen_update if _seen.has_passes else not _seen.steps
-    if _seen.has_wrapped and only_evaluates:
+def at_exit() -> None:
+    """The script has ended without an error."""
+    if of_process.has_wrapper and verdict(of_process) == "idle":
         control.mark(control.TAKEN_OVER)  # There was nothing to train.
-    elif not has_our_launcher() and (_seen.steps or _seen.rank is not None):
-        # Our launcher says so itself. Other processes, such as torchrun, only import torch.
+    elif not has_our_launcher():  # Our launcher says so itself.
         _warn()
 
 
 def _warn() -> None:
-    rank = _seen.rank
+    cause = _CAUSES.get(verdict(of_process))
+    if cause is None or of_process.has_warned:
+        return
+    of_process.has_warned = True
+    rank = of_process.rank
     if rank is None:
         rank = int(os.environ.get("RANK") or control.own_rank())
-    if rank > 0 or _seen.has_warned or _seen.has_passes:
+    if rank <= 0:
+        line = f"{rule_option()} has had no effect so far: the script {cause}"
+        sys.stderr.write(f"arignote: {line}\n")
+
+
+def look_for_unseen_updates(session: Session) -> None:
+    """Say so if the weights change, but no optimizer's step lets the rule run."""
+    record = session.record
+    if not session.optimizers and verdict(record) == "unseen updates":
+        of_process.checksums |= record.checksums
+        if record.passes >= _PASSES_WITHOUT_OPTIMIZER:
+            feature = f"no torch.optim.Optimizer, in whose step {session.name} works"
+            refuse(feature, f"use {rule_option('bsp')}")
+    # An accumulation that has ended in a step before is not looked at again.
+    if record.passes < record.most_passes or record.has_warned:
         return
-    _seen.has_warned = True
-    if _seen.has_wrapped:
-        cause = (
-            "no synchronizing backward pass has gone through its DistributedDataParallel wrapper: "
-            "call the wrapper, not its module"
+    record.checksums.add(session.checksum())
+    if verdict(record, _LOADS) == "unseen updates":
+        record.has_warned = True
+        session.warn(
+            f"the script changes the weights of {type(session.module).__name__} without the "
+            f"step of a torch.optim.Optimizer that has them, so {session.name} never runs and "
+            f"each worker trains on its own: use such an optimizer, or {rule_option('bsp')}"
         )
-    elif _seen.rank is not None:
-        cause = "has wrapped no module in DistributedDataParallel: wrap the model"
-    else:
-        cause = (
-            "has created no process group, so each worker trains alone: call init_process_group "
-            "and wrap the model in DistributedDataParallel, or tell the framework to use DDP on "
-            "several devices"
+
+
+def mention_rules(module: nn.Module) -> None:
+    """Without a rule, let worker 0 of `arignote run` say at its first wrapper that there is one."""
+    is_worker = os.environ.get("ARIGNOTE_STARTED") == str(os.getpid())
+    workers = os.environ.get("WORLD_SIZE", "1")
+    if not is_worker or os.environ.get("RANK") != "0" or workers == "1" or of_process.has_wrapper:
+        return
+    of_process.has_wrapper = True
+    sys.stderr.write(
+        "arignote: this script uses DistributedDataParallel; with `arignote run --rule bsp` it "
+        "gets the same result by Arignote's exchanges\n"
+    )
+    # We cannot time the script's own backend, so we say what it sends.
+    trained = (p for p in module.parameters() if p.requires_grad and not is_lazy(p))
+    megabytes = sum(p.numel() * p.element_size() for p in trained) / 1e6
+    if megabytes >= 1 and os.environ.get("LOCAL_WORLD_SIZE") != workers:
+        sys.stderr.write(
+            f"arignote: DDP averages {megabytes:,.0f} MB of gradients between the hosts in each "
+            f"step, which takes {megabytes * 8:,.0f} ms or more at 1 Gbit/s; with `--rule bsp`, "
+            "the run says if it mostly waits for the link, and what would help\n"
         )
-    subject = "the script makes optimizer steps, but" if _seen.has_wrapped else "the script"
-    sys.stderr.write(f"arignote: {rule_option()} has had no effect so far: {subject} {cause}\n")

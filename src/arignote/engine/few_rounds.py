@@ -2,7 +2,8 @@
 
 Their defaults come from papers that train for many thousands of steps. In a short run they may
 end worse than one worker alone, and a shorter period with the same momentum ends worse still. The
-numbers here come from small language models with AdamW, in runs of 100 to 5,000 steps.
+numbers here come from small language models with AdamW, in runs of 100 to 5,000 steps. The
+message of commit 0cb96afc has their losses, and tests/engine/test_few_rounds.py pins the advice.
 """
 
 from __future__ import annotations

@@ -61,7 +61,7 @@ from arignote.session.samplers import own_batch_sampler
 from arignote.session.shares import Division
 
 _INSPECTED_BATCHES = 100
-"""So many batches of a loader are searched for padded targets."""
+"""So many batches of a loader are searched for padded targets. No measurement set this."""
 _UNDIVIDED = (RandomSampler, SequentialSampler, WeightedRandomSampler)
 """These samplers know nothing of ranks, so we need not check whether they divide the data."""
 

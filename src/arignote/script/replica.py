@@ -78,7 +78,7 @@ class AttachedReplica:
         self._backward = session.backward
         self._stepping = Stepping(session, self)
         session.entry_point = self._stepping
-        self._unseen = UnseenUpdates(session.replica, session.rule, session.averaging)
+        self._unseen = UnseenUpdates(session)
         self._asynchronous = session.rule.options.asynchronous
         self._loaders: dict[int, ShardedLoader] = {}
         """The sharded loader for each of the user's loaders, by `id` (asynchronous rules)."""
@@ -322,7 +322,7 @@ def _before_batch(loop: Loop) -> None:
     for replica in _replicas():
         session = replica._session
         if replica.size > 1 and (replica._asynchronous or loop.in_step):
-            replica._unseen.before_batch(loop, replica._stepping.steps)
+            replica._unseen.before_batch(loop)
         # Follow layers that were added between two epochs, before a forward pass uses them.
         is_first = loop.in_step and not loop.taken and torch.is_grad_enabled()
         if is_first and session.averaging is not None and session.replica.missing():

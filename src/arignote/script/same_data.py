@@ -24,6 +24,7 @@ from arignote.base.seeds import load_random_state, random_state
 from arignote.comm.base import Communicator
 from arignote.comm.objects import allgather_over, broadcast_over
 
+# We know of no measurement behind these two.
 TOLERANCE = 1e-5
 """Fingerprints that are closer than this differ only by the rounding of different processors."""
 _PROBES = 5

@@ -35,7 +35,7 @@ _READ_AT_IMPORT = re.compile(
 )
 """Libraries read these variables when they are imported, which the fork server has done already."""
 _PATIENCE = 200
-"""After this many calls within steps in a row, we warn that nothing is copied."""
+"""After this many calls within steps in a row, we warn that nothing is copied; an estimate."""
 _warned: set[str] = set()
 
 

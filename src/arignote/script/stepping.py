@@ -33,8 +33,6 @@ class Stepping(EntryPoint):
         self._backward = session.backward
         self._averaging = session.averaging
         self._loops = session.loops
-        self.steps = 0
-        """The steps of all optimizers together."""
         self.given_samples: float | None = None
         """The samples of the next step, if the script tells them."""
         self._samples = self._loops.samples
@@ -96,13 +94,10 @@ class Stepping(EntryPoint):
         self._samples = self._loops.samples
         self.given_samples = None
 
-    def count_samples(self, step: Step) -> tuple[float, float]:
-        new = self._loops.all_samples - self._all_samples
-        self._all_samples = self._loops.all_samples
-        return step.samples, new
-
     def after_step(self, step: Step) -> None:
-        self.steps += 1
+        if step.runs_rule:
+            step.all_samples = self._loops.all_samples - self._all_samples
+            self._all_samples = self._loops.all_samples
         self._note_exchanges(step.optimizer)
 
     def _note_exchanges(self, optimizer: Optimizer) -> None:

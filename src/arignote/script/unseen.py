@@ -9,45 +9,36 @@ from __future__ import annotations
 import torch
 
 from arignote.base.errors import UserError
-from arignote.replica.base import checksum_of
-from arignote.replica.module_replica import ModuleReplica
-from arignote.rules.base import Rule
-from arignote.session.averaging import Averaging
 from arignote.session.batches import Loop
+from arignote.session.record import verdict
+from arignote.session.session import Session
 
+# No measurement set these two. `updates_that_no_hook_sees` in tests/worker_checks/habits.py must
+# be noticed with them.
 _WATCHED_BATCHES = 64
 """So many batches at the beginning of each loop are watched."""
-_CHANGES = 2
+_LOADS = 1
 """A single change may be a checkpoint that the script has loaded."""
 
 
 class UnseenUpdates:
-    """Watches the weights between the batches of sharded loaders.
+    """Watches the weights between the batches of sharded loaders."""
 
-    Args:
-        averaging: None if this worker's gradients are not exchanged.
-    """
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self._progress = -1.0
 
-    def __init__(self, replica: ModuleReplica, rule: Rule, averaging: Averaging | None) -> None:
-        self._replica = replica
-        self._rule = rule
-        self._averaging = averaging
-        self._progress = -1
-        self._checksum: int | None = None
-        self._changes = 0
-
-    def before_batch(self, loop: Loop, steps: int) -> None:
+    def before_batch(self, loop: Loop) -> None:
         """Call this before the script takes a batch that all workers have; it may be collective.
-
-        Args:
-            steps: those of all attached optimizers so far.
 
         Raises:
             UserError: the weights change without an exchange.
         """
-        averaging = None if self._rule.exchanges_weights else self._averaging
+        session = self._session
+        record = session.record
+        averaging = None if session.rule.exchanges_weights else session.averaging
         if averaging is None:
-            progress = steps
+            progress = record.steps
             # Between two epochs, a script may load a checkpoint, which is no unseen update.
             first = 1
         else:
@@ -58,18 +49,13 @@ class UnseenUpdates:
         is_watched = first <= loop.taken < _WATCHED_BATCHES and torch.is_grad_enabled()
         if progress != self._progress or not is_watched:
             self._progress = progress
-            self._checksum = None
-            self._changes = 0
+            record.checksums.clear()
             return
-        before = self._checksum
-        # A few elements from all over each parameter are enough to see an update.
-        flat = (parameter.detach().flatten() for parameter in self._replica.trained)
-        self._checksum = checksum_of(values[:: len(values) // 64 + 1] for values in flat)
-        if before is not None and before != self._checksum:
-            self._changes += 1
-        if self._changes < _CHANGES:
+        checksum = session.checksum()
+        record.checksums.add(checksum)
+        if verdict(record, _LOADS) != "unseen updates":
             return
-        self._changes = 0
+        record.checksums = {checksum}
         if averaging is None:
             raise UserError(
                 "the weights change, but no attached optimizer makes a step, so the workers never "
@@ -77,7 +63,7 @@ class UnseenUpdates:
             )
         if averaging.drift is not None:
             averaging.drift.compare_now(
-                self._replica.trained,
+                session.replica.trained,
                 averaging.comm,
                 "no backward() has averaged the gradients of the last updates, so call "
                 "replica.average_gradients() after you have set .grad",

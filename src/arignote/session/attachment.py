@@ -25,6 +25,7 @@ from arignote.replica.module_replica import ModuleReplica
 from arignote.rules.base import Rule
 from arignote.rules.driver import Driver
 from arignote.session.events import LoopEvents
+from arignote.session.record import Record, verdict
 
 _OWNED = "_arignote_replicas"
 
@@ -85,40 +86,28 @@ class WeakReplica:
         return getattr(self._replica() or self._remains, name)
 
 
-def _warn_if_too_short(rule: Rule, steps: float, *, has_exchanged: bool) -> None:
-    """Warn if the workers have made `steps` on average, which is too few for their rule."""
-    comm = rule.comm
-    if comm.size == 1 or comm.rank > 0:
-        return
-    warning = too_few_rounds(rule.options, rule.steps)
-    if warning:
-        logger.warning(warning)
-    if steps and not has_exchanged:
-        logger.warning(
-            f"the workers exchange once in {_steps_apart(rule):,.0f} steps, but the training had "
-            f"only {steps:,.0f}, so each has trained on its own: use a shorter period"
-        )
-
-
-def _steps_apart(rule: Rule) -> float:
-    """Return the steps between two exchanges that reach all workers."""
-    options = rule.options
-    if rule.comm.host_count == 1 and hasattr(options, "inner"):
-        options = options.inner.options  # With two levels, it already reaches all workers.
-    return options.steps_apart
-
-
 def _check_length(rule: Rule) -> None:
     """Warn if the training was too short; it is collective if the rule is asynchronous."""
-    steps = float(rule.steps)
-    has_exchanged = rule.steps >= _steps_apart(rule)
-    if rule.options.asynchronous and rule.options.steps_apart > 1 and rule.comm.size > 1:
+    comm = rule.comm
+    if comm.size == 1:
+        return
+    period = rule.options.steps_apart
+    if comm.host_count == 1 and hasattr(rule.options, "inner"):
+        period = rule.options.inner.options.steps_apart  # That level already reaches all workers.
+    # Unlike the session's record, this one includes the steps before a resume.
+    run = Record(steps=rule.steps, has_exchanged=rule.steps >= period)
+    if rule.options.asynchronous and rule.options.steps_apart > 1:
         # Such workers make different numbers of steps.
-        own = [steps, has_exchanged or bool(rule.recorder.exchanges)]
-        total, exchanged = rule.comm.allreduce_scalars(own, "the end of its loop")
-        steps = total / rule.comm.size
-        has_exchanged = exchanged > 0
-    _warn_if_too_short(rule, steps, has_exchanged=has_exchanged)
+        own = [run.steps, run.has_exchanged or bool(rule.recorder.exchanges)]
+        total, exchanged = comm.allreduce_scalars(own, "the end of its loop")
+        run = Record(steps=total / comm.size, has_exchanged=exchanged > 0)
+    if comm.rank == 0 and (warning := too_few_rounds(rule.options, rule.steps)):
+        logger.warning(warning)
+    if comm.rank == 0 and verdict(run) == "no exchange":
+        logger.warning(
+            f"the workers exchange once in {period:,.0f} steps, but the training had "
+            f"only {run.steps:,.0f}, so each has trained on its own: use a shorter period"
+        )
 
 
 def _delivers(rule: Rule) -> bool:

@@ -62,12 +62,8 @@ class EntryPoint:
     def before_rule(self, step: Step) -> None:
         """The rule will run in this step, and may wait for other workers from now on."""
 
-    def count_samples(self, step: Step) -> tuple[float, float]:
-        """Return the samples to report since the rule's last step: this worker's, and all."""
-        return step.samples, 0.0
-
     def after_step(self, step: Step) -> None:
-        """An optimizer's step has ended, and with `step.runs_rule` the rule's step too."""
+        """An optimizer's step has ended; with `step.runs_rule`, set the samples to report."""
 
-    def after_skipped_step(self) -> None:
-        """The rule has run in `Session.step_without_update`."""
+    def after_rule(self) -> None:
+        """The rule has run, in an optimizer's step or in `Session.step_without_update`."""

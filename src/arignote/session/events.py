@@ -15,6 +15,7 @@ from arignote.comm.notes import Notes, Topic
 from arignote.engine.engine import Engine
 from arignote.recorder.events import read_events
 
+# Both are estimates, which no measurement or test set.
 EVERY_SECONDS = 1.0
 _REPORT_SECONDS = 2.0
 """Worker 0 waits this long for the others' phases; an asynchronous one may have had no batch."""

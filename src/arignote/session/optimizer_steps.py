@@ -1,4 +1,4 @@
-"""See every `optimizer.step()` of a script, and let its listeners run their rules around it.
+"""See every `optimizer.step()` of a script, and let its sessions run their rules around it.
 
 A rule may decide when the update runs, and whether it does. A hook cannot, so the method `step` is
 replaced. But others may have kept the old method, as Accelerate does for its GradScaler. Torch's
@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from traceback import walk_stack
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch.optim import Optimizer
@@ -25,20 +25,26 @@ from torch.optim import Optimizer
 from arignote.base import internals
 from arignote.replica.base import overwrite
 
+if TYPE_CHECKING:
+    from arignote.session.session import Session
+
 _WRAPPERS = {"AcceleratedOptimizer", "LightningOptimizer", "_FabricOptimizer"}
 """These only decide whether their `optimizer` makes a step. Others, such as Lookahead, do more."""
 
 
 @dataclass
 class Step:
-    """One call of `optimizer.step()`, as one listener sees it."""
+    """One call of `optimizer.step()`, as one session sees it."""
 
+    session: Session
     optimizer: Optimizer
     arguments: tuple[Any, ...] = ()
     options: dict[str, Any] = field(default_factory=dict)
-    """The listener may replace the arguments and the options, for example to wrap a closure."""
+    """The session may replace the arguments and the options, for example to wrap a closure."""
     samples: float = 1.0
     """The weight of this worker's step in the rule's mean."""
+    all_samples: float = 0.0
+    """Those of all workers, which are only reported."""
     runs_rule: bool = False
     """Whether the optimizer is the last one of its module."""
     only_follows: bool = False
@@ -49,20 +55,6 @@ class Step:
     """The parameters that the rule must see before the update; most rules need none."""
 
 
-class Listener(Protocol):
-    """What is told of the steps of an optimizer."""
-
-    def begin_step(self, step: Step) -> None:
-        """Prepare the update, and fill in the fields of `step`."""
-
-    def after_update(self, step: Step) -> None:
-        """The optimizer has just changed the weights."""
-
-    def end_step(self, step: Step, update: Callable[[], None]) -> None:
-        """Complete the step. `update` does nothing if the update has happened already."""
-
-
-_Steps = list[tuple[Listener, Step]]
 _by_optimizer: weakref.WeakValueDictionary[int, OptimizerSteps] = weakref.WeakValueDictionary()
 """By the id of the optimizer, which stays alive as long as its entry does."""
 
@@ -74,19 +66,14 @@ def unwrapped(optimizer: Any) -> Any:
     return optimizer
 
 
-def listen(optimizer: Optimizer, listener: Listener) -> OptimizerSteps:
-    """Tell `listener` of the optimizer's steps, until `remove` is called on the result."""
+def listen(optimizer: Optimizer, session: Session) -> OptimizerSteps:
+    """Tell `session` of the optimizer's steps, until `remove` is called on the result."""
     steps = _by_optimizer.get(id(optimizer))
     if steps is None:
         steps = OptimizerSteps(optimizer)
         _by_optimizer[id(optimizer)] = steps
-    steps.listeners.append(listener)
+    steps.sessions.append(session)
     return steps
-
-
-def listeners_of(optimizer: Optimizer) -> list[Listener]:
-    """Return the listeners of an optimizer that has some, in the order in which they are told."""
-    return _by_optimizer[id(optimizer)].listeners
 
 
 @internals.not_compiled
@@ -109,7 +96,7 @@ class _Bypass:
 
     frame: types.FrameType
     """That of torch's function which calls the hooks."""
-    steps: _Steps
+    steps: list[Step]
     gradients: list[tuple[torch.Tensor, torch.Tensor | None]] = field(default_factory=list)
     """The parameters whose gradients are hidden from the optimizer, with these gradients."""
     weights: list[tuple[torch.Tensor, torch.Tensor]] = field(default_factory=list)
@@ -120,34 +107,38 @@ class OptimizerSteps:
     """Intercepts the steps of one optimizer, which may update several modules."""
 
     def __init__(self, optimizer: Optimizer) -> None:
-        self._optimizer = optimizer
-        self.listeners: list[Listener] = []
+        self.optimizer = optimizer
+        self.sessions: list[Session] = []
         self._is_in_own_step = False
         self._bypass: _Bypass | None = None
         self._undo: list[Callable[[], None]] = []
         self._replace_step()
-        self._add_hooks()
+        # A wrapper that has not called `Optimizer.__init__` has no hooks of its own.
+        if {"state", "param_groups"} <= vars(optimizer).keys():
+            with suppress(AttributeError):
+                self._undo.append(optimizer.register_step_pre_hook(self._pre_hook).remove)
+                self._undo.append(optimizer.register_step_post_hook(self._post_hook).remove)
 
     @property
     def is_running(self) -> bool:
         """Whether the optimizer is within its update."""
         return self._is_in_own_step or self._bypass is not None
 
-    def remove(self, listener: Listener) -> None:
-        """Stop telling `listener`. After the last one, the optimizer gets its own `step` back."""
-        self.listeners.remove(listener)
-        if self.listeners:
+    def remove(self, session: Session) -> None:
+        """Stop telling `session`. After the last one, the optimizer gets its own `step` back."""
+        self.sessions.remove(session)
+        if self.sessions:
             return
-        del _by_optimizer[id(self._optimizer)]
+        del _by_optimizer[id(self.optimizer)]
         while self._undo:
             self._undo.pop()()
 
     def skip(self) -> None:
-        """Tell the listeners of a step that has no update."""
+        """Tell the sessions of a step that has no update."""
         _end(self._begin((), {}), no_update)
 
     def _replace_step(self) -> None:
-        optimizer = self._optimizer
+        optimizer = self.optimizer
         original = optimizer.step
         had_own = "step" in vars(optimizer)
         # A scheduler may wrap our function. It then stays, and must not keep this object alive.
@@ -171,14 +162,6 @@ class OptimizerSteps:
         vars(optimizer)["step"] = types.MethodType(step, optimizer)
         self._undo.append(undo)
 
-    def _add_hooks(self) -> None:
-        optimizer = self._optimizer
-        # A wrapper that has not called `Optimizer.__init__` has no hooks of its own.
-        if {"state", "param_groups"} <= vars(optimizer).keys():
-            with suppress(AttributeError):
-                self._undo.append(optimizer.register_step_pre_hook(self._pre_hook).remove)
-                self._undo.append(optimizer.register_step_post_hook(self._post_hook).remove)
-
     def _step(
         self, original: Callable[..., Any], arguments: tuple[Any, ...], options: dict[str, Any]
     ) -> Any:
@@ -187,7 +170,7 @@ class OptimizerSteps:
         steps = self._begin(arguments, options)
         if _rule_decides(steps):
             return self._update_within_rule(original, steps)
-        returned = self._update(original, steps[-1][1])
+        returned = self._update(original, steps[-1])
         _end_after_update(steps)
         return returned
 
@@ -199,23 +182,23 @@ class OptimizerSteps:
             self._is_in_own_step = False
 
     @internals.not_compiled
-    def _begin(self, arguments: tuple[Any, ...], options: dict[str, Any]) -> _Steps:
-        steps: _Steps = []
-        for listener in self.listeners:
-            step = Step(self._optimizer, arguments, options)
-            listener.begin_step(step)
+    def _begin(self, arguments: tuple[Any, ...], options: dict[str, Any]) -> list[Step]:
+        steps: list[Step] = []
+        for session in self.sessions:
+            step = Step(session, self.optimizer, arguments, options)
+            session.begin_step(step)
             arguments = step.arguments
             options = step.options
-            steps.append((listener, step))
+            steps.append(step)
         return steps
 
     @internals.not_compiled
-    def _update_within_rule(self, original: Callable[..., Any], steps: _Steps) -> Any:
+    def _update_within_rule(self, original: Callable[..., Any], steps: list[Step]) -> Any:
         returned = None
 
         def update() -> None:
             nonlocal returned
-            returned = self._update(original, steps[-1][1])
+            returned = self._update(original, steps[-1])
             _tell_of_update(steps)
 
         _end(steps, update)
@@ -227,7 +210,7 @@ class OptimizerSteps:
     ) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
         """Begin a step that has not come through our `step`."""
         # A wrapper may share its hooks with the optimizer that it wraps.
-        if self._is_in_own_step or optimizer is not self._optimizer:
+        if self._is_in_own_step or optimizer is not self.optimizer:
             return None
         frame = sys._getframe(1)
         begun = self._bypass
@@ -235,15 +218,15 @@ class OptimizerSteps:
             return None  # A subclass calls `super().step()`.
         steps = self._begin(arguments[1:], options)
         bypass = _Bypass(frame, steps)
-        if any(step.is_dropped for _, step in steps):
+        if any(step.is_dropped for step in steps):
             # A hook cannot skip the update, but optimizers skip parameters without a gradient.
             for parameter in parameters_of(optimizer):
                 bypass.gradients.append((parameter, parameter.grad))
                 parameter.grad = None
-        for _, step in steps:
+        for step in steps:
             bypass.weights += [(one, one.detach().clone()) for one in step.weights_first]
         self._bypass = bypass
-        last = steps[-1][1]
+        last = steps[-1]
         return (arguments[0], *last.arguments), last.options
 
     @internals.not_compiled
@@ -269,28 +252,29 @@ def no_update() -> None:
 
 
 @internals.not_compiled
-def _rule_decides(steps: _Steps) -> bool:
+def _rule_decides(steps: list[Step]) -> bool:
     """Return whether a rule must decide when the update runs, or whether it does."""
-    return any(step.is_dropped or step.weights_first for _, step in steps)
+    return any(step.is_dropped or step.weights_first for step in steps)
 
 
-def _tell_of_update(steps: _Steps) -> None:
-    for listener, step in steps:
-        listener.after_update(step)
+def _tell_of_update(steps: list[Step]) -> None:
+    for step in steps:
+        if step.session.weights is not None and not step.only_follows:
+            step.session.weights.after_update(step.optimizer, runs_rule=step.runs_rule)
 
 
 @internals.not_compiled
-def _end_after_update(steps: _Steps) -> None:
+def _end_after_update(steps: list[Step]) -> None:
     _tell_of_update(steps)
     _end(steps, no_update)
 
 
-def _end(steps: _Steps, update: Callable[[], None]) -> None:
-    """End the step for all listeners. Their rules are nested, so that one update serves all."""
+def _end(steps: list[Step], update: Callable[[], None]) -> None:
+    """End the step for all sessions. Their rules are nested, so that one update serves all."""
     if not steps:
         update()
         return
-    *others, (listener, step) = steps
+    *others, step = steps
     has_updated = False
 
     def update_for_others() -> None:
@@ -298,7 +282,7 @@ def _end(steps: _Steps, update: Callable[[], None]) -> None:
         has_updated = True
         _end(others, update)
 
-    listener.end_step(step, update_for_others)
+    step.session.end_step(step, update_for_others)
     if not has_updated:
         _end(others, no_update)
 

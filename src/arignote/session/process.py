@@ -30,7 +30,7 @@ from arignote.session.attachment import Attachment
 from arignote.session.batches import BatchInfo, Loops
 
 _JOIN_SECONDS = 300.0
-"""How long the first call waits for the other workers."""
+"""How long the first call waits for the others. It is the default of `attach`, not measured."""
 _FIRST = 100
 """The priority of a finalizer that runs before those of multiprocessing itself."""
 _LIBRARIES = str(Path(__file__).parents[2]), str(Path(torch.__file__).parents[1])

@@ -36,6 +36,7 @@ from arignote.engine.unlike_workers import SpeedWatch
 from arignote.replica.constants import set_aside
 from arignote.replica.gradients.weighted import WeightedSum
 from arignote.replica.module_replica import ModuleReplica
+from arignote.replica.probe import Probe
 from arignote.rules.base import Rule, StepInput
 from arignote.rules.driver import Driver
 from arignote.session import alone, checks, events, optimizer_steps
@@ -47,6 +48,7 @@ from arignote.session.drift import DriftCheck
 from arignote.session.entry_point import Choices, EntryPoint
 from arignote.session.optimizer_steps import Step, unwrapped
 from arignote.session.process import current_share, process
+from arignote.session.record import Record
 from arignote.session.replaced import ReplacedWeights
 from arignote.session.weights import LocalWeights
 
@@ -89,6 +91,7 @@ class Session:
         self.comm = rule.comm
         self.recorder = rule.recorder
         self.loops = loops or Loops()
+        self.record = Record()
         self.entry_point = EntryPoint()
         self.replica = ModuleReplica(
             module,
@@ -166,10 +169,8 @@ class Session:
     def _synchronize_batch_norm(self) -> None:
         """Let SyncBatchNorm sum over our communicator, since torch's needs torch.distributed."""
         layers = self.module.modules()
-        self._synced_layers: list[Any] = [
-            layer for layer in layers if isinstance(layer, nn.SyncBatchNorm)
-        ]
-        for layer in self._synced_layers:
+        self.synced_layers: list[Any] = [one for one in layers if isinstance(one, nn.SyncBatchNorm)]
+        for layer in self.synced_layers:
             layer.__class__ = synchronized_class(type(layer))
             layer.comm = self.comm
             layer.share = current_share
@@ -205,6 +206,10 @@ class Session:
         if self.comm.rank == 0:
             logger.warning(line)
 
+    def checksum(self) -> int:
+        """Return a number that changes with an update of the weights; it waits for their device."""
+        return Probe(self.replica.trained).checksum()
+
     def add_optimizer(self, optimizer: Optimizer) -> None:
         """Follow the steps of a further optimizer, which becomes the last one if it trains.
 
@@ -225,7 +230,7 @@ class Session:
         self.entry_point.on_pass()
 
     def begin_step(self, step: Step) -> None:
-        """See `Listener.begin_step`; it may be collective."""
+        """Prepare the update, and fill in the fields of `step`; it may be collective."""
         rule = self.rule
         if self.weights is not None and self.weights.only_follows(step.optimizer):
             step.only_follows = True
@@ -247,23 +252,49 @@ class Session:
         if self.weights is not None:
             self.weights.before_update(step.optimizer, runs_rule=step.runs_rule)
 
-    def after_update(self, step: Step) -> None:
-        """See `Listener.after_update`."""
-        if self.weights is not None and not step.only_follows:
-            self.weights.after_update(step.optimizer, runs_rule=step.runs_rule)
-
     def end_step(self, step: Step, update: Callable[[], None]) -> None:
-        """See `Listener.end_step`; it may be collective."""
+        """Complete the step; it may be collective. `update` does nothing if that has happened."""
         if step.only_follows:
             update()
-            return
-        if step.runs_rule:
-            self._run_rule(update, step.samples)
-            self._report(*self.entry_point.count_samples(step), counted=step.samples)
-        elif not step.is_dropped:
-            update()
-        self._after_step(ran_rule=step.runs_rule)
-        self.entry_point.after_step(step)
+        elif step.runs_rule:
+            self._run_rule(step, update)
+        else:
+            if not step.is_dropped:
+                update()
+            self._after_step(step)
+
+    def _run_rule(self, step: Step | None, update: Callable[[], None]) -> None:
+        """Make the rule's step; `step` is None if the script has skipped it."""
+        replica = self.replica
+        replica.collect_parameters()
+        replica.run_update = update
+        if self.weights is not None and self.driver.looks_before_update:
+            replica.run_update = self.weights.from_current_weights(update)
+        if self.events is not None:
+            self.events.begin()
+        alone.note_exchange()  # If the run is too short for one, the attachment says so.
+        weight = step.samples if step else 1.0
+        self.engine.step(replica, StepInput(weight, is_averaged=replica.averaged_in_backward))
+        self.record.rule_steps += 1
+        self._after_step(step)
+        # The engine has counted the step's weight in place of its samples.
+        self.recorder.samples += round(step.samples if step else 0) - round(weight)
+        if self.events is not None:
+            self.events.samples += step.all_samples if step else 0
+            self.events.step()
+        self.entry_point.after_rule()
+
+    def _after_step(self, step: Step | None) -> None:
+        self.loops.is_in_step = False
+        if self.backward is not None:
+            self.backward.weighted.reset()
+        if self.weights is not None:
+            self.weights.after_step(ran_rule=step is None or step.runs_rule)
+        if self.averaging is not None and self.averaging.drift is not None:
+            self.averaging.drift.take(self.replica.trained, self.steps)
+        if step is not None:
+            self.record.steps += 1
+            self.entry_point.after_step(step)
 
     @property
     def stepping_together(self) -> list[Session]:
@@ -271,8 +302,8 @@ class Session:
         if not self.optimizers:
             return [self]
         last = self.optimizers[-1]
-        listeners = optimizer_steps.listeners_of(last)
-        return [one for one in listeners if isinstance(one, Session) and one.optimizers[-1] is last]
+        sessions = next(steps.sessions for steps in self._followed if steps.optimizer is last)
+        return [one for one in sessions if one.optimizers[-1] is last]
 
     @staticmethod
     def step_without_update(sessions: Sequence[Session]) -> None:
@@ -285,54 +316,12 @@ class Session:
         for session in sessions:
             assert session.weights is not None
             session.weights.before_update(None, runs_rule=True)
-            step = partial(session._end_skipped_step, step)
+            step = partial(session._run_rule, None, step)
         step()
-
-    def _end_skipped_step(self, update: Callable[[], None]) -> None:
-        self._run_rule(update, samples=1.0)
-        self._report(0.0, 0.0, counted=1.0)
-        self._after_step(ran_rule=True)
-        self.entry_point.after_skipped_step()
-
-    def _run_rule(self, update: Callable[[], None], samples: float) -> None:
-        replica = self.replica
-        replica.collect_parameters()
-        replica.run_update = update
-        if self.weights is not None and self.driver.looks_before_update:
-            replica.run_update = self.weights.from_current_weights(update)
-        if self.events is not None:
-            self.events.begin()
-        alone.note_exchange()  # If the run is too short for one, the attachment says so.
-        self.engine.step(replica, StepInput(samples, is_averaged=replica.averaged_in_backward))
-
-    def _report(self, own_samples: float, all_samples: float, *, counted: float) -> None:
-        """Record a step's samples, of which the engine has `counted` the weight in their place."""
-        self.recorder.samples += round(own_samples) - round(counted)
-        if self.events is not None:
-            self.events.samples += all_samples
-            self.events.step()
-
-    def _after_step(self, *, ran_rule: bool) -> None:
-        self.loops.is_in_step = False
-        if self.backward is not None:
-            self.backward.weighted.reset()
-        if self.weights is not None:
-            self.weights.after_step(ran_rule=ran_rule)
-        if self.averaging is not None and self.averaging.drift is not None:
-            self.averaging.drift.take(self.replica.trained, self.steps)
 
     def _reaches_others(self) -> bool:
         others = (one.backward for one in process().sessions if one is not self)
         return any(backward is not None and backward.is_reached() for backward in others)
-
-    def leave_to_others(self, parameters: set[int]) -> None:
-        """Stop averaging the gradients of these parameters, given by their ids; collective."""
-        replica = self.replica
-        if not replica.averaged_in_backward or parameters == replica.left_to_others:
-            return
-        replica.left_to_others = parameters
-        if self.averaging is not None and self.backward is not None:
-            self.backward.follow_layout(after_backward=False)
 
     @contextmanager
     def consensus(self) -> Iterator[None]:
@@ -395,15 +384,12 @@ class Session:
         if self.backward is not None:
             self.backward.close()
         undo_keep_alive(self)
-        for layer in self._synced_layers:
+        for layer in self.synced_layers:
             if vars(layer).get("comm") is self.comm:
                 layer.__class__ = layer.plain_class
                 del layer.comm, layer.share
         self.comm = here.groups.workers
         self.attachment.close(self.comm)
-        self._free_vectors()
-
-    def _free_vectors(self) -> None:
         replica = self.replica
         gradients = replica.flat_gradients
         if gradients is not None:

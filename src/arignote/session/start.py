@@ -143,5 +143,9 @@ def _divide_parameters(here: Process) -> None:
     taken: set[int] = set()
     for session in reversed(here.sessions):
         own = {id(parameter) for parameter in session.module.parameters()}
-        session.leave_to_others(taken & own)
-        taken |= {id(parameter) for parameter in session.replica.trained}
+        replica = session.replica
+        if replica.averaged_in_backward and replica.left_to_others != taken & own:
+            replica.left_to_others = taken & own
+            if session.averaging is not None and session.backward is not None:
+                session.backward.follow_layout(after_backward=False)
+        taken |= {id(parameter) for parameter in replica.trained}

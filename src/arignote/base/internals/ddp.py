@@ -98,9 +98,6 @@ class Reducer(Protocol):
     def before_backward(self, roots: Any) -> None:
         """A backward pass from `roots` begins, while this is in `awaiting_backward`."""
 
-    def refuse(self, feature: str) -> None:
-        """Raise an error, because the script uses something that needs torch's reducer."""
-
 
 class Collective(NamedTuple):
     """A call of a function of torch.distributed."""
@@ -121,17 +118,18 @@ _unknown_calls: set[str] = set()
 class _StandIn:
     """Has the methods of both DDP's reducer and its logger, and passes them on to a `Reducer`."""
 
-    def __init__(self, reducer: Reducer) -> None:
+    def __init__(self, reducer: Reducer, refuse: Callable[[str], None]) -> None:
         self.ours = reducer
+        self._refuse = refuse
 
     def prepare_for_backward(self, outputs: object) -> None:
         self.ours.expect_backward()
 
     def _set_comm_hook_name(self, name: str) -> None:
-        self.ours.refuse(f"the communication hook {name}")
+        self._refuse(f"the communication hook {name}")
 
     def _set_forward_pass_work_handle(self, *_: object) -> None:
-        self.ours.refuse("join()")
+        self._refuse("join()")
 
     def _get_ddp_logging_data(self) -> Any:
         return SimpleNamespace(strs_map={}, ints_map={})
@@ -174,9 +172,14 @@ def can_replace_reducer() -> bool:
 
 
 def patches_of_ddp(
-    new_reducer: Callable[[Any], Reducer], after_backward: Callable[[], None]
+    new_reducer: Callable[[Any], Reducer],
+    after_backward: Callable[[], None],
+    refuse: Callable[[str], None],
 ) -> list[Patch]:
-    """Return the patches that give each DDP module the reducer `new_reducer(module)`."""
+    """Return the patches that give each DDP module the reducer `new_reducer(module)`.
+
+    `refuse` raises an error for a feature that needs torch's reducer.
+    """
 
     def wrap_constructor(original: Any) -> Any:
         @functools.wraps(original)
@@ -189,14 +192,14 @@ def patches_of_ddp(
             has_own_choice = given.arguments.get("forward_sync_buffers") is not None
             syncs_buffers = has_own_choice or given.arguments.get("broadcast_buffers") is not False
             if not hasattr(ddp, "reducer") or getattr(ddp, "_use_python_reducer", False):
-                new_reducer(ddp).refuse("a delayed or compiled all_reduce")
+                refuse("a delayed or compiled all_reduce")
             ddp.reducer.ours.wrapped(syncs and syncs_buffers)
 
         return construct
 
     def wrap_helper(original: Any) -> Any:
         def give_reducer(ddp: Any, *_: object, **__: object) -> None:
-            ddp.reducer = ddp.logger = not_compiled(_StandIn)(new_reducer(ddp))
+            ddp.reducer = ddp.logger = not_compiled(_StandIn)(new_reducer(ddp), refuse)
 
         return give_reducer
 
