@@ -100,7 +100,7 @@ def _check(call: Call) -> None:
         channel.calls += 1
         if size is None:
             channel.is_in_order = False
-        if changed is None or size is None or not size.shape:
+        if changed is None or size is None or not (size.shape or changed.has_single_sample):
             continue
         own = Claim(*size, changed.own_samples)
         if comm is not None:

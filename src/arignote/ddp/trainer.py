@@ -7,6 +7,8 @@ from collections.abc import Callable
 from traceback import walk_stack
 from typing import Any
 
+from arignote.base.internals.trainer import before_logging
+
 
 def count_tokens_alone() -> None:
     """Let a Trainer that is wrapping its model divide the loss by this worker's tokens.
@@ -60,8 +62,7 @@ class _WeightedLog:
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
-        self._original = trainer._maybe_log_save_evaluate
-        trainer._maybe_log_save_evaluate = self
+        before_logging(trainer, self._weigh)
         self._losses: Any = None
         self._of_step: Any = 0.0
         self._since_log: Any = 0.0
@@ -71,7 +72,7 @@ class _WeightedLog:
         # The Trainer replaces a loss that is not finite.
         self._of_step += loss.detach().float().nan_to_num(0.0, 0.0, 0.0) * (share - 1)
 
-    def __call__(self, tr_loss: Any, *arguments: Any, **options: Any) -> Any:
+    def _weigh(self, tr_loss: Any) -> None:
         if tr_loss is not self._losses:
             # Each call of `train` has a sum of its own.
             self._losses = tr_loss
@@ -81,7 +82,6 @@ class _WeightedLog:
         if self._trainer.control.should_log:
             tr_loss += self._since_log
             self._since_log = 0.0
-        return self._original(tr_loss, *arguments, **options)
 
 
 def is_fetching_for_training() -> bool:

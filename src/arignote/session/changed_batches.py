@@ -18,6 +18,8 @@ class ChangedBatches:
     def __init__(self, option: str, rank: int) -> None:
         self._option = option
         self._rank = rank
+        self.has_single_sample = False
+        """Whether a worker's batch has one sample, which `squeeze` turns into a scalar."""
         self.own_samples = 0
         """Those of the latest full batch that the shares have changed; 0 before the first."""
         self._trained: set[Counts] = set()
@@ -32,6 +34,7 @@ class ChangedBatches:
         if not self.own_samples:
             control.mark(control.DIVIDED)
         self.own_samples = full[self._rank]
+        self.has_single_sample = 1 in full
         failure.likely_cause = as_likely_cause(self._option, full)
 
     def note_batch(self, full: Counts) -> None:
