@@ -42,6 +42,13 @@ def test_one_new_row_of_an_embedding_is_found_and_converted():
         torch.testing.assert_close(found, tables[0].to(own.dtype), rtol=0, atol=0)
 
 
+def test_a_mask_does_not_hide_the_other_elements():
+    mask = torch.full((64, 64), -torch.inf).triu()
+    biases = (noise(0, 64, 64) + mask).float(), (noise(1, 64, 64) + mask).half()
+    _, (found,) = started([[bias] for bias in biases])
+    assert torch.equal(found, biases[0].half())
+
+
 def test_a_finite_value_stays_finite():
     _, (found,) = started([[torch.tensor([-1e30, -torch.inf])], [torch.zeros(2).half()]])
     assert found.tolist() == [-65504, -torch.inf]

@@ -94,14 +94,15 @@ def _sums_of(unlike: _Unlike, signs: Tensor) -> tuple[Tensor, Tensor]:
     formats = [torch.finfo(dtype) for dtype in unlike.dtypes]
     precision = max(one.eps for one in formats)
     smallest = max(one.tiny * one.eps for one in formats)
-    # The limit makes the masks of all dtypes equal, and keeps the sums within float32.
-    largest = min(1e30, *(one.max for one in formats))
+    largest = min(1e30, *(one.max / 2 for one in formats))
     flat = unlike.tensor.detach().cpu().reshape(-1)
     length = min(_BLOCK_ELEMENTS, -(-len(flat) // _LEAST_BLOCKS))
     sums = []
     norms = []
     for piece in torch.split(flat, _PIECE_ELEMENTS // length * length):
-        values = piece.double().nan_to_num().clamp_(-largest, largest)
+        values = piece.double().nan_to_num()
+        # Masks must be equal in all dtypes, and their size must not hide the other elements.
+        values = values.where(values.abs() < largest, values.sign())
         blocks = torch.nn.functional.pad(values, (0, -len(values) % length)).view(-1, length)
         sums.append(blocks @ signs[:length])
         norms.append(torch.linalg.vector_norm(blocks, dim=1, keepdim=True))
