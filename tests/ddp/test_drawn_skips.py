@@ -15,7 +15,7 @@ DRAW = os.environ.get("ARIGNOTE_HABIT_SEED", "0"), os.environ.get("ARIGNOTE_HABI
 @pytest.mark.parametrize("workers", [2, pytest.param(3, marks=pytest.mark.slow)])
 def test_the_common_weights_stay_equal(cli, workers):
     for ended in run_workers(cli, workers, SCRIPT, *DRAW, ARIGNOTE_RULE="trickle"):
-        for false_alarm in ("learning rate", "left its loop", "has skipped", "overwrit"):
+        for false_alarm in ("learning rate", "left its loop", "has skipped", "overwrit", "never"):
             assert false_alarm not in ended.stderr
 
 

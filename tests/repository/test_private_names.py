@@ -38,6 +38,15 @@ def test_ddp_uses_no_private_name_of_another_package():
     assert {name: names for name, names in found.items() if names} == {}
 
 
+def test_only_the_rules_use_private_names_of_a_rule_or_write_its_fields():
+    found = []
+    for path in set(PACKAGE.parent.rglob("*.py")) - set(PACKAGE.parent.glob("rules/**/*.py")):
+        found += re.findall(
+            r"\b_?rule(?:\.outer|\.type)?\.(?:_[a-z]\w*|\w+ \S?= )", path.read_text()
+        )
+    assert [use for use in found if not use.endswith(("== ", "!= ", ">= ", "<= "))] == []
+
+
 @pytest.mark.parametrize(
     "source",
     ["self.session._a", "from b import _a", "from b._a import c", "import _a", "getattr(b, '_a')"],

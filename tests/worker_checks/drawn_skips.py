@@ -10,6 +10,7 @@ import os
 import random
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from datetime import timedelta
 
 import torch
@@ -141,6 +142,40 @@ def check(chance, rule, wait, kind):
         assert all(theirs == first for theirs in others), "a new wrapper evens out the rounds"
 
 
+def an_idle_module_shares_the_optimizer():
+    os.environ["ARIGNOTE_RULE"] = RULES[1]
+    used, idle = (DistributedDataParallel(nn.Linear(4, 4)) for _ in range(2))
+    optimizer = torch.optim.AdamW([*used.parameters(), *idle.parameters()])
+    rounds.clear()
+    for step in range(16):
+        used(torch.randn(2, 4)).sum().backward()
+        if rank != 1 or step not in (0, 9, 10):
+            optimizer.step()
+        by_recv()
+    assert len(rounds) == 2 * 16
+
+
+def weights_after_probing_passes(radius, *, first_synchronizes):
+    """As in SAM, a second pass sees other weights, which are restored before the step."""
+    os.environ["ARIGNOTE_RULE"] = "trickle:delay=2"
+    torch.manual_seed(0)
+    model = DistributedDataParallel(nn.Linear(40, 4))
+    weight = model.module.weight
+    optimizer = torch.optim.AdamW(model.parameters())
+    torch.manual_seed(1 + rank)
+    for _ in range(16):
+        with nullcontext() if first_synchronizes else model.no_sync():
+            model(torch.randn(2, 40)).sum().backward()
+        saved = weight.detach().clone()
+        weight.data += radius * weight.grad
+        model(torch.randn(2, 40)).sum().backward()
+        if radius:
+            weight.data.copy_(saved)
+        optimizer.step()
+        optimizer.zero_grad()
+    return weight
+
+
 def main(seed, examples):
     Trickle._send = noting_send
     Choice.follow = scripted_follow
@@ -154,6 +189,11 @@ def main(seed, examples):
     for _ in range(examples):
         wait = chance.choice([*unseen, dist.barrier, dist.barrier, not_at_all])
         check(chance, chance.choice(RULES), wait, chance.choice(list(SKIPS)))
+    an_idle_module_shares_the_optimizer()
+    for synchronizes in (False, True):
+        # These gradients do not depend on the weights.
+        found = [weights_after_probing_passes(r, first_synchronizes=synchronizes) for r in (0, 1)]
+        assert torch.equal(*found)
     # The script ends while one worker lacks two rounds.
     return train(RULES[5], not_at_all, {(1, STEPS - 2), (1, STEPS - 1)})
 

@@ -21,7 +21,7 @@ from collections import OrderedDict
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from arignote.base import internals
+from arignote.base import failure, internals
 from arignote.base.errors import LostWorkerError, UserError
 from arignote.base.log import logger
 from arignote.comm.base import Communicator
@@ -71,6 +71,10 @@ class Progress:
         """A synchronizing backward pass reaches a module."""
         self.skips.on_pass(module)
         self._journal.advance(passes=1)
+        # A peer may be in a step of another module that has had no pass.
+        if len(self.slots) > 1:
+            for slots in self.slots:
+                slots.before_collective()
 
     def before_rule(self, module: int, step: int, learning_rate: float) -> None:
         """The module's rule is about to make this step."""
@@ -158,9 +162,9 @@ class Progress:
             self._warn(
                 "rates",
                 f"the learning rate of step {step.number}, as a mean over the parameter groups, is "
-                f"{own:g} on worker 0, but {theirs:g} on worker {other}, whereas DDP keeps it "
-                "equal: a schedule follows a worker's own loss, or has missed a step that this "
-                "worker skipped; give ReduceLROnPlateau an all_reduce of the loss",
+                f"{own:g} on worker 0, but {theirs:g} on worker {other}: give all workers the same "
+                "rate; a schedule must go on when one worker skips a step, and ReduceLROnPlateau "
+                "needs an all_reduce of the loss",
             )
 
     def while_waiting(self, what: str, begun: float) -> None:
@@ -227,10 +231,11 @@ class Progress:
 
     def _is_behind(self, peer: Worker) -> bool:
         """Return whether `peer` lacks passes or steps that this worker has begun and needs."""
-        return peer.position.passes < self._own.position.passes or self._lacks_steps(peer)
+        lacks_steps = self.skips.lacks_steps(peer.rank, self.comm.rank)
+        return lacks_steps or peer.position.passes < self._own.position.passes
 
-    def _lacks_steps(self, peer: Worker) -> bool:
-        return self.skips.lacks_steps(peer.rank, self.comm.rank)
+    def _has_skipped(self, peer: Worker) -> bool:
+        return self.skips.lacks_steps(peer.rank, self.comm.rank, of_any_module=True)
 
     def _waits_for_us(self, peer: Worker) -> bool:
         """Return whether `peer` is in a collective that this worker cannot reach without it."""
@@ -241,11 +246,11 @@ class Progress:
 
     def _may_wait_for_us(self, peer: Worker) -> bool:
         """Return whether `peer` has skipped a step, and waits where it cannot catch up."""
-        if peer.position != self._own.position or not self._lacks_steps(peer):
+        if peer.position.passes != self._own.position.passes or not self._has_skipped(peer):
             return False
         # It may also be in the step of another module, which this worker has not begun.
         has_other_step = self.skips.lacks_steps(self.comm.rank, peer.rank)
-        return peer.doing.startswith(_AMONG_SOME) or has_other_step
+        return has_other_step or bool(peer.doing and not peer.has_left and not self._own.doing)
 
     def _stuck(self, peer: Worker, what: str) -> UserError:
         theirs = peer.position.passes
@@ -254,9 +259,11 @@ class Progress:
             f"worker {peer.rank} is at {peer.doing or STEP} after {theirs:,} backward passes, but "
             f"worker {self.comm.rank} has made {own:,} and waits at {what}"
         )
+        if failure.likely_cause:
+            return UserError(places)  # The report adds that cause, which is not the script's fault.
         if theirs != own:
             return UserError(f"{places}, so one of them has left its loop: {_UNEVEN_ADVICE}")
-        if self._lacks_steps(peer):
+        if self._has_skipped(peer):
             return UserError(
                 f"{places}, because the first has skipped an optimizer.step(): decide that by a "
                 "value that all workers share, such as an all_reduce of the gradient's norm"

@@ -56,9 +56,10 @@ class Skips:
         if rank != self._rank:
             self._unmatched[rank].append(step)
 
-    def lacks_steps(self, rank: int, other: int) -> bool:
+    def lacks_steps(self, rank: int, other: int, *, of_any_module: bool = False) -> bool:
         """Return whether worker `rank` lacks a step that worker `other` has begun."""
-        return any(self._steps[rank, one] < self._steps[other, one] for one in self._modules)
+        modules = {module for _, module in self._steps} if of_any_module else self._modules
+        return any(self._steps[rank, one] < self._steps[other, one] for one in modules)
 
     def on_pass(self, module: int) -> None:
         """A synchronizing backward pass reaches a module. No rule may run now, so we take note."""

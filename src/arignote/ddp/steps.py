@@ -44,7 +44,7 @@ class Steps(EntryPoint):
         self._is_expecting = False
         """Whether the last forward pass has asked for a synchronizing backward pass."""
         self.has_begun_pass = False
-        self._has_new_pass = False
+        self.has_new_pass = False
         """Whether a synchronizing pass has begun whose slot is not open yet."""
         session.entry_point = self
         session.speed_watch.other_waits = lambda: collectives.waits.total_seconds
@@ -115,7 +115,9 @@ class Steps(EntryPoint):
         session.loops.is_in_step = True
         if self._is_expecting:
             self._is_expecting = False
-            self._has_new_pass = True
+            # Modules that share an optimizer step after this pass, even if it misses some.
+            for steps in self._together():
+                steps.has_new_pass = True
             session.record.passes += 1
             of_process.passes += 1
             if session.optimizers or not session.rule.exchanges_weights:
@@ -130,9 +132,9 @@ class Steps(EntryPoint):
 
     def after_backward(self) -> None:
         """Open the slot of a synchronizing pass that has ended; see `rules/slots.py`."""
-        if self._slots is None or not self._has_new_pass:
+        if self._slots is None or not self.has_new_pass:
             return
-        self._has_new_pass = False
+        self.has_new_pass = False
         # The pass of a closure lies within a step, where the rule cannot run.
         if not self.session.is_updating:
             for _ in range(self._slots.rounds_to_catch_up(f"step {self.session.steps + 1}")):
@@ -168,11 +170,11 @@ class Steps(EntryPoint):
             unused.note_training()
         record.most_passes = max(record.most_passes, record.passes)
         record.passes = 0
-        record.checksums.clear()
         self._after_own_step()
         collectives.waits.after_step(self.number, is_first=record.rule_steps == 1)
 
     def after_rule(self) -> None:
+        self.session.record.checksums.clear()
         if self._buffers is None:
             return
         rounds = self.session.record.rule_steps if self._slots is None else self._slots.rounds
@@ -219,14 +221,16 @@ class Steps(EntryPoint):
         """See `skips.MakeStep`."""
         if self.session.is_closed:
             return
-        sessions = self.session.stepping_together
-        for session in sessions:
-            steps = session.entry_point
-            if steps is not self and isinstance(steps, Steps) and steps.number >= 0:
+        for steps in self._together():
+            if steps is not self and steps.number >= 0:
                 count(steps.number)
         # The script may be validating. Later steps could not write to tensors from that mode.
         with torch.inference_mode(False):
-            Session.step_without_update(sessions)
+            Session.step_without_update(self.session.stepping_together)
+
+    def _together(self) -> list[Steps]:
+        entry_points = (session.entry_point for session in self.session.stepping_together)
+        return [one for one in entry_points if isinstance(one, Steps)]
 
 
 def _on_gradient(steps: weakref.ref[Steps], parameter: torch.Tensor) -> None:

@@ -5,7 +5,7 @@ the rule sends its message. Otherwise the next pass leaves it empty. Each worker
 when it opens a slot, and when it fills one. Empty slots have no message, so the n-th rounds of all
 workers belong together.
 
-No skipped step can cause a deadlock, whatever the script calls:
+With at most one step after each pass, no skip can cause a deadlock, whatever the script calls:
 
 1. All workers make the same passes, and DDP waits for all of them in each. So it is safe to wait
    for anything that a peer sends before or in this worker's pass.
@@ -22,10 +22,11 @@ before its last step asks the others for their rounds, and makes those that it l
 It does so in the pass, which is safe by 1. The argument holds whether it asks or not.
 
 Nothing that a peer has sent after its opening of the present slot is read, so no result depends on
-timing. If all workers make the same steps, each step is a round.
+timing. If all workers make the same steps and ask for the same meetings, each step is a round.
 
 A step without a new pass opens a slot of its own, for which 1 does not hold. So a worker also tells
-the others when it opens no more of those: before a collective of all, and at its end.
+the others when it opens no more of those: before a collective of all, in another module's pass,
+and at its end. The workers of a host that `bsp` keeps equal skip together, as under DDP.
 """
 
 from __future__ import annotations
@@ -93,6 +94,9 @@ class Slots:
         missing = max(0, *(peer.rounds - self.rounds for peer in self._peers.values()))
         if missing:
             self._empty = 0
+        else:
+            # A module may have many passes and no step at all, as a fixed critic does.
+            self._usual_empty = 2 * self._empty
         return missing
 
     def open(self, what: str, *, is_pass: bool, wants_meeting: bool) -> bool:

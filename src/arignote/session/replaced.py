@@ -68,6 +68,8 @@ class ReplacedWeights:
         self._rows = Probe([self._tensors[part] for part in self._row_parts], _row_heads)
         self._early: Reading | None = None
         """The sample from the beginning of the last backward pass."""
+        self._first: Reading | None = None
+        """That from the first one. A later pass may see weights that are only tried, as in SAM."""
         self._edits: deque[tuple[int, float]] = deque()
         """The step and the size of each change that the workers may not have compared yet."""
         self._overwrites = 0
@@ -94,6 +96,7 @@ class ReplacedWeights:
     def before_backward(self) -> None:
         """Read the weights now, since what follows is a part of the step; no GPU is waited for."""
         self._early = self._probe.read()
+        self._first = self._first or self._early
         if self._rows_after is not None:
             self._rows_differed = Reading((self._rows.join() != self._rows_after).any())
 
@@ -124,7 +127,7 @@ class ReplacedWeights:
         before = self._probe.read()
         replica.collect_parameters()
         # Later, the step judges a change, since the script may take it back until then.
-        parts = [] if self._rule.steps else self._judge(before)[0]
+        parts = [] if self._rule.steps else self._judge(self._first or before)[0]
         self._driver.note_replaced(replica, replaced.current(replica, parts, lasting=False))
         if not self._driver.meet(replica):
             return False

@@ -156,6 +156,8 @@ class Trickle(Lockstep):
         """The replica's weights within `consensus`, and empty outside of it."""
         self._is_step_prepared = False
         self._is_finished = False
+        self._met_at: int | None = None
+        """With slots, the rounds before the last meeting."""
         self._has_restarted = False
         """Whether a meeting since the last step has let z start anew."""
         self._begin_trial()
@@ -249,11 +251,12 @@ class Trickle(Lockstep):
             self.recorder.note("stretch", self._stretch)
         elif is_due:
             self._name_unknown_optimizer(replica)
-        chosen = None
-        if is_due:
-            chosen = self._choice.follow(transport.timing(transport.in_flight[0]), self.steps)
-        # With slots, the amount changes in the next meeting.
-        if chosen is None or self._slots is not None:
+        chosen = self._next_amount
+        if is_due and chosen is None:
+            self._choice.follow(transport.timing(transport.in_flight[0]), self.steps)
+            # With slots, a meeting must come first.
+            chosen = self._next_amount if self._slots is None else None
+        if chosen is None:
             gather = self._advance(replica, coefficients, is_due=is_due)
         else:
             stop = self._receive_all()
@@ -297,7 +300,7 @@ class Trickle(Lockstep):
         transport = self._transport
         # Only the first pass finds a step d. What a pass encodes stays in the residual, unless it
         # is sent.
-        first = self._advance(replica, coefficients, is_due=True)
+        first = self._advance(replica, coefficients, is_due=bool(transport.in_flight))
         transport.background.wait()
         samples = transport.samples(first)[transport.sender].clone()
         self._change_amount(replica, chosen)
@@ -307,10 +310,9 @@ class Trickle(Lockstep):
         transport.samples(gather)[transport.sender] = samples
         return gather
 
-    def _change_amount(self, replica: Replica, chosen: Amount) -> None:
+    def _change_amount(self, replica: Replica | None, chosen: Amount) -> None:
         """Add all messages in flight, which must have arrived, and use `chosen` from now on."""
-        self._weights.forget_step()
-        while self._transport.in_flight:
+        while replica is not None and self._transport.in_flight:
             self._advance(replica, _TRIAL_COEFFICIENTS, is_due=True)
         self._use_amount(chosen)
 
@@ -334,7 +336,7 @@ class Trickle(Lockstep):
                 return None
         flags = self._wait_for_due()
         if flags.has_replaced and slots is not None:
-            return None  # Now this worker asks for a meeting too.
+            return None  # Now all know of it, and ask for a meeting.
         if flags.has_replaced:
             self._agree_on_replaced(replica)
         return flags
@@ -408,35 +410,43 @@ class Trickle(Lockstep):
 
     @property
     def _wants_meeting(self) -> bool:
-        # Weights that the script loads before its first step should count from that step on.
-        return self.steps == 0 or self._needs_meeting
+        # Weights that the script has loaded before its first pass should count from the start.
+        return self._met_at is None or self._is_replacement_due or self._needs_meeting
+
+    @property
+    def _is_replacement_due(self) -> bool:
+        return self._is_due and self._transport.has_replaced(self._transport.in_flight[0])
+
+    @property
+    def _next_amount(self) -> Amount | None:
+        """An amount that is chosen, but not in use yet."""
+        return None if self._choice.amount == self._weights.amount else self._choice.amount
 
     @property
     def _needs_meeting(self) -> bool:
         """Whether the next round would have to wait for the same round of the peers."""
-        if self._is_trial_over or self._choice.amount not in (None, self._weights.amount):
-            return True
-        if not self._is_due:
+        if self._slots is None or self._met_at == self._slots.rounds:
             return False
-        oldest = self._transport.in_flight[0]
-        return self._transport.has_replaced(oldest) or not (self._lag or oldest.has_arrived)
+        return self._is_trial_over or self._next_amount is not None or not self._lag
 
     def _meet(self, replica: Replica) -> bool:
+        """It adds no message, since the script may still restore the weights that it had saved."""
+        assert self._slots is not None
         transport = self._transport
         self.recorder.end("calc")
         transport.wait_for_all(f"step {self.steps + 1}")
         is_changed = False
-        if self.steps == 0:
+        if self._met_at is None:
             is_changed = self._any_has_replaced() and self._agree_on_replaced(replica)
-        elif self._is_due and transport.has_replaced(transport.in_flight[0]):
+        elif self._is_replacement_due:
             transport.clear_flag(transport.in_flight[0], "has_replaced")
             is_changed = self._agree_on_replaced(replica)
             self._has_restarted = is_changed
         if self._is_trial_over:
             self._use_amount(self._choice.choose(self.comm))
-        elif self._choice.amount and self._choice.amount != self._weights.amount:
-            self._change_amount(replica, self._choice.amount)
-            is_changed = True
+        elif self._next_amount is not None:
+            self._weights.cut_slices(self._next_amount.one_in)
+        self._met_at = self._slots.rounds
         self.recorder.end("sync")
         return is_changed
 
@@ -448,6 +458,8 @@ class Trickle(Lockstep):
         self._weights.forget_step()
         for _ in range(self._slots.rounds_behind("the end of the training")):
             transport.background.wait()
+            if self._next_amount is not None:
+                self._change_amount(replica, self._next_amount)
             self._wait_for_due()
             gather = transport.next_gather()
             if replica is not None:

@@ -44,6 +44,7 @@ class Slices:
     """
 
     def __init__(self, code: Code, lengths: Sequence[int], comm: Communicator) -> None:
+        self.one_in = code.height
         self._code = code
         self._comm = comm
         vectors = pairwise(accumulate(lengths, initial=0))

@@ -120,23 +120,26 @@ class Weights:
         self._mirrors: dict[torch.device, Mirror] = {}
         self._code = self._code_for(sent.one_in)
         self._transport.is_sliced = is_sliced
-        self._transport.slices = self._new_slices()
+        self.cut_slices(sent.one_in)
         encoded_bytes = self._code.message_bytes - TIMING_BYTES
         # A step writes its message while those of `delay` earlier steps are still needed.
         steps = sent.delay + 1
         self._transport.reserve(steps, encoded_bytes, len(self._tensors), is_timed=is_timed)
 
-    def _new_slices(self) -> Slices | None:
-        """Return the slices of the current code, with the remainder so far; collective."""
+    def cut_slices(self, one_in: int) -> None:
+        """Move the remainder to the slices of this code; collective unless it is there already."""
         transport = self._transport
         if not (transport.is_sliced and transport.uses_network):
-            return None
-        slices = Slices(self._code, self._lengths, transport.gathers.comm)
+            transport.slices = None
+            return
+        if transport.slices is not None and transport.slices.one_in == one_in:
+            return
+        slices = Slices(self._code_for(one_in), self._lengths, transport.gathers.comm)
         if transport.slices is not None:
             slices.load_state_dict(transport.slices.state_dict())
         if self._on_gpus and has_reduce_kernel(self._on_gpus[0].dtype, transport.device):
             slices.use_kernel(reduce_with_triton, transport.device)
-        return slices
+        transport.slices = slices
 
     def _code_for(self, one_in: int) -> Code:
         return Code(one_in, self._lengths, TIMING_BYTES + HEADER_BYTES)
