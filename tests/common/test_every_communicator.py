@@ -65,9 +65,9 @@ def test_who_is_missing_in_a_nonblocking_sum() -> None:
 
 # Messages and codecs are checked with three workers only.
 WHAT = {
-    2: r"12 checks of the communicator, \d\d? exchanges",
-    3: r"12 checks of the communicator, messages, \d\d exchanges",
-    4: r"12 checks of the communicator, \d\d? exchanges",
+    2: r"13 checks of the communicator, \d\d? exchanges",
+    3: r"13 checks of the communicator, messages, \d\d exchanges",
+    4: r"13 checks of the communicator, \d\d? exchanges",
 }
 
 
@@ -95,4 +95,4 @@ def test_gloo(cli: Any, size: int) -> None:
 
 def test_one_process_without_mpi(cli: Any) -> None:
     ended = cli("run", "-n", "1", str(PROGRAMS / "mpi_checks.py"))
-    assert ended.out == "checked with 1 workers, none (one worker): 12 checks of the communicator\n"
+    assert ended.out == "checked with 1 workers, none (one worker): 13 checks of the communicator\n"

@@ -158,14 +158,12 @@ def let_others_run(comm: Communicator) -> None:
 
 
 @pytest.fixture(scope="module", autouse=True)
-def frozen() -> Iterator[None]:
+def frozen() -> None:
     """What was there before these tests: to collect it again and again took a third of them."""
     # torch imports its compiler with the first optimizer, and that is most of all objects.
     torch.optim.SGD([torch.zeros(1)], lr=0.1)
     gc.collect()
     gc.freeze()
-    yield
-    gc.unfreeze()
 
 
 @pytest.fixture(autouse=True)

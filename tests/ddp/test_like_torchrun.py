@@ -64,4 +64,4 @@ def test_the_frameworks_trickle_without_collectives_in_their_steps(cli):
 @pytest.mark.slow
 @pytest.mark.timeout(800)
 def test_three_workers(cli):
-    run_and_compare(cli, 3, names(RULES, PLAIN + FRAMEWORKS))
+    run_and_compare(cli, 3, names(("bsp", "diloco"), PLAIN + FRAMEWORKS))

@@ -23,9 +23,10 @@ def run(cli, out, workers, way, kill=""):
     ("workers", "way"),
     [
         (2, "accumulates"),
+        *(pytest.param(*case, marks=slow) for case in [(1, ""), (3, "diloco")]),
         *(
-            pytest.param(*case, marks=slow)
-            for case in [(1, ""), (3, "diloco"), (2, "variables"), (2, "processes")]
+            pytest.param(2, way, marks=[slow, pytest.mark.cold])
+            for way in ("variables", "processes")
         ),
     ],
 )

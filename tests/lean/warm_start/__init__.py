@@ -10,8 +10,8 @@ calls `stub.hand_over`:
     warm.py     That process forks a monitor, which forks the program and reports its exit code.
     program.py  The fork takes the stub's place, and runs the program.
 
-A fork differs from a cold start in its process id, its process group, and two frames at the bottom
-of its stack. A signal to the stub's group reaches the fork but not its children, and SIGSTOP only
-stops the stub. DDP's constructor does not import the compiler there (`sitecustomize.py`).
+A fork differs from a cold start in its process id, its process group, its scheduling policy, and
+two frames at the bottom of its stack. A signal to the stub's group reaches the fork but not its
+children, and SIGSTOP only stops the stub. DDP does not import the compiler (`sitecustomize.py`).
 Tests that depend on these have the mark `cold`; `pytest --cold` forks nothing.
 """

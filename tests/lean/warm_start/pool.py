@@ -84,6 +84,10 @@ def _serve(listener, warm):
 
 
 def main(folder, listener):
+    # Tests have more workers than cores. Two workers' messages over gloo then took a third of the
+    # processor time with this policy, under which a thread that wakes does not preempt another.
+    with suppress(OSError):
+        os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     warm = {}
     try:
         _serve(socket.socket(fileno=int(listener)), warm)
