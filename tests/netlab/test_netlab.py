@@ -245,3 +245,8 @@ def test_mpi_sees_different_hosts(netlab: Any) -> None:
     options = ["--allow-run-as-root", "--bind-to", "none", "--host", "h0:2,h1:1", "-n", "3"]
     ended = netlab("2", "1gbit", "--", mpirun, *options, sys.executable, str(program))
     assert ended.out.splitlines() == ["h0 2", "h0 2", "h1 1"]
+
+
+def test_a_forked_program_has_the_name_of_its_host(netlab) -> None:
+    program = "import platform, torch; print(platform.node())"
+    assert netlab("2", "1gbit", "--", sys.executable, "-c", program).out == "h0\n"

@@ -6,6 +6,7 @@ import fcntl
 import importlib
 import multiprocessing
 import os
+import platform
 import resource
 import runpy
 import signal
@@ -80,6 +81,7 @@ def take_place(request):
     sys.path[:] = request["path"]
     importlib.invalidate_caches()
     tempfile.tempdir = None
+    platform._uname_cache = None  # An emulated host has a name of its own.
     multiprocessing.process.ORIGINAL_DIR = request["folder"]
     _take_parent(request["pid"])
     # Python and Numba seed their generators anew after a fork by themselves.
