@@ -52,6 +52,11 @@ machine to keep their rates, and the tests of GPUs share their jobs."""
 # runs of real processes whose weights are compared with others get `launch.threads=1`.
 torch.set_num_threads(1)
 
+# Gloo's thread spins while a sender holds its lock, so on busy cores it must not preempt that
+# sender. All processes of the tests inherit this policy.
+with suppress(AttributeError, OSError):
+    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+
 # By default, hypothesis fails a test whose examples are slow, as they are on a busy machine.
 hypothesis.settings.register_profile(
     "patient", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]

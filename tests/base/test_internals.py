@@ -47,9 +47,14 @@ def trees(*, inside):
     return {str(file.relative_to(SOURCE)): ast.parse(file.read_text()) for file in files}
 
 
+@functools.cache
+def nodes_of(tree):
+    return list(ast.walk(tree))
+
+
 def defined(*modules):
     names = set()
-    for node in (node for module in modules for node in ast.walk(module)):
+    for node in (node for module in modules for node in nodes_of(module)):
         if isinstance(node, ast.FunctionDef | ast.ClassDef):
             names.add(node.name)
         elif isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
@@ -62,7 +67,7 @@ def defined(*modules):
 def imported(module):
     """Return the full name behind each name that is imported, or is an alias of such a name."""
     names = {}
-    for node in ast.walk(module):
+    for node in nodes_of(module):
         if isinstance(node, ast.Import):
             for one in node.names:
                 first = one.name.partition(".")[0]
@@ -88,9 +93,9 @@ def full_name(node, names):
 def mentions(module):
     """Yield each private name, and whether it is reached through torch itself."""
     names = imported(module)
-    formatted = [node for node in ast.walk(module) if isinstance(node, ast.JoinedStr)]
+    formatted = [node for node in nodes_of(module) if isinstance(node, ast.JoinedStr)]
     parts_of_words = {part for node in formatted for part in node.values}
-    for node in ast.walk(module):
+    for node in nodes_of(module):
         paths, is_torchs = [], False
         if isinstance(node, ast.Attribute):
             paths, is_torchs = [node.attr], full_name(node, names).startswith("torch.")
@@ -122,7 +127,7 @@ def private_names(module):
 
 def patches(module):
     names, found = imported(module), set()
-    for node in ast.walk(module):
+    for node in nodes_of(module):
         if isinstance(node, ast.Attribute) and not isinstance(node.ctx, ast.Load):
             found.add(full_name(node, names))
         elif isinstance(node, ast.Call) and ast.unparse(node.func) in ("setattr", "delattr"):

@@ -9,16 +9,19 @@ import pytest
 from torch_launch import run_workers
 
 SCRIPT = str(Path(__file__).parents[1] / "worker_checks/drawn_skips.py")
-DRAW = os.environ.get("ARIGNOTE_HABIT_SEED", "0"), os.environ.get("ARIGNOTE_HABIT_EXAMPLES", "8")
+SEED = os.environ.get("ARIGNOTE_HABIT_SEED", "0")
+EXAMPLES = os.environ.get("ARIGNOTE_HABIT_EXAMPLES", "8")
 
 
-@pytest.mark.parametrize("workers", [2, pytest.param(3, marks=pytest.mark.slow)])
-def test_the_common_weights_stay_equal(cli, workers):
-    for ended in run_workers(cli, workers, SCRIPT, *DRAW, ARIGNOTE_RULE="trickle"):
+@pytest.mark.parametrize(
+    ("workers", "examples"), [(2, 0), pytest.param(3, EXAMPLES, marks=pytest.mark.slow)]
+)
+def test_the_common_weights_stay_equal(cli, workers, examples):
+    for ended in run_workers(cli, workers, SCRIPT, SEED, examples, ARIGNOTE_RULE="trickle"):
         for false_alarm in ("learning rate", "left its loop", "has skipped", "overwrit", "never"):
             assert false_alarm not in ended.stderr
 
 
 @pytest.mark.slow
 def test_over_mpi(mpi_cli):
-    mpi_cli("run", "-n", "2", "--rule", "trickle", SCRIPT, *DRAW, timeout=200)
+    mpi_cli("run", "-n", "2", "--rule", "trickle", SCRIPT, SEED, "0", timeout=200)

@@ -372,6 +372,7 @@ def main(plan):
         torch.save(Training(script, rank).run(), plan.with_name(f"{number}-{rank}.pt"))
         dist.barrier()
         gc.collect()
+        gc.freeze()  # The script has imported and compiled more.
     dist.destroy_process_group()
 
 

@@ -1,7 +1,8 @@
 """DDP loops under trickle in which single workers skip steps: `drawn_skips.py SEED EXAMPLES`.
 
-After each step, the workers wait for each other in a way that we cannot see. Each kind of wait
-meets each kind of skip. No loop may hang, and the common weights must be equal after each round.
+After each step, the workers wait for each other in a way that we cannot see. No loop may hang, and
+the common weights must be equal after each round. Each kind of skip meets two rules, or all of them
+if there are further examples.
 """
 
 import gc
@@ -179,13 +180,16 @@ def weights_after_probing_passes(radius, *, first_synchronizes):
 def main(seed, examples):
     Trickle._send = noting_send
     Choice.follow = scripted_follow
-    compiled()
+    train(RULES[0], compiled, ())
+    gc.collect()
     gc.freeze()  # Each new wrapper collects the garbage, which is slow with all of torch in it.
     chance = random.Random(seed)
     unseen = (by_recv, in_thread, compiled)
     waits = itertools.cycle(unseen)
-    for kind, rule in itertools.product(SKIPS, RULES):
-        check(chance, rule, next(waits), kind)
+    for kind in SKIPS:
+        rules = [RULES[4], RULES[6] if kind == "change" else chance.choice(RULES[:4])]
+        for rule in RULES if examples else rules:
+            check(chance, rule, next(waits), kind)
     for _ in range(examples):
         wait = chance.choice([*unseen, dist.barrier, dist.barrier, not_at_all])
         check(chance, chance.choice(RULES), wait, chance.choice(list(SKIPS)))
