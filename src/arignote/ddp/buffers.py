@@ -40,6 +40,8 @@ from arignote.replica.constants import local_checksum, rounded
 from arignote.rules.first_values import broadcast_differing_
 from arignote.rules.slots import Slots
 
+# No measurement set these numbers. The manual promises what they give, and `test_buffers.py` has
+# the codebooks, queues and batch norms that they must serve.
 _DELAY_STEPS = 4
 """A frame has this many steps to arrive."""
 _LOOK_STEPS = 8

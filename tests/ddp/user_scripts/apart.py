@@ -21,6 +21,11 @@ from torch.nn.utils import parameters_to_vector
 from arignote.rules import bulk
 
 TIMEOUT_SECONDS = float(os.environ.get("TIMEOUT_SECONDS", "60"))
+if "host_vanishes" in sys.argv:
+    # One host may need more than the short timeout for its imports.
+    Path(f"started-{os.environ['RANK']}").touch()
+    while not all(Path(f"started-{worker}").exists() for worker in range(2)):
+        time.sleep(0.05)
 dist.init_process_group("gloo", timeout=timedelta(seconds=TIMEOUT_SECONDS))
 rank, size = dist.get_rank(), dist.get_world_size()
 gc.freeze()  # Each new wrapper collects the garbage, which is slow with all of torch in it.
