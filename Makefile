@@ -61,17 +61,20 @@ collect: setup
 
 # Tests often wait for their workers, so three at a time keep two cores busy.
 JOBS  ?= 3
-MARKS := not slow
+WHICH := -m "not slow"
+HOSTS := tests/netlab tests/cluster
 
 pytest: style imports collect
-	$(PYTEST) -n $(JOBS) -m "$(MARKS)"
+	$(PYTEST) -n $(JOBS) $(WHICH)
 
 test: setup
 	@$(MAKE) $(BESIDE) types pytest
 
 # Everything, before a release: also the tests that take long.
 test-all: $(ALL)
-	@$(MAKE) $(BESIDE) types pytest MARKS=
+	@$(MAKE) $(BESIDE) types pytest WHICH="$(addprefix --ignore=,$(HOSTS))"
+	@# Emulated links keep their rates only on a quiet machine.
+	$(PYTEST) $(HOSTS)
 
 $(ALL): $(DOCS)
 	@$(BIN)/python $(UV) $(PINNED) --editable '.[dev-all]'
