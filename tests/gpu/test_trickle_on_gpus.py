@@ -28,6 +28,6 @@ def test_the_losses_are_those_of_cpus_also_after_a_resume(gpus, rule, workers, h
     if hosts:
         return
     assert found["mixed"]["losses"] == pytest.approx(wanted, rel=1e-3)
-    assert found["nccl groups"] == 0
+    assert found["nccl groups"] == 1, "the wrap starts the script's group, and the rule has none"
     # Torch's operations also read the counters of the fused optimizer.
     assert found["gpus"].get("waits of the main thread", 0) <= (1 if has_triton else 2)

@@ -196,6 +196,7 @@ def test_a_message_for_sys_exit_is_printed_once(cli: Any) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.cold  # The other worker must have ended before this one joins.
 def test_a_worker_that_exits_before_it_attaches(mpi_cli: Any) -> None:
     (mpi_cli.folder / "early.py").write_text(
         "import os, sys\n"

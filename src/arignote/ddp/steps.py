@@ -189,7 +189,9 @@ class Steps(EntryPoint):
     def _open_slot(self, slots: Slots, *, is_pass: bool) -> None:
         session = self.session
         what = f"step {session.steps + 1}"
-        if slots.open(what, is_pass=is_pass, wants_meeting=session.driver.wants_meeting):
+        # Right before the first step, whatever the script has loaded by then can still count.
+        wants_meeting = session.driver.wants_meeting or not (is_pass or session.steps)
+        if slots.open(what, is_pass=is_pass, wants_meeting=wants_meeting):
             assert session.weights is not None
             session.weights.meet()
 

@@ -69,7 +69,7 @@ class ReplacedWeights:
         self._early: Reading | None = None
         """The sample from the beginning of the last backward pass."""
         self._first: Reading | None = None
-        """That from the first one. A later pass may see weights that are only tried, as in SAM."""
+        """That from the first since a meeting. Later ones may only try weights, as SAM does."""
         self._edits: deque[tuple[int, float]] = deque()
         """The step and the size of each change that the workers may not have compared yet."""
         self._overwrites = 0
@@ -128,6 +128,7 @@ class ReplacedWeights:
         replica.collect_parameters()
         # Later, the step judges a change, since the script may take it back until then.
         parts = [] if self._rule.steps else self._judge(self._first or before)[0]
+        self._first = None
         self._driver.note_replaced(replica, replaced.current(replica, parts, lasting=False))
         if not self._driver.meet(replica):
             return False

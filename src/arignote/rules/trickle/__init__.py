@@ -411,7 +411,9 @@ class Trickle(Lockstep):
     @property
     def _wants_meeting(self) -> bool:
         # Weights that the script has loaded before its first pass should count from the start.
-        return self._met_at is None or self._is_replacement_due or self._needs_meeting
+        if self.steps == 0:
+            return self._met_at is None or bool(self._replaced_weights)
+        return self._is_replacement_due or self._needs_meeting
 
     @property
     def _is_replacement_due(self) -> bool:
@@ -436,7 +438,7 @@ class Trickle(Lockstep):
         self.recorder.end("calc")
         transport.wait_for_all(f"step {self.steps + 1}")
         is_changed = False
-        if self._met_at is None:
+        if self._slots.rounds == 0:
             is_changed = self._any_has_replaced() and self._agree_on_replaced(replica)
         elif self._is_replacement_due:
             transport.clear_flag(transport.in_flight[0], "has_replaced")
