@@ -5,6 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import torch
 
@@ -26,15 +27,17 @@ def check_against_torchrun(folder, environment, workers, jobs):
     reference.mkdir()
     torchrun = [sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={workers}"]
     torchrun += ["--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1"]
-    variables = {"GLOO_SOCKET_IFNAME": "lo", "ACCELERATE_USE_CPU": "true", "TMPDIR": str(reference)}
-    done = subprocess.run(
-        [*torchrun, DRIVER, *jobs],
-        cwd=reference,
-        env=environment | variables,
-        capture_output=True,
-        text=True,
-        check=False,
-    )
+    # A DataLoader hangs if the path of its Unix socket is too long, as below pytest's folder.
+    with TemporaryDirectory(prefix="arignote-") as short:
+        variables = {"GLOO_SOCKET_IFNAME": "lo", "ACCELERATE_USE_CPU": "true", "TMPDIR": short}
+        done = subprocess.run(
+            [*torchrun, DRIVER, *jobs],
+            cwd=reference,
+            env=environment | variables,
+            capture_output=True,
+            text=True,
+            check=False,
+        )
     assert done.returncode == 0, done.stderr
     differences = {}
     for job in jobs:
