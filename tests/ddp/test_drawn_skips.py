@@ -14,7 +14,8 @@ EXAMPLES = os.environ.get("ARIGNOTE_HABIT_EXAMPLES", "8")
 
 
 @pytest.mark.parametrize(
-    ("workers", "examples"), [(2, 0), pytest.param(3, EXAMPLES, marks=pytest.mark.slow)]
+    ("workers", "examples"),
+    [(2, 0), *(pytest.param(*case, marks=pytest.mark.slow) for case in ((2, EXAMPLES), (3, 0)))],
 )
 def test_the_common_weights_stay_equal(cli, workers, examples):
     for ended in run_workers(cli, workers, SCRIPT, SEED, examples, ARIGNOTE_RULE="trickle"):
