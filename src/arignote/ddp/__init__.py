@@ -30,7 +30,7 @@ from arignote.base.internals import ddp as internals
 from arignote.base.internals.sizes import patches_of_calls
 from arignote.comm.waiting import store_notices
 from arignote.ddp import accelerate, collectives, optimizers, process_group, unused
-from arignote.ddp.refusals import refuse, rule_option, stop
+from arignote.ddp.refusals import FSDP1, refuse, rule_option, stop
 from arignote.session.alone import at_normal_exit
 from arignote.session.record import of_process
 
@@ -74,7 +74,7 @@ def _on_new_child(parent: torch.nn.Module, name: str, child: Any) -> None:
     """See a wrapper get its module."""
     has_rule = of_process.needs_wrapper
     if has_rule and type(parent).__name__ == "FullyShardedDataParallel":
-        refuse("FSDP")
+        refuse(*FSDP1)
     if not has_rule and isinstance(parent, torch.nn.parallel.DistributedDataParallel):
         if os.environ.get(SHARES_VARIABLE):
             stop(f"a DDP script needs a rule to use shares: add {rule_option('bsp')}")

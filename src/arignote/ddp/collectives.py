@@ -41,6 +41,10 @@ _PLACES_NAMED = 3
 
 progress: Progress | None = None
 """None until several workers train a module."""
+groups_of_fsdp: set[Any] = set()
+"""They lie within this host, and the other hosts are told nothing of their collectives."""
+around_all: Callable[[Collective, Callable[[], Any]], Any] | None = None
+"""Under FSDP, it runs each collective of all workers."""
 _is_inside = False
 """Whether the main thread is within a collective, which may be built from others."""
 _of_all = threading.local()
@@ -162,6 +166,8 @@ def _call(progress: Progress, collective: Collective, run: Callable[[], Any]) ->
         if group is None or group is torch.distributed.group.WORLD:
             progress.leave_group()
         return run()
+    if group in groups_of_fsdp:
+        return run()
     place = place_of(collective.name)
     # A worker that is no member of a group only has a placeholder.
     size = group.size() if isinstance(group, torch.distributed.ProcessGroup) else 0
@@ -172,7 +178,7 @@ def _call(progress: Progress, collective: Collective, run: Callable[[], Any]) ->
     begun = time.perf_counter()
     _of_all.comm = progress.comm
     try:
-        returned = run()
+        returned = run() if around_all is None else around_all(collective, run)
     except UserError:
         raise
     except RuntimeError:

@@ -14,8 +14,10 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from arignote.base import internals
 from arignote.base.internals.ddp import patch_of_optimizers
+from arignote.base.internals.fsdp import is_creating_state
 from arignote.ddp import unused
-from arignote.ddp.refusals import SHARDING, is_sharded, refuse, rule_option
+from arignote.ddp.refusals import DEEPSPEED, OTHER_SHARDING, refuse, rule_option, sharding
+from arignote.replica.views import local
 
 if TYPE_CHECKING:
     from arignote.ddp.steps import Steps
@@ -47,27 +49,27 @@ def open_steps() -> list[Steps]:
 
 def parameter_ids(optimizer: Optimizer) -> set[int]:
     """Return the ids of the tensors that `optimizer` updates."""
-    return {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
+    return {id(local(one)) for group in optimizer.param_groups for one in group["params"]}
 
 
 def _offer(optimizer: Optimizer) -> None:
     created[optimizer] = None
     for group in optimizer.param_groups:
-        if any(map(is_sharded, group["params"])):
-            refuse(SHARDING)
+        if any(map(sharding.is_foreign, group["params"])):
+            refuse(*sharding.obstacle or OTHER_SHARDING)
     for steps in open_steps():
         steps.optimizers.offer(optimizer)
 
 
 @internals.not_compiled
 def _before_step(optimizer: Optimizer, *_: object) -> None:
-    if torch.compiler.is_compiling():
+    if torch.compiler.is_compiling() or (sharding.meshes and is_creating_state(optimizer)):
         return
     if optimizer not in _has_stepped:
         _has_stepped.add(optimizer)
         callers = (frame.f_globals.get("__name__", "") for frame, _ in walk_stack(None))
         if any(name.startswith("deepspeed.runtime") for name in callers):
-            refuse("DeepSpeed")
+            refuse(*DEEPSPEED)
         # It may be a copy, or may have got other parameters since it was created.
         _offer(optimizer)
     unused.note_step()

@@ -80,6 +80,10 @@ class Progress:
         """The module's rule is about to make this step."""
         self._journal.add(StepEntry(module, step, learning_rate, self._own.position))
 
+    def tell_steps(self) -> None:
+        """Tell the others now of the steps so far."""
+        self._journal.exchange()
+
     def before_collective(self, place: str, *, blocks: bool = True) -> None:
         """The script calls a collective of all workers.
 

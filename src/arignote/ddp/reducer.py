@@ -13,18 +13,15 @@ from typing import Any
 
 from arignote.base import control
 from arignote.base.internals import ddp as internals_ddp
-from arignote.config.exchange_spec import exchange_spec
 from arignote.config.rule_spec import RuleSpec, rule_spec
-from arignote.ddp import optimizers, process_group, refusals, unlike_buffers, workers
+from arignote.ddp import optimizers, refusals, start, unlike_buffers, workers
 from arignote.ddp.buffers import broadcast_at_start
 from arignote.ddp.steps import Steps
 from arignote.replica.buffers import buffers_of
 from arignote.replica.gradients.products import nodes_of
-from arignote.session.entry_point import Advice, Choices
 from arignote.session.process import process
 from arignote.session.record import of_process
 from arignote.session.session import Session
-from arignote.session.start import start_session
 
 
 class Reducer:
@@ -34,9 +31,7 @@ class Reducer:
         self._ddp = weakref.ref(ddp)
         self._steps: Steps | None = None
         optimizers.reducers[self] = None
-        rule = _rule()
-        # The rule is not built yet, and bsp decides by its options.
-        if rule.type.exchanges_weights is not False and rule.options.carries != "gradients":
+        if start.exchanges_weights(_rule()):
             # That broadcast would make the workers wait for each other in every step. A copy of a
             # wrapper comes here too, and one worker may evaluate it alone.
             internals_ddp.stop_broadcasting_buffers(ddp)
@@ -114,26 +109,9 @@ def _rule() -> RuleSpec:
 
 
 def _start(ddp: Any, kept: set[int] | None = None) -> Session:
-    rule = _rule()
-    exchange = exchange_spec(os.environ.get(control.EXCHANGE_VARIABLE) or "auto")
-    if rule.options.asynchronous:
-        refusals.refuse(f"its own loader with the asynchronous rule {rule.name}")
-    advice = Advice(
-        start="DistributedDataParallel",
-        rule_option=refusals.rule_option("{}"),
-        mean_of_loss="an all_reduce of the loss",
-        sharding="a DistributedSampler",
-        rank="rank",
-        without_drift_check=f"without {refusals.rule_option()}, DDP lets that pass in silence",
-    )
-    choices = Choices(
-        advice, weighs_gradients=False, averages_buffers=False, names_optimizers=False
-    )
-    seconds = process_group.timeout.total_seconds()
-    workers.before_wrapper(ddp, seconds)
-    return start_session(
-        ddp.module, (), rule, exchange, choices, timeout_seconds=seconds, kept=kept
-    )
+    call = "DistributedDataParallel"
+    workers.before_wrapper(call, ddp.process_group, ddp.device)
+    return start.session_for(ddp.module, call, _rule(), kept=kept)
 
 
 def _description(session: Session) -> str:

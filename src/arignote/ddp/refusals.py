@@ -4,14 +4,29 @@ from __future__ import annotations
 
 import os
 from contextlib import suppress
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 from torch.nn import SyncBatchNorm
 
 from arignote.base.control import RULE_VARIABLE
 from arignote.base.errors import UserError
 
-SHARDING = "FSDP or another sharding of the weights"
+
+class Obstacle(NamedTuple):
+    """The arguments of `refuse`."""
+
+    feature: str
+    advice: str
+
+
+ONLY_FSDP = "shard only with fully_shard, on a mesh of all workers, or run it without a rule"
+OTHER_SHARDING = Obstacle("tensor or expert parallelism, or other DTensors of its own", ONLY_FSDP)
+_VERSION_2 = (
+    "use FSDP2, which is fully_shard in torch, fsdp_version: 2 in Accelerate, "
+    'fsdp_config={"version": 2} in the Trainer, and ModelParallelStrategy in Lightning'
+)
+FSDP1 = Obstacle("FSDP1 (FullyShardedDataParallel)", _VERSION_2)
+DEEPSPEED = Obstacle("DeepSpeed", _VERSION_2)
 
 
 def has_our_launcher() -> bool:
@@ -47,6 +62,21 @@ def is_sharded(parameter: Any) -> bool:
     return type(parameter).__name__ == "DTensor"
 
 
+class Sharding:
+    """The meshes whose DTensors may be trained, and why others may not; `fsdp/` sets both."""
+
+    def __init__(self) -> None:
+        self.meshes: set[Any] = set()
+        self.obstacle: Obstacle | None = None
+
+    def is_foreign(self, parameter: Any) -> bool:
+        """Return whether `parameter` is sharded in a way that no rule can follow."""
+        return is_sharded(parameter) and parameter.device_mesh not in self.meshes
+
+
+sharding = Sharding()
+
+
 def check_wrapper(ddp: Any, workers: int) -> None:
     """Raise a UserError unless all workers train all of the wrapper's module."""
     module = ddp.module
@@ -56,7 +86,7 @@ def check_wrapper(ddp: Any, workers: int) -> None:
     if trained & ddp.parameters_to_ignore:
         refuse("trained parameters that DDP is told to ignore")
     if any(map(is_sharded, module.parameters())):
-        refuse(SHARDING)
+        refuse("DDP around sharded weights", ONLY_FSDP)
     for layer in module.modules():
         group = layer.process_group if isinstance(layer, SyncBatchNorm) else None
         if group is not None and group.size() != workers:

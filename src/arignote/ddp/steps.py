@@ -60,7 +60,7 @@ class Steps(EntryPoint):
             trainer.count_tokens_alone()
             if self._progress is not None:
                 self._allow_skips(self._progress)
-                collectives.waits.is_watching = session.comm.rank == 0
+                collectives.waits.is_watching = self._progress.comm.rank == 0
 
     def _allow_skips(self, progress: Progress) -> None:
         on_close = self.session.attachment.on_close

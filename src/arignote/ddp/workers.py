@@ -4,20 +4,22 @@ from __future__ import annotations
 
 from typing import Any
 
+import torch
+
 from arignote.comm import diagnosis
-from arignote.ddp import collectives, group_trial
+from arignote.ddp import collectives, group_trial, process_group
 from arignote.ddp.journal import ENDED
-from arignote.ddp.process_group import TIMEOUT_NAME
 from arignote.ddp.progress import Progress
 from arignote.session.process import at_line, process
 
 
-def before_wrapper(ddp: Any, timeout_seconds: float) -> None:
+def before_wrapper(call: str, group: Any, device: torch.device) -> None:
     """Prepare the start of a session, which is a collective of the script like any other."""
+    timeout_seconds = process_group.timeout.total_seconds()
     here = process()
     workers = here.groups.workers
     workers.timeout_seconds = timeout_seconds
-    workers.timeout_name = TIMEOUT_NAME
+    workers.timeout_name = process_group.TIMEOUT_NAME
     if workers.size == 1:
         return
     if collectives.progress is None:
@@ -25,9 +27,9 @@ def before_wrapper(ddp: Any, timeout_seconds: float) -> None:
         diagnosis.observers.append(collectives.progress.while_waiting)
         here.before_leaving = _end_of_script
     collectives.progress.comm.timeout_seconds = timeout_seconds
-    place = at_line("DistributedDataParallel")
+    place = at_line(call)
     collectives.progress.before_collective(place)
-    group_trial.try_group(ddp.process_group, ddp.device, workers, place)
+    group_trial.try_group(group, device, workers, place)
 
 
 def _end_of_script() -> bool:

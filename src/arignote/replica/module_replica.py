@@ -14,6 +14,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from arignote.replica import views
 from arignote.replica.base import Allocate, FlatCopies, by_dtype, real, shapes_of
 from arignote.replica.gradients.flat import FlatGradients
 from arignote.replica.optimizers import behind, only_follows
@@ -131,7 +132,7 @@ class ModuleReplica(BaseModuleReplica):
         return list({id(inner): inner for one in leading for inner in behind(one)}.values())
 
     def _optimized_tensors(self) -> Sequence[torch.Tensor]:
-        return self._in_order
+        return [views.optimized(tensor) for tensor in self._in_order]
 
     def is_follower(self, optimizer: torch.optim.Optimizer) -> bool:
         """Return whether `optimizer` only follows the steps of the others."""

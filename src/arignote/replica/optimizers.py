@@ -8,6 +8,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from arignote.replica.torch_replica import is_normalizing
+from arignote.replica.views import local
 
 
 def behind(optimizer: Optimizer) -> list[Optimizer]:
@@ -49,4 +50,4 @@ def _innermost(optimizer: Optimizer, outer: set[int]) -> list[Optimizer]:
 
 def _ids(optimizers: Iterable[Optimizer]) -> set[int]:
     groups = (group for optimizer in optimizers for group in optimizer.param_groups)
-    return {id(parameter) for group in groups for parameter in group["params"]}
+    return {id(local(parameter)) for group in groups for parameter in group["params"]}

@@ -17,7 +17,9 @@ from arignote.rules.slots import Slots
 from arignote.rules.two_level import TwoLevel
 
 if TYPE_CHECKING:
+    from arignote.comm.base import Communicator
     from arignote.replica.base import Replica
+    from arignote.rules.trickle.shared_link import SharedLink
 
 
 def uses_route(spec: RuleSpec) -> bool:
@@ -112,6 +114,10 @@ class Driver:
     def use_slots(self) -> Slots | None:
         """Let the rule follow a DDP script's passes, if it can; see `slots.py`."""
         return self._across_hosts._use_slots()
+
+    def share_link(self, host: Communicator) -> SharedLink | None:
+        """Let the rules of a host's shards choose together what they send, if they choose."""
+        return self._rule._share_link(host)
 
     @property
     def wants_meeting(self) -> bool:

@@ -38,14 +38,17 @@ class _Unlike(NamedTuple):
     dtypes: list[torch.dtype]
 
 
-def broadcast_differing_(tensors: Sequence[Tensor], comm: Communicator, what: str) -> None:
+def broadcast_differing_(tensors: Sequence[Tensor], comm: Communicator, what: str) -> int:
     """Broadcast the plain `tensors` that differ by more than their dtypes explain; collective.
+
+    Returns:
+        The bytes of those.
 
     Raises:
         UserError: the dtypes of a tensor differ, and are not all floating-point ones.
     """
     own = [[str(one.dtype).removeprefix("torch."), checksum_of([one])] for one in tensors]
-    differing = []
+    differing: list[Tensor] = []
     to_compare = []
     to_convert = []
     for tensor, *by_worker in zip(tensors, *comm.allgather_object(own, what), strict=True):
@@ -71,6 +74,7 @@ def broadcast_differing_(tensors: Sequence[Tensor], comm: Communicator, what: st
     if to_compare:
         to_convert += _beyond_rounding(to_compare, comm, what)
     _broadcast_converted_(to_convert, comm, what)
+    return sum(one.nbytes for one in differing) + sum(one.tensor.nbytes for one in to_convert)
 
 
 def _beyond_rounding(unlike: list[_Unlike], comm: Communicator, what: str) -> list[_Unlike]:

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from arignote.recorder.phases import Recorder
     from arignote.replica.base import Replica
     from arignote.rules.slots import Slots
+    from arignote.rules.trickle.shared_link import SharedLink
 
 _COMPARISON = "the comparison of the models"
 
@@ -205,6 +206,10 @@ class Lifecycle:
 
     def _use_slots(self) -> Slots | None:
         """Follow the backward passes of a DDP script, if the rule can; see `slots.py`."""
+        return None
+
+    def _share_link(self, host: Communicator) -> SharedLink | None:
+        """The other workers of `host` run this rule too, on other shards of the same model."""
         return None
 
     @property

@@ -146,6 +146,8 @@ class Attachment:
         self.on_leave: list[Callable[[], None]] = []
         self.on_close: list[Callable[[Communicator], None]] = []
         self.is_closed = False
+        self.needs_all = False
+        """Whether workers beyond the rule's peers must close together with this one."""
         # Bare tensors have no layer that could keep their session alive.
         is_bare = isinstance(replica.module, nn.ParameterList | nn.ParameterDict)
         self._kept = owner if is_bare and not replica.optimizers else None
@@ -154,7 +156,7 @@ class Attachment:
     def can_leave_alone(self) -> bool:
         """Whether `leave_alone` may take the place of `close`."""
         # The summary of a run needs all workers. So do the ends of MPI and of the routes for GPUs.
-        if self.events is not None or not self.rule.comm.uses_gloo:
+        if self.needs_all or self.events is not None or not self.rule.comm.uses_gloo:
             return False
         return _delivers(self.rule) and not self.rule.exchange.is_on_gpus
 

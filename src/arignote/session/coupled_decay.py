@@ -27,6 +27,7 @@ from arignote.comm.notes import Notes, Topic
 from arignote.replica.module_replica import ModuleReplica
 from arignote.replica.optimizers import behind
 from arignote.replica.probe import Probe, every, values_of
+from arignote.replica.views import gradient_of, local
 from arignote.rules.trickle.weight_decay import is_decoupled
 
 # These thresholds are reasoned. `test_coupled_decay.py` has the decays that they must tell apart.
@@ -91,8 +92,8 @@ class DecayCheck:
             for group in inner.param_groups:
                 has_decay = group.get("weight_decay") and group.get("lr") is not None
                 if has_decay and not is_decoupled(inner, group):
-                    trained = (p for p in group["params"] if p.requires_grad and p.numel())
-                    decayed += [(p, group) for p in trained if p.is_floating_point()]
+                    trained = (local(p) for p in group["params"] if p.requires_grad)
+                    decayed += [(p, group) for p in trained if p.is_floating_point() and p.numel()]
         return decayed[: _ELEMENTS // 2]
 
     def after_update(self, optimizer: Optimizer) -> str:
@@ -191,9 +192,10 @@ class _Tally:
 
 
 def _gradient_of(parameter: Tensor) -> Tensor:
-    if parameter.grad is None:
+    gradient = gradient_of(parameter)
+    if gradient is None:
         return parameter.new_zeros(1).expand(parameter.numel())
-    return parameter.grad.to_dense()
+    return gradient.to_dense()
 
 
 def _strides_for(sizes: Sequence[int]) -> dict[int, int]:

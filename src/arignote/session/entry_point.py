@@ -56,6 +56,10 @@ class EntryPoint:
     def on_pass(self) -> None:
         """A backward pass begins."""
 
+    def ignores(self, step: Step) -> bool:
+        """Return whether this call of `optimizer.step()` is of no concern to the rule."""
+        return False
+
     def before_step(self, step: Step) -> None:
         """An optimizer's step begins; set `step.samples` unless all workers weigh alike."""
 

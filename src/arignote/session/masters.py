@@ -33,6 +33,7 @@ from torch import Tensor, nn
 from torch.optim import ASGD, Optimizer
 
 from arignote.replica.probe import sample
+from arignote.replica.views import local, optimized
 from arignote.session.optimizer_steps import parameters_of
 
 # No measurement set these thresholds. `test_masters.py` has the warmups that they must outlast.
@@ -202,7 +203,7 @@ class MasterWeights:
         seen = set(map(id, own))
         found = list(_walk(optimizer, "optimizer", None, seen, _DEPTH))
         for parameter in self._parameters_in(optimizer):
-            for name, value in vars(parameter).items():
+            for name, value in vars(optimized(parameter)).items():
                 found += _walk(value, f"parameter.{name}", parameter, seen, _DEPTH)
         # A view of the weights changes with them anyway.
         memory = {p.untyped_storage().data_ptr() for p in self._parameters if _is_plain(p)}
@@ -247,6 +248,8 @@ def _walk(
     value: object, place: str, owner: Tensor | None, seen: set[int], depth: int
 ) -> Iterator[Kept]:
     """Yield the tensors in nested containers and optimizers, each once."""
+    if isinstance(value, Tensor):
+        value = local(value)
     if id(value) in seen or depth < 0:
         return
     if isinstance(value, Tensor):
@@ -259,7 +262,7 @@ def _walk(
     elif isinstance(value, dict):
         for key, item in value.items():
             if isinstance(key, Tensor):
-                yield from _walk(item, f"{place}[...]", key, seen, depth - 1)
+                yield from _walk(item, f"{place}[...]", local(key), seen, depth - 1)
             elif isinstance(key, str) and "." not in key:  # With a dot, it names a parameter.
                 yield from _walk(item, f"{place}[{key!r}]", owner, seen, depth - 1)
             else:
@@ -268,7 +271,7 @@ def _walk(
         seen.add(id(value))
         if isinstance(value, ASGD):
             # Its average equals the weights until the averaging begins, but is never read.
-            seen.update(id(state["ax"]) for state in value.state.values() if "ax" in state)
+            seen.update(id(local(one["ax"])) for one in value.state.values() if "ax" in one)
         for name, item in vars(value).items():
             yield from _walk(item, f"{place}.{name}", owner, seen, depth - 1)
 

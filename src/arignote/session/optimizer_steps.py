@@ -24,6 +24,7 @@ from torch.optim import Optimizer
 
 from arignote.base import internals
 from arignote.replica.base import overwrite
+from arignote.replica.views import local, optimized
 
 if TYPE_CHECKING:
     from arignote.session.session import Session
@@ -220,7 +221,7 @@ class OptimizerSteps:
         bypass = _Bypass(frame, steps)
         if any(step.is_dropped for step in steps):
             # A hook cannot skip the update, but optimizers skip parameters without a gradient.
-            for parameter in parameters_of(optimizer):
+            for parameter in map(optimized, parameters_of(optimizer)):
                 bypass.gradients.append((parameter, parameter.grad))
                 parameter.grad = None
         for step in steps:
@@ -243,8 +244,8 @@ class OptimizerSteps:
 
 
 def parameters_of(optimizer: Optimizer) -> list[torch.Tensor]:
-    """Return the tensors that `optimizer` updates."""
-    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+    """Return the tensors that `optimizer` updates, as a replica has them."""
+    return [local(one) for group in optimizer.param_groups for one in group["params"]]
 
 
 def no_update() -> None:

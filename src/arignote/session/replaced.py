@@ -23,7 +23,7 @@ from torch import nn
 
 from arignote.base.accelerator import Reading
 from arignote.base.log import logger
-from arignote.replica.base import by_dtype, real
+from arignote.replica.base import by_dtype, checksum_of, real
 from arignote.replica.module_replica import ModuleReplica
 from arignote.replica.probe import Probe, flat_view, sample, values_of
 from arignote.rules import replaced
@@ -73,6 +73,7 @@ class ReplacedWeights:
         self._edits: deque[tuple[int, float]] = deque()
         """The step and the size of each change that the workers may not have compared yet."""
         self._overwrites = 0
+        self._loaded: list[Part] = []
         self._forget()
 
     def _remember(self) -> None:
@@ -100,6 +101,18 @@ class ReplacedWeights:
         if self._rows_after is not None:
             self._rows_differed = Reading((self._rows.join() != self._rows_after).any())
 
+    def after_common_load(self) -> None:
+        """All workers may have loaded the same weights; collective.
+
+        If one worker has just saved those, it sees no change, and would seem not to have loaded.
+        """
+        is_changed = not torch.equal(self._probe.read().get(), self._after.get())
+        checksums = [checksum_of([tensor]) for tensor in self._tensors.values()]
+        found = self._rule.comm.allgather_object([is_changed, *checksums], "the loaded weights")
+        have_changed, *by_tensor = zip(*found, strict=True)
+        if any(have_changed) and self._rule.steps:
+            self._loaded = list(compress(self._tensors, (len(set(one)) == 1 for one in by_tensor)))
+
     def before_step(self, *, runs_rule: bool) -> bool:
         """Tell the rule what the script has replaced since the last step; it may be collective.
 
@@ -108,7 +121,8 @@ class ReplacedWeights:
         """
         driver = self._driver
         replica = self._replica
-        parts = self._with_set_rows(self._take_change())
+        parts = sorted({*self._with_set_rows(self._take_change()), *self._loaded})
+        self._loaded = []
         replica.collect_parameters()
         may_agree = runs_rule and driver.agrees_before_step
         if parts:

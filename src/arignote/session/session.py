@@ -232,7 +232,8 @@ class Session:
     def begin_step(self, step: Step) -> None:
         """Prepare the update, and fill in the fields of `step`; it may be collective."""
         rule = self.rule
-        if self.weights is not None and self.weights.only_follows(step.optimizer):
+        only_follows = self.weights is not None and self.weights.only_follows(step.optimizer)
+        if only_follows or self.entry_point.ignores(step):
             step.only_follows = True
             return
         if self.backward is not None:

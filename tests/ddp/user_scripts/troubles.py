@@ -19,10 +19,6 @@ def wrap(model):
         from torch.distributed.fsdp import FullyShardedDataParallel
 
         return FullyShardedDataParallel(model, device_id=torch.device("cpu"))
-    if trouble == "fsdp2":
-        from torch.distributed.fsdp import fully_shard
-
-        return fully_shard(model)
     if trouble in ("deepspeed", "no-ddp"):
         return model
     group = dist.new_subgroups(1)[0] if trouble == "subgroup" else None

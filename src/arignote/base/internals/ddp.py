@@ -108,6 +108,8 @@ class Collective(NamedTuple):
     blocks: bool
     is_among_some: bool
     """Whether other workers need not make the call, whatever the group."""
+    tensor: Any = None
+    """Its argument of that name, if it has one."""
 
 
 awaiting_backward: weakref.WeakKeyDictionary[Reducer, None] = weakref.WeakKeyDictionary()
@@ -266,7 +268,9 @@ def _wrap_collective(around: Callable[..., Any], name: str, original: Any) -> An
             return original(*arguments, **options)
         given = dict(zip(names, arguments, strict=False)) | options
         blocks = not given.get("async_op")
-        call = Collective(name, given.get("group"), blocks, name in _AMONG_SOME)
+        call = Collective(
+            name, given.get("group"), blocks, name in _AMONG_SOME, given.get("tensor")
+        )
         return around(call, functools.partial(original, *arguments, **options))
 
     return collective

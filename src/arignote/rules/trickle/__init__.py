@@ -71,9 +71,11 @@ from arignote.rules.trickle.amount import Amount
 from arignote.rules.trickle.choice import Choice
 from arignote.rules.trickle.code import MOST_HEIGHT, Coefficients
 from arignote.rules.trickle.coefficients import coefficients_for, disagreement_for, stretch_for
+from arignote.rules.trickle.shared_link import SharedLink
 from arignote.rules.trickle.transport import AllGather, Flags, Transport
 
 if TYPE_CHECKING:
+    from arignote.comm.base import Communicator
     from arignote.config.settings import Settings
     from arignote.replica.base import Replica
 
@@ -408,12 +410,17 @@ class Trickle(Lockstep):
             self._slots = Slots(self.comm)
         return self._slots
 
+    def _share_link(self, host: Communicator) -> SharedLink | None:
+        if host.size > 1 and not (self.options.one_in and self.options.delay):
+            self._transport.shared_link = SharedLink(host)
+        return self._transport.shared_link
+
     @property
     def _wants_meeting(self) -> bool:
         # Weights that the script has loaded before its first pass should count from the start.
         if self.steps == 0:
             return self._met_at is None or bool(self._replaced_weights)
-        return self._is_replacement_due or self._needs_meeting
+        return self._is_replacement_due or self._needs_meeting or self._choice.lags_leader
 
     @property
     def _is_replacement_due(self) -> bool:
@@ -444,8 +451,12 @@ class Trickle(Lockstep):
             transport.clear_flag(transport.in_flight[0], "has_replaced")
             is_changed = self._agree_on_replaced(replica)
             self._has_restarted = is_changed
+        was_on_trial = self._choice.amount is None
         if self._is_trial_over:
-            self._use_amount(self._choice.choose(self.comm))
+            self._choice.choose(self.comm)
+        self._choice.settle()
+        if was_on_trial and self._choice.amount is not None:
+            self._use_amount(self._choice.amount)
         elif self._next_amount is not None:
             self._weights.cut_slices(self._next_amount.one_in)
         self._met_at = self._slots.rounds

@@ -57,7 +57,30 @@ class Choice:
         self._has_warned = False
 
     def _bytes_for(self, one_in: int) -> int:
-        return self._bytes_for_layout(one_in, self.is_sliced)
+        link = self._transport.shared_link
+        # The worker that leads has the largest shard.
+        return self._bytes_for_layout(one_in, self.is_sliced) * (link.workers if link else 1)
+
+    @property
+    def _is_led(self) -> bool:
+        link = self._transport.shared_link
+        return link is not None and not link.leads
+
+    @property
+    def lags_leader(self) -> bool:
+        """Whether the worker that chooses for this host has settled on another amount."""
+        link = self._transport.shared_link
+        return link is not None and not link.leads and link.amount != self.amount
+
+    def settle(self) -> None:
+        """In a meeting, pass the amount on to the host's other workers, or take the leader's."""
+        link = self._transport.shared_link
+        if link is not None and link.leads:
+            link.amount = self.amount
+            link.is_sliced = self.is_sliced
+        elif link is not None:
+            self.amount = link.amount
+            self.is_sliced = link.is_sliced
 
     def _follow_from(self, chosen: Amount, latency_seconds: float, baseline: Baseline) -> None:
         hops = 1 + self.is_sliced
@@ -68,7 +91,7 @@ class Choice:
     @property
     def follows_link(self) -> bool:
         """Whether the amount may still change."""
-        return self._follower is not None
+        return self._follower is not None or self._is_led
 
     def note_trial_step(self, seconds: float) -> None:
         """Count a trial step; it takes infinitely long if its beginning was not seen."""
@@ -78,7 +101,7 @@ class Choice:
     @property
     def can_choose(self) -> bool:
         """Whether a step was timed, if one is needed. A process may resume after each step."""
-        return math.isfinite(self._fastest_seconds) or all(self._given)
+        return (math.isfinite(self._fastest_seconds) or all(self._given)) and not self._is_led
 
     def choose(self, comm: Communicator) -> Amount:
         """Fill in the options that the user has left open, alike on all workers; collective."""
@@ -148,7 +171,8 @@ class Choice:
         spec = f"trickle:one_in={chosen.one_in},delay={chosen.delay}"
         if self.is_sliced:
             spec += ",slices=on"
-        message = f"{spec} ({reason}) · worker 0 sends {size_text(sent)} in a step{remark}"
+        sender = "each host" if self._transport.shared_link else "worker 0"
+        message = f"{spec} ({reason}) · {sender} sends {size_text(sent)} in a step{remark}"
         self.announcement = {"message": message, "step_bytes": sent}
         return chosen
 

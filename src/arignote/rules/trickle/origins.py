@@ -23,6 +23,7 @@ from torch.optim import SGD, Adam, AdamW, Optimizer
 from arignote.base import accelerator, internals
 from arignote.replica.base import Replica, real
 from arignote.replica.torch_replica import is_normalizing
+from arignote.replica.views import gradient_of, local
 from arignote.rules.trickle import weight_decay
 
 _Group = Mapping[str, Any]
@@ -111,10 +112,11 @@ class Origins:
         for parameter, weights, decay_rate in rows:
             settings = groups.get(id(parameter))
             state = optimizer.state.get(parameter, {})
-            if settings is None or parameter.grad is None:
+            gradient = gradient_of(parameter)
+            if settings is None or gradient is None:
                 origins.append(Origin())
             elif isinstance(optimizer, SGD):
-                origins.append(_of_sgd(weights, parameter.grad, state, settings, decay_rate))
+                origins.append(_of_sgd(weights, gradient, state, settings, decay_rate))
             else:
                 origins.append(_of_adam(weights, state, settings))
         return origins
@@ -180,6 +182,7 @@ def _adds_momentum_to_gradient(group: _Group, device: torch.device) -> bool:
 
 def _like(weights: Tensor, values: Tensor) -> Tensor:
     """Return `values` with the layout of `weights`, since a pass reads both at the same offsets."""
+    values = local(values)
     if values.layout != torch.strided:
         values = values.to_dense()
     values = real(values)

@@ -27,6 +27,7 @@ from arignote.comm.base import Communicator
 from arignote.comm.gathers import Gather, Gathers
 from arignote.rules.trickle.background import Background
 from arignote.rules.trickle.follower import Timing
+from arignote.rules.trickle.shared_link import SharedLink
 from arignote.rules.trickle.slices import MEANS_TAG, Slices
 
 SAMPLE_ELEMENTS = 512
@@ -99,6 +100,7 @@ class Transport:
         self.is_sliced = False
         self.slices: Slices | None = None
         """With slices, those of the current code, on the workers that use the network."""
+        self.shared_link: SharedLink | None = None
         self._rates_at = 0
         self._is_timed = False
         self._transfer_seconds = 0.0
@@ -203,7 +205,10 @@ class Transport:
         """Put this sender's timing into an all-gather that is not started yet."""
         if not self._is_timed:
             return
-        self._timings(gather).numpy()[self.sender] = Timing(step_seconds, self._transfer_seconds)
+        timing = Timing(step_seconds, self._transfer_seconds)
+        if self.shared_link is not None:
+            timing = self.shared_link.pooled(timing)
+        self._timings(gather).numpy()[self.sender] = timing
         self._transfer_seconds = 0.0
         self.gathers.poll_every(step_seconds / _POLLS_IN_A_STEP)
 

@@ -1,0 +1,148 @@
+"""The script's sharded models. Each call of `fully_shard` makes a unit, which has shards."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary, WeakValueDictionary
+
+import torch
+from torch import Tensor, nn
+from torch.distributed.fsdp import FSDPModule
+
+from arignote.base import accelerator
+from arignote.base.internals import fsdp as internals
+from arignote.fsdp import hosts, steps
+from arignote.fsdp.shards import Shard
+
+if TYPE_CHECKING:
+    from arignote.fsdp.steps import ShardedSteps
+
+models: WeakKeyDictionary[Model, None] = WeakKeyDictionary()
+"""In the order of their creation. One that the script has dropped may linger on some workers."""
+_units: WeakValueDictionary[int, Unit] = WeakValueDictionary()
+"""By the id of a module, which the unit keeps alive through its state."""
+
+
+class Unit:
+    """The parameters that FSDP gathers and reduces together. FSDP keeps it alive by its hook.
+
+    Attributes:
+        divisor: what the script wants the sum of all workers' gradients to be divided by.
+        script_hook: what it has given to `set_all_reduce_hook`.
+        is_reduced: whether FSDP has reduced gradients of which no session knows yet.
+        is_averaged: whether the peers have averaged those already.
+    """
+
+    model: Model
+
+    def __init__(self, module: nn.Module, *, is_hybrid: bool) -> None:
+        self._state = internals.State(module)
+        self._state.set_hook(self.after_reduce_scatter)
+        self._is_hybrid = is_hybrid
+        self.shards = [Shard(getter) for getter in self._state.parameters()]
+        self.divisor: float | None = None
+        self.script_hook: Callable[[Tensor], None] | None = None
+        self.is_reduced = False
+        self.is_averaged = False
+
+    def is_due(self, *, is_finalized: bool = False) -> bool:
+        """Return whether it has new gradients, and the script expects them to be complete now."""
+        state = self._state
+        has_ended = self.is_reduced and (is_finalized or state.is_last_backward)
+        return has_ended and (state.requires_all_reduce or not self._is_hybrid)
+
+    def after_reduce_scatter(self, gradients: Tensor) -> None:
+        """FSDP has reduced the unit's gradients within the host, and these are this worker's."""
+        self.is_reduced = True
+        if accelerator.is_gpu(gradients.device):
+            # A hook moves FSDP's further work to another stream, and torch 2.13 may reuse this
+            # memory before that stream has read it.
+            accelerator.keep_for_current_stream(gradients)
+        if self.divisor is not None:
+            gradients.mul_(hosts.grid().everyone.size / self.divisor)
+        # The script's hooks must see the mean of all workers, so it cannot wait for the pass's end.
+        self.is_averaged = not steps.hosts_differ() and self._has_hooks()
+        if self.is_averaged:
+            _average_now(gradients)
+        if self.script_hook is not None:
+            self.script_hook(gradients)
+
+    def _has_hooks(self) -> bool:
+        parameters = (shard.parameter() for shard in self.shards)
+        return self.script_hook is not None or any(map(internals.has_gradient_hooks, parameters))
+
+
+def _average_now(gradients: Tensor) -> None:
+    peers = hosts.grid().peers
+    what = f"the exchange of {len(gradients):,} gradients for a hook of the script"
+    total = gradients.to("cpu", torch.promote_types(gradients.dtype, torch.float32), copy=True)
+    peers.synchronize(what)
+    peers.allreduce_(total, what)
+    gradients.copy_(total.div_(peers.size))
+
+
+class Model:
+    """An outermost sharded module, with all units within it."""
+
+    def __init__(self, name: str, units: Sequence[Unit]) -> None:
+        self.name = name
+        self.units = units
+        self.shards = [shard for unit in units for shard in unit.shards]
+        self.is_agreed = False
+        """Whether the hosts have compared its first values."""
+        self.has_run = False
+        self.loads_seen = 0
+        self.steps: list[ShardedSteps] = []
+        """One for each session. Layers that are unfrozen later get a further one."""
+
+    def without_session(self) -> list[Shard]:
+        """Return the shards that are trained now, and that no rule exchanges yet."""
+        return [one for one in self.shards if one.view is None and one.parameter().requires_grad]
+
+
+def add(modules: Sequence[nn.Module], *, is_hybrid: bool) -> None:
+    """Follow the modules of one call of `fully_shard`, which absorb the models within them."""
+    layers = [layer for module in modules for layer in module.modules()]
+    inner = list(dict.fromkeys(filter(None, map(unit_of, layers))))
+    new: list[Any] = [one for one in modules if not unit_of(one) and isinstance(one, FSDPModule)]
+    unit = Unit(new[0], is_hybrid=is_hybrid)
+    _units.update({id(module): unit for module in new})
+    for one in inner:
+        models.pop(one.model, None)
+    model = Model(type(new[0]).__name__.removeprefix("FSDP"), [*inner, unit])
+    models[model] = None
+    for one in model.units:
+        one.model = model
+    # In the module's own order, a rule does with one worker on a host what it does under DDP.
+    named = [pair for module in modules for pair in module.named_parameters()]
+    places = {id(one): (number, name) for number, (name, one) in enumerate(named)}
+    for shard in model.shards:
+        shard.number, shard.name = places.get(id(shard.parameter()), (len(named), shard.name))
+    model.shards.sort(key=lambda shard: shard.number)
+
+
+def unit_of(module: nn.Module) -> Unit | None:
+    """Return the unit of a module that was given to our `fully_shard`."""
+    return _units.get(id(module))
+
+
+def install() -> None:
+    """Take the settings that torch would apply to one host, or in place of our hook."""
+    internals.replace_method(FSDPModule, "set_gradient_divide_factor", _set_divisor)
+    internals.replace_method(FSDPModule, "set_all_reduce_hook", _set_hook)
+
+
+def _set_divisor(original: Any, module: nn.Module, factor: float) -> None:
+    if unit := unit_of(module):
+        # Torch must get no smaller factor instead: with one worker, it would divide twice.
+        unit.divisor = factor
+    else:
+        original(module, factor)
+
+
+def _set_hook(original: Any, module: nn.Module, hook: Any, **options: Any) -> None:
+    if unit := unit_of(module):
+        unit.script_hook = hook
+        hook = unit.after_reduce_scatter
+    original(module, hook, **options)

@@ -1,0 +1,59 @@
+"""This worker's shards as plain parameters, which is all that a session sees of the model."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+from torch import Tensor, nn
+
+from arignote.base.internals import is_wrapper
+from arignote.base.internals.fsdp import local_tensor
+from arignote.ddp.refusals import refuse
+from arignote.replica import views
+
+
+class Shard:
+    """This worker's part of one parameter.
+
+    Attributes:
+        parameter: returns the DTensor, also while the module holds the gathered parameter.
+        number, name: its place among the parameters of its model.
+        view: None until a session has it.
+    """
+
+    def __init__(self, parameter: Callable[[], Tensor]) -> None:
+        self.parameter = parameter
+        self.number = 0
+        self.name = "a parameter"
+        self.was_meta = parameter().is_meta
+        self.view: nn.Parameter | None = None
+
+    def current_view(self) -> nn.Parameter:
+        """Return the view, after following a shard that FSDP has padded, pinned or loaded."""
+        parameter = self.parameter()
+        values = local_tensor(parameter)
+        if self.view is None:
+            if is_wrapper(values):
+                feature = f"FSDP with trained weights of the class {type(values).__name__}"
+                refuse(feature, "keep them as plain tensors, as without float8 all-gathers")
+            # An empty shard keeps this element, so that no worker is left without a session.
+            self.view = nn.Parameter(values.new_zeros(1))
+        if values.numel() and self.view.data_ptr() != values.data_ptr():
+            self.view.data = values.detach()
+        if views.optimized(self.view) is not parameter:
+            views.bind(self.view, parameter)
+        return self.view
+
+
+class ShardedModel(nn.Module):
+    """Has the views of `shards` as its parameters, under the names that the script knows."""
+
+    def __init__(self, shards: Sequence[Shard]) -> None:
+        super().__init__()
+        self._named = [(shard.name, shard.current_view()) for shard in shards]
+        for number, (_, view) in enumerate(self._named):
+            self.register_parameter(str(number), view)
+
+    def named_parameters(self, *_: Any, **__: Any) -> Iterator[tuple[str, nn.Parameter]]:
+        return iter(self._named)

@@ -1,0 +1,169 @@
+"""See the script's passes and steps, and give the shards that it trains a session.
+
+Scripts load and freeze weights after `fully_shard`, and some sharded models are never trained. So a
+session starts only at the end of a backward pass, or in a step whose closure will make that pass.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import nn
+from torch.distributed.fsdp import FSDPModule
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from arignote.base import internals
+from arignote.base.internals import fsdp as internals_fsdp
+from arignote.ddp import optimizers, unused
+from arignote.ddp.refusals import is_sharded, refuse, rule_option
+from arignote.fsdp import hosts, loading, norms
+from arignote.fsdp.model import Model, models, unit_of
+from arignote.fsdp.steps import ShardedSteps, hosts_differ
+
+
+def install() -> None:
+    """Patch torch for good."""
+    internals_fsdp.before_outermost_forward(_before_forward)
+    internals_fsdp.replace_method(FSDPModule, "unshard", _unshard)
+    internals_fsdp.after_reductions(_after_reductions)
+    internals.patch_of_backward(_backward).hold()
+    register_optimizer_step_pre_hook(_before_step)
+
+
+def _unshard(original: Any, module: nn.Module, *arguments: Any, **options: Any) -> Any:
+    if unit := unit_of(module):
+        loading.agree_at_first(unit.model)
+    return original(module, *arguments, **options)
+
+
+@internals.not_compiled
+def _before_forward(module: nn.Module, inputs: Any) -> None:
+    unit = unit_of(module)
+    if unit is None or internals.is_in_backward():
+        return
+    model = unit.model
+    loading.before_forward(model)
+    if not torch.is_grad_enabled():
+        return
+    for steps in _steps_of([model]):
+        steps.session.module.training = module.training
+        # Without a sharded root, each layer is a model, and the samples must count only once.
+        steps.before_forward(inputs if steps.shards[0] in model.shards else ())
+
+
+def _backward(original: Any, *arguments: Any, **options: Any) -> None:
+    original(*arguments, **options)
+    # Reentrant checkpoints run passes within the script's.
+    if not internals.is_in_backward():
+        _end_pass([model for model in models if any(unit.is_due() for unit in model.units)])
+
+
+def _after_reductions(root: nn.Module) -> None:
+    unit = unit_of(root)
+    if unit is None or internals.is_in_backward():
+        return
+    if any(one.is_due(is_finalized=True) for one in unit.model.units):
+        _end_pass([unit.model])
+
+
+def _end_pass(reached: Sequence[Model]) -> None:
+    """Tell the sessions of the gradients that FSDP has reduced; collective."""
+    if not reached:
+        return
+    units = [unit for model in reached for unit in model.units if unit.is_reduced]
+    for unit in units:
+        unit.is_reduced = False
+    # The first start tries torch with backward passes of its own, which must find nothing due.
+    _start(reached)
+    for steps in _steps_of(reached):
+        steps.note_pass()
+    for steps in _steps_of([unit.model for unit in units if not unit.is_averaged]):
+        steps.average()
+    for one in optimizers.open_steps():
+        one.after_backward()
+    norms.watch.after_pass([shard for model in reached for shard in model.shards])
+
+
+def _steps_of(some: Sequence[Model]) -> list[ShardedSteps]:
+    found = dict.fromkeys(steps for model in some for steps in model.steps)
+    return [steps for steps in found if not steps.session.is_closed]
+
+
+@internals.not_compiled
+def _before_step(optimizer: Optimizer, *_: object) -> None:
+    if torch.compiler.is_compiling() or internals_fsdp.is_creating_state(optimizer):
+        return
+    if internals.is_in_backward():
+        if hosts_differ() and any(map(hosts.is_ours, optimizer.param_groups[0]["params"])):
+            refuse("FSDP with optimizer steps within backward", f"use {rule_option('bsp')}")
+        unused.note_training()
+        return
+    # The script may have announced a further pass, and has not made it.
+    unfinished = [model for model in models if any(unit.is_reduced for unit in model.units)]
+    _end_pass(_updated_by(optimizer, unfinished))
+    _start(_updated_by(optimizer, [model for model in models if model.without_session()]))
+
+
+def _updated_by(optimizer: Optimizer, some: Sequence[Model]) -> list[Model]:
+    if not some:
+        return []
+    own = {id(one) for group in optimizer.param_groups for one in group["params"]}
+    return [model for model in some if any(id(one.parameter()) in own for one in model.shards)]
+
+
+def _start(some: Sequence[Model]) -> None:
+    """Give their trained shards a session; models with the same optimizer share one."""
+    waiting = [model for model in some if model.without_session()]
+    while waiting:
+        together = {waiting[0]}
+        for optimizer in list(optimizers.created):
+            updated = _updated_by(optimizer, waiting)
+            if together.intersection(updated):
+                together.update(updated)
+        _start_together([model for model in waiting if model in together])
+        waiting = [model for model in waiting if model not in together]
+
+
+def _start_together(some: Sequence[Model]) -> None:
+    for model in some:
+        loading.agree_at_first(model)
+    shards = [shard for model in some for shard in model.without_session()]
+    steps = ShardedSteps(shards, some[0].loads_seen)
+    for model in some:
+        model.steps.append(steps)
+    hosts.say(_description(some, steps))
+    sessions = [one.session for one in optimizers.open_steps()]
+    exchanged = {id(one) for session in sessions for one in session.replica.trained}
+    for optimizer in steps.session.optimizers:
+        plain = (
+            p for group in optimizer.param_groups for p in group["params"] if not is_sharded(p)
+        )
+        if any(one.requires_grad and id(one) not in exchanged for one in plain):
+            _mention_unsharded()
+
+
+def _description(some: Sequence[Model], steps: ShardedSteps) -> str:
+    grid = hosts.grid()
+    session = steps.session
+    names = ", ".join(dict.fromkeys(model.name for model in some))
+    parameters = sum(shard.parameter().numel() for shard in steps.shards)
+    text = (
+        f"{session.name} takes over the exchange of FSDP({names}) between {grid.peers.size} hosts "
+        f"of {grid.host.size} worker{'s' * (grid.host.size > 1)}: {parameters:,} parameters, "
+        f"{session.rule.description}"
+    )
+    if session.rule.weights_are_local:
+        text += "; a host validates its own weights, and checkpoints have those of the first host"
+    return text
+
+
+@functools.cache
+def _mention_unsharded() -> None:
+    hosts.say(
+        "the optimizer also has parameters that fully_shard does not manage, so neither FSDP nor "
+        "the rule exchanges them: shard them too, unless the script averages their gradients"
+    )

@@ -1,0 +1,69 @@
+"""One process runs a script with any rule, with plain FSDP, and as a host that is alone."""
+
+import functools
+import gc
+import logging
+import os
+from datetime import timedelta
+
+import torch
+import torch.distributed as dist
+from torch.distributed._composable.fsdp import fully_shard
+from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
+
+from arignote.ddp.refusals import sharding
+from arignote.fsdp.hosts import ranks_by_host
+
+if os.environ["WORLD_SIZE"] == "2":
+    init_device_mesh("cpu", (2,))  # Many scripts leave it to this call to create the group.
+else:
+    dist.init_process_group("gloo", timeout=timedelta(seconds=100))
+gc.freeze()  # Each further session begins with a collection.
+RANK = dist.get_rank()
+SIZE = dist.get_world_size()
+HOSTS = ranks_by_host()
+HOST = next(number for number, ranks in enumerate(HOSTS) if RANK in ranks)
+LOCAL_RANK = HOSTS[HOST].index(RANK)
+lines = []
+"""What Arignote has said on this worker."""
+logging.getLogger("arignote").addHandler(handler := logging.Handler())
+handler.emit = lambda record: lines.append(record.getMessage())
+
+
+@functools.cache
+def mesh_of(**sizes):
+    return init_device_mesh("cpu", tuple(sizes.values()), mesh_dim_names=tuple(sizes))
+
+
+@functools.cache
+def mesh_of_host():
+    group = [dist.new_group(ranks) for ranks in HOSTS][HOST]
+    return DeviceMesh.from_group(group, "cpu", mesh_dim_names=("alone",))
+
+
+def sharder(side, mesh=None):
+    """Return `fully_shard` for "plain", "alone", or a rule."""
+    mesh = mesh or mesh_of(dp=SIZE)
+    if side not in ("plain", "alone"):
+        os.environ["ARIGNOTE_RULE"] = side
+        return functools.partial(fully_shard, mesh=mesh)
+    if side == "alone":
+        mesh = mesh_of_host()
+    sharding.meshes.add(mesh)
+    return functools.partial(fully_shard.__wrapped__, mesh=mesh)
+
+
+def whole(model):
+    """Return this host's weights."""
+    state = model.state_dict().items()
+    return {k: (v.full_tensor() if hasattr(v, "full_tensor") else v).clone() for k, v in state}
+
+
+def of_worker_0(value):
+    found = [None] * SIZE
+    dist.all_gather_object(found, value)
+    return found[0]
+
+
+def assert_close(actual, expected, tolerance=1e-5):
+    torch.testing.assert_close(actual, expected, atol=tolerance, rtol=0)
