@@ -26,9 +26,10 @@ def register() -> None:
         names = ("ARIGNOTE_RULE", "ARIGNOTE_EXCHANGE", "ARIGNOTE_STARTED")
         has_rule_or_launcher = any(map(os.environ.get, names))
         if has_rule_or_launcher or os.environ.get("ARIGNOTE_SHARES"):
-            from arignote import ddp
+            from arignote import ddp, fsdp
 
             ddp.install()
+            fsdp.install()
 
 
 def _create(options: Any, backend_options: Any) -> Any:

@@ -1,0 +1,58 @@
+"""FSDP scripts under a rule. The programs have the assertions.
+
+ARIGNOTE_HABIT_EXAMPLES sets the number of drawn scripts, and ARIGNOTE_HABIT_SEED their seed.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from pathlib import Path
+
+import pretended_hosts
+import pytest
+from pretended_hosts import run_on_hosts
+from torch_launch import run_launcher
+
+CASES = Path(__file__).parents[1] / "worker_checks/fsdp/cases.py"
+EXAMPLES = os.environ.get("ARIGNOTE_HABIT_EXAMPLES", "5")
+SEED = os.environ.get("ARIGNOTE_HABIT_SEED", "0")
+
+
+def test_the_start_and_one_drawn_script(cli):
+    command = sys.executable, pretended_hosts.__file__, "aabb", CASES, "start", "drawn"
+    run_launcher(cli, *command, ARIGNOTE_RULE="bsp")
+
+
+@pytest.mark.slow
+def test_single_habits(cli):
+    names = """summed norm_by_hand own_hook step_in_backward late_all_reduce unfrozen teacher
+    ignored finalized_by_hand own_mesh checkpoints reloaded masters skipped
+    scattered_in_every_step one_amount scaled scattered_update compiled refused"""
+    run_on_hosts(cli, "aabb", CASES, *names.split(), ARIGNOTE_RULE="bsp")
+
+
+@pytest.mark.slow
+def test_three_hosts_whose_ranks_alternate(cli):
+    names = "start", "one_amount", "summed", "checkpoints", "skipped"
+    run_on_hosts(cli, "abcabc", CASES, *names, ARIGNOTE_RULE="bsp")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("hosts", "further"), [("aabb", "periodic"), ("ab", "ddp")])
+def test_drawn_scripts(cli, hosts, further):
+    arguments = SEED, EXAMPLES, "bsp", "equal", "disjoint", further
+    run_on_hosts(cli, hosts, CASES.with_name("drawn.py"), *arguments, ARIGNOTE_RULE="bsp")
+
+
+@pytest.mark.slow
+def test_unequal_hosts_are_refused_once_the_sharded_model_is_to_be_trained(cli):
+    for ended in run_on_hosts(cli, "aab", CASES, "unequal_hosts", code=2, ARIGNOTE_RULE="bsp"):
+        assert "the student is trained" in ended.stdout
+        assert "hosts with 2 and 1 workers: start the same" in ended.stderr.splitlines()[-1]
+        assert "Traceback" not in ended.stderr
+
+
+@pytest.mark.slow
+def test_one_host_is_plain_fsdp(cli):
+    cli("run", "-n", "2", "--rule", "trickle", "--out", "run", str(CASES), "one_host")
