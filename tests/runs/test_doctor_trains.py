@@ -21,9 +21,9 @@ def test_every_route_for_cpus_is_right(mpi_cli):
     right = dict.fromkeys(("auto", "shm", "asa", "ring", "hier", "allreduce"), "right")
     assert results == right | dict.fromkeys(("ipc", "nccl"), "not available")
     assert lines[-1] == "nothing is wrong"
-    runs = dict(map(str.strip, line.split("|")[1:3]) for line in lines[-6:-2])
+    runs = dict(map(str.strip, line.split("|")[1:3]) for line in lines[-7:-2])
     assert runs == dict.fromkeys(
-        ("trickle", "train", "train with a restart", "a DDP script"), "right"
+        ("trickle", "train", "train with a restart", "a DDP script", "an FSDP script"), "right"
     )
     [report] = mpi_cli.folder.iterdir()
     assert "\n".join(lines) in report.read_text()
@@ -51,12 +51,13 @@ def test_every_whole_run_is_tried_and_judged(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(self_test, "_try_routes", lambda *_: {"moved": 1.0, "devices": ["cpu"]})
     monkeypatch.setattr(whole_runs, "try_defaults", train)
-    monkeypatch.setattr(whole_runs, "try_ddp_script", lambda *_: None)
+    monkeypatch.setattr(whole_runs, "try_script", lambda *_: None)
     trial, details = self_test.try_training(Launch())
     assert trial.problems == [
         "train has failed: worker 1 was killed by SIGSEGV",
         "train with a restart does not give the right weights",
         "a DDP script has failed: it has no result",
+        "an FSDP script has failed: it has no result",
     ]
     assert "| train with a restart | WRONG | nan |" in " ".join(trial.text().split())
     assert details["Output of train"] == "NCCL WARN no route\nworker 1 was killed by SIGSEGV"

@@ -10,6 +10,8 @@ import json
 import os
 import sys
 from datetime import timedelta
+from functools import partial
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -18,27 +20,58 @@ from torch.nn.parallel import DistributedDataParallel
 
 from arignote.tools.doctor.model import network
 
-_STEPS, _BATCH = 4, 4
+_STEPS = 4
+_BATCH = 4
 
 
 def _weights(module: nn.Module) -> torch.Tensor:
-    return torch.cat([parameter.detach().flatten() for parameter in module.parameters()])
+    parameters: list[Any] = [parameter.detach() for parameter in module.parameters()]
+    wholes = (one.full_tensor() if hasattr(one, "full_tensor") else one for one in parameters)
+    return torch.cat([whole.flatten() for whole in wholes])
 
 
-def _train(module: nn.Module, device: torch.device, part: slice) -> None:
-    """Train on a part of each global batch."""
+def _train(module: nn.Module, device: torch.device, parts: int, part: int | None) -> None:
+    """Train on one part of each global batch, or alone on all parts."""
     optimizer = torch.optim.SGD(module.parameters(), lr=0.02, momentum=0.9)
-    generator, samples = torch.Generator().manual_seed(0), _BATCH * dist.get_world_size()
+    generator = torch.Generator().manual_seed(0)
+    own = slice(None) if part is None else slice(part * _BATCH, (part + 1) * _BATCH)
     for _ in range(_STEPS):
-        images = torch.randn(samples, 3, 16, 16, generator=generator)[part].to(device)
-        labels = torch.randint(10, (samples,), generator=generator)[part].to(device)
+        images = torch.randn(_BATCH * parts, 3, 16, 16, generator=generator)[own].to(device)
+        labels = torch.randint(10, (_BATCH * parts,), generator=generator)[own].to(device)
         optimizer.zero_grad()
         loss = nn.functional.cross_entropy(module(images), labels)
         loss.backward()  # type: ignore[no-untyped-call]
         optimizer.step()
-        if isinstance(module, DistributedDataParallel):
+        if part is not None:
             # Scripts log the mean loss, for which their process group needs NCCL too.
             dist.all_reduce(loss.detach())
+
+
+def differences_of(wrap: Any, device: torch.device, parts: int, part: int) -> list[torch.Tensor]:
+    """Train `wrap(module)`, and return how far each worker ends from one process."""
+    torch.manual_seed(0)
+    wrapped = wrap(network().to(device))
+    _train(wrapped, device, parts, part)
+    torch.manual_seed(0)
+    alone = network()
+    initial = _weights(alone).to(device)
+    if dist.get_rank() == 0:
+        _train(alone, torch.device("cpu"), parts, None)
+    expected = _weights(alone).to(device)
+    dist.broadcast(expected, 0)
+    own = (_weights(wrapped) - expected).norm() / (expected - initial).norm()
+    differences = [torch.zeros(1, device=device) for _ in range(dist.get_world_size())]
+    dist.all_gather(differences, own[None])
+    return differences
+
+
+def report(differences: list[torch.Tensor], **facts: str) -> None:
+    """Print the largest difference, and leave the process group."""
+    line = json.dumps({"difference": float(torch.cat(differences).max()), **facts})
+    if dist.get_rank() == 0:
+        os.write(1, f"\n{line}\n".encode())
+    dist.barrier()
+    dist.destroy_process_group()
 
 
 def main(devices: list[str]) -> None:
@@ -46,25 +79,8 @@ def main(devices: list[str]) -> None:
     rank = int(os.environ["RANK"])
     device = torch.device(devices[rank])
     dist.init_process_group("gloo" if "cpu" in devices else "nccl", timeout=timedelta(seconds=60))
-    torch.manual_seed(0)
-    module = network().to(device)
-    wrapped = DistributedDataParallel(module, device_ids=None if device.type == "cpu" else [device])
-    _train(wrapped, device, slice(rank * _BATCH, (rank + 1) * _BATCH))
-    torch.manual_seed(0)
-    alone = network()
-    initial = _weights(alone).to(device)
-    if rank == 0:
-        _train(alone, torch.device("cpu"), slice(None))
-    expected = _weights(alone).to(device)
-    dist.broadcast(expected, 0)
-    own = (_weights(module) - expected).norm() / (expected - initial).norm()
-    differences = [torch.zeros(1, device=device) for _ in devices]
-    dist.all_gather(differences, own[None])
-    line = json.dumps({"difference": float(torch.cat(differences).max())})
-    if rank == 0:
-        os.write(1, f"\n{line}\n".encode())
-    dist.barrier()
-    dist.destroy_process_group()
+    wrap = partial(DistributedDataParallel, device_ids=None if device.type == "cpu" else [device])
+    report(differences_of(wrap, device, len(devices), rank))
 
 
 if __name__ == "__main__":

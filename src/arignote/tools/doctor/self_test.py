@@ -184,6 +184,7 @@ def _try_whole_runs(
             own = folder / ("killed" if kills else "undisturbed")
             found = whole_runs.try_defaults(settings, own, reference["moved"], kills=kills)
         note(name, attempt, found)
-    with _attempt() as attempt:
-        whole_runs.try_ddp_script(settings, reference["devices"])
-    note("a DDP script", attempt, next(iter(attempt.results("difference")), {}))
+    for name, script in whole_runs.SCRIPTS.items():
+        with _attempt() as attempt:
+            whole_runs.try_script(script, settings, reference["devices"])
+        note(name, attempt, next(iter(attempt.results("difference")), {}))

@@ -27,6 +27,7 @@ TOLERANCE = 0.05
 """bf16 stays far below this. A lost step, or a missing gradient of one worker, is far above it."""
 REFERENCE = "reference"
 """The folder of the run of one process."""
+SCRIPTS = {"a DDP script": "ddp_script", "an FSDP script": "fsdp_script"}
 BATCH = 4
 _STEPS, _KILLED_AT = 8, 4
 
@@ -83,14 +84,14 @@ def try_defaults(launch: Launch, folder: Path, moved: float, *, kills: bool) -> 
     return {"difference": float(distance / moved), "how": "; ".join(filter(None, how))}
 
 
-def try_ddp_script(launch: Launch, devices: Sequence[str]) -> None:
-    """Run `ddp_script.py` as `arignote run --rule bsp` does; it prints its difference.
+def try_script(name: str, launch: Launch, devices: Sequence[str]) -> None:
+    """Run a script of this folder as `arignote run --rule bsp` does; it prints its difference.
 
     Raises:
         ArignoteError: the run has failed.
         KeyboardInterrupt: this process was asked to stop.
     """
-    words = ["-m", "arignote.tools.doctor.ddp_script", *devices]
+    words = ["-m", f"arignote.tools.doctor.{name}", *devices]
     launched = prepare_script(launch, words, rule_variables("bsp", "auto", launch))
     check_exit(run_script(launch, launched))
 
