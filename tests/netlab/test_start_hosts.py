@@ -30,6 +30,7 @@ sys.stdout.write(f"gradient {model.module.weight.grad.item():.3f} {names}\\n")
 dist.destroy_process_group()
 """
 RULE = "ARIGNOTE_RULE=bsp"
+DIRECT = "ARIGNOTE_CONNECT=direct"
 NODE = "--nnodes=2 --node-rank=$N --master-addr=h0"
 PYTHON = shlex.quote(sys.executable)
 TRAIN = f"{shlex.join(TORCHRUN)} {NODE} train.py"
@@ -98,7 +99,8 @@ def test_a_host_with_a_usable_name_keeps_its_address(netlab):
 
 @slow
 def test_a_named_loopback_stops_both_hosts(netlab):
-    for out in on_hosts(netlab, f"{RULE} {WORKER}", f"{RULE} GLOO_SOCKET_IFNAME=lo {WORKER}"):
+    worker = f"{RULE} {DIRECT} {WORKER}"
+    for out in on_hosts(netlab, worker, f"GLOO_SOCKET_IFNAME=lo {worker}"):
         assert re.search("error: h1 .* loopback .*GLOO_SOCKET_IFNAME=eth0 on h1\nexit 2", out)
 
 
@@ -126,7 +128,7 @@ def test_a_blocked_port_of_torchrun(netlab, backend):
 @slow
 @needs_nft
 def test_blocked_ports_of_gloo(netlab):
-    outs = on_hosts(netlab, f"{RULE} {WORKER}", setup=firewall("!= 29500"))
+    outs = on_hosts(netlab, f"{RULE} {DIRECT} {WORKER}", setup=firewall("!= 29500"))
     for out, other in zip(outs, ["h1 at 10.77.0.2", "h0 at 10.77.0.1"], strict=True):
         assert f"arignote: waiting for gloo's connections to {other} (eth0): a firewall" in out
         assert re.search(f"arignote: error: .* cannot connect .* {other}.*\nexit 1", out)
@@ -148,8 +150,10 @@ def test_doctor_measures_and_prints_the_variables(netlab):
 
 @slow
 def test_doctor_names_a_wrong_interface_and_a_variable(netlab):
-    wrong = f"{RULE} GLOO_SOCKET_IFNAME=docker0 NCCL_SOCKET_IFNAME=ib0 {DOCTOR}"
-    for out in on_hosts(netlab, DOCTOR, wrong, setup=DOCKER):
+    wrong = f"{RULE} {DIRECT} GLOO_SOCKET_IFNAME=docker0 NCCL_SOCKET_IFNAME=ib0 {DOCTOR}"
+    # gloo dials the lower address.
+    setup = DOCKER.replace("172.17", "10.1")
+    for out in on_hosts(netlab, f"{DIRECT} {DOCTOR}", wrong, setup=setup):
         assert f"h1 has {RULE}, but worker 0 on h0 has no ARIGNOTE_RULE" in out
         assert "h1 has no interface ib0, which NCCL_SOCKET_IFNAME names" in out
         assert out.endswith("wrong interface, so set GLOO_SOCKET_IFNAME=eth0 on h1\nexit 1\n")
@@ -158,32 +162,37 @@ def test_doctor_names_a_wrong_interface_and_a_variable(netlab):
 @slow
 @needs_nft
 def test_doctor_names_the_host_with_the_firewall(netlab):
-    for out in on_hosts(netlab, DOCTOR, setup=f"[ $N = 0 ] || {firewall('!= 22')}"):
+    for out in on_hosts(netlab, f"{DIRECT} {DOCTOR}", setup=firewall("!= 29500")):
         (advice,) = re.findall("advice: (.*)", out)
-        assert re.match(r"h0 cannot reach port \d+ of h1 at 10.77.0.2 .* a firewall", advice)
+        assert re.match(
+            r"h1 cannot reach port \d+ of h0 at 10.77.0.1 .* a firewall .*=one-port", advice
+        )
 
 
 @slow
 @needs_nft
 def test_doctor_names_a_blocked_master_port(netlab):
     for out in on_hosts(netlab, f"{DOCTOR} --timeout=5", setup=firewall(29500)):
-        assert re.search("advice: .* port 29500 of h0.*\nexit 1", out)
+        assert re.search(
+            "advice: .* port 29500 of h0.*ssh -N -L 29500:localhost:29500 h0.*\nexit 1", out
+        )
 
 
 @slow
 @pytest.mark.simulated_gpu
-@pytest.mark.parametrize(("card", "verb"), [("ib0", "uses"), ("br-1", "may also use")])
-def test_a_wrong_interface_of_nccl_gets_a_remedy_that_works(netlab, card, verb):
+@pytest.mark.parametrize(("card", "named"), [("ib0", ""), ("br-1", ""), ("ib0", "ib0")])
+def test_nccl_gets_the_routed_interface_unless_the_user_has_chosen(netlab, card, named):
     script = shlex.quote(str(GPU / "programs" / "own_group.py"))
     worker = WORKER.replace("train.py", f"{script} plain eth0")
-    command = f"{ON_GPUS} ARIGNOTE_RULE=trickle {worker}"
+    command = f"{ON_GPUS} ARIGNOTE_RULE=trickle NCCL_SOCKET_IFNAME={named} {worker}"
     for out in on_hosts(netlab, command, setup=f"{UBUNTU}; {DOCKER.replace('docker0', card)}"):
         assert out.endswith("exit 0\n"), out
+        assert out.count("gets NCCL_SOCKET_IFNAME=eth0") == (not named)
         found = json.loads(re.search("RESULT (.*)", out)[1])
         collectives, warnings = found["plain"]
-        assert collectives == 0
-        for host, line in zip(["h0", "h1"], warnings, strict=True):
-            assert f"NCCL {verb} {card} on {host}" in line
+        assert collectives == (not named)
+        for host, line in zip(["h0", "h1"] if named else [], warnings, strict=True):
+            assert f"NCCL uses {card} on {host}" in line
             assert line.endswith(f"set NCCL_SOCKET_IFNAME=eth0 on {host}")
         assert found["eth0"] == [1, []]
 

@@ -9,6 +9,7 @@ nothing that torch does not do. Those marked `only_ours` are left out there.
 from __future__ import annotations
 
 import faulthandler
+import os
 import re
 import sys
 import traceback
@@ -26,7 +27,8 @@ RANK, SIZE = arignote.rank(), arignote.size()
 TOTAL = SIZE * (SIZE + 1) // 2
 """The sum of `own()` over all workers."""
 RIGHT, LEFT = (RANK + 1) % SIZE, (RANK - 1) % SIZE
-STORE = next(dist.rendezvous("mpi://"))[0]
+STORE = dist.HashStore() if "ARIGNOTE_CONNECT" in os.environ else next(dist.rendezvous("mpi://"))[0]
+"""A forwarded run gives its groups a store itself."""
 
 
 def own(*shape: int, rank: int = RANK) -> torch.Tensor:

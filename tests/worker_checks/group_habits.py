@@ -489,7 +489,7 @@ def check_a_message_that_nobody_received_does_not_reach_a_later_group():
 
 @only_ours
 def check_destroyed_groups_leave_nothing():
-    from arignote.comm.group import _closed
+    from arignote.comm.mpi_group import _closed
 
     def use_and_destroy():
         group = dist.new_group()

@@ -30,12 +30,14 @@ running_exchanges: WeakKeyDictionary[object, Callable[[], object]] = WeakKeyDict
 """For each background exchange, a function that lets the current stream wait for it."""
 running_groups: WeakKeyDictionary[object, Callable[[], object]] = WeakKeyDictionary()
 """The same for the last asynchronous collective of each group of our backend."""
+has_own_subgroup = False
+"""Whether a subgroup has torch's NCCL backend, although the default group has ours."""
 
 
 def has_unseen_group() -> bool:
     """Return whether the script uses torch's own NCCL backend, whose launches we do not see."""
     dist = torch.distributed
-    return dist.is_initialized() and "nccl" in dist.get_backend_config()
+    return dist.is_initialized() and (has_own_subgroup or "nccl" in dist.get_backend_config())
 
 
 def may_overlap() -> bool:

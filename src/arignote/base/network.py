@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 from contextlib import suppress
+from ipaddress import ip_address
 
 
 def interface_addresses() -> dict[str, list[str]]:
@@ -30,6 +31,14 @@ def idle_interfaces() -> set[str]:
 def interface_of(address: str) -> str:
     """Return the name of the interface with `address`; empty if there is none."""
     return next((name for name, its in interface_addresses().items() if address in its), "")
+
+
+def is_loopback_name(host: str) -> bool:
+    """Return whether `host` means loopback everywhere, unlike the name of a host with Ubuntu."""
+    try:
+        return ip_address(host).is_loopback
+    except ValueError:
+        return host.lower() in ("localhost", "ip6-localhost")
 
 
 def route_to(host: str) -> tuple[str, str] | None:

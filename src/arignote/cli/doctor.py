@@ -154,6 +154,8 @@ def _examine_together(
             rows[f"local rank {local_rank}"] = f"{device}, {gflops:,.0f} GFLOP/s"
         _echo_rows(rows)
     _echo_links(found.links, found.links_left_out)
+    for host, command in found.tunnels.items():
+        click.echo(f"on {host}: keep the tunnel open, as with `{command}`")
     for host, variables in found.variables.items():
         words = (f"{name}={shlex.quote(value)}" for name, value in variables.items())
         click.echo(f"on {host}: export {' '.join(words)}")

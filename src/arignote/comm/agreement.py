@@ -7,14 +7,20 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import arignote
-from arignote.base.control import EXCHANGE_VARIABLE, RULE_VARIABLE, SHARES_VARIABLE
+from arignote.base.control import (
+    CONNECT_VARIABLE,
+    EXCHANGE_VARIABLE,
+    RULE_VARIABLE,
+    SHARES_VARIABLE,
+)
 from arignote.base.lazy import torch
+from arignote.comm import connect_mode
 
 PROTOCOL = 2
 """Raise this number if workers can no longer train together with those of the last release."""
 RULE_VARIABLES = (RULE_VARIABLE, EXCHANGE_VARIABLE)
 """They must be equal for a DDP script. A script with `attach` does not read them."""
-_EQUAL_VARIABLES = (SHARES_VARIABLE,)
+_EQUAL_VARIABLES = (SHARES_VARIABLE, CONNECT_VARIABLE)
 _WORKER_0_VARIABLES = ("ARIGNOTE_OUT", "ARIGNOTE_LINK_MBIT")
 
 Notes = Sequence[Mapping[str, Any]]
@@ -25,6 +31,7 @@ def own_setup() -> dict[str, Any]:
     """Return what the other workers compare with their own."""
     names = (*RULE_VARIABLES, *_EQUAL_VARIABLES, *_WORKER_0_VARIABLES)
     variables = {name: os.environ.get(name, "") for name in names}
+    variables[CONNECT_VARIABLE] = connect_mode.mode()
     versions = {"Arignote": arignote.__version__, "torch": str(torch.__version__)}
     return {"protocol": PROTOCOL, **versions, **variables}
 

@@ -93,6 +93,8 @@ class Communicator(ABC):
     """Name and version of the library that carries the messages."""
     uses_gloo: bool = False
     """Whether that is torch's gloo, so that there may be no MPI."""
+    is_forwarded: bool = False
+    """Whether the hosts only reach each other through the master port."""
     timeout_seconds: float
     """How long to wait for others before raising an error that names the missing workers."""
     timeout_name: str = "train.timeout_seconds"

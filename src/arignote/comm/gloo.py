@@ -24,8 +24,9 @@ from arignote.base.errors import LostWorkerError
 from arignote.comm import agreement, waiting
 from arignote.comm.base import Communicator, Peer, Request, ScalarsRequest
 from arignote.comm.diagnosis import Diagnosing, checksum
+from arignote.comm.forwarding import choose_way
 from arignote.comm.gloo_messages import CHECK_SECONDS, SHORT_BYTES, Bytes, Inbox, Messages, Transfer
-from arignote.comm.interfaces import Endpoint, choose_interfaces, likely_cause, unusable_interfaces
+from arignote.comm.interfaces import Endpoint, likely_cause, unusable_interfaces
 from arignote.comm.rendezvous import Members, Rendezvous, dist, first_line, wait_for_workers
 from arignote.comm.watchdog import StatusQueries
 
@@ -50,30 +51,37 @@ def join_gloo(rendezvous: Rendezvous, timeout_seconds: float) -> GlooCommunicato
     internals.require("its profiler", "training without MPI")
     members = wait_for_workers(rendezvous, timeout_seconds)
     members.refuse(agreement.conflicts(members.notes))
-    hosts = [peer.host for peer in members.peers]
-    if hosts.index(hosts[members.rank]) == members.rank:
+    if members.is_first_of_host:
         for line in agreement.harmless_differences(members.notes):
             waiting.say(line)
-    endpoints = choose_interfaces(members)
-    members.refuse(unusable_interfaces(members, endpoints))
+    link_seconds = rendezvous.timeout.total_seconds() if rendezvous.timeout else timeout_seconds
+    endpoints = choose_way(members, link_seconds)
+    members.refuse(unusable_interfaces(members, endpoints or []))
     return connect(members, endpoints, timeout_seconds)
 
 
 def connect(
-    members: Members, endpoints: Sequence[Endpoint], timeout_seconds: float
+    members: Members, endpoints: Sequence[Endpoint] | None, timeout_seconds: float
 ) -> GlooCommunicator:
-    """Connect workers that have met and have chosen their interfaces; collective.
+    """Connect workers that have met and have chosen their way; collective.
+
+    Args:
+        endpoints: None if the connections are forwarded.
 
     Raises:
         LostWorkerError: a worker cannot be reached.
     """
     peers = members.peers
-    others = [endpoints[rank] for rank in members.remote] or endpoints
-    places = ", ".join(dict.fromkeys(map(str, others)))
-    advice = f"{likely_cause(endpoints)}; `arignote doctor --nnodes N` tests that"
+    places = "the master port"
+    advice = "see the output of the other hosts"
+    if endpoints is not None:
+        others = [endpoints[rank] for rank in members.remote] or endpoints
+        places = ", ".join(dict.fromkeys(map(str, others)))
+        advice = f"{likely_cause(endpoints)}; `arignote doctor --nnodes N` tests that"
     with waiting.notice(f"waiting for gloo's connections to {places}: {advice}"):
         try:
-            messages = Messages(_open_group(members))
+            messages = Messages(_open_group(members, "gloo"))
+            of_script = None if endpoints else Messages(_open_group(members, "gloo of script"))
         except RuntimeError as error:
             raise LostWorkerError(
                 f"{peers[members.rank]} cannot connect to the other workers on {places} "
@@ -82,14 +90,16 @@ def connect(
         numbers = [next(messages.numbers)] * len(peers)
         communicator = GlooCommunicator(messages, members.rank, peers, numbers, timeout_seconds)
         communicator.store = members.store
+        communicator.is_forwarded = endpoints is None
+        communicator.messages_of_script = of_script
         # Worker 0 may run the store, and must not end while the others still read it.
         communicator.synchronize("the start of gloo")
     return communicator
 
 
-def _open_group(members: Members) -> Any:
+def _open_group(members: Members, name: str) -> Any:
     """Open gloo's group in a thread, because gloo overruns its timeout if a port is blocked."""
-    store = dist.PrefixStore("gloo", members.store)
+    store = dist.PrefixStore(name, members.store)
     timeout = timedelta(seconds=_CONNECT_SECONDS)
     results: list[Any] = []
 
@@ -122,6 +132,9 @@ class GlooCommunicator(Diagnosing):
     uses_gloo = True
     store: Any = None
     """A part of torch's store that only this start of the workers uses; None after a split."""
+    messages_of_script: Messages | None = None
+    """If the run is forwarded, these carry the script's groups that have our backend. They have
+    their own connections, so that a small collective does not wait behind a rule's long message."""
 
     def __init__(
         self,
@@ -309,17 +322,19 @@ class GlooCommunicator(Diagnosing):
         )
         part.step_seconds, part.timeout_name = self.step_seconds, self.timeout_name
         part.link_rate = self.link_rate
+        part.is_forwarded = self.is_forwarded
         return part
 
     def close(self) -> None:
         """End the connections, if this is the communicator that has opened them."""
         if self.store is None:
             return
-        if silent := self._messages.close(self.timeout_seconds):
-            raise LostWorkerError(
-                f"{self._names(silent)} did not answer at the end of the run within "
-                f"{self.timeout_seconds:g} s: check that worker and the network to it"
-            )
+        for messages in filter(None, (self._messages, self.messages_of_script)):
+            if silent := messages.close(self.timeout_seconds):
+                raise LostWorkerError(
+                    f"{self._names(silent)} did not answer at the end of the run within "
+                    f"{self.timeout_seconds:g} s: check that worker and the network to it"
+                )
 
 
 class _Queries(StatusQueries):

@@ -1,141 +1,80 @@
-"""A communicator for process groups of torch.distributed: any members, all messages as bytes.
-
-Transfers of tensors are nonblocking and polled, so each has a deadline and can raise an error.
-"""
+"""What a process group of torch.distributed needs of its communicator, over MPI or over gloo."""
 
 from __future__ import annotations
 
-import ctypes
-import itertools
-import os
-import time
+from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
-from typing import Any
+from typing import Any, Protocol
 
-import numpy as np
 import numpy.typing as npt
 import torch
 
 from arignote.base.errors import LostWorkerError
-from arignote.comm.base import Peer, Request
-from arignote.comm.mailbox import Mailbox, Message, buffers
-from arignote.comm.mpi import MPICommunicator
+from arignote.comm.diagnosis import Diagnosing
 
 _TAG = 0
-_YIELDS = 100
-"""How often a wait gives its core away before it polls as usual; that takes about 100 µs."""
-
-_numbers = itertools.count()
-_closed: list[GroupCommunicator] = []
-"""Communicators that this worker no longer uses, but whose MPI communicators still exist."""
-_abandoned: list[object] = []
-"""Operations that did not finish. MPI may use their memory until it is finalized."""
-# MPI is finalized after Python has cleared its modules, so this list must outlive them.
-ctypes.pythonapi.Py_IncRef(ctypes.py_object(_abandoned))
 
 
-class GroupCommunicator(MPICommunicator):
-    """Connects some workers of the run; collective over these only.
+class Message(Protocol):
+    """A message between two members that is being sent or received."""
 
-    Args:
-        ranks: the members, by their rank in the run.
-        tag: the same number on all members; groups that are created at the same time differ in it.
+    peer: int | None
+    """The other member's rank; None until it is known."""
+    awaited: bool
+    """Whether a thread of the script is polling it."""
+    error: Exception | None
+    """What was wrong with it, once it is done."""
 
-    Attributes:
-        mailbox: carries messages between two members, apart from all collectives.
-    """
+    def done(self) -> bool:
+        """Return whether it is complete or has failed, without waiting."""
 
-    _disturbed = False
-    """Whether this worker may have sent something that nobody will receive."""
+
+class Mailbox(Protocol):
+    """Carries contiguous CPU tensors between two members, apart from all collectives."""
+
+    largest_tag: int
+
+    def send(self, data: torch.Tensor, to: int, tag: int) -> Message:
+        """Start to send `data`."""
+
+    def receive(
+        self, data: torch.Tensor, source: int | None, tag: int, arrived: Callable[[], object]
+    ) -> Message:
+        """Start to receive from one member or any, and call `arrived` once `data` is filled."""
+
+
+class GroupCommunicator(Diagnosing):
+    """Connects some workers of the run. It never makes the storage of a tensor unresizable."""
+
+    mailbox: Mailbox
+    timeout_name = "the timeout of init_process_group"
     aborted = False
     """Whether all waits should fail at once."""
 
-    def __init__(self, ranks: Sequence[int], tag: int, timeout_seconds: float) -> None:
-        from mpi4py import MPI
-
-        everyone = MPI.COMM_WORLD.Get_group()
-        members = everyone.Incl(list(ranks))
-        comm = MPI.COMM_WORLD.Create_group(members, tag)
-        members.Free()
-        everyone.Free()
-        # The error of a start that times out names the members, before their hosts are known.
-        self.peers = tuple(Peer(rank, "unknown", 0) for rank in ranks)
-        super().__init__(comm, timeout_seconds)
-        self.peers = tuple(
-            Peer(rank, peer.host, peer.pid) for rank, peer in zip(ranks, self.peers, strict=True)
-        )
-        self.mailbox = Mailbox(comm, self.peers)
-        self._name = self._free_closed()
-        self.timeout_name = "the timeout of init_process_group"
-
-    def _free_closed(self) -> str:
-        """Free the communicators that all their members have closed with no message under way.
-
-        MPI gives the identity of a freed communicator to a later one, which would then receive
-        what is left of an operation that timed out. Only its sender knows of that, and closing
-        must not wait for others. So the members compare notes when they create the next group.
-
-        Returns:
-            A name of this communicator, the same on all members.
-        """
-        mine = {one._name: one for one in _closed if not one._disturbed and not one.mailbox.pending}
-        note = [next(_numbers), {name: one.mailbox.balance for name, one in mine.items()}]
-        notes = self.allgather_object(note, "the creation of a group")
-        for name, closed in mine.items():
-            balances = [theirs[name] for _, theirs in notes if name in theirs]
-            if len(balances) == closed.size and not sum(balances):
-                _closed.remove(closed)
-                closed.mailbox.comm.Free()
-                MPICommunicator.close(closed)
-        return f"{self.peers[0].rank}.{notes[0][0]}"
-
+    @abstractmethod
     def gather_bytes(self, own: bytes, what: str) -> bytes:
         """Gather `own`, which has the same length on all workers, in the order of ranks."""
-        everything = bytearray(len(own) * self.size)
-        self._complete(self._comm.Iallgather(own, everything), what, (own, everything), _YIELDS)
-        return bytes(everything)
 
+    @abstractmethod
     def gather_rows(self, row: npt.NDArray[Any], what: str) -> npt.NDArray[Any]:
         """Gather all workers' `row` in an array of shape (size, *row.shape)."""
-        rows = np.empty((self.size, *row.shape), row.dtype)
-        self._complete(self._comm.Iallgather(row, rows), what, (row, rows))
-        return rows
 
+    @abstractmethod
     def gather_vectors(self, vector: torch.Tensor, what: str) -> torch.Tensor:
         """Gather all workers' short `vector` as the rows of a matrix."""
-        rows = vector.new_empty(self.size, len(vector))
-        (own,), (everything,) = self._buffers(vector), self._buffers(rows)
-        self._complete(self._comm.Iallgather(own, everything), what, (vector, rows))
-        return rows
 
+    @abstractmethod
     def broadcast_from(self, root: int, data: torch.Tensor, what: str) -> None:
         """Replace `data`, a contiguous CPU tensor, by that of `root`."""
-        for part in self._buffers(data):
-            self._complete(self._comm.Ibcast(part, root), what, data)
 
-    def _complete(self, request: Any, what: str, memory: object, yields: int = 0) -> None:
-        try:
-            for _ in range(yields):
-                if request.Test():
-                    return
-                # The worker that is missing may need this core.
-                os.sched_yield()
-            if not self._poll(request.Test, what):
-                self._name_missing(what)
-        except BaseException:
-            self.abandon((request, memory))
-            raise
+    @abstractmethod
+    def wait_at_most(
+        self, seconds: float, done: Callable[[], bool], what: str, peers: Sequence[int] = ()
+    ) -> bool:
+        """Poll `done` for `seconds` instead of `timeout_seconds`; return whether it became true."""
 
-    def _buffers(self, tensor: torch.Tensor) -> Sequence[Any]:
-        return buffers(self._mpi, tensor)
-
-    def wait(self, requests: Sequence[Request], what: str) -> None:
-        try:
-            super().wait(requests, what)
-        except BaseException:
-            self.abandon(requests)
-            raise
+    def stop_threads(self) -> None:
+        """End the threads of this communicator, which can still be used afterward."""
 
     def exchange(
         self, sends: Mapping[int, torch.Tensor], receives: Mapping[int, torch.Tensor], what: str
@@ -144,15 +83,6 @@ class GroupCommunicator(MPICommunicator):
         requests = [self.receive(data, source, _TAG) for source, data in receives.items()]
         requests += [self.send(data, to, _TAG) for to, data in sends.items()]
         self.wait(requests, what)
-
-    def wait_at_most(
-        self, seconds: float, done: Callable[[], bool], what: str, peers: Sequence[int] = ()
-    ) -> bool:
-        """Poll `done` for `seconds` instead of `timeout_seconds`; return whether it became true."""
-        deadline = time.monotonic() + seconds
-        while not self._poll(lambda: done() or time.monotonic() > deadline, what, peers):
-            pass
-        return done()
 
     def wait_for_message(self, message: Message, what: str, seconds: float) -> None:
         """Wait until a message of the mailbox is complete.
@@ -175,30 +105,7 @@ class GroupCommunicator(MPICommunicator):
         if message.error is not None:
             raise message.error
 
-    def _here(self, what: str) -> dict[int, str]:
-        # A worker that is not waiting does not receive the query.
-        self._disturbed = True
-        return super()._here(what)
-
     def still_waiting(self, what: str, begun: float, peers: Sequence[int] = ()) -> None:
         if self.aborted:
             raise LostWorkerError(f"{what} did not finish: the process group was aborted")
         super().still_waiting(what, begun, peers)
-
-    def abandon(self, operations: object) -> None:
-        self._disturbed = True
-        _abandoned.append(operations)
-
-    def stop_threads(self) -> None:
-        """End the threads of this communicator, which can still be used afterward."""
-        # The garbage collector may call this in one of them, which cannot join itself.
-        for stop in (self.mailbox.stop, self._watchdog.close):
-            with suppress(RuntimeError):
-                stop()
-        if unfinished := [one for one in self.mailbox.pending.copy() if not one.done()]:
-            self.abandon(unfinished)
-
-    def close(self) -> None:
-        """Give up the communicator, without waiting for the other members."""
-        self.stop_threads()
-        _closed.append(self)

@@ -17,6 +17,10 @@ from arignote.base.network import interface_addresses, interface_of, route_to
 from arignote.comm.rendezvous import Members
 
 INTERFACE_VARIABLE = "GLOO_SOCKET_IFNAME"
+FIREWALL = (
+    "a firewall or NAT probably blocks the port, so start a launcher of torch with "
+    "ARIGNOTE_CONNECT=one-port on all hosts"
+)
 
 
 @dataclass(frozen=True)
@@ -94,7 +98,7 @@ def likely_cause(endpoints: Sequence[Endpoint]) -> str:
     for one in endpoints:
         if one.is_off_route:
             return f"{one.interface} is probably the wrong interface, so {one.remedy}"
-    return "a firewall probably blocks the port, so open all TCP ports between the hosts"
+    return FIREWALL
 
 
 def _addresses_toward_peers(members: Members, routes: Sequence[list[str] | None]) -> Iterator[str]:

@@ -13,7 +13,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 from arignote.base import accelerator, network
-from arignote.comm import agreement, interfaces, ports
+from arignote.comm import agreement, interfaces, ports, waiting
 from arignote.comm.base import Communicator
 from arignote.comm.interfaces import Endpoint
 
@@ -61,6 +61,31 @@ def examine(comm: Communicator, what: str) -> Setup:
     found.problems += failures.values()
     found.better_interfaces = {one.host: one.routed for one in failures if one.is_off_route}
     return found
+
+
+def choose_interface(comm: Communicator, what: str, *, uses_nccl: bool) -> None:
+    """Give NCCL the routed interface where its own choice does not work; collective.
+
+    NCCL reads the variable only once, so this must come before its first communicator.
+    """
+    if comm.host_count == 1:
+        return
+    host = comm.peers[comm.rank].host
+    may_change = None
+    if uses_nccl and accelerator.nccl_version():
+        own = own_endpoints(host, _working_interface(comm))
+        may_change = not _setting(INTERFACE_VARIABLE) and any(one.is_off_route for one in own)
+    answers = comm.allgather_object(may_change, what)
+    if None in answers or not any(answers):
+        return
+    better = examine(comm, what).better_interfaces.get(host)
+    if better and may_change:
+        os.environ[INTERFACE_VARIABLE] = better
+        if comm.local_rank == 0:
+            waiting.say(
+                f"{host} gets {INTERFACE_VARIABLE}={better}, because the other hosts cannot reach "
+                "an interface that NCCL would choose"
+            )
 
 
 def own_endpoints(host: str, routed: str) -> list[Endpoint]:

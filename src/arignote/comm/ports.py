@@ -25,7 +25,12 @@ Gather = Callable[[str, Any], list[Any]]
 """It takes a name and a JSON value, and returns those of all workers, as `Members.gather` does."""
 
 
-def unreachable(own: Sequence[Endpoint], rank: int, gather: Gather) -> dict[Endpoint, str]:
+def unreachable(
+    own: Sequence[Endpoint],
+    rank: int,
+    gather: Gather,
+    dials: Callable[[Endpoint], bool] = lambda _: True,
+) -> dict[Endpoint, str]:
     """Return the endpoints that some worker cannot reach, each with a line of advice; collective.
 
     All workers get the same answer. Of those with equal endpoints, the first acts for all. So
@@ -33,6 +38,7 @@ def unreachable(own: Sequence[Endpoint], rank: int, gather: Gather) -> dict[Endp
 
     Args:
         own: the endpoints of this worker; at least one.
+        dials: tells whether this worker must reach an endpoint.
     """
     told = gather("trial/endpoints", [asdict(one) for one in own])
     acting = [worker for worker, its in enumerate(told) if told.index(its) == worker]
@@ -47,7 +53,8 @@ def unreachable(own: Sequence[Endpoint], rank: int, gather: Gather) -> dict[Endp
         ]
 
         def dial(target: dict[str, Any]) -> str:
-            return _dial(target) if rank in acting and target["worker"] != rank else ""
+            is_other = rank in acting and target["worker"] != rank
+            return _dial(target) if is_other and dials(Endpoint(**target["endpoint"])) else ""
 
         with ThreadPoolExecutor(_MOST_THREADS) as pool:
             causes = gather("trial/causes", list(pool.map(dial, targets)))

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from arignote.base import control
 from arignote.base.errors import UserError
+from arignote.comm import connect_mode
 from arignote.comm.rendezvous import (
     Rendezvous,
     default_group_size,
@@ -127,6 +128,7 @@ def open_communicator(timeout_seconds: float, rendezvous: Rendezvous | None = No
     """
     expected, is_mpi = _expected_size(), started_by_mpi()
     if not is_mpi:
+        connect_mode.keep_on_loopback()
         rendezvous = rendezvous or rendezvous_without_mpi()
         if rendezvous is not None:
             from arignote.comm.gloo import join_gloo
@@ -145,7 +147,13 @@ def open_communicator(timeout_seconds: float, rendezvous: Rendezvous | None = No
     from arignote.comm.mpi import join_mpi
 
     by_srun = expected is not None and WORKERS_VARIABLE not in os.environ
-    return join_mpi(expected_size=expected, timeout_seconds=timeout_seconds, by_srun=by_srun)
+    comm = join_mpi(expected_size=expected, timeout_seconds=timeout_seconds, by_srun=by_srun)
+    if connect_mode.is_forwarding_asked() and comm.host_count > 1:
+        raise UserError(
+            f"{control.CONNECT_VARIABLE} is {connect_mode.mode()}, but MPI has started the "
+            "workers, and opens its own ports: start torchrun on each host, or unset the variable"
+        )
+    return comm
 
 
 def _expected_size() -> int | None:

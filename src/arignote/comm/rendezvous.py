@@ -19,13 +19,17 @@ from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
-from urllib.parse import parse_qsl, urlencode
+from urllib.parse import parse_qsl, urlencode, urlparse
 
+import arignote
+from arignote.base.control import CONNECT_VARIABLE
 from arignote.base.errors import LostWorkerError, UserError
 from arignote.base.internals.ddp import default_store
 from arignote.base.lazy import LazyModule
-from arignote.comm import agreement, waiting
+from arignote.base.network import is_loopback_name
+from arignote.comm import agreement, master_port, waiting
 from arignote.comm.base import Peer
+from arignote.comm.connect_mode import is_forwarding_asked
 
 dist: Any = LazyModule("torch.distributed")
 _ADDRESS_VARIABLES = ("MASTER_ADDR", "MASTER_PORT")
@@ -67,6 +71,16 @@ class Members:
         """The ranks that this worker cannot reach over loopback."""
         own = self.notes[self.rank]["network"]
         return [rank for rank, note in enumerate(self.notes) if note["network"] != own]
+
+    @property
+    def is_first_of_host(self) -> bool:
+        """Whether this worker speaks for its host."""
+        return [peer.host for peer in self.peers].index(self.peers[self.rank].host) == self.rank
+
+    @property
+    def start(self) -> str:
+        """A name that only this start of the workers has."""
+        return str(self.notes[0]["word"])
 
     def gather(self, name: str, item: Any) -> list[Any]:
         """Return the items of all workers, ordered by rank; collective, and once for each name."""
@@ -191,39 +205,44 @@ def wait_for_workers(rendezvous: Rendezvous, seconds: float) -> Members:
         notes = [json.loads(fresh.get(_key(other))) for other in range(size)]
     hosts = host_names([(note["name"], note["system"]) for note in notes])
     peers = tuple(Peer(other, hosts[other], note["pid"]) for other, note in enumerate(notes))
-    members = Members(fresh, rank, peers, notes, _host_of(store) or notes[0]["name"])
+    members = Members(fresh, rank, peers, notes, master_port.master_of(store) or notes[0]["name"])
     members.refuse(agreement.incompatible_versions(notes))
     return members
 
 
 def _open_store(rendezvous: Rendezvous, timeout: timedelta) -> Any:
-    notices = waiting.store_notices.hold()
-    try:
+    with master_port.for_run(may_span_hosts=_may_need_relay(rendezvous)):
+        has_address = rendezvous.init_method.startswith(("env:", "tcp:"))
+        is_launched = has_address and rendezvous.size == size_in_variables()
+        if is_launched and (store := master_port.store_of_launcher(timeout)):
+            return store
         place = rendezvous.init_method, rendezvous.rank, rendezvous.size
         return next(dist.rendezvous(*place, timeout=timeout))[0]
-    finally:
-        notices.remove()
 
 
-def _host_of(store: Any) -> str:
-    """Return the host that serves a store. A file has none, so MASTER_ADDR stands in."""
-    while isinstance(store, dist.PrefixStore):
-        store = store.underlying_store
-    if isinstance(store, dist.TCPStore):
-        return str(store.host)
-    return os.environ.get("MASTER_ADDR", "")
+def _may_need_relay(rendezvous: Rendezvous) -> bool:
+    """Return False if the workers are known to be on one host, or we do not create their groups."""
+    if is_forwarding_asked():
+        return os.environ.get("LOCAL_WORLD_SIZE") != str(rendezvous.size)
+    master = urlparse(rendezvous.init_method).hostname or os.environ.get("MASTER_ADDR", "")
+    is_one_host = (
+        os.environ.get("LOCAL_WORLD_SIZE") == str(rendezvous.size)
+        or os.environ.get("SLURM_JOB_NUM_NODES") == "1"
+        or is_loopback_name(master)
+    )
+    return any(map(os.environ.get, agreement.RULE_VARIABLES)) and not is_one_host
 
 
 def _rule_setting() -> str:
-    names = filter(os.environ.get, agreement.RULE_VARIABLES)
+    names = filter(os.environ.get, (*agreement.RULE_VARIABLES, CONNECT_VARIABLE))
     return " ".join(f"{name}={os.environ[name]}" for name in names)
 
 
 def _advice_for_absence(size: int) -> str:
     if rule := _rule_setting():
         return (
-            f"check that every host has Arignote and {rule}, and that all {size} workers were "
-            "started and get to init_process_group"
+            f"check that every host has Arignote {arignote.__version__} and {rule}, and that all "
+            f"{size} workers were started and get to init_process_group"
         )
     return (
         f"check that all {size} workers were started, with the same script and variables, and "
@@ -296,6 +315,7 @@ class _Start:
         self._has_spoken = False
         place = {"name": platform.node(), "system": _system(), "pid": os.getpid()}
         place["network"] = _system(["net"]) or platform.node()
+        place["word"] = uuid.uuid4().hex
         self._note = json.dumps(place | agreement.own_setup())
 
     def lead(self) -> Any:

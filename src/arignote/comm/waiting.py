@@ -1,19 +1,19 @@
-"""Say whom a process waits for while the run starts, when no communicator can ask the others yet.
-
-torchrun imports torch, and with a rule also this file. So it speaks before it has any workers.
-"""
+"""Say whom a process waits for while the run starts, before it has a communicator."""
 
 from __future__ import annotations
 
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
 
-from arignote.base.internals import rendezvous as internals
+from arignote.base.network import is_loopback_name
 
 NOTICE_SECONDS = 15.0
+WAITING_FOR_ROUND = (
+    "waiting for the other hosts at torchrun's rendezvous: they have not been started yet, "
+    "they have another --rdzv-id, or a firewall blocks the port of --rdzv-endpoint"
+)
 
 
 def say(line: str) -> None:
@@ -37,37 +37,18 @@ def notice(line: str) -> Iterator[None]:
 
 def waiting_for_master(address: str, port: int) -> str:
     """Return the line for a process that cannot reach torch's store."""
+    obstacle = (
+        "no tunnel leads there" if is_loopback_name(address) else "a firewall blocks that port"
+    )
     return (
         f"waiting for the first host at {address}, port {port}: it has not been started yet, "
-        "the address is wrong, or a firewall blocks that port"
+        f"the address is wrong, or {obstacle}"
     )
 
 
-def _open_store(original: Callable[..., None], *arguments: Any, **options: Any) -> None:
-    names = ("self", "host_name", "port", "world_size", "is_master")
-    given = dict(zip(names, arguments, strict=False)) | options
-    port = given.get("port", 0)
-    line = waiting_for_master(given.get("host_name", ""), port)
-    if given.get("is_master"):
-        line = (
-            f"waiting for the other hosts to connect to port {port}: they have not been started "
-            "yet, they have a wrong address or --node-rank, or a firewall blocks that port"
-        )
-    # Elastic torchrun opens its store first, and waits afterward.
-    if internals.has_elastic_rendezvous():
-        _elastic_notices.hold()
-    with notice(line):
-        original(*arguments, **options)
-
-
-def _next_round(original: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
-    with notice(
-        "waiting for the other hosts at torchrun's rendezvous: they have not been started yet, "
-        "they have another --rdzv-id, or a firewall blocks the port of --rdzv-endpoint"
-    ):
-        return original(*arguments, **options)
-
-
-store_notices = internals.patch_of_store(_open_store)
-"""While somebody holds this patch, a store of torch says what it waits for when it opens."""
-_elastic_notices = internals.patch_of_elastic_rendezvous(_next_round)
+def waiting_for_clients(port: int) -> str:
+    """Return the line for a process that serves torch's store, and misses others."""
+    return (
+        f"waiting for the other hosts to connect to port {port}: they have not been started "
+        "yet, they have a wrong address or --node-rank, or a firewall blocks that port"
+    )

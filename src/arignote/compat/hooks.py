@@ -20,12 +20,14 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from arignote.base.errors import CheckpointError, UserError
 from arignote.base.internals import not_compiled
-from arignote.comm.group import GroupCommunicator
+from arignote.comm.mpi_group import MPIGroup
+from arignote.comm.process_groups import require_mpi
 from arignote.comm.serial import SerialCommunicator
 from arignote.compat.torch_backend.group import Group
 from arignote.compat.torch_backend.work import WorkQueue
 from arignote.config.exchange_spec import ExchangeSpec
 from arignote.exchange.exchange import Exchange, open_exchange
+from arignote.session.process import process
 
 _FORMAT = 1
 """The version of what `CodecState.state_dict` returns."""
@@ -73,7 +75,7 @@ class CodecState:
         self._spec = ExchangeSpec(f"asa:{self._codec}")
         self._spec.check()
         self._queue: WorkQueue | None = None
-        self._comm: GroupCommunicator | None = None
+        self._comm: MPIGroup | None = None
         self._parameter_numbers = WeakIdKeyDictionary()
         """Maps each parameter to its position in the first backward pass. A plain id would pass the
         error feedback of a dropped model on to a new one."""
@@ -94,10 +96,11 @@ class CodecState:
                 f"codecs need the backend arignote, but the process group has {backend}: use "
                 'init_process_group("arignote")'
             )
+        require_mpi(process().groups.workers, "CodecState", "use a hook of torch")
         # MPI would wait forever for a worker that does not create the communicator.
         group.agree("CodecState", self._codec)
         if group.workers:
-            self._comm = GroupCommunicator(group.workers, 0, self._seconds)
+            self._comm = MPIGroup(group.workers, 0, self._seconds)
             self._comm.timeout_name = "the timeout_seconds of CodecState"
         self._queue = WorkQueue(self._comm, self._seconds)
         weakref.finalize(self, self._queue.release, 0)

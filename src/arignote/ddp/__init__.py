@@ -8,7 +8,7 @@
     collectives             are counted and timed                         collectives.py
     DataLoaders             are divided, if there are shares              loaders.py
     collectives, messages   have their sizes compared, with shares        sizes.py
-    TCPStore's constructor  says whom it waits for, also in torchrun      comm/waiting.py
+    TCPStore's constructor  starts the relay, also in torchrun            comm/master_port.py
 
 If the workers' weights differ, so can the decisions of their scripts. `progress.py` names
 what follows, and `buffers.py` replaces DDP's broadcast. What we do for a framework is in
@@ -28,7 +28,8 @@ from torch.nn.modules.module import register_module_module_registration_hook
 from arignote.base.control import EXCHANGE_VARIABLE, RULE_VARIABLE, SHARES_VARIABLE
 from arignote.base.internals import ddp as internals
 from arignote.base.internals.sizes import patches_of_calls
-from arignote.comm.waiting import store_notices
+from arignote.comm.connect_mode import is_forwarding_asked
+from arignote.comm.master_port import store_patch
 from arignote.ddp import accelerate, collectives, optimizers, process_group, unused
 from arignote.ddp.refusals import FSDP1, refuse, rule_option, stop
 from arignote.session.alone import at_normal_exit
@@ -44,15 +45,18 @@ def install() -> None:
         for patch in patches_of_calls(sizes.checked):
             patch.hold()
     register_module_module_registration_hook(_on_new_child)
-    if not (os.environ.get(RULE_VARIABLE) or os.environ.get(EXCHANGE_VARIABLE)):
+    has_rule = os.environ.get(RULE_VARIABLE) or os.environ.get(EXCHANGE_VARIABLE)
+    if has_rule or is_forwarding_asked():
+        store_patch.hold()
+        for patch in internals.patches_of_process_group(process_group.init_process_group):
+            patch.hold()
+    if not has_rule:
         return
     accelerate.prepare()
     of_process.needs_wrapper = True
     at_normal_exit(unused.at_exit)
     optimizers.watch()
-    patches = internals.patches_of_process_group(process_group.init_process_group)
-    patches += internals.patches_of_collectives(collectives.call)
-    patches.append(store_notices)
+    patches = internals.patches_of_collectives(collectives.call)
     if internals.can_replace_reducer():
         patches += internals.patches_of_ddp(_new_reducer, _after_backward, refuse)
     for patch in patches:

@@ -29,6 +29,8 @@ _tried: WeakKeyDictionary[Any, set[tuple[str, ...]]] = WeakKeyDictionary()
 
 def try_group(group: Any, device: torch.device, comm: Communicator, what: str) -> None:
     """Make one collective on `group`, or warn why it may not work; collective."""
+    if comm.is_forwarded:
+        return  # The group has no NCCL, and is connected already.
     backend = _backend(group, device)
     if backend == _backend(group, torch.device("cpu")):
         # gloo has the same connections for all devices.

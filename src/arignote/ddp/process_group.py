@@ -1,6 +1,7 @@
 """Our `init_process_group`, which joins the run before it creates the script's group.
 
-Under MPI's launchers, that group runs over MPI too. Under torch's, it is what the script asks for.
+Under MPI's launchers, that group runs over MPI too. Under torch's, it is what the script asks for,
+unless it must go through the master port (`forwarded_groups.py`).
 """
 
 from __future__ import annotations
@@ -32,9 +33,11 @@ _group_numbers = itertools.count()
 def init_process_group(original: Callable[..., None], *arguments: Any, **options: Any) -> None:
     """Join the run, and create the group with `original`."""
     global timeout
+    from arignote.comm import nccl_setup
     from arignote.comm.gloo import GlooCommunicator
     from arignote.comm.process_groups import started_by_mpi
     from arignote.comm.rendezvous import dist, rendezvous_for, with_place_from_url
+    from arignote.ddp import forwarded_groups
     from arignote.session.process import process
 
     given = with_place_from_url(inspect.signature(original).bind(*arguments, **options).arguments)
@@ -42,6 +45,10 @@ def init_process_group(original: Callable[..., None], *arguments: Any, **options
     if started_by_mpi():
         _refuse_spawned_worker()
         workers = process().groups.workers
+        if not of_process.needs_wrapper:
+            # Only ARIGNOTE_CONNECT has led here, and there is no other host.
+            original(*arguments, **options)
+            return
     else:
         _refuse_unknown_size(given)
         workers = process(rendezvous_for(given, timeout)).groups.workers
@@ -59,6 +66,11 @@ def init_process_group(original: Callable[..., None], *arguments: Any, **options
     # torchrun's store outlives a restart, and gloo would find the dead workers' addresses there.
     store = dist.PrefixStore(f"script/{next(_group_numbers)}", workers.store)
     place = {"init_method": None, "store": store, "rank": workers.rank, "world_size": workers.size}
+    if workers.is_forwarded:
+        place |= forwarded_groups.prepare(workers, given.get("backend"))
+    else:
+        uses_nccl = "nccl" in forwarded_groups.libraries_of(given.get("backend"))
+        nccl_setup.choose_interface(workers, "init_process_group", uses_nccl=uses_nccl)
     original(**given | place)
 
 

@@ -5,22 +5,59 @@ from __future__ import annotations
 import functools
 import sys
 from collections.abc import Callable
-from typing import Any
+from contextlib import suppress
+from traceback import walk_stack
+from typing import Any, NamedTuple
 
 from arignote.base.internals.patches import Patch
 from arignote.base.lazy import LazyModule
 
 _dist: Any = LazyModule("torch.distributed")
-_ELASTIC = "torch.distributed.elastic.rendezvous.dynamic_rendezvous"
+_RENDEZVOUS = "torch.distributed.elastic.rendezvous"
+_ELASTIC = f"{_RENDEZVOUS}.dynamic_rendezvous"
+_STORE_ARGUMENTS = (
+    *("host_name", "port", "world_size", "is_master", "timeout"),
+    *("wait_for_workers", "multi_tenant", "master_listen_fd", "use_libuv"),
+)
 
 
-def patch_of_store(around: Callable[..., None]) -> Patch:
-    """Return the patch that turns the constructor of TCPStore into `around(original, ...)`."""
-    return Patch(lambda: _dist.TCPStore, "__init__", functools.partial(_wrap, around))
+class Launcher(NamedTuple):
+    """The torchrun that opens a store."""
+
+    is_elastic: bool
+    most_hosts: int
 
 
-def has_elastic_rendezvous() -> bool:
-    """Return whether this process has imported the rendezvous of elastic torchrun."""
+def patch_of_store(around: Callable[[Callable[..., None], Any, dict[str, Any]], None]) -> Patch:
+    """Return the patch that turns TCPStore's constructor into `around(original, store, given)`."""
+
+    def construct(original: Callable[..., None], store: Any, *values: Any, **named: Any) -> None:
+        around(original, store, dict(zip(_STORE_ARGUMENTS, values, strict=False)) | named)
+
+    return Patch(lambda: _dist.TCPStore, "__init__", functools.partial(_wrap, construct))
+
+
+def store_takes_listener() -> bool:
+    """Return whether TCPStore can serve a socket that we have opened."""
+    return "master_listen_fd" in f"{_dist.TCPStore.__init__.__doc__} {_dist.TCPStore.__doc__}"
+
+
+def calling_launcher() -> Launcher | None:
+    """Return the torchrun that calls us for the store of its rendezvous, or else None.
+
+    `import torch` runs our code before torchrun's modules exist, so we cannot patch them.
+    """
+    with suppress(KeyError, AttributeError):
+        for frame, _ in walk_stack(sys._getframe()):
+            module = frame.f_globals.get("__name__")
+            if module == f"{_RENDEZVOUS}.static_tcp_rendezvous":
+                return Launcher(False, frame.f_locals["self"].world_size)
+            if module == f"{_RENDEZVOUS}.c10d_rendezvous_backend" and _has_rounds():
+                return Launcher(True, frame.f_locals["params"].max_nodes)
+    return None
+
+
+def _has_rounds() -> bool:
     return "next_rendezvous" in getattr(_elastic_handler(), "__dict__", {})
 
 

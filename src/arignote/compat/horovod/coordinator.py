@@ -28,7 +28,7 @@ from torch import Tensor
 
 from arignote.base.errors import ArignoteError
 from arignote.base.internals.backend import below_autograd
-from arignote.comm.group import GroupCommunicator
+from arignote.comm.mpi_group import MPIGroup
 from arignote.compat.horovod.collectives import ReduceOp, allgather, allreduce_, alltoall
 from arignote.replica.base import by_dtype
 
@@ -99,9 +99,9 @@ class Coordinator:
         self._fail_seconds = (
             float(os.environ.get("HOROVOD_STALL_SHUTDOWN_TIME_SECONDS", 0)) or 1800.0
         )
-        self._comm: GroupCommunicator | None = None
+        self._comm: MPIGroup | None = None
         if self._size > 1:
-            self._comm = GroupCommunicator(self._everyone, _TAG, self._fail_seconds)
+            self._comm = MPIGroup(self._everyone, _TAG, self._fail_seconds)
             self._comm.timeout_name = "HOROVOD_STALL_SHUTDOWN_TIME_SECONDS"
         self._thread = threading.Thread(target=self._run_rounds, name="horovod", daemon=True)
         self._thread.start()

@@ -23,9 +23,8 @@ def register() -> None:
             "arignote", _create, extended_api=True, devices=["cpu", "cuda"]
         )
         dist.register_rendezvous_handler("mpi", _rendezvous)
-        names = ("ARIGNOTE_RULE", "ARIGNOTE_EXCHANGE", "ARIGNOTE_STARTED")
-        has_rule_or_launcher = any(map(os.environ.get, names))
-        if has_rule_or_launcher or os.environ.get("ARIGNOTE_SHARES"):
+        names = ("RULE", "EXCHANGE", "STARTED", "SHARES", "CONNECT")
+        if any(os.environ.get(f"ARIGNOTE_{name}") for name in names):
             from arignote import ddp, fsdp
 
             ddp.install()

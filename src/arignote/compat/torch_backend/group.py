@@ -266,7 +266,7 @@ class Group(Members):
             checks.member(call, other, self._size)
         if not 0 <= tag <= self._comm.mailbox.largest_tag:
             raise UserError(
-                f"{call}: got the tag {tag}, but this MPI library allows 0 to "
+                f"{call}: got the tag {tag}, but this group allows 0 to "
                 f"{self._comm.mailbox.largest_tag}"
             )
         note_exchange()

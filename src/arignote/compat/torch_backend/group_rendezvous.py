@@ -1,4 +1,4 @@
-"""The members of a new process group find each other in its store, and connect over MPI."""
+"""The members of a new process group find each other in its store, and connect."""
 
 from __future__ import annotations
 
@@ -8,7 +8,10 @@ import zlib
 from typing import Any
 
 from arignote.base.errors import LostWorkerError, UserError
+from arignote.comm.gloo import GlooCommunicator
+from arignote.comm.gloo_group import GlooGroup
 from arignote.comm.group import GroupCommunicator
+from arignote.comm.mpi_group import MPIGroup
 from arignote.comm.process_groups import require_mpi
 from arignote.session.process import process
 
@@ -32,6 +35,14 @@ def connect(
         LostWorkerError: not all members create the group.
     """
     workers = process().groups.workers
+    if isinstance(workers, GlooCommunicator) and (messages := workers.messages_of_script):
+        own = json.dumps([workers.rank, next(messages.numbers)])
+        notes = [json.loads(one) for one in announce(store, ranks, rank, own, seconds, name)]
+        peers = tuple(workers.peers[worker] for worker, _ in notes)
+        group = GlooGroup(messages, rank, peers, [number for _, number in notes], seconds)
+        group.link_rate = workers.link_rate
+        group.barrier("the creation of a group")
+        return _connected(group, store, ranks[rank])
     require_mpi(workers, 'the backend "arignote"', 'use "gloo" or "nccl"')
     known = {str(peer): peer.rank for peer in workers.peers}
     members: list[str] = []
@@ -44,11 +55,14 @@ def connect(
             f'run -n {len(ranks)} SCRIPT`, or mpirun and init_method="mpi://"'
         )
     tag = zlib.crc32(name.encode()) % _TAGS
-    comm = GroupCommunicator(
-        [known[member] for member in members], tag, max(seconds, _MIN_CONNECT_SECONDS)
-    )
+    comm = MPIGroup([known[member] for member in members], tag, max(seconds, _MIN_CONNECT_SECONDS))
+    return _connected(comm, store, ranks[rank])
+
+
+def _connected(comm: GroupCommunicator, store: Any, worker: int) -> GroupCommunicator:
+    """Remove this worker's key, which all members have read."""
     # After `destroy_process_group`, the next group may get the same name and the same store.
-    store.delete_key(_key(ranks[rank]))
+    store.delete_key(_key(worker))
     comm.barrier("the creation of a group")
     return comm
 

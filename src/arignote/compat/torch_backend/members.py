@@ -62,6 +62,8 @@ class Members(NamedGroup):
         self._comm: GroupCommunicator | None = None
         if size > 1:
             self._comm = connect(store, ranks, rank, name, seconds)
+            # NCCL would open ports of its own.
+            self.on_gpus.is_possible &= not self._comm.is_forwarded
         self._queue = WorkQueue(self._comm, seconds)
         # As with gloo, a group stays usable after `destroy_process_group` until it is dropped.
         weakref.finalize(self, self._queue.release).atexit = False

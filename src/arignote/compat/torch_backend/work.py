@@ -17,9 +17,8 @@ from arignote.base import accelerator
 from arignote.base.errors import LostWorkerError, UserError
 from arignote.base.internals import not_compiled
 from arignote.base.internals.backend import below_autograd
-from arignote.comm.group import GroupCommunicator
+from arignote.comm.group import GroupCommunicator, Message
 from arignote.comm.jobs import JobThread
-from arignote.comm.mailbox import Message
 
 if TYPE_CHECKING:
     # Torch's stubs have overloads that only its C++ classes offer.

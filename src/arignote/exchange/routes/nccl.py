@@ -72,6 +72,11 @@ class NCCL(Route):
 
     def _check_library(self) -> None:
         """Raise a UserError on all workers unless each has a GPU and NCCL."""
+        if self.comm.is_forwarded and self.comm.host_count > 1:
+            raise UserError(
+                "nccl opens ports of its own, but the hosts are connected through the master "
+                "port: use the exchange auto or asa"
+            )
         self.require_gpus(accelerator.why_none())
         missing = self.comm.allgather_object(not dist.is_nccl_available(), _START)
         if any(missing):

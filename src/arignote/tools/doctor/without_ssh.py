@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import socket
-import time
 from collections.abc import Iterator, Sequence
 from datetime import timedelta
 from typing import Any
@@ -11,18 +9,23 @@ from typing import Any
 from pydantic import BaseModel
 
 from arignote.base import accelerator
-from arignote.base.control import RULE_VARIABLE, SHARES_VARIABLE
+from arignote.base.control import CONNECT_VARIABLE, RULE_VARIABLE, SHARES_VARIABLE
 from arignote.base.devices import CPU
 from arignote.base.errors import LostWorkerError, UserError
-from arignote.base.network import interface_addresses
-from arignote.comm import agreement, nccl_setup, ports, waiting
+from arignote.base.network import interface_addresses, is_loopback_name
+from arignote.comm import (
+    agreement,
+    connect_mode,
+    forwarding,
+    master_port,
+    nccl_setup,
+    waiting,
+)
 from arignote.comm.base import Communicator
 from arignote.comm.gloo import connect
 from arignote.comm.interfaces import (
     INTERFACE_VARIABLE,
     Endpoint,
-    choose_interfaces,
-    unusable_interfaces,
 )
 from arignote.comm.rendezvous import Members, Rendezvous, dist, first_line, wait_for_workers
 from arignote.launch.network_check import missing_interfaces
@@ -31,7 +34,6 @@ from arignote.tools.doctor.checks import Link
 
 _MEASURE_SECONDS = 60.0
 """How much longer a host may take to answer while it measures."""
-_RETRY_SECONDS = 0.2
 _BSP_MBIT = 5000
 """Half of 10-gigabit Ethernet. For a slower link, we suggest trickle."""
 
@@ -44,6 +46,8 @@ class Findings(BaseModel):
     links_left_out: int = 0
     variables: dict[str, dict[str, str]] = {}
     """What to set on each host."""
+    tunnels: dict[str, str] = {}
+    """The command that must keep running on each host that comes through a tunnel."""
     advice: list[str] = []
 
 
@@ -68,17 +72,16 @@ def examine_together(
     found = Findings()
     absence = (
         "start this command on every host, each with its own --node-rank, and check that no "
-        f"firewall blocks port {master[1]} of {master[0]}"
+        f"firewall blocks port {master[1]} of {master[0]}; {_through_ssh(*master)}"
     )
     try:
         store = _open_store(master, rank, timeout_seconds)
         rendezvous = Rendezvous(rank, size, store=store, advice=absence)
         members = wait_for_workers(rendezvous, timeout_seconds)
-        endpoints = choose_interfaces(members)
+        members.refuse(agreement.conflicts(members.notes, [CONNECT_VARIABLE]))
+        endpoints = forwarding.choose_way(members, timeout_seconds + _MEASURE_SECONDS)
         _describe(found, members, endpoints)
-        problems = list(unusable_interfaces(members, endpoints))
-        if not problems:
-            problems += ports.unreachable([endpoints[rank]], rank, members.gather).values()
+        problems = forwarding.direct_failures(members, endpoints) if endpoints else []
         found.advice += problems
         if problems:
             members.leave()
@@ -91,8 +94,11 @@ def examine_together(
             facts.update(its)
         found.advice += _missing_gpus(found)
         most_workers = max(comm.allgather_object(workers, "the numbers of workers"))
-        _suggest_variables(found, _rule(found, members, most_workers), endpoints)
-        _examine_nccl(found, comm)
+        _suggest_variables(found, _rule(found, members, most_workers), endpoints or [])
+        if comm.is_forwarded:
+            _suggest_forwarding(found, comm, master)
+        else:
+            _examine_nccl(found, comm)
         comm.close()
     except LostWorkerError as error:
         found.advice.append(str(error))
@@ -100,16 +106,18 @@ def examine_together(
 
 
 def _open_store(master: tuple[str, int], rank: int, seconds: float) -> Any:
+    master_port.check_address(*master)
+    connect_mode.keep_on_loopback()
     if rank > 0:
-        with waiting.notice(waiting.waiting_for_master(*master)):
-            _wait_for_port(master, seconds)
+        _wait_for_port(*master, seconds)
     timeout = timedelta(seconds=seconds)
     # The first host listens on all addresses, and may be unable to reach the one that others use.
     address = master[0] if rank else "localhost"
     try:
-        return dist.TCPStore(
-            address, master[1], is_master=rank == 0, timeout=timeout, wait_for_workers=False
-        )
+        with master_port.for_run(may_span_hosts=True):
+            return dist.TCPStore(
+                address, master[1], is_master=rank == 0, timeout=timeout, wait_for_workers=False
+            )
     except RuntimeError as error:
         raise UserError(
             f"port {master[1]} of {master[0]} cannot be used ({first_line(error)}): end the "
@@ -117,42 +125,37 @@ def _open_store(master: tuple[str, int], rank: int, seconds: float) -> Any:
         ) from None
 
 
-def _wait_for_port(master: tuple[str, int], seconds: float) -> None:
-    deadline = time.monotonic() + seconds
-    while cause := _probe(master):
-        if time.monotonic() > deadline:
-            raise LostWorkerError(
-                f"this host cannot reach port {master[1]} of {master[0]} ({cause}): check "
-                "--master-addr, start this command there with --node-rank 0, and open that port "
-                "in the firewall"
-            )
-        time.sleep(_RETRY_SECONDS)
+def _wait_for_port(host: str, port: int, seconds: float) -> None:
+    with waiting.notice(waiting.waiting_for_master(host, port)):
+        cause = master_port.wait_for_port(host, port, seconds)
+    if cause:
+        raise LostWorkerError(
+            f"this host cannot reach port {port} of {host} ({cause}): check --master-addr, start "
+            "this command there with --node-rank 0, and open that port in the firewall; "
+            f"{_through_ssh(host, port)}"
+        )
 
 
-def _probe(place: tuple[str, int]) -> str:
-    """Return why no connection to this address and port comes about; empty if one does."""
-    try:
-        socket.create_connection(place, ports.CONNECT_SECONDS).close()
-    except (OSError, UnicodeError) as error:
-        return getattr(error, "strerror", None) or str(error)
-    return ""
+def _through_ssh(host: str, port: int) -> str:
+    first = "FIRST_HOST" if is_loopback_name(host) else host
+    return f"if only ssh connects the hosts, {connect_mode.tunnel_recipe(first, port)}"
 
 
-def _describe(found: Findings, members: Members, endpoints: Sequence[Endpoint]) -> None:
+def _describe(found: Findings, members: Members, endpoints: Sequence[Endpoint] | None) -> None:
     """Add what each host has, and how the hosts differ."""
     notes = members.notes
-    for rank, (note, one) in enumerate(zip(notes, endpoints, strict=True)):
-        name = f"{one.host} (node {rank})" if one.host in found.hosts else one.host
-        found.hosts[name] = {
-            "arignote": note["Arignote"],
-            "torch": note["torch"],
-            "interface": one.interface,
-            "address": one.address,
-        }
+    for note, peer in zip(notes, members.peers, strict=True):
+        name = f"{peer.host} (node {peer.rank})" if peer.host in found.hosts else peer.host
+        found.hosts[name] = {"arignote": note["Arignote"], "torch": note["torch"]}
+        if endpoints is None:
+            found.hosts[name] |= {"interface": "lo", "address": "behind the master port"}
+        else:
+            one = endpoints[peer.rank]
+            found.hosts[name] |= {"interface": one.interface, "address": one.address}
     found.advice += agreement.conflicts(notes, agreement.RULE_VARIABLES)
     found.advice += agreement.conflicts(notes)
     found.advice += agreement.harmless_differences(notes)
-    own = {endpoints[members.rank].host: interface_addresses()}
+    own = {members.peers[members.rank].host: interface_addresses()}
     missing = list(missing_interfaces(own, [], [nccl_setup.INTERFACE_VARIABLE]))
     for lines in members.gather("nccl", missing):
         found.advice += lines
@@ -200,8 +203,20 @@ def _suggest_variables(found: Findings, rule: str, endpoints: Sequence[Endpoint]
     shares = speeds.shares_for([one for its in rates for one in its]) if all(rates) else []
     if len(set(shares)) > 1:
         common[SHARES_VARIABLE] = ",".join(map(str, shares))
-    for host, endpoint in zip(found.hosts, endpoints, strict=True):
-        found.variables[host] = dict(common)
+    found.variables = {host: dict(common) for host in found.hosts}
+    for host, endpoint in zip(found.hosts, endpoints, strict=False):
         if endpoint.is_chosen:
             # A run with a rule chooses it too, but plain torch does not.
             found.variables[host][INTERFACE_VARIABLE] = endpoint.interface
+
+
+def _suggest_forwarding(found: Findings, comm: Communicator, master: tuple[str, int]) -> None:
+    """Add the setting that saves the trial, or that closes the port behind a tunnel; collective."""
+    (_, first_port), *others = comm.allgather_object(master, "the master addresses")
+    first, *hosts = found.hosts
+    for host, (address, port) in zip(hosts, others, strict=True):
+        if is_loopback_name(address):
+            found.tunnels[host] = f"ssh -N -L {port}:localhost:{first_port} {first}"
+    mode = connect_mode.TUNNEL if len(found.tunnels) == len(hosts) else connect_mode.ONE_PORT
+    for variables in found.variables.values():
+        variables[CONNECT_VARIABLE] = mode

@@ -1,0 +1,147 @@
+"""How the workers of a group of gloo find each other. Importing this file imports torch.
+
+Each one writes the address and the port of its listener into the store, and reads those of the
+others. Of two workers, the one with the higher address dials.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import re
+import socket
+import struct
+import threading
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any
+
+import torch
+
+from arignote.base.internals.assumptions import assumption
+from arignote.base.internals.patches import Patch
+
+Place = tuple[str, int]
+Redirect = Callable[[Place, Place], int]
+"""It gets this worker's listener and a peer's, and returns the port that gloo sees for the peer."""
+
+ADDRESSES = "how gloo connects"
+_dist: Any = torch.distributed
+_SOCKADDR = re.compile(struct.pack("=H", socket.AF_INET) + rb"(..)(\x7f...)\0{8}", re.DOTALL)
+_CHECK_SECONDS = 20.0
+_stores: list[Any] = []
+"""A group only keeps the C++ half of its store alive."""
+
+
+class _RedirectingStore(_dist.Store):  # type: ignore[misc]
+    """Changes the ports of the loopback addresses that gloo reads from `store`."""
+
+    def __init__(self, store: Any, redirect: Redirect) -> None:
+        super().__init__()
+        self._store = store
+        self._redirect = functools.cache(redirect)
+        self._own: Place | None = None
+
+    def set(self, key: str, value: bytes) -> None:
+        if found := _SOCKADDR.search(value):
+            self._own = _place(found)
+        self._store.set(key, value)
+
+    def get(self, key: str) -> bytes:
+        value: bytes = self._store.get(key)
+        found = _SOCKADDR.search(value)
+        if found is None or self._own is None:
+            return value
+        port = self._redirect(self._own, _place(found))
+        return value[: found.start(1)] + port.to_bytes(2, "big") + value[found.end(1) :]
+
+    def wait(self, *arguments: Any) -> None:
+        self._store.wait(*arguments)
+
+    def add(self, key: str, amount: int) -> int:
+        return int(self._store.add(key, amount))
+
+    def clone(self) -> _RedirectingStore:
+        return self
+
+
+def _place(found: re.Match[bytes]) -> Place:
+    return socket.inet_ntoa(found[2]), int.from_bytes(found[1], "big")
+
+
+def _on_loopback(address: str, redirect: Redirect, given: dict[str, Any]) -> tuple[Any, ...]:
+    """Return the arguments for gloo's constructor, which takes either a timeout or options."""
+    gloo = _dist.ProcessGroupGloo
+    options = given.get("options") or given.get("timeout", _dist.default_pg_timeout)
+    if isinstance(options, timedelta):
+        timeout = options
+        options = gloo._Options()
+        options._timeout = timeout
+    options._devices = [gloo.create_device(hostname=address, lazy_init=False)]
+    store = _RedirectingStore(given["store"], redirect)
+    _stores.append(store)
+    return store, given["rank"], given["size"], options
+
+
+def patch_of_gloo(address: str, redirect: Redirect) -> Patch:
+    """Return the patch by which new groups listen at a loopback address, and call `redirect`."""
+
+    def wrap(original: Callable[..., None]) -> Callable[..., None]:
+        def construct(group: Any, *arguments: Any, **options: Any) -> None:
+            given = dict(zip(("store", "rank", "size", "timeout"), arguments, strict=False))
+            original(group, *_on_loopback(address, redirect, given | options))
+
+        return construct
+
+    return Patch(lambda: _dist.ProcessGroupGloo, "__init__", wrap)
+
+
+def patch_of_new_group(choose: Callable[[Any, Any], Any]) -> Patch:
+    """Return the patch by which a subgroup gets the backend `choose(ranks, backend)`."""
+
+    def wrap(original: Callable[..., Any]) -> Callable[..., Any]:
+        def new_group(*arguments: Any, **options: Any) -> Any:
+            given = inspect.signature(original).bind(*arguments, **options).arguments
+            if given.get("ranks") is not None:
+                given["ranks"] = list(given["ranks"])
+            given["backend"] = choose(given.get("ranks"), given.get("backend"))
+            if given["backend"] == "arignote":
+                given.update(backend_options=None, device_id=None)
+            return original(**given)
+
+        return new_group
+
+    # DeviceMesh has imported `new_group` itself before any patch.
+    return Patch(lambda: _dist.distributed_c10d, "_new_group_with_tag", wrap)
+
+
+@assumption(ADDRESSES)
+def _the_higher_address_dials() -> bool:
+    names = inspect.signature(_dist.distributed_c10d._new_group_with_tag).parameters.keys()
+    store = _dist.HashStore()
+    seen = set()
+    groups = []
+
+    def redirect(own: Place, peer: Place) -> int:
+        seen.add((own[0], peer[0]))
+        return peer[1] if peer <= own else 0
+
+    def join(*arguments: Any) -> None:
+        try:
+            groups.append(_dist.ProcessGroupGloo(*arguments))
+        except (RuntimeError, TypeError):
+            return
+
+    # The order of the addresses is not that of the ranks.
+    addresses = "127.0.0.3", "127.0.0.2"
+    threads = []
+    for rank, address in enumerate(addresses):
+        timeout = timedelta(seconds=_CHECK_SECONDS)
+        given = {"store": store, "rank": rank, "size": 2, "timeout": timeout}
+        arguments = _on_loopback(address, redirect, given)
+        threads.append(threading.Thread(target=join, args=arguments, daemon=True))
+        threads[-1].start()
+    for thread in threads:
+        thread.join(_CHECK_SECONDS)
+    has_names = names >= {"ranks", "backend", "backend_options", "device_id"}
+    return has_names and len(groups) == 2 and seen >= {addresses, addresses[::-1]}

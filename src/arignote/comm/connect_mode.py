@@ -1,0 +1,49 @@
+"""The values of ARIGNOTE_CONNECT, which says how workers without MPI reach the other hosts."""
+
+from __future__ import annotations
+
+import os
+
+from arignote.base.control import CONNECT_VARIABLE
+from arignote.base.errors import UserError, unknown
+from arignote.comm import waiting
+
+AUTO = "auto"
+"""The workers connect directly, or through the master port if a trial of that fails."""
+ONE_PORT = "one-port"
+TUNNEL = "tunnel"
+"""As `one-port`, and everything listens on loopback only."""
+DIRECT = "direct"
+_MODES = (AUTO, ONE_PORT, TUNNEL, DIRECT)
+
+
+def mode() -> str:
+    """Return the variable's value; raise a UserError if it is unknown."""
+    value = os.environ.get(CONNECT_VARIABLE) or AUTO
+    if value not in _MODES:
+        raise UserError(unknown(CONNECT_VARIABLE, value, _MODES))
+    return value
+
+
+def is_forwarding_asked() -> bool:
+    """Return whether the user does not want direct connections. A misspelled value counts too."""
+    return (os.environ.get(CONNECT_VARIABLE) or AUTO) not in (AUTO, DIRECT)
+
+
+def tunnel_recipe(host: str, port: int) -> str:
+    """Return how to reach the first host through ssh."""
+    return (
+        f"run `ssh -N -L {port}:localhost:{port} {host}` on the other hosts, and give all hosts "
+        f"{CONNECT_VARIABLE}={TUNNEL} and --master-addr localhost"
+    )
+
+
+def keep_on_loopback() -> None:
+    """With `tunnel`, let gloo, NCCL and torch's RPC listen only on loopback."""
+    if mode() != TUNNEL:
+        return
+    for name in ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME", "TP_SOCKET_IFNAME"):
+        given = os.environ.get(name) or "lo"
+        if given != "lo" and os.environ.get("LOCAL_RANK", "0") == "0":
+            waiting.say(f"{CONNECT_VARIABLE}={TUNNEL} uses {name}=lo instead of {given}")
+        os.environ[name] = "lo"

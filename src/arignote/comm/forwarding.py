@@ -1,0 +1,124 @@
+"""Decide whether the workers connect through the master port, and lead gloo that way.
+
+Each worker's gloo then listens on a loopback address of its own. For a peer on another host, it
+finds the port of this worker's forwarder (`relay/`) in the store. So all groups of gloo are
+forwarded, also the script's, and connections within a host stay direct.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Sequence
+from ipaddress import ip_address
+
+from arignote.base import internals
+from arignote.base.control import CONNECT_VARIABLE
+from arignote.base.errors import LostWorkerError
+from arignote.base.internals import gloo
+from arignote.comm import interfaces, master_port, ports, waiting
+from arignote.comm.connect_mode import AUTO, ONE_PORT, TUNNEL, is_forwarding_asked, mode
+from arignote.comm.interfaces import Endpoint
+from arignote.comm.relay.forwarder import Forwarder
+from arignote.comm.rendezvous import Members
+
+_FIRST_ADDRESS = ip_address("127.77.0.1")
+"""Worker 0 listens here, and the others at the following addresses."""
+
+
+def choose_way(members: Members, seconds: float) -> list[Endpoint] | None:
+    """Return the endpoints for direct connections, or start to forward and return None; collective.
+
+    Args:
+        seconds: the time after which a silent link counts as lost.
+
+    Raises:
+        UserError: the user has asked for the master port, but it cannot be used.
+        LostWorkerError: a worker or the relay has stopped answering.
+    """
+    spans_hosts = len({peer.host for peer in members.peers}) > 1
+    if spans_hosts and is_forwarding_asked():
+        relay = master_port.find_relay(members.store)
+        members.refuse(_obstacles(members, relay))
+    else:
+        endpoints = interfaces.choose_interfaces(members)
+        may_forward = mode() == AUTO and members.remote
+        relay = master_port.find_relay(members.store) if may_forward else None
+        if relay is None or not (failures := direct_failures(members, endpoints)):
+            return endpoints
+        if _obstacles(members, relay):
+            return endpoints
+        if members.is_first_of_host:
+            waiting.say(
+                f"all workers connect through the master port ({CONNECT_VARIABLE}={ONE_PORT}), "
+                f"because {failures[0].removesuffix(f': {interfaces.FIREWALL}')}"
+            )
+    assert relay is not None
+    _forward_gloo(members, relay, seconds)
+    return None
+
+
+def direct_failures(members: Members, endpoints: Sequence[Endpoint]) -> list[str]:
+    """Try the connections that gloo would open; return a line for each failure; collective."""
+    if lines := list(interfaces.unusable_interfaces(members, endpoints)):
+        return lines
+    own = endpoints[members.rank]
+
+    def dials(target: Endpoint) -> bool:
+        # A run works behind a firewall that only blocks the other direction.
+        return ip_address(own.address).packed >= ip_address(target.address).packed
+
+    return list(ports.unreachable([own], members.rank, members.gather, dials).values())
+
+
+def _obstacles(members: Members, relay: master_port.RelayAddress | None) -> list[str]:
+    """Return why the workers cannot use the relay; collective."""
+    setting = f"{CONNECT_VARIABLE}={mode()}"
+    own = ""
+    if relay is None or (mode() == TUNNEL and not relay.is_on_loopback):
+        own = (
+            f"{setting} needs its relay on the master port, but {members.peers[0].host} has not "
+            "started it: set the variable before the launcher on all hosts, and let "
+            "init_process_group use env:// or tcp:// instead of a file or its own store"
+        )
+    elif not internals.works(gloo.ADDRESSES):
+        own = (
+            f"{setting} does not work with the gloo of torch "
+            f"{members.notes[members.rank]['torch']} on {members.peers[members.rank].host}: "
+            "upgrade Arignote, or install an older torch"
+        )
+    return list(filter(None, members.gather("obstacles", own)))
+
+
+def _forward_gloo(members: Members, relay: master_port.RelayAddress, seconds: float) -> None:
+    own = members.peers[members.rank]
+    remote = {str(_FIRST_ADDRESS + peer.rank) for peer in members.peers if peer.host != own.host}
+    way = "the tunnel at" if mode() == TUNNEL else "the connection to"
+    way += f" {relay.host}, port {relay.port},"
+    speaker = own.host if members.is_first_of_host else ""
+
+    def lost(error: OSError) -> LostWorkerError:
+        return LostWorkerError(
+            f"{own} cannot use {way} because of an error ({error.strerror or error}): check it, "
+            "and that the first host is still running"
+        )
+
+    try:
+        forwarder = Forwarder((relay.host, relay.port), speaker, way, seconds)
+    except OSError as error:
+        raise lost(error) from None
+
+    def redirect(listener: gloo.Place, peer: gloo.Place) -> int:
+        if peer[0] not in remote:
+            return peer[1]
+        try:
+            if socket.inet_aton(listener[0]) > socket.inet_aton(peer[0]):
+                local = socket.create_server((peer[0], 0))
+            else:
+                local = socket.create_connection(listener)
+            port: int = local.getsockname()[1]
+            forwarder.forward(local, f"{members.start} {sorted([listener, peer])}")
+        except OSError as error:
+            raise lost(error) from None
+        return port
+
+    gloo.patch_of_gloo(str(_FIRST_ADDRESS + members.rank), redirect).hold()

@@ -1,0 +1,201 @@
+"""The communicator of a process group whose connections go through the master port."""
+
+from __future__ import annotations
+
+import struct
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+import torch
+
+from arignote.base.errors import UserError
+from arignote.comm.base import Peer, Request
+from arignote.comm.gloo import GlooCommunicator
+from arignote.comm.gloo_messages import CHECK_SECONDS, SHORT_BYTES, Bytes, Messages
+from arignote.comm.group import GroupCommunicator
+
+_MAILBOX_TAG = (1 << 15) - 1
+_HEADER = struct.Struct("<i?")
+"""The script's tag, and whether this only announces a receive."""
+_LOOK_SECONDS = 0.02
+
+
+class GlooGroup(GroupCommunicator, GlooCommunicator):
+    """Some workers of the run; the arguments are those of `GlooCommunicator`."""
+
+    is_forwarded = True
+
+    def __init__(
+        self,
+        messages: Messages,
+        rank: int,
+        peers: tuple[Peer, ...],
+        numbers: Sequence[int],
+        timeout_seconds: float,
+    ) -> None:
+        super().__init__(messages, rank, peers, numbers, timeout_seconds)
+        self.mailbox = _Mailbox(self)
+
+    def send(self, buffer: torch.Tensor, to: int, tag: int) -> Request:
+        return self._send(_memory(buffer), to, tag)
+
+    def receive(self, buffer: torch.Tensor, source: int, tag: int) -> Request:
+        return self._receive(_memory(buffer), source, tag)
+
+    def gather_bytes(self, own: bytes, what: str) -> bytes:
+        return b"".join(self._finish_gather(self._begin_gather(len(own), own), what))
+
+    def gather_rows(self, row: npt.NDArray[Any], what: str) -> npt.NDArray[Any]:
+        rows = np.frombuffer(self.gather_bytes(row.tobytes(), what), row.dtype)
+        return rows.reshape(self.size, *row.shape)
+
+    def gather_vectors(self, vector: torch.Tensor, what: str) -> torch.Tensor:
+        rows = vector.new_empty(self.size, len(vector))
+        _memory(rows)[:] = self.gather_rows(_memory(vector), what).ravel()
+        return rows
+
+    def broadcast_from(self, root: int, data: torch.Tensor, what: str) -> None:
+        """One worker of each host gets the data from `root`, and passes it on within that host."""
+        firsts = {peer.host: rank for rank, peer in reversed(list(enumerate(self.peers)))}
+        firsts[self.peers[root].host] = root
+        sources = [firsts[peer.host] for peer in self.peers]
+        for first in firsts.values():
+            sources[first] = root
+        if self.rank != root:
+            self.exchange({}, {sources[self.rank]: data}, what)
+        self.exchange({to: data for to in self.others if sources[to] == self.rank}, {}, what)
+
+    def wait_at_most(
+        self, seconds: float, done: Callable[[], bool], what: str, peers: Sequence[int] = ()
+    ) -> bool:
+        begun = time.monotonic()
+        awaited = [self.peers[peer].rank for peer in peers or self.others]
+        while not done():
+            waited = time.monotonic() - begun
+            if waited > seconds:
+                return False
+            if all(rank in self._messages.gone for rank in awaited) and not done():
+                self._tell_observers(what, begun)
+                self._name_gone(what)
+            with self._messages.changed:
+                self._messages.changed.wait(_LOOK_SECONDS)
+            if waited > CHECK_SECONDS:
+                for rank in awaited:
+                    self._messages.check_connection(rank)
+            self.still_waiting(what, begun, peers)
+        self._waited(what, begun)
+        return True
+
+
+@dataclass(eq=False)
+class _Message:
+    """A send or a receive of the script."""
+
+    mailbox: _Mailbox
+    peer: int | None
+    tag: int
+    is_complete: Callable[[], bool]
+    awaited: bool = False
+    error: Exception | None = None
+
+    def done(self) -> bool:
+        self.mailbox.match()
+        return self.is_complete()
+
+
+class _Mailbox:
+    """A message leaves at once as a copy, and waits at its receiver for the matching receive.
+
+    The receiver announces each receive, and a long send only counts as complete after that. So a
+    fast sender cannot fill the receiver's memory.
+    """
+
+    largest_tag = (1 << 31) - 1
+
+    def __init__(self, comm: GlooGroup) -> None:
+        self._comm = comm
+        self._lock = threading.Lock()
+        self._sent: Counter[tuple[int, int]] = Counter()
+        self._announced: Counter[tuple[int, int]] = Counter()
+        """Both count by the peer and the tag."""
+        self._arrived: list[tuple[int, int, Bytes]] = []
+        self._receives: dict[_Message, tuple[torch.Tensor, Callable[[], object]]] = {}
+
+    def send(self, data: torch.Tensor, to: int, tag: int) -> _Message:
+        with self._lock:
+            self._post(to, tag, _memory(data))
+            self._sent[to, tag] += 1
+            needed = self._sent[to, tag] if data.nbytes > SHORT_BYTES else 0
+        return _Message(self, to, tag, lambda: self._announced[to, tag] >= needed)
+
+    def receive(
+        self, data: torch.Tensor, source: int | None, tag: int, arrived: Callable[[], object]
+    ) -> _Message:
+        message: _Message = _Message(self, source, tag, lambda: message not in self._receives)
+        with self._lock:
+            self._receives[message] = data, arrived
+            if source is not None:
+                self._post(source, tag, None)
+        return message
+
+    def _post(self, to: int, tag: int, data: Bytes | None) -> None:
+        header = np.frombuffer(_HEADER.pack(tag, data is None), np.uint8)
+        whole = header if data is None else np.concatenate([header, data])
+        if to == self._comm.rank:
+            self._file(to, whole)
+        else:
+            self._comm._post(whole, to, _MAILBOX_TAG)
+
+    def _file(self, source: int, whole: Bytes) -> None:
+        tag, is_announcement = _HEADER.unpack_from(whole.data)
+        if is_announcement:
+            self._announced[source, tag] += 1
+        else:
+            self._arrived.append((source, tag, whole[_HEADER.size :]))
+
+    def match(self) -> None:
+        """Complete the receives whose messages have arrived, in the order of their calls."""
+        with self._lock:
+            for source in self._comm.others:
+                inbox = self._comm._inbox(source, _MAILBOX_TAG)
+                while inbox.has_unclaimed:
+                    self._file(source, inbox.messages.pop(inbox.claim()))
+            for message in list(self._receives):
+                for index, (source, tag, content) in enumerate(self._arrived):
+                    if tag == message.tag and message.peer in (None, source):
+                        del self._arrived[index]
+                        self._complete(message, source, content)
+                        break
+
+    def _complete(self, message: _Message, source: int, content: Bytes) -> None:
+        data, arrived = self._receives[message]
+        if message.peer is None:
+            message.peer = source
+            self._post(source, message.tag, None)
+        try:
+            if len(content) != data.nbytes:
+                raise UserError(
+                    f"recv: {self._comm.peers[source]} sent {len(content)} bytes, but the tensor "
+                    f"here has {data.nbytes}: both need the same shape and dtype"
+                )
+            _memory(data)[:] = content
+            arrived()
+        except RuntimeError as error:
+            # The script may be waiting for another message now.
+            message.error = error
+        del self._receives[message]
+
+
+def _memory(tensor: torch.Tensor) -> Bytes:
+    """Return the bytes of a contiguous CPU tensor. After `numpy()`, FSDP could not resize it."""
+    if not tensor.numel():
+        return np.empty(0, np.uint8)
+    layout = {"data": (tensor.data_ptr(), False), "shape": (tensor.nbytes,), "typestr": "|u1"}
+    return np.asarray(SimpleNamespace(__array_interface__=layout | {"version": 3}, owner=tensor))

@@ -1,0 +1,275 @@
+"""Open torch's store behind the relay (`relay/`), and say whom it waits for.
+
+The port cannot be taken later, so the relay starts before anybody knows whether it is needed.
+torchrun imports torch, and with a rule also this file. So this runs before there are any workers.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import time
+import uuid
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from contextvars import ContextVar
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any
+
+from arignote.base.control import CONNECT_VARIABLE
+from arignote.base.errors import UserError
+from arignote.base.internals import rendezvous as internals
+from arignote.base.lazy import LazyModule
+from arignote.base.network import is_loopback_name
+from arignote.comm import waiting
+from arignote.comm.connect_mode import AUTO, DIRECT, TUNNEL, mode, tunnel_recipe
+from arignote.comm.relay import greeting, server
+from arignote.comm.relay.child import Child
+
+dist: Any = LazyModule("torch.distributed")
+_LOOPBACK = "127.0.0.1"
+_RELAY_KEY = "arignote/relay"
+"""A store behind a relay has one of the next two numbers under this key."""
+_ON_ALL_ADDRESSES = 1
+_ON_LOOPBACK = 2
+_STORE_VARIABLE = "ARIGNOTE_STORE"
+"""torchrun tells its workers in this variable where the store behind the relay is."""
+_STORE_TIMEOUT = timedelta(minutes=5)
+"""This is torch's default."""
+_PROBE_SECONDS = 5.0
+_RETRY_SECONDS = 0.2
+
+
+@dataclass(frozen=True)
+class RelayAddress:
+    """Where this process reaches the relay."""
+
+    host: str
+    port: int
+    is_on_loopback: bool
+    """Whether the relay listens only there."""
+
+
+@dataclass(frozen=True)
+class _OwnRelay:
+    """A relay that this process has started. It ends with the last of its stores."""
+
+    port: int
+    store_port: int
+
+
+_own_relays: weakref.WeakKeyDictionary[Any, _OwnRelay] = weakref.WeakKeyDictionary()
+"""The relay of each store that this process serves behind one."""
+_stores_of_run: list[Any] = []
+"""Process groups only keep the C++ half of a store alive."""
+_may_span_hosts: ContextVar[bool | None] = ContextVar("may_span_hosts", default=None)
+_elastic_store: weakref.ref[Any] | None = None
+
+
+@contextmanager
+def for_run(*, may_span_hosts: bool) -> Iterator[None]:
+    """Within the block, a new store is the one in which the workers meet."""
+    patch = store_patch.hold()
+    token = _may_span_hosts.set(may_span_hosts)
+    try:
+        yield
+    finally:
+        _may_span_hosts.reset(token)
+        patch.remove()
+
+
+def store_of_launcher(timeout: timedelta) -> Any:
+    """Return the store to which torchrun sends this worker; None if MASTER_ADDR leads there."""
+    if not (text := os.environ.pop(_STORE_VARIABLE, "")):
+        return None
+    host, port, prefix = json.loads(text)
+    store = dist.TCPStore(host, port, timeout=timeout)
+    return dist.PrefixStore(prefix, store) if prefix else store
+
+
+def find_relay(store: Any) -> RelayAddress | None:
+    """Return the relay in front of a store whose server has been opened; None if it has none."""
+    store = _without_prefixes(store)
+    if not isinstance(store, dist.TCPStore) or not (kind := store.add(_RELAY_KEY, 0)):
+        return None
+    port = _own_relays[store].port if store in _own_relays else store.port
+    return RelayAddress(store.host, port, kind == _ON_LOOPBACK)
+
+
+def master_of(store: Any) -> str:
+    """Return the host that serves a store. A file has none, so MASTER_ADDR stands in."""
+    store = _without_prefixes(store)
+    if isinstance(store, dist.TCPStore):
+        return str(store.host)
+    return os.environ.get("MASTER_ADDR", "")
+
+
+def _without_prefixes(store: Any) -> Any:
+    while isinstance(store, dist.PrefixStore):
+        store = store.underlying_store
+    return store
+
+
+def wait_for_port(host: str, port: int, seconds: float) -> str:
+    """Wait until a program has the port; return the reason if none has it within `seconds`."""
+    deadline = time.monotonic() + seconds
+    while (cause := _probe(host, port)) and time.monotonic() < deadline:
+        time.sleep(_RETRY_SECONDS)
+    return cause
+
+
+def _probe(host: str, port: int) -> str:
+    try:
+        socket.create_connection((host, port), _PROBE_SECONDS).close()
+    except (OSError, UnicodeError) as error:
+        return getattr(error, "strerror", None) or str(error)
+    if mode() == DIRECT:
+        return ""
+    try:
+        greeting.dial((host, port), greeting.Greeting(), _PROBE_SECONDS).close()
+    except ConnectionError:
+        # ssh and Docker accept a connection before they know whether anybody takes it.
+        return "the port is forwarded, but nothing listens at the other end"
+    except OSError:
+        pass  # A store without a relay does not answer.
+    return ""
+
+
+def check_address(host: str, port: int) -> None:
+    """Raise a UserError if the user wants a tunnel, but this master address would bypass it."""
+    if mode() == TUNNEL and not is_loopback_name(host):
+        raise UserError(
+            f"{CONNECT_VARIABLE}={TUNNEL} only listens on loopback, but the master address is "
+            f"{host}: {tunnel_recipe(host, port)}"
+        )
+
+
+def _construct(original: Callable[..., None], store: Any, given: dict[str, Any]) -> None:
+    """Replace the constructor of TCPStore."""
+    global _elastic_store
+    launcher = internals.calling_launcher()
+    if launcher is None:
+        _open(original, store, given, _may_span_hosts.get())
+        if _may_span_hosts.get() and store in _own_relays:
+            _stores_of_run.append(store)
+        return
+    os.environ.pop(_STORE_VARIABLE, None)
+    try:
+        _open(original, store, given, launcher.most_hosts > 1)
+    except UserError as error:
+        # torchrun would print a traceback.
+        waiting.say(f"error: {error}")
+        raise SystemExit(error.exit_code) from None
+    if launcher.is_elastic:
+        _elastic_store = weakref.ref(store)
+        _round_patch.hold()
+    elif store in _own_relays:
+        # Behind NAT, the first host may not reach the address under which the others know it.
+        os.environ[_STORE_VARIABLE] = json.dumps([_LOOPBACK, given["port"], ""])
+
+
+def _open(
+    original: Callable[..., None], store: Any, given: dict[str, Any], may_span_hosts: bool | None
+) -> None:
+    """Open any store; `may_span_hosts` is None unless it is that of the run."""
+    host = given.get("host_name", "")
+    port = given.get("port", 0)
+    if may_span_hosts is not None:
+        check_address(host, port)
+    if given.get("is_master"):
+        with waiting.notice(waiting.waiting_for_clients(port)):
+            _serve(original, store, given, wants_relay=bool(may_span_hosts and port))
+        return
+    with waiting.notice(waiting.waiting_for_master(host, port)):
+        # torch would print a C++ traceback for each connection that the tunnel closes.
+        seconds = given.get("timeout", _STORE_TIMEOUT).total_seconds()
+        if may_span_hosts and mode() == TUNNEL and (cause := wait_for_port(host, port, seconds)):
+            raise UserError(
+                f"the first host did not answer at {host}, port {port}, within {seconds:g} s "
+                f"({cause}): start the tunnel, and the run on that host"
+            )
+        original(store, **given)
+
+
+def _serve(
+    original: Callable[..., None], store: Any, given: dict[str, Any], *, wants_relay: bool
+) -> None:
+    port = given.get("port", 0)
+    relay = next((one for one in _own_relays.values() if one.port == port), None)
+    if relay is not None:
+        # Stores of one process may share a server, as those of torch's RPC do.
+        original(store, **given | {"host_name": _LOOPBACK, "port": relay.store_port})
+        _own_relays[store] = relay
+    elif wants_relay and mode() != DIRECT and (started := _start_relay(port)):
+        relay, listener = started
+        original(store, **given | _served_by(listener))
+        _own_relays[store] = relay
+        store.set(_RELAY_KEY, str(_ON_LOOPBACK if mode() == TUNNEL else _ON_ALL_ADDRESSES))
+    elif mode() == TUNNEL and given.get("master_listen_fd") is None:
+        original(store, **given | _served_by(_listen(_LOOPBACK, port)))
+    else:
+        original(store, **given)
+
+
+def _start_relay(port: int) -> tuple[_OwnRelay, socket.socket] | None:
+    """Return a relay and the listener for its store; None if `auto` must do without."""
+    if not internals.store_takes_listener():
+        return None
+    try:
+        with ExitStack() as stack:
+            listeners = [stack.enter_context(one) for one in _listeners_of_relay(port)]
+            child = Child(server.__name__)
+            inner = _listen(_LOOPBACK, 0)
+            relay = _OwnRelay(port, inner.getsockname()[1])
+            child.give(str(relay.store_port), listeners)
+    except (OSError, dist.DistNetworkError):
+        if mode() == AUTO:
+            return None
+        raise
+    weakref.finalize(relay, child.dismiss).atexit = False
+    return relay, inner
+
+
+def _listeners_of_relay(port: int) -> Iterator[socket.socket]:
+    if mode() == TUNNEL:
+        yield _listen(_LOOPBACK, port)
+        with suppress(dist.DistNetworkError):
+            yield _listen("::1", port)
+    else:
+        yield _listen("::" if socket.has_dualstack_ipv6() else "0.0.0.0", port)
+
+
+def _listen(address: str, port: int) -> socket.socket:
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    try:
+        return socket.create_server(
+            (address, port), family=family, backlog=socket.SOMAXCONN, dualstack_ipv6=address == "::"
+        )
+    except OSError as error:
+        # After this error of torch's, elastic torchrun connects to the port instead.
+        raise dist.DistNetworkError(f"cannot listen on port {port}: {error.strerror}") from None
+
+
+def _served_by(listener: socket.socket) -> dict[str, Any]:
+    port = listener.getsockname()[1]
+    return {"host_name": _LOOPBACK, "port": port, "master_listen_fd": listener.detach()}
+
+
+def _next_round(original: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+    """Send the workers to the relay. Elastic torchrun would give them a store on a random port."""
+    with waiting.notice(waiting.WAITING_FOR_ROUND):
+        this_round = original(*arguments, **options)
+    store = _elastic_store and _elastic_store()
+    # On a single host, `tunnel` has no relay, but the host's name would not lead to loopback.
+    if place := find_relay(store) or (mode() == TUNNEL and store):
+        # Other rounds and other jobs may use the same store.
+        prefix = this_round.store.compare_set("arignote/round", "", uuid.uuid4().hex).decode()
+        os.environ[_STORE_VARIABLE] = json.dumps([place.host, place.port, prefix])
+    return this_round
+
+
+store_patch = internals.patch_of_store(_construct)
+_round_patch = internals.patch_of_elastic_rendezvous(_next_round)

@@ -1,0 +1,158 @@
+"""The communicator of a process group over MPI: any members, all messages as bytes.
+
+Transfers of tensors are nonblocking and polled, so each has a deadline and can raise an error.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import itertools
+import os
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+import torch
+
+from arignote.comm.base import Peer, Request
+from arignote.comm.group import GroupCommunicator
+from arignote.comm.mailbox import Mailbox, buffers
+from arignote.comm.mpi import MPICommunicator
+
+_YIELDS = 100
+"""How often a wait gives its core away before it polls as usual; that takes about 100 µs."""
+
+_numbers = itertools.count()
+_closed: list[MPIGroup] = []
+"""Communicators that this worker no longer uses, but whose MPI communicators still exist."""
+_abandoned: list[object] = []
+"""Operations that did not finish. MPI may use their memory until it is finalized."""
+# MPI is finalized after Python has cleared its modules, so this list must outlive them.
+ctypes.pythonapi.Py_IncRef(ctypes.py_object(_abandoned))
+
+
+class MPIGroup(GroupCommunicator, MPICommunicator):
+    """Connects some workers of the run; collective over these only.
+
+    Args:
+        ranks: the members, by their rank in the run.
+        tag: the same number on all members; groups that are created at the same time differ in it.
+    """
+
+    mailbox: Mailbox
+    _disturbed = False
+    """Whether this worker may have sent something that nobody will receive."""
+
+    def __init__(self, ranks: Sequence[int], tag: int, timeout_seconds: float) -> None:
+        from mpi4py import MPI
+
+        everyone = MPI.COMM_WORLD.Get_group()
+        members = everyone.Incl(list(ranks))
+        comm = MPI.COMM_WORLD.Create_group(members, tag)
+        members.Free()
+        everyone.Free()
+        # The error of a start that times out names the members, before their hosts are known.
+        self.peers = tuple(Peer(rank, "unknown", 0) for rank in ranks)
+        super().__init__(comm, timeout_seconds)
+        self.peers = tuple(
+            Peer(rank, peer.host, peer.pid) for rank, peer in zip(ranks, self.peers, strict=True)
+        )
+        self.mailbox = Mailbox(comm, self.peers)
+        self._name = self._free_closed()
+
+    def _free_closed(self) -> str:
+        """Free the communicators that all their members have closed with no message under way.
+
+        MPI gives the identity of a freed communicator to a later one, which would then receive
+        what is left of an operation that timed out. Only its sender knows of that, and closing
+        must not wait for others. So the members compare notes when they create the next group.
+
+        Returns:
+            A name of this communicator, the same on all members.
+        """
+        mine = {one._name: one for one in _closed if not one._disturbed and not one.mailbox.pending}
+        note = [next(_numbers), {name: one.mailbox.balance for name, one in mine.items()}]
+        notes = self.allgather_object(note, "the creation of a group")
+        for name, closed in mine.items():
+            balances = [theirs[name] for _, theirs in notes if name in theirs]
+            if len(balances) == closed.size and not sum(balances):
+                _closed.remove(closed)
+                closed.mailbox.comm.Free()
+                MPICommunicator.close(closed)
+        return f"{self.peers[0].rank}.{notes[0][0]}"
+
+    def gather_bytes(self, own: bytes, what: str) -> bytes:
+        everything = bytearray(len(own) * self.size)
+        self._complete(self._comm.Iallgather(own, everything), what, (own, everything), _YIELDS)
+        return bytes(everything)
+
+    def gather_rows(self, row: npt.NDArray[Any], what: str) -> npt.NDArray[Any]:
+        rows = np.empty((self.size, *row.shape), row.dtype)
+        self._complete(self._comm.Iallgather(row, rows), what, (row, rows))
+        return rows
+
+    def gather_vectors(self, vector: torch.Tensor, what: str) -> torch.Tensor:
+        rows = vector.new_empty(self.size, len(vector))
+        (own,), (everything,) = self._buffers(vector), self._buffers(rows)
+        self._complete(self._comm.Iallgather(own, everything), what, (vector, rows))
+        return rows
+
+    def broadcast_from(self, root: int, data: torch.Tensor, what: str) -> None:
+        for part in self._buffers(data):
+            self._complete(self._comm.Ibcast(part, root), what, data)
+
+    def _complete(self, request: Any, what: str, memory: object, yields: int = 0) -> None:
+        try:
+            for _ in range(yields):
+                if request.Test():
+                    return
+                # The worker that is missing may need this core.
+                os.sched_yield()
+            if not self._poll(request.Test, what):
+                self._name_missing(what)
+        except BaseException:
+            self.abandon((request, memory))
+            raise
+
+    def _buffers(self, tensor: torch.Tensor) -> Sequence[Any]:
+        return buffers(self._mpi, tensor)
+
+    def wait(self, requests: Sequence[Request], what: str) -> None:
+        try:
+            super().wait(requests, what)
+        except BaseException:
+            self.abandon(requests)
+            raise
+
+    def wait_at_most(
+        self, seconds: float, done: Callable[[], bool], what: str, peers: Sequence[int] = ()
+    ) -> bool:
+        deadline = time.monotonic() + seconds
+        while not self._poll(lambda: done() or time.monotonic() > deadline, what, peers):
+            pass
+        return done()
+
+    def _here(self, what: str) -> dict[int, str]:
+        # A worker that is not waiting does not receive the query.
+        self._disturbed = True
+        return super()._here(what)
+
+    def abandon(self, operations: object) -> None:
+        self._disturbed = True
+        _abandoned.append(operations)
+
+    def stop_threads(self) -> None:
+        # The garbage collector may call this in one of them, which cannot join itself.
+        for stop in (self.mailbox.stop, self._watchdog.close):
+            with suppress(RuntimeError):
+                stop()
+        if unfinished := [one for one in self.mailbox.pending.copy() if not one.done()]:
+            self.abandon(unfinished)
+
+    def close(self) -> None:
+        """Give up the communicator, without waiting for the other members."""
+        self.stop_threads()
+        _closed.append(self)

@@ -1,0 +1,77 @@
+"""A worker's forwarder, which joins connections on loopback with connections to the relay."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import time
+from contextlib import suppress
+from weakref import WeakSet
+
+from arignote.comm.relay.child import Child, Parent
+from arignote.comm.relay.greeting import Greeting, dial
+from arignote.comm.relay.streams import Streams, in_thread, say, shut_down
+
+_DIAL_SECONDS = 60.0
+_LAST_BYTES_SECONDS = 0.5
+"""The kernel gets this long to move what an ended worker has sent over loopback."""
+
+
+class Forwarder:
+    """The worker's side of its forwarder. All methods raise an OSError if the relay is gone.
+
+    Args:
+        host: this worker's host, if it is the one that reports a broken connection for it.
+        way: the name of the connection in that report.
+        seconds: the time after which a silent link counts as lost.
+    """
+
+    def __init__(self, relay: tuple[str, int], host: str, way: str, seconds: float) -> None:
+        self._relay = relay
+        self._name = os.urandom(16).hex()
+        self.child = Child(__name__)
+        heartbeat = dial(relay, Greeting(self._name, "", host, float(seconds)), _DIAL_SECONDS)
+        self.child.give(json.dumps([way if host else "", seconds]), [heartbeat])
+
+    def forward(self, local: socket.socket, pair: str) -> None:
+        """Join a connection, or the first one to a listener, with the other end named `pair`."""
+        with local:
+            remote = dial(self._relay, Greeting(self._name, pair), _DIAL_SECONDS)
+            self.child.give(pair, [local, remote])
+
+
+def main() -> None:
+    """Keep the heartbeat, and join each pair of sockets that the parent passes."""
+    streams = Streams(serves_others=False)
+    local_ends: WeakSet[socket.socket] = WeakSet()
+    remote_ends: WeakSet[socket.socket] = WeakSet()
+
+    def watch(heartbeat: socket.socket, way: str, seconds: float) -> None:
+        problem = streams.beat(heartbeat, seconds, lambda: shut_down(remote_ends))
+        if problem and way:
+            say(f"{way} {problem}: check it and the first host, and start the run again")
+
+    def forward(local: socket.socket, remote: socket.socket) -> None:
+        with remote, suppress(OSError):
+            if local.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
+                with local as listener:
+                    local = listener.accept()[0]
+            local_ends.add(local)
+            remote_ends.add(remote)
+            streams.join(local, remote)
+
+    def pass_on_end() -> None:
+        # The worker's forks, such as its loaders, keep its connections open.
+        time.sleep(_LAST_BYTES_SECONDS)
+        shut_down(local_ends, socket.SHUT_RD)
+
+    parent = Parent()
+    for number, (text, sockets) in enumerate(parent.messages()):
+        if number == 0:
+            in_thread(watch, *sockets, *json.loads(text))
+        else:
+            in_thread(forward, *sockets)
+    parent.close()
+    in_thread(pass_on_end)
+    streams.end()

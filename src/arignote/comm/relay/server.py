@@ -1,0 +1,146 @@
+"""The relay, which shares the master port between torch's store and the workers' connections."""
+
+from __future__ import annotations
+
+import selectors
+import socket
+import threading
+import time
+from contextlib import suppress
+from weakref import WeakSet
+
+from arignote.comm.relay import greeting
+from arignote.comm.relay.child import Parent
+from arignote.comm.relay.streams import Streams, in_thread, say, shut_down
+
+ADMIT_SECONDS = 60.0
+"""The time in which a connection must show what it is. Before the first bytes of the store's
+client, torch looks up host names, which takes several timeouts where DNS does not answer."""
+MOST_UNKNOWN = 256
+"""If more connections have not shown that yet, the oldest is dropped."""
+_RETRY_SECONDS = 0.1
+
+
+class Relay:
+    """Serves the connections to the master port, each in a thread."""
+
+    def __init__(self, streams: Streams, store_port: int) -> None:
+        self._streams = streams
+        self._store = "127.0.0.1", store_port
+        self._lock = threading.Lock()
+        self._unknown: list[socket.socket] = []
+        self._workers: dict[str, WeakSet[socket.socket]] = {}
+        self._waiting: dict[str, socket.socket] = {}
+        """By their name, the connections whose other end has not come yet."""
+
+    def serve(self, listener: socket.socket) -> None:
+        """Accept connections until `listener` is shut down."""
+        while listener.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
+            try:
+                in_thread(self._admit, listener.accept()[0])
+            except (OSError, RuntimeError):
+                # Files or threads have run out.
+                time.sleep(_RETRY_SECONDS)
+
+    def _admit(self, client: socket.socket) -> None:
+        try:
+            found = self._identify(client)
+            if isinstance(found, socket.socket):
+                self._streams.join(client, found)
+            elif found.pair:
+                self._pair(client, found)
+            elif found.worker:
+                self._watch(client, found)
+            else:
+                with client:
+                    client.sendall(greeting.ANSWER)
+        except (OSError, ValueError, KeyError, RuntimeError):
+            client.close()
+
+    def _identify(self, client: socket.socket) -> greeting.Greeting | socket.socket:
+        """Return the client's greeting, or a connection on which the store has answered it."""
+        deadline = time.monotonic() + ADMIT_SECONDS
+        with self._lock:
+            self._unknown.append(client)
+            shut_down(self._unknown[:-MOST_UNKNOWN])
+        try:
+            data = _receive(client, b"", deadline)
+            while greeting.MAGIC.startswith(data[: len(greeting.MAGIC)]):
+                if len(data) == greeting.BYTES:
+                    if not data.startswith(greeting.ANSWER):
+                        return greeting.Greeting()  # The answer tells it our version.
+                    return greeting.parse(data)
+                data += _receive(client, data, deadline)
+            return self._ask_store(client, data, deadline)
+        finally:
+            with self._lock:
+                self._unknown.remove(client)
+
+    def _ask_store(self, client: socket.socket, data: bytes, deadline: float) -> socket.socket:
+        """The store answers the first bytes of its own clients, and ignores anything else."""
+        store = socket.create_connection(self._store, ADMIT_SECONDS)
+        with store, selectors.PollSelector() as selector:
+            store.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            store.sendall(data)
+            selector.register(client, selectors.EVENT_READ)
+            selector.register(store, selectors.EVENT_READ)
+            while True:
+                ready = selector.select(deadline - time.monotonic())
+                if any(key.fileobj is store for key, _ in ready):
+                    return store.dup()
+                more = _receive(client, data, deadline)
+                store.sendall(more)
+                data += more
+
+    def _pair(self, client: socket.socket, said: greeting.Greeting) -> None:
+        with self._lock:
+            self._workers[said.worker].add(client)
+            client.sendall(greeting.ANSWER)
+            other = self._waiting.pop(said.pair, None)
+            if other is None:
+                self._waiting[said.pair] = client
+                return
+        self._streams.join(client, other)
+
+    def _watch(self, client: socket.socket, said: greeting.Greeting) -> None:
+        """Follow a worker's heartbeat, and forget that worker afterward."""
+        connections = self._workers[said.worker] = WeakSet()
+        with suppress(OSError):
+            client.sendall(greeting.ANSWER)
+        problem = self._streams.beat(client, said.seconds, lambda: shut_down(connections))
+        if problem and said.host:
+            say(
+                f"the connection from {said.host} to the master port {problem}: check that host, "
+                "and the tunnel if there is one, and start the run again"
+            )
+        # The other end of its last connection may still be on its way.
+        time.sleep(ADMIT_SECONDS)
+        with self._lock:
+            del self._workers[said.worker]
+            for name in [name for name, one in self._waiting.items() if one in connections]:
+                self._waiting.pop(name).close()
+
+
+def _receive(client: socket.socket, so_far: bytes, deadline: float) -> bytes:
+    """Return the next of a client's first bytes; raise an OSError if none come, or too many."""
+    seconds = deadline - time.monotonic()
+    if seconds > 0 and len(so_far) < greeting.BYTES:
+        client.settimeout(seconds)
+        if more := client.recv(greeting.BYTES - len(so_far)):
+            return more
+    raise ConnectionError
+
+
+def main() -> None:
+    """Serve the listening sockets that the parent passes, together with the port of its store."""
+    parent = Parent()
+    streams = Streams(serves_others=True)
+    listeners = []
+    for port, sockets in parent.messages():
+        relay = Relay(streams, int(port))
+        listeners += sockets
+        for listener in sockets:
+            in_thread(relay.serve, listener)
+    shut_down(listeners)
+    parent.close()
+    streams.end()

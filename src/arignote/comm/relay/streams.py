@@ -1,0 +1,158 @@
+"""What the relay and the forwarders do alike: copy bytes, send heartbeats, and end."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import socket
+import sys
+import termios
+import threading
+import time
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import NoReturn
+
+_BUFFER_BYTES = 1 << 18
+_KEEPALIVE_SECONDS = 60
+"""NAT may forget a connection that is idle for a few minutes."""
+_MOST_PROBES = 127
+"""This is Linux's limit. The heartbeat decides when a host is lost, not the kernel."""
+_BEAT_SECONDS = 1.0
+_BEAT = b"."
+_GOODBYE = b"!"
+"""It says that the sender's parent has ended, so that the connection will close."""
+_CLOSE_SECONDS = 0.5
+"""How long the receiver of the last bytes gets to close its own side first."""
+_IDLE_SECONDS = 20.0
+"""After its parent's end, a process gives up if no byte has moved for this long."""
+_LOOK_SECONDS = 0.01
+
+
+def in_thread(function: Callable[..., object], *arguments: object) -> threading.Thread:
+    """Call `function` in the background."""
+    thread = threading.Thread(target=function, args=arguments, daemon=True)
+    thread.start()
+    return thread
+
+
+def shut_down(connections: Iterable[socket.socket], how: int = socket.SHUT_RDWR) -> None:
+    """End connections in a way that wakes the threads that use them."""
+    for connection in list(connections):
+        with suppress(OSError):
+            connection.shutdown(how)
+
+
+def say(line: str) -> None:
+    """Print a line where the parent prints its errors."""
+    with suppress(OSError):
+        os.write(2, f"arignote: {line}\n".encode())
+
+
+class Streams:
+    """The connections of one process.
+
+    Args:
+        serves_others: whether workers other than its parent may need them.
+    """
+
+    def __init__(self, *, serves_others: bool) -> None:
+        self._serves_others = serves_others
+        self._joined: set[socket.socket] = set()
+        self._heartbeats: set[socket.socket] = set()
+        self._active_at = 0.0
+
+    def join(self, one: socket.socket, other: socket.socket) -> None:
+        """Copy both ways until one side has ended and the other has its last bytes; close both."""
+        self._joined.add(one)
+        try:
+            with one, other:
+                _prepare(one)
+                _prepare(other)
+                one_ended = threading.Event()
+                other_ended = threading.Event()
+                back = in_thread(self._copy, other, one, other_ended, one_ended)
+                self._copy(one, other, one_ended, other_ended)
+                back.join()
+        finally:
+            self._joined.discard(one)
+
+    def _copy(
+        self,
+        source: socket.socket,
+        target: socket.socket,
+        source_ended: threading.Event,
+        target_ended: threading.Event,
+    ) -> None:
+        buffer = memoryview(bytearray(_BUFFER_BYTES))
+        with suppress(OSError):
+            while count := source.recv_into(buffer):
+                # If the target has ended, we read on. Closing with unread bytes would send a reset,
+                # which discards what the target has sent last.
+                with suppress(OSError):
+                    target.sendall(buffer[:count])
+                    self._active_at = time.monotonic()
+        source_ended.set()
+        shut_down([target], socket.SHUT_WR)
+        while not target_ended.wait(_CLOSE_SECONDS):
+            if not _unacknowledged_bytes(target):
+                shut_down([source, target])
+
+    def beat(self, connection: socket.socket, seconds: float, lost: Callable[[], None]) -> str:
+        """Exchange heartbeats until they end; return what went wrong, or nothing after a goodbye.
+
+        TCP's keepalive would not do, because only the near end of a tunnel answers it.
+
+        Args:
+            lost: is called if the other side has been silent for `seconds`.
+        """
+        self._heartbeats.add(connection)
+        connection.settimeout(_BEAT_SECONDS)
+        problem = "has broken"
+        heard_at = sent_at = time.monotonic()
+        with connection, suppress(OSError):
+            while time.monotonic() - heard_at < seconds + 2 * _BEAT_SECONDS:
+                if time.monotonic() - sent_at >= _BEAT_SECONDS:
+                    sent_at = time.monotonic()
+                    with suppress(OSError):
+                        connection.send(_BEAT)
+                with suppress(TimeoutError):
+                    if not (beats := connection.recv(4096)):
+                        break
+                    heard_at = time.monotonic()
+                    if self._serves_others:
+                        self._active_at = heard_at
+                    if _GOODBYE in beats:
+                        problem = ""
+            else:
+                problem = f"has been silent for {seconds:g} s"
+                lost()
+        self._heartbeats.discard(connection)
+        return problem
+
+    def end(self) -> NoReturn:
+        """The parent has ended: deliver what is under way, and exit."""
+        for connection in list(self._heartbeats):
+            with suppress(OSError):
+                connection.send(_GOODBYE)
+        self._active_at = time.monotonic()
+        time.sleep(_LOOK_SECONDS)
+        while self._joined and time.monotonic() - self._active_at < _IDLE_SECONDS:
+            time.sleep(_LOOK_SECONDS)
+        os._exit(0)
+
+
+def _prepare(connection: socket.socket) -> None:
+    connection.settimeout(None)
+    with suppress(OSError):
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_SECONDS)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, _MOST_PROBES)
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+
+
+def _unacknowledged_bytes(connection: socket.socket) -> int:
+    try:
+        return int.from_bytes(fcntl.ioctl(connection, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
+    except OSError:
+        return 0

@@ -1,0 +1,103 @@
+"""When a relay starts, and when the workers use it."""
+
+from __future__ import annotations
+
+import gc
+import socket
+from types import SimpleNamespace
+
+import pytest
+import torch.distributed as dist
+from torch_launch import free_port
+
+from arignote.base import internals
+from arignote.base.errors import UserError
+from arignote.base.internals import gloo
+from arignote.comm import forwarding, master_port, process_groups, rendezvous
+from arignote.comm.base import Peer
+from arignote.comm.master_port import RelayAddress, find_relay
+
+PUBLIC = RelayAddress("a", 1, is_on_loopback=False)
+
+
+def test_this_torch_connects_as_we_assume():
+    assert internals.works(gloo.ADDRESSES)
+
+
+@pytest.mark.parametrize(
+    ("variables", "url", "expected"),
+    [
+        ({}, "tcp://a:1", True),
+        ({"MASTER_ADDR": "a"}, "env://", True),
+        ({"MASTER_ADDR": "a"}, "tcp://[::1]:1", False),
+        ({"MASTER_ADDR": "localhost"}, "env://", False),
+        ({"LOCAL_WORLD_SIZE": "2"}, "tcp://a:1", False),
+        ({"SLURM_JOB_NUM_NODES": "1"}, "tcp://a:1", False),
+        ({"ARIGNOTE_RULE": ""}, "tcp://a:1", False),
+        ({"ARIGNOTE_RULE": "", "ARIGNOTE_CONNECT": "tunnel"}, "tcp://localhost:1", True),
+    ],
+)
+def test_which_runs_get_a_relay(monkeypatch, variables, url, expected):
+    for name, value in ({"ARIGNOTE_RULE": "bsp"} | variables).items():
+        monkeypatch.setenv(name, value)
+    assert rendezvous._may_need_relay(rendezvous.Rendezvous(0, 2, url)) == expected
+
+
+def test_stores_share_the_relay_which_ends_with_them(monkeypatch):
+    monkeypatch.setenv("ARIGNOTE_CONNECT", "tunnel")
+    port = free_port()
+    patch = master_port.store_patch.hold()
+    try:
+        with master_port.for_run(may_span_hosts=True):
+            first = dist.TCPStore("localhost", port, is_master=True, multi_tenant=True)
+        second = dist.TCPStore("localhost", port, None, True, multi_tenant=True)
+        assert find_relay(dist.TCPStore("localhost", 0, is_master=True)) is None
+    finally:
+        patch.remove()
+    second.set("key", "value")
+    assert dist.TCPStore("127.0.0.1", port).get("key") == b"value"
+    assert find_relay(dist.PrefixStore("a", first)) == RelayAddress("127.0.0.1", port, True)
+    master_port._stores_of_run.clear()
+    del first, second
+    gc.collect()
+    socket.create_server(("127.0.0.1", port)).close()
+
+
+@pytest.mark.parametrize(
+    ("mode", "relay", "failures", "torch_works", "expected"),
+    [
+        ("auto", PUBLIC, ["blocked"], True, "forwarded"),
+        ("auto", PUBLIC, [], True, "direct"),
+        ("auto", None, ["blocked"], True, "direct"),
+        ("auto", PUBLIC, ["blocked"], False, "direct"),
+        ("direct", PUBLIC, ["blocked"], True, "direct"),
+        ("one-port", PUBLIC, [], True, "forwarded"),
+        ("one-port", None, [], True, "needs its relay"),
+        ("one-port", PUBLIC, [], False, "the gloo of torch 9"),
+        ("tunnel", PUBLIC, [], True, "before the launcher"),
+    ],
+)
+def test_the_way(monkeypatch, mode, relay, failures, torch_works, expected):
+    monkeypatch.setenv("ARIGNOTE_CONNECT", mode)
+    monkeypatch.setattr(master_port, "find_relay", lambda _: relay)
+    monkeypatch.setattr(internals, "works", lambda _: torch_works)
+    monkeypatch.setattr(forwarding.interfaces, "choose_interfaces", lambda _: "direct")
+    monkeypatch.setattr(forwarding, "direct_failures", lambda *_: failures)
+    monkeypatch.setattr(forwarding, "_forward_gloo", lambda *_: None)
+    monkeypatch.setattr(rendezvous.Members, "gather", lambda _, name, own: [own, own])
+    monkeypatch.setattr(rendezvous.Members, "leave", lambda _: None)
+    notes = [{"network": name, "torch": "9"} for name in "ab"]
+    members = rendezvous.Members(None, 0, (Peer(0, "a", 1), Peer(1, "b", 2)), notes, "a")
+    try:
+        way = forwarding.choose_way(members, 1.0) or "forwarded"
+    except UserError as error:
+        way = str(error)
+    assert expected in way
+
+
+def test_mpi_between_hosts_is_no_tunnel(monkeypatch):
+    monkeypatch.setenv("ARIGNOTE_CONNECT", "tunnel")
+    monkeypatch.setenv("ARIGNOTE_WORKERS", "2")
+    monkeypatch.setattr("arignote.comm.mpi.join_mpi", lambda **_: SimpleNamespace(host_count=2))
+    with pytest.raises(UserError, match="MPI has started the workers"):
+        process_groups.open_communicator(1.0)

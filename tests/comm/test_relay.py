@@ -1,0 +1,136 @@
+"""The relay and the forwarders, with plain sockets on loopback."""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+import sys
+from contextlib import ExitStack, suppress
+from datetime import timedelta
+from pathlib import Path
+
+import psutil
+import pytest
+import torch.distributed as dist
+
+from arignote.comm.relay import greeting, server, streams
+from arignote.comm.relay.greeting import Greeting, dial
+
+LOOPBACK = "127.0.0.1"
+WORKER = """
+import os, socket, sys
+from arignote.comm.relay.child import Child
+from arignote.comm.relay.forwarder import Forwarder
+master = socket.create_server(("127.0.0.1", 0))
+place = master.getsockname()
+relay = Child("arignote.comm.relay.server")
+relay.give("0", [master])
+forwarder = Forwarder(place, "a", "the way", 60)
+listener = socket.create_server(("127.0.0.1", 0))
+own = socket.create_connection(listener.getsockname())
+forwarder.forward(listener, "pair")
+print(place[1], relay.process.pid, forwarder.child.process.pid, flush=True)
+if not os.fork():
+    # Like a loader, this process has all of the worker's sockets.
+    sys.stdin.read()
+    os._exit(0)
+own.recv(1)
+own.sendall(bytes(range(256)) * 40_000)
+os.kill(os.getpid(), 9)
+"""
+
+
+@pytest.fixture
+def stack():
+    with ExitStack() as stack:
+        yield stack
+
+
+@pytest.fixture
+def relay(stack, monkeypatch):
+    """The address of a relay in this process, in front of a real store."""
+    monkeypatch.setattr(server, "ADMIT_SECONDS", 1.0)
+    inner = socket.create_server((LOOPBACK, 0))
+    port = inner.getsockname()[1]
+    store = dist.TCPStore(LOOPBACK, port, is_master=True, master_listen_fd=inner.detach())
+    store.set("key", "value")
+    outer = stack.enter_context(socket.create_server((LOOPBACK, 0)))
+    thread = streams.in_thread(server.Relay(streams.Streams(serves_others=True), port).serve, outer)
+    yield outer.getsockname()
+    streams.shut_down([outer])
+    thread.join()
+
+
+def read_all(connection):
+    parts = []
+    with suppress(ConnectionResetError):
+        while part := connection.recv(1 << 16):
+            parts.append(part)
+    return b"".join(parts)
+
+
+def test_strays_are_dropped_while_the_store_works(relay, stack, capfd):
+    messages = [b"", b"\0", b"arig", b"GET / HTTP/1.1\r\n\r\n", b"\xff" * 5000]
+    for text in (b"{", b"[" * 500, b"[1, 2, 3, 4]", b'["unknown", "pair", "", 1.0]', b"\xff"):
+        messages.append((greeting.ANSWER + text).ljust(greeting.BYTES))
+    strays = [stack.enter_context(socket.create_connection(relay, 60)) for _ in messages]
+    for stray, message in zip(strays, messages, strict=True):
+        stray.sendall(message)
+    client = dist.TCPStore(*relay, timeout=timedelta(seconds=60))
+    assert [read_all(stray) for stray in strays] == [b""] * len(strays)
+    assert client.get("key") == b"value"
+    assert "Traceback" not in capfd.readouterr().err
+
+
+def test_too_many_strays_make_room(relay, stack, monkeypatch):
+    monkeypatch.setattr(server, "ADMIT_SECONDS", 600.0)
+    monkeypatch.setattr(server, "MOST_UNKNOWN", 10)
+    strays = [stack.enter_context(socket.create_connection(relay, 60)) for _ in range(30)]
+    assert read_all(strays[0]) == b""
+    dial(relay, Greeting(), 60).close()
+
+
+def test_another_version_is_told_ours(relay):
+    with socket.create_connection(relay, 60) as other:
+        other.sendall(b"arignote/9".ljust(greeting.BYTES))
+        assert read_all(other) == greeting.ANSWER
+
+
+def test_a_silent_host_is_named_and_cut_off(relay, stack, monkeypatch, wait_until):
+    lines = []
+    monkeypatch.setattr(server, "say", lines.append)
+    monkeypatch.setattr(streams, "_BEAT_SECONDS", 0.05)
+    for worker, host, seconds in (("live", "", 600.0), ("silent", "b", 1.0)):
+        stack.enter_context(dial(relay, Greeting(worker, "", host, seconds), 60))
+        end = stack.enter_context(dial(relay, Greeting(worker, "pair"), 60))
+        if worker == "live":
+            live = end
+    assert read_all(live) == b""
+    wait_until(lambda: lines, 60, "the line")
+    assert lines[0].startswith("the connection from b to the master port has been silent for 1 s")
+
+
+def has_ended(process):
+    with suppress(psutil.NoSuchProcess):
+        return process.status() == psutil.STATUS_ZOMBIE
+    return True
+
+
+def test_the_last_bytes_of_a_killed_worker_arrive_and_nothing_is_left(stack, wait_until):
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    variables = os.environ | {"PYTHONPATH": ""}
+    worker = subprocess.Popen([sys.executable, "-c", WORKER], env=variables, **pipes)
+    stack.enter_context(worker)
+    stack.callback(worker.kill)
+    port, *pids = map(int, worker.stdout.readline().split())
+    children = [psutil.Process(pid) for pid in pids]
+    assert not any("torch" in Path(f"/proc/{pid}/maps").read_text() for pid in pids)
+    stack.enter_context(dial((LOOPBACK, port), Greeting("peer", "", "", 600.0), 60))
+    peer = stack.enter_context(dial((LOOPBACK, port), Greeting("peer", "pair"), 60))
+    peer.sendall(b"the worker reads only one of these bytes")
+    # Less than the default of `_IDLE_SECONDS`, after which the relay would end anyway.
+    peer.settimeout(15)
+    assert read_all(peer) == bytes(range(256)) * 40_000
+    wait_until(lambda: all(map(has_ended, children)), 60, "the end of the relay and the forwarder")
+    socket.create_server((LOOPBACK, port)).close()

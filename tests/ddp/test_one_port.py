@@ -1,0 +1,80 @@
+"""Forwarded runs on loopback, whose workers only claim several hosts; tests/netlab has the rest."""
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+from torch_launch import TORCHRUN, free_port, run_launcher, run_workers
+
+TESTS = Path(__file__).parents[1]
+CHECKS = TESTS / "worker_checks"
+ON_HOSTS = CHECKS / "on_hosts.py"
+SCRIPT = TESTS / "ddp/user_scripts/far_apart.py"
+
+
+@pytest.mark.simulated_gpu
+@pytest.mark.parametrize(
+    ("rule", "sizes"),
+    [("bsp", [2]), pytest.param("bsp/local-sgd:period=1", [2, 2], marks=pytest.mark.slow)],
+)
+def test_nccl_stays_within_a_host(cli, rule, sizes):
+    variables = {"ARIGNOTE_RULE": rule, "ARIGNOTE_CONNECT": "tunnel"}
+    variables["PYTHONPATH"] = f"{TESTS / 'gpu/simulated'}:{cli.environment['PYTHONPATH']}"
+    script = TESTS / "gpu/programs/one_port.py"
+    first, *_ = run_workers(cli, 3, ON_HOSTS, "a,a,b", script, **variables)
+    found = json.loads(first.stdout.partition("RESULT")[2])
+    assert found.pop("difference") < 1e-5
+    assert found == {
+        "gathered": [1, 2, 3],
+        "received": 3,
+        "means": [1.5, 2, 2],
+        "backends": ["nccl", "arignote", "arignote"],
+        "sizes of NCCL's communicators": [sizes, sizes, []],
+    }
+    assert "NCCL" not in first.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("backend", ["nccl", "gloo"])
+def test_a_forwarded_group_has_every_behavior(cli, backend):
+    program = CHECKS / "collectives.py"
+    run_workers(cli, 3, ON_HOSTS, "a,a,b", program, backend, ARIGNOTE_CONNECT="one-port")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("program", "pattern"),
+    [
+        ("group_habits.py", "message|resizable|kept|timeout|threads|abort|monitored|refusals"),
+        ("torch_features.py", "fsdp2|dtensor|checkpoints|rank_0|differentiable|batch_of"),
+    ],
+)
+def test_what_scripts_expect_of_our_backend_over_gloo(cli, program, pattern):
+    arguments = ON_HOSTS, "a,b", CHECKS / program, "arignote", pattern
+    first, _ = run_workers(cli, 2, *arguments, ARIGNOTE_CONNECT="one-port")
+    assert first.stdout.count("holds over") >= len(pattern.split("|"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", ["auto", "tunnel"])
+def test_one_host_has_no_relay(cli, mode):
+    (cli.folder / "look.py").write_text(
+        "import psutil, torch.distributed as dist\n"
+        "dist.init_process_group('gloo')\n"
+        "from arignote.comm.master_port import find_relay\n"
+        "assert find_relay(dist.group.WORLD.get_group_store()) is None\n"
+        "assert not psutil.Process().children()\n"
+        "dist.barrier()\n"
+    )
+    for options in (f"--master-port={free_port()}", "--standalone"):
+        command = *TORCHRUN, options, "--local-addr=127.0.0.1", "--nproc-per-node=2", "look.py"
+        run_launcher(cli, *command, ARIGNOTE_RULE="bsp", ARIGNOTE_CONNECT=mode)
+
+
+@pytest.mark.slow
+def test_torchrun_refuses_in_one_line(cli):
+    command = *TORCHRUN, "--nnodes=2", "--master-addr=first.invalid", SCRIPT
+    for mode, words in (("oneport", "mean 'one-port'"), ("tunnel", "ssh -N -L .* first.invalid")):
+        ended = run_launcher(cli, *command, code=2, ARIGNOTE_CONNECT=mode)
+        assert re.fullmatch(f"arignote: error: .*{words}.*\n", ended.stderr)

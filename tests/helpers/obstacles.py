@@ -1,0 +1,50 @@
+"""Shell commands that put a firewall, NAT or ssh between the hosts of netlab.
+
+Each runs on every host, with that host's number in $N, and in a folder that all hosts share.
+"""
+
+SSHD = "/usr/sbin/sshd"
+
+
+def firewall(port=29500):
+    """Let the first host admit only this port, and the others nothing."""
+    admitted = f"ip daddr 10.77.0.1 tcp dport {port} accept; ip6 daddr fd77::1 tcp dport {port}"
+    rules = f"{admitted} accept; iifname eth0 tcp flags & (syn | ack) == syn drop;"
+    return f"nft 'table inet wall {{ chain in {{ type filter hook input priority 0; {rules} }}; }}'"
+
+
+UBUNTU = 'sed "s/.* h$N$/127.0.1.1 h$N/" /etc/hosts > hosts$N; mount --bind hosts$N /etc/hosts'
+IPV6 = """
+ip -4 address flush dev eth0
+ip address add fd77::$((N + 1))/64 dev eth0 nodad
+sed 's/^10.77.0./fd77::/' /etc/hosts > hosts$N; mount --bind hosts$N /etc/hosts
+"""
+NAT = """
+touch net$N; unshare --net=net$N true
+ip link add inside type veth peer name eth0 netns $PWD/net$N
+ip address add 172.17.0.1/24 dev inside; ip link set inside up
+nsenter --net=net$N sh -ec 'ip link set lo up; ip address add 172.17.0.2/24 dev eth0
+    ip link set eth0 up; ip route add default via 172.17.0.1'
+echo 1 > /proc/sys/net/ipv4/ip_forward
+nft 'table ip nat {
+    chain out { type nat hook postrouting priority 100; oifname eth0 masquerade; }
+    chain in { type nat hook prerouting priority -100
+        iifname eth0 ip daddr 10.77.0.1 tcp dport 29500 dnat to 172.17.0.2; }; }'
+"""
+"""As with Docker's bridge, each host has a container at the same address. The first has `-p`."""
+IN_CONTAINER = "nsenter --net=net$N"
+SSH = f"""
+if [ $N = 0 ]; then
+    ssh-keygen -q -t ed25519 -N '' -f key; echo "h0 $(cat key.pub)" > known
+    mount -t tmpfs tmpfs /run; mkdir /run/sshd
+    {SSHD} -f /dev/null -h $PWD/key -o AuthorizedKeysFile=$PWD/key.pub -o StrictModes=no \\
+        -o PasswordAuthentication=no -o ListenAddress=10.77.0.1
+    until ss -Hltn | grep -q :22; do sleep 0.1; done
+else
+    /usr/bin/ssh -F /dev/null -i key -o UserKnownHostsFile=known -o BatchMode=yes \\
+        -N -L 29500:localhost:29500 h0 > tunnel$N.log 2>&1 &
+    echo $! > tunnel$N
+    until ss -Hltn | grep -q :29500; do kill -0 $!; sleep 0.1; done
+fi
+"""
+"""A real sshd on the first host, and a tunnel from each other one."""

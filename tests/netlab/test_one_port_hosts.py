@@ -1,0 +1,197 @@
+"""Runs through a firewall, NAT or ssh end with the weights of direct ones."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import shutil
+import sys
+import tempfile
+from pathlib import Path
+
+import pytest
+import torch
+from obstacles import IN_CONTAINER, IPV6, NAT, SSH, SSHD, UBUNTU, firewall
+from torch_launch import hide_mpi
+from unchanged_runs import DRIVER, names
+
+pytestmark = [
+    pytest.mark.timeout(900),
+    pytest.mark.skipif(shutil.which("nft") is None, reason="nftables is not installed"),
+]
+slow = pytest.mark.slow
+needs_sshd = pytest.mark.skipif(shutil.which(SSHD) is None, reason="sshd is not installed")
+
+SCRIPTS = Path(__file__).parents[1] / "ddp/user_scripts"
+SCRIPT = shlex.quote(str(SCRIPTS / "far_apart.py"))
+PYTHON = shlex.quote(sys.executable)
+TORCHRUN = f"{PYTHON} -m torch.distributed.run"
+NODE = "--nnodes=$HOSTS --node-rank=$N --master-addr=$MASTER"
+STATIC = f"{TORCHRUN} {NODE}"
+C10D = f"{TORCHRUN} --nnodes=$HOSTS --rdzv-backend=c10d --rdzv-endpoint=$MASTER:29500 --rdzv-id=a"
+WORKER = f"env RANK=$N WORLD_SIZE=$HOSTS MASTER_ADDR=$MASTER MASTER_PORT=29500 {PYTHON}"
+DOCTOR = f"{PYTHON} -m arignote doctor {NODE}"
+TRICKLE = "trickle:one_in=7,delay=2"
+TUNNEL = "export MASTER=localhost ARIGNOTE_CONNECT=tunnel;"
+ONE_PORT = "ARIGNOTE_CONNECT=one-port"
+ONLY_SSH = f"{firewall(22)}; {SSH}"
+FORWARDED = "arignote: all workers connect through the master port"
+RELAYS = "grep -ls 'arignote.comm.rela[y]' /proc/[0-9]*/cmdline"
+_references = {}
+
+
+def on_hosts(netlab, command, setup="true", *, hosts=2, then="wait", code=0):
+    """Run a command on all hosts in a new folder, and `then` on the first; return the outputs.
+
+    The lab ends when all relays and forwarders have ended by themselves.
+    """
+    folder = netlab.last_folder = Path(tempfile.mkdtemp(dir=netlab.folder))
+    path = shlex.quote(hide_mpi(folder, netlab.environment["PYTHONPATH"]))
+    variables = f"HOSTS={hosts} MASTER=h0 TMPDIR=/dev/shm PYTHONPATH={path} OMP_NUM_THREADS=1"
+    enter = f"cd {folder}; export {variables} ARIGNOTE_RULE=bsp ARIGNOTE_LINK_MBIT=1000"
+    lines = [f"cd {folder}"]
+    lines += [f"ssh h{n} {shlex.quote(f'set -e; {enter} N={n}; {setup}')}" for n in range(hosts)]
+    for n in range(hosts):
+        whole = shlex.quote(f"{enter} N={n}; {command}; echo exit $?")
+        lines.append(f"ssh h{n} {whole} > out{n} 2>&1 &")
+    lines += [then, f'while [ -n "$({RELAYS})" ]; do sleep 0.1; done']
+    netlab(str(hosts), "1gbit", "--", "sh", "-ec", "\n".join(lines), timeout=400)
+    outs = [(folder / f"out{n}").read_text() for n in range(hosts)]
+    for out in outs:
+        assert code is None or f"exit {code}\n" in out, "\n".join(outs)
+        assert code != 0 or "start the run again" not in out
+    return outs
+
+
+def once(file):
+    return f"until [ -e {file} ] || grep -qs ^exit out0; do sleep 0.1; done"
+
+
+def digests(outs):
+    return re.findall(r"digest (\w+)", "".join(outs))
+
+
+def direct_digests(netlab, hosts=2, per_host=1):
+    if (hosts, per_host) not in _references:
+        launcher = WORKER if per_host == 1 else f"{STATIC} --nproc-per-node={per_host}"
+        outs = on_hosts(netlab, f"ARIGNOTE_CONNECT=direct {launcher} {SCRIPT}", hosts=hosts)
+        assert len(digests(outs)) == hosts * per_host
+        _references[hosts, per_host] = digests(outs)
+    return _references[hosts, per_host]
+
+
+@pytest.mark.parametrize(
+    ("command", "setup", "hosts", "per_host"),
+    [
+        pytest.param(f"{STATIC} {SCRIPT}", UBUNTU, 2, 1, id="names on loopback"),
+        pytest.param(f"{C10D} {SCRIPT}", "", 3, 1, id="c10d, three hosts", marks=slow),
+        pytest.param(f"{PYTHON} {SCRIPT} spawn", "", 2, 2, id="spawn", marks=slow),
+        pytest.param(f"{STATIC} {SCRIPT}", IPV6, 2, 1, id="IPv6", marks=slow),
+    ],
+)
+def test_auto_finds_the_way_through_a_firewall(netlab, command, setup, hosts, per_host):
+    outs = on_hosts(netlab, command, f"{firewall()}; {setup}", hosts=hosts)
+    assert [out.count(FORWARDED) for out in outs] == [1] * hosts
+    assert digests(outs) == direct_digests(netlab, hosts, per_host)
+
+
+def weights_of_jobs(netlab, prefix, setup):
+    jobs = names(["bsp", TRICKLE], ["gpt", "trainer", "lightning"])
+    outs = on_hosts(netlab, f"{prefix} {STATIC} {shlex.join([DRIVER, *jobs])}", setup)
+    assert (FORWARDED in outs[0]) == ("ARIGNOTE_CONNECT" not in prefix)
+    return {job: torch.load(netlab.last_folder / job / "weights.pt") for job in jobs}
+
+
+@slow
+@pytest.mark.parametrize(
+    ("prefix", "setup"),
+    [("", firewall()), (IN_CONTAINER, NAT), pytest.param(TUNNEL, ONLY_SSH, marks=needs_sshd)],
+    ids=["firewall", "NAT", "ssh"],
+)
+def test_ddp_the_trainer_and_lightning(netlab, prefix, setup):
+    if "jobs" not in _references:
+        _references["jobs"] = weights_of_jobs(netlab, "ARIGNOTE_CONNECT=direct", "true")
+    found = weights_of_jobs(netlab, prefix, setup)
+    torch.testing.assert_close(found, _references["jobs"], rtol=0, atol=0)
+
+
+@slow
+def test_accelerate_launch(netlab):
+    launch = f"{PYTHON} -m accelerate.commands.launch --multi_gpu --num_machines=2"
+    launch += " --num_processes=2 --machine_rank=$N --main_process_ip=h0 --main_process_port=29500"
+    assert digests(on_hosts(netlab, f"{launch} {SCRIPT}", firewall())) == direct_digests(netlab)
+
+
+@slow
+@pytest.mark.parametrize("launcher", [STATIC, C10D], ids=["static", "c10d"])
+def test_a_restart(netlab, launcher):
+    outs = on_hosts(netlab, f"{ONE_PORT} {launcher} --max-restarts=2 {SCRIPT} dies", firewall())
+    assert (netlab.last_folder / "died").exists()
+    assert digests(outs) == direct_digests(netlab)
+
+
+@slow
+def test_a_third_host_joins(netlab):
+    elastic = C10D.replace("$HOSTS", "2:3 --max-restarts=3 --rdzv-conf=last_call_timeout=3")
+    command = f"TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1 {elastic} {SCRIPT} grows"
+    outs = on_hosts(netlab, f"[ $N -lt 2 ] || {once('training-2')}; {command}", firewall(), hosts=3)
+    assert digests(outs) == direct_digests(netlab, 3)
+
+
+@slow
+def test_a_late_host_and_a_firewall_that_gloo_does_not_meet_stay_direct(netlab):
+    outs = on_hosts(netlab, f"sleep $((N * 60)); {WORKER} {SCRIPT}", f"[ $N = 0 ] || {firewall()}")
+    assert FORWARDED not in "".join(outs)
+    assert digests(outs) == direct_digests(netlab)
+
+
+@slow
+@needs_sshd
+@pytest.mark.parametrize("launcher", [STATIC, C10D], ids=["static", "c10d"])
+def test_a_tunnel_listens_only_on_loopback(netlab, launcher):
+    command = f"{TUNNEL} GLOO_SOCKET_IFNAME=eth0 {launcher} --nproc-per-node=2 {SCRIPT} listeners"
+    outs = on_hosts(netlab, command, SSH)
+    places = set(re.findall(r"LISTEN +\d+ +\d+ +(\S+)", "".join(outs)))
+    assert {one for one in places if not one.startswith(("127.", "[::1]"))} == {"10.77.0.1:22"}
+    assert digests(outs) == direct_digests(netlab, 2, 2)
+
+
+@slow
+@needs_sshd
+def test_a_broken_tunnel_is_named(netlab):
+    then = f"{once('training-2')}; kill -9 $(cat tunnel1); wait"
+    first, second = on_hosts(netlab, f"{TUNNEL} {STATIC} {SCRIPT} endless", SSH, then=then, code=1)
+    assert re.search("arignote: the connection from h1 .* has broken: .* tunnel", first)
+    assert "arignote: the tunnel at localhost, port 29500, has broken" in second
+
+
+@slow
+@needs_sshd
+def test_a_finished_worker_names_a_host_that_vanishes_behind_a_tunnel(netlab):
+    command = f"{TUNNEL} {WORKER} {SCRIPT} impatient saves-long"
+    then = f"{once('saving')}; ssh h1 ip link set eth0 down; {once('nothing')}; exit"
+    first, _ = on_hosts(netlab, f"ARIGNOTE_RULE=local-sgd; {command}", SSH, then=then, code=None)
+    assert "the connection from h1 to the master port has been silent for 20 s" in first
+
+
+@slow
+def test_a_host_without_arignote_is_named(netlab):
+    command = f"TORCH_DEVICE_BACKEND_AUTOLOAD=$((1 - N)) {ONE_PORT} {STATIC} {SCRIPT} impatient"
+    first, _ = on_hosts(netlab, command, firewall(), then=f"{once('nothing')}; exit", code=None)
+    assert re.search(f"error: worker 1 did not join .* every host has Arignote .*{ONE_PORT}", first)
+
+
+@slow
+@pytest.mark.parametrize(
+    ("prefix", "setup", "mode"),
+    [
+        ("", firewall(), "one-port"),
+        pytest.param("MASTER=localhost;", ONLY_SSH, "tunnel", marks=needs_sshd),
+    ],
+    ids=["firewall", "ssh"],
+)
+def test_doctor_prints_what_to_set(netlab, prefix, setup, mode):
+    for out in on_hosts(netlab, f"{prefix} {DOCTOR}", setup):
+        assert re.findall("on h.: export .*ARIGNOTE_CONNECT=(.*)", out) == [mode, mode]
+        assert ("ssh -N -L 29500:localhost:29500 h0" in out) == (mode == "tunnel")
+        assert "link h0 - h1" in out
