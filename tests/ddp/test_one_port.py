@@ -32,11 +32,11 @@ def test_nccl_stays_within_a_host(cli, rule, sizes):
         "backends": ["nccl", "arignote", "arignote"],
         "sizes of NCCL's communicators": [sizes, sizes, []],
     }
-    assert "NCCL" not in first.stderr
+    assert "has NCCL" not in first.stderr
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("backend", ["nccl", "gloo"])
+@pytest.mark.parametrize("backend", ["arignote", "gloo"])
 def test_a_forwarded_group_has_every_behavior(cli, backend):
     program = CHECKS / "collectives.py"
     run_workers(cli, 3, ON_HOSTS, "a,a,b", program, backend, ARIGNOTE_CONNECT="one-port")

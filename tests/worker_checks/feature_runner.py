@@ -27,8 +27,8 @@ RANK, SIZE = arignote.rank(), arignote.size()
 TOTAL = SIZE * (SIZE + 1) // 2
 """The sum of `own()` over all workers."""
 RIGHT, LEFT = (RANK + 1) % SIZE, (RANK - 1) % SIZE
-STORE = dist.HashStore() if "ARIGNOTE_CONNECT" in os.environ else next(dist.rendezvous("mpi://"))[0]
-"""A forwarded run gives its groups a store itself."""
+_IS_FORWARDED = "ARIGNOTE_CONNECT" in os.environ
+STORE = dist.FileStore("store") if _IS_FORWARDED else next(dist.rendezvous("mpi://"))[0]
 
 
 def own(*shape: int, rank: int = RANK) -> torch.Tensor:
