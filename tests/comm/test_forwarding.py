@@ -17,6 +17,7 @@ from arignote.comm import forwarding, master_port, process_groups, rendezvous
 from arignote.comm.base import Peer
 from arignote.comm.master_port import RelayAddress, find_relay
 
+ENDPOINT = forwarding.Endpoint("a", "lo", "127.0.0.1", "")
 PUBLIC = RelayAddress("a", 1, is_on_loopback=False)
 
 
@@ -51,7 +52,10 @@ def test_stores_share_the_relay_which_ends_with_them(monkeypatch):
         with master_port.for_run(may_span_hosts=True):
             first = dist.TCPStore("localhost", port, is_master=True, multi_tenant=True)
         second = dist.TCPStore("localhost", port, None, True, multi_tenant=True)
-        assert find_relay(dist.TCPStore("localhost", 0, is_master=True)) is None
+        own = dist.TCPStore("localhost", 0, is_master=True, multi_tenant=True)
+        own.set("own", "")
+        assert dist.TCPStore("localhost", own.port, None, True, multi_tenant=True).check(["own"])
+        assert find_relay(own) is None
     finally:
         patch.remove()
     second.set("key", "value")
@@ -81,7 +85,7 @@ def test_the_way(monkeypatch, mode, relay, failures, torch_works, expected):
     monkeypatch.setenv("ARIGNOTE_CONNECT", mode)
     monkeypatch.setattr(master_port, "find_relay", lambda _: relay)
     monkeypatch.setattr(internals, "works", lambda _: torch_works)
-    monkeypatch.setattr(forwarding.interfaces, "choose_interfaces", lambda _: "direct")
+    monkeypatch.setattr(forwarding.interfaces, "choose_interfaces", lambda _: [ENDPOINT])
     monkeypatch.setattr(forwarding, "direct_failures", lambda *_: failures)
     monkeypatch.setattr(forwarding, "_forward_gloo", lambda *_: None)
     monkeypatch.setattr(rendezvous.Members, "gather", lambda _, name, own: [own, own])
@@ -89,7 +93,7 @@ def test_the_way(monkeypatch, mode, relay, failures, torch_works, expected):
     notes = [{"network": name, "torch": "9"} for name in "ab"]
     members = rendezvous.Members(None, 0, (Peer(0, "a", 1), Peer(1, "b", 2)), notes, "a")
     try:
-        way = forwarding.choose_way(members, 1.0) or "forwarded"
+        way = "direct" if forwarding.choose_way(members, 1.0) else "forwarded"
     except UserError as error:
         way = str(error)
     assert expected in way

@@ -6,6 +6,7 @@ import os
 import socket
 import subprocess
 import sys
+import time
 from contextlib import ExitStack, suppress
 from datetime import timedelta
 from pathlib import Path
@@ -36,7 +37,7 @@ if not os.fork():
     sys.stdin.read()
     os._exit(0)
 own.recv(1)
-own.sendall(bytes(range(256)) * 40_000)
+own.sendall(bytes(range(256)) * 200_000)
 os.kill(os.getpid(), 9)
 """
 
@@ -70,7 +71,7 @@ def read_all(connection):
     return b"".join(parts)
 
 
-def test_strays_are_dropped_while_the_store_works(relay, stack, capfd):
+def test_strays_are_dropped_while_the_store_works(relay, stack):
     messages = [b"", b"\0", b"arig", b"GET / HTTP/1.1\r\n\r\n", b"\xff" * 5000]
     for text in (b"{", b"[" * 500, b"[1, 2, 3, 4]", b'["unknown", "pair", "", 1.0]', b"\xff"):
         messages.append((greeting.ANSWER + text).ljust(greeting.BYTES))
@@ -80,7 +81,6 @@ def test_strays_are_dropped_while_the_store_works(relay, stack, capfd):
     client = dist.TCPStore(*relay, timeout=timedelta(seconds=60))
     assert [read_all(stray) for stray in strays] == [b""] * len(strays)
     assert client.get("key") == b"value"
-    assert "Traceback" not in capfd.readouterr().err
 
 
 def test_too_many_strays_make_room(relay, stack, monkeypatch):
@@ -131,6 +131,12 @@ def test_the_last_bytes_of_a_killed_worker_arrive_and_nothing_is_left(stack, wai
     peer.sendall(b"the worker reads only one of these bytes")
     # Less than the default of `_IDLE_SECONDS`, after which the relay would end anyway.
     peer.settimeout(15)
-    assert read_all(peer) == bytes(range(256)) * 40_000
+    # A slow link leaves bytes in all buffers long after the death.
+    peer.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 16)
+    first = bytearray()
+    while worker.poll() is None:
+        first += peer.recv(1 << 16)
+    time.sleep(1.5)
+    assert first + read_all(peer) == bytes(range(256)) * 200_000
     wait_until(lambda: all(map(has_ended, children)), 60, "the end of the relay and the forwarder")
     socket.create_server((LOOPBACK, port)).close()

@@ -92,5 +92,6 @@ def run_workers(cli, size, *arguments, code=0, **options):
     """Run the workers to their end, which must come with exit code `code` on all."""
     with started_workers(cli, size, *arguments, **options) as waits:
         ended = [wait() for wait in waits]
-    assert [one.returncode for one in ended] == [code] * size, "\n".join(e.stderr for e in ended)
+    said = "\n".join(one.stdout + one.stderr for one in ended)
+    assert [one.returncode for one in ended] == [code] * size, said
     return ended

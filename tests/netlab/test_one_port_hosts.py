@@ -122,6 +122,64 @@ def test_accelerate_launch(netlab):
     assert digests(on_hosts(netlab, f"{launch} {SCRIPT}", firewall())) == direct_digests(netlab)
 
 
+LIGHTNING = """
+import lightning, torch
+class Model(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.weight = torch.nn.Parameter(torch.zeros(()))
+    def training_step(self, batch):
+        return self.weight * self.global_rank
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 1.0)
+model = Model()
+trainer = lightning.Trainer(num_nodes=2, devices=2, strategy="ddp", max_steps=2, barebones=True)
+trainer.fit(model, torch.utils.data.DataLoader(range(8)))
+print(f"weight {model.weight.item()}")
+"""
+
+
+@slow
+def test_the_launcher_of_lightning(netlab):
+    (netlab.folder / "lit.py").write_text(LIGHTNING)
+    command = f"NODE_RANK=$N MASTER_ADDR=h0 MASTER_PORT=29500 {PYTHON} ../lit.py"
+    for out in on_hosts(netlab, command, firewall()):
+        assert FORWARDED in out
+        assert "weight -3.0" in out
+
+
+OWN_PORT = """
+import os, torch.distributed as dist
+os.environ.update(TORCHELASTIC_USE_AGENT_STORE="False", MASTER_PORT="23456")
+dist.init_process_group("gloo")
+dist.TCPStore(os.environ["MASTER_ADDR"], 23456).set("key", "")
+dist.barrier()
+"""
+
+
+@slow
+@pytest.mark.parametrize("launcher", [STATIC, C10D], ids=["static", "c10d"])
+def test_a_script_may_choose_its_own_port(netlab, launcher):
+    (netlab.folder / "own.py").write_text(OWN_PORT)
+    assert FORWARDED not in "".join(on_hosts(netlab, f"{launcher} ../own.py"))
+
+
+@slow
+def test_a_missing_interface_is_not_bypassed(netlab):
+    for out in on_hosts(netlab, f"GLOO_SOCKET_IFNAME=wg0 {WORKER} {SCRIPT}", code=2):
+        assert "no interface wg0" in out
+
+
+@slow
+@pytest.mark.simulated_gpu
+def test_nccl_needs_both_directions(netlab):
+    gpu = SCRIPTS.parents[1] / "gpu"
+    command = f"PYTHONPATH={gpu}/simulated:$PYTHONPATH {WORKER} {gpu}/programs/own_group.py plain"
+    for out in on_hosts(netlab, command, f"[ $N = 0 ] || {firewall()}"):
+        assert FORWARDED in out
+        assert 'RESULT {"plain": [0, []]}' in out
+
+
 @slow
 @pytest.mark.parametrize("launcher", [STATIC, C10D], ids=["static", "c10d"])
 def test_a_restart(netlab, launcher):
@@ -168,9 +226,10 @@ def test_a_broken_tunnel_is_named(netlab):
 @slow
 @needs_sshd
 def test_a_finished_worker_names_a_host_that_vanishes_behind_a_tunnel(netlab):
-    command = f"{TUNNEL} {WORKER} {SCRIPT} impatient saves-long"
+    # In a recorded run, it waits for the others without a deadline.
+    command = f"{TUNNEL} ARIGNOTE_OUT=run {WORKER} {SCRIPT} impatient saves-long"
     then = f"{once('saving')}; ssh h1 ip link set eth0 down; {once('nothing')}; exit"
-    first, _ = on_hosts(netlab, f"ARIGNOTE_RULE=local-sgd; {command}", SSH, then=then, code=None)
+    first, _ = on_hosts(netlab, command, SSH, then=then, code=None)
     assert "the connection from h1 to the master port has been silent for 20 s" in first
 
 

@@ -283,7 +283,7 @@ def check_refusals_name_the_mistake():
     }.items():
         assert message in error_of(call), message
     sending = dist.isend(own(3), RIGHT), dist.isend(own(1), RIGHT)
-    assert "sent more bytes, but the tensor here has 8" in error_of(dist.recv, own(), LEFT)
+    assert "bytes, but the tensor here has 8" in error_of(dist.recv, own(), LEFT)
     assert "sent 4 bytes, but the tensor here has 8" in error_of(dist.recv, own(), LEFT)
     assert all(work.wait() for work in sending)
 

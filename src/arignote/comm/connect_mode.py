@@ -40,7 +40,7 @@ def tunnel_recipe(host: str, port: int) -> str:
 
 def keep_on_loopback() -> None:
     """With `tunnel`, let gloo, NCCL and torch's RPC listen only on loopback."""
-    if mode() != TUNNEL:
+    if os.environ.get(CONNECT_VARIABLE) != TUNNEL:
         return
     for name in ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME", "TP_SOCKET_IFNAME"):
         given = os.environ.get(name) or "lo"

@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Sequence
+from dataclasses import replace
 from ipaddress import ip_address
 
 from arignote.base import internals
 from arignote.base.control import CONNECT_VARIABLE
 from arignote.base.errors import LostWorkerError
 from arignote.base.internals import gloo
-from arignote.comm import interfaces, master_port, ports, waiting
+from arignote.comm import interfaces, master_port, nccl_setup, ports, waiting
 from arignote.comm.connect_mode import AUTO, ONE_PORT, TUNNEL, is_forwarding_asked, mode
 from arignote.comm.interfaces import Endpoint
 from arignote.comm.relay.forwarder import Forwarder
@@ -25,11 +26,14 @@ _FIRST_ADDRESS = ip_address("127.77.0.1")
 """Worker 0 listens here, and the others at the following addresses."""
 
 
-def choose_way(members: Members, seconds: float) -> list[Endpoint] | None:
+def choose_way(
+    members: Members, seconds: float, *, uses_nccl: bool = False
+) -> list[Endpoint] | None:
     """Return the endpoints for direct connections, or start to forward and return None; collective.
 
     Args:
         seconds: the time after which a silent link counts as lost.
+        uses_nccl: whether direct connections must also serve NCCL.
 
     Raises:
         UserError: the user has asked for the master port, but it cannot be used.
@@ -41,9 +45,10 @@ def choose_way(members: Members, seconds: float) -> list[Endpoint] | None:
         members.refuse(_obstacles(members, relay))
     else:
         endpoints = interfaces.choose_interfaces(members)
-        may_forward = mode() == AUTO and members.remote
+        # An interface that is missing may be the user's VPN, which we must not bypass.
+        may_forward = mode() == AUTO and members.remote and all(one.address for one in endpoints)
         relay = master_port.find_relay(members.store) if may_forward else None
-        if relay is None or not (failures := direct_failures(members, endpoints)):
+        if relay is None or not (failures := direct_failures(members, endpoints, uses_nccl)):
             return endpoints
         if _obstacles(members, relay):
             return endpoints
@@ -57,15 +62,21 @@ def choose_way(members: Members, seconds: float) -> list[Endpoint] | None:
     return None
 
 
-def direct_failures(members: Members, endpoints: Sequence[Endpoint]) -> list[str]:
-    """Try the connections that gloo would open; return a line for each failure; collective."""
+def direct_failures(
+    members: Members, endpoints: Sequence[Endpoint], uses_nccl: bool = False
+) -> list[str]:
+    """Try the connections to gloo's interfaces; return a line for each failure; collective."""
     if lines := list(interfaces.unusable_interfaces(members, endpoints)):
         return lines
     own = endpoints[members.rank]
+    if uses_nccl:
+        of_nccl = nccl_setup.own_endpoints(own.host, own.routed)
+        own = replace(own, has_nccl=any(one.address == own.address for one in of_nccl))
 
     def dials(target: Endpoint) -> bool:
-        # A run works behind a firewall that only blocks the other direction.
-        return ip_address(own.address).packed >= ip_address(target.address).packed
+        # gloo works behind a firewall or NAT that only blocks the other direction.
+        is_lower = ip_address(target.address).packed <= ip_address(own.address).packed
+        return is_lower or target.has_nccl
 
     return list(ports.unreachable([own], members.rank, members.gather, dials).values())
 

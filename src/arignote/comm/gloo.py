@@ -55,7 +55,7 @@ def join_gloo(rendezvous: Rendezvous, timeout_seconds: float) -> GlooCommunicato
         for line in agreement.harmless_differences(members.notes):
             waiting.say(line)
     link_seconds = rendezvous.timeout.total_seconds() if rendezvous.timeout else timeout_seconds
-    endpoints = choose_way(members, link_seconds)
+    endpoints = choose_way(members, link_seconds, uses_nccl=rendezvous.uses_nccl)
     members.refuse(unusable_interfaces(members, endpoints or []))
     return connect(members, endpoints, timeout_seconds)
 
@@ -329,12 +329,15 @@ class GlooCommunicator(Diagnosing):
         """End the connections, if this is the communicator that has opened them."""
         if self.store is None:
             return
-        for messages in filter(None, (self._messages, self.messages_of_script)):
-            if silent := messages.close(self.timeout_seconds):
-                raise LostWorkerError(
-                    f"{self._names(silent)} did not answer at the end of the run within "
-                    f"{self.timeout_seconds:g} s: check that worker and the network to it"
-                )
+        silent = self._messages.close(self.timeout_seconds)
+        if self.messages_of_script is not None:
+            late = self.messages_of_script.close(0 if silent else self.timeout_seconds)
+            silent = silent or late
+        if silent:
+            raise LostWorkerError(
+                f"{self._names(silent)} did not answer at the end of the run within "
+                f"{self.timeout_seconds:g} s: check that worker and the network to it"
+            )
 
 
 class _Queries(StatusQueries):

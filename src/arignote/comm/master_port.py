@@ -23,7 +23,6 @@ from arignote.base.control import CONNECT_VARIABLE
 from arignote.base.errors import UserError
 from arignote.base.internals import rendezvous as internals
 from arignote.base.lazy import LazyModule
-from arignote.base.network import is_loopback_name
 from arignote.comm import waiting
 from arignote.comm.connect_mode import AUTO, DIRECT, TUNNEL, mode, tunnel_recipe
 from arignote.comm.relay import greeting, server
@@ -81,13 +80,20 @@ def for_run(*, may_span_hosts: bool) -> Iterator[None]:
         patch.remove()
 
 
-def store_of_launcher(timeout: timedelta) -> Any:
-    """Return the store to which torchrun sends this worker; None if MASTER_ADDR leads there."""
+def store_of_launcher(rank: int, asked_port: str, timeout: timedelta) -> Any:
+    """Return the store to which torchrun sends this worker; None if it has said nothing of it."""
     if not (text := os.environ.pop(_STORE_VARIABLE, "")):
         return None
     host, port, prefix = json.loads(text)
-    store = dist.TCPStore(host, port, timeout=timeout)
-    return dist.PrefixStore(prefix, store) if prefix else store
+    if not prefix:
+        # Only the first host is told, and the others go where the script says.
+        return dist.TCPStore(host, port, timeout=timeout) if asked_port == str(port) else None
+    if rank == 0 and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True":
+        # The script may count on the server that `init_process_group` would have opened.
+        with suppress(RuntimeError, ValueError), for_run(may_span_hosts=False):
+            own = dist.TCPStore(_LOOPBACK, int(asked_port), is_master=True, multi_tenant=True)
+            _stores_of_run.append(own)
+    return dist.PrefixStore(prefix, dist.TCPStore(host, port, timeout=timeout))
 
 
 def find_relay(store: Any) -> RelayAddress | None:
@@ -140,7 +146,7 @@ def _probe(host: str, port: int) -> str:
 
 def check_address(host: str, port: int) -> None:
     """Raise a UserError if the user wants a tunnel, but this master address would bypass it."""
-    if mode() == TUNNEL and not is_loopback_name(host):
+    if mode() == TUNNEL and host not in ("localhost", _LOOPBACK, "::1"):
         raise UserError(
             f"{CONNECT_VARIABLE}={TUNNEL} only listens on loopback, but the master address is "
             f"{host}: {tunnel_recipe(host, port)}"
@@ -209,7 +215,10 @@ def _serve(
         _own_relays[store] = relay
         store.set(_RELAY_KEY, str(_ON_LOOPBACK if mode() == TUNNEL else _ON_ALL_ADDRESSES))
     elif mode() == TUNNEL and given.get("master_listen_fd") is None:
-        original(store, **given | _served_by(_listen(_LOOPBACK, port)))
+        # If the port is in use, torch shares this process's server or fails.
+        with suppress(dist.DistNetworkError):
+            given = given | _served_by(_listen(_LOOPBACK, port))
+        original(store, **given | {"host_name": _LOOPBACK})
     else:
         original(store, **given)
 

@@ -36,6 +36,7 @@ class Setup:
     problems: list[str] = field(default_factory=list)
     better_interfaces: dict[str, str] = field(default_factory=dict)
     """What to set NCCL_SOCKET_IFNAME to, for the hosts on which NCCL's choice does not work."""
+    unreachable: set[Endpoint] = field(default_factory=set)
 
 
 def examine(comm: Communicator, what: str) -> Setup:
@@ -53,6 +54,7 @@ def examine(comm: Communicator, what: str) -> Setup:
     }
     if not failures and comm.host_count > 1:
         lines = ports.unreachable(own, comm.rank, lambda _, item: comm.allgather_object(item, what))
+        found.unreachable = set(lines)
         for one, line in lines.items():
             # One remedy serves all interfaces of a host.
             if all(one.host != other.host for other in failures):
@@ -78,8 +80,13 @@ def choose_interface(comm: Communicator, what: str, *, uses_nccl: bool) -> None:
     answers = comm.allgather_object(may_change, what)
     if None in answers or not any(answers):
         return
-    better = examine(comm, what).better_interfaces.get(host)
-    if better and may_change:
+    setup = examine(comm, what)
+    if may_change and host in setup.better_interfaces:
+        # One of NCCL's own that works may be faster than the routed interface.
+        names = [one.interface for one in own if one not in setup.unreachable]
+        better = ",".join(names or [setup.better_interfaces[host]])
+        if any(_matches(one.interface, better) for one in setup.unreachable.intersection(own)):
+            better = f"={better}"  # eth1 would also mean eth10.
         os.environ[INTERFACE_VARIABLE] = better
         if comm.local_rank == 0:
             waiting.say(

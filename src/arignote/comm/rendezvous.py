@@ -6,6 +6,7 @@ differently. So worker 0 gives each start a name, under which all keys of that s
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import platform
@@ -15,7 +16,7 @@ import uuid
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -52,6 +53,8 @@ class Rendezvous:
     """How long to wait for the others, if the script has said so."""
     advice: str = ""
     """What to check if a worker does not come, unless the workers run a script."""
+    uses_nccl: bool = False
+    """Whether the script's own group would use NCCL."""
 
 
 @dataclass(frozen=True)
@@ -65,6 +68,7 @@ class Members:
     notes: agreement.Notes
     master: str
     """The name or address at which this worker has reached the store."""
+    _gathers: Iterator[int] = field(default_factory=itertools.count)
 
     @property
     def remote(self) -> list[int]:
@@ -83,7 +87,8 @@ class Members:
         return str(self.notes[0]["word"])
 
     def gather(self, name: str, item: Any) -> list[Any]:
-        """Return the items of all workers, ordered by rank; collective, and once for each name."""
+        """Return the items of all workers, ordered by rank; collective."""
+        name = f"{name} {next(self._gathers)}"
         with _store_errors(self.rank):
             self.store.set(f"{name}/{self.rank}", json.dumps(item))
             if missing := self._wait(name, _GATHER_SECONDS):
@@ -167,7 +172,9 @@ def with_place_from_url(given: Mapping[str, Any]) -> dict[str, Any]:
     return arguments
 
 
-def rendezvous_for(given: Mapping[str, Any], timeout: timedelta) -> Rendezvous | None:
+def rendezvous_for(
+    given: Mapping[str, Any], timeout: timedelta, *, uses_nccl: bool = False
+) -> Rendezvous | None:
     """Return the rendezvous that these arguments of `init_process_group` ask for; None if alone."""
     rank, size = given.get("rank", -1), given.get("world_size", -1)
     rank = _number("RANK", -1) if rank in (-1, None) else rank
@@ -175,7 +182,7 @@ def rendezvous_for(given: Mapping[str, Any], timeout: timedelta) -> Rendezvous |
     init_method = given.get("init_method") or "env://"
     if size <= 1 or init_method == "mpi://":
         return None
-    return Rendezvous(rank, size, init_method, given.get("store"), timeout)
+    return Rendezvous(rank, size, init_method, given.get("store"), timeout, uses_nccl=uses_nccl)
 
 
 def _number(variable: str, default: int) -> int:
@@ -202,7 +209,7 @@ def wait_for_workers(rendezvous: Rendezvous, seconds: float) -> Members:
             store = _open_store(rendezvous, timeout)
         start = _Start(dist.PrefixStore("arignote", store), rendezvous, timeout.total_seconds())
         fresh = start.lead() if rank == 0 else start.follow()
-        notes = [json.loads(fresh.get(_key(other))) for other in range(size)]
+        notes = [json.loads(text) for text in fresh.multi_get([*map(_key, range(size))])]
     hosts = host_names([(note["name"], note["system"]) for note in notes])
     peers = tuple(Peer(other, hosts[other], note["pid"]) for other, note in enumerate(notes))
     members = Members(fresh, rank, peers, notes, master_port.master_of(store) or notes[0]["name"])
@@ -214,7 +221,8 @@ def _open_store(rendezvous: Rendezvous, timeout: timedelta) -> Any:
     with master_port.for_run(may_span_hosts=_may_need_relay(rendezvous)):
         has_address = rendezvous.init_method.startswith(("env:", "tcp:"))
         is_launched = has_address and rendezvous.size == size_in_variables()
-        if is_launched and (store := master_port.store_of_launcher(timeout)):
+        port = str(urlparse(rendezvous.init_method).port or os.environ.get("MASTER_PORT"))
+        if is_launched and (store := master_port.store_of_launcher(rendezvous.rank, port, timeout)):
             return store
         place = rendezvous.init_method, rendezvous.rank, rendezvous.size
         return next(dist.rendezvous(*place, timeout=timeout))[0]
@@ -342,7 +350,9 @@ class _Start:
         missing = list(range(1, self._size))
         # Worker 0 writes its note last.
         while not fresh.check([_key(0)]):
-            missing = _absent(fresh, missing)
+            # Asking for each worker would swamp the store of a large run, and only serves messages.
+            if time.monotonic() - self._begun > min(self._seconds, waiting.NOTICE_SECONDS) / 2:
+                missing = _absent(fresh, missing)
             self._pause(missing or [0])
         return fresh
 

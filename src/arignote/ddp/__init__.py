@@ -28,7 +28,7 @@ from torch.nn.modules.module import register_module_module_registration_hook
 from arignote.base.control import EXCHANGE_VARIABLE, RULE_VARIABLE, SHARES_VARIABLE
 from arignote.base.internals import ddp as internals
 from arignote.base.internals.sizes import patches_of_calls
-from arignote.comm.connect_mode import is_forwarding_asked
+from arignote.comm.connect_mode import is_forwarding_asked, keep_on_loopback
 from arignote.comm.master_port import store_patch
 from arignote.ddp import accelerate, collectives, optimizers, process_group, unused
 from arignote.ddp.refusals import FSDP1, refuse, rule_option, stop
@@ -47,6 +47,7 @@ def install() -> None:
     register_module_module_registration_hook(_on_new_child)
     has_rule = os.environ.get(RULE_VARIABLE) or os.environ.get(EXCHANGE_VARIABLE)
     if has_rule or is_forwarding_asked():
+        keep_on_loopback()
         store_patch.hold()
         for patch in internals.patches_of_process_group(process_group.init_process_group):
             patch.hold()

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
-from arignote.base import nccl_order
+from arignote.base import accelerator, nccl_order
 from arignote.base.internals import Holder
 from arignote.base.internals.gloo import patch_of_new_group
 from arignote.comm.base import Communicator
@@ -25,6 +25,11 @@ def libraries_of(backend: str | None) -> set[str]:
     """Return the libraries in a backend such as "cpu:gloo,cuda:nccl", or in torch's default."""
     config = dist.BackendConfig(dist.Backend(backend or dist.Backend.UNDEFINED))
     return set(config.get_device_backend_map().values())
+
+
+def would_use_nccl(backend: str | None) -> bool:
+    """Return whether torch would start NCCL for this backend."""
+    return dist.is_nccl_available() and "nccl" in libraries_of(backend) and accelerator.count() > 0
 
 
 def prepare(workers: Communicator, backend: str | None) -> dict[str, Any]:

@@ -42,6 +42,7 @@ def init_process_group(original: Callable[..., None], *arguments: Any, **options
 
     given = with_place_from_url(inspect.signature(original).bind(*arguments, **options).arguments)
     timeout = given.get("timeout") or timeout
+    uses_nccl = False
     if started_by_mpi():
         _refuse_spawned_worker()
         workers = process().groups.workers
@@ -51,7 +52,8 @@ def init_process_group(original: Callable[..., None], *arguments: Any, **options
             return
     else:
         _refuse_unknown_size(given)
-        workers = process(rendezvous_for(given, timeout)).groups.workers
+        uses_nccl = forwarded_groups.would_use_nccl(given.get("backend"))
+        workers = process(rendezvous_for(given, timeout, uses_nccl=uses_nccl)).groups.workers
     _check_number(given, "world_size", workers.size)
     _check_number(given, "rank", workers.rank)
     if not internals.can_replace_reducer():
@@ -69,7 +71,6 @@ def init_process_group(original: Callable[..., None], *arguments: Any, **options
     if workers.is_forwarded:
         place |= forwarded_groups.prepare(workers, given.get("backend"))
     else:
-        uses_nccl = "nccl" in forwarded_groups.libraries_of(given.get("backend"))
         nccl_setup.choose_interface(workers, "init_process_group", uses_nccl=uses_nccl)
     original(**given | place)
 

@@ -32,6 +32,7 @@ def train(model, batches):
 dist.ProcessGroupNCCL.__init__ = note_size
 torch.cuda.set_device(DEVICE)
 dist.init_process_group("nccl", device_id=DEVICE)
+assert os.environ["NCCL_SOCKET_IFNAME"] == "lo"
 torch.manual_seed(0)
 alone = torch.nn.Linear(7, 5)
 data = torch.randn(4, 3, 2, 7)

@@ -5,17 +5,14 @@ from __future__ import annotations
 import json
 import os
 import socket
-import time
 from contextlib import suppress
 from weakref import WeakSet
 
 from arignote.comm.relay.child import Child, Parent
 from arignote.comm.relay.greeting import Greeting, dial
-from arignote.comm.relay.streams import Streams, in_thread, say, shut_down
+from arignote.comm.relay.streams import Streams, end_with_parent, in_thread, say, shut_down
 
 _DIAL_SECONDS = 60.0
-_LAST_BYTES_SECONDS = 0.5
-"""The kernel gets this long to move what an ended worker has sent over loopback."""
 
 
 class Forwarder:
@@ -44,27 +41,23 @@ class Forwarder:
 def main() -> None:
     """Keep the heartbeat, and join each pair of sockets that the parent passes."""
     streams = Streams(serves_others=False)
-    local_ends: WeakSet[socket.socket] = WeakSet()
     remote_ends: WeakSet[socket.socket] = WeakSet()
 
     def watch(heartbeat: socket.socket, way: str, seconds: float) -> None:
-        problem = streams.beat(heartbeat, seconds, lambda: shut_down(remote_ends))
+        problem = streams.beat(heartbeat, seconds)
         if problem and way:
             say(f"{way} {problem}: check it and the first host, and start the run again")
+        if problem:
+            shut_down(remote_ends)
 
     def forward(local: socket.socket, remote: socket.socket) -> None:
         with remote, suppress(OSError):
             if local.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
                 with local as listener:
                     local = listener.accept()[0]
-            local_ends.add(local)
+            end_with_parent(local)
             remote_ends.add(remote)
             streams.join(local, remote)
-
-    def pass_on_end() -> None:
-        # The worker's forks, such as its loaders, keep its connections open.
-        time.sleep(_LAST_BYTES_SECONDS)
-        shut_down(local_ends, socket.SHUT_RD)
 
     parent = Parent()
     for number, (text, sockets) in enumerate(parent.messages()):
@@ -73,5 +66,4 @@ def main() -> None:
         else:
             in_thread(forward, *sockets)
     parent.close()
-    in_thread(pass_on_end)
     streams.end()

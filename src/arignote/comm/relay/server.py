@@ -107,12 +107,14 @@ class Relay:
         connections = self._workers[said.worker] = WeakSet()
         with suppress(OSError):
             client.sendall(greeting.ANSWER)
-        problem = self._streams.beat(client, said.seconds, lambda: shut_down(connections))
+        problem = self._streams.beat(client, said.seconds)
         if problem and said.host:
             say(
                 f"the connection from {said.host} to the master port {problem}: check that host, "
                 "and the tunnel if there is one, and start the run again"
             )
+        if problem:
+            shut_down(connections)
         # The other end of its last connection may still be on its way.
         time.sleep(ADMIT_SECONDS)
         with self._lock:

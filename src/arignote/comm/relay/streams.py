@@ -5,6 +5,7 @@ from __future__ import annotations
 import fcntl
 import os
 import socket
+import struct
 import sys
 import termios
 import threading
@@ -27,6 +28,7 @@ _CLOSE_SECONDS = 0.5
 _IDLE_SECONDS = 20.0
 """After its parent's end, a process gives up if no byte has moved for this long."""
 _LOOK_SECONDS = 0.01
+_ONE_SECOND = struct.pack("ll", 1, 0)
 
 
 def in_thread(function: Callable[..., object], *arguments: object) -> threading.Thread:
@@ -41,6 +43,15 @@ def shut_down(connections: Iterable[socket.socket], how: int = socket.SHUT_RDWR)
     for connection in list(connections):
         with suppress(OSError):
             connection.shutdown(how)
+
+
+def end_with_parent(connection: socket.socket) -> None:
+    """Let a connection to the parent count as ended if it is silent after the parent's end.
+
+    The parent's forks, such as its loaders, would keep it open. A shutdown would lose the bytes
+    that the kernel still holds for the parent.
+    """
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, _ONE_SECOND)
 
 
 def say(line: str) -> None:
@@ -61,6 +72,7 @@ class Streams:
         self._joined: set[socket.socket] = set()
         self._heartbeats: set[socket.socket] = set()
         self._active_at = 0.0
+        self._has_parent_ended = False
 
     def join(self, one: socket.socket, other: socket.socket) -> None:
         """Copy both ways until one side has ended and the other has its last bytes; close both."""
@@ -86,7 +98,7 @@ class Streams:
     ) -> None:
         buffer = memoryview(bytearray(_BUFFER_BYTES))
         with suppress(OSError):
-            while count := source.recv_into(buffer):
+            while count := self._receive(source, buffer):
                 # If the target has ended, we read on. Closing with unread bytes would send a reset,
                 # which discards what the target has sent last.
                 with suppress(OSError):
@@ -98,13 +110,18 @@ class Streams:
             if not _unacknowledged_bytes(target):
                 shut_down([source, target])
 
-    def beat(self, connection: socket.socket, seconds: float, lost: Callable[[], None]) -> str:
+    def _receive(self, source: socket.socket, buffer: memoryview) -> int:
+        while True:
+            try:
+                return source.recv_into(buffer)
+            except BlockingIOError:  # See `end_with_parent`.
+                if self._has_parent_ended:
+                    return 0
+
+    def beat(self, connection: socket.socket, seconds: float) -> str:
         """Exchange heartbeats until they end; return what went wrong, or nothing after a goodbye.
 
         TCP's keepalive would not do, because only the near end of a tunnel answers it.
-
-        Args:
-            lost: is called if the other side has been silent for `seconds`.
         """
         self._heartbeats.add(connection)
         connection.settimeout(_BEAT_SECONDS)
@@ -126,12 +143,12 @@ class Streams:
                         problem = ""
             else:
                 problem = f"has been silent for {seconds:g} s"
-                lost()
         self._heartbeats.discard(connection)
         return problem
 
     def end(self) -> NoReturn:
         """The parent has ended: deliver what is under way, and exit."""
+        self._has_parent_ended = True
         for connection in list(self._heartbeats):
             with suppress(OSError):
                 connection.send(_GOODBYE)

@@ -79,14 +79,15 @@ def examine_together(
         rendezvous = Rendezvous(rank, size, store=store, advice=absence)
         members = wait_for_workers(rendezvous, timeout_seconds)
         members.refuse(agreement.conflicts(members.notes, [CONNECT_VARIABLE]))
-        endpoints = forwarding.choose_way(members, timeout_seconds + _MEASURE_SECONDS)
+        seconds = timeout_seconds + _MEASURE_SECONDS
+        endpoints = forwarding.choose_way(members, seconds, uses_nccl=_has_nccl())
         _describe(found, members, endpoints)
         problems = forwarding.direct_failures(members, endpoints) if endpoints else []
         found.advice += problems
         if problems:
             members.leave()
             return found
-        comm = connect(members, endpoints, timeout_seconds + _MEASURE_SECONDS)
+        comm = connect(members, endpoints, seconds)
         found.links = speeds.measure_links(comm, link_seconds)
         found.links_left_out = size * (size - 1) // 2 - len(found.links)
         measured = comm.allgather_object(speeds.measure_workers(workers), "the hosts' speeds")
@@ -95,9 +96,9 @@ def examine_together(
         found.advice += _missing_gpus(found)
         most_workers = max(comm.allgather_object(workers, "the numbers of workers"))
         _suggest_variables(found, _rule(found, members, most_workers), endpoints or [])
-        if comm.is_forwarded:
+        if members.remote:
             _suggest_forwarding(found, comm, master)
-        else:
+        if not comm.is_forwarded:
             _examine_nccl(found, comm)
         comm.close()
     except LostWorkerError as error:
@@ -174,11 +175,14 @@ def _missing_gpus(found: Findings) -> Iterator[str]:
             )
 
 
+def _has_nccl() -> bool:
+    return accelerator.available() and bool(accelerator.nccl_version())
+
+
 def _examine_nccl(found: Findings, comm: Communicator) -> None:
     """Add NCCL's versions and interfaces, if all hosts would use it; collective."""
     what = "the trial of NCCL's interfaces"
-    uses_nccl = accelerator.available() and bool(accelerator.nccl_version())
-    if not all(comm.allgather_object(uses_nccl, what)):
+    if not all(comm.allgather_object(_has_nccl(), what)):
         return
     setup = nccl_setup.examine(comm, what)
     found.advice += setup.problems
@@ -217,6 +221,8 @@ def _suggest_forwarding(found: Findings, comm: Communicator, master: tuple[str, 
     for host, (address, port) in zip(hosts, others, strict=True):
         if is_loopback_name(address):
             found.tunnels[host] = f"ssh -N -L {port}:localhost:{first_port} {first}"
+    if not (found.tunnels or comm.is_forwarded):
+        return
     mode = connect_mode.TUNNEL if len(found.tunnels) == len(hosts) else connect_mode.ONE_PORT
     for variables in found.variables.values():
         variables[CONNECT_VARIABLE] = mode
