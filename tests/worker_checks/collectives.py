@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import math
 import operator
+import os
 import sys
 import traceback
 from collections.abc import Callable, Iterator
@@ -180,8 +181,9 @@ def all_reduce_of_size(at: Members, elements: int) -> None:
 
 @behavior(torch.float32, torch.float64, torch.float16)
 def all_reduce_sums_in_the_order_of_ranks(at: Members, dtype: torch.dtype) -> None:
-    """To the last bit; gloo does so with two workers."""
-    if dist.get_backend(at.group) == "gloo" and at.size > 2:
+    """To the last bit; gloo, and our ring between hosts, do so with two workers."""
+    has_ring = dist.get_backend(at.group) == "gloo" or "ARIGNOTE_CONNECT" in os.environ
+    if has_ring and at.size > 2:
         return
     for elements in (1000, 300_001):
         vectors = [
