@@ -5,11 +5,11 @@ import re
 from pathlib import Path
 
 import pytest
-from torch_launch import TORCHRUN, free_port, run_launcher, run_workers
+from pretended_hosts import run_on_hosts
+from torch_launch import TORCHRUN, free_port, run_launcher
 
 TESTS = Path(__file__).parents[1]
 CHECKS = TESTS / "worker_checks"
-ON_HOSTS = CHECKS / "on_hosts.py"
 SCRIPT = TESTS / "ddp/user_scripts/far_apart.py"
 
 
@@ -22,7 +22,7 @@ def test_nccl_stays_within_a_host(cli, rule, sizes):
     variables = {"ARIGNOTE_RULE": rule, "ARIGNOTE_CONNECT": "tunnel"}
     variables["PYTHONPATH"] = f"{TESTS / 'gpu/simulated'}:{cli.environment['PYTHONPATH']}"
     script = TESTS / "gpu/programs/one_port.py"
-    first, *_ = run_workers(cli, 3, ON_HOSTS, "a,a,b", script, **variables)
+    first, *_ = run_on_hosts(cli, "aab", script, **variables)
     found = json.loads(first.stdout.partition("RESULT")[2])
     assert found.pop("difference") < 1e-5
     assert found == {
@@ -39,7 +39,7 @@ def test_nccl_stays_within_a_host(cli, rule, sizes):
 @pytest.mark.parametrize("backend", ["arignote", "gloo"])
 def test_a_forwarded_group_has_every_behavior(cli, backend):
     program = CHECKS / "collectives.py"
-    run_workers(cli, 3, ON_HOSTS, "a,a,b", program, backend, ARIGNOTE_CONNECT="one-port")
+    run_on_hosts(cli, "aab", program, backend, ARIGNOTE_CONNECT="one-port")
 
 
 @pytest.mark.slow
@@ -51,8 +51,8 @@ def test_a_forwarded_group_has_every_behavior(cli, backend):
     ],
 )
 def test_what_scripts_expect_of_our_backend_over_gloo(cli, program, pattern):
-    arguments = ON_HOSTS, "a,b", CHECKS / program, "arignote", pattern
-    first, _ = run_workers(cli, 2, *arguments, ARIGNOTE_CONNECT="one-port")
+    arguments = CHECKS / program, "arignote", pattern
+    first, _ = run_on_hosts(cli, "ab", *arguments, ARIGNOTE_CONNECT="one-port")
     assert first.stdout.count("holds over") >= len(pattern.split("|"))
 
 

@@ -124,7 +124,8 @@ def placeholder(rank: int, size: int) -> Any:
     if torch.__version__ >= "2.14":
         # Torch asks the Python class for these properties, and recurses if it lacks one.
         lacks = {name: False for name in dir(c10d.Backend) if name.startswith("supports_")}
-        return type("Placeholder", (c10d.Backend,), lacks)(rank, size)
+        name = {"getBackendName": lambda _: "arignote"}
+        return type("Placeholder", (c10d.Backend,), lacks | name)(rank, size)
     if not hasattr(c10d.FakeProcessGroup.Options, "error_on_collective"):
         return None
     options = c10d.FakeProcessGroup.Options()
