@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 from typing import Any
 
+import torch
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 
@@ -41,6 +42,9 @@ def fully_shard(original: Any, module: Any, *, mesh: Any = None, **options: Any)
         options["reshard_after_forward"] = options["reshard_after_forward"] > 1
     returned = original(module, mesh=own, **options)
     model.add(modules, is_hybrid=mesh.ndim == 2)
+    if own.device_type == "cpu" and _average_is_sum(dist.group.WORLD):
+        for one in filter(model.unit_of, modules):
+            one.set_force_sum_reduction_for_comms(True)  # type: ignore[operator]
     loading.follow(modules)
     if steps.hosts_differ():
         # The Trainer counts the tokens of its first step before any forward pass.
@@ -52,6 +56,22 @@ def fully_shard(original: Any, module: Any, *, mesh: Any = None, **options: Any)
 def _default_mesh(world: Any) -> Any:
     """Return the mesh that torch would build, which also chooses this worker's GPU."""
     return init_device_mesh(internals.default_device_type(), (world.size(),))
+
+
+@functools.lru_cache(maxsize=1)
+def _average_is_sum(world: Any) -> bool:
+    """Return whether a reduce-scatter forgets to divide, as gloo's in torch 2.8; collective."""
+    ones = torch.ones(world.size(), dtype=torch.float32, device="cpu")
+    mean = ones[:1].clone()
+    reduce_scatter = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
+    reduce_scatter(mean, ones, op=dist.ReduceOp.AVG)
+    is_sum = round(mean.item()) > 1
+    if is_sum:
+        hosts.say(
+            f"over the gloo of torch {torch.__version__}, plain FSDP sums the gradients by "
+            "mistake; here they are averaged, so upgrade torch before you compare the two"
+        )
+    return is_sum
 
 
 @functools.cache

@@ -110,7 +110,7 @@ def summed(side):
 @like_plain
 def own_hook(side):
     model = build(side)
-    model[0].set_all_reduce_hook(lambda gradients: gradients.clamp_(-0.05, 0.05))
+    model[0].set_all_reduce_hook(lambda gradients: gradients.relu_())
     train(model)
     return model
 
@@ -331,6 +331,42 @@ def skipped():
             optimizer.zero_grad()
         assert process().sessions[-1].recorder.exchanges >= 6
     assert_one_model(model)
+
+
+def other_rules():
+    """The weights are in bf16, and one is sharded by its columns."""
+    periodic = "slowmo", "streaming-diloco", "sparseloco", "easgd-sync"
+    for rule in ("bsp:scheme=weights", "sgp", TRICKLE, *(f"{one}:period=4" for one in periodic)):
+        model = network().bfloat16()
+        model.register_forward_pre_hook(lambda _, inputs: inputs[0].bfloat16())
+        sharder(rule)(model, shard_placement_fn=lambda one: Shard(int(one.shape == (9, 6))))
+        train(model, 8)
+        assert process().sessions[-1].recorder.wire_bytes > 0, rule
+        assert all(one.isfinite().all() for one in whole(model).values()), rule
+
+
+def two_models():
+    """They step in turns, and the pass of the first goes through the second, as in a GAN."""
+
+    def script(side, seed=RANK):
+        first = build(side)
+        second = build(side, seed=1)
+        generator.manual_seed(seed)
+        optimizers = adam(first), adam(second)
+        for _ in range(5):
+            optimizers[1].zero_grad()
+            train(second, 1, optimizers[1])
+            backward(lambda x: second(x + first(x)))
+            optimizers[0].step()
+            optimizers[0].zero_grad()
+        return whole(first), whole(second)
+
+    assert_close(script("bsp"), script("plain"))
+    assert_close(script("trickle", LOCAL_RANK), script("alone", LOCAL_RANK))
+
+
+def early_stop():
+    train(build("trickle"), 6 if HOST else 30)
 
 
 def one_amount():

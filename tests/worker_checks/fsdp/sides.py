@@ -50,7 +50,14 @@ def sharder(side, mesh=None):
     if side == "alone":
         mesh = mesh_of_host()
     sharding.meshes.add(mesh)
-    return functools.partial(fully_shard.__wrapped__, mesh=mesh)
+    return functools.partial(_plain, mesh=mesh)
+
+
+def _plain(module, **options):
+    fully_shard.__wrapped__(module, **options)
+    if torch.__version__ < "2.9":  # Its gloo would sum the gradients.
+        (module[0] if isinstance(module, list) else module).set_force_sum_reduction_for_comms(True)
+    return module
 
 
 def whole(model):
