@@ -33,6 +33,17 @@ def test_single_habits(cli):
 
 
 @pytest.mark.slow
+def test_other_rules_and_two_models(cli):
+    run_on_hosts(cli, "aabb", CASES, "two_models", "other_rules", ARIGNOTE_RULE="bsp")
+
+
+@pytest.mark.slow
+def test_a_host_that_leaves_its_loop_is_named(cli):
+    command = sys.executable, pretended_hosts.__file__, "aabb", CASES, "early_stop"
+    assert "has left its loop" in run_launcher(cli, *command, code=1, ARIGNOTE_RULE="bsp").stderr
+
+
+@pytest.mark.slow
 def test_three_hosts_whose_ranks_alternate(cli):
     names = "start", "one_amount", "summed", "checkpoints", "skipped"
     run_on_hosts(cli, "abcabc", CASES, *names, ARIGNOTE_RULE="bsp")
