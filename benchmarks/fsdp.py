@@ -1,0 +1,105 @@
+"""Compare `trickle` under FSDP with plain FSDP, hybrid sharding, and `trickle` under DDP.
+
+    python benchmarks/fsdp.py bytes TEXT    # bytes, memory and loss on 2 x 2 workers
+    python benchmarks/fsdp.py time TEXT     # the step on 2 x 1 workers; it needs an idle machine
+
+TEXT is Tiny Shakespeare. It needs root (`scripts/netlab`) and transformers.
+
+`trickle` makes 100 steps at 100 Mbit/s, and chooses its amount. The bytes of the other two do not
+depend on the link, so they make three steps on a fast one. Their loss is that of one process with
+the same global batch. Bytes are those of the first host's interface after the first step, and the
+memory is worker 0's largest resident size during the steps.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+from statistics import median
+from typing import Any
+
+import click
+from huggingface_hub import snapshot_download
+from unchanged_script import NETLAB, echo_headings, echo_row
+
+SCRIPT = Path(__file__).with_name("fsdp_trainer.py")
+MBIT = 100
+FAST_MBIT = 10_000
+WARM_UP_STEPS = 6
+_VARIABLES = "OMP_NUM_THREADS=1", "GLIBC_TUNABLES=glibc.malloc.hugetlb=1", "HF_HUB_OFFLINE=1"
+"""Huge pages shorten the page faults of each new tensor, of which a GPU's allocator has none."""
+
+
+def run(text: str, wrapper: str, steps: int, per_host: int = 0, rule: str = "") -> dict[str, Any]:
+    """Return what `fsdp_trainer.py` finds on two hosts, or else in one process."""
+    files = ["*.json", "*.txt", "*.safetensors"]
+    model = snapshot_download("distilbert/distilgpt2", allow_patterns=files)
+    script = [str(SCRIPT), model, os.path.realpath(text), wrapper, str(steps)]
+    # With this policy, gloo's threads do not take the cores from workers that share them.
+    python = ["chrt", "-b", "0", "env", *_VARIABLES, f"ARIGNOTE_RULE={rule}", sys.executable]
+    command = [*python, *script]
+    if per_host:
+        torchrun = ["env", "GLOO_SOCKET_IFNAME=eth0", *python, "-m", "torch.distributed.run"]
+        torchrun += ["--nnodes=2", "--master-addr=h0", f"--nproc-per-node={per_host}"]
+        first, second = (shlex.join([*torchrun, f"--node-rank={n}", *script]) for n in (0, 1))
+        both = f"ssh h1 {shlex.quote(second)} & {first}; wait $!"
+        rate = f"{MBIT if rule else FAST_MBIT}mbit"
+        command = [sys.executable, str(NETLAB), "2", rate, "--", "sh", "-ec", both]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    if done.returncode:
+        raise click.ClickException(f"{shlex.join(command)} failed:\n{done.stderr}")
+    line = next(line for line in done.stdout.splitlines() if line.startswith('{"times"'))
+    said = [one for one in done.stderr.splitlines() if one.startswith("arignote")]
+    click.echo("\n".join([f"{wrapper} {rule}: {line}", *said]), err=True)
+    return json.loads(line)
+
+
+def per_step(readings: list[float]) -> float:
+    """Return the mean difference of neighboring readings."""
+    return (readings[-1] - readings[0]) / (len(readings) - 1)
+
+
+@click.group()
+def main() -> None:
+    """Print a table in Markdown."""
+
+
+@main.command("bytes")
+@click.argument("text")
+def echo_bytes(text: str) -> None:
+    """Print the bytes, the memory and the loss."""
+    sides = {"plain FSDP": run(text, "fsdp", 3, 2), "hybrid sharding": run(text, "hybrid", 3, 2)}
+    sides["`trickle`"] = run(text, "fsdp", 100, 2, "trickle")
+    exact = run(text, "alone", 100)["loss"]
+    link = f"calculated s at {MBIT} Mbit/s"
+    echo_headings("method", "MB sent in a step", link, "peak memory, MB", "loss")
+    for name, found in sides.items():
+        sent = per_step(found["bytes"]) / 1e6
+        cells = f"{sent:,.1f}", f"{8 * sent / MBIT:.1f}", f"{found['peak'] / 1e6:,.0f}"
+        echo_row(name, *cells, f"{found.get('loss', exact):.3f}")
+
+
+@main.command("time")
+@click.argument("text")
+@click.option("--turns", default=3)
+@click.option("--steps", default=10, help="The timed steps of a turn.")
+def echo_time(text: str, turns: int, steps: int) -> None:
+    """Print the median step of `trickle` under FSDP and under DDP, which take turns."""
+
+    def seconds(wrapper: str) -> float:
+        times = run(text, wrapper, WARM_UP_STEPS + steps, 1, "trickle")["times"]
+        return per_step(times[WARM_UP_STEPS - 1 :])
+
+    pairs = [(seconds("fsdp"), seconds("ddp")) for _ in range(turns)]
+    ratios = sorted(sharded / whole for sharded, whole in pairs)
+    echo_headings("step under FSDP, ms", "under DDP, ms", "ratio")
+    medians = (f"{1e3 * median(side):,.0f}" for side in zip(*pairs, strict=True))
+    echo_row(*medians, f"{median(ratios):.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f})")
+
+
+if __name__ == "__main__":
+    main()
