@@ -34,7 +34,8 @@ def test_single_habits(cli):
 
 @pytest.mark.slow
 def test_other_rules_and_two_models(cli):
-    run_on_hosts(cli, "aabb", CASES, "two_models", "other_rules", ARIGNOTE_RULE="bsp")
+    names = "functional_norm", "two_models", "other_rules"
+    run_on_hosts(cli, "aabb", CASES, *names, ARIGNOTE_RULE="bsp")
 
 
 @pytest.mark.slow

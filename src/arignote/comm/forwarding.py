@@ -7,6 +7,7 @@ forwarded, also the script's, and connections within a host stay direct.
 
 from __future__ import annotations
 
+import os
 import socket
 from collections.abc import Sequence
 from dataclasses import replace
@@ -52,9 +53,10 @@ def choose_way(
             return endpoints
         if _obstacles(members, relay):
             return endpoints
+        os.environ[CONNECT_VARIABLE] = ONE_PORT  # This tells the worker's children.
         if members.is_first_of_host:
             waiting.say(
-                f"all workers connect through the master port ({CONNECT_VARIABLE}={ONE_PORT}), "
+                "all workers connect through the master port, "
                 f"because {failures[0].removesuffix(f': {interfaces.FIREWALL}')}"
             )
     assert relay is not None

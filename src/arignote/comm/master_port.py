@@ -39,7 +39,8 @@ _STORE_VARIABLE = "ARIGNOTE_STORE"
 _STORE_TIMEOUT = timedelta(minutes=5)
 """This is torch's default."""
 _PROBE_SECONDS = 5.0
-_RETRY_SECONDS = 0.2
+_RETRY_SECONDS = 1.0
+"""ssh prints a line for each try that fails."""
 
 
 @dataclass(frozen=True)

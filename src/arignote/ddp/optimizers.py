@@ -15,8 +15,15 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from arignote.base import internals
 from arignote.base.internals.ddp import patch_of_optimizers
 from arignote.base.internals.fsdp import is_creating_state
-from arignote.ddp import unused
-from arignote.ddp.refusals import DEEPSPEED, OTHER_SHARDING, refuse, rule_option, sharding
+from arignote.ddp import trainer, unused
+from arignote.ddp.refusals import (
+    DEEPSPEED,
+    OTHER_SHARDING,
+    is_sharded,
+    refuse,
+    rule_option,
+    sharding,
+)
 from arignote.replica.views import local
 
 if TYPE_CHECKING:
@@ -57,6 +64,9 @@ def _offer(optimizer: Optimizer) -> None:
     for group in optimizer.param_groups:
         if any(map(sharding.is_foreign, group["params"])):
             refuse(*sharding.obstacle or OTHER_SHARDING)
+    if sharding.hosts_differ:
+        # A Trainer may have got a model that was sharded already.
+        trainer.count_tokens_alone()
     for steps in open_steps():
         steps.optimizers.offer(optimizer)
 
@@ -72,6 +82,8 @@ def _before_step(optimizer: Optimizer, *_: object) -> None:
             refuse(*DEEPSPEED)
         # It may be a copy, or may have got other parameters since it was created.
         _offer(optimizer)
+        if any(is_sharded(one) for group in optimizer.param_groups for one in group["params"]):
+            unused.note_training()  # On one host, FSDP has no session that would say so.
     unused.note_step()
     for steps in open_steps():
         steps.optimizers.note_step_of(optimizer)

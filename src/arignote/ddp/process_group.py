@@ -20,6 +20,7 @@ import torch
 from arignote.base.control import EXCHANGE_VARIABLE, RULE_VARIABLE
 from arignote.base.errors import UserError
 from arignote.base.internals import ddp as internals
+from arignote.comm.connect_mode import is_forwarding_asked
 from arignote.ddp import accelerate
 from arignote.ddp.refusals import refuse
 from arignote.session.record import of_process
@@ -38,8 +39,18 @@ def init_process_group(original: Callable[..., None], *arguments: Any, **options
     from arignote.comm.process_groups import started_by_mpi
     from arignote.comm.rendezvous import dist, rendezvous_for, with_place_from_url
     from arignote.ddp import forwarded_groups
+    from arignote.session import children
     from arignote.session.process import process
 
+    if children.is_helper():
+        # A worker's child has a group of its own, as that of `async_save` does.
+        if is_forwarding_asked():
+            raise UserError(
+                "a worker's child process cannot create a group through the master port: use a "
+                "thread, as with AsyncCheckpointerType.THREAD"
+            )
+        original(*arguments, **options)
+        return
     given = with_place_from_url(inspect.signature(original).bind(*arguments, **options).arguments)
     timeout = given.get("timeout") or timeout
     uses_nccl = False

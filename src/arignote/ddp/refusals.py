@@ -63,11 +63,12 @@ def is_sharded(parameter: Any) -> bool:
 
 
 class Sharding:
-    """The meshes whose DTensors may be trained, and why others may not; `fsdp/` sets both."""
+    """The meshes whose DTensors may be trained, and why others may not; `fsdp/` sets them."""
 
     def __init__(self) -> None:
         self.meshes: set[Any] = set()
         self.obstacle: Obstacle | None = None
+        self.hosts_differ = False
 
     def is_foreign(self, parameter: Any) -> bool:
         """Return whether `parameter` is sharded in a way that no rule can follow."""

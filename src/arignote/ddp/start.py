@@ -27,7 +27,11 @@ def session_for(module: nn.Module, call: str, rule: RuleSpec, **options: Any) ->
     exchange = exchange_spec(os.environ.get(control.EXCHANGE_VARIABLE) or "auto")
     if rule.options.asynchronous:
         refuse(f"its own loader with the asynchronous rule {rule.name}")
-    plain = "FSDP keeps only one copy" if "peers" in options else "DDP lets that pass in silence"
+    plain = (
+        "FSDP has no copies that could differ"
+        if "peers" in options
+        else "DDP lets that pass in silence"
+    )
     advice = Advice(
         start=call,
         rule_option=rule_option("{}"),

@@ -61,6 +61,16 @@ def agree_at_first(model: Model) -> None:
     is_loaded = _loads or _has_loaded_state_dict
     if differed or (not is_loaded and any(shard.was_meta for shard in model.shards)):
         _mention_random_weights()
+    if differed:
+        _mention_copies()
+
+
+@functools.cache
+def _mention_copies() -> None:
+    hosts.say(
+        "if the script has already copied its weights, as for an EMA or for master weights, those "
+        "copies still differ between the hosts: seed all hosts alike while it builds the model"
+    )
 
 
 @functools.cache

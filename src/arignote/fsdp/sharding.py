@@ -11,9 +11,9 @@ from torch.distributed.device_mesh import init_device_mesh
 
 from arignote.base.internals import fsdp as internals
 from arignote.comm.rendezvous import dist
-from arignote.ddp import trainer, unused
+from arignote.ddp import trainer
 from arignote.ddp.refusals import rule_option, sharding
-from arignote.fsdp import hosts, loading, model, resharding, steps, training
+from arignote.fsdp import functional, hosts, loading, model, resharding, steps, training
 from arignote.fsdp.refusals import obstacle_to
 from arignote.session.record import of_process
 
@@ -37,18 +37,22 @@ def fully_shard(original: Any, module: Any, *, mesh: Any = None, **options: Any)
     sharding.meshes.add(own)
     _patch_torch()
     _say_cost(own.size(), mesh.size(mesh.ndim - 1))
+    if mesh.ndim == 2 and dist.get_process_group_ranks(mesh.get_group(1)) != own.mesh.tolist():
+        _mention_other_shards()
     if type(options.get("reshard_after_forward")) is int:
         # For a number, each host would create other process groups, and hang.
         options["reshard_after_forward"] = options["reshard_after_forward"] > 1
     returned = original(module, mesh=own, **options)
     model.add(modules, is_hybrid=mesh.ndim == 2)
-    if own.device_type == "cpu" and _average_is_sum(dist.group.WORLD):
+    # NCCL's average over a single worker may lose gradients in torch 2.8 (pytorch#144045).
+    if (own.device_type == "cpu" and _average_is_sum(dist.group.WORLD)) or own.size() == 1:
         for one in filter(model.unit_of, modules):
             one.set_force_sum_reduction_for_comms(True)  # type: ignore[operator]
     loading.follow(modules)
     if steps.hosts_differ():
         # The Trainer counts the tokens of its first step before any forward pass.
         trainer.count_tokens_alone()
+        sharding.hosts_differ = True
     return returned
 
 
@@ -76,12 +80,20 @@ def _average_is_sum(world: Any) -> bool:
 
 @functools.cache
 def _leave_to_torch() -> None:
-    unused.note_training()
     hosts.say(f"on one host, this is plain FSDP: {rule_option()} only acts between hosts")
 
 
 @functools.cache
+def _mention_other_shards() -> None:
+    hosts.say(
+        "the shards lie on all workers of a host, and not along the script's mesh: if the script "
+        "sums or gathers them itself, as for a norm, use parameter.device_mesh.get_group()"
+    )
+
+
+@functools.cache
 def _patch_torch() -> None:
+    functional.install()
     model.install()
     resharding.install()
     training.install()
@@ -97,5 +109,5 @@ def _say_cost(shards: int, asked: int) -> None:
     hosts.say(
         f"FSDP shards within each host, so the model must fit on one host: a worker holds "
         f"{part} of the weights, gradients and optimizer state, which takes {memory} without "
-        f"{rule_option()}, and the rule adds at least one copy of its trained weights"
+        f"{rule_option()}, and the rule adds at least one copy of the trained part"
     )

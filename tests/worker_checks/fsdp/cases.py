@@ -6,6 +6,7 @@ from contextlib import contextmanager
 
 import torch
 import torch.distributed as dist
+import torch.distributed._functional_collectives as funcol
 import torch.distributed.checkpoint as dcp
 from sides import (
     HOST,
@@ -94,6 +95,7 @@ def start():
         model.predict(torch.ones(1, 6))
     assert_close(whole(model), first, 0)
     assert_said("differ from plain FSDP's")
+    assert_said("copies still differ")
     assert_said("s here: to avoid that, let every host load")
 
 
@@ -329,6 +331,10 @@ def skipped():
             if (HOST, step) not in [(1, 0), (0, 3), (1, 7), (1, 8)]:
                 optimizer.step()
             optimizer.zero_grad()
+            if step == 3:
+                assert funcol.all_reduce(torch.ones(1), "sum", mesh_of(dp=SIZE)).item() == SIZE
+            if step == 7:
+                assert funcol.broadcast(torch.ones(1), 0, dist.group.WORLD).item() == 1
         assert process().sessions[-1].recorder.exchanges >= 6
     assert_one_model(model)
 
@@ -396,6 +402,15 @@ def norm_by_hand():
     assert_said("too large", 0)
     dist.all_reduce(sum(one.grad.to_local().square().sum() for one in model.parameters()))
     assert_said(f"makes it {len(HOSTS)} times too large")
+
+
+def functional_norm():
+    model = build("bsp", mesh_of(replicate=SIZE, shard=1))
+    assert_said("not along the script's mesh")
+    backward(model)
+    squares = sum(one.grad.to_local().square().sum() for one in model.parameters())
+    funcol.all_reduce(squares, reduceOp="sum", group=mesh_of(dp=SIZE)).item()
+    assert_said("times too large")
 
 
 def scattered_in_every_step():

@@ -88,9 +88,17 @@ def replace_function(name: str, around: Around) -> None:
         sys.meta_path.insert(0, _AfterImport(package, replace))
 
 
-def replace_method(owner: type, name: str, around: Around) -> None:
+def replace_method(owner: type | ModuleType, name: str, around: Around) -> None:
     """Replace a method for good."""
     setattr(owner, name, _wrapped(getattr(owner, name), around))
+
+
+def replace_functional_collectives(around: Around) -> None:
+    """Replace those that scripts call; each has the arguments `self` and `group`."""
+    module = import_module("torch.distributed._functional_collectives")
+    for name in ("all_reduce", "all_gather_single", "all_gather_tensor", "broadcast"):
+        if hasattr(module, name):
+            replace_method(module, name, around)
 
 
 def let_meshes_join() -> None:

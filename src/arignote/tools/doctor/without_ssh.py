@@ -149,7 +149,7 @@ def _describe(found: Findings, members: Members, endpoints: Sequence[Endpoint] |
         name = f"{peer.host} (node {peer.rank})" if peer.host in found.hosts else peer.host
         found.hosts[name] = {"arignote": note["Arignote"], "torch": note["torch"]}
         if endpoints is None:
-            found.hosts[name] |= {"interface": "lo", "address": "behind the master port"}
+            found.hosts[name] |= {"interface": "none needed", "address": "the master port"}
         else:
             one = endpoints[peer.rank]
             found.hosts[name] |= {"interface": one.interface, "address": one.address}
