@@ -13,7 +13,7 @@ from arignote.base.internals.fsdp import local_tensor
 
 _views: WeakValueDictionary[int, Tensor] = WeakValueDictionary()
 """By the id of the sharded parameter, which its view keeps alive."""
-_SHARDED = "_arignote_sharded"
+_SHARDED = "arignote_sharded"
 
 
 def bind(view: Tensor, sharded: Tensor) -> None:
