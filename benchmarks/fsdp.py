@@ -28,7 +28,7 @@ from unchanged_script import NETLAB, echo_headings, echo_row
 
 SCRIPT = Path(__file__).with_name("fsdp_trainer.py")
 MBIT = 100
-FAST_MBIT = 10_000
+FAST_MBIT = 5000
 WARM_UP_STEPS = 6
 _VARIABLES = "OMP_NUM_THREADS=1", "GLIBC_TUNABLES=glibc.malloc.hugetlb=1", "HF_HUB_OFFLINE=1"
 """Huge pages shorten the page faults of each new tensor, of which a GPU's allocator has none."""
