@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 from pydantic import BaseModel, ConfigDict, ValidationError
 
 from arignote.base.errors import UserError
-from arignote.config.load import nest, parse_set, read_file, resolve, to_toml
+from arignote.config.load import nest, parse_set, read_file, resolve, to_stored_toml
 from arignote.config.settings import Settings
 from arignote.config.spec import one_line
 
@@ -214,7 +214,7 @@ def test_round_trip(tmp_path):
         ]
     )
     path = tmp_path / "config.toml"
-    path.write_text(to_toml(settings), encoding="utf-8")
+    path.write_text(to_stored_toml(settings), encoding="utf-8")
     assert resolve([(str(path), read_file(path))]) == settings
 
 
@@ -223,6 +223,8 @@ def test_round_trip(tmp_path):
     text=st.text(alphabet=st.characters(exclude_categories=["Cs"], exclude_characters="\0")),
     milestones=st.lists(st.floats(0, 1e6), min_size=1).map(sorted),
 )
+@example(rate=1.0, text="textfolder", milestones=[0.0])
+@example(rate=1.0, text="npy:a,b", milestones=[0.0])
 def test_any_settings_survive_a_file(rate, text, milestones, tmp_path_factory):
     settings = resolve(
         [
@@ -231,7 +233,7 @@ def test_any_settings_survive_a_file(rate, text, milestones, tmp_path_factory):
         ]
     )
     path = tmp_path_factory.getbasetemp() / "any.toml"
-    path.write_text(to_toml(settings), encoding="utf-8", newline="")
+    path.write_text(to_stored_toml(settings), encoding="utf-8", newline="")
     assert resolve([("", read_file(path))]) == settings
 
 

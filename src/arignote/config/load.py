@@ -223,5 +223,5 @@ def to_stored_toml(settings: Settings) -> str:
 
 
 def to_toml(settings: Settings) -> str:
-    """All settings as TOML; `read_file` and `resolve` give equal settings again."""
+    """All settings as TOML without a format, which `read_file` takes for those of format 2."""
     return tomli_w.dumps(settings.model_dump(exclude_none=True))
