@@ -38,7 +38,8 @@ class Rule(Lifecycle, ABC):
     def step(self, replica: Replica, step_input: StepInput) -> StepResult:
         """Update the weights after a backward pass, and exchange if it is time.
 
-        A step is complete or it did not happen: if it raises, the weights are the old ones.
+        If it raises, the weights may already have changed, because rules with local steps update
+        first and wait for the others afterward.
 
         Raises:
             LostWorkerError: a worker did not respond before the deadline.
