@@ -35,6 +35,7 @@ README = (ROOT / "README.md").read_text()
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 BENCHMARK_PAGES = sorted((ROOT / "docs/benchmarks").glob("*.md"))
 ALL_PAGES = [*PAGES, *BENCHMARK_PAGES, ROOT / "ARCHITECTURE.md", ROOT / "CONTRIBUTING.md"]
+OWN_LOOP = ROOT / "docs/own-loop.md"
 EXAMPLE = "examples/plain_loop.py"
 
 
@@ -58,11 +59,10 @@ def run_page(cli: Any, page: Path) -> dict[str, str]:
 
 
 @pytest.mark.slow
-def test_readme(cli: Any) -> None:
+def test_own_loop(cli: Any) -> None:
     (cli.folder / "examples").symlink_to(ROOT / "examples")
-    printed = run_page(cli, ROOT / "README.md")
-    assert (cli.folder / "runs/mine/report.html").exists()
-    # Three added lines, as the README says.
+    printed = run_page(cli, OWN_LOOP)
+    # Three added lines, as the page says.
     assert (ROOT / EXAMPLE).read_text().count("(arignote)") - 1 == 3
     match = re.search(r"n = 2: accuracy (\S+),", printed[f"$ arignote run -n 2 {EXAMPLE}"])
     assert match
@@ -71,10 +71,16 @@ def test_readme(cli: Any) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "page", [p for p in PAGES[1:] if blocks(p.read_text(), "run")], ids=lambda page: page.stem
+    "page",
+    [p for p in PAGES[1:] if p != OWN_LOOP and blocks(p.read_text(), "run")],
+    ids=lambda page: page.stem,
 )
 def test_page(cli: Any, page: Path) -> None:
-    assert all("finished: " in out for out in run_page(cli, page).values())
+    for command, out in run_page(cli, page).items():
+        if command.startswith("$ arignote report "):
+            assert (cli.folder / command.split()[3] / "report.html").exists()
+        else:
+            assert "finished: " in out
 
 
 SETUP = """\
@@ -110,7 +116,7 @@ logits, targets, loss = images.view(4, 6, 2), labels.view(4, 6), loss_fn(images,
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "page",
-    ["README", "docs/own-loop", "docs/loop-reference", "docs/frameworks", "docs/from-horovod"],
+    ["docs/own-loop", "docs/loop-reference", "docs/frameworks", "docs/from-horovod"],
 )
 def test_fragments(cli: Any, page: str) -> None:
     text = (ROOT / f"{page}.md").read_text()
@@ -197,7 +203,7 @@ ELSEWHERE = r"--host|--nnodes|^resize|^submit|/shared|my_transforms"
 @pytest.mark.timeout(1500)
 def test_commands_for_one_machine(cli: Any) -> None:
     write_example_files(cli.folder)
-    run_page(cli, ROOT / "README.md")
+    run_page(cli, ROOT / "docs/own-model.md")
     for name in ("a", "b", "c", "first"):
         shutil.copytree(cli.folder / "runs/mine", cli.folder / "runs" / name)
     for line in unmarked_commands():
