@@ -8,10 +8,10 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+import released_trickle
 import releases
 import stored
 import torch
-import trickle_of_0_3_0
 from safetensors.torch import load_file
 
 from arignote.config.load import read_config, read_file, resolve
@@ -49,8 +49,8 @@ def resume(run, hosts="", **launch):
 def test_a_stopped_run_resumes_to_the_undisturbed_weights(release, version, name):
     run = Path("stopped", name)
     release(version, str(run))
-    # The formula of trickle was corrected. Only the old one can show that nothing stored is lost.
-    with trickle_of_0_3_0.formula() if version == "3-0.3.0" else nullcontext():
+    # The formula of trickle has changed. Only the old one can show that nothing stored is lost.
+    with released_trickle.formula(version) if "trickle" in name else nullcontext():
         assert resume(run, releases.cases(version)[name].get("hosts", "")) == (stored.STOP, [])
     stored.assert_close(stored.final_weights(run), expected(name, version))
     if version in (2, releases.NEWEST):
@@ -72,15 +72,18 @@ def test_the_stored_runs_of_trickle_have_a_stretch_and_messages_in_flight(unpack
     assert [len(messages) for messages in state["flights"]] == [senders] * delay
 
 
+@pytest.mark.parametrize("version", ["3-0.3.0", "3-0.4.0"])
 @pytest.mark.parametrize("name", ["trickle", "trickle-adamw", "trickle-three"])
-def test_a_stored_run_of_trickle_goes_on_by_the_corrected_formula(release, name):
+def test_a_stored_run_of_trickle_goes_on_by_todays_formula(release, name, version):
     run = Path("stopped", name)
-    release("3-0.3.0", str(run))
+    release(version, str(run))
     stopped = stored.final_weights(run)["1.weight"]
-    assert resume(run, releases.cases("3-0.3.0")[name].get("hosts", "")) == (stored.STOP, [])
+    assert resume(run, releases.cases(version)[name].get("hosts", "")) == (stored.STOP, [])
     now = stored.final_weights(run)["1.weight"] - stopped
-    then = expected(name, "3-0.3.0")["1.weight"] - stopped
-    assert 0.001 < (now - then).norm() / then.norm() < 0.5
+    then = expected(name, version)["1.weight"] - stopped
+    # With SGD, less of the residual decays now, so the weights move further in the same direction.
+    assert torch.cosine_similarity(now.flatten(), then.flatten(), 0) > 0.5
+    assert 0.9 < now.norm() / then.norm() < 3
 
 
 def expected(name, version):

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import numpy as np
 import torch
 
-from arignote.rules.trickle.code import Coefficients
+from arignote.rules.trickle.coefficients import Coefficients
 from arignote.rules.trickle.passes.check import Example
 
 
@@ -28,20 +28,21 @@ def drawn_steps(count, dtypes):
     """The first nine have every kind of case."""
     for seed in range(count):
         random = np.random.default_rng(seed)
-        height = (18, 130, 7, 127, 3, 8191, 128, 1)[seed % 8]
-        longest = min(100 * height, 1300)
+        height = (18, 130, 7, 127, 3, 8191, 255, 1)[seed % 8]
+        longest = 10_000 if height in (130, 255) else min(100 * height, 1300)
         shapes = [(longest + int(random.integers(99)),), (2, 3, 1, int(random.integers(2, 9)))]
         shapes += [(int(random.integers(1, 70)),), (seed % 2,), (7,)]
         shares = random.dirichlet(np.ones(1 + seed % 3)).tolist() if seed % 9 != 7 else []
         spoiled = {2: (0, 0.8), 3: (math.nan, 0.01), 4: (math.nan, 0.003), 5: (math.inf, 0.01)}
         spoiled[8] = 0, 1
+        stretch = 1 + random.random(5) * np.roll([0, 1, 0, 1, 1], seed)
         yield Spoiled(
             dtypes[(seed + seed // 9) % len(dtypes)],
             height,
             shapes,
             shares,
             int(random.integers(bool(shares), 4)),
-            Coefficients(1 + random.random(), 0.4 * random.random(), 1.0 if seed % 4 == 2 else 1.6),
+            Coefficients(stretch, 0.4 * random.random(5), 1.0 if seed % 4 == 2 else 1.6),
             seed % 9 == 6,
             seed,
             *spoiled.get(seed % 9, ()),

@@ -20,7 +20,8 @@ from drawn_steps import drawn_steps
 from triton.backends.compiler import GPUTarget
 from triton.runtime.interpreter import InterpreterBuilder
 
-from arignote.rules.trickle.code import Code, Coefficients, Slots
+from arignote.rules.trickle.code import Code, Slots
+from arignote.rules.trickle.coefficients import Coefficients
 from arignote.rules.trickle.origins import Origin
 from arignote.rules.trickle.passes import kernels, with_triton
 from arignote.rules.trickle.passes.base import Messages, Step, Vector
@@ -49,7 +50,7 @@ def far_offsets():
     for build, start in ((TritonPass, 2**31 + 5), (FastestPass, 0)):
         torch.manual_seed(0)
         weights = torch.empty(start + 300)
-        vector = Vector([weights], {0: range(start, start + 300)}, slice(start, None, 7))
+        vector = Vector([weights], {0: range(start, start + 300)}, [range(start, start + 300, 7)])
         vector.common[start:] = torch.randn(300)
         weights[start:] = torch.randn(300)
         code = Code(3, [300])
@@ -86,9 +87,10 @@ def compiles(backend, architecture, warp_size):
         for height in (15, 361):
             Example(dtype, height).run(TritonPass)
             Example(dtype, height).reduce(reduce_to_nothing)
-    assert len(binaries) == 4 * len(DTYPES) + 2
-    Example(torch.float32, 1, [(4096,)], shares=[1.0], delay=16).run(TritonPass)
-    assert len(binaries) == 4 * len(DTYPES) + 2, "another amount has compiled another kernel"
+    assert len(binaries) == 3 * len(DTYPES) + 1
+    plain = Coefficients(1.0, 0.0, 1.0)
+    Example(torch.float32, 1, [(4096,)], [1.0], 16, plain).run(TritonPass)
+    assert len(binaries) == 3 * len(DTYPES) + 1, "another amount has compiled another kernel"
 
 
 def needs_every_line():

@@ -6,7 +6,16 @@ import itertools
 
 import pytest
 
-from arignote.rules.trickle.amount import LADDER, LONGEST_DELAY, Amount, Link, choose
+from arignote.rules.trickle.amount import (
+    DENSE,
+    LADDER,
+    LONGEST_DELAY,
+    Amount,
+    Link,
+    Senders,
+    choose,
+    plan,
+)
 from arignote.rules.trickle.code import Code
 
 OPEN = Amount(0, 0)
@@ -27,12 +36,12 @@ def test_the_link_is_busy_but_nobody_waits(seconds, latency):
     link = Link(latency, 1.25e6)
     chosen = choose(link, seconds, bytes_for, OPEN)
     transfer = bytes_for(chosen.one_in) / link.bytes_per_second
-    assert 0.35 * seconds < transfer < seconds
+    assert 0.3 * seconds < transfer < seconds
     assert chosen.delay - 2 < (latency + transfer) / seconds < chosen.delay
 
 
 def test_the_ends():
-    assert choose(Link(0.0, 1e10), 1.0, bytes_for, OPEN) == (LADDER[0], 1)
+    assert choose(Link(0.0, 1e10), 1.0, bytes_for, OPEN) == (DENSE, 1)
     assert choose(Link(0.0, 1.0), 1.0, bytes_for, OPEN).one_in == LADDER[-1]
     assert choose(Link(0.5, 1e8), 0.001, bytes_for, OPEN).delay == LONGEST_DELAY
 
@@ -41,3 +50,30 @@ def test_an_option_fixes_its_part():
     link = Link(0.5, 1.25e6)
     assert choose(link, 2.0, bytes_for, Amount(4000, 0)) == (4000, 1)
     assert choose(link, 1.0, bytes_for, Amount(0, 5)) == (90, 5)
+
+
+def test_a_sparser_message_is_better_than_a_further_step_of_delay():
+    # One in 21 would fill 79 % of the step, and arrive too late for the next one.
+    assert choose(Link(0.0, 5.1e6), 1.0, bytes_for, OPEN) == (42, 1)
+
+
+def planned(weights, senders, mbit, seconds, latency=0.0, *, are_on_gpus=True):
+    def size(one_in, is_sliced):
+        return Code(one_in, [weights]).message_bytes * (2 / senders if is_sliced else 1)
+
+    link = Link(latency, mbit * 1e6 / 8 / (senders - 1))
+    chosen, used = plan(link, seconds, size, OPEN, Senders(senders, are_on_gpus, "auto"))
+    return *chosen, used.hops == 2
+
+
+def test_many_senders_get_denser_messages_if_they_have_time_for_them():
+    assert planned(10_000_000, 2, 1000, 0.5) == (15, 1, False)
+    assert planned(10_000_000, 4, 1000, 0.5) == (7, 1, False)
+    assert planned(10_000_000, 8, 1000, 0.5) == (3, 1, False)
+    assert planned(10_000_000, 8, 1000, 0.5, are_on_gpus=False) == (7, 1, False)
+    assert planned(82_000_000, 4, 1000, 0.5) == (10, 1, False)
+
+
+def test_slices_are_chosen_only_if_they_are_worth_their_delay():
+    assert planned(236_256, 4, 10, 0.017, latency=0.025) == (63, 3, False)
+    assert planned(82_000_000, 8, 100, 0.5)[-1]

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 import torch
 
-from arignote.rules.trickle.code import COLUMNS, Code, Coefficients, Slots
+from arignote.rules.trickle.code import COLUMNS, Code, Slots
+from arignote.rules.trickle.coefficients import Coefficients
 from arignote.rules.trickle.origins import Origin
 from arignote.rules.trickle.passes.base import Messages, Step, Vector
 from arignote.rules.trickle.passes.fastest import FastestPass
@@ -18,7 +19,7 @@ def encoded(values, height, dtype=torch.float32):
     code = Code(height, [len(values)], header_bytes=8)
     buffer = torch.zeros(1, code.message_bytes, dtype=torch.uint8)
     tensors = [values.to(dtype, copy=True)]
-    vector = Vector(tensors, {0: range(len(values))}, slice(0))
+    vector = Vector(tensors, {0: range(len(values))}, [range(0)])
     vector.common.zero_()
     messages = Messages(code, buffer, Slots([], [], 0), [])
     FastestPass(vector).advance(Step(tensors, [Origin()], [1.0], PLAIN), messages)
@@ -33,7 +34,7 @@ def randn(*shape, seed=0):
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-@pytest.mark.parametrize("height", [1, 7, 127, 128])
+@pytest.mark.parametrize("height", [1, 7, 127])
 def test_only_the_largest_of_a_column_is_sent(height, dtype):
     values = randn(3, height, COLUMNS).to(dtype).float()
     decoded = encoded(values.flatten(), height, dtype).view_as(values)
@@ -43,7 +44,7 @@ def test_only_the_largest_of_a_column_is_sent(height, dtype):
     assert (values.abs()[sent] >= 0.999 * largest[sent]).all()
     assert torch.equal(decoded[sent].sign(), values[sent].sign())
     error = (decoded - values)[sent].norm() / values[sent].norm()
-    assert error < {1: 0.01, 7: 0.05, 127: 0.25, 128: 0.01}[height]
+    assert error < {1: 0.01, 7: 0.05, 127: 0.25}[height]
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
@@ -58,13 +59,29 @@ def test_zeros_stay_and_the_rest_gets_shorter(length, dtype):
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize("bad", [float("nan"), float("inf")])
-def test_a_step_that_is_not_finite_reaches_the_others(bad, dtype):
-    values = randn(500)
-    values[77] = bad
-    assert not encoded(values, 7, dtype).isfinite().all()
+@pytest.mark.parametrize("height", [7, 254])
+def test_a_step_that_is_not_finite_reaches_the_others(height, bad, dtype):
+    values = randn(9000)
+    values[8877] = bad
+    assert not encoded(values, height, dtype).isfinite().all()
 
 
-@pytest.mark.parametrize(("height", "bytes_per_code"), [(7, 1), (127, 1), (361, 2)])
-def test_the_size_of_a_message(height, bytes_per_code):
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize(("height", "rows"), [(128, 64), (255, 85), (511, 103), (8191, 127)])
+def test_a_high_block_sends_the_band_of_its_largest_element(height, rows, dtype):
+    values = randn(3, height, COLUMNS).clamp(-3, 3).to(dtype).float()
+    peaks = 0, rows, height - 1
+    for block, row in enumerate(peaks):
+        values[block, row, 5] = -4.0
+    decoded = encoded(values.flatten(), height, dtype).view_as(values)
+    for block, row in enumerate(peaks):
+        sent = decoded[block] != 0
+        assert decoded[block, row, 5] < 0 and sent.sum() > 0.9 * COLUMNS
+        assert set((sent.nonzero()[:, 0] // rows).tolist()) == {row // rows}
+        assert torch.equal(decoded[block][sent].sign(), values[block][sent].sign())
+
+
+@pytest.mark.parametrize("height", [7, 127, 361])
+def test_the_size_of_a_message(height):
     code = Code(height, [10 * height * COLUMNS, 1], header_bytes=12)
-    assert code.message_bytes == 12 + 11 * (4 + COLUMNS * bytes_per_code)
+    assert code.message_bytes == 12 + 11 * (4 + COLUMNS)

@@ -47,7 +47,9 @@ class World:
 def changes_in(*phases, fixed=OPEN):
     """Return the step and the new amount of each change, for pairs of a world and its steps."""
     first = phases[0][0]
-    follower = Follower(first.best(fixed), fixed, bytes_for, LATENCY, Baseline(first.work))
+    follower = Follower(
+        first.best(fixed), fixed, bytes_for, Link(LATENCY, first.rate), Baseline(first.work)
+    )
     generator = random.Random(0)
     changes = []
     timings = []

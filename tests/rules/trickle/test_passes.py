@@ -31,7 +31,7 @@ def test_numba_agrees_with_torch(chunk, monkeypatch):
 
 def test_compiled_code_gets_only_tensors_that_a_table_describes():
     matrix = torch.zeros(4, 6)
-    vector = Vector([matrix], {0: range(24)}, slice(0))
+    vector = Vector([matrix], {0: range(24)}, [range(0)])
     assert tables.can_address(vector, [matrix]) and tables.can_address(vector, [matrix.t()])
     for other in (matrix.half(), matrix[:3], torch.zeros(4, 12)[:, ::2], matrix[0].expand(4, 6)):
         assert not tables.can_address(vector, [other])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from functools import partial
 
 import pytest
 import rule_setup
@@ -50,8 +51,9 @@ class Worker:
             self.rule.step(self.replica, StepInput(1))
         return self
 
-    def resumed(self, text=RULE):
+    def resumed(self, text=RULE, edit=lambda state: None):
         state = rule_setup.copied(self.rule.state_dict())
+        edit(state)
         new = Worker(self.rule.comm, text)
         new.replica.parameters[0].copy_(self.end()[0])
         new.rule.load_state_dict(state)
@@ -123,6 +125,27 @@ def test_a_resume_with_other_options_loses_no_work(first):
         return stopped.resumed("trickle:one_in=5,delay=2,slices=on").train(8).end()
 
     check_that_no_work_is_lost(on_hosts(work))
+
+
+@pytest.mark.usefixtures("no_decay")
+@pytest.mark.parametrize("slices", ["on", "off"])
+def test_stored_codes_of_two_bytes_lose_no_work(slices):
+    rule = f"trickle:one_in=130,delay=2,slices={slices}"
+
+    def as_in_0_4_0(state):
+        del state["step_samples"], state["squares"], state["densest"]
+        for number, messages in enumerate(state["flights"]):
+            header, body = messages.tensor_split([HEADER_BYTES], 1)
+            state["flights"][number] = torch.cat([header, body.new_ones(len(body), 1024), body], 1)
+
+    def work(comm):
+        stopped = Worker(comm, rule)
+        weights = stopped.rule._weights
+        weights.allocate_messages = partial(weights.allocate_messages, has_bands=False)
+        assert stopped.train(12).rule._weights._code.dtype == torch.int16
+        return stopped.resumed(rule, as_in_0_4_0).train(150).end()
+
+    check_that_no_work_is_lost(on_hosts(work, "abc"))
 
 
 def test_a_resume_cannot_turn_the_slices_off():

@@ -22,7 +22,7 @@ from arignote.recorder.phases import Recorder
 from arignote.replica.torch_replica import TorchReplica, is_normalizing
 from arignote.rules import trickle
 from arignote.rules.trickle import TRIAL_STEPS
-from arignote.rules.trickle.coefficients import disagreement_for, stretch_for
+from arignote.rules.trickle.coefficients import Ratios, disagreement_for, sampled_elements
 
 
 def quantized(values, levels):
@@ -33,14 +33,16 @@ def quantized(values, levels):
     return np.sign(values) * multiples * (multiples @ np.abs(values)) / (multiples @ multiples)
 
 
-def ratio_of(steps):
-    """Return r. The headers hold all of these few elements, in bfloat16."""
-    steps = torch.from_numpy(steps).bfloat16().double().numpy()
-    return min(len(steps), (steps**2).sum(1).mean() / (steps.mean(0) ** 2).sum())
+def squares_of(steps):
+    """Return the two sums of r for each element. A message has 16 weights and all biases."""
+    rounded = torch.from_numpy(steps).bfloat16().double().numpy()
+    tensors = rounded[:, :16], rounded[:, 42:]
+    sums = [[(samples**2).sum(1).mean(), (samples.mean(0) ** 2).sum()] for samples in tensors]
+    return np.repeat(sums, [42, 7], axis=0).T
 
 
 @pytest.mark.parametrize("is_stretched", [False, True])
-@pytest.mark.parametrize(("workers", "one_in", "delay"), [(2, 1, 1), (3, 16, 2), (4, 100, 3)])
+@pytest.mark.parametrize(("workers", "one_in", "delay"), [(2, 1, 1), (3, 16, 2), (4, 100, 6)])
 def test_the_formula(workers, one_in, delay, is_stretched, monkeypatch):
     # The workers decay their weights differently, and their scripts change them too.
     decays = 0.1 * np.arange(1, workers + 1)[:, None]
@@ -58,8 +60,8 @@ def test_the_formula(workers, one_in, delay, is_stretched, monkeypatch):
     monkeypatch.setattr(TorchReplica, "normalizes_steps", is_stretched)
     own, common = on_workers(work, workers).unbind(1)
 
-    z, u, s = rule_setup.FIRST.copy(), np.zeros((workers, 49)), 1.0
-    messages, ratios = [], []
+    z, u, sums = rule_setup.FIRST.copy(), np.zeros((workers, 49)), np.zeros((2, 49))
+    messages, squares = [], []
     w = rule_setup.RATE * decays
     for step, e in enumerate(edits):
         is_trial = step < TRIAL_STEPS
@@ -70,43 +72,67 @@ def test_the_formula(workers, one_in, delay, is_stretched, monkeypatch):
         )
         if step == TRIAL_STEPS:
             u = u + messages.pop()
-            ratios.pop()
+            squares.pop()
         is_due = len(messages) == (1 if is_trial else delay)
-        r = ratios.pop(0) if is_due else 1
+        if is_due:
+            sums = 0.8 * sums + squares.pop(0)
+        r = np.minimum(workers, sums[0] / sums[1]) if sums.any() else 1
+        s = r ** (0.5 if is_trial else min(0.5, 8 / delay**2)) if is_stretched else 1
         a = (r - 1) / (workers - 1)
-        k = 0 if is_trial else 0.4 / math.sqrt(one_in) * min(1, 2 * a) ** 2
+        k = 0 if is_trial else 0.4 / math.sqrt(one_in) * np.minimum(1, 2 * a) ** 2
         c = 1 if is_trial else max(1, 2 - 2 / math.sqrt(one_in))
         if is_due:
             z, u = z - w.mean() * z, u + w.mean() * z
         u = u - w * x
-        u = u - np.clip(k * u, -4 * np.abs(d), 4 * np.abs(d)) + s * d
+        g = np.where(s > 1, 1, 1 - np.sign(u * d))
+        u = u - np.clip(g * k * u, -4 * np.abs(d), 4 * np.abs(d)) + s * d
         free = u * (sum(np.abs(messages)) == 0 if c > 1 else 1)
         levels = 1 if is_trial else 127 // one_in
         messages.append(c * np.array([quantized(values, levels) for values in free]))
-        ratios.append(ratio_of(d))
+        squares.append(squares_of(d))
         u = u - messages[-1]
         if is_due:
             z = z + messages.pop(0).mean(0)
-        if is_stretched and not is_trial:
-            s = math.sqrt(r)
     np.testing.assert_allclose(own, z + u + sum(messages), atol=1e-5)
     np.testing.assert_allclose(common[0], z, atol=1e-5)
     assert rule_setup.same_bits(common, [common[0]] * workers)
 
 
-def test_the_stretch_gives_the_mean_the_length_of_a_step():
-    equal, noise, shares = torch.ones(4, 4), torch.eye(4), [0.25] * 4
-    assert stretch_for(equal, shares) == pytest.approx(1)
-    assert stretch_for(noise, shares) == pytest.approx(2)
-    assert 1 < stretch_for(noise + 0.3 * equal, shares) < 2
-    assert stretch_for(noise - noise.mean(0), shares) == pytest.approx(2)
-    assert stretch_for(0 * equal, shares) == stretch_for(math.inf * equal, shares) == 1
+def ratios_of(tensors, shares):
+    ratios = Ratios([tensor.shape[1] for tensor in tensors])
+    ratios.note(np.concatenate(tensors, 1), shares)
+    return ratios.estimate(shares)
+
+
+def test_each_tensor_gets_the_stretch_that_gives_its_mean_the_length_of_a_step():
+    equal, noise = np.ones((4, 4)), np.eye(4)
+    tensors = 1000 * equal, noise, noise + 0.3 * equal, noise - noise.mean(0)
+    found = ratios_of(tensors, [0.25] * 4)
+    assert found[[0, 1, 3]] == pytest.approx([1, 4, 4])
+    assert 1.1 < found[2] < 3
+
+
+@pytest.mark.parametrize("value", [0, math.inf, math.nan])
+def test_a_tensor_whose_samples_say_nothing_gets_the_median(value):
+    silent, noise = np.full((2, 3), value), np.eye(2)
+    assert ratios_of([silent], [0.5] * 2) == 1
+    found = ratios_of([silent, noise, noise[:, :0], noise, noise + 1e9], [0.5] * 2)
+    assert found == pytest.approx([2, 2, 2, 2, 1])
+
+
+def test_the_samples_spread_over_their_tensor():
+    lengths = [0, 1, 16, 17, 33, 768 * 768, 50257 * 768]
+    sampled = sampled_elements(lengths)
+    assert [len(elements) for elements in sampled] == [0, 1, 16, 16, 16, 128, 128]
+    for length, elements in zip(lengths[-2:], sampled[-2:], strict=True):
+        assert 0.99 * length < elements[-1] < length
+        assert len({element % 768 for element in elements}) == 128
 
 
 @pytest.mark.parametrize("shares", [[0.5, 0.5], [0.6, 0.2, 0.2]])
 def test_the_disagreement_goes_from_equal_steps_to_pure_noise(shares):
-    for steps, wanted in ((torch.ones(len(shares), 4), 0), (torch.eye(len(shares)), 1)):
-        assert disagreement_for(stretch_for(steps, shares), shares) == pytest.approx(wanted)
+    ratios = ratios_of([np.ones((len(shares), 4)), np.eye(len(shares))], shares)
+    assert disagreement_for(ratios, shares) == pytest.approx([0, 1])
 
 
 @pytest.mark.parametrize("name", ["SGD", "ASGD", "AdamW", "RMSprop", "Adafactor", "Muon"])
@@ -129,10 +155,10 @@ def test_only_normalizing_optimizers_get_a_stretch(kind):
     def work(comm):
         run = Run(comm, "trickle:one_in=2,delay=1", kind=kind).train(60)
         run.end()
-        return torch.tensor(run.rule._stretch)
+        return torch.tensor("stretch" in run.rule.recorder.notes and run.rule._ratios.typical)
 
     found = on_workers(work)
-    assert (found == 1).all() if kind is torch.optim.SGD else (found > 1.1).all()
+    assert not found.any() if kind is torch.optim.SGD else (found > 1.2).all()
 
 
 @pytest.mark.parametrize("rule", ["trickle", "trickle:delay=2", "trickle:one_in=3"])
@@ -336,7 +362,7 @@ def test_what_a_script_does_after_the_step_is_not_stretched(keeps_step, monkeypa
         run.train(50, rate=0.005, after=prune).end()
         return flat(run.module).abs().max()
 
-    monkeypatch.setattr(trickle, "stretch_for", lambda *_: 2.8)
+    monkeypatch.setattr(Ratios, "estimate", lambda *_: np.full(4, 2.8**2))
     assert on_workers(work, 2).max() < 2
 
 

@@ -95,8 +95,8 @@ def test_the_workers_of_a_host_share_its_link_or_its_message() -> None:
     assert step("bsp/trickle:one_in=10", 8, per_host=4, link=link).seconds == about(one)
     assert step("trickle:one_in=10", 4, per_host=4, link=link).seconds == about(1)
     assert step("bsp/trickle", 8, per_host=4, link=link).limit == ""
-    assert step("trickle:slices=off", 8, per_host=4, link=link).limit == "sends only one in 2,895"
-    assert step("trickle", 8, per_host=4, link=link).limit == "sends only one in 723"
+    assert step("trickle:slices=off", 8, per_host=4, link=link).limit == "sends only one in 1,524"
+    assert step("trickle", 8, per_host=4, link=link).limit == "sends only one in 381"
     assert step("trickle:one_in=10,slices=on", 8, link=link).seconds == about(2 * 7 / 8 * one)
 
 

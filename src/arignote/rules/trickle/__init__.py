@@ -4,7 +4,7 @@ In step t, the optimizer of worker i adds d_i - w(t) x_i to its weights, and the
 With means over the workers j, the rule then computes
 
     u_i     <- u_i + e_i - w(t) x_i + w(t - D) z
-    u_i     <- u_i + s d_i - clip(k u_i, -4 |d_i|, 4 |d_i|)
+    u_i     <- u_i + s d_i - clip(g k u_i, -4 |d_i|, 4 |d_i|)
     q_i(t)  <- c Q(u_i)                       sent to all, while the next steps compute
     u_i     <- u_i - q_i(t)
     z       <- z - w(t - D) z + mean_j q_j(t - D)
@@ -17,24 +17,27 @@ With means over the workers j, the rule then computes
     Q    top-1 of every G elements, quantized (`code.py`)             options.one_in
     D    the steps that a message is in flight (`amount.py`)          options.delay
     r    mean_j |d_j|^2 / |mean_j d_j|^2: 1 if the n steps are equal, and at most n
-    s    the stretch: sqrt(r) for optimizers like Adam and Muon, and 1 for SGD
+    s    the stretch: r^min(1/2, 8 / D^2) for optimizers like Adam and Muon, and 1 for SGD
     k    the residual decay: 0.4 / sqrt(G) * min(1, 2 a)^2
+    g    1 if s > 1; otherwise 2 where d_i opposes u_i, and 0 where it does not
     a    the disagreement: (r - 1) / (n - 1)
     c    the overshoot: 2 - 2 / sqrt(G), at least 1; an element that has grown will grow on
 
 The steps of Adam have about the same length for any batch. The mean of the workers' steps is
-shorter, by up to sqrt(n) if they are all noise, and s gives it that length back. r is estimated
-from a few elements in the messages of step t - D.
+shorter, by up to sqrt(n) if they are all noise, and s gives it that length back. Each tensor has
+its own r, s and k, since the workers may agree on an embedding and on nothing else. r is estimated
+from a few elements in the messages up to step t - D (`coefficients.py`).
 
 If the steps disagree, what stays unsent for long is mostly one worker's noise. It decays, which
-keeps the workers close to z with any learning rate. What they agree on is kept:
+keeps the workers close to z with any learning rate. That also takes away some work. Where no
+stretch gives it back, g spares the elements that still grow. What the workers agree on is kept:
 
 - With equal steps, s = 1 and k = 0, so each x_i moves exactly as it would in one process.
 - An element that only the script sets has d_i = 0, so it is not stretched and does not decay.
 - Weight decay shrinks z as well as x_i, so it does not collect in u_i.
 
 The mean weighs the workers alike, unless they have shares. The first steps are timed in order to
-choose G and D; they have G = 127, D = 1, s = c = 1 and k = 0. That is so with fixed options too.
+choose G and D; they have G = 127, D = 1, c = 1 and k = 0. That is so with fixed options too.
 Later, G and D follow the link and the steps (`follower.py`), unless they are fixed. At a change,
 all messages in flight are added at once. Many senders compress the mean too (`slices.py`).
 
@@ -67,10 +70,17 @@ from arignote.rules.base import RuleOptions, StepInput, StepResult
 from arignote.rules.consensus import restored
 from arignote.rules.periodic import Lockstep
 from arignote.rules.slots import Slots
+from arignote.rules.trickle import stored_messages
 from arignote.rules.trickle.amount import Amount
 from arignote.rules.trickle.choice import Choice
-from arignote.rules.trickle.code import MOST_HEIGHT, Coefficients
-from arignote.rules.trickle.coefficients import coefficients_for, disagreement_for, stretch_for
+from arignote.rules.trickle.code import MOST_HEIGHT
+from arignote.rules.trickle.coefficients import (
+    Coefficients,
+    Ratios,
+    coefficients_for,
+    disagreement_for,
+    stretch_for,
+)
 from arignote.rules.trickle.shared_link import SharedLink
 from arignote.rules.trickle.transport import AllGather, Flags, Transport
 
@@ -81,14 +91,14 @@ if TYPE_CHECKING:
 
 TRIAL_STEPS = 3
 _TRIAL = Amount(one_in=127, delay=1)
-_TRIAL_COEFFICIENTS = Coefficients(stretch=1.0, residual_decay=0.0, overshoot=1.0)
+_PLAIN = Coefficients(stretch=1.0, residual_decay=0.0, overshoot=1.0)
 
 
 class TrickleOptions(RuleOptions):
     """Options of trickle."""
 
     one_in: Annotated[int, Field(ge=0, le=MOST_HEIGHT)] = 0
-    """A message has one of so many weights; 0: what the link carries, at most one in 15."""
+    """A message has one of so many weights; 0: as many as help, if the link carries them."""
     delay: Annotated[int, Field(ge=0, le=64)] = 0
     """Steps until a message is used; 0: as many as it needs to arrive."""
     slices: Literal["auto", "on", "off"] = "auto"
@@ -185,7 +195,7 @@ class Trickle(Lockstep):
         self._choice = Choice(
             given, self.options.slices, self._transport, self._weights.message_bytes
         )
-        self._stretch = 1.0
+        self._ratios = Ratios([len(elements) for elements in self._weights.sampled])
         self._step_ended = -math.inf
         self._wait_ended: Any = None
         self._weights.allocate_messages(_TRIAL)
@@ -241,18 +251,7 @@ class Trickle(Lockstep):
             return step_input.alone()
         is_due = self._is_due
         stop = flags.stop
-        # Until messages arrive, nothing says that the workers disagree.
-        measured = 1.0
-        if is_due:
-            measured = stretch_for(transport.samples(transport.in_flight[0]), transport.shares)
-        disagreement = disagreement_for(measured, transport.shares)
-        coefficients = coefficients_for(self._weights.amount.one_in, self._stretch, disagreement)
-        if is_due and replica.normalizes_steps:
-            # The next step uses it.
-            self._stretch = measured
-            self.recorder.note("stretch", self._stretch)
-        elif is_due:
-            self._name_unknown_optimizer(replica)
+        coefficients = self._coefficients(replica)
         chosen = self._next_amount
         if is_due and chosen is None:
             self._choice.follow(transport.timing(transport.in_flight[0]), self.steps)
@@ -266,6 +265,22 @@ class Trickle(Lockstep):
         transport.background.run(partial(self._write_timing, gather, *computing))
         self._send(gather, step_input.stop)
         return dataclasses.replace(step_input.alone(), stop=stop)
+
+    def _coefficients(self, replica: Replica) -> Coefficients:
+        """Note the samples of the messages that are due, and return s, k and c for this step."""
+        transport = self._transport
+        shares = transport.shares
+        if self._is_due:
+            self._ratios.note(transport.samples(transport.in_flight[0]).float().numpy(), shares)
+        ratios = self._ratios.estimate(shares)
+        stretch: Any = 1.0
+        if replica.normalizes_steps:
+            stretch = stretch_for(ratios, self._weights.amount.delay)
+            self.recorder.note("stretch", math.sqrt(self._ratios.typical))
+        elif self._choice.amount is not None:
+            self._name_unknown_optimizer(replica)
+        disagreement = disagreement_for(ratios, shares)
+        return coefficients_for(self._weights.amount.one_in, stretch, disagreement)
 
     def _name_unknown_optimizer(self, replica: Replica) -> None:
         from arignote.rules.trickle.origins import unknown_beside_adam
@@ -315,7 +330,7 @@ class Trickle(Lockstep):
     def _change_amount(self, replica: Replica | None, chosen: Amount) -> None:
         """Add all messages in flight, which must have arrived, and use `chosen` from now on."""
         while replica is not None and self._transport.in_flight:
-            self._advance(replica, _TRIAL_COEFFICIENTS, is_due=True)
+            self._advance(replica, _PLAIN, is_due=True)
         self._use_amount(chosen)
 
     @property
@@ -394,7 +409,8 @@ class Trickle(Lockstep):
             self._after_update(replica, dataclasses.replace(step_input, stop=False))
             return result
         begun = self._clock()
-        gather = self._advance(replica, _TRIAL_COEFFICIENTS, is_due=self._is_due)
+        coefficients = _PLAIN._replace(stretch=self._coefficients(replica).stretch)
+        gather = self._advance(replica, coefficients, is_due=self._is_due)
         self._send(gather, stop=False)
         self._step_ended = self._clock()
         self._choice.note_trial_step(compute_seconds + self._step_ended - begun)
@@ -476,7 +492,7 @@ class Trickle(Lockstep):
             self._wait_for_due()
             gather = transport.next_gather()
             if replica is not None:
-                self._advance(replica, _TRIAL_COEFFICIENTS, is_due=self._is_due)
+                self._advance(replica, _PLAIN, is_due=self._is_due)
             elif self._is_due:
                 transport.in_flight.popleft()
             self._send(gather, stop=False)
@@ -541,23 +557,14 @@ class Trickle(Lockstep):
 
     def state_dict(self) -> dict[str, Any]:
         """See `Rule.state_dict`; waits for the messages in flight, and includes them."""
-        transport = self._transport
         self._synchronize()
-        in_flight = list(transport.in_flight)
-        remainder = {}
-        if self._consensus_weights:
-            in_flight = []  # Those weights contain them.
-        elif transport.slices is not None:
-            remainder = transport.slices.state_dict()
+        is_consensus = bool(self._consensus_weights)
         return {
             **super().state_dict(),
             **self._choice.state_dict(),
-            **self._weights.state_dict(is_consensus=bool(self._consensus_weights)),
-            "remainder": remainder,
-            "firsts": transport.firsts,
-            "stretch": self._stretch,
-            "flights": [transport.encoded(gather).clone() for gather in in_flight],
-            "decay_rates": [transport.decay_rates(gather).clone() for gather in in_flight],
+            **self._ratios.state_dict(),
+            **self._weights.state_dict(is_consensus=is_consensus),
+            **stored_messages.state_of(self._transport, is_consensus=is_consensus),
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -576,37 +583,23 @@ class Trickle(Lockstep):
         super().load_state_dict(state)
         self._weights.load_state_dict(state)
         self._begin_trial()
-        self._stretch = float(state["stretch"])
+        self._ratios.load_state_dict(state)
         self._choice.load_state_dict(state)
         if self._choice.amount is None:
-            self._load_messages(state)
+            stored_messages.load(self._transport, state)
             return
         stored = Amount(*state["amount"])
         was_sliced = bool(state.get("is_sliced"))
-        if (stored, was_sliced) == (self._choice.amount, self._choice.is_sliced):
+        has_bands = not stored_messages.has_wide_codes(state)
+        if has_bands and (stored, was_sliced) == (self._choice.amount, self._choice.is_sliced):
             self._use_amount(stored)
-            self._load_messages(state)
+            stored_messages.load(self._transport, state)
             return
-        # The stored messages do not fit the options, so their content returns to the residual.
-        self._weights.allocate_messages(stored, is_sliced=was_sliced)
-        self._load_messages(state)
+        # The stored messages have another layout, so their content returns to the residual.
+        self._weights.allocate_messages(stored, is_sliced=was_sliced, has_bands=has_bands)
+        stored_messages.load(self._transport, state)
         self._drop_messages()
         self._use_amount(self._choice.amount)
-
-    def _load_messages(self, state: dict[str, Any]) -> None:
-        transport = self._transport
-        if transport.slices is not None and state["remainder"]:
-            transport.slices.load_state_dict(state["remainder"])
-        for number, messages in enumerate(state["flights"]):
-            gather = transport.next_gather()
-            transport.encoded(gather).copy_(messages)
-            # The messages of 0.3.0 have the weight decay in their codes, so their rates stay 0.
-            if "decay_rates" in state:
-                transport.decay_rates(gather).copy_(state["decay_rates"][number])
-            # A request to stop was meant for the run that has saved.
-            transport.clear_flag(gather, "stop")
-            gather.has_arrived = True
-            transport.in_flight.append(gather)
 
     def merge_state_dicts(self, states: Sequence[dict[str, Any]]) -> None:
         """See `Rule.merge_state_dicts`; other workers need another amount, and start from z."""

@@ -1,4 +1,4 @@
-"""The compression ratio and the delay of `trickle`: it sends what the link carries in a step."""
+"""The compression ratio and the delay of `trickle`: the least harmful ones that fit the link."""
 
 from __future__ import annotations
 
@@ -11,17 +11,28 @@ from arignote.base.lazy import torch
 from arignote.comm.gathers import Gathers
 from arignote.comm.links import measure_rate
 
-LADDER = (15, 21, 31, 42, 63, 90, 127, 361, 511, 723, 1023, 1447, 2047, 2895, 4095, 8191)
-"""The values of `one_in` that are chosen; each sends about 0.7 of the bytes of the one before.
-
-More than one in 15 costs processor time, and did not lower the loss."""
+LADDER = (
+    *(3, 5, 7, 10, 15, 21, 31, 42, 63, 90, 127),
+    *(180, 254, 381, 508, 762, 1016, 1524, 2032, 2921, 4064, 5715, 8128),
+)
+"""The values of `one_in` that are chosen; each sends about 0.7 of the bytes of the one before."""
 SPARSEST = 127
 """The largest measured `one_in` that kept most of a second worker's gain in the loss.
 
-See "The limit of trickle" in docs/benchmarks/across-hosts.md."""
+See "The limit of trickle" in docs/benchmarks/across-hosts.md, from which `harm` follows too."""
+DENSE = 15
+"""With two senders, denser messages did not lower the loss of a small GPT or of distilgpt2."""
+_STEEP_FROM = 63
+_STEEPNESS = 2.0
+_DELAY_HARM = 1.05
+"""It is a little more than that of half of the elements, so that no two amounts are as harmful."""
 # No recorded measurement set the following. `test_amount.py` checks the amounts that result.
 _SLICED_SENDERS = 4
-_SLICED_BEYOND = 63
+_SLICES_HARM = 0.5
+"""Slices compress twice, and their owners have more to compute."""
+_CPU_BYTES_PER_SECOND = 25e6
+_GPU_BYTES_PER_SECOND = 250e6
+"""A worker has time for so many bytes of dense messages. With a GPU, the host only moves them."""
 LONGEST_DELAY = 8
 """With a still longer latency, the workers rather wait."""
 _LOAD = 0.8
@@ -43,6 +54,16 @@ class Link(NamedTuple):
     bytes_per_second: float
     hops: int = 1
     """With slices, the bytes are those of two hops, and each hop has the latency."""
+    densest: int = DENSE
+    """The least `one_in` that is worth sending."""
+
+
+class Senders(NamedTuple):
+    """What the first choice needs to know of the senders; `slices` is the option of that name."""
+
+    number: int
+    are_on_gpus: bool
+    slices: str
 
 
 class Amount(NamedTuple):
@@ -83,10 +104,27 @@ def _time_two_gathers(gathers: Gathers, size: int) -> tuple[float, float]:
     return first, second
 
 
-def choose(
+def harm(amount: Amount) -> float:
+    """Return what an amount costs in loss, in units of what half of the elements cost."""
+    halvings = math.log2(amount.one_in)
+    steep_halvings = max(halvings - math.log2(_STEEP_FROM), 0.0)
+    return halvings + _STEEPNESS * steep_halvings + _DELAY_HARM * amount.delay
+
+
+def densest(
+    senders: int, step_seconds: float, bytes_for: Callable[[int], int], *, is_on_gpus: bool
+) -> int:
+    """Return the least `one_in` that lowers the loss, and for which the workers have time."""
+    rate = _GPU_BYTES_PER_SECOND if is_on_gpus else _CPU_BYTES_PER_SECOND
+    helpful = (one_in for one_in in LADDER if 2 * DENSE // senders <= one_in < DENSE)
+    in_time = (one_in for one_in in helpful if senders * bytes_for(one_in) <= rate * step_seconds)
+    return next(in_time, DENSE)
+
+
+def fitting(
     link: Link, step_seconds: float, bytes_for: Callable[[int], int], fixed: Amount
-) -> Amount:
-    """Return the longest message that needs less than a step, and the steps until it is there.
+) -> list[Amount]:
+    """Return the amounts whose messages need less than a step, each with the delay that it needs.
 
     Args:
         bytes_for: returns the size of a message for a value of `one_in`.
@@ -94,12 +132,19 @@ def choose(
     """
     # If the latency is more than the longest delay can hide, waiting makes the steps longer.
     step_seconds = max(step_seconds, link.latency_seconds / (LONGEST_DELAY / link.hops - 1))
-    budget_bytes = _LOAD * step_seconds * link.bytes_per_second
-    fitting = (one_in for one_in in LADDER if bytes_for(one_in) <= budget_bytes)
-    smallest = min(LADDER, key=bytes_for)
-    one_in = fixed.one_in or next(fitting, smallest)
+    budget_bytes = max(_LOAD * step_seconds * link.bytes_per_second, bytes_for(LADDER[-1]))
+    ratios = [fixed.one_in]
+    if not fixed.one_in:
+        ratios = [one for one in LADDER if one >= link.densest and bytes_for(one) <= budget_bytes]
+    return [
+        Amount(one_in, fixed.delay or _delay(link, step_seconds, bytes_for(one_in)))
+        for one_in in ratios
+    ]
 
-    transfer_seconds = bytes_for(one_in) / link.bytes_per_second
+
+def _delay(link: Link, step_seconds: float, message_bytes: int) -> int:
+    """Return the steps until a message is there."""
+    transfer_seconds = message_bytes / link.bytes_per_second
     # If even that message takes longer than a step, the link sets the pace.
     pace_seconds = max(step_seconds, transfer_seconds)
     steps = (link.latency_seconds + transfer_seconds) / pace_seconds + _SLACK
@@ -107,12 +152,39 @@ def choose(
     if link.hops == 2:
         # The means are half of the bytes, and leave before the step's new message.
         needed += math.ceil(steps - transfer_seconds / 2 / pace_seconds)
-    return Amount(one_in, fixed.delay or min(needed, LONGEST_DELAY))
+    return min(needed, LONGEST_DELAY)
 
 
-def wants_slices(option: str, senders: int, fixed: Amount, direct: Amount) -> bool:
-    """Return whether to use slices, if whole messages to all senders would have `direct`."""
-    if option != "auto":
-        return option == "on"
-    # Slices lengthen the delay and compress twice, which pays only if much more can be sent.
-    return not any(fixed) and senders >= _SLICED_SENDERS and direct.one_in > _SLICED_BEYOND
+def choose(
+    link: Link, step_seconds: float, bytes_for: Callable[[int], int], fixed: Amount
+) -> Amount:
+    """Return the least harmful of the amounts that are `fitting`."""
+    return min(fitting(link, step_seconds, bytes_for, fixed), key=harm)
+
+
+def plan(
+    link: Link,
+    step_seconds: float,
+    bytes_for: Callable[[int, bool], int],
+    fixed: Amount,
+    senders: Senders,
+) -> tuple[Amount, Link]:
+    """Choose the first amount; return it, and the link with its `hops` and `densest`.
+
+    Args:
+        bytes_for: returns the bytes for each other sender, for `one_in` and whether it is sliced.
+    """
+
+    def best(*, is_sliced: bool) -> tuple[Amount, Link]:
+        def size(one_in: int) -> int:
+            return bytes_for(one_in, is_sliced)
+
+        least = densest(senders.number, step_seconds, size, is_on_gpus=senders.are_on_gpus)
+        used = link._replace(hops=1 + is_sliced, densest=least)
+        return choose(used, step_seconds, size, fixed), used
+
+    if senders.slices != "auto" or any(fixed) or senders.number < _SLICED_SENDERS:
+        return best(is_sliced=senders.slices == "on")
+    direct = best(is_sliced=False)
+    sliced = best(is_sliced=True)
+    return sliced if harm(sliced[0]) + _SLICES_HARM < harm(direct[0]) else direct

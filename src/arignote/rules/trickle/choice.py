@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+from arignote.base.accelerator import is_gpu
 from arignote.exchange.base import size_text
 from arignote.rules.trickle import amount
 from arignote.rules.trickle.amount import Amount
@@ -57,9 +58,12 @@ class Choice:
         self._has_warned = False
 
     def _bytes_for(self, one_in: int) -> int:
+        return self._bytes_of_host(one_in, self.is_sliced)
+
+    def _bytes_of_host(self, one_in: int, is_sliced: bool) -> int:
         link = self._transport.shared_link
         # The worker that leads has the largest shard.
-        return self._bytes_for_layout(one_in, self.is_sliced) * (link.workers if link else 1)
+        return self._bytes_for_layout(one_in, is_sliced) * (link.workers if link else 1)
 
     @property
     def _is_led(self) -> bool:
@@ -82,11 +86,8 @@ class Choice:
             self.amount = link.amount
             self.is_sliced = link.is_sliced
 
-    def _follow_from(self, chosen: Amount, latency_seconds: float, baseline: Baseline) -> None:
-        hops = 1 + self.is_sliced
-        self._follower = Follower(
-            chosen, self._given, self._bytes_for, latency_seconds, baseline, hops
-        )
+    def _follow_from(self, chosen: Amount, link: amount.Link, baseline: Baseline) -> None:
+        self._follower = Follower(chosen, self._given, self._bytes_for, link, baseline)
 
     @property
     def follows_link(self) -> bool:
@@ -111,17 +112,18 @@ class Choice:
             return self._use(given, "as set")
         own_link = None
         if transport.uses_network:
-            most_bytes = self._bytes_for(given.one_in or amount.LADDER[0])
+            most_bytes = self._bytes_for(given.one_in or amount.DENSE)
             own_link = amount.measure(transport.gathers, most_bytes)
-        found = comm.allgather_object([self._fastest_seconds, own_link], "trickle's choice")
+        own = [self._fastest_seconds, is_gpu(transport.device), own_link]
+        seconds, has_gpu, links = zip(*comm.allgather_object(own, "trickle's choice"), strict=True)
         # The slowest worker sets the pace, and worker 0 is always among the senders.
-        step_seconds = max(seconds for seconds, _ in found)
-        link = amount.Link(*found[0][1])
-        chosen = amount.choose(link, step_seconds, self._bytes_for, given)
-        self.is_sliced = amount.wants_slices(self._slices, transport.senders, given, chosen)
-        if self.is_sliced:
-            chosen = amount.choose(link._replace(hops=2), step_seconds, self._bytes_for, given)
-        self._follow_from(chosen, link.latency_seconds, Baseline(step_seconds))
+        step_seconds = max(seconds)
+        senders = amount.Senders(transport.senders, all(has_gpu), self._slices)
+        chosen, link = amount.plan(
+            amount.Link(*links[0]), step_seconds, self._bytes_of_host, given, senders
+        )
+        self.is_sliced = link.hops == 2
+        self._follow_from(chosen, link, Baseline(step_seconds))
         reason = (
             f"chosen for steps of {1e3 * step_seconds:,.0f} ms, about {self._rate_text(link)} and "
             f"{1e3 * link.latency_seconds:,.0f} ms of latency"
@@ -182,13 +184,16 @@ class Choice:
         if self.amount is None and math.isfinite(self._fastest_seconds):
             trial_seconds = self._fastest_seconds
         timings = []
+        densest = amount.DENSE
         if self._follower is not None:
-            timings = [self._follower.latency_seconds, *self._follower.baseline]
+            timings = [self._follower.link.latency_seconds, *self._follower.baseline]
+            densest = self._follower.link.densest
         return {
             "trial_steps": self.trial_steps,
             "trial_seconds": trial_seconds,
             "amount": list(self.amount or ()),
             "timings": timings,
+            "densest": densest,
             "is_sliced": self.is_sliced,
         }
 
@@ -206,4 +211,6 @@ class Choice:
         # A run of 0.3.0 has no timings, nor has one with fixed options. It keeps its amount.
         if state.get("timings") and not all(self._given):
             latency_seconds, *seconds = state["timings"]
-            self._follow_from(wanted, latency_seconds, Baseline(*seconds))
+            densest = int(state.get("densest", amount.DENSE))
+            link = amount.Link(latency_seconds, math.inf, 1 + self.is_sliced, densest)
+            self._follow_from(wanted, link, Baseline(*seconds))

@@ -6,8 +6,11 @@ magnitude is sent, as a whole multiple of the block's scale:
     code = 0                                         nothing
     code = 1 + 2 (row L + |multiple| - 1) + sign     with 1 <= |multiple| <= L = 127 // G
 
-So a small G leaves more bits for the value. From G = 128 on, a code has two bytes. The scale is
-fitted by least squares, so subtracting a message never makes a block longer. Zeros stay zeros.
+So a small G leaves more bits for the value. The scale is fitted by least squares, so subtracting a
+message never makes a block longer. Zeros stay zeros.
+
+A byte can name at most 127 rows. A higher block is cut into equal *bands* of rows, and only the
+band with the block's largest element is sent. The lowest bits of the scale say which band that is.
 
 With an overshoot, an element is not sent again while it is in flight. Otherwise a weight that the
 script or a steep loss holds in place would swing between the workers, further each time.
@@ -28,6 +31,9 @@ from arignote.base.lazy import torch
 COLUMNS = 64
 MOST_HEIGHT = 8191
 """While the largest element of a column is sought, its row takes the low 13 bits of its key."""
+_MOST_ROWS = 127
+_BAND_BITS = 127
+"""These bits of a scale hold the band, if there are several. They change it by 0.002 % at most."""
 _SCALE_BYTES = 4
 _ROUNDING_MARGIN = 0.49
 """The largest element of a block is scaled to L plus this, which still rounds to L."""
@@ -35,14 +41,6 @@ _ROUNDING_MARGIN = 0.49
 _Values: TypeAlias = npt.NDArray[Any]
 """Weights or their changes, in float32 or float64."""
 _Integers: TypeAlias = npt.NDArray[Any]
-
-
-class Coefficients(NamedTuple):
-    """s, k and c of the formula in `__init__.py`."""
-
-    stretch: float
-    residual_decay: float
-    overshoot: float
 
 
 class Slots(NamedTuple):
@@ -54,6 +52,19 @@ class Slots(NamedTuple):
     """The messages of all senders from the step of the oldest one, or none."""
     new: int
     """Where this step's message is to be written."""
+
+
+class Shape(NamedTuple):
+    """What the compiled loops need to know of a `Code`."""
+
+    height: int
+    rows: int
+    band_bits: int
+    levels: int
+    offsets: _Integers
+    """For each code, where its row begins in a band."""
+    multiples: Floats
+    """For each code, the multiple that it stands for."""
 
 
 def divide_up(dividend: int, divisor: int) -> int:
@@ -68,14 +79,21 @@ class Code:
 
     Args:
         lengths: the elements of each vector. Each vector begins a new block.
+        has_bands: False only for reading stored messages. Up to 0.4.0, a high block had codes of
+            two bytes instead.
     """
 
-    def __init__(self, height: int, lengths: Sequence[int], header_bytes: int = 0) -> None:
+    def __init__(
+        self, height: int, lengths: Sequence[int], header_bytes: int = 0, *, has_bands: bool = True
+    ) -> None:
         self.height = height
         self._block_elements = height * COLUMNS
-        if height < 128:
+        self.rows = divide_up(height, divide_up(height, _MOST_ROWS)) if has_bands else height
+        """The height of a band."""
+        self.band_bits = _BAND_BITS if self.rows < height else 0
+        if self.rows <= _MOST_ROWS:
             self.dtype = torch.uint8
-            self.levels = 127 // height
+            self.levels = _MOST_ROWS // self.rows
         else:
             self.dtype = torch.int16
             self.levels = min(127, 16383 // height)
@@ -93,14 +111,14 @@ class Code:
         self._tables_on: dict[torch.device, list[torch.Tensor]] = {}
 
     @cached_property
-    def tables(self) -> tuple[_Integers, Floats]:
-        """For each code, where its row begins in a block, and the multiple that it stands for."""
-        rest, sign = np.divmod(np.arange(2 * self.height * self.levels), 2)
+    def shape(self) -> Shape:
+        """The sizes and the tables of this code."""
+        rest, sign = np.divmod(np.arange(2 * self.rows * self.levels), 2)
         rows, level = np.divmod(rest, self.levels)
         # The code 0 comes first. It adds 0 to the first row.
-        offsets = np.append(0, rows * COLUMNS)
-        multiples = np.append(0, (level + 1) * (1 - 2 * sign))
-        return offsets.astype(np.int32), multiples.astype(np.float32)
+        offsets = np.append(0, rows * COLUMNS).astype(np.int32)
+        multiples = np.append(0, (level + 1) * (1 - 2 * sign)).astype(np.float32)
+        return Shape(self.height, self.rows, self.band_bits, self.levels, offsets, multiples)
 
     def _parts(
         self, message: torch.Tensor, number: int, part: slice
@@ -121,15 +139,20 @@ class Code:
         scales = slice(scales_at * _SCALE_BYTES, (scales_at + blocks) * _SCALE_BYTES)
         return [scales, slice(codes_at * size, (codes_at + blocks * COLUMNS) * size)]
 
-    def decode(self, codes: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+    def decode(
+        self, scales: torch.Tensor, codes: torch.Tensor
+    ) -> tuple[torch.Tensor, torch.Tensor]:
         """Return the index and the multiple that each code of shape (..., blocks, 64) sends."""
         device = codes.device
         if device not in self._tables_on:
-            self._tables_on[device] = [torch.from_numpy(table).to(device) for table in self.tables]
+            tables = self.shape.offsets, self.shape.multiples
+            self._tables_on[device] = [torch.from_numpy(table).to(device) for table in tables]
         offsets, multiples = self._tables_on[device]
         index = codes.long()
-        block_starts = torch.arange(codes.shape[-2], device=device)[:, None] * self._block_elements
-        places = block_starts + offsets[index] + torch.arange(COLUMNS, device=device)
+        starts = torch.arange(codes.shape[-2], device=device) * self._block_elements
+        if self.band_bits:
+            starts = starts + (scales.view(torch.int32) & self.band_bits) * (self.rows * COLUMNS)
+        places = starts[..., None] + offsets[index] + torch.arange(COLUMNS, device=device)
         return places, multiples[index]
 
     def add_(
@@ -137,8 +160,9 @@ class Code:
     ) -> None:
         """Add `share` times a message to `values`, which are vector `number` from `start` on."""
         scales, codes = self._parts(message, number, slice(start, start + len(values)))
-        places, multiples = self.decode(codes.to(values.device))
-        changes = multiples * (scales.to(values.device) * share)[:, None]
+        scales = scales.to(values.device)
+        places, multiples = self.decode(scales, codes.to(values.device))
+        changes = multiples * (scales * share)[:, None]
         # The columns behind the end of a vector only have zeros, which may be added anywhere.
         places.clamp_(max=len(values) - 1)
         values.index_add_(0, places.flatten(), changes.flatten().to(values.dtype))
@@ -152,6 +176,9 @@ class Code:
         blocks = padded.view(-1, self.height, COLUMNS)
         row_numbers = torch.arange(self.height, dtype=torch.int32, device=values.device)[:, None]
         keys = blocks.abs().view(torch.int32).bitwise_or_(MOST_HEIGHT).sub_(row_numbers)
+        if self.band_bits:
+            bands = (MOST_HEIGHT - (keys.amax((1, 2)) & MOST_HEIGHT)) // self.rows
+            keys *= row_numbers // self.rows == bands[:, None, None]
         rows = MOST_HEIGHT - (keys.amax(1) & MOST_HEIGHT)
         picked = blocks.gather(1, rows[:, None].long())[:, 0]
 
@@ -159,38 +186,49 @@ class Code:
         exact = sizes / sizes.amax(1, keepdim=True) * (self.levels + _ROUNDING_MARGIN)
         multiples = (exact + 0.5).floor().nan_to_num(0)
         fitted = (multiples * sizes).sum(1) / multiples.square().sum(1).clamp(min=1)
-        numbers = 2 * (rows * self.levels + multiples) - 1 + (picked < 0)
+        numbers = 2 * (rows % self.rows * self.levels + multiples) - 1 + (picked < 0)
         codes.copy_(numbers.mul_(multiples > 0).to(self.dtype))
         scales.copy_(fitted * overshoot)
+        if self.band_bits:
+            scales.view(torch.int32).bitwise_and_(~self.band_bits).bitwise_or_(bands)
 
 
 # The loops below use unsigned indexes, with which Numba leaves out its test for negative ones.
 
 
 @jit
-def _add(
-    values: _Values, codes: _Integers, at: int, scale: float, offsets: _Integers, multiples: Floats
-) -> None:
-    """Add the block whose codes begin at `at` to `values`."""
-    # There is no test for the code 0, which the processor could not predict.
-    for column in range(min(COLUMNS, len(values))):
-        code = np.uint16(codes[np.uint64(at + column)])
-        values[np.uint64(offsets[code] + column)] += multiples[code] * scale
+def _band_start(scale: Any, shape: Shape) -> Any:
+    """Return the element of a block at which the band begins that was sent with this scale."""
+    band = np.float32(scale).view(np.int32) & shape.band_bits
+    return band * shape.rows * COLUMNS
 
 
 @jit
-def _mask(values: _Values, codes: _Integers, at: int, offsets: _Integers) -> None:
+def _add(values: _Values, codes: _Integers, at: int, scale: Any, share: Any, shape: Shape) -> None:
+    """Add `share` times the block whose codes begin at `at` to `values`."""
+    offsets = shape.offsets
+    multiples = shape.multiples
+    start = _band_start(scale, shape)
+    factor = scale * np.float32(share)
+    # There is no test for the code 0, which the processor could not predict.
+    for column in range(min(COLUMNS, len(values) - start)):
+        code = np.uint16(codes[np.uint64(at + column)])
+        values[np.uint64(start + offsets[code] + column)] += multiples[code] * factor
+
+
+@jit
+def _mask(values: _Values, codes: _Integers, at: int, scale: Any, shape: Shape) -> None:
     """Set the elements to 0 that the block whose codes begin at `at` has sent."""
+    offsets = shape.offsets
+    start = _band_start(scale, shape)
     for column in range(COLUMNS):
         code = np.uint16(codes[np.uint64(at + column)])
-        values[np.uint64(offsets[code] + column)] *= np.float32(code == 0)
+        values[np.uint64(start + offsets[code] + column)] *= np.float32(code == 0)
 
 
 @jit
-def _encode_block(
-    values: _Values, levels: int, keys: _Integers, picked: Floats, codes: _Integers
-) -> Any:
-    """Write the codes of a whole block, and return its scale; `keys` and `picked` are scratch."""
+def _find_keys(values: _Values, keys: _Integers) -> None:
+    """Write the key of the largest element of each column."""
     # A key has the magnitude in its high bits and the row in its low ones. So one maximum of
     # integers finds both, and that loop vectorizes.
     keys[:] = 0
@@ -200,6 +238,20 @@ def _encode_block(
         for column in range(COLUMNS):
             bits = magnitude(values[first + np.uint64(column)])
             keys[column] = max(keys[column], np.int32(np.int32(bits | MOST_HEIGHT) - row_number))
+
+
+@jit
+def _encode_block(
+    values: _Values, shape: Shape, overshoot: Any, keys: _Integers, picked: Floats, codes: _Integers
+) -> Any:
+    """Write the codes of a whole block, and return its scale; `keys` and `picked` are scratch."""
+    levels = shape.levels
+    _find_keys(values, keys)
+    band = 0
+    if shape.band_bits:
+        band = (MOST_HEIGHT - (keys.max() & MOST_HEIGHT)) // shape.rows
+        values = values[band * shape.rows * COLUMNS : (band + 1) * shape.rows * COLUMNS]
+        _find_keys(values, keys)
     for column in range(COLUMNS):
         keys[column] = MOST_HEIGHT - (keys[column] & MOST_HEIGHT)  # Now it is the row.
         picked[column] = values[np.uint64(keys[column] * COLUMNS + column)]
@@ -222,4 +274,5 @@ def _encode_block(
     for column in range(COLUMNS):
         products += np.float32(keys[column]) * abs(picked[column])
         squares += keys[column] * keys[column]
-    return products / np.float32(max(squares, 1))
+    scale = np.float32(products / np.float32(max(squares, 1)) * np.float32(overshoot))
+    return np.int32(scale.view(np.int32) & ~shape.band_bits | band).view(np.float32)

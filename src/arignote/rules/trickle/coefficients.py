@@ -4,33 +4,114 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from typing import Any, NamedTuple, TypeAlias
 
-from arignote.base.lazy import torch
-from arignote.rules.trickle.code import Coefficients
+import numpy as np
+import numpy.typing as npt
+
+_Doubles: TypeAlias = npt.NDArray[np.float64]
+
+# No measurement set these bounds. They keep the samples a small part of a sparse message.
+_LEAST_SAMPLES = 16
+_MOST_SAMPLES = 128
+_SMOOTHING = 0.8
+"""The sums of a step fade by this factor. Adam's momentum makes neighboring steps alike anyway."""
 
 
-def coefficients_for(one_in: int, stretch: float, disagreement: float) -> Coefficients:
+class Coefficients(NamedTuple):
+    """s, k and c. The first two have a value for each tensor, or one for all."""
+
+    stretch: float | _Doubles
+    residual_decay: float | _Doubles
+    overshoot: float
+
+    def of(self, tensors: slice, count: int) -> Coefficients:
+        """Return the coefficients for some of `count` tensors, with a value for each."""
+        stretch = np.full(count, self.stretch)[tensors]
+        return Coefficients(stretch, np.full(count, self.residual_decay)[tensors], self.overshoot)
+
+
+def coefficients_for(
+    one_in: int, stretch: float | _Doubles, disagreement: float | _Doubles
+) -> Coefficients:
     """Return s, k and c. The constants come from a search with a small GPT."""
     root = math.sqrt(one_in)
-    residual_decay = 0.4 / root * min(1.0, 2 * disagreement) ** 2
+    residual_decay = 0.4 / root * np.minimum(1.0, 2 * disagreement) ** 2
     overshoot = max(1.0, 2 - 2 / root)
     return Coefficients(stretch, residual_decay, overshoot)
 
 
-def stretch_for(steps: torch.Tensor, shares: Sequence[float]) -> float:
-    """Return sqrt(r) for some elements of each sender's step, of shape (senders, elements)."""
-    values = steps.double()
-    weights = torch.tensor(shares, dtype=torch.float64, device="cpu")
-    mean_square = float((values.square().sum(1) * weights).sum())
-    if not 0 < mean_square < math.inf:
-        return 1.0
-    square_of_mean = float((values * weights[:, None]).sum(0).square().sum())
-    # Steps that oppose each other count as independent noise, which bounds the stretch.
-    square_of_noise = mean_square * float(weights.square().sum())
-    return math.sqrt(mean_square / max(square_of_mean, square_of_noise))
+def stretch_for(ratios: _Doubles, delay: int) -> _Doubles:
+    """Return s for each r, if the optimizer normalizes its steps."""
+    # Long steps with a late mean make the workers swing. With the whole stretch and a delay of 6,
+    # four simulated workers ended a small GPT 12 % above DDP instead of 5 %.
+    stretch: _Doubles = ratios ** min(0.5, 8 / delay**2)
+    return stretch
 
 
-def disagreement_for(stretch: float, shares: Sequence[float]) -> float:
-    """Return a for the result of `stretch_for`: 0 for equal steps, and 1 for pure noise."""
-    ratio_of_noise = 1 / sum(share**2 for share in shares)
-    return (stretch**2 - 1) / (ratio_of_noise - 1)
+def disagreement_for(ratios: _Doubles, shares: Sequence[float]) -> _Doubles:
+    """Return a for each r: 0 for equal steps, and 1 for pure noise."""
+    return (ratios - 1) / (_ratio_of_noise(shares) - 1)
+
+
+def _ratio_of_noise(shares: Sequence[float]) -> float:
+    return 1 / sum(share**2 for share in shares)
+
+
+def sampled_elements(lengths: Sequence[int]) -> list[range]:
+    """Return the elements of each tensor whose steps travel with every message."""
+    sampled = []
+    for length in lengths:
+        count = min(max(math.isqrt(length) // 4, _LEAST_SAMPLES), _MOST_SAMPLES)
+        # An odd stride does not stay in one column of the usual matrices.
+        stride = max(length // count - 1, 0) | 1
+        sampled.append(range(0, length, stride)[:count])
+    return sampled
+
+
+class Ratios:
+    """Estimates r for each tensor, from the samples of the steps in all senders' messages.
+
+    Args:
+        counts: the number of samples of each tensor.
+    """
+
+    def __init__(self, counts: Sequence[int]) -> None:
+        self._tensor_of = np.repeat(np.arange(len(counts)), counts)
+        self._sums = np.zeros((2, len(counts)))
+        """The numerator and the denominator of each r."""
+        self.typical = 1.0
+        """The median r. It stands in for that of a tensor whose samples have not moved."""
+
+    def note(self, steps: npt.NDArray[Any], shares: Sequence[float]) -> None:
+        """Add the samples of one step, of shape (senders, samples)."""
+        values = steps.astype(np.float64)
+        weights = np.array(shares)[:, None]
+        tensors = self._sums.shape[1]
+        with np.errstate(all="ignore"):
+            squares = (weights * values**2).sum(0), (weights * values).sum(0) ** 2
+        sums = np.array([np.bincount(self._tensor_of, one, tensors) for one in squares])
+        self._sums = _SMOOTHING * self._sums + np.where(np.isfinite(sums).all(0), sums, 0)
+
+    def estimate(self, shares: Sequence[float]) -> _Doubles:
+        """Return r for each tensor."""
+        mean_squares, squares_of_mean = self._sums
+        # The sums of a tensor that no longer trains would fade into subnormal numbers.
+        has_moved = mean_squares > 1e-200
+        # Steps that oppose each other count as independent noise, which bounds the stretch.
+        denominators = np.maximum(squares_of_mean, mean_squares / _ratio_of_noise(shares))
+        found = np.maximum(mean_squares[has_moved] / denominators[has_moved], 1.0)
+        if len(found):
+            self.typical = float(np.sort(found)[len(found) // 2])
+        ratios = np.full(len(has_moved), self.typical)
+        ratios[has_moved] = found
+        return ratios
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return this part of the rule's state."""
+        return {"stretch": math.sqrt(self.typical), "squares": self._sums.tolist()}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore what `state_dict` returned. Up to 0.4.0, all tensors had the same stretch."""
+        self.typical = float(state["stretch"]) ** 2
+        self._sums[:] = state.get("squares", 0.0)

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from statistics import median
 from typing import NamedTuple
 
-from arignote.rules.trickle.amount import LADDER, Amount, Link, choose
+from arignote.rules.trickle.amount import LADDER, Amount, Link, choose, fitting, harm
 
 # No recorded measurement set these thresholds. On the simulated links of `test_follower.py`, they
 # must follow a change within 30 steps, and ignore noise, bursts and a few odd steps.
@@ -93,18 +93,13 @@ def reconsider(
     fixed: Amount,
 ) -> Amount:
     """Return what `choose` does, or `current` if that is nearly right."""
-    longer = (1 + _MARGIN) * step_seconds
-    shorter = (1 - _MARGIN) * step_seconds
-    most_bytes = bytes_for(choose(link, longer, bytes_for, fixed).one_in)
-    least_bytes = bytes_for(choose(link, shorter, bytes_for, fixed).one_in)
-    if not least_bytes <= bytes_for(current.one_in) <= most_bytes:
-        return choose(link, step_seconds, bytes_for, fixed)
-    kept = Amount(current.one_in, fixed.delay)
-    least_delay = choose(link, longer, bytes_for, kept).delay
-    most_delay = choose(link, shorter, bytes_for, kept).delay
-    if not least_delay <= current.delay <= most_delay:
-        return choose(link, step_seconds, bytes_for, kept)
-    return current
+    in_longer_steps = fitting(link, (1 + _MARGIN) * step_seconds, bytes_for, fixed)
+    fits = any(
+        one.one_in == current.one_in and one.delay <= current.delay for one in in_longer_steps
+    )
+    if fits and harm(current) <= harm(choose(link, (1 - _MARGIN) * step_seconds, bytes_for, fixed)):
+        return current
+    return choose(link, step_seconds, bytes_for, fixed)
 
 
 class Follower:
@@ -113,8 +108,7 @@ class Follower:
     Args:
         fixed: the user's options; 0 leaves one open.
         bytes_for: returns the size of a message for a value of `one_in`.
-        latency_seconds: that of the link, which is measured only once.
-        hops: see `Link`.
+        link: only its rate is measured again.
     """
 
     def __init__(
@@ -122,15 +116,13 @@ class Follower:
         amount: Amount,
         fixed: Amount,
         bytes_for: Callable[[int], int],
-        latency_seconds: float,
+        link: Link,
         baseline: Baseline,
-        hops: int = 1,
     ) -> None:
-        self._hops = hops
         self.amount = amount
         self._fixed = fixed
         self._bytes_for = bytes_for
-        self.latency_seconds = latency_seconds
+        self.link = link
         self.baseline = baseline
         self._timings: deque[Timing] = deque(maxlen=WINDOW)
         self._steps = 0
@@ -181,7 +173,7 @@ class Follower:
 
     def _link(self, timing: Timing) -> Link:
         rate = self._bytes_for(self.amount.one_in) / timing.transfer_seconds
-        return Link(self.latency_seconds, rate, self._hops)
+        return self.link._replace(bytes_per_second=rate)
 
     def _wanted(self, timing: Timing) -> Amount:
         seconds = work_seconds(timing, self.baseline)
@@ -189,9 +181,7 @@ class Follower:
 
     def _direction(self, other: Amount) -> int:
         """Return 1 if `other` asks more of the link than the amount does, -1 if less, or 0."""
-        theirs = self._bytes_for(other.one_in), -other.delay
-        ours = self._bytes_for(self.amount.one_in), -self.amount.delay
-        return (theirs > ours) - (theirs < ours)
+        return (harm(other) < harm(self.amount)) - (harm(other) > harm(self.amount))
 
     def _patience_steps(self, timing: Timing) -> int:
         if not self._failures:

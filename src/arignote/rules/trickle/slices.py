@@ -23,7 +23,7 @@ import numpy.typing as npt
 from arignote.base.accelerator import SideStream
 from arignote.base.jit import Floats, jit
 from arignote.base.lazy import torch
-from arignote.rules.trickle.code import COLUMNS, Code, _add, _encode_block
+from arignote.rules.trickle.code import COLUMNS, Code, Shape, _add, _encode_block
 
 if TYPE_CHECKING:
     from arignote.comm.base import Communicator
@@ -44,7 +44,6 @@ class Slices:
     """
 
     def __init__(self, code: Code, lengths: Sequence[int], comm: Communicator) -> None:
-        self.one_in = code.height
         self._code = code
         self._comm = comm
         vectors = pairwise(accumulate(lengths, initial=0))
@@ -59,6 +58,10 @@ class Slices:
         """Where each own block begins in the remainder, and where the last one ends."""
         self.remainder = torch.zeros(int(self._bounds[-1]), dtype=torch.float32, device="cpu")
         self._on_gpu: tuple[Callable[..., None], torch.device, SideStream] | None = None
+
+    def has(self, code: Code) -> bool:
+        """Return whether these are the slices of `code`."""
+        return (code.height, code.rows) == (self._code.height, self._code.rows)
 
     def use_kernel(self, kernel: Callable[..., None], device: torch.device) -> None:
         """Let `reduce` move the remainder to a GPU; the rarer methods move it back."""
@@ -85,7 +88,7 @@ class Slices:
         # On the stream that trains, the second hop would have to wait for the backward pass.
         with stream.inside():
             self.remainder = self.remainder.to(device)
-            kernel(self.remainder, self._bounds, scales, codes, shares, self._code.levels)
+            kernel(self.remainder, self._bounds, scales, codes, shares, self._code)
 
     def _on_host(self) -> torch.Tensor:
         self.remainder = self.remainder.cpu()
@@ -106,9 +109,7 @@ class Slices:
             slots.view(code.dtype).numpy(),
             (scales_at + first_block, codes_at + first_block * COLUMNS),
             np.array(factors, np.float32),
-            code.tables,
-            code.height,
-            code.levels,
+            code.shape,
         )
 
     def part(self, start: int, stop: int) -> torch.Tensor:
@@ -162,9 +163,7 @@ def _owners_pass(
     codes: npt.NDArray[Any],
     starts: tuple[int, int],
     factors: Floats,
-    tables: tuple[npt.NDArray[Any], Floats],
-    height: int,
-    levels: int,
+    shape: Shape,
 ) -> None:
     """Add each slot that has a factor to the remainder. If one slot is left, move p into it.
 
@@ -172,8 +171,7 @@ def _owners_pass(
         scales: the slots as float32, and `codes` the same memory as uint8 or int16.
         starts: the indexes of the slice's first scale and first code in a slot.
     """
-    offsets, multiples = tables
-    padded = np.zeros(height * COLUMNS, np.float32)
+    padded = np.zeros(shape.height * COLUMNS, np.float32)
     keys = np.zeros(COLUMNS, np.int32)
     picked = np.zeros(COLUMNS, np.float32)
     for block in range(len(bounds) - 1):
@@ -181,7 +179,7 @@ def _owners_pass(
         scale_at = starts[0] + block
         at = starts[1] + block * COLUMNS
         for slot, factor in enumerate(factors):
-            _add(values, codes[slot], at, scales[slot, scale_at] * factor, offsets, multiples)
+            _add(values, codes[slot], at, scales[slot, scale_at], factor, shape)
         if len(factors) == len(codes):
             continue
         whole = values
@@ -189,6 +187,8 @@ def _owners_pass(
             whole = padded
             whole[: len(values)] = values
             whole[len(values) :] = 0
-        scale = _encode_block(whole, levels, keys, picked, codes[-1, at : at + COLUMNS])
+        scale = _encode_block(
+            whole, shape, np.float32(1), keys, picked, codes[-1, at : at + COLUMNS]
+        )
         scales[-1, scale_at] = scale
-        _add(values, codes[-1], at, -scale, offsets, multiples)
+        _add(values, codes[-1], at, scale, np.float32(-1), shape)

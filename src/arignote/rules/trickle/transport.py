@@ -1,8 +1,8 @@
 """The all-gathers of `trickle` that are in flight, and the layout of their messages.
 
-A message has a header with control flags and samples of the step, then the encoded step
-(`code.py`), and then the rates of weight decay. While the amount follows the link, its sender's
-timing travels in front of the header (`follower.py`).
+A message has a header with control flags, the encoded step (`code.py`), and a tail. That has the
+rate of weight decay of each tensor, and samples of the step (`coefficients.py`). While the amount
+follows the link, the sender's timing travels in front of the header (`follower.py`).
 
 With slices, the encoded steps take two hops (`slices.py`), and their mean has one more slot.
 
@@ -26,18 +26,15 @@ from arignote.base.lazy import torch
 from arignote.comm.base import Communicator
 from arignote.comm.gathers import Gather, Gathers
 from arignote.rules.trickle.background import Background
+from arignote.rules.trickle.code import divide_up
 from arignote.rules.trickle.follower import Timing
 from arignote.rules.trickle.shared_link import SharedLink
 from arignote.rules.trickle.slices import MEANS_TAG, Slices
 
-SAMPLE_ELEMENTS = 512
-_FLAG_BYTES = 4
-HEADER_BYTES = _FLAG_BYTES + 2 * SAMPLE_ELEMENTS
-"""The flags, and some elements of the step in bfloat16."""
+HEADER_BYTES = 4
+"""A byte for each of `Flags`, and one that aligns what follows."""
 TIMING_BYTES = 8
 """A slot begins with a `Timing` in float32, which is not stored with the message."""
-RATE_BYTES = 4
-"""A message ends with the rate of weight decay of each tensor, in float32."""
 _POLLS_IN_A_STEP = 20
 """So many polls time a transfer well enough."""
 
@@ -49,6 +46,18 @@ class Flags(NamedTuple):
     has_replaced: bool = False
     leaving: bool = False
     """It makes no step now, but validates, saves or ends, and so sends only a header."""
+
+
+class Tail(NamedTuple):
+    """The numbers of the rates, which are float32, and of the samples, which are bfloat16."""
+
+    rates: int = 0
+    samples: int = 0
+
+    @property
+    def size(self) -> int:
+        """The bytes, with those that align the next message."""
+        return 4 * self.rates + 4 * divide_up(self.samples, 2)
 
 
 @dataclass
@@ -101,7 +110,8 @@ class Transport:
         self.slices: Slices | None = None
         """With slices, those of the current code, on the workers that use the network."""
         self.shared_link: SharedLink | None = None
-        self._rates_at = 0
+        self._tail_at = 0
+        self._tail = Tail()
         self._is_timed = False
         self._transfer_seconds = 0.0
         """How long the last message was arriving; 0 if that is unknown, or was already sent."""
@@ -119,19 +129,20 @@ class Transport:
         if self.gathers.comm.thread_multiple:
             self.background.start(device)
 
-    def reserve(self, steps: int, encoded_bytes: int, tensors: int, *, is_timed: bool) -> None:
+    def reserve(self, steps: int, encoded_bytes: int, tail: Tail, *, is_timed: bool) -> None:
         """Forget the all-gathers, which must have arrived, and make room for so many steps.
 
         Args:
-            encoded_bytes: the size of a message with its header, but without its rates.
+            encoded_bytes: the size of a message with its header, but without its tail.
             is_timed: whether the transfers are timed, and the timings are sent.
         """
         self.in_flight.clear()
-        self._rates_at = encoded_bytes
+        self._tail_at = encoded_bytes
+        self._tail = tail
         # On one host there is no link to follow.
         self._is_timed = is_timed and self._comm.host_count > 1
         self._transfer_seconds = 0.0
-        slot_bytes = TIMING_BYTES + encoded_bytes + RATE_BYTES * tensors
+        slot_bytes = TIMING_BYTES + encoded_bytes + tail.size
         size = steps * self._slots_per_step * slot_bytes
         memory = accelerator.host_memory(size, torch.uint8, self.device)
         self.buffer = memory.zero_().view(-1, slot_bytes)
@@ -165,16 +176,20 @@ class Transport:
         return self.slots(gather)[:, TIMING_BYTES:]
 
     def encoded(self, gather: AllGather) -> torch.Tensor:
-        """Return a view of all slots of a step, without timings and rates of weight decay."""
-        return self._slots_with_mean(gather)[:, TIMING_BYTES : TIMING_BYTES + self._rates_at]
+        """Return a view of all slots of a step, without timings and tails."""
+        return self._slots_with_mean(gather)[:, TIMING_BYTES : TIMING_BYTES + self._tail_at]
+
+    def _tails(self, gather: AllGather) -> torch.Tensor:
+        return self.messages(gather)[:, self._tail_at :]
 
     def decay_rates(self, gather: AllGather) -> torch.Tensor:
         """Return a view of the rates of weight decay, of shape (senders, tensors)."""
-        return self.messages(gather)[:, self._rates_at :].view(torch.float32)
+        return self._tails(gather).view(torch.float32)[:, : self._tail.rates]
 
     def samples(self, gather: AllGather) -> torch.Tensor:
-        """Return a view of the elements in the headers of all senders."""
-        return self.messages(gather)[:, _FLAG_BYTES:HEADER_BYTES].view(torch.bfloat16)
+        """Return a view of the samples of the step, of shape (senders, samples)."""
+        first = 2 * self._tail.rates
+        return self._tails(gather).view(torch.bfloat16)[:, first : first + self._tail.samples]
 
     def flags(self, gather: AllGather) -> Flags:
         """Return the flags that any sender has set in an all-gather that has arrived."""
@@ -243,11 +258,11 @@ class Transport:
     def _scatter(self, gather: AllGather, slices: Slices) -> int:
         """Send each slice to its owner; return the bytes that this worker sends in both hops."""
         slots = self.slots(gather)
-        rates = self.messages(gather)[:, self._rates_at :]
+        tails = self._tails(gather)
         own = self.sender
         senders = range(self.senders)
-        outgoing = [[*slices.of(slots[own], other), rates[own]] for other in senders]
-        incoming = [[*slices.of(slots[other], own), rates[other]] for other in senders]
+        outgoing = [[*slices.of(slots[own], other), tails[own]] for other in senders]
+        incoming = [[*slices.of(slots[other], own), tails[other]] for other in senders]
         self._start_part(gather, self.gathers.start_all_to_all, outgoing, incoming)
         mean = slices.of(slots[own], own)
         return sum(len(part) for q in senders if q != own for part in outgoing[q] + mean)

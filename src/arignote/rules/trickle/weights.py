@@ -15,7 +15,8 @@ from arignote.rules import replaced
 from arignote.rules.replaced import Part
 from arignote.rules.trickle import samples
 from arignote.rules.trickle.amount import Amount
-from arignote.rules.trickle.code import Code, Coefficients, Slots, divide_up
+from arignote.rules.trickle.code import Code, Slots
+from arignote.rules.trickle.coefficients import Coefficients, sampled_elements
 from arignote.rules.trickle.mirror import Mirror
 from arignote.rules.trickle.origins import Origin, Origins
 from arignote.rules.trickle.passes.base import Messages, Step, Vector
@@ -23,10 +24,9 @@ from arignote.rules.trickle.passes.fastest import FastestPass, has_reduce_kernel
 from arignote.rules.trickle.slices import Slices
 from arignote.rules.trickle.transport import (
     HEADER_BYTES,
-    RATE_BYTES,
-    SAMPLE_ELEMENTS,
     TIMING_BYTES,
     AllGather,
+    Tail,
     Transport,
 )
 
@@ -66,6 +66,8 @@ class Weights:
         ends = accumulate(map(len, replica.shapes), initial=0)
         self._members = [slice(start, stop) for start, stop in pairwise(ends)]
         """The numbers of the tensors of each vector."""
+        self.sampled = sampled_elements([tensor.stop - tensor.start for tensor in self._tensors])
+        self._tail = Tail(len(self._tensors), sum(map(len, self.sampled)))
         self._vectors: list[Vector] = []
         if transport.senders > 1:
             self._vectors = list(self._build_vectors(replica._tensors()))
@@ -78,18 +80,13 @@ class Weights:
             transport.use_gpu(self._on_gpus[0].device)
 
     def _build_vectors(self, tensors: Sequence[torch.Tensor]) -> Iterator[Vector]:
-        # An odd stride does not stay in one column of the usual matrices.
-        stride = divide_up(sum(tensor.numel() for tensor in tensors), SAMPLE_ELEMENTS) | 1
-        passed = 0
         for number, members in enumerate(self._members):
             segments = {
                 index: range(segment.start, segment.stop)
                 for index, segment in enumerate(self.segments)
                 if segment.vector == number
             }
-            vector = Vector(tensors[members], segments, slice(-passed % stride, None, stride))
-            passed += len(vector.common)
-            yield vector
+            yield Vector(tensors[members], segments, self.sampled[members])
 
     def adopt(self, replica: Replica) -> None:
         """Let z start from the replica's weights."""
@@ -112,37 +109,49 @@ class Weights:
         self._has_step = False
 
     def allocate_messages(
-        self, sent: Amount, *, is_timed: bool = False, is_sliced: bool = False
+        self,
+        sent: Amount,
+        *,
+        is_timed: bool = False,
+        is_sliced: bool = False,
+        has_bands: bool = True,
     ) -> None:
-        """Use another amount from now on, and forget the messages, which must have arrived."""
+        """Use another amount from now on, and forget the messages, which must have arrived.
+
+        Args:
+            has_bands: see `Code`.
+        """
         self._transport.background.wait()
         self.amount = sent
         self._mirrors: dict[torch.device, Mirror] = {}
-        self._code = self._code_for(sent.one_in)
+        self._code = self._code_for(sent.one_in, has_bands=has_bands)
         self._transport.is_sliced = is_sliced
-        self.cut_slices(sent.one_in)
+        self._cut_slices(self._code)
         encoded_bytes = self._code.message_bytes - TIMING_BYTES
         # A step writes its message while those of `delay` earlier steps are still needed.
         steps = sent.delay + 1
-        self._transport.reserve(steps, encoded_bytes, len(self._tensors), is_timed=is_timed)
+        self._transport.reserve(steps, encoded_bytes, self._tail, is_timed=is_timed)
 
     def cut_slices(self, one_in: int) -> None:
         """Move the remainder to the slices of this code; collective unless it is there already."""
+        self._cut_slices(self._code_for(one_in))
+
+    def _cut_slices(self, code: Code) -> None:
         transport = self._transport
         if not (transport.is_sliced and transport.uses_network):
             transport.slices = None
             return
-        if transport.slices is not None and transport.slices.one_in == one_in:
+        if transport.slices is not None and transport.slices.has(code):
             return
-        slices = Slices(self._code_for(one_in), self._lengths, transport.gathers.comm)
+        slices = Slices(code, self._lengths, transport.gathers.comm)
         if transport.slices is not None:
             slices.load_state_dict(transport.slices.state_dict())
         if self._on_gpus and has_reduce_kernel(self._on_gpus[0].dtype, transport.device):
             slices.use_kernel(reduce_with_triton, transport.device)
         transport.slices = slices
 
-    def _code_for(self, one_in: int) -> Code:
-        return Code(one_in, self._lengths, TIMING_BYTES + HEADER_BYTES)
+    def _code_for(self, one_in: int, *, has_bands: bool = True) -> Code:
+        return Code(one_in, self._lengths, TIMING_BYTES + HEADER_BYTES, has_bands=has_bands)
 
     def message_bytes(self, one_in: int, is_sliced: bool = False) -> int:
         """Return what a step sends to each other sender; each step asks for several values."""
@@ -151,7 +160,7 @@ class Weights:
         encoded_bytes = self._message_bytes[one_in]
         if is_sliced:
             encoded_bytes = 2 * encoded_bytes // self._transport.senders
-        return HEADER_BYTES + encoded_bytes + RATE_BYTES * len(self._tensors)
+        return HEADER_BYTES + encoded_bytes + self._tail.size
 
     def wait_for_devices(self) -> None:
         """Wait until the GPUs have made the step."""
@@ -214,7 +223,8 @@ class Weights:
             origins = self._origins.after_step(replica, tensors)
         for members in self._members:
             numbers = [number for number, part in enumerate(self._tensors[members]) if part in held]
-            yield Step(tensors[members], origins[members], kept[members], coefficients, numbers)
+            own = coefficients.of(members, len(tensors))
+            yield Step(tensors[members], origins[members], kept[members], own, numbers)
 
     def _buffers_with(self, arrived: Sequence[int]) -> list[torch.Tensor]:
         """Return the messages on the device of each vector, including these new slots."""
@@ -242,16 +252,15 @@ class Weights:
         transport = self._transport
         rates = np.array(self._origins.decay_rates)
         transport.decay_rates(gather).numpy()[transport.sender] = rates
-        header = transport.samples(gather)[transport.sender].zero_()
+        room = transport.samples(gather)[transport.sender].zero_()
         # A pass without a step has no readings.
         for reading, vector, members in zip(readings, self._vectors, self._members, strict=False):
             found = reading.get().numpy()
             step = samples.true_step(vector, found, rates[members])
             if samples.contradict(vector, found, step):
                 self._origins.keeps_copies = True
-            count = len(vector.in_header)
-            header[:count] = torch.from_numpy(step[:count])
-            header = header[count:]
+            room[: len(step)] = torch.from_numpy(step)
+            room = room[len(step) :]
 
     def _slots_for(self, new: AllGather, *, is_due: bool) -> Slots:
         transport = self._transport

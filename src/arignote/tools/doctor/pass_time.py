@@ -43,7 +43,7 @@ def describe(device: torch.device) -> str:
 def _pass_after(optimizer: torch.optim.AdamW, count: int) -> Callable[[], None]:
     (group,) = optimizer.param_groups
     tensors = group["params"]
-    vector = Vector(tensors, {0: range(count)}, slice(0))
+    vector = Vector(tensors, {0: range(count)}, [range(0)] * _TENSORS)
     vector.common.zero_()
     code = Code(_ONE_IN, [count])
     buffer = torch.zeros(4, code.message_bytes, dtype=torch.uint8, device=vector.device)

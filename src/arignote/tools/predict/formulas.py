@@ -24,7 +24,6 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
 from statistics import NormalDist
 from typing import Any, NamedTuple
 
@@ -203,9 +202,8 @@ def is_trickle(rule: RuleSpec) -> bool:
 
 
 def trickle_bytes(parameters: int, one_in: int, part: float = 1.0) -> int:
-    """Return the size of a message: one or two bytes for a code, and four for every 64 codes."""
-    each = (1 if one_in < 128 else 2) + 4 / 64
-    return HEADER_BYTES + round(part * each * parameters / one_in)
+    """Return the size of a message without its tail: a byte for a code, and four for 64 codes."""
+    return HEADER_BYTES + round(part * (1 + 4 / 64) * parameters / one_in)
 
 
 def require_formula(rule: RuleSpec) -> None:
@@ -428,16 +426,17 @@ class _Formulas:
         # The senders of a host share its link.
         rate = link.bytes_per_second / (here * remote) if remote else math.inf
         latency = link.latency_seconds if remote else 0.0
-        size_for = partial(trickle_bytes, costs.parameters)
+
+        def size_for(one_in: int, is_sliced: bool) -> int:
+            return trickle_bytes(costs.parameters, one_in, 2 / senders if is_sliced else 1.0)
+
         fixed = amount.Amount(options.one_in, options.delay)
         slowest = self.alone + self.lag + encoding
-        chosen = amount.choose(amount.Link(latency, rate), slowest, size_for, fixed)
-        if amount.wants_slices(options.slices, senders, fixed, chosen):
-            size_for = partial(size_for, part=2 / senders)
-            chosen = amount.choose(amount.Link(latency, rate, hops=2), slowest, size_for, fixed)
-            latency *= 2
+        on_cpus = amount.Senders(senders, are_on_gpus=False, slices=options.slices)
+        chosen, used = amount.plan(amount.Link(latency, rate), slowest, size_for, fixed, on_cpus)
+        latency *= used.hops
         one_in, delay = chosen
-        size = size_for(one_in)
+        size = size_for(one_in, used.hops == 2)
         decoding = _COPIES_PER_BYTE * costs.copy_seconds * senders * size / costs.parameters
         calc = self.calc + encoding + decoding
         busy = _BACKGROUND_SLOWDOWN * self.tcp(remote * size) + (senders - 1) * _PEER_SECONDS

@@ -5,7 +5,7 @@ A pass works on the tensors of one vector, which stay where they are. For each e
     z        <- kept z                                       the weight decay of the common weights
     d         = x - origin                                   (`origins.py`)
     u         = origin + lower bits - z - own messages in flight
-    change    = (s - 1) d - clip(k u, -4 |d|, 4 |d|)
+    change    = (s - 1) d - clip(g k u, -4 |d|, 4 |d|)       g = 1 if s > 1, else 1 - sign(u d)
     message   = c Q(u + d + change)                          (`code.py`)
     z        <- z + the mean of the messages that have arrived
     x        <- x + change + that mean - this worker's message in it
@@ -21,13 +21,15 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
+from itertools import chain
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from arignote.rules.trickle.code import Code, Coefficients, Slots
+from arignote.rules.trickle.code import Code, Slots
+from arignote.rules.trickle.coefficients import Coefficients
 from arignote.rules.trickle.origins import Origin
 
 DECAY_LIMIT = 4.0
@@ -41,11 +43,11 @@ class Vector:
 
     Args:
         segments: the elements of each segment, by its number in the `Code`.
-        sampled: the elements that go into the header of a message.
+        sampled: the elements of each tensor that are read before and after a step.
     """
 
     def __init__(
-        self, tensors: Sequence[Tensor], segments: dict[int, range], sampled: slice
+        self, tensors: Sequence[Tensor], segments: dict[int, range], sampled: Sequence[range]
     ) -> None:
         self.dtype = tensors[0].dtype
         self.device = tensors[0].device
@@ -62,13 +64,10 @@ class Vector:
             elements * self.has_lower_bits, dtype=torch.bfloat16, device=self.device
         )
         """The changes that were too small for 16-bit weights, until they have added up."""
-        self.in_header = range(elements)[sampled]
-        starts = self.bounds[:-1]
-        self.middles = (starts + np.diff(self.bounds) // 2)[starts < self.bounds[1:]]
-        """One more element of each tensor is sampled, so that none escapes the checks."""
-        places = np.append(np.array(self.in_header, np.int64), self.middles)
-        numbers = np.searchsorted(self.bounds, places, side="right") - 1
-        self.probes = np.stack([numbers, places - self.bounds[numbers]])
+        self.sampled = sampled
+        numbers = np.repeat(np.arange(len(sampled)), [len(elements) for elements in sampled])
+        places = np.fromiter(chain.from_iterable(sampled), np.int64)
+        self.probes = np.stack([numbers, places])
         """For each sample, the number of its tensor and its index there; shape (2, samples)."""
         self.samples = self.common.new_zeros(3, len(places))
 

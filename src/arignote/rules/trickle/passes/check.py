@@ -11,16 +11,17 @@ import torch
 from torch import Tensor
 
 from arignote.comm.serial import SerialCommunicator
-from arignote.rules.trickle.code import Code, Coefficients, Slots
+from arignote.rules.trickle.code import Code, Slots
+from arignote.rules.trickle.coefficients import Coefficients
 from arignote.rules.trickle.origins import Origin
 from arignote.rules.trickle.passes.base import Messages, Pass, Step, Vector
 from arignote.rules.trickle.passes.with_torch import TorchPass
 from arignote.rules.trickle.slices import Slices
 
 _CPU = torch.device("cpu")
-_COEFFICIENTS = Coefficients(stretch=1.3, residual_decay=0.2, overshoot=1.5)
+_COEFFICIENTS = Coefficients(np.array([1.3, 1.1, 1, 1.2]), np.array([0.2, 0.1, 0.3, 0]), 1.5)
 _HEIGHTS = 18, 130
-"""One for each size of a code."""
+"""The second has two bands."""
 Results = dict[str, Tensor]
 
 
@@ -30,7 +31,7 @@ class Example:
 
     dtype: torch.dtype
     height: int
-    shapes: Sequence[tuple[int, ...]] = ((1201,), (2, 3, 5, 2), (77,), (9,))
+    shapes: Sequence[tuple[int, ...]] = ((9001,), (2, 3, 5, 2), (77,), (9,))
     """Tensors with four dimensions are channels_last."""
     shares: Sequence[float] = (0.7, 0.3)
     delay: int = 2
@@ -71,7 +72,7 @@ class Example:
         origins = [self._origin(*numbered) for numbered in enumerate(tensors)]
         length = sum(tensor.numel() for tensor in tensors)
         segments = {0: range(length // 9), 1: range(length // 9, length)}
-        vector = Vector(tensors, segments, slice(1, None, 7))
+        vector = Vector(tensors, segments, [range(1, one.numel(), 7) for one in tensors])
         vector.common.copy_(self._draw([length]))
         vector.lower_bits.copy_(0.1 * self._draw(vector.lower_bits.shape))
         messages = self._messages(segments, device)

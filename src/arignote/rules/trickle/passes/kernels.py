@@ -140,8 +140,8 @@ def _search(ascending: tl.tensor, stride: tl.constexpr, count: tl.tensor, value:
 
 
 @triton.jit
-def _shifted(pointer: tl.tensor, byte_count: tl.tensor) -> Any:
-    return pointer + byte_count // (pointer.dtype.element_ty.primitive_bitwidth // 8)
+def _shifted(scale: tl.tensor, byte_count: tl.tensor) -> Any:
+    return scale + byte_count // 4
 
 
 @triton.jit
@@ -151,48 +151,65 @@ def _decode(
     slot_at: tl.tensor,
     share: tl.tensor,
     rows: tl.tensor,
-    levels: tl.tensor,
+    shape: tl.tensor,
 ) -> Any:
     """Return which elements of a tile a message adds to, what it adds, and which codes are 0."""
-    found = tl.load(_shifted(codes, slot_at) + tl.arange(0, _COLUMNS)[None, :]).to(tl.int32)
+    found = tl.load(codes + slot_at + tl.arange(0, _COLUMNS)[None, :]).to(tl.int32)
+    factor = tl.load(_shifted(scale, slot_at))
+    band = factor.to(tl.int32, bitcast=True) & tl.load(shape + tables.BAND_BITS)
+    first_row = band * tl.load(shape + tables.BAND_ROWS)
+    levels = tl.load(shape + tables.LEVELS)
     # As on CPUs, the code 0 adds 0 times the scale to the first row, which passes a NaN on.
     rest = tl.maximum(found - 1, 0)
     multiple = tl.where(found == 0, 0, (rest // 2 % levels + 1) * (1 - 2 * (rest % 2)))
-    added = multiple.to(tl.float32) * (tl.load(_shifted(scale, slot_at)) * share)
-    return rows == rest // 2 // levels, added, found == 0
+    added = multiple.to(tl.float32) * (factor * share)
+    return rows == first_row + rest // 2 // levels, added, found == 0
 
 
 @triton.jit
 def _keep_largest(
     keys: tl.tensor, largest: tl.tensor, values: tl.tensor, rows: tl.tensor, inside: tl.tensor
 ) -> Any:
-    """Merge a tile into the largest elements so far; `code._encode_block` explains the keys."""
+    """Merge a tile into the largest elements so far; `code._find_keys` explains the keys."""
     new_keys = tl.where(inside, (_magnitude(values) | _MOST_HEIGHT) - rows, 0)
     return tl.maximum(keys, new_keys), tl.where(new_keys > keys, values, largest)
 
 
 @triton.jit
+def _keep_band(key: tl.tensor, picked: tl.tensor, keys: tl.tensor, largest: tl.tensor) -> Any:
+    """Return the key and the value for each column, of a new band if it has a larger element."""
+    new_key = tl.max(keys, 0)
+    new_picked = tl.sum(tl.where(keys == new_key[None, :], largest, 0.0), 0)
+    is_larger = tl.max(new_key, 0) > tl.max(key, 0)
+    return tl.where(is_larger, new_key, key), tl.where(is_larger, new_picked, picked)
+
+
+@triton.jit
 def _encode(
-    keys: tl.tensor,
-    largest: tl.tensor,
+    key: tl.tensor,
+    picked: tl.tensor,
     scale: tl.tensor,
     codes: tl.tensor,
-    levels: tl.tensor,
+    shape: tl.tensor,
     overshoot: tl.tensor,
 ) -> Any:
     """Write a block of a message; return the row that each column sends, and what is left there."""
-    key = tl.max(keys, 0)
-    picked = tl.sum(tl.where(keys == key[None, :], largest, 0.0), 0)
+    band_rows = tl.load(shape + tables.BAND_ROWS)
+    levels = tl.load(shape + tables.LEVELS)
     row = _MOST_HEIGHT - (key & _MOST_HEIGHT)
     top = tl.max(_magnitude(picked), 0).to(tl.float32, bitcast=True)
     exact = tl.abs(picked) / top * (levels + _ROUNDING_MARGIN) + 0.5
     # It may be NaN. The upper bound keeps the code valid however a GPU divides tiny numbers.
     multiple = tl.where(exact >= 1, tl.minimum(exact, levels), 0.0).to(tl.int32)
     is_negative = (picked < 0).to(tl.int32)
-    found = tl.where(multiple > 0, 2 * (row * levels + multiple) - 1 + is_negative, 0)
-    tl.store(codes + tl.arange(0, _COLUMNS), found.to(codes.dtype.element_ty))
+    found = tl.where(multiple > 0, 2 * (row % band_rows * levels + multiple) - 1 + is_negative, 0)
+    tl.store(codes + tl.arange(0, _COLUMNS), found.to(tl.uint8))
     squares = tl.maximum(tl.sum(multiple * multiple, 0), 1)
     fitted = tl.sum(multiple * tl.abs(picked), 0) / squares * overshoot
+    band = (_MOST_HEIGHT - (tl.max(key, 0) & _MOST_HEIGHT)) // band_rows
+    bits = fitted.to(tl.int32, bitcast=True)
+    bits += band - (bits & tl.load(shape + tables.BAND_BITS))
+    fitted = bits.to(tl.float32, bitcast=True)
     tl.store(scale, fitted)
     return row, picked - multiple * (1 - 2 * is_negative) * fitted
 
@@ -203,39 +220,47 @@ def _formula(
     step: tl.tensor,
     common: tl.tensor,
     rows: tl.tensor,
+    numbers: tl.tensor,
     scale: tl.tensor,
     codes: tl.tensor,
     slots: tl.tensor,
     factors: tl.tensor,
     own: tl.tensor,
     arrived: tl.tensor,
-    levels: tl.tensor,
+    shape: tl.tensor,
 ) -> Any:
     """Return what may be sent of a tile, its new z, and the change of its weights."""
     is_free = tl.full((_ROWS, _COLUMNS), 1.0, tl.float32)
     for number in range(own):
-        is_hit, added, is_empty = _decode(scale, codes, tl.load(slots + number), -1.0, rows, levels)
+        at = tl.load(slots + number)
+        is_hit, added, is_empty = _decode(scale, codes, at, -1.0, rows, shape)
         residual = tl.where(is_hit, residual + added, residual)
         is_free = tl.where(is_hit, is_free * is_empty.to(tl.float32), is_free)
+    extra_stretch = tl.load(numbers + tables.STRETCH) - 1
+    rate = tl.load(numbers + tables.RESIDUAL_DECAY)
+    shifted = tl.where(extra_stretch > 0, 0.0, rate)
+    rate += tl.where((step > 0) == (residual > 0), -shifted, shifted)
     limit = tl.abs(step) * _DECAY_LIMIT
-    decay = tl.minimum(tl.maximum(tl.load(factors + 1) * residual, -limit), limit)
+    decay = tl.minimum(tl.maximum(rate * residual, -limit), limit)
     # These drop a NaN, which must reach the weights as it does on CPUs.
-    decay = tl.where(_magnitude(residual) > _INFINITY_BITS, residual, decay)
-    change = (tl.load(factors) - 1) * step - decay
+    decay = tl.where(_magnitude(rate * residual) > _INFINITY_BITS, rate * residual, decay)
+    change = extra_stretch * step - decay
     residual = residual + step + change
-    residual = tl.where(tl.load(factors + 2) > 1, residual * is_free, residual)
+    residual = tl.where(tl.load(factors) > 1, residual * is_free, residual)
     for number in range(arrived):
-        share = tl.load(factors + 3 + number)
-        is_hit, added, _ = _decode(scale, codes, tl.load(slots + own + number), share, rows, levels)
+        at = tl.load(slots + own + number)
+        share = tl.load(factors + 1 + number)
+        is_hit, added, _ = _decode(scale, codes, at, share, rows, shape)
         common = tl.where(is_hit, common + added, common)
         change = tl.where(is_hit, change + added, change)
     if arrived > 0:
-        is_hit, added, _ = _decode(scale, codes, tl.load(slots), -1.0, rows, levels)
+        at = tl.load(slots)
+        is_hit, added, _ = _decode(scale, codes, at, -1.0, rows, shape)
         change = tl.where(is_hit, change + added, change)
     return residual, common, change
 
 
-@triton.jit(do_not_specialize=["tensors", "segment_count", "own", "arrived", "height", "levels"])
+@triton.jit(do_not_specialize=["tensors", "segment_count", "own", "arrived"])
 def advance(
     addresses: tl.tensor,
     numbers: tl.tensor,
@@ -244,6 +269,7 @@ def advance(
     bounds: tl.tensor,
     slots: tl.tensor,
     factors: tl.tensor,
+    shape: tl.tensor,
     all_common: tl.tensor,
     lower_bits: tl.tensor,
     all_scales: tl.tensor,
@@ -252,106 +278,133 @@ def advance(
     segment_count: tl.tensor,
     own: tl.tensor,
     arrived: tl.tensor,
-    height: tl.tensor,
-    levels: tl.tensor,
     dtype: tl.constexpr,
 ) -> None:
     """Make the step of one block, which may have pieces of several tensors.
 
     Args:
         slots: the first byte of the `own` messages, of those that have `arrived`, and of the new.
-        factors: s, k and c, and then the share of each message that has arrived.
+        factors: c, and then the share of each message that has arrived.
+        shape: that of the code, from `tables.shape_of`.
         all_scales: the messages as float32; `all_codes` is the same memory.
     """
     block = tl.program_id(0).to(tl.int64)
     number = _search(segments + tables.FIRST_BLOCK, tables.SEGMENT_COLUMNS, segment_count, block)
     segment = segments + number * tables.SEGMENT_COLUMNS
     block -= tl.load(segment + tables.FIRST_BLOCK)
+    height = tl.load(shape + tables.HEIGHT)
     start = tl.load(segment + tables.START) + block * height * _COLUMNS
     stop = tl.minimum(start + height * _COLUMNS, tl.load(segment + tables.STOP))
     scale = all_scales + tl.load(segment + tables.SCALES_AT) + block
     codes = all_codes + tl.load(segment + tables.CODES_AT) + block * _COLUMNS
     has_stepped = tl.load(verdict) != _SKIPPED
-    keys = tl.zeros((_ROWS, _COLUMNS), tl.int32)
-    largest = tl.zeros((_ROWS, _COLUMNS), tl.float32)
-    first = _search(bounds, 1, tensors, start)
-    for tensor in range(first, _search(bounds, 1, tensors, stop - 1) + 1):
-        row = addresses + tensor * tables.ADDRESS_COLUMNS
-        own_numbers = numbers + tensor * tables.NUMBER_COLUMNS
-        memory = tl.load(row + tables.WEIGHTS).to(tl.pointer_type(dtype))
-        begins = tl.load(bounds + tensor)
-        low = tl.maximum(begins - start, 0).to(tl.int32)
-        high = (tl.minimum(tl.load(bounds + tensor + 1), stop) - start).to(tl.int32)
-        for first_row in range(low // _COLUMNS, (high + _COLUMNS - 1) // _COLUMNS, _ROWS):
-            rows = first_row + tl.arange(0, _ROWS)[:, None]
-            place = rows * _COLUMNS + tl.arange(0, _COLUMNS)[None, :]
-            inside = (low <= place) & (place < high)
-            at = start - begins + place
-            if tl.load(row + tables.PIXELS) > 1:
-                at = _in_memory(row, at)
+    key = tl.zeros((_COLUMNS,), tl.int32)
+    picked = tl.zeros((_COLUMNS,), tl.float32)
+    band_length = tl.load(shape + tables.BAND_ROWS) * _COLUMNS
+    for band_start in range(start, stop, band_length):
+        band_stop = tl.minimum(band_start + band_length, stop)
+        keys = tl.zeros((_ROWS, _COLUMNS), tl.int32)
+        largest = tl.zeros((_ROWS, _COLUMNS), tl.float32)
+        first = _search(bounds, 1, tensors, band_start)
+        for tensor in range(first, _search(bounds, 1, tensors, band_stop - 1) + 1):
+            row = addresses + tensor * tables.ADDRESS_COLUMNS
+            own_numbers = numbers + tensor * tables.NUMBER_COLUMNS
+            memory = tl.load(row + tables.WEIGHTS).to(tl.pointer_type(dtype))
+            begins = tl.load(bounds + tensor)
+            low = (tl.maximum(begins, band_start) - start).to(tl.int32)
+            high = (tl.minimum(tl.load(bounds + tensor + 1), band_stop) - start).to(tl.int32)
+            for first_row in range(low // _COLUMNS, (high + _COLUMNS - 1) // _COLUMNS, _ROWS):
+                rows = first_row + tl.arange(0, _ROWS)[:, None]
+                place = rows * _COLUMNS + tl.arange(0, _COLUMNS)[None, :]
+                inside = (low <= place) & (place < high)
+                at = start - begins + place
+                if tl.load(row + tables.PIXELS) > 1:
+                    at = _in_memory(row, at)
 
-            weights = _widen(tl.load(memory + at, inside, 0))
-            origin = _origin(row, own_numbers, weights, at, inside, dtype)
-            origin = tl.where(has_stepped & (_magnitude(origin) < _INFINITY_BITS), origin, weights)
-            step = weights - origin
-            common = tl.load(all_common + start + place, inside, 0.0)
-            common *= tl.load(own_numbers + tables.KEPT)
-            if dtype != tl.float32:
-                lower = _widen(tl.load(lower_bits + start + place, inside, 0))
-                origin += lower
-                weights += lower
+                weights = _widen(tl.load(memory + at, inside, 0))
+                origin = _origin(row, own_numbers, weights, at, inside, dtype)
+                origin = tl.where(
+                    has_stepped & (_magnitude(origin) < _INFINITY_BITS), origin, weights
+                )
+                step = weights - origin
+                common = tl.load(all_common + start + place, inside, 0.0)
+                common *= tl.load(own_numbers + tables.KEPT)
+                if dtype != tl.float32:
+                    lower = _widen(tl.load(lower_bits + start + place, inside, 0))
+                    origin += lower
+                    weights += lower
 
-            residual = origin - common
-            residual, common, change = _formula(
-                residual, step, common, rows, scale, codes, slots, factors, own, arrived, levels
-            )
-            keys, largest = _keep_largest(keys, largest, residual, rows, inside)
+                residual = origin - common
+                residual, common, change = _formula(
+                    residual,
+                    step,
+                    common,
+                    rows,
+                    own_numbers,
+                    scale,
+                    codes,
+                    slots,
+                    factors,
+                    own,
+                    arrived,
+                    shape,
+                )
+                keys, largest = _keep_largest(keys, largest, residual, rows, inside)
 
-            weights = tl.where(tl.load(row + tables.IS_HELD) != 0, weights, weights + change)
-            stored = _narrow(weights, dtype)
-            tl.store(memory + at, stored, inside)
-            tl.store(all_common + start + place, common, inside)
-            if dtype != tl.float32:
-                left = _narrow(weights - _widen(stored), tl.int16)
-                tl.store(lower_bits + start + place, left, inside)
+                weights = tl.where(tl.load(row + tables.IS_HELD) != 0, weights, weights + change)
+                stored = _narrow(weights, dtype)
+                tl.store(memory + at, stored, inside)
+                tl.store(all_common + start + place, common, inside)
+                if dtype != tl.float32:
+                    left = _narrow(weights - _widen(stored), tl.int16)
+                    tl.store(lower_bits + start + place, left, inside)
+        key, picked = _keep_band(key, picked, keys, largest)
     new = tl.load(slots + own + arrived)
-    _encode(keys, largest, _shifted(scale, new), _shifted(codes, new), levels, tl.load(factors + 2))
+    overshoot = tl.load(factors)
+    _encode(key, picked, _shifted(scale, new), codes + new, shape, overshoot)
 
 
-@triton.jit(do_not_specialize=["blocks", "senders", "levels"])
+@triton.jit(do_not_specialize=["blocks", "senders"])
 def reduce(
     remainder: tl.tensor,
     bounds: tl.tensor,
     shares: tl.tensor,
+    shape: tl.tensor,
     all_scales: tl.tensor,
     all_codes: tl.tensor,
     mean_scales: tl.tensor,
     mean_codes: tl.tensor,
     blocks: tl.tensor,
     senders: tl.tensor,
-    levels: tl.tensor,
 ) -> None:
     """Compute the formula in `slices.py` for one block; `all_scales` has a row for each sender."""
     block = tl.program_id(0).to(tl.int64)
     memory = remainder + tl.load(bounds + block)
     length = (tl.load(bounds + block + 1) - tl.load(bounds + block)).to(tl.int32)
-    keys = tl.zeros((_ROWS, _COLUMNS), tl.int32)
-    largest = tl.zeros((_ROWS, _COLUMNS), tl.float32)
-    for first_row in range(0, (length + _COLUMNS - 1) // _COLUMNS, _ROWS):
-        rows = first_row + tl.arange(0, _ROWS)[:, None]
-        place = rows * _COLUMNS + tl.arange(0, _COLUMNS)[None, :]
-        values = tl.load(memory + place, place < length, 0.0)
-        for sender in range(senders):
-            at = sender * blocks + block
-            codes = all_codes + at * _COLUMNS
-            is_hit, added, _ = _decode(
-                all_scales + at, codes, 0, tl.load(shares + sender), rows, levels
-            )
-            values = tl.where(is_hit, values + added, values)
-        tl.store(memory + place, values, place < length)
-        keys, largest = _keep_largest(keys, largest, values, rows, place < length)
+    key = tl.zeros((_COLUMNS,), tl.int32)
+    picked = tl.zeros((_COLUMNS,), tl.float32)
+    band_length = tl.load(shape + tables.BAND_ROWS) * _COLUMNS
+    for band_start in range(0, length, band_length):
+        band_stop = tl.minimum(band_start + band_length, length)
+        keys = tl.zeros((_ROWS, _COLUMNS), tl.int32)
+        largest = tl.zeros((_ROWS, _COLUMNS), tl.float32)
+        last_row = (band_stop - 1) // _COLUMNS
+        for first_row in range(band_start // _COLUMNS, last_row + 1, _ROWS):
+            rows = first_row + tl.arange(0, _ROWS)[:, None]
+            place = rows * _COLUMNS + tl.arange(0, _COLUMNS)[None, :]
+            values = tl.load(memory + place, place < band_stop, 0.0)
+            for sender in range(senders):
+                at = sender * blocks + block
+                codes = all_codes + at * _COLUMNS
+                share = tl.load(shares + sender)
+                is_hit, added, _ = _decode(all_scales + at, codes, 0, share, rows, shape)
+                values = tl.where(is_hit, values + added, values)
+            tl.store(memory + place, values, place < band_stop)
+            keys, largest = _keep_largest(keys, largest, values, rows, place < band_stop)
+        key, picked = _keep_band(key, picked, keys, largest)
     own_codes = mean_codes + block * _COLUMNS
-    row, left = _encode(keys, largest, mean_scales + block, own_codes, levels, 1.0)
+    scale = mean_scales + block
+    row, left = _encode(key, picked, scale, own_codes, shape, 1.0)
     # Other threads have stored these elements above.
     tl.debug_barrier()
     sent = row * _COLUMNS + tl.arange(0, _COLUMNS)

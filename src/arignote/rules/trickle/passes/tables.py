@@ -18,10 +18,12 @@ Numbers = npt.NDArray[np.float64]
 
 WEIGHTS, CHANNELS, PIXELS, IS_HELD, FIRST, SECOND, IS_ADAM, STEPS, ADDRESS_COLUMNS = range(9)
 """The columns of `addresses_of`. A missing tensor has the address 0."""
-A, B, C, BETA1, BETA2, KEPT, NUMBER_COLUMNS = range(7)
+A, B, C, BETA1, BETA2, KEPT, STRETCH, RESIDUAL_DECAY, NUMBER_COLUMNS = range(9)
 """The columns of `numbers_of`."""
 START, STOP, SCALES_AT, CODES_AT, FIRST_BLOCK, SEGMENT_COLUMNS = range(6)
 """The columns of `segments_of`."""
+HEIGHT, BAND_ROWS, BAND_BITS, LEVELS = range(4)
+"""The items of `shape_of`."""
 
 
 @cache
@@ -74,9 +76,13 @@ def _address(tensor: Tensor | None) -> int:
 
 
 def numbers_of(step: Step) -> Numbers:
-    """Return a row for each tensor, with the factors of its origin and of z."""
-    pairs = zip(step.origins, step.kept, strict=True)
-    return np.array([(one.a, one.b, one.c, *one.betas, kept) for one, kept in pairs], np.float64)
+    """Return a row for each tensor, with the factors of its origin and of z, and with s and k."""
+    table = np.empty((len(step.tensors), NUMBER_COLUMNS), np.float64)
+    table[:, :KEPT] = [(one.a, one.b, one.c, *one.betas) for one in step.origins]
+    table[:, KEPT] = step.kept
+    table[:, STRETCH] = step.coefficients.stretch
+    table[:, RESIDUAL_DECAY] = step.coefficients.residual_decay
+    return table
 
 
 def segments_of(segments: dict[int, range], code: Code) -> tuple[Table, int]:
@@ -87,3 +93,8 @@ def segments_of(segments: dict[int, range], code: Code) -> tuple[Table, int]:
         rows.append((elements.start, elements.stop, *code.starts[number], blocks))
         blocks += divide_up(len(elements), code.height * COLUMNS)
     return np.array(rows, np.int64).reshape(-1, SEGMENT_COLUMNS), blocks
+
+
+def shape_of(code: Code) -> npt.NDArray[np.int32]:
+    """Return the sizes of a code."""
+    return np.array([code.height, code.rows, code.band_bits, code.levels], np.int32)

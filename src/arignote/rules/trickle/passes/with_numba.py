@@ -13,7 +13,7 @@ from numba.extending import intrinsic
 from torch import Tensor
 
 from arignote.base.jit import Floats, jit
-from arignote.rules.trickle.code import COLUMNS, _add, _encode_block, _mask
+from arignote.rules.trickle.code import COLUMNS, Shape, _add, _encode_block, _mask
 from arignote.rules.trickle.origins import all_corrected
 from arignote.rules.trickle.passes import tables
 from arignote.rules.trickle.passes.base import (
@@ -62,11 +62,9 @@ class NumbaPass(Pass):
             np.array(slots.own, np.int64),
             np.array(slots.arrived, np.int64),
             slots.new,
-            np.array(step.coefficients, np.float32),
+            np.float32(step.coefficients.overshoot),
             np.array(shares, np.float32),
-            *code.tables,
-            code.height,
-            code.levels,
+            code.shape,
         )
 
 
@@ -193,14 +191,16 @@ def _end_piece(row: Table, start: int, change: _Values) -> None:
 
 
 @jit
-def _stretch(residual: _Values, change: _Values, coefficients: Floats) -> None:
+def _stretch(residual: _Values, change: _Values, numbers: _Values) -> None:
     """Stretch the step, which `change` holds at first, and let the residual decay."""
-    extra_stretch = coefficients[0] - np.float32(1)
-    residual_decay = coefficients[1]
+    extra_stretch = np.float32(numbers[tables.STRETCH]) - np.float32(1)
+    residual_decay = np.float32(numbers[tables.RESIDUAL_DECAY])
+    shifted = np.float32(0) if extra_stretch > 0 else residual_decay
     for i in range(len(change)):
         step = change[i]
         limit = np.float32(DECAY_LIMIT) * abs(step)
-        decay = min(max(residual_decay * residual[i], -limit), limit)
+        rate = residual_decay + (-shifted if (step > 0) == (residual[i] > 0) else shifted)
+        decay = min(max(rate * residual[i], -limit), limit)
         change[i] = extra_stretch * step - decay
         residual[i] = residual[i] + step + change[i]
 
@@ -217,16 +217,13 @@ def _one_pass(
     own: Table,
     arrived: Table,
     new: int,
-    coefficients: Floats,
+    overshoot: Any,
     shares: Floats,
-    offsets: npt.NDArray[Any],
-    multiples: Floats,
-    height: int,
-    levels: int,
+    shape: Shape,
 ) -> None:
     """Compute the formula of `base.py`; `scales` and `codes` are views of the same buffer."""
-    overshoot = coefficients[2]
-    size = height * COLUMNS
+    size = shape.height * COLUMNS
+    minus_one = np.float32(-1)
     residual = np.empty(size, all_common.dtype)
     change = np.empty(size, all_common.dtype)
     room = np.empty((3, size), all_common.dtype)
@@ -254,22 +251,25 @@ def _one_pass(
                 _begin_piece(addresses[tensor], numbers[tensor], within, *views)
 
             for slot in own:
-                _add(residual, codes[slot], at, -scales[slot, scale_at], offsets, multiples)
-            _stretch(residual, change[:length], coefficients)
+                _add(residual, codes[slot], at, scales[slot, scale_at], minus_one, shape)
+            for tensor in range(first, last + 1):
+                low = max(bounds[tensor] - start, 0)
+                piece = slice(low, min(bounds[tensor + 1] - start, length))
+                _stretch(residual[piece], change[piece], numbers[tensor])
             residual[length:] = 0  # The last block may be short.
             if overshoot > 1:
                 for slot in own:
-                    _mask(residual, codes[slot], at, offsets)
-            scale = _encode_block(residual, levels, keys, picked, codes[new, at : at + COLUMNS])
-            scales[new, scale_at] = scale * overshoot
+                    _mask(residual, codes[slot], at, scales[slot, scale_at], shape)
+            new_codes = codes[new, at : at + COLUMNS]
+            scale = _encode_block(residual, shape, overshoot, keys, picked, new_codes)
+            scales[new, scale_at] = scale
 
             # The mean of the messages that have arrived takes the place of this worker's own.
             for sender, slot in enumerate(arrived):
-                scale = scales[slot, scale_at] * shares[sender]
-                _add(common, codes[slot], at, scale, offsets, multiples)
-                _add(change, codes[slot], at, scale, offsets, multiples)
+                _add(common, codes[slot], at, scales[slot, scale_at], shares[sender], shape)
+                _add(change, codes[slot], at, scales[slot, scale_at], shares[sender], shape)
             if len(arrived):
-                _add(change, codes[own[0]], at, -scales[own[0], scale_at], offsets, multiples)
+                _add(change, codes[own[0]], at, scales[own[0], scale_at], minus_one, shape)
 
             for tensor in range(first, last + 1):
                 low = max(bounds[tensor] - start, 0)

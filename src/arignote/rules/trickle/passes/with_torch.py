@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -16,7 +16,8 @@ from torch import Tensor
 
 from arignote.base import internals
 from arignote.replica.base import overwrite
-from arignote.rules.trickle.code import COLUMNS, Code, Coefficients, divide_up
+from arignote.rules.trickle.code import COLUMNS, Code, divide_up
+from arignote.rules.trickle.coefficients import Coefficients
 from arignote.rules.trickle.origins import all_corrected
 from arignote.rules.trickle.passes.base import (
     DECAY_LIMIT,
@@ -85,6 +86,12 @@ class _Chunk:
         internals.for_each("copy_", self.views(joined), parts)
         return joined
 
+    def scale_(self, joined: Tensor, factors: Any) -> Tensor:
+        """Multiply each piece of `joined` by the factor of its tensor."""
+        of_pieces = [float(factors[piece.tensor]) for piece in self.pieces]
+        internals.for_each("mul_", self.views(joined), of_pieces)
+        return joined
+
     def read(self, tensors: Sequence[Tensor | None], like: Tensor) -> Tensor:
         """Return the chunk of `tensors` in at least float32, with zeros for missing ones."""
         parts = []
@@ -124,9 +131,10 @@ class TorchPass(Pass):
     def _probes(self) -> _Chunk:
         chunk = _Chunk()
         bounds = self.vector.bounds.tolist()
-        chunk.append(self.vector.in_header, bounds)
-        for middle in self.vector.middles.tolist():
-            chunk.append(range(middle, middle + 1), bounds)
+        for first, elements in zip(bounds, self.vector.sampled, strict=False):
+            chunk.append(
+                range(first + elements.start, first + elements.stop, elements.step), bounds
+            )
         return chunk
 
     def _cut(self, code: Code) -> Iterator[_Chunk]:
@@ -160,7 +168,8 @@ class TorchPass(Pass):
         if messages.code is not self._code:
             self._code = messages.code
             self._chunks = [chunk for chunk in self._cut(messages.code) if chunk.length]
-        step = step._replace(origins=all_corrected(step.origins))
+        coefficients = step.coefficients.of(slice(None), len(step.tensors))
+        step = step._replace(origins=all_corrected(step.origins), coefficients=coefficients)
         samples = self.vector.samples
         samples[NEW] = self._probes.read(step.tensors, step.tensors[0])
         samples[ORIGIN] = _origin_of(self._probes, samples[NEW], step)
@@ -176,15 +185,14 @@ class TorchPass(Pass):
         origin = _origin_of(chunk, weights, step)
         origin = torch.where((origin.abs() < torch.inf) & has_stepped, origin, weights)
         common = chunk.join(chunk.of_vector(vector.common))
-        kept = [step.kept[piece.tensor] for piece in chunk.pieces]
-        internals.for_each("mul_", chunk.views(common), kept)
+        chunk.scale_(common, step.kept)
         moved = weights - origin
         if vector.has_lower_bits:
             lower_bits = chunk.join(chunk.of_vector(vector.lower_bits))
             origin += lower_bits
             weights += lower_bits
         blocks = Blocks(messages, chunk.scales_at, chunk.codes_at, chunk.length)
-        change = change_of(origin.sub_(common), moved, common, blocks, step.coefficients)
+        change = change_of(origin.sub_(common), moved, common, blocks, chunk, step.coefficients)
         held = [change[piece.in_chunk] for piece in chunk.pieces if piece.tensor in step.held]
         internals.for_each("zero_", held)
         weights += change
@@ -232,7 +240,8 @@ class Blocks:
         self._read = sorted({*slots.own, *slots.arrived})
         if self._read:
             codes = torch.stack([self._codes[slot] for slot in self._read])
-            self._places, self._multiples = code.decode(codes.view(-1, count, COLUMNS))
+            scales = torch.stack([self._scales[slot] for slot in self._read])
+            self._places, self._multiples = code.decode(scales, codes.view(-1, count, COLUMNS))
 
     def add_(self, slot: int, share: float, *targets: Tensor) -> None:
         """Add `share` times a message to each of `targets`."""
@@ -257,17 +266,38 @@ class Blocks:
         self.messages.code._encode(values, overshoot, self._scales[new], codes)
 
 
+def _decay_of(
+    residual: Tensor, step: Tensor, chunk: _Chunk, rates: Any, is_stretched: Any
+) -> Tensor:
+    """Return g k u, before it is clipped."""
+    if is_stretched.all():
+        return chunk.scale_(residual.clone(), rates)
+    opposes = ((step > 0) != (residual > 0)).to(residual.dtype)
+    factors = chunk.scale_(opposes, 2 * ~is_stretched)
+    internals.for_each(
+        "add_", chunk.views(factors), [float(is_stretched[piece.tensor]) for piece in chunk.pieces]
+    )
+    return chunk.scale_(factors, rates).mul_(residual)
+
+
 def change_of(
-    residual: Tensor, step: Tensor, common: Tensor, blocks: Blocks, coefficients: Coefficients
+    residual: Tensor,
+    step: Tensor,
+    common: Tensor,
+    blocks: Blocks,
+    chunk: _Chunk,
+    coefficients: Coefficients,
 ) -> Tensor:
     """Encode a chunk, update its z, and return the change of x; `residual` is origin - z."""
     slots = blocks.messages.slots
     for slot in slots.own:
         blocks.add_(slot, -1.0, residual)
+    extra_stretch = np.asarray(coefficients.stretch, np.float32) - 1
+    decay = _decay_of(residual, step, chunk, coefficients.residual_decay, extra_stretch > 0)
     limit = step.abs().mul_(DECAY_LIMIT)
-    decay = (residual * coefficients.residual_decay).clamp_(-limit, limit)
+    decay.clamp_(-limit, limit)
     residual += step
-    change = step.mul_(coefficients.stretch - 1).sub_(decay)
+    change = chunk.scale_(step, extra_stretch).sub_(decay)
     del limit, decay  # The encoding needs the memory.
     residual += change
     if coefficients.overshoot > 1:

@@ -14,7 +14,7 @@ import triton.language as tl
 from torch import Tensor
 
 from arignote.base import accelerator
-from arignote.rules.trickle.code import divide_up
+from arignote.rules.trickle.code import Code, divide_up
 from arignote.rules.trickle.passes import kernels, tables
 from arignote.rules.trickle.passes.base import Messages, Pass, Step, Vector
 
@@ -50,14 +50,15 @@ class TritonPass(Pass):
         vector = self.vector
         code, buffer, slots, shares = messages
         segment_rows, blocks = tables.segments_of(vector.segments, code)
-        *of_step, segments, slots_at, factors = upload(
+        *of_step, segments, slots_at, factors, shape = upload(
             vector.device,
             tables.addresses_of(step),
             tables.numbers_of(step).astype(np.float32),
             np.zeros(1, np.int32),
             segment_rows,
             np.array([*slots.own, *slots.arrived, slots.new], np.int64) * buffer.stride(0),
-            np.array([*step.coefficients, *shares], np.float32),
+            np.array([step.coefficients.overshoot, *shares], np.float32),
+            tables.shape_of(code),
         )
         self._sample(*of_step, is_after_step=True)
         launch(
@@ -68,6 +69,7 @@ class TritonPass(Pass):
             self._bounds,
             slots_at,
             factors,
+            shape,
             vector.common,
             vector.lower_bits.view(torch.int16),
             buffer.view(torch.float32),
@@ -76,8 +78,6 @@ class TritonPass(Pass):
             len(segment_rows),
             len(slots.own),
             len(slots.arrived),
-            code.height,
-            code.levels,
             self._dtype,
         )
 
@@ -88,7 +88,7 @@ def reduce(
     scales: Tensor,
     codes: Tensor,
     shares: Sequence[float],
-    levels: int,
+    code: Code,
 ) -> None:
     """Do what `Slices.reduce` does, on the device of `remainder`, and wait for the result.
 
@@ -97,13 +97,14 @@ def reduce(
         codes: its codes, likewise.
     """
     factors = np.array(shares, np.float32)
-    inputs = upload(remainder.device, bounds, factors, scales[:-1].numpy(), codes[:-1].numpy())
+    messages = scales[:-1].numpy(), codes[:-1].numpy()
+    inputs = upload(remainder.device, bounds, factors, tables.shape_of(code), *messages)
     sizes = [codes[-1].nbytes, scales[-1].nbytes]
     mean = remainder.new_empty(sum(sizes), dtype=torch.uint8)
     mean_codes, mean_scales = mean.split_with_sizes(sizes)
     outputs = mean_scales.view(scales.dtype), mean_codes.view(codes.dtype)
     blocks = len(bounds) - 1
-    launch(kernels.reduce, blocks, remainder, *inputs, *outputs, blocks, len(shares), levels)
+    launch(kernels.reduce, blocks, remainder, *inputs, *outputs, blocks, len(shares))
     mean_codes, mean_scales = accelerator.Reading(mean).get().split_with_sizes(sizes)
     scales[-1] = mean_scales.view(scales.dtype)
     codes[-1] = mean_codes.view(codes.dtype)

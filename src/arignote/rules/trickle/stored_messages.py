@@ -1,0 +1,52 @@
+"""The messages in flight as a part of a checkpoint, in today's layout and in those of releases."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from arignote.base.lazy import torch
+from arignote.rules.trickle.transport import HEADER_BYTES, Transport
+
+_OLD_SAMPLE_BYTES = 1024
+"""Up to 0.4.0, the header ended with samples of the whole model, which say little of a tensor."""
+
+
+def state_of(transport: Transport, *, is_consensus: bool) -> dict[str, Any]:
+    """Return this part of the rule's state; the weights of a consensus contain the messages."""
+    in_flight = [] if is_consensus else transport.in_flight
+    remainder = {}
+    if transport.slices is not None and not is_consensus:
+        remainder = transport.slices.state_dict()
+    return {
+        "remainder": remainder,
+        "firsts": transport.firsts,
+        "flights": [transport.encoded(gather).clone() for gather in in_flight],
+        "decay_rates": [transport.decay_rates(gather).clone() for gather in in_flight],
+        "step_samples": [transport.samples(gather).clone() for gather in in_flight],
+    }
+
+
+def has_wide_codes(state: dict[str, Any]) -> bool:
+    """Return whether the stored messages have codes of two bytes; see `Code`."""
+    return "step_samples" not in state and state["amount"][0] >= 128
+
+
+def load(transport: Transport, state: dict[str, Any]) -> None:
+    """Put the stored messages in flight; `transport` must have room for their layout."""
+    if transport.slices is not None and state["remainder"]:
+        transport.slices.load_state_dict(state["remainder"])
+    for number, messages in enumerate(state["flights"]):
+        gather = transport.next_gather()
+        if "step_samples" in state:
+            transport.encoded(gather).copy_(messages)
+            transport.samples(gather).copy_(state["step_samples"][number])
+        else:
+            parts = messages[:, :HEADER_BYTES], messages[:, HEADER_BYTES + _OLD_SAMPLE_BYTES :]
+            transport.encoded(gather).copy_(torch.cat(parts, 1))
+        # The messages of 0.3.0 have the weight decay in their codes, so their rates stay 0.
+        if "decay_rates" in state:
+            transport.decay_rates(gather).copy_(state["decay_rates"][number])
+        # A request to stop was meant for the run that has saved.
+        transport.clear_flag(gather, "stop")
+        gather.has_arrived = True
+        transport.in_flight.append(gather)

@@ -1,0 +1,92 @@
+"""The formulas of trickle in earlier releases, which had one stretch for the whole model:
+
+    0.3.0   u_i <- (1 - 0.4 / sqrt(G)) u_i + s d_i        where d_i includes the weight decay
+    0.4.0   u_i <- u_i + s d_i - clip(k u_i, -4 |d_i|, 4 |d_i|)
+
+With its formula in place of today's, a stored run must reach the weights of its release.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from unittest.mock import patch
+
+import torch
+
+from arignote.rules import trickle
+from arignote.rules.trickle import origins, stored_messages, weight_decay, weights
+from arignote.rules.trickle.coefficients import Ratios, coefficients_for, disagreement_for
+from arignote.rules.trickle.passes import tables, with_torch
+
+_SAMPLES = 512
+
+
+@contextmanager
+def formula(version):
+    """Let trickle step as in a release. It still loads its state and sends messages as today."""
+    is_first = version == "3-0.3.0"
+    patches = [
+        (trickle.Trickle, "_coefficients", lambda *both: _coefficients(*both, is_first)),
+        (weights, "sampled_elements", _sampled_elements),
+        (stored_messages, "load", partial(_load, stored_messages.load)),
+        (tables, "can_address", lambda *_: False),
+        (with_torch, "_decay_of", lambda u, _, chunk, rates, __: chunk.scale_(u.clone(), rates)),
+    ]
+    if is_first:
+        patches += [
+            (weight_decay, "rate_of", lambda *_: 0.0),
+            (origins, "_is_known", lambda _: False),
+            (with_torch, "change_of", _change_of),
+        ]
+    with ExitStack() as stack:
+        for one in patches:
+            stack.enter_context(patch.object(*one))
+        yield
+
+
+def _sampled_elements(lengths):
+    stride = math.ceil(sum(lengths) / _SAMPLES) | 1
+    firsts = itertools.accumulate(lengths, initial=0)
+    return [range(-first % stride, n, stride) for n, first in zip(lengths, firsts, strict=False)]
+
+
+def _load(load, transport, state):
+    load(transport, state)
+    for gather, messages in zip(transport.in_flight, state["flights"], strict=True):
+        room = transport.samples(gather)
+        stored = messages[: len(room), 4 : 4 + 2 * room.shape[1]]
+        room.copy_(stored.contiguous().view(torch.bfloat16))
+
+
+def _coefficients(rule, replica, is_first):
+    transport = rule._transport
+    samples = transport.samples(transport.in_flight[0]).float().numpy()
+    whole = Ratios([samples.shape[1]])
+    whole.note(samples, transport.shares)
+    (ratio,) = whole.estimate(transport.shares)
+    stretch = math.sqrt(rule._ratios.typical)
+    if replica.normalizes_steps:
+        rule._ratios.typical = ratio
+        rule.recorder.note("stretch", math.sqrt(ratio))
+    disagreement = 1.0 if is_first else disagreement_for(ratio, transport.shares)
+    return coefficients_for(rule._weights.amount.one_in, stretch, disagreement)
+
+
+def _change_of(residual, step, common, blocks, _chunk, coefficients):
+    slots = blocks.messages.slots
+    for slot in slots.own:
+        blocks.add_(slot, -1.0, residual)
+    change = (coefficients.stretch[0] - 1) * step - coefficients.residual_decay[0] * residual
+    candidates = residual + step + change
+    if coefficients.overshoot > 1:
+        for slot in slots.own:
+            blocks.mask_(slot, candidates)
+    blocks.encode(candidates, coefficients.overshoot)
+    if slots.arrived:
+        for slot, share in zip(slots.arrived, blocks.messages.shares, strict=True):
+            blocks.add_(slot, share, common, change)
+        blocks.add_(slots.own[0], -1.0, change)
+    return change
