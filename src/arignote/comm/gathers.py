@@ -17,7 +17,7 @@ from itertools import zip_longest
 
 from arignote.base.lazy import torch
 from arignote.comm.base import Communicator, Request
-from arignote.comm.ring import plain_bytes
+from arignote.comm.ring import GLOO_BYTES, plain_bytes
 
 _TAG = 1
 _SHORTEST_NAP_SECONDS = 0.0005
@@ -126,7 +126,10 @@ class Gathers:
     def _pieces(self, vectors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
         pieces: list[torch.Tensor] = []
         for vector in vectors:
-            if vector.numel() > self._piece_bytes:
+            if self.comm.uses_gloo and vector.numel() > GLOO_BYTES:
+                # So many short pieces would cost more than that round trip, whatever the rate.
+                pieces += torch.split(vector, GLOO_BYTES)
+            elif vector.numel() > self._piece_bytes:
                 pieces += torch.split(vector, self._piece_bytes)
             elif vector.numel():
                 pieces.append(vector)

@@ -22,7 +22,7 @@ WINDOW = 16
 """The number of messages that a worker has under way."""
 _EAGER_BYTES = 60_000
 """Over TCP, Open MPI sends up to 64 KiB at once."""
-_GLOO_BYTES = 1 << 20
+GLOO_BYTES = 1 << 20
 _LEAST_SLICE_BYTES = 1 << 14
 _TAG = 4
 
@@ -40,7 +40,7 @@ def message_bytes(link_mbit: int) -> int:
 def plain_bytes(comm: Communicator, link_mbit: int) -> int:
     """Return the size of a message without a codec, on which no bit of the result depends."""
     # Gloo wakes several threads for each message. On a fast link, short ones would take a core.
-    return _GLOO_BYTES if comm.uses_gloo and link_mbit >= 1000 else message_bytes(link_mbit)
+    return GLOO_BYTES if comm.uses_gloo and link_mbit >= 1000 else message_bytes(link_mbit)
 
 
 class Pieces:

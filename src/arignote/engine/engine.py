@@ -66,7 +66,9 @@ def open_rule(
     if how.is_auto and is_gpu(device) and not uses_route(spec):
         # NCCL would take time and memory to start, and may hang between distant hosts.
         how = ExchangeSpec("asa")
-    exchange = open_exchange(how, comm, device, is_mixed=is_mixed)
+    # Such a rule times the link itself. Under MPI, the rate also says how often to poll.
+    needs_link = uses_route(spec) or not comm.uses_gloo
+    exchange = open_exchange(how, comm, device, is_mixed=is_mixed, _needs_link=needs_link)
     recorder = recorder_for(device)
     rule: Rule = spec.type(spec.options, comm, exchange, recorder, groups=groups, **options)
     return rule
@@ -226,7 +228,7 @@ class Engine:
         by_class = same_workers and bool(states[0].get("factors_by_class", True))
         has_other_layers = by_class != exchange.factors_by_class
         exchange.factors_by_class = by_class
-        has_other_link = exchange.link.resume(stored_mbit, same_workers=same_workers)
+        has_other_link = exchange.link.resume(stored_mbit, same_workers=same_workers and same_rule)
         if has_other_link or has_other_layers:
             rule.link_changed(replica)
         if same_rule and same_workers:

@@ -34,6 +34,7 @@ def open_exchange(
     device: torch.device | None = None,
     *,
     is_mixed: bool = False,
+    _needs_link: bool = True,
 ) -> Exchange:
     """Open the exchange given by `spec`, as for `--exchange`; collective.
 
@@ -57,7 +58,7 @@ def open_exchange(
             exchange.route.connect(device)
     exchange.is_on_gpus = accelerator.is_gpu(device)
     # GPUs may have a network of their own, of which MPI's messages between CPUs say nothing.
-    if exchange.route.follows_link and device.type == "cpu":
+    if _needs_link and exchange.route.follows_link and device.type == "cpu":
         exchange.route.link = find_link_rate(comm)
     return exchange
 
