@@ -1,4 +1,4 @@
-"""Four ordinary training scripts in one file; `second_machine.py` launches them.
+"""Four ordinary training scripts in one file; `study.py` launches them.
 
     torchrun --nproc-per-node 2 benchmarks/four_tasks.py TASK DATA STEPS RATE SEED --batch B
 
@@ -50,19 +50,30 @@ class Progress:
         return 0 < self._args.timed_steps < len(self._times)
 
     def report(self, held: Batch, score: Callable[[torch.Tensor, torch.Tensor], float]) -> None:
-        """Print the times of a stretch, or else the scores of equal parts of the validation set."""
+        """Print the times of a timed run, and the scores of a whole one on parts of `held`."""
         if RANK:
             return
         trained = [one for one in self._model.parameters() if one.requires_grad]
         result: dict[str, Any] = {"weights": sum(one.numel() for one in trained)}
+        is_whole = self._args.timed_steps in (0, self._args.steps)
         if self._args.timed_steps:
-            result["times"] = self._times
-        else:
+            result["times"] = [self._times[0], self._times[-1]] if is_whole else self._times
+        if is_whole:
             parts = [*zip(held[0].chunk(16), held[1].chunk(16), strict=True)][: self._args.parts]
             self._model.eval()
             with torch.no_grad():
                 result["scores"] = [round(score(*part), 4) for part in parts]
         sys.stdout.write(f"{json.dumps(result)}\n")
+
+
+def add_hook(args: argparse.Namespace, wrapper: DistributedDataParallel) -> None:
+    """Let DDP compress its gradients, if the command line asks for that."""
+    from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
+
+    if args.fp16:
+        wrapper.register_comm_hook(None, fp16_compress_hook)
+    if args.powersgd:
+        add_powersgd(args, wrapper)
 
 
 def add_powersgd(args: argparse.Namespace, wrapper: DistributedDataParallel) -> None:
@@ -114,8 +125,7 @@ def fine_tune(args: argparse.Namespace) -> None:
 
     class Follow(transformers.TrainerCallback):
         def on_train_begin(self, *_: Any, **__: Any) -> None:
-            if args.powersgd:
-                add_powersgd(args, trainer.model_wrapped)
+            add_hook(args, trainer.model_wrapped)
             progress.note()
 
         def on_step_end(self, _settings: Any, _state: Any, control: Any, **_: Any) -> None:
@@ -169,6 +179,9 @@ def classify(args: argparse.Namespace) -> None:
         pooling = nn.MaxPool2d(pool) if pool > 1 else nn.Identity()
         return nn.Sequential(convolution, pooling, nn.BatchNorm2d(outputs), nn.ReLU())
 
+    def loss(pixels: torch.Tensor, answers: torch.Tensor) -> float:
+        return float(cross_entropy(model(pixels / 64 - 2), answers))
+
     def accuracy(pixels: torch.Tensor, answers: torch.Tensor) -> float:
         return 100 * float((model(pixels / 64 - 2).argmax(1) == answers).double().mean())
 
@@ -178,7 +191,9 @@ def classify(args: argparse.Namespace) -> None:
     order = sample_order(len(images), args)[:, RANK]
     batches = ((images[rows] / 64 - 2, classes[rows]) for rows in order)
     optimizer = torch.optim.SGD(model.parameters(), args.rate, 0.9, weight_decay=5e-4, fused=True)
-    loop(args, model, optimizer, batches).report(read_images(args.data / "cifar10/test"), accuracy)
+    progress = loop(args, model, optimizer, batches)
+    # A timed run is compared by its loss, as those of the other tasks are.
+    progress.report(read_images(args.data / "cifar10/test"), loss if args.timed_steps else accuracy)
 
 
 def pretrain(args: argparse.Namespace) -> None:
@@ -214,8 +229,7 @@ def loop(
     if WORKERS > 1:
         dist.init_process_group("gloo")
         wrapper = DistributedDataParallel(model, **(_ONE_BUCKET if args.powersgd else {}))
-    if args.powersgd:
-        add_powersgd(args, wrapper)
+        add_hook(args, wrapper)
     warm_up = max(1, args.steps // 20)
     schedule = torch.optim.lr_scheduler.LambdaLR(
         optimizer, lambda step: min((step + 1) / warm_up, 1 - step / args.steps)
@@ -246,6 +260,7 @@ def main() -> None:
     parser.add_argument("--model", help="the folder of the pretrained model")
     parser.add_argument("--parts", type=int, default=16, help="sixteenths of the validation set")
     parser.add_argument("--timed-steps", type=int, default=0, help="time so many, and then stop")
+    parser.add_argument("--fp16", action="store_true", help="use DDP's hook for that")
     parser.add_argument("--powersgd", action="store_true")
     args = parser.parse_args()
     # All workers build the same weights, and DDP would need minutes to broadcast them.

@@ -56,7 +56,8 @@ LORA = Task("distilgpt2, LoRA", Run("lora", 200, 1, 4e-3), 16, "one_in=15,delay=
 CNN = Task("CNN", Run("cnn", 2000, 32, 0.04), 160, "one_in=15,delay=2", _rivals(20, 5))
 GPT = Task("small GPT", Run("gpt", 3000, 4, 4e-3), 300, "one_in=15,delay=3", _rivals(30, 7))
 TASKS = FULL, LORA, CNN, GPT
-FOUR_SENDERS = "trickle:one_in=31,delay=6,slices=on"
+FOUR_SENDERS = "trickle:one_in=10,delay=1", "trickle:one_in=63,delay=3"
+"""Calculated for 82 M weights on GPUs, 1 Gbit/s and steps of 0.5 s; and for this GPT and link."""
 UNLIKE = Task(
     "distilgpt2, LoRA",
     Run("lora", 40, 6, 4e-3, tokens=32, parts=8, shares="2,1"),
@@ -230,14 +231,14 @@ def echo_limit(study: Study) -> None:
     """Print the small GPT's loss with sparser messages, and with four senders."""
     echo_headings("workers", "method", "loss by seed", "beside DDP")
     ddp = tuned(study, GPT.run)
-    runs = [ddp.but(method=f"trickle:one_in={one_in},delay=2") for one_in in (127, 511, 2047)]
+    runs = [ddp.but(method=f"trickle:one_in={one_in},delay=2") for one_in in (127, 508, 2032)]
     # If two workers end no better than this, the second one has added nothing.
     runs.append(tuned(study, one_machine(GPT.run)).but(steps=ddp.steps))
     for run in runs:
         echo_row(str(run.workers), name_of(run), *quality(study, run, ddp))
     ddp = tuned(study, GPT.run.but(workers=4))
-    run = ddp.but(method=FOUR_SENDERS)
-    echo_row("4", name_of(run), *quality(study, run, ddp))
+    for run in (ddp.but(method=rule) for rule in FOUR_SENDERS):
+        echo_row("4", name_of(run), *quality(study, run, ddp))
 
 
 def echo_unlike(study: Study) -> None:

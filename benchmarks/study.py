@@ -1,4 +1,4 @@
-"""Launch runs of `four_tasks.py` for `second_machine.py`, each once, and keep their raw results."""
+"""Launch runs of `four_tasks.py`, each once, and keep their raw results."""
 
 from __future__ import annotations
 
@@ -19,11 +19,14 @@ from unchanged_script import NETLAB
 
 SCRIPT = Path(__file__).with_name("four_tasks.py")
 MBIT = 10
-ROUND_TRIP = "50ms"
+_DELAYS = {MBIT: ["--delay=50ms"], 1000: []}
+"""The slow link has a long round trip too."""
 ALONE = "one machine"
 BESIDE_COPY = "one machine beside a copy"
 DDP = "DDP"
+FP16 = "DDP, fp16"
 POWERSGD = "PowerSGD"
+_HOOKS = {FP16: "--fp16", POWERSGD: "--powersgd"}
 _FEW_PAGE_FAULTS = (
     "GLIBC_TUNABLES=glibc.malloc.mmap_max=0:glibc.malloc.trim_threshold=17179869184"
     ":glibc.malloc.hugetlb=1"
@@ -49,6 +52,7 @@ class Run:
     timed_steps: int = 0
     shares: str = ""
     """With shares, the second host of a timed run has half a core."""
+    mbit: int = MBIT
 
     def but(self, **changes: Any) -> Run:
         """Return these settings with some changes."""
@@ -67,7 +71,7 @@ class Study:
         settings = dataclasses.asdict(run)
         self.path.touch()
         for line in self.path.read_text().splitlines():
-            if json.loads(line)["run"] == settings:
+            if Run(**json.loads(line)["run"]) == run:
                 return json.loads(line)
         click.echo(run, err=True)
         result = {"run": settings, **_result_of(self._command(run))}
@@ -84,13 +88,13 @@ class Study:
             if run.method == BESIDE_COPY:
                 return _together(alone, alone)
             return alone
-        if run.method not in (DDP, POWERSGD):
+        if run.method not in (DDP, *_HOOKS):
             variables.append(f"ARIGNOTE_RULE={run.method}")
         if run.shares:
             variables.append(f"ARIGNOTE_SHARES={run.shares}")
         torchrun = [*variables, sys.executable, "-m", "torch.distributed.run"]
         if run.timed_steps:
-            return _on_two_hosts(torchrun, self._script(run), are_unlike=bool(run.shares))
+            return _on_two_hosts(torchrun, self._script(run), run)
         with socket.create_server(("127.0.0.1", 0)) as unused:
             address = "--master-addr=127.0.0.1", f"--master-port={unused.getsockname()[1]}"
         torchrun += [f"--nproc-per-node={run.workers}", *address]
@@ -100,8 +104,8 @@ class Study:
         words = [*map(str, (SCRIPT, run.task, self.data, run.steps, run.rate, run.seed))]
         for name in ("batch", "tokens", "parts", "timed_steps"):
             words.append(f"--{name.replace('_', '-')}={getattr(run, name)}")
-        if run.method == POWERSGD:
-            words.append("--powersgd")
+        if run.method in _HOOKS:
+            words.append(_HOOKS[run.method])
         if run.task in ("distilgpt2", "lora"):
             from huggingface_hub import snapshot_download
 
@@ -116,16 +120,16 @@ def _together(first: list[str], second: list[str]) -> list[str]:
     return ["sh", "-ec", f"{shlex.join(second)} >/dev/null & {shlex.join(first)}; wait $!"]
 
 
-def _on_two_hosts(torchrun: list[str], script: list[str], *, are_unlike: bool) -> list[str]:
+def _on_two_hosts(torchrun: list[str], script: list[str], run: Run) -> list[str]:
     torchrun = ["env", "GLOO_SOCKET_IFNAME=eth0", *torchrun, "--nnodes=2", "--master-addr=h0"]
     first = [*torchrun, "--node-rank=0", *script]
     second = [*torchrun, "--node-rank=1", *script]
-    if are_unlike:
+    if run.shares:
         # A busy loop takes the other half of the second host's core.
         halved = f"while :; do :; done & trap 'kill $!' EXIT; {shlex.join(second)}"
         first = ["taskset", "-c", "0", *first]
         second = ["taskset", "-c", "1", "sh", "-c", halved]
-    netlab = [sys.executable, str(NETLAB), "2", f"{MBIT}mbit", f"--delay={ROUND_TRIP}", "--"]
+    netlab = [sys.executable, str(NETLAB), "2", f"{run.mbit}mbit", *_DELAYS[run.mbit], "--"]
     return [*netlab, *_together(first, ["ssh", "h1", shlex.join(second)])]
 
 

@@ -50,14 +50,20 @@ def test_common_links_keep_their_rate_if_it_is_measured_at_half() -> None:
         assert coarse(mbit / 2) == coarse(2.5 * mbit) == mbit
 
 
-def found(hosts):
+def found(hosts, **how):
     def work(comm):
         comm.link_rate = None
-        return find_link_rate(comm)
+        return find_link_rate(comm, **how)
 
     first, *others = run_threads(thread_comms(len(hosts), hosts=hosts), work)
     assert all(other == first for other in others)
     return first
+
+
+def test_without_a_measurement_only_a_set_rate_counts(monkeypatch) -> None:
+    assert found("ab", may_measure=False) == LinkRate()
+    monkeypatch.setenv(LINK_VARIABLE, "2500")
+    assert found("ab", may_measure=False) == LinkRate(2500, "set")
 
 
 def test_one_slow_try_does_not_decide_the_rate(monkeypatch) -> None:

@@ -83,7 +83,7 @@ def test_a_stored_run_of_trickle_goes_on_by_todays_formula(release, name, versio
     then = expected(name, version)["1.weight"] - stopped
     # With SGD, less of the residual decays now, so the weights move further in the same direction.
     assert torch.cosine_similarity(now.flatten(), then.flatten(), 0) > 0.5
-    assert 0.9 < now.norm() / then.norm() < 3
+    assert 0.9 < now.norm() / then.norm() < (3 if name == "trickle" else 1.1)
 
 
 def expected(name, version):

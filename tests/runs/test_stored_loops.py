@@ -7,8 +7,8 @@ from safetensors.torch import load_file
 WITH_THE_OLD_TRICKLE = """
 import runpy, sys
 sys.path.append({helpers!r})
-import trickle_of_0_3_0
-with trickle_of_0_3_0.formula():
+import released_trickle
+with released_trickle.formula({version!r}):
     runpy.run_path("loop.py")
 """
 
@@ -17,10 +17,10 @@ with trickle_of_0_3_0.formula():
 @pytest.mark.parametrize(("version", "loops"), [("3-0.2.0", 4), ("3-0.3.0", 5), ("3-0.4.0", 5)])
 def test_an_own_loop_resumes_to_the_weights_of_the_release(cli, version, loops):
     stored.unpack(version, cli.folder)
-    script = WITH_THE_OLD_TRICKLE.format(helpers=str(stored.FORMATS.with_name("helpers")))
+    helpers = str(stored.FORMATS.with_name("helpers"))
+    script = WITH_THE_OLD_TRICKLE.format(helpers=helpers, version=version)
     (cli.folder / "patched.py").write_text(script)
-    program = "patched.py" if version == "3-0.3.0" else "loop.py"
-    cli("run", "-n", "2", "--set", "launch.threads=1", program, "resume")
+    cli("run", "-n", "2", "--set", "launch.threads=1", "patched.py", "resume")
     undisturbed = sorted((cli.folder / "whole").iterdir())
     assert len(undisturbed) == loops
     for then in undisturbed:

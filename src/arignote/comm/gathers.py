@@ -127,7 +127,7 @@ class Gathers:
         pieces: list[torch.Tensor] = []
         for vector in vectors:
             if self.comm.uses_gloo and vector.numel() > GLOO_BYTES:
-                # So many short pieces would cost more than that round trip, whatever the rate.
+                # Gloo wakes threads for each piece, which would cost more than a round trip here.
                 pieces += torch.split(vector, GLOO_BYTES)
             elif vector.numel() > self._piece_bytes:
                 pieces += torch.split(vector, self._piece_bytes)

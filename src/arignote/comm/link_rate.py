@@ -35,8 +35,11 @@ def coarse(mbit: float) -> int:
     return int(10 ** round(math.log10(min(max(mbit, _SLOWEST), _FASTEST))))
 
 
-def find_link_rate(comm: Communicator) -> LinkRate:
+def find_link_rate(comm: Communicator, *, may_measure: bool = True) -> LinkRate:
     """Return the rate between the hosts of `comm`, which is the same on all workers; collective.
+
+    Args:
+        may_measure: if False, a rate that is neither set nor known yet stays 0.
 
     Raises:
         UserError: the environment variable that sets it is not a number.
@@ -48,6 +51,8 @@ def find_link_rate(comm: Communicator) -> LinkRate:
         if not (text.isascii() and text.isdigit() and len(text) < 10):
             raise UserError(f"{LINK_VARIABLE} is {text!r}: expected Mbit/s, such as 1000")
         given = int(text)
+        if not (given or may_measure):
+            return LinkRate()
         comm.link_rate = LinkRate(given or coarse(_measure(comm)), "set" if given else "measured")
     return replace(comm.link_rate)
 

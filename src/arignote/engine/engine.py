@@ -66,9 +66,10 @@ def open_rule(
     if how.is_auto and is_gpu(device) and not uses_route(spec):
         # NCCL would take time and memory to start, and may hang between distant hosts.
         how = ExchangeSpec("asa")
-    # Such a rule times the link itself. Under MPI, the rate also says how often to poll.
-    needs_link = uses_route(spec) or not comm.uses_gloo
-    exchange = open_exchange(how, comm, device, is_mixed=is_mixed, _needs_link=needs_link)
+    # A rule without a route times the link itself. But MPI moves its data only if it polls often
+    # enough for the rate.
+    measures = uses_route(spec) or not comm.uses_gloo
+    exchange = open_exchange(how, comm, device, is_mixed=is_mixed, measures_link=measures)
     recorder = recorder_for(device)
     rule: Rule = spec.type(spec.options, comm, exchange, recorder, groups=groups, **options)
     return rule

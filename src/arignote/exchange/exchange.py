@@ -34,13 +34,14 @@ def open_exchange(
     device: torch.device | None = None,
     *,
     is_mixed: bool = False,
-    _needs_link: bool = True,
+    measures_link: bool = True,
 ) -> Exchange:
     """Open the exchange given by `spec`, as for `--exchange`; collective.
 
     Args:
         device: the device of the vectors; None means the CPU.
         is_mixed: whether only some of the workers have their vectors on a GPU.
+        measures_link: whether the link's rate is measured, unless the user has set it.
 
     Raises:
         UserError: the exchange is unknown, or does not work for these workers.
@@ -58,8 +59,8 @@ def open_exchange(
             exchange.route.connect(device)
     exchange.is_on_gpus = accelerator.is_gpu(device)
     # GPUs may have a network of their own, of which MPI's messages between CPUs say nothing.
-    if _needs_link and exchange.route.follows_link and device.type == "cpu":
-        exchange.route.link = find_link_rate(comm)
+    if exchange.route.follows_link and device.type == "cpu":
+        exchange.route.link = find_link_rate(comm, may_measure=measures_link)
     return exchange
 
 

@@ -46,7 +46,8 @@ def rebuild_if_outdated(settings: Settings, task: Task, engine: Engine) -> None:
 
     is_on_cpus = not (old.exchange.is_on_gpus or old.exchange.is_mixed)
     how = exchange_for(settings, old.comm.host_count, on_cpus=is_on_cpus)
-    exchange = open_exchange(how, old.comm, task.device, is_mixed=old.exchange.is_mixed)
+    is_mixed = old.exchange.is_mixed
+    exchange = open_exchange(how, old.comm, task.device, is_mixed=is_mixed, measures_link=False)
     exchange.route.link = old.exchange.link
     rule = type(old)(
         old.options,

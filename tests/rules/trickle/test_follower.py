@@ -121,3 +121,8 @@ def test_a_fixed_option_never_changes(fixed):
     assert len(changes) == 2
     for _, amount in changes:
         assert amount.one_in == fixed.one_in or amount.delay == fixed.delay
+
+
+def test_a_careful_try_is_never_more_harmful_than_the_amount_before():
+    follower = Follower(Amount(63, 1), OPEN, bytes_for, Link(0.0, 1e6), Baseline(1.0))
+    assert follower._carefully(Amount(15, 2)) == Amount(31, 1)

@@ -34,9 +34,9 @@ def quantized(values, levels):
 
 
 def squares_of(steps):
-    """Return the two sums of r for each element. A message has 16 weights and all biases."""
+    """Return the two sums of r for each element. A message has 14 weights and all biases."""
     rounded = torch.from_numpy(steps).bfloat16().double().numpy()
-    tensors = rounded[:, :16], rounded[:, 42:]
+    tensors = rounded[:, :42:3], rounded[:, 42:]
     sums = [[(samples**2).sum(1).mean(), (samples.mean(0) ** 2).sum()] for samples in tensors]
     return np.repeat(sums, [42, 7], axis=0).T
 
@@ -120,13 +120,18 @@ def test_a_tensor_whose_samples_say_nothing_gets_the_median(value):
     assert found == pytest.approx([2, 2, 2, 2, 1])
 
 
-def test_the_samples_spread_over_their_tensor():
-    lengths = [0, 1, 16, 17, 33, 768 * 768, 50257 * 768]
-    sampled = sampled_elements(lengths)
-    assert [len(elements) for elements in sampled] == [0, 1, 16, 16, 16, 128, 128]
-    for length, elements in zip(lengths[-2:], sampled[-2:], strict=True):
-        assert 0.99 * length < elements[-1] < length
-        assert len({element % 768 for element in elements}) == 128
+@pytest.mark.parametrize(("rows", "columns"), [(768, 2304), (4096, 4096), (50257, 768)])
+def test_the_samples_spread_over_their_tensor(rows, columns):
+    *small, elements = sampled_elements([0, 1, 16, 17, rows * columns])
+    assert [len(one) for one in (*small, elements)] == [0, 1, 16, 16, 128]
+    assert {8 * element // (rows * columns) for element in elements} == set(range(8))
+    assert {8 * (element % columns) // columns for element in elements} == set(range(8))
+
+
+def test_the_samples_of_many_small_tensors_do_not_crowd_out_the_message():
+    *small, large = sampled_elements([256] * 3000 + [1 << 20])
+    assert len(large) == 128
+    assert sum(map(len, small)) == 1024 - 128
 
 
 @pytest.mark.parametrize("shares", [[0.5, 0.5], [0.6, 0.2, 0.2]])

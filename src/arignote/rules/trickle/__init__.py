@@ -275,8 +275,9 @@ class Trickle(Lockstep):
         ratios = self._ratios.estimate(shares)
         stretch: Any = 1.0
         if replica.normalizes_steps:
-            stretch = stretch_for(ratios, self._weights.amount.delay)
-            self.recorder.note("stretch", math.sqrt(self._ratios.typical))
+            delay = self._weights.amount.delay
+            stretch = stretch_for(ratios, delay)
+            self.recorder.note("stretch", stretch_for(self._ratios.typical, delay))
         elif self._choice.amount is not None:
             self._name_unknown_optimizer(replica)
         disagreement = disagreement_for(ratios, shares)

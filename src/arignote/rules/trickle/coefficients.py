@@ -11,9 +11,11 @@ import numpy.typing as npt
 
 _Doubles: TypeAlias = npt.NDArray[np.float64]
 
-# No measurement set these bounds. They keep the samples a small part of a sparse message.
+# No measurement set these bounds. In a large model, they add at most an eighth to one in 127.
 _LEAST_SAMPLES = 16
 _MOST_SAMPLES = 128
+_LEAST_IN_ALL = 1024
+_ELEMENTS_PER_SAMPLE = 2000
 _SMOOTHING = 0.8
 """The sums of a step fade by this factor. Adam's momentum makes neighboring steps alike anyway."""
 
@@ -41,12 +43,11 @@ def coefficients_for(
     return Coefficients(stretch, residual_decay, overshoot)
 
 
-def stretch_for(ratios: _Doubles, delay: int) -> _Doubles:
+def stretch_for(ratios: Any, delay: int) -> Any:
     """Return s for each r, if the optimizer normalizes its steps."""
     # Long steps with a late mean make the workers swing. With the whole stretch and a delay of 6,
     # four simulated workers ended a small GPT 12 % above DDP instead of 5 %.
-    stretch: _Doubles = ratios ** min(0.5, 8 / delay**2)
-    return stretch
+    return ratios ** min(0.5, 8 / delay**2)
 
 
 def disagreement_for(ratios: _Doubles, shares: Sequence[float]) -> _Doubles:
@@ -60,12 +61,16 @@ def _ratio_of_noise(shares: Sequence[float]) -> float:
 
 def sampled_elements(lengths: Sequence[int]) -> list[range]:
     """Return the elements of each tensor whose steps travel with every message."""
-    sampled = []
-    for length in lengths:
+    left = max(_LEAST_IN_ALL, sum(lengths) // _ELEMENTS_PER_SAMPLE)
+    sampled = [range(0)] * len(lengths)
+    # If there are too many tensors, the smallest ones get no samples.
+    for number, length in sorted(enumerate(lengths), key=lambda item: -item[1]):
         count = min(max(math.isqrt(length) // 4, _LEAST_SAMPLES), _MOST_SAMPLES)
-        # An odd stride does not stay in one column of the usual matrices.
-        stride = max(length // count - 1, 0) | 1
-        sampled.append(range(0, length, stride)[:count])
+        # A stride near a multiple of a matrix's width would stay in a few of its columns.
+        stride = int(0.987 * length / count) | 1
+        if count <= left:
+            sampled[number] = range(0, length, stride)[:count]
+            left -= len(sampled[number])
     return sampled
 
 
@@ -81,7 +86,7 @@ class Ratios:
         self._sums = np.zeros((2, len(counts)))
         """The numerator and the denominator of each r."""
         self.typical = 1.0
-        """The median r. It stands in for that of a tensor whose samples have not moved."""
+        """The median r. It stands in for that of a tensor without samples that have moved."""
 
     def note(self, steps: npt.NDArray[Any], shares: Sequence[float]) -> None:
         """Add the samples of one step, of shape (senders, samples)."""

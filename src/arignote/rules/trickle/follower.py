@@ -128,7 +128,7 @@ class Follower:
         self._steps = 0
         """The steps that were timed with this amount."""
         self._has_grown = False
-        """Whether the last change has asked more of the link."""
+        """Whether the last change has asked for more bytes or a shorter delay."""
         self._has_guessed = False
         """Whether it did so although the room for that was not certain."""
         self._failures = 0
@@ -180,7 +180,7 @@ class Follower:
         return reconsider(self.amount, self._link(timing), seconds, self._bytes_for, self._fixed)
 
     def _direction(self, other: Amount) -> int:
-        """Return 1 if `other` asks more of the link than the amount does, -1 if less, or 0."""
+        """Return 1 if `other` is less harmful than the amount, -1 if it is more so, or 0."""
         return (harm(other) < harm(self.amount)) - (harm(other) > harm(self.amount))
 
     def _patience_steps(self, timing: Timing) -> int:
@@ -196,7 +196,9 @@ class Follower:
         if self._bytes_for(wanted.one_in) <= most_bytes:
             return wanted
         one_in = next(one_in for one_in in LADDER if self._bytes_for(one_in) <= most_bytes)
-        return wanted._replace(one_in=one_in)
+        careful = wanted._replace(one_in=one_in)
+        # The longer delay may be worth only the whole growth.
+        return careful if self._direction(careful) > 0 else self.amount._replace(one_in=one_in)
 
     def _change(self, chosen: Amount, *, is_guess: bool) -> None:
         grows = self._direction(chosen) > 0
