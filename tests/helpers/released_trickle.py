@@ -33,7 +33,7 @@ def formula(version):
         (weights, "sampled_elements", _sampled_elements),
         (stored_messages, "load", partial(_load, stored_messages.load)),
         (tables, "can_address", lambda *_: False),
-        (with_torch, "_decay_of", lambda u, _, chunk, rates, __: chunk.scale_(u.clone(), rates)),
+        (with_torch, "_decay_of", lambda residual, _, __, rate, ___: residual * rate),
     ]
     if is_first:
         patches += [
@@ -64,7 +64,7 @@ def _load(load, transport, state):
 def _coefficients(rule, replica, is_first):
     transport = rule._transport
     samples = transport.samples(transport.in_flight[0]).float().numpy()
-    whole = Ratios([samples.shape[1]])
+    whole = Ratios([range(samples.shape[1])])
     whole.note(samples, transport.shares)
     (ratio,) = whole.estimate(transport.shares)
     stretch = math.sqrt(rule._ratios.typical)
@@ -79,7 +79,7 @@ def _change_of(residual, step, common, blocks, _chunk, coefficients):
     slots = blocks.messages.slots
     for slot in slots.own:
         blocks.add_(slot, -1.0, residual)
-    change = (coefficients.stretch[0] - 1) * step - coefficients.residual_decay[0] * residual
+    change = (coefficients.stretch[0] - 1) * step - coefficients.residual_decay * residual
     candidates = residual + step + change
     if coefficients.overshoot > 1:
         for slot in slots.own:

@@ -78,8 +78,10 @@ def test_the_formula(workers, one_in, delay, is_stretched, monkeypatch):
             sums = 0.8 * sums + squares.pop(0)
         r = np.minimum(workers, sums[0] / sums[1]) if sums.any() else 1
         s = r ** (0.5 if is_trial else min(0.5, 8 / delay**2)) if is_stretched else 1
-        a = (r - 1) / (workers - 1)
-        k = 0 if is_trial else 0.4 / math.sqrt(one_in) * np.minimum(1, 2 * a) ** 2
+        # A sample of the weights stands for three of them.
+        of_model = 3 * sums[:, 0] + sums[:, -1]
+        a = (min(workers, of_model[0] / of_model[1]) - 1) / (workers - 1) if sums.any() else 0
+        k = 0 if is_trial else 0.4 / math.sqrt(one_in) * min(1, 2 * a) ** 2
         c = 1 if is_trial else max(1, 2 - 2 / math.sqrt(one_in))
         if is_due:
             z, u = z - w.mean() * z, u + w.mean() * z
@@ -99,7 +101,7 @@ def test_the_formula(workers, one_in, delay, is_stretched, monkeypatch):
 
 
 def ratios_of(tensors, shares):
-    ratios = Ratios([tensor.shape[1] for tensor in tensors])
+    ratios = Ratios([range(tensor.shape[1]) for tensor in tensors])
     ratios.note(np.concatenate(tensors, 1), shares)
     return ratios.estimate(shares)
 
@@ -137,7 +139,7 @@ def test_the_samples_of_many_small_tensors_do_not_crowd_out_the_message():
 @pytest.mark.parametrize("shares", [[0.5, 0.5], [0.6, 0.2, 0.2]])
 def test_the_disagreement_goes_from_equal_steps_to_pure_noise(shares):
     ratios = ratios_of([np.ones((len(shares), 4)), np.eye(len(shares))], shares)
-    assert disagreement_for(ratios, shares) == pytest.approx([0, 1])
+    assert [disagreement_for(ratio, shares) for ratio in ratios] == pytest.approx([0, 1])
 
 
 @pytest.mark.parametrize("name", ["SGD", "ASGD", "AdamW", "RMSprop", "Adafactor", "Muon"])

@@ -20,12 +20,12 @@ With means over the workers j, the rule then computes
     s    the stretch: r^min(1/2, 8 / D^2) for optimizers like Adam and Muon, and 1 for SGD
     k    the residual decay: 0.4 / sqrt(G) * min(1, 2 a)^2
     g    1 if s > 1; otherwise 2 where d_i opposes u_i, and 0 where it does not
-    a    the disagreement: (r - 1) / (n - 1)
+    a    the disagreement: (r - 1) / (n - 1), with the r of the whole model
     c    the overshoot: 2 - 2 / sqrt(G), at least 1; an element that has grown will grow on
 
 The steps of Adam have about the same length for any batch. The mean of the workers' steps is
 shorter, by up to sqrt(n) if they are all noise, and s gives it that length back. Each tensor has
-its own r, s and k, since the workers may agree on an embedding and on nothing else. r is estimated
+its own r and s, since the workers may agree on an embedding and on nothing else. r is estimated
 from a few elements in the messages up to step t - D (`coefficients.py`).
 
 If the steps disagree, what stays unsent for long is mostly one worker's noise. It decays, which
@@ -195,7 +195,7 @@ class Trickle(Lockstep):
         self._choice = Choice(
             given, self.options.slices, self._transport, self._weights.message_bytes
         )
-        self._ratios = Ratios([len(elements) for elements in self._weights.sampled])
+        self._ratios = Ratios(self._weights.sampled)
         self._step_ended = -math.inf
         self._wait_ended: Any = None
         self._weights.allocate_messages(_TRIAL)
@@ -280,7 +280,7 @@ class Trickle(Lockstep):
             self.recorder.note("stretch", stretch_for(self._ratios.typical, delay))
         elif self._choice.amount is not None:
             self._name_unknown_optimizer(replica)
-        disagreement = disagreement_for(ratios, shares)
+        disagreement = disagreement_for(self._ratios.of_model(shares), shares)
         return coefficients_for(self._weights.amount.one_in, stretch, disagreement)
 
     def _name_unknown_optimizer(self, replica: Replica) -> None:

@@ -18,27 +18,26 @@ _LEAST_IN_ALL = 1024
 _ELEMENTS_PER_SAMPLE = 2000
 _SMOOTHING = 0.8
 """The sums of a step fade by this factor. Adam's momentum makes neighboring steps alike anyway."""
+_FADED = 1e-200
+"""The sums of a tensor that no longer trains would fade into subnormal numbers."""
 
 
 class Coefficients(NamedTuple):
-    """s, k and c. The first two have a value for each tensor, or one for all."""
+    """s, k and c. The stretch has a value for each tensor, or one for all."""
 
     stretch: float | _Doubles
-    residual_decay: float | _Doubles
+    residual_decay: float
     overshoot: float
 
     def of(self, tensors: slice, count: int) -> Coefficients:
-        """Return the coefficients for some of `count` tensors, with a value for each."""
-        stretch = np.full(count, self.stretch)[tensors]
-        return Coefficients(stretch, np.full(count, self.residual_decay)[tensors], self.overshoot)
+        """Return the coefficients for some of `count` tensors, with a stretch for each."""
+        return self._replace(stretch=np.full(count, self.stretch)[tensors])
 
 
-def coefficients_for(
-    one_in: int, stretch: float | _Doubles, disagreement: float | _Doubles
-) -> Coefficients:
+def coefficients_for(one_in: int, stretch: float | _Doubles, disagreement: float) -> Coefficients:
     """Return s, k and c. The constants come from a search with a small GPT."""
     root = math.sqrt(one_in)
-    residual_decay = 0.4 / root * np.minimum(1.0, 2 * disagreement) ** 2
+    residual_decay = 0.4 / root * min(1.0, 2 * disagreement) ** 2
     overshoot = max(1.0, 2 - 2 / root)
     return Coefficients(stretch, residual_decay, overshoot)
 
@@ -50,13 +49,20 @@ def stretch_for(ratios: Any, delay: int) -> Any:
     return ratios ** min(0.5, 8 / delay**2)
 
 
-def disagreement_for(ratios: _Doubles, shares: Sequence[float]) -> _Doubles:
-    """Return a for each r: 0 for equal steps, and 1 for pure noise."""
-    return (ratios - 1) / (_ratio_of_noise(shares) - 1)
+def disagreement_for(ratio: float, shares: Sequence[float]) -> float:
+    """Return a for the r of the whole model: 0 for equal steps, and 1 for pure noise."""
+    # With each tensor's own a, 40 steps of distilgpt2 lost more, and a small GPT gained nothing.
+    return (ratio - 1) / (_ratio_of_noise(shares) - 1)
 
 
 def _ratio_of_noise(shares: Sequence[float]) -> float:
     return 1 / sum(share**2 for share in shares)
+
+
+def _ratio(mean_squares: Any, squares_of_mean: Any, shares: Sequence[float]) -> Any:
+    # Steps that oppose each other count as independent noise, which bounds the stretch.
+    denominators = np.maximum(squares_of_mean, mean_squares / _ratio_of_noise(shares))
+    return np.maximum(mean_squares / denominators, 1.0)
 
 
 def sampled_elements(lengths: Sequence[int]) -> list[range]:
@@ -78,11 +84,14 @@ class Ratios:
     """Estimates r for each tensor, from the samples of the steps in all senders' messages.
 
     Args:
-        counts: the number of samples of each tensor.
+        sampled: the elements of each tensor that are its samples.
     """
 
-    def __init__(self, counts: Sequence[int]) -> None:
+    def __init__(self, sampled: Sequence[range]) -> None:
+        counts = [len(elements) for elements in sampled]
         self._tensor_of = np.repeat(np.arange(len(counts)), counts)
+        self._strides = np.array([elements.step for elements in sampled], np.float64)
+        """A sample stands for so many elements."""
         self._sums = np.zeros((2, len(counts)))
         """The numerator and the denominator of each r."""
         self.typical = 1.0
@@ -101,16 +110,19 @@ class Ratios:
     def estimate(self, shares: Sequence[float]) -> _Doubles:
         """Return r for each tensor."""
         mean_squares, squares_of_mean = self._sums
-        # The sums of a tensor that no longer trains would fade into subnormal numbers.
-        has_moved = mean_squares > 1e-200
-        # Steps that oppose each other count as independent noise, which bounds the stretch.
-        denominators = np.maximum(squares_of_mean, mean_squares / _ratio_of_noise(shares))
-        found = np.maximum(mean_squares[has_moved] / denominators[has_moved], 1.0)
+        has_moved = mean_squares > _FADED
+        found = _ratio(mean_squares[has_moved], squares_of_mean[has_moved], shares)
         if len(found):
             self.typical = float(np.sort(found)[len(found) // 2])
         ratios = np.full(len(has_moved), self.typical)
         ratios[has_moved] = found
         return ratios
+
+    def of_model(self, shares: Sequence[float]) -> float:
+        """Return r for all tensors together."""
+        # A matrix product could round differently on another processor.
+        mean_square, square_of_mean = (math.fsum(row) for row in self._sums * self._strides)
+        return float(_ratio(mean_square, square_of_mean, shares)) if mean_square > _FADED else 1.0
 
     def state_dict(self) -> dict[str, Any]:
         """Return this part of the rule's state."""

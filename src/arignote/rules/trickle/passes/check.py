@@ -19,7 +19,7 @@ from arignote.rules.trickle.passes.with_torch import TorchPass
 from arignote.rules.trickle.slices import Slices
 
 _CPU = torch.device("cpu")
-_COEFFICIENTS = Coefficients(np.array([1.3, 1.1, 1, 1.2]), np.array([0.2, 0.1, 0.3, 0]), 1.5)
+_COEFFICIENTS = Coefficients(np.array([1.3, 1.1, 1, 1.2]), 0.2, 1.5)
 _HEIGHTS = 18, 130
 """The second has two bands."""
 Results = dict[str, Tensor]

@@ -267,17 +267,16 @@ class Blocks:
 
 
 def _decay_of(
-    residual: Tensor, step: Tensor, chunk: _Chunk, rates: Any, is_stretched: Any
+    residual: Tensor, step: Tensor, chunk: _Chunk, rate: float, is_stretched: Any
 ) -> Tensor:
     """Return g k u, before it is clipped."""
     if is_stretched.all():
-        return chunk.scale_(residual.clone(), rates)
+        return residual * rate
     opposes = ((step > 0) != (residual > 0)).to(residual.dtype)
     factors = chunk.scale_(opposes, 2 * ~is_stretched)
-    internals.for_each(
-        "add_", chunk.views(factors), [float(is_stretched[piece.tensor]) for piece in chunk.pieces]
-    )
-    return chunk.scale_(factors, rates).mul_(residual)
+    ones = [float(is_stretched[piece.tensor]) for piece in chunk.pieces]
+    internals.for_each("add_", chunk.views(factors), ones)
+    return factors.mul_(rate).mul_(residual)
 
 
 def change_of(
