@@ -121,6 +121,7 @@ $(DOCS): $(READY)
 
 # The pages link to each other as they lie in the repository, so the site keeps its folders.
 docs: $(DOCS)
+	@$(BIN)/python benchmarks/headline.py
 	@rm -rf build/pages build/site && mkdir -p build/pages
 	@cp -r *.md docs examples build/pages
 	@$(BIN)/zensical build --strict

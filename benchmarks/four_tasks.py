@@ -73,20 +73,19 @@ def add_hook(args: argparse.Namespace, wrapper: DistributedDataParallel) -> None
     if args.fp16:
         wrapper.register_comm_hook(None, fp16_compress_hook)
     if args.powersgd:
-        add_powersgd(args, wrapper)
+        add_powersgd(wrapper)
 
 
-def add_powersgd(args: argparse.Namespace, wrapper: DistributedDataParallel) -> None:
+def add_powersgd(wrapper: DistributedDataParallel) -> None:
     """Let DDP compress with PowerSGD of rank 4, from the first step on."""
     from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook as hook
 
     # DDP refuses a hook whose annotations are strings.
     def compress(state, bucket):
         future = hook.powerSGD_hook(state, bucket)
-        # On one host, the hook's later collectives race with DDP's own, and gloo aborts.
-        # A timed run has two hosts, and must not be slowed by this wait.
-        if not args.timed_steps:
-            future.wait()
+        # The hook's later collectives would race with DDP's own, and gloo would abort. With one
+        # bucket, the backward pass is over anyway.
+        future.wait()
         return future
 
     state = hook.PowerSGDState(None, matrix_approximation_rank=4, start_powerSGD_iter=2)

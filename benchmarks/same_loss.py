@@ -17,6 +17,7 @@ import click
 from study import ALONE, DDP, FP16, POWERSGD, Result, Run, Study
 from unchanged_script import echo_headings, echo_row
 
+RESULTS = Path(__file__).parents[1] / "docs/benchmarks/same-loss.jsonl"
 LENGTHS = (0.5, 0.55, 0.6, 0.7, 0.8, 1.0)
 """The steps of two hosts, as parts of one machine's. With the first, they take the same samples."""
 METHODS = (DDP, FP16, POWERSGD, "bsp", "trickle")

@@ -59,7 +59,7 @@ TASKS = FULL, LORA, CNN, GPT
 FOUR_SENDERS = "trickle:one_in=10,delay=1", "trickle:one_in=63,delay=3"
 """Calculated for 82 M weights on GPUs, 1 Gbit/s and steps of 0.5 s; and for this GPT and link."""
 UNLIKE = Task(
-    "distilgpt2, LoRA",
+    "LoRA, unlike hosts",
     Run("lora", 40, 6, 4e-3, tokens=32, parts=8, shares="2,1"),
     6,
     LORA.trickle,
@@ -138,13 +138,13 @@ def with_range(values: Iterable[float], form: str) -> str:
     return f"{median(ordered):{form}} ({ordered[0]:{form}} to {ordered[-1]:{form}})"
 
 
-def echo_speed(study: Study, tasks: Iterable[Task] = TASKS) -> None:
+def echo_speed(study: Study) -> None:
     """Print how much sooner `trickle` finishes; the three sides take turns."""
     sooner = f"sooner than {BESIDE_COPY}", "than an idle one", "the same with the start"
     steps = "step, ms: two hosts, beside a copy, idle"
     starts = "before the first step, s: two hosts, idle", "warm-up, s"
     echo_headings("task", *sooner, steps, *starts, "chosen")
-    for task in tasks:
+    for task in (*TASKS, UNLIKE):
         alone = task.alone or one_machine(task.run)
         sides = task.run.but(method="trickle"), alone.but(method=BESIDE_COPY), alone
         turns = [[stretch(study, run, task.stretch, turn) for run in sides] for turn in TURNS]
@@ -242,9 +242,7 @@ def echo_limit(study: Study) -> None:
 
 
 def echo_unlike(study: Study) -> None:
-    """Print the speed and the quality with shares, if the second host has half a core."""
-    echo_speed(study, [UNLIKE])
-    click.echo()
+    """Print the quality with shares."""
     ddp = UNLIKE.run.but(shares="")
     run = UNLIKE.run.but(method=f"trickle:{UNLIKE.trickle}")
     echo_headings("method", "loss by seed", "beside DDP")

@@ -1,4 +1,4 @@
-"""The commands of docs/tutorial.md print what that page shows."""
+"""The commands of docs/tutorial.md print what that page shows, and the README's demo runs."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
+README = (ROOT / "README.md").read_text()
 PAGE = (ROOT / "docs/tutorial.md").read_text()
 STEP = r"<!-- tutorial -->\n```console\n(.*?)```\s*```text\n(.*?)```"
 
@@ -24,30 +25,37 @@ def pattern_of(shown):
     return re.sub(r"\d(?:[\d,]|\\\.\d)*", r"[\\d,.]+", ".*".join(parts))
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(900)
-def test_the_tutorial(netlab):
+@pytest.fixture(autouse=True)
+def like_a_clone(netlab):
     for name in ("examples", "scripts"):
         (netlab.folder / name).symlink_to(ROOT / name)
     folders = [str(Path(sys.executable).parent), netlab.environment["PATH"]]
     netlab.environment["PATH"] = os.pathsep.join(folders)
+
+
+def run(netlab, command):
+    ended = subprocess.run(
+        ["env", *shlex.split(command.removeprefix("$ ").replace("\\\n", " "))],
+        cwd=netlab.folder,
+        env=netlab.environment,
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        timeout=280,
+        check=False,
+    )
+    assert ended.returncode == 0, f"{command}\n{ended.stdout}"
+    return ended.stdout
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_the_tutorial(netlab):
     steps = re.findall(STEP, PAGE, re.DOTALL)
     assert len(steps) == PAGE.count("```console")
     for command, shown in steps:
-        words = shlex.split(command.removeprefix("$ ").replace("\\\n", " "))
-        ended = subprocess.run(
-            words,
-            cwd=netlab.folder,
-            env=netlab.environment,
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-            timeout=280,
-            check=False,
-        )
-        out = ended.stdout
-        assert ended.returncode == 0, f"{command}\n{out}"
+        out = run(netlab, command)
         assert re.search(pattern_of(shown), out, re.DOTALL), f"{command}\n{out}"
         if "examples/" in command:
             # No epoch is repeated or lost, even if a worker is killed.
@@ -57,3 +65,13 @@ def test_the_tutorial(netlab):
     report = (netlab.folder / "runs/tutorial/report.html").read_text()
     assert "What happened" in report
     assert re.search(r"<dt>Speed</dt><dd>[\d,]+/s", report)
+
+
+@pytest.mark.slow
+def test_the_demo_of_the_readme(netlab):
+    (block,) = re.findall(r"<!-- demo -->\n```console\n(.*?)```", README, re.DOTALL)
+    plain, ours = (run(netlab, line) for line in block.splitlines())
+    assert "arignote" not in plain
+    assert "trickle:one_in=" in ours
+    for out in plain, ours:
+        assert float(re.findall(r"epoch 4: accuracy (\S+)%", out)[0]) > 90

@@ -478,16 +478,11 @@ def test_every_option_that_the_readme_names_exists() -> None:
     assert named - known == set()
 
 
-def test_the_headline_figures_are_those_of_their_pages() -> None:
-    rows = re.findall(r"^\| \[.*?\]\((\S+)#(\S+)\)(.*)", README, re.M)
-    assert 1 <= len(rows) <= 3
-    for path, anchor, text in rows:
-        sections = re.split(r"^## ", (ROOT / path).read_text(), flags=re.M)
-        (section,) = (one for one in sections if one.lower().replace(" ", "-").startswith(anchor))
-        figures = re.findall(r"\*\*(.*?)\*\*", text)
-        assert figures
-        for figure in figures:
-            assert re.search(rf"(?<![\d.]){re.escape(figure)}(?!\d)", section), figure
+@pytest.mark.usefixtures("refresh")
+def test_the_headline_figures_are_those_of_the_raw_results() -> None:
+    without = re.sub(r"-->[^<\n]+<!-- end", "--><!-- end", README)
+    assert without != README
+    assert import_module("headline").with_headline(without) == README
 
 
 def anchors(page: Path) -> set[str]:

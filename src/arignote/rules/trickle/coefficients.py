@@ -122,7 +122,9 @@ class Ratios:
         """Return r for all tensors together."""
         # A matrix product could round differently on another processor.
         mean_square, square_of_mean = (math.fsum(row) for row in self._sums * self._strides)
-        return float(_ratio(mean_square, square_of_mean, shares)) if mean_square > _FADED else 1.0
+        if mean_square <= _FADED:
+            return self.typical
+        return float(_ratio(mean_square, square_of_mean, shares))
 
     def state_dict(self) -> dict[str, Any]:
         """Return this part of the rule's state."""
