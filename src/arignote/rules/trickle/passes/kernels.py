@@ -301,7 +301,8 @@ def advance(
     key = tl.zeros((_COLUMNS,), tl.int32)
     picked = tl.zeros((_COLUMNS,), tl.float32)
     band_length = tl.load(shape + tables.BAND_ROWS) * _COLUMNS
-    for band_start in range(start, stop, band_length):
+    for band_offset in range(0, (stop - start).to(tl.int32), band_length):
+        band_start = start + band_offset
         band_stop = tl.minimum(band_start + band_length, stop)
         keys = tl.zeros((_ROWS, _COLUMNS), tl.int32)
         largest = tl.zeros((_ROWS, _COLUMNS), tl.float32)
