@@ -81,9 +81,12 @@ def test_a_stored_run_of_trickle_goes_on_by_todays_formula(release, name, versio
     assert resume(run, releases.cases(version)[name].get("hosts", "")) == (stored.STOP, [])
     now = stored.final_weights(run)["1.weight"] - stopped
     then = expected(name, version)["1.weight"] - stopped
-    # With SGD, less of the residual decays now, so the weights move further in the same direction.
-    assert torch.cosine_similarity(now.flatten(), then.flatten(), 0) > 0.5
-    assert 0.9 < now.norm() / then.norm() < (3 if name == "trickle" else 1.1)
+    if (name, version) == ("trickle", "3-0.3.0"):
+        # With SGD, 0.3.0 let most of this run's residual decay. Now it reaches the weights.
+        assert torch.cosine_similarity(now.flatten(), then.flatten(), 0) > 0.5
+        assert 1 < now.norm() / then.norm() < 3
+    else:
+        assert 0 < (now - then).norm() / then.norm() < 0.5
 
 
 def expected(name, version):
