@@ -5,8 +5,6 @@ python benchmarks/chart.py
 
 from __future__ import annotations
 
-from pathlib import Path
-
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from same_loss import METHODS, RESULTS, TASKS, Task, last_run, whole
@@ -31,7 +29,7 @@ def draw_task(axes: Axes, study: Study, task: Task) -> None:
 
 def main() -> None:
     """Write the chart, with one panel for each task."""
-    study = Study(Path(), RESULTS)
+    study = Study(None, RESULTS)
     figure = Figure(figsize=(8, 4.4), layout="constrained")
     for axes, task in zip(figure.subplots(2, 2).flat, TASKS, strict=True):
         draw_task(axes, study, task)

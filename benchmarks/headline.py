@@ -12,18 +12,19 @@ README = Path(__file__).parents[1] / "README.md"
 
 
 def speeds(study: Study, method: str) -> str:
-    """Return the range of the tasks' ratios to one machine."""
+    """Return the range of the ratios to one machine, over the tasks that reach its loss."""
     ratios = []
     for task in TASKS:
         alone = whole(study, task.alone)
         found = last_run(study, task, method)
-        ratios.append((alone.seconds / found.seconds, "" if found.loss <= alone.loss else "below "))
-    return " to ".join(f"{bound}{ratio:.1f}" for ratio, bound in (min(ratios), max(ratios)))
+        if found.loss <= alone.loss:
+            ratios.append(alone.seconds / found.seconds)
+    return f"{min(ratios):.1f} to {max(ratios):.1f} times its speed on {len(ratios)}"
 
 
 def with_headline(text: str) -> str:
     """Return the README with today's figures between each pair of its marks."""
-    study = Study(Path(), RESULTS)
+    study = Study(None, RESULTS)
     for method in "trickle", DDP:
         text = re.sub(rf"(?<=<!-- {method} -->).*?(?=<!-- end -->)", speeds(study, method), text)
     return text

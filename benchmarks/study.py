@@ -63,7 +63,8 @@ class Run:
 class Study:
     """The results in a file, with one line of JSON for each run."""
 
-    data: Path
+    data: Path | None
+    """Without data, the results are only read."""
     path: Path
 
     def result(self, run: Run) -> Result:
@@ -73,6 +74,8 @@ class Study:
         for line in self.path.read_text().splitlines():
             if Run(**json.loads(line)["run"]) == run:
                 return json.loads(line)
+        if self.data is None:
+            raise click.ClickException(f"{self.path} lacks {run}")
         click.echo(run, err=True)
         result = {"run": settings, **_result_of(self._command(run))}
         with self.path.open("a") as file:
