@@ -33,7 +33,6 @@ def formula(version):
         (weights, "sampled_elements", _sampled_elements),
         (stored_messages, "load", partial(_load, stored_messages.load)),
         (tables, "can_address", lambda *_: False),
-        (with_torch, "_decay_of", lambda residual, _, __, rate, ___: residual * rate),
     ]
     if is_first:
         patches += [

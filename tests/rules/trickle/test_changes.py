@@ -132,8 +132,8 @@ def test_a_resumed_run_follows_the_link_unless_0_3_0_has_stored_it(is_released, 
 
 @pytest.mark.usefixtures("restless")
 @pytest.mark.parametrize(("rule", "hosts"), [("trickle", "abc"), ("bsp/trickle", "aabb")])
-def test_a_change_loses_no_work(rule, hosts, monkeypatch):
-    """Without stretch and decay, the mean of the workers' weights moves by their mean step."""
+def test_a_change_loses_no_work(rule, hosts):
+    """With SGD, the mean of the workers' weights moves by their mean step."""
 
     def work(comm):
         opened, replica = rule_setup.make(rule, comm, "asa")
@@ -151,7 +151,6 @@ def test_a_change_loses_no_work(rule, hosts, monkeypatch):
         common = getattr(opened, "outer", opened).common_state()[0]
         return torch.stack([replica.parameters[0], unmixed, common])
 
-    monkeypatch.setattr(trickle, "disagreement_for", lambda *_: 0.0)
     own, unmixed, common = torch.stack(on_hosts(work, hosts)).unbind(1)
     torch.testing.assert_close(own.mean(0), unmixed.mean(0), rtol=0, atol=1e-5)
     assert (own - common).norm() < 0.7 * (unmixed - unmixed.mean(0)).norm()

@@ -17,7 +17,6 @@ from arignote.config.rule_spec import RuleSpec
 from arignote.exchange.exchange import open_exchange
 from arignote.recorder.phases import Recorder
 from arignote.replica.torch_replica import TorchReplica
-from arignote.rules import trickle
 from arignote.rules.base import StepInput
 from arignote.rules.trickle import amount
 from arignote.rules.trickle.amount import Amount, Link
@@ -84,12 +83,6 @@ def check_that_no_work_is_lost(found):
         assert torch.cosine_similarity(found_part, wanted, 0) > 0.5
 
 
-@pytest.fixture
-def no_decay(monkeypatch):
-    monkeypatch.setattr(trickle, "disagreement_for", lambda *_: 0.0)
-
-
-@pytest.mark.usefixtures("no_decay")
 @pytest.mark.parametrize(
     ("inner", "hosts", "delay"), [("", "abc", 1), ("", "abcdefgh", 2), ("bsp/", "aabcc", 5)]
 )
@@ -98,7 +91,6 @@ def test_no_work_is_lost(inner, hosts, delay):
     check_that_no_work_is_lost(on_hosts(lambda comm: Worker(comm, rule).train(24).end(), hosts))
 
 
-@pytest.mark.usefixtures("no_decay")
 def test_the_remainder_follows_its_elements_to_new_owners(monkeypatch):
     # With one in 361, there are fewer blocks than senders.
     amounts = [Amount(3, 3), Amount(361, 2), Amount(15, 4), Amount(2, 2)]
@@ -117,7 +109,6 @@ def test_the_remainder_follows_its_elements_to_new_owners(monkeypatch):
     check_that_no_work_is_lost(found)
 
 
-@pytest.mark.usefixtures("no_decay")
 @pytest.mark.parametrize("first", [RULE, "trickle:one_in=5,delay=2"])
 def test_a_resume_with_other_options_loses_no_work(first):
     def work(comm):
@@ -127,7 +118,6 @@ def test_a_resume_with_other_options_loses_no_work(first):
     check_that_no_work_is_lost(on_hosts(work))
 
 
-@pytest.mark.usefixtures("no_decay")
 @pytest.mark.parametrize("slices", ["on", "off"])
 def test_stored_codes_of_two_bytes_lose_no_work(slices):
     rule = f"trickle:one_in=130,delay=2,slices={slices}"
@@ -191,7 +181,6 @@ def test_the_remainders_of_all_amounts_are_allocated_on_one_stream():
     assert len(streams) == 1
 
 
-@pytest.mark.usefixtures("no_decay")
 def test_unequal_shares_lose_no_work():
     shares = torch.tensor([0.5, 0.125, 0.375])
 

@@ -83,11 +83,12 @@ def test_the_formula(workers, one_in, delay, is_stretched, monkeypatch):
         a = (min(workers, of_model[0] / of_model[1]) - 1) / (workers - 1) if sums.any() else 0
         k = 0 if is_trial else 0.4 / math.sqrt(one_in) * min(1, 2 * a) ** 2
         c = 1 if is_trial else max(1, 2 - 2 / math.sqrt(one_in))
+        if not is_stretched:
+            k, c = 0, min(c, 1.5)
         if is_due:
             z, u = z - w.mean() * z, u + w.mean() * z
         u = u - w * x
-        g = np.where(s > 1, 1, 1 - np.sign(u * d))
-        u = u - np.clip(g * k * u, -4 * np.abs(d), 4 * np.abs(d)) + s * d
+        u = u - np.clip(k * u, -4 * np.abs(d), 4 * np.abs(d)) + s * d
         free = u * (sum(np.abs(messages)) == 0 if c > 1 else 1)
         levels = 1 if is_trial else 127 // one_in
         messages.append(c * np.array([quantized(values, levels) for values in free]))

@@ -4,7 +4,7 @@ In step t, the optimizer of worker i adds d_i - w(t) x_i to its weights, and the
 With means over the workers j, the rule then computes
 
     u_i     <- u_i + e_i - w(t) x_i + w(t - D) z
-    u_i     <- u_i + s d_i - clip(g k u_i, -4 |d_i|, 4 |d_i|)
+    u_i     <- u_i + s d_i - clip(k u_i, -4 |d_i|, 4 |d_i|)
     q_i(t)  <- c Q(u_i)                       sent to all, while the next steps compute
     u_i     <- u_i - q_i(t)
     z       <- z - w(t - D) z + mean_j q_j(t - D)
@@ -17,11 +17,12 @@ With means over the workers j, the rule then computes
     Q    top-1 of every G elements, quantized (`code.py`)             options.one_in
     D    the steps that a message is in flight (`amount.py`)          options.delay
     r    mean_j |d_j|^2 / |mean_j d_j|^2: 1 if the n steps are equal, and at most n
-    s    the stretch: r^min(1/2, 8 / D^2) for optimizers like Adam and Muon, and 1 for SGD
+    s    the stretch: r^min(1/2, 8 / D^2)
     k    the residual decay: 0.4 / sqrt(G) * min(1, 2 a)^2
-    g    1 if s > 1; otherwise 2 where d_i opposes u_i, and 0 where it does not
     a    the disagreement: (r - 1) / (n - 1), with the r of the whole model
     c    the overshoot: 2 - 2 / sqrt(G), at least 1; an element that has grown will grow on
+
+These s, k and c are for optimizers like Adam and Muon. SGD has s = 1, k = 0 and c <= 1.5.
 
 The steps of Adam have about the same length for any batch. The mean of the workers' steps is
 shorter, by up to sqrt(n) if they are all noise, and s gives it that length back. Each tensor has
@@ -29,8 +30,8 @@ its own r and s, since the workers may agree on an embedding and on nothing else
 from a few elements in the messages up to step t - D (`coefficients.py`).
 
 If the steps disagree, what stays unsent for long is mostly one worker's noise. It decays, which
-keeps the workers close to z with any learning rate. That also takes away some work. Where no
-stretch gives it back, g spares the elements that still grow. What the workers agree on is kept:
+keeps the workers close to z with any learning rate. That also takes away some work, which only a
+stretch gives back. So nothing decays with SGD. What the workers agree on is kept:
 
 - With equal steps, s = 1 and k = 0, so each x_i moves exactly as it would in one process.
 - An element that only the script sets has d_i = 0, so it is not stretched and does not decay.
@@ -79,6 +80,7 @@ from arignote.rules.trickle.coefficients import (
     Ratios,
     coefficients_for,
     disagreement_for,
+    plain_coefficients,
     stretch_for,
 )
 from arignote.rules.trickle.shared_link import SharedLink
@@ -268,20 +270,19 @@ class Trickle(Lockstep):
 
     def _coefficients(self, replica: Replica) -> Coefficients:
         """Note the samples of the messages that are due, and return s, k and c for this step."""
+        one_in, delay = self._weights.amount
+        if not replica.normalizes_steps:
+            if self._choice.amount is not None:
+                self._name_unknown_optimizer(replica)
+            return plain_coefficients(one_in)
         transport = self._transport
         shares = transport.shares
         if self._is_due:
             self._ratios.note(transport.samples(transport.in_flight[0]).float().numpy(), shares)
-        ratios = self._ratios.estimate(shares)
-        stretch: Any = 1.0
-        if replica.normalizes_steps:
-            delay = self._weights.amount.delay
-            stretch = stretch_for(ratios, delay)
-            self.recorder.note("stretch", stretch_for(self._ratios.typical, delay))
-        elif self._choice.amount is not None:
-            self._name_unknown_optimizer(replica)
+        stretch = stretch_for(self._ratios.estimate(shares), delay)
+        self.recorder.note("stretch", stretch_for(self._ratios.typical, delay))
         disagreement = disagreement_for(self._ratios.of_model(shares), shares)
-        return coefficients_for(self._weights.amount.one_in, stretch, disagreement)
+        return coefficients_for(one_in, stretch, disagreement)
 
     def _name_unknown_optimizer(self, replica: Replica) -> None:
         from arignote.rules.trickle.origins import unknown_beside_adam
@@ -322,8 +323,7 @@ class Trickle(Lockstep):
         transport.background.wait()
         samples = transport.samples(first)[transport.sender].clone()
         self._change_amount(replica, chosen)
-        without_step = coefficients_for(chosen.one_in, stretch=1.0, disagreement=0.0)
-        gather = self._advance(replica, without_step, is_due=False)
+        gather = self._advance(replica, plain_coefficients(chosen.one_in), is_due=False)
         transport.background.wait()
         transport.samples(gather)[transport.sender] = samples
         return gather

@@ -35,11 +35,17 @@ class Coefficients(NamedTuple):
 
 
 def coefficients_for(one_in: int, stretch: float | _Doubles, disagreement: float) -> Coefficients:
-    """Return s, k and c. The constants come from a search with a small GPT."""
+    """Return s, k and c for steps like Adam's. A search with a small GPT set the constants."""
     root = math.sqrt(one_in)
     residual_decay = 0.4 / root * min(1.0, 2 * disagreement) ** 2
     overshoot = max(1.0, 2 - 2 / root)
     return Coefficients(stretch, residual_decay, overshoot)
+
+
+def plain_coefficients(one_in: int) -> Coefficients:
+    """Return s, k and c for steps that are neither stretched nor decay, as those of SGD."""
+    # Only the decay damps an overshoot near 2. The bound cost a simulated small CNN nothing.
+    return Coefficients(1.0, 0.0, min(coefficients_for(one_in, 1.0, 0.0).overshoot, 1.5))
 
 
 def stretch_for(ratios: Any, delay: int) -> Any:

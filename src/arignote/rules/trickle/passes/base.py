@@ -5,7 +5,7 @@ A pass works on the tensors of one vector, which stay where they are. For each e
     z        <- kept z                                       the weight decay of the common weights
     d         = x - origin                                   (`origins.py`)
     u         = origin + lower bits - z - own messages in flight
-    change    = (s - 1) d - clip(g k u, -4 |d|, 4 |d|)       g = 1 if s > 1, else 1 - sign(u d)
+    change    = (s - 1) d - clip(k u, -4 |d|, 4 |d|)
     message   = c Q(u + d + change)                          (`code.py`)
     z        <- z + the mean of the messages that have arrived
     x        <- x + change + that mean - this worker's message in it

@@ -237,9 +237,7 @@ def _formula(
         residual = tl.where(is_hit, residual + added, residual)
         is_free = tl.where(is_hit, is_free * is_empty.to(tl.float32), is_free)
     extra_stretch = tl.load(numbers + tables.STRETCH) - 1
-    rate = tl.load(numbers + tables.RESIDUAL_DECAY)
-    shifted = tl.where(extra_stretch > 0, 0.0, rate)
-    rate += tl.where((step > 0) == (residual > 0), -shifted, shifted)
+    rate = tl.load(factors + 1)
     limit = tl.abs(step) * _DECAY_LIMIT
     decay = tl.minimum(tl.maximum(rate * residual, -limit), limit)
     # These drop a NaN, which must reach the weights as it does on CPUs.
@@ -249,7 +247,7 @@ def _formula(
     residual = tl.where(tl.load(factors) > 1, residual * is_free, residual)
     for number in range(arrived):
         at = tl.load(slots + own + number)
-        share = tl.load(factors + 1 + number)
+        share = tl.load(factors + 2 + number)
         is_hit, added, _ = _decode(scale, codes, at, share, rows, shape)
         common = tl.where(is_hit, common + added, common)
         change = tl.where(is_hit, change + added, change)
@@ -284,7 +282,7 @@ def advance(
 
     Args:
         slots: the first byte of the `own` messages, of those that have `arrived`, and of the new.
-        factors: c, and then the share of each message that has arrived.
+        factors: c and k, and then the share of each message that has arrived.
         shape: that of the code, from `tables.shape_of`.
         all_scales: the messages as float32; `all_codes` is the same memory.
     """

@@ -18,7 +18,7 @@ Numbers = npt.NDArray[np.float64]
 
 WEIGHTS, CHANNELS, PIXELS, IS_HELD, FIRST, SECOND, IS_ADAM, STEPS, ADDRESS_COLUMNS = range(9)
 """The columns of `addresses_of`. A missing tensor has the address 0."""
-A, B, C, BETA1, BETA2, KEPT, STRETCH, RESIDUAL_DECAY, NUMBER_COLUMNS = range(9)
+A, B, C, BETA1, BETA2, KEPT, STRETCH, NUMBER_COLUMNS = range(8)
 """The columns of `numbers_of`."""
 START, STOP, SCALES_AT, CODES_AT, FIRST_BLOCK, SEGMENT_COLUMNS = range(6)
 """The columns of `segments_of`."""
@@ -76,12 +76,11 @@ def _address(tensor: Tensor | None) -> int:
 
 
 def numbers_of(step: Step) -> Numbers:
-    """Return a row for each tensor, with the factors of its origin and of z, and with s and k."""
+    """Return a row for each tensor, with its stretch and the factors of its origin and of z."""
     table = np.empty((len(step.tensors), NUMBER_COLUMNS), np.float64)
     table[:, :KEPT] = [(one.a, one.b, one.c, *one.betas) for one in step.origins]
     table[:, KEPT] = step.kept
     table[:, STRETCH] = step.coefficients.stretch
-    table[:, RESIDUAL_DECAY] = step.coefficients.residual_decay
     return table
 
 

@@ -62,6 +62,7 @@ class NumbaPass(Pass):
             np.array(slots.own, np.int64),
             np.array(slots.arrived, np.int64),
             slots.new,
+            np.float32(step.coefficients.residual_decay),
             np.float32(step.coefficients.overshoot),
             np.array(shares, np.float32),
             code.shape,
@@ -191,16 +192,13 @@ def _end_piece(row: Table, start: int, change: _Values) -> None:
 
 
 @jit
-def _stretch(residual: _Values, change: _Values, numbers: _Values) -> None:
+def _stretch(residual: _Values, change: _Values, stretch: Any, residual_decay: Any) -> None:
     """Stretch the step, which `change` holds at first, and let the residual decay."""
-    extra_stretch = np.float32(numbers[tables.STRETCH]) - np.float32(1)
-    residual_decay = np.float32(numbers[tables.RESIDUAL_DECAY])
-    shifted = np.float32(0) if extra_stretch > 0 else residual_decay
+    extra_stretch = np.float32(stretch) - np.float32(1)
     for i in range(len(change)):
         step = change[i]
         limit = np.float32(DECAY_LIMIT) * abs(step)
-        rate = residual_decay + (-shifted if (step > 0) == (residual[i] > 0) else shifted)
-        decay = min(max(rate * residual[i], -limit), limit)
+        decay = min(max(residual_decay * residual[i], -limit), limit)
         change[i] = extra_stretch * step - decay
         residual[i] = residual[i] + step + change[i]
 
@@ -217,6 +215,7 @@ def _one_pass(
     own: Table,
     arrived: Table,
     new: int,
+    residual_decay: Any,
     overshoot: Any,
     shares: Floats,
     shape: Shape,
@@ -255,7 +254,8 @@ def _one_pass(
             for tensor in range(first, last + 1):
                 low = max(bounds[tensor] - start, 0)
                 piece = slice(low, min(bounds[tensor + 1] - start, length))
-                _stretch(residual[piece], change[piece], numbers[tensor])
+                stretch = numbers[tensor, tables.STRETCH]
+                _stretch(residual[piece], change[piece], stretch, residual_decay)
             residual[length:] = 0  # The last block may be short.
             if overshoot > 1:
                 for slot in own:

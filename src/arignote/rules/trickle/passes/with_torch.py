@@ -266,19 +266,6 @@ class Blocks:
         self.messages.code._encode(values, overshoot, self._scales[new], codes)
 
 
-def _decay_of(
-    residual: Tensor, step: Tensor, chunk: _Chunk, rate: float, is_stretched: Any
-) -> Tensor:
-    """Return g k u, before it is clipped."""
-    if is_stretched.all():
-        return residual * rate
-    opposes = ((step > 0) != (residual > 0)).to(residual.dtype)
-    factors = chunk.scale_(opposes, 2 * ~is_stretched)
-    ones = [float(is_stretched[piece.tensor]) for piece in chunk.pieces]
-    internals.for_each("add_", chunk.views(factors), ones)
-    return factors.mul_(rate).mul_(residual)
-
-
 def change_of(
     residual: Tensor,
     step: Tensor,
@@ -292,9 +279,8 @@ def change_of(
     for slot in slots.own:
         blocks.add_(slot, -1.0, residual)
     extra_stretch = np.asarray(coefficients.stretch, np.float32) - 1
-    decay = _decay_of(residual, step, chunk, coefficients.residual_decay, extra_stretch > 0)
     limit = step.abs().mul_(DECAY_LIMIT)
-    decay.clamp_(-limit, limit)
+    decay = (residual * coefficients.residual_decay).clamp_(-limit, limit)
     residual += step
     change = chunk.scale_(step, extra_stretch).sub_(decay)
     del limit, decay  # The encoding needs the memory.

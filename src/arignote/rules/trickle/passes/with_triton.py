@@ -49,6 +49,7 @@ class TritonPass(Pass):
     def advance(self, step: Step, messages: Messages) -> None:
         vector = self.vector
         code, buffer, slots, shares = messages
+        _, residual_decay, overshoot = step.coefficients
         segment_rows, blocks = tables.segments_of(vector.segments, code)
         *of_step, segments, slots_at, factors, shape = upload(
             vector.device,
@@ -57,7 +58,7 @@ class TritonPass(Pass):
             np.zeros(1, np.int32),
             segment_rows,
             np.array([*slots.own, *slots.arrived, slots.new], np.int64) * buffer.stride(0),
-            np.array([step.coefficients.overshoot, *shares], np.float32),
+            np.array([overshoot, residual_decay, *shares], np.float32),
             tables.shape_of(code),
         )
         self._sample(*of_step, is_after_step=True)
