@@ -27,6 +27,9 @@ _SAMPLES = 512
 @contextmanager
 def formula(version):
     """Let trickle step as in a release. It still loads its state and sends messages as today."""
+    if version not in ("3-0.3.0", "3-0.4.0"):
+        yield
+        return
     is_first = version == "3-0.3.0"
     patches = [
         (trickle.Trickle, "_coefficients", lambda *both: _coefficients(*both, is_first)),

@@ -13,6 +13,7 @@ COMMITS = {
     "3-0.2.0": "e36254d8",
     "3-0.3.0": "a5c4da92",
     "3-0.4.0": "317d2b65",
+    "3-0.5.0": "f762df6b",
 }
 """By what follows `format-` in the archive's name. 3 is format 3 as it was before its release."""
 NEWEST = list(COMMITS)[-1]
@@ -54,6 +55,9 @@ ADDED["3-0.4.0"] = ADDED["3-0.3.0"] | {
     },
     "shares": {"train.shares": "3,1"},
     "trickle-shares": {"run.rule": "trickle:one_in=5,delay=2", "train.shares": "3,1", **_ADAMW},
+}
+ADDED["3-0.5.0"] = ADDED["3-0.4.0"] | {
+    "trickle-bands": {"run.rule": "trickle:one_in=200,delay=2", **_ADAMW},
 }
 
 
