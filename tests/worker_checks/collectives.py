@@ -12,6 +12,7 @@ from __future__ import annotations
 import math
 import operator
 import os
+import re
 import sys
 import traceback
 from collections.abc import Callable, Iterator
@@ -23,6 +24,7 @@ import torch
 import torch.distributed as dist
 import torch.distributed._functional_collectives as funcol
 from torch.distributed import ReduceOp
+from torch.distributed.tensor import Shard, distribute_tensor
 
 # Older versions of torch have other names.
 for module, new, old in (
@@ -34,6 +36,8 @@ for module, new, old in (
     if not hasattr(module, new):
         setattr(module, new, getattr(module, old))
 
+# Gloo fails these in torch 2.8, also without Arignote.
+NOT_IN_OLD_GLOO = "broadcast complex|reduce_scatter (PRODUCT|MIN|MAX)|inputs_in_gaps"
 FLOATS = (torch.float32, torch.float64, torch.float16, torch.bfloat16)
 INTEGERS = (torch.int8, torch.uint8, torch.int32, torch.int64)
 COMPLEX = (torch.complex64, torch.complex128)
@@ -587,8 +591,7 @@ def groups_of_groups(at: Members) -> None:
     mesh = dist.init_device_mesh("cpu", (at.size, 1), mesh_dim_names=("shard", "one"))
     assert mesh["one"].size() == 1
     everything = of(0, shape=(2 * at.size + 1, 2))
-    placement = [dist.tensor.Shard(0)]
-    sharded = dist.tensor.distribute_tensor(everything, mesh["shard"], placement)
+    sharded = distribute_tensor(everything, mesh["shard"], [Shard(0)])
     equal(sharded.full_tensor(), everything)
     equal(sharded.sum().full_tensor(), everything.sum())
 
@@ -633,12 +636,13 @@ def main(backend: str, part: str = "") -> None:
     rank, size = dist.get_rank(), dist.get_world_size()
     assert dist.get_backend() == backend
     others = dist.new_group(list(range(1, size)))
+    is_old_gloo = backend == "gloo" and torch.__version__ < "2.9"
     failed = 0
     for where, group in (("all", dist.group.WORLD), ("group", others)):
         if group == dist.GroupMember.NON_GROUP_MEMBER:
             continue
         for name, function in BEHAVIORS.items():
-            if part not in name:
+            if part not in name or (is_old_gloo and re.match(NOT_IN_OLD_GLOO, name)):
                 continue
             try:
                 function(Members(group))
