@@ -114,21 +114,15 @@ class Steps(EntryPoint):
         self.has_begun_pass = True
         session.loops.is_in_step = True
         if self._is_expecting:
-            self._is_expecting = False
-            # Modules that share an optimizer step after this pass, even if it misses some.
-            for steps in self._together():
-                steps.has_new_pass = True
-            session.record.passes += 1
-            of_process.passes += 1
-            if session.optimizers or not session.rule.exchanges_weights:
-                unused.note_training()
-            if self._progress is not None:
-                self._progress.on_pass(self.number)
+            self._count_pass()
         elif self._progress and self._weighted and not self._weighted.weighting.has_begun:
             # With shares the first pass waits for all, so one that has ended must count as behind.
             self._progress.on_pass(-1)
         if self._weighted is not None:
             self._weighted.on_pass()
+
+    def on_late_sync(self) -> None:
+        self._count_pass()
 
     def after_backward(self) -> None:
         """Open the slot of a synchronizing pass that has ended; see `rules/slots.py`."""
@@ -180,6 +174,20 @@ class Steps(EntryPoint):
         rounds = self.session.record.rule_steps if self._slots is None else self._slots.rounds
         if warning := self._buffers.after_step(rounds, self.session.recorder.wire_bytes):
             logger.warning(warning)
+
+    def _count_pass(self) -> None:
+        """The running backward pass is the one that synchronizes."""
+        session = self.session
+        self._is_expecting = False
+        # Modules that share an optimizer step after this pass, even if it misses some.
+        for steps in self._together():
+            steps.has_new_pass = True
+        session.record.passes += 1
+        of_process.passes += 1
+        if session.optimizers or not session.rule.exchanges_weights:
+            unused.note_training()
+        if self._progress is not None:
+            self._progress.on_pass(self.number)
 
     def _set_no_sync(self) -> None:
         """After a synchronizing pass, only accumulate until a forward pass asks for another."""

@@ -40,6 +40,8 @@ class Backward(WatchedPasses):
         self.in_no_sync = False
         self.on_begin: Callable[[], None] = lambda: None
         """It is called when a backward pass begins."""
+        self.on_late_sync: Callable[[], None] = lambda: None
+        """It is called when a pass that began within `no_sync` synchronizes after all."""
         super().__init__(replica, weighted, handles, averages=averaging is not None)
 
     @contextmanager
@@ -74,9 +76,7 @@ class Backward(WatchedPasses):
         if averaging is not None and not self.has_unsynced:
             averaging.before_first_pass()
         self.on_begin()
-        # Scripts that were written for DDP set its attribute, instead of calling `no_sync`.
-        is_required = getattr(self._replica.module, "require_backward_grad_sync", True)
-        more_follow = self.in_no_sync or not is_required
+        more_follow = self.only_accumulates()
         batch, share = self.batch_of(loop)
         if averaging is None:
             return Pass(share, False, more_follow, None, lambda: None)
@@ -88,6 +88,16 @@ class Backward(WatchedPasses):
             averaging.average(loop, batch, terms=len(self.weighted.terms))
 
         return Pass(share, not more_follow, more_follow, comm, exchange)
+
+    def only_accumulates(self) -> bool:
+        if self.in_no_sync:
+            return True
+        # Scripts that were written for DDP set its attribute, instead of calling `no_sync`.
+        return not getattr(self._replica.module, "require_backward_grad_sync", True)
+
+    def sync_late(self) -> None:
+        self.on_late_sync()
+        self.average_by_hand(in_step=False)
 
     def _mixes_workers(self) -> bool:
         layers = self._replica.module.modules()

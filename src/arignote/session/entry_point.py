@@ -56,6 +56,9 @@ class EntryPoint:
     def on_pass(self) -> None:
         """A backward pass begins."""
 
+    def on_late_sync(self) -> None:
+        """A pass that began within `no_sync` ends, and will average its gradients after all."""
+
     def ignores(self, step: Step) -> bool:
         """Return whether this call of `optimizer.step()` is of no concern to the rule."""
         return False

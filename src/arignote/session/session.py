@@ -153,6 +153,7 @@ class Session:
                 replica, self.averaging, self.loops, weighted, self.comm.size, hooks
             )
             self.backward.on_begin = self.begin_pass
+            self.backward.on_late_sync = self._on_late_sync
         if self.rule.exchanges_gradients:
             alone.note_exchange()
 
@@ -228,6 +229,9 @@ class Session:
         if self.weights is not None:
             self.weights.before_backward()
         self.entry_point.on_pass()
+
+    def _on_late_sync(self) -> None:
+        self.entry_point.on_late_sync()
 
     def begin_step(self, step: Step) -> None:
         """Prepare the update, and fill in the fields of `step`; it may be collective."""

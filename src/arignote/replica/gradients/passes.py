@@ -112,6 +112,11 @@ class Pass:
     """Averages the gradients; it is called at the end of a pass that syncs."""
     accumulates: bool = False
     """Whether it has reached a parameter, which `torch.autograd.grad` never does."""
+    syncs_late: bool = False
+    """Whether it began within `no_sync`, and the script has left that for an inner pass.
+
+    Gradient caching runs one inner pass for each piece of a batch, and synchronizes only the last.
+    """
     scaled: set[int] = field(default_factory=set)
     """The ids of the parameters whose gradient it has multiplied by the loss weight."""
 
@@ -170,6 +175,14 @@ class WatchedPasses(ABC):
     @abstractmethod
     def plan(self) -> Pass:
         """Describe the pass that begins."""
+
+    @abstractmethod
+    def only_accumulates(self) -> bool:
+        """Return whether the script is within `no_sync` now."""
+
+    @abstractmethod
+    def sync_late(self) -> None:
+        """Average the gradients at the end of a pass that `syncs_late`; collective."""
 
     @abstractmethod
     def follow_layout(self, *, after_backward: bool) -> None:
@@ -291,6 +304,8 @@ class WatchedPasses(ABC):
                 if not self._has_new and self._replica.flat_gradients is not None:
                     # The hooks have applied the loss weight, so all workers count equally.
                     self._replica.flat_gradients.begin(1)
+        if running.more_follow and not self.only_accumulates():
+            running.syncs_late = True
         return running
 
     def _end(self, running: Pass) -> None:
@@ -303,6 +318,8 @@ class WatchedPasses(ABC):
             running.exchange()
         if self.weighted.is_used:
             self.weighted.end_pass(self._replica.optimized() or self._replica.trained)
+        if running.syncs_late:
+            self.sync_late()
 
     def is_reached(self) -> bool:
         """Return whether the running backward pass reaches one of the parameters."""
