@@ -6,6 +6,7 @@ import json
 import os
 import subprocess
 import sys
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -19,7 +20,18 @@ from arignote.rules.trickle.passes.with_numba import NumbaPass
 from arignote.rules.trickle.passes.with_torch import TorchPass
 
 TESTS = Path(__file__).parents[2]
-TRITON = Path(sys.prefix, "triton")
+# An environment with a build of torch for CUDA has the Triton that this torch requires.
+TRITON_PATH = [] if find_spec("triton") else [str(Path(sys.prefix, "triton"))]
+needs_triton = pytest.mark.skipif(
+    not all(Path(folder, "triton").is_dir() for folder in TRITON_PATH),
+    reason="`make setup` adds it on Linux",
+)
+GPUS = {
+    "sm_75": "cuda 75 32",
+    "sm_80": "cuda 80 32",
+    "sm_89": "cuda 89 32",
+    "gfx942": "hip 'gfx942' 64",
+}
 
 
 @pytest.mark.parametrize("chunk", [200, 1 << 20])
@@ -57,28 +69,33 @@ def test_a_kernel_that_is_missing_or_wrong_gets_one_line(build, reason, monkeypa
     assert len(caplog.text.splitlines()) == bool(reason) and reason in caplog.text
 
 
+@needs_triton
 @pytest.mark.timeout(900)
-@pytest.mark.skipif(not TRITON.joinpath("triton").is_dir(), reason="`make setup` adds it on Linux")
 @pytest.mark.parametrize(
     "check",
     [
         "agrees",
         *(
             pytest.param(check, marks=pytest.mark.slow)
-            for check in (
-                "agrees 27",
-                "far_offsets",
-                "needs_every_line",
-                "compiles cuda 75 32",
-                "compiles cuda 89 32",
-                "compiles hip 'gfx942' 64",
-            )
+            for check in ("agrees 27", "far_offsets", "needs_every_line")
         ),
     ],
 )
 def test_the_triton_kernel(check, tmp_path):
+    check_kernels(check, tmp_path)
+
+
+@needs_triton
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("gpu", GPUS)
+def test_the_triton_kernels_compile(gpu, tmp_path):
+    check_kernels(f"compiles {GPUS[gpu]}", tmp_path)
+
+
+def check_kernels(check, tmp_path):
     variables = {
-        "PYTHONPATH": os.pathsep.join([str(TRITON), str(TESTS / "helpers")]),
+        "PYTHONPATH": os.pathsep.join([*TRITON_PATH, str(TESTS / "helpers")]),
         "TRITON_INTERPRET": str(int(not check.startswith("compiles"))),
         "TRITON_CACHE_DIR": str(tmp_path),
     }
@@ -94,10 +111,10 @@ def test_the_triton_kernel(check, tmp_path):
     assert done.returncode == 0, done.stderr[-3000:]
 
 
+@needs_triton
 @pytest.mark.slow
-@pytest.mark.skipif(not TRITON.joinpath("triton").is_dir(), reason="`make setup` adds it on Linux")
 def test_the_counts_for_gpt2():
-    variables = os.environ | {"PYTHONPATH": str(TRITON), "TRITON_INTERPRET": "1"}
+    variables = os.environ | {"PYTHONPATH": os.pathsep.join(TRITON_PATH), "TRITON_INTERPRET": "1"}
     command = [sys.executable, TESTS.parent / "benchmarks" / "gpu_counts.py"]
     found = json.loads(subprocess.check_output(command, env=variables))
     assert (

@@ -305,7 +305,10 @@ def advance(
         keys = tl.zeros((_ROWS, _COLUMNS), tl.int32)
         largest = tl.zeros((_ROWS, _COLUMNS), tl.float32)
         first = _search(bounds, 1, tensors, band_start)
-        for tensor in range(first, _search(bounds, 1, tensors, band_stop - 1) + 1):
+        last = _search(bounds, 1, tensors, band_stop - 1)
+        # Triton 3.4 and 3.5 crash if a `for` loop starts at the result of a `while` loop.
+        for later in range(last - first + 1):
+            tensor = first + later
             row = addresses + tensor * tables.ADDRESS_COLUMNS
             own_numbers = numbers + tensor * tables.NUMBER_COLUMNS
             memory = tl.load(row + tables.WEIGHTS).to(tl.pointer_type(dtype))
