@@ -97,6 +97,31 @@ def test_short_and_long_messages_keep_their_order_and_need_no_wait():
     on_workers(2, work)
 
 
+def test_one_test_finds_all_pieces_of_a_channel_that_have_arrived(wait_until):
+    """Trickle times a message by polls, which must not take one piece each."""
+
+    def work(comm):
+        other = 1 - comm.rank
+        sent = torch.ones(8, 2 * SHORT_BYTES, dtype=torch.uint8)
+        got = torch.zeros_like(sent)
+        # Neither another channel nor a piece that comes later may hold the others up.
+        late = [comm.receive(got[6], other, 1)]
+        receives = [comm.receive(row, other, 0) for row in got[:6]]
+        late.append(comm.receive(got[7], other, 0))
+        sends = [comm.send(row, other, 0) for row in sent[:6]]
+        for requests in (receives, sends):
+            requests[0].done()
+            transfers = [request.transfer for request in requests]
+            wait_until(lambda ours=transfers: all(one.is_done for one in ours), 20, "all are seen")
+        comm.wait(receives, "the pieces")
+        assert not any(request.done() for request in late)
+        comm.synchronize("the late pieces")
+        comm.wait([comm.send(sent[6], other, 1), comm.send(sent[7], other, 0), *late], "the rest")
+        assert got.all()
+
+    on_workers(2, work)
+
+
 def test_the_longer_messages_of_a_ring_on_a_fast_link_change_no_bit():
     def work(comm):
         slow = torch.randn(1_000_003, generator=torch.Generator().manual_seed(comm.rank))

@@ -410,8 +410,7 @@ class _Long:
     messages: Messages
 
     def done(self) -> bool:
-        self.messages.watch([self.transfer])
-        return self.transfer.is_done
+        return self.messages.test(self.transfer)
 
 
 def _bytes(buffer: torch.Tensor) -> Bytes:

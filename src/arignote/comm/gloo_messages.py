@@ -80,6 +80,8 @@ class Transfer:
     is_watched: bool = False
     is_done: bool = False
     awaited_since: float | None = None
+    following: Transfer | None = None
+    """The next one in the same channel and direction; only while this one is not watched."""
 
 
 class Messages:
@@ -106,6 +108,8 @@ class Messages:
         self._closed_since: dict[int, float] = {}
         self._open: set[Transfer] = set()
         """Gloo forgets a message whose request is dropped."""
+        self._newest: dict[tuple[bool, int, int], Transfer] = {}
+        """The last transfer, by whether it is a send, the other worker, and the channel."""
         self._receives = {other: deque[tuple[Any, Bytes]]() for other in self._others}
         # Some versions of Python start no thread in an exit handler, where a script's run ends.
         self._waiters = [JobThread("gloo") for _ in range(3)]
@@ -139,26 +143,57 @@ class Messages:
 
     def send(self, data: Bytes, to: int, channel: int) -> Transfer:
         """Start to send `data` in place."""
-        return self._start(self._group.send, data, to, channel)
+        return self._start(data, to, channel, is_send=True)
 
     def receive(self, data: Bytes, source: int, channel: int) -> Transfer:
         """Start to receive into `data`."""
-        return self._start(self._group.recv, data, source, channel)
+        return self._start(data, source, channel, is_send=False)
 
-    def _start(self, call: Callable[..., Any], data: Bytes, other: int, channel: int) -> Transfer:
+    def _start(self, data: Bytes, other: int, channel: int, *, is_send: bool) -> Transfer:
         transfer = Transfer(other, None)
+        call = self._group.send if is_send else self._group.recv
         with suppress(RuntimeError):
             transfer.work = _begin(call, data, other, channel)
         self._open.add(transfer)
+        with self.changed:
+            before = self._newest.get((is_send, other, channel))
+            if before is not None and not before.is_watched:
+                before.following = transfer
+            self._newest[is_send, other, channel] = transfer
         return transfer
+
+    def test(self, transfer: Transfer) -> bool:
+        """Return whether a thread has seen the end of a transfer, and let one look for it.
+
+        That thread goes on to the later transfers of the channel. Otherwise a caller that tests
+        the pieces of a message in their order would find only one more in each poll.
+        """
+        if transfer.is_watched:
+            return transfer.is_done
+        with self.changed:
+            queue = [transfer]
+            while queue[-1].following is not None:
+                queue.append(queue[-1].following)
+            queue = self._take_unwatched(queue)
+            # They have one peer, so none of them is held up by a worker that is only slow.
+            for one in queue:
+                one.awaited_since = time.monotonic()
+            # Somebody may wait for only the first ones, so each end is announced.
+            self._in_background(lambda: [self._wait_for([one]) for one in queue])
+        return transfer.is_done
 
     def watch(self, transfers: Sequence[Transfer]) -> None:
         """Let a thread set `is_done` of these transfers, one after the other."""
-        new = [transfer for transfer in transfers if not transfer.is_watched]
-        for transfer in new:
-            transfer.is_watched = True
-        if new:
+        if new := self._take_unwatched(transfers):
             self._in_background(lambda: self._wait_for(new))
+
+    def _take_unwatched(self, transfers: Sequence[Transfer]) -> list[Transfer]:
+        """Mark and return those that no thread has yet; a second wait of gloo would never end."""
+        with self.changed:
+            new = [transfer for transfer in transfers if not transfer.is_watched]
+            for transfer in new:
+                transfer.is_watched, transfer.following = True, None
+        return new
 
     def _wait_for(self, transfers: Sequence[Transfer]) -> None:
         for transfer in transfers:
