@@ -13,7 +13,7 @@ COMMITS = {
     "3-0.2.0": "e36254d8",
     "3-0.3.0": "a5c4da92",
     "3-0.4.0": "317d2b65",
-    "3-0.5.0": "f762df6b",
+    "3-0.5.0": "1371dbc2",
 }
 """By what follows `format-` in the archive's name. 3 is format 3 as it was before its release."""
 NEWEST = list(COMMITS)[-1]
