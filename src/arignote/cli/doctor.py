@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from arignote.base.control import RULE_VARIABLE
 from arignote.base.errors import UserError
 from arignote.cli.options import given_layers, set_options, where_options
 from arignote.compat.reports import doctor_keys
@@ -158,7 +159,11 @@ def _examine_together(
         click.echo(f"on {host}: keep the tunnel open, as with `{command}`")
     for host, variables in found.variables.items():
         words = (f"{name}={shlex.quote(value)}" for name, value in variables.items())
-        click.echo(f"on {host}: export {' '.join(words)}")
+        if variables:
+            click.echo(f"on {host}: export {' '.join(words)}")
+    has_rule = any(RULE_VARIABLE in variables for variables in found.variables.values())
+    if found.links and not has_rule:
+        click.echo("the measured links are fast: set no rule, and use plain DDP or FSDP")
     return _echo_advice(found.advice)
 
 

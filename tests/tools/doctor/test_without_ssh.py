@@ -18,12 +18,12 @@ from arignote.tools.doctor import speeds, without_ssh
 NODE = "--nnodes 2 --master-addr 127.0.0.1 --node-rank"
 
 
-def examined(monkeypatch, *measured):
-    """Return the findings of a host with one worker and a host with two, on a slow link."""
+def examined(monkeypatch, *measured, is_fast=False):
+    """Return the findings of a host with one worker and a host with two."""
     store = dist.HashStore()
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     monkeypatch.setattr(without_ssh, "_open_store", lambda *_: store)
-    monkeypatch.setattr(without_ssh, "_BSP_MBIT", float("inf"))
+    monkeypatch.setattr(without_ssh, "_FAST_MBIT", 0 if is_fast else float("inf"))
     monkeypatch.setattr(speeds, "_MOST_BYTES", 1)
     monkeypatch.setattr(speeds, "measure_workers", lambda count: measured[count - 1])
 
@@ -37,8 +37,32 @@ def examined(monkeypatch, *measured):
     return first
 
 
-def host(device, *gflops):
-    return {"devices": [device] * len(gflops), "gflops": list(gflops)}
+def host(device, *gflops, noise=0.0):
+    measured = [speeds.Speed.of([one - noise, one + noise]) for one in gflops]
+    return {"devices": [device] * len(gflops), "speeds": measured}
+
+
+@pytest.mark.parametrize(
+    ("slower", "variables"),
+    [(100, {}), (50, {"ARIGNOTE_RULE": "bsp", "ARIGNOTE_SHARES": "2,1,1"})],
+)
+def test_a_fast_link_gets_a_rule_only_for_shares(monkeypatch, capsys, slower, variables):
+    monkeypatch.delenv("ARIGNOTE_RULE", raising=False)
+    found = examined(monkeypatch, host("cpu", 100), host("cpu", slower, slower), is_fast=True)
+    assert list(found.variables.values()) == [variables] * 2
+    monkeypatch.setattr(without_ssh, "examine_together", lambda *_, **__: found)
+    assert main(["doctor", *NODE.split(), "0"]) == 0
+    printed = capsys.readouterr().out
+    assert ("set no rule" in printed, "export" in printed) == (not variables, bool(variables))
+
+
+@pytest.mark.parametrize(
+    ("slower", "noise", "shares"),
+    [((70, 70), 2, "3,2,2"), ((70, 70), 15, None), ((56, 44), 6, "2,1,1")],
+)
+def test_shares_follow_only_a_difference_above_the_noise(monkeypatch, slower, noise, shares):
+    found = examined(monkeypatch, host("A", 100, noise=noise), host("B", *slower, noise=noise))
+    assert [one.get("ARIGNOTE_SHARES") for one in found.variables.values()] == [shares] * 2
 
 
 @pytest.mark.parametrize(

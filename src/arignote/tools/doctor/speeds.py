@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import combinations
-from statistics import median
-from typing import Any
+from statistics import fmean, median
+from typing import Any, NamedTuple
 
 import torch
 
@@ -26,8 +26,25 @@ _LEAST_BYTES = 1 << 18
 _MOST_BYTES = 1 << 26
 _MESSAGE_SECONDS = 0.5
 _COMPUTE_SECONDS = 2.0
+_INTERVALS = 8
+"""The speeds in so many parts of that time show the noise."""
+_TOLERANCE = 0.12
+"""Shares need not follow a difference below this part of a speed."""
 _CPU_WIDTH = 512
 _GPU_WIDTH = 4096
+
+
+class Speed(NamedTuple):
+    """One worker's GFLOP/s: the mean, and those of its slowest and its fastest interval."""
+
+    mean: float
+    least: float
+    most: float
+
+    @staticmethod
+    def of(rates: Sequence[float]) -> Speed:
+        """Summarize the rates of the intervals."""
+        return Speed(fmean(rates), min(rates), max(rates))
 
 
 def measure_links(comm: Communicator, seconds: float) -> list[Link]:
@@ -71,7 +88,7 @@ def _transfer(comm: Communicator, source: int, target: int, size: int) -> float:
 
 
 def measure_workers(count: int) -> dict[str, Any]:
-    """Return the device and the speed of each of this host's workers, while all of them compute.
+    """Return the device and the `Speed` of each of this host's workers, while all of them compute.
 
     If the host has a GPU that does not work, `gpu_problem` says why, and nothing is measured.
     """
@@ -82,7 +99,7 @@ def measure_workers(count: int) -> dict[str, Any]:
         except RuntimeError as error:
             problem = accelerator.explain_failure(error)
     if accelerator.available() or topology.has_gpu():
-        return {"devices": [], "gflops": [], "gpu_problem": problem}
+        return {"devices": [], "speeds": [], "gpu_problem": problem}
     return _measure_cpus(count)
 
 
@@ -90,20 +107,22 @@ def _measure_gpus(count: int) -> dict[str, Any]:
     numbers = [worker % accelerator.count() for worker in range(count)]
     with ThreadPoolExecutor(count) as pool:
         rates = list(pool.map(_gflops, [torch.device(ACCELERATOR, n) for n in numbers]))
-    return {"devices": [accelerator.name(number) for number in numbers], "gflops": rates}
+    devices = [accelerator.name(number) for number in numbers]
+    return {"devices": devices, "speeds": [Speed.of(its) for its in rates]}
 
 
 def _measure_cpus(count: int) -> dict[str, Any]:
     if count > 1 and "OMP_NUM_THREADS" not in os.environ:
         torch.set_num_threads(1)  # torchrun does the same.
     with ThreadPoolExecutor(count) as pool:
-        total = sum(pool.map(_gflops, [torch.device(CPU)] * count))
+        rates = list(pool.map(_gflops, [torch.device(CPU)] * count))
     # These workers share the cores, so they only differ by chance.
-    return {"devices": [CPU] * count, "gflops": [total / count] * count}
+    speed = Speed.of([fmean(interval) for interval in zip(*rates, strict=True)])
+    return {"devices": [CPU] * count, "speeds": [speed] * count}
 
 
-def _gflops(device: torch.device) -> float:
-    """Return the GFLOP/s of matrix products, in the precision in which such a device trains."""
+def _gflops(device: torch.device) -> list[float]:
+    """Return each interval's GFLOP/s, in the precision in which such a device trains."""
     width = _CPU_WIDTH
     dtype = torch.float32
     if accelerator.is_gpu(device):
@@ -116,12 +135,28 @@ def _gflops(device: torch.device) -> float:
         (matrix @ matrix)[0, 0].item()  # Reading a value waits for the device.
 
     multiply()
-    products = 0
-    begun = time.perf_counter()
-    while (seconds := time.perf_counter() - begun) < _COMPUTE_SECONDS:
-        multiply()
-        products += 1
-    return 2e-9 * width**3 * products / seconds
+    rates = []
+    for _ in range(_INTERVALS):
+        products = 0
+        seconds = 0.0
+        begun = time.perf_counter()
+        while seconds < _COMPUTE_SECONDS / _INTERVALS:
+            multiply()
+            products += 1
+            seconds = time.perf_counter() - begun
+        rates.append(2e-9 * width**3 * products / seconds)
+    return rates
+
+
+def without_noise(speeds: Sequence[Speed]) -> list[float]:
+    """Return the mean speeds, with one for all workers that the noise does not tell apart."""
+    alike: list[list[Speed]] = []
+    for speed in sorted(speeds, key=lambda one: one.least):
+        if not alike or speed.least > (1 + _TOLERANCE) * max(one.most for one in alike[-1]):
+            alike.append([])
+        alike[-1].append(speed)
+    means = {speed: fmean(one.mean for one in group) for group in alike for speed in group}
+    return [means[speed] for speed in speeds]
 
 
 def shares_for(speeds: Sequence[float]) -> list[int]:
@@ -129,6 +164,6 @@ def shares_for(speeds: Sequence[float]) -> list[int]:
     least = 1
     while True:
         exact = [least * speed / min(speeds) for speed in speeds]
-        if all(abs(round(share) - share) <= 0.12 * share for share in exact):
+        if all(abs(round(share) - share) <= _TOLERANCE * share for share in exact):
             return [round(share) for share in exact]
         least += 1

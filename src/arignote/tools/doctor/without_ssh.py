@@ -34,8 +34,8 @@ from arignote.tools.doctor.checks import Link
 
 _MEASURE_SECONDS = 60.0
 """How much longer a host may take to answer while it measures."""
-_BSP_MBIT = 5000
-"""Half of 10-gigabit Ethernet. For a slower link, we suggest trickle."""
+_FAST_MBIT = 5000
+"""Half of 10-gigabit Ethernet. For a slower link we suggest trickle, and otherwise no rule."""
 
 
 class Findings(BaseModel):
@@ -91,11 +91,15 @@ def examine_together(
         found.links = speeds.measure_links(comm, link_seconds)
         found.links_left_out = size * (size - 1) // 2 - len(found.links)
         measured = comm.allgather_object(speeds.measure_workers(workers), "the hosts' speeds")
+        by_host = []
         for facts, its in zip(found.hosts.values(), measured, strict=True):
-            facts.update(its)
+            by_host.append([speeds.Speed(*one) for one in its["speeds"]])
+            facts |= {key: value for key, value in its.items() if key != "speeds"}
+            facts["gflops"] = [one.mean for one in by_host[-1]]
         found.advice += _missing_gpus(found)
         most_workers = max(comm.allgather_object(workers, "the numbers of workers"))
-        _suggest_variables(found, _rule(found, members, most_workers), endpoints or [])
+        rule = _rule(found, members, most_workers)
+        _suggest_variables(found, rule, _shares(by_host), endpoints or [])
         if members.remote:
             _suggest_forwarding(found, comm, master)
         if not comm.is_forwarded:
@@ -193,20 +197,29 @@ def _examine_nccl(found: Findings, comm: Communicator) -> None:
 
 
 def _rule(found: Findings, members: Members, most_workers: int) -> str:
-    """Return the user's rule or one that suits the links, with one sender for each host."""
-    is_slow = any(min(link.there_mbit, link.back_mbit) < _BSP_MBIT for link in found.links)
-    rule: str = members.notes[0][RULE_VARIABLE] or ("trickle" if is_slow else "bsp")
+    """Return the user's rule or one that slow links need, with one sender for each host."""
+    is_slow = any(min(link.there_mbit, link.back_mbit) < _FAST_MBIT for link in found.links)
+    rule: str = members.notes[0][RULE_VARIABLE] or ("trickle" if is_slow else "")
     if most_workers > 1 and rule.partition(":")[0] == "trickle":
         return f"bsp/{rule}"
     return rule
 
 
-def _suggest_variables(found: Findings, rule: str, endpoints: Sequence[Endpoint]) -> None:
-    common = {RULE_VARIABLE: rule}
-    rates = [facts["gflops"] for facts in found.hosts.values()]
-    shares = speeds.shares_for([one for its in rates for one in its]) if all(rates) else []
-    if len(set(shares)) > 1:
-        common[SHARES_VARIABLE] = ",".join(map(str, shares))
+def _shares(by_host: Sequence[Sequence[speeds.Speed]]) -> str:
+    """Return the shares for these workers, or nothing unless their speeds clearly differ."""
+    if not all(by_host):
+        return ""
+    shares = speeds.shares_for(speeds.without_noise([one for its in by_host for one in its]))
+    return ",".join(map(str, shares)) if len(set(shares)) > 1 else ""
+
+
+def _suggest_variables(
+    found: Findings, rule: str, shares: str, endpoints: Sequence[Endpoint]
+) -> None:
+    common = {RULE_VARIABLE: rule} if rule else {}
+    if shares:
+        # Shares need a rule, and bsp keeps DDP's result.
+        common = {RULE_VARIABLE: rule or "bsp", SHARES_VARIABLE: shares}
     found.variables = {host: dict(common) for host in found.hosts}
     for host, endpoint in zip(found.hosts, endpoints, strict=False):
         if endpoint.is_chosen:
@@ -220,7 +233,7 @@ def _suggest_forwarding(found: Findings, comm: Communicator, master: tuple[str, 
     first, *hosts = found.hosts
     for host, (address, port) in zip(hosts, others, strict=True):
         if is_loopback_name(address):
-            found.tunnels[host] = f"ssh -N -L {port}:localhost:{first_port} {first}"
+            found.tunnels[host] = connect_mode.tunnel_command(first, port, first_port)
     if not (found.tunnels or comm.is_forwarded):
         return
     mode = connect_mode.TUNNEL if len(found.tunnels) == len(hosts) else connect_mode.ONE_PORT
