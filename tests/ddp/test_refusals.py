@@ -9,27 +9,28 @@ import json
 import re
 from pathlib import Path
 
+import pytest
 from torch_launch import run_workers
 
 SCRIPT = Path(__file__).parent / "user_scripts/refused.py"
 FEATURES = {
-    "subgroup": "DDP over a part of the workers",
-    "norm_over_subgroup": "SyncBatchNorm over a part of the workers",
-    "ignored_parameter": "trained parameters that DDP is told to ignore",
+    "subgroup": "DDP over a part of the workers: use ARIGNOTE_RULE=qsgd",
+    "norm_over_subgroup": "SyncBatchNorm over a part of the workers: use ARIGNOTE_RULE=qsgd",
+    "ignored_parameter": "trained parameters that DDP is told to ignore: use ARIGNOTE_RULE=qsgd",
     "hook": "the communication hook fp16_compress_hook",
-    "join": r"join\(\)",
+    "join": r"join\(\): use ARIGNOTE_RULE=qsgd",
     "delayed_all_reduce": "a delayed or compiled all_reduce",
     "compiled_all_reduce": "a delayed or compiled all_reduce",
     "asynchronous_rule": "the asynchronous rule easgd",
     "delayed_gradients": "bsp:delay=1",
     "sharded_update": "sharded=on",
-    "zero": "ZeroRedundancyOptimizer",
-    "lbfgs": "LBFGS",
-    "no_optimizer": r"no torch\.optim\.Optimizer",
+    "zero": "ZeroRedundancyOptimizer.*=qsgd",
+    "lbfgs": "LBFGS.*=qsgd",
+    "no_optimizer": r"no torch\.optim\.Optimizer.*=qsgd",
     "sharded_weights_in_wrapper": "DDP around sharded weights",
     "sharded_weights_in_optimizer": "tensor or expert parallelism",
     "fsdp": "uses FSDP1 .*fsdp_version: 2 in Accelerate.* in the Trainer",
-    "deepspeed": "DeepSpeed",
+    "deepspeed": "DeepSpeed: .*Trainer or of TRL.*fsdp=True.*Accelerate.*fsdp_version: 2",
     "attach": r"calls arignote\.attach",
     "other_size": "world_size 3 where the run has 2",
     "other_rank": "rank [01] where the run has [01]",
@@ -49,3 +50,12 @@ def test_each_refusal_names_its_feature_on_all_workers(cli):
             if not re.fullmatch(f"UserError: .*{feature}.*", errors.get(name, ""))
         }
         assert wrong == {}
+
+
+@pytest.mark.slow
+def test_deepspeed_is_refused_before_accelerate_starts_it(cli):
+    (cli.folder / "train.py").write_text("import accelerate\naccelerate.PartialState()")
+    variables = {"ARIGNOTE_RULE": "trickle", "ACCELERATE_USE_DEEPSPEED": "true"}
+    for ended in run_workers(cli, 2, "train.py", code=2, **variables):
+        (line,) = ended.stderr.splitlines()
+        assert "cannot take over a script that uses DeepSpeed" in line

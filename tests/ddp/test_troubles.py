@@ -24,7 +24,6 @@ def the_error(ended):
     ("trouble", "words"),
     [
         ("fsdp1", "uses FSDP"),
-        ("deepspeed", "uses DeepSpeed"),
         ("hook", "the communication hook fp16_compress_hook"),
         ("join", "uses join()"),
         ("subgroup", "DDP over a part of the workers"),

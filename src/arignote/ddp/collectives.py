@@ -2,6 +2,7 @@
 
 Each one is a place at which the workers must have made the same steps (`progress.py`). And if there
 is one in every step, the workers wait for the link there, whatever the rule does; that is reported.
+What they carry (`payloads.py`) is judged in `volume.py` and `divided_updates.py`.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import threading
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable
+from functools import partial
 from traceback import walk_stack
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -21,9 +23,12 @@ from arignote.base.errors import UserError
 from arignote.base.internals.ddp import BROADCAST_OF_WEIGHTS, Collective
 from arignote.base.log import logger
 from arignote.ddp import accelerate, lightning
+from arignote.ddp.payloads import payload_of
+from arignote.ddp.volume import Volume
 
 if TYPE_CHECKING:
     from arignote.comm.base import Communicator
+    from arignote.ddp.divided_updates import DividedUpdates
     from arignote.ddp.progress import Progress
 
 _WRAPPERS = (
@@ -38,9 +43,14 @@ _STEPS_IN_A_ROW = 8
 """After so many steps that each had a collective, we take it that all steps have one. This is an
 estimate; `gathers_in_every_step` in tests/ddp/user_scripts/apart.py must reach it."""
 _PLACES_NAMED = 3
+SAVE = "the save of a checkpoint"
+"""The name of all collectives within `torch.distributed.checkpoint.save`."""
+_SAVER = "torch.distributed.checkpoint.state_dict_saver"
 
 progress: Progress | None = None
 """None until several workers train a module."""
+divided_updates: DividedUpdates | None = None
+"""None until several workers train a module under a rule that exchanges weights."""
 groups_of_fsdp: set[Any] = set()
 """They lie within this host, and the other hosts are told nothing of their collectives."""
 around_all: Callable[[Collective, Callable[[], Any]], Any] | None = None
@@ -48,6 +58,7 @@ around_all: Callable[[Collective, Callable[[], Any]], Any] | None = None
 _is_inside = False
 """Whether the main thread is within a collective, which may be built from others."""
 _of_all = threading.local()
+_measured = threading.local()
 
 
 class Place(NamedTuple):
@@ -74,12 +85,13 @@ class Waits:
         self._calls: Counter[Place] = Counter()
         self._seconds: dict[Place, float] = defaultdict(float)
         self._has_call = False
+        self._has_untimed = False
         self._module = 0
         self._steps = 0
         self._begun = 0.0
 
-    def note(self, place: Place, seconds: float) -> None:
-        """A collective has ended."""
+    def note(self, place: Place, seconds: float, *, is_timed: bool = True) -> None:
+        """A collective has returned; unless it `is_timed`, the script waits for it later."""
         self.total_seconds += seconds
         if not self.is_watching:
             return
@@ -87,6 +99,7 @@ class Waits:
             self._report_weights(place, seconds)
         elif not self._has_reported:
             self._has_call = True
+            self._has_untimed |= not is_timed
             self._calls[place] += 1
             self._seconds[place] += seconds
 
@@ -101,6 +114,7 @@ class Waits:
             self._steps = 0
             self._calls.clear()
             self._seconds.clear()
+            self._has_untimed = False
             self._begun = time.perf_counter()
         self._has_call = False
         if self._steps == _STEPS_IN_A_ROW:
@@ -123,6 +137,7 @@ class Waits:
             f"in every step, which the rule cannot hide: {names}; "
             f"a step of {1e3 * seconds / steps:,.1f} ms has "
             f"{self._calls.total() / steps:.3g} of them, which take "
+            f"{'at least ' * self._has_untimed}"
             f"{1e3 * sum(self._seconds.values()) / steps:,.1f} ms; on a slow link, "
             + (", and ".join(advice) or "call them less often, or make the steps longer")
         )
@@ -143,15 +158,63 @@ class Waits:
 
 
 waits = Waits()
+volume = Volume()
 
 
 @internals.not_compiled
 def call(collective: Collective, run: Callable[[], Any]) -> Any:
     """Return `run()`, which calls a function of torch.distributed for the script."""
+    if progress is None or collective.group in groups_of_fsdp:
+        return run()
+    if divided_updates is None or getattr(_measured, "is_inside", False):
+        return _call_in_order(progress, collective, run)
+    # A collective of objects has no tensors, so we measure those from which it is built.
+    _measured.is_inside = _measure(progress, divided_updates, collective)
+    try:
+        return _call_in_order(progress, collective, run)
+    finally:
+        _measured.is_inside = False
+
+
+def _measure(progress: Progress, divided: DividedUpdates, collective: Collective) -> bool:
+    """Note what a collective carries, in whatever thread; return whether it has tensors."""
+    size = _size_of(collective.group, progress)
+    if collective.is_among_some or size < 2:
+        return False
+    payload = payload_of(collective, size)
+    if payload is None:
+        return False
+    place = partial(_place_text, collective.name)
+    if size == progress.workers:
+        is_main = threading.current_thread() is threading.main_thread()
+        # The calls of other threads fall into an update only by chance.
+        if is_main or (payload.is_sum and internals.is_in_backward()):
+            divided.note(collective.name, payload, place)
+    if volume.is_watching and _crosses_link(collective.group, progress.comm):
+        volume.note(place(), payload.size_bytes, is_sum=payload.is_sum)
+    return True
+
+
+def _size_of(group: Any, progress: Progress) -> int:
+    if group is None:
+        return progress.workers
+    # A worker that is no member of a group only has a placeholder.
+    return group.size() if isinstance(group, torch.distributed.ProcessGroup) else 0
+
+
+def _crosses_link(group: Any, comm: Communicator) -> bool:
+    """Return whether a group joins hosts. On one host, the workers stand for hosts."""
+    if group is None or comm.host_count == 1:
+        return True
+    ranks = torch.distributed.get_process_group_ranks(group)
+    return len({comm.peers[rank].host for rank in ranks}) > 1
+
+
+def _call_in_order(progress: Progress, collective: Collective, run: Callable[[], Any]) -> Any:
     global _is_inside
     # Other threads, and that of a GPU's backward pass, have no fixed order with the steps.
     is_ordered = threading.current_thread() is threading.main_thread()
-    if progress is None or _is_inside or not is_ordered or internals.is_in_backward():
+    if _is_inside or not is_ordered or internals.is_in_backward():
         return run()
     _is_inside = True
     try:
@@ -166,16 +229,15 @@ def _call(progress: Progress, collective: Collective, run: Callable[[], Any]) ->
         if group is None or group is torch.distributed.group.WORLD:
             progress.leave_group()
         return run()
-    if group in groups_of_fsdp:
-        return run()
     place = place_of(collective.name)
-    # A worker that is no member of a group only has a placeholder.
-    size = group.size() if isinstance(group, torch.distributed.ProcessGroup) else 0
-    if collective.is_among_some or (group is not None and size != progress.workers):
+    if collective.is_among_some or _size_of(group, progress) != progress.workers:
         with progress.waiting_for_some(str(place)):
             return run()
     progress.before_collective(str(place), blocks=collective.blocks)
     begun = time.perf_counter()
+    # Another group may have a longer timeout than our wait.
+    if place.name == SAVE and group in (None, torch.distributed.group.WORLD):
+        progress.wait_for_all_to_save(str(place))
     _of_all.comm = progress.comm
     try:
         returned = run() if around_all is None else around_all(collective, run)
@@ -187,8 +249,9 @@ def _call(progress: Progress, collective: Collective, run: Callable[[], Any]) ->
         raise
     finally:
         _of_all.comm = None
-    if collective.blocks:
-        waits.note(place, time.perf_counter() - begun)
+    # Scripts use a functional collective's result at once. `async_op` is meant to overlap.
+    if collective.blocks or collective.is_functional:
+        waits.note(place, time.perf_counter() - begun, is_timed=collective.blocks)
     return returned
 
 
@@ -197,10 +260,16 @@ def communicator_of_call() -> Communicator | None:
     return getattr(_of_all, "comm", None)
 
 
+def _place_text(name: str) -> str:
+    return str(place_of(name))
+
+
 def place_of(name: str) -> Place:
     """Return where the script or its framework calls the function `name`."""
     for frame, line in walk_stack(inspect.currentframe()):
         module = frame.f_globals.get("__name__", "")
+        if module == _SAVER:
+            name = SAVE
         if not module.startswith(_WRAPPERS):
             file = frame.f_code.co_filename.rpartition("/")[2]
             if "." in module:  # A library's file has its path within the package.

@@ -5,7 +5,6 @@ from __future__ import annotations
 import weakref
 from collections import deque
 from collections.abc import Iterator
-from traceback import walk_stack
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -15,13 +14,12 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from arignote.base import internals
 from arignote.base.internals.ddp import patch_of_optimizers
 from arignote.base.internals.fsdp import is_creating_state
-from arignote.ddp import trainer, unused
+from arignote.ddp import deepspeed, trainer, unused
 from arignote.ddp.refusals import (
-    DEEPSPEED,
     OTHER_SHARDING,
+    equal_weights_rule,
     is_sharded,
     refuse,
-    rule_option,
     sharding,
 )
 from arignote.replica.views import local
@@ -44,8 +42,9 @@ _has_stepped: weakref.WeakSet[Optimizer] = weakref.WeakSet()
 
 
 def watch() -> None:
-    """See every optimizer that the script creates, and every step."""
+    """See every optimizer that the script creates, and every step; refuse DeepSpeed's."""
     patch_of_optimizers(_offer).hold()
+    deepspeed.watch()
     register_optimizer_step_pre_hook(_before_step)
 
 
@@ -77,9 +76,6 @@ def _before_step(optimizer: Optimizer, *_: object) -> None:
         return
     if optimizer not in _has_stepped:
         _has_stepped.add(optimizer)
-        callers = (frame.f_globals.get("__name__", "") for frame, _ in walk_stack(None))
-        if any(name.startswith("deepspeed.runtime") for name in callers):
-            refuse(*DEEPSPEED)
         # It may be a copy, or may have got other parameters since it was created.
         _offer(optimizer)
         if any(is_sharded(one) for group in optimizer.param_groups for one in group["params"]):
@@ -117,8 +113,10 @@ class Optimizers:
         if optimizer in self._optimizers or parameter_ids(optimizer).isdisjoint(own):
             return
         name = type(optimizer).__name__
-        if session.rule.exchanges_weights and name == "ZeroRedundancyOptimizer":
-            refuse(f"{name}, which needs equal weights", f"use {rule_option('bsp')}")
+        # `divided_updates.py` finds others like the first, but only in their second step.
+        is_known = name == "ZeroRedundancyOptimizer" or isinstance(optimizer, torch.optim.LBFGS)
+        if session.rule.exchanges_weights and is_known:
+            refuse(f"{name}, which needs equal weights", f"use {equal_weights_rule()}")
         session.add_optimizer(optimizer)
 
     def note_step_of(self, optimizer: Optimizer) -> None:

@@ -6,6 +6,7 @@ learning rates together, and stop together. If their weights differ, one worker 
 - A **skipped step** does no harm: see `rules/slots.py` for `trickle`, and otherwise `skips.py`.
 - **Learning rates** that differ are reported.
 - A worker that waits for one that has **left its loop** stops, and names that cause.
+- So does one that **saves a checkpoint** together with the others, while they go on.
 
 At **the end of its script**, a worker leaves if it can, and otherwise waits as long as the
 others' hosts answer.
@@ -26,6 +27,7 @@ from arignote.base.errors import LostWorkerError, UserError
 from arignote.base.log import logger
 from arignote.comm.base import Communicator
 from arignote.comm.keepalive import Keepalive
+from arignote.ddp.collectives import SAVE
 from arignote.ddp.journal import ENDED, LEFT_GROUP, STEP, Journal, Position, StepEntry, Worker
 from arignote.ddp.skips import Skips
 from arignote.rules.slots import Slots
@@ -42,6 +44,11 @@ _IDLE_NAP_SECONDS = 0.02
 _UNEVEN_ADVICE = (
     "give every worker the same number of batches, and decide an early stop by a value that all "
     "workers share, such as an all_reduce of the loss"
+)
+_SAME_FOR_SAVES = "decide in the same way whether to save a checkpoint"
+_SAVE_ADVICE = (
+    "all workers must save a checkpoint together, but their own validation losses can differ, so "
+    "decide what is best by a value that all workers share, such as an all_reduce of the loss"
 )
 
 
@@ -65,6 +72,8 @@ class Progress:
         self._steps: OrderedDict[tuple[int, Position], dict[int, StepEntry]] = OrderedDict()
         """Each worker's first step of a module at a position."""
         self._only_waits_for_ends = False
+        self._last_save = ("", 0)
+        """Its place, and the passes before it."""
         self._warnings: set[str] = set()
 
     def on_pass(self, module: int) -> None:
@@ -95,6 +104,35 @@ class Progress:
         self._journal.tell(place if blocks else "")
         if blocks:
             self._refuse_other_collective(place)
+
+    def wait_for_all_to_save(self, place: str) -> None:
+        """Call this after `before_collective`, if that belongs to the save of a checkpoint.
+
+        The backend would pair it with any other collective, and hang or mix their bytes.
+
+        Raises:
+            UserError: another worker does not save.
+        """
+        own = self._own.position
+        if self._last_save == (place, own.passes):
+            return
+        self._last_save = place, own.passes
+        for peer in self._journal.peers:
+            try:
+                while peer.position.collectives < own.collectives and peer.doing != ENDED:
+                    self._journal.wait_for(peer, place)
+            except LostWorkerError:
+                self.explain_failure()
+                raise
+            if peer.doing == ENDED or self._is_apart_at_save(peer):
+                raise self._stuck(peer, place)
+
+    def _is_apart_at_save(self, peer: Worker) -> bool:
+        """Return whether `peer` and this worker are at the same turn, but only one saves."""
+        is_same_turn = peer.position.collectives == self._own.position.collectives
+        if not (is_same_turn and peer.doing) or peer.doing.startswith(_AMONG_SOME):
+            return False
+        return peer.doing.startswith(SAVE) != self._own.doing.startswith(SAVE)
 
     def _arrive_at(self, place: str) -> None:
         self._journal.advance(collectives=1)
@@ -216,7 +254,8 @@ class Progress:
         for peer in self._journal.peers:
             is_absent = peer.position.collectives < own.collectives
             # A worker that was further has stopped with the same diagnosis.
-            if is_absent and (peer.has_left or peer.position.passes > own.passes):
+            has_missed = is_absent and (peer.has_left or peer.position.passes > own.passes)
+            if has_missed or self._is_apart_at_save(peer):
                 raise self._stuck(peer, self._own.doing or "a collective") from None
 
     def _refuse_other_collective(self, place: str) -> None:
@@ -265,8 +304,12 @@ class Progress:
         )
         if failure.likely_cause:
             return UserError(places)  # The report adds that cause, which is not the script's fault.
+        if peer.doing.startswith(SAVE) != what.startswith(SAVE):
+            return UserError(f"{places}: {_SAVE_ADVICE}, and give all the same number of batches")
         if theirs != own:
-            return UserError(f"{places}, so one of them has left its loop: {_UNEVEN_ADVICE}")
+            line = f"{places}, so one of them has left its loop: {_UNEVEN_ADVICE}"
+            # A collective may also be the barrier that follows a save by worker 0.
+            return UserError(line if peer.has_left else f"{line}; {_SAME_FOR_SAVES}")
         if self._has_skipped(peer):
             return UserError(
                 f"{places}, because the first has skipped an optimizer.step(): decide that by a "

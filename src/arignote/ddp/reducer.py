@@ -91,6 +91,10 @@ class Reducer:
         if any(parameter.requires_grad for parameter in ddp.parameters()):
             internals_ddp.awaiting_backward[self] = None
 
+    def refuse_join(self) -> None:
+        """See `internals_ddp.Reducer.refuse_join`."""
+        refusals.refuse_without_reducer("join()")
+
     def before_backward(self, roots: Any) -> None:
         """See `internals_ddp.Reducer.before_backward`."""
         ddp: Any = self._ddp()

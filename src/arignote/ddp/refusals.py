@@ -8,7 +8,7 @@ from typing import Any, NamedTuple, NoReturn
 
 from torch.nn import SyncBatchNorm
 
-from arignote.base.control import RULE_VARIABLE
+from arignote.base.control import RULE_VARIABLE, SHARES_VARIABLE
 from arignote.base.errors import UserError
 
 
@@ -26,7 +26,13 @@ _VERSION_2 = (
     'fsdp_config={"version": 2} in the Trainer, and ModelParallelStrategy in Lightning'
 )
 FSDP1 = Obstacle("FSDP1 (FullyShardedDataParallel)", _VERSION_2)
-DEEPSPEED = Obstacle("DeepSpeed", _VERSION_2)
+DEEPSPEED = Obstacle(
+    "DeepSpeed",
+    "leave it out to get DDP, or shard with FSDP2: in the arguments of the Trainer or of TRL, "
+    'replace deepspeed=... by fsdp=True, fsdp_config={"version": 2}; in Accelerate\'s '
+    "configuration, write distributed_type: FSDP, and fsdp_version: 2 under fsdp_config; give the "
+    "command trl --accelerate_config fsdp2; in Lightning, use ModelParallelStrategy",
+)
 
 
 def has_our_launcher() -> bool:
@@ -39,6 +45,19 @@ def rule_option(rule: str = "") -> str:
     if has_our_launcher():
         return f"--rule {rule}".strip()
     return f"{RULE_VARIABLE}={rule}" if rule else RULE_VARIABLE
+
+
+def equal_weights_rule() -> str:
+    """Return how this user chooses the best rule under which all workers keep the same weights."""
+    # qsgd serves neither FSDP nor shares.
+    needs_bsp = sharding.meshes or os.environ.get(SHARES_VARIABLE)
+    return rule_option("bsp" if needs_bsp else "qsgd")
+
+
+def refuse_without_reducer(feature: str) -> NoReturn:
+    """Stop the run, because `feature` needs torch's reducer, which only qsgd keeps."""
+    shares = ", without shares" if os.environ.get(SHARES_VARIABLE) else ""
+    refuse(feature, f"use {rule_option('qsgd')}{shares}")
 
 
 def refuse(feature: str, advice: str = "") -> NoReturn:
@@ -82,13 +101,13 @@ def check_wrapper(ddp: Any, workers: int) -> None:
     """Raise a UserError unless all workers train all of the wrapper's module."""
     module = ddp.module
     if ddp.process_group.size() != workers:
-        refuse("DDP over a part of the workers")
+        refuse_without_reducer("DDP over a part of the workers")
     trained = {name for name, parameter in module.named_parameters() if parameter.requires_grad}
     if trained & ddp.parameters_to_ignore:
-        refuse("trained parameters that DDP is told to ignore")
+        refuse_without_reducer("trained parameters that DDP is told to ignore")
     if any(map(is_sharded, module.parameters())):
         refuse("DDP around sharded weights", ONLY_FSDP)
     for layer in module.modules():
         group = layer.process_group if isinstance(layer, SyncBatchNorm) else None
         if group is not None and group.size() != workers:
-            refuse("SyncBatchNorm over a part of the workers")
+            refuse_without_reducer("SyncBatchNorm over a part of the workers")

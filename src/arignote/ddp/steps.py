@@ -15,9 +15,11 @@ from arignote.comm.notes import Notes, Topic
 from arignote.data.base import tensors_in
 from arignote.ddp import collectives, trainer, unused
 from arignote.ddp.buffers import Receiver, Sender, follow_worker_0
-from arignote.ddp.optimizers import Optimizers
+from arignote.ddp.divided_updates import DividedUpdates
+from arignote.ddp.optimizers import Optimizers, open_steps
 from arignote.ddp.progress import Progress
 from arignote.ddp.shares import WeightedSteps
+from arignote.replica.views import optimized
 from arignote.rules.slots import Slots
 from arignote.session.entry_point import EntryPoint
 from arignote.session.optimizer_steps import Step
@@ -37,6 +39,7 @@ class Steps(EntryPoint):
         self._progress = collectives.progress
         self._slots: Slots | None = None
         self._buffers: Sender | Receiver | None = None
+        self._divided: DividedUpdates | None = None
         division = division_for(session.rule)
         self._weighted = None if division is None else WeightedSteps(session, division)
         self._rows = 0
@@ -60,7 +63,14 @@ class Steps(EntryPoint):
             trainer.count_tokens_alone()
             if self._progress is not None:
                 self._allow_skips(self._progress)
-                collectives.waits.is_watching = self._progress.comm.rank == 0
+                self._watch_collectives(self._progress)
+
+    def _watch_collectives(self, progress: Progress) -> None:
+        is_first_worker = progress.comm.rank == 0
+        collectives.waits.is_watching = collectives.volume.is_watching = is_first_worker
+        if collectives.divided_updates is None:
+            collectives.divided_updates = DividedUpdates(progress.comm, _with_own_weights)
+        self._divided = collectives.divided_updates
 
     def _allow_skips(self, progress: Progress) -> None:
         on_close = self.session.attachment.on_close
@@ -113,6 +123,8 @@ class Steps(EntryPoint):
         session = self.session
         self.has_begun_pass = True
         session.loops.is_in_step = True
+        if self._divided is not None:
+            self._divided.on_pass()
         if self._is_expecting:
             self._count_pass()
         elif self._progress and self._weighted and not self._weighted.weighting.has_begun:
@@ -126,9 +138,13 @@ class Steps(EntryPoint):
 
     def after_backward(self) -> None:
         """Open the slot of a synchronizing pass that has ended; see `rules/slots.py`."""
-        if self._slots is None or not self.has_new_pass:
+        if not self.has_new_pass:
             return
         self.has_new_pass = False
+        if self._divided is not None:
+            self._divided.after_backward()
+        if self._slots is None:
+            return
         # The pass of a closure lies within a step, where the rule cannot run.
         if not self.session.is_updating:
             for _ in range(self._slots.rounds_to_catch_up(f"step {self.session.steps + 1}")):
@@ -141,6 +157,8 @@ class Steps(EntryPoint):
         if self._progress is not None:
             self._progress.skips.before_step(self.number)
         self._before_update()
+        if self._divided is not None:
+            self._divided.before_update()
 
     def before_rule(self, step: Step) -> None:
         if self._weighted is not None:
@@ -148,6 +166,10 @@ class Steps(EntryPoint):
             # The rule would drop a step without samples.
             step.samples = samples or 1.0
         self._announce_step(_learning_rate(self.session))
+
+    def after_update(self, step: Step) -> None:
+        if self._divided is not None:
+            self._divided.after_update(step.optimizer)
 
     def after_step(self, step: Step) -> None:
         record = self.session.record
@@ -165,7 +187,9 @@ class Steps(EntryPoint):
         record.most_passes = max(record.most_passes, record.passes)
         record.passes = 0
         self._after_own_step()
-        collectives.waits.after_step(self.number, is_first=record.rule_steps == 1)
+        is_first = record.rule_steps == 1
+        collectives.waits.after_step(self.number, is_first=is_first)
+        collectives.volume.after_step(self.number, _gradient_bytes, is_first=is_first)
 
     def after_rule(self) -> None:
         self.session.record.checksums.clear()
@@ -241,6 +265,17 @@ class Steps(EntryPoint):
     def _together(self) -> list[Steps]:
         entry_points = (session.entry_point for session in self.session.stepping_together)
         return [one for one in entry_points if isinstance(one, Steps)]
+
+
+def _with_own_weights() -> list[Session]:
+    """Return the open sessions whose rules exchange weights."""
+    return [steps.session for steps in open_steps() if steps.session.rule.exchanges_weights]
+
+
+def _gradient_bytes() -> int:
+    """Return the size of all gradients that stay off the link; under FSDP, with all shards."""
+    trained = (optimized(one) for session in _with_own_weights() for one in session.replica.trained)
+    return sum(one.numel() * one.element_size() for one in trained)
 
 
 def _on_gradient(steps: weakref.ref[Steps], parameter: torch.Tensor) -> None:

@@ -13,7 +13,7 @@ from torch import nn
 from torch.nn.parameter import is_lazy
 
 from arignote.base import control
-from arignote.ddp.refusals import has_our_launcher, refuse, rule_option
+from arignote.ddp.refusals import equal_weights_rule, has_our_launcher, refuse, rule_option
 from arignote.session.record import Verdict, of_process, verdict
 
 if TYPE_CHECKING:
@@ -78,7 +78,7 @@ def look_for_unseen_updates(session: Session) -> None:
         of_process.checksums |= record.checksums
         if record.passes >= _PASSES_WITHOUT_OPTIMIZER:
             feature = f"no torch.optim.Optimizer, in whose step {session.name} works"
-            refuse(feature, f"use {rule_option('bsp')}")
+            refuse(feature, f"use {equal_weights_rule()}")
     # An accumulation that has ended in a step before is not looked at again.
     if record.passes < record.most_passes or record.has_warned:
         return
@@ -88,7 +88,7 @@ def look_for_unseen_updates(session: Session) -> None:
         session.warn(
             f"the script changes the weights of {type(session.module).__name__} without the "
             f"step of a torch.optim.Optimizer that has them, so {session.name} never runs and "
-            f"each worker trains on its own: use such an optimizer, or {rule_option('bsp')}"
+            f"each worker trains on its own: use such an optimizer, or {equal_weights_rule()}"
         )
 
 

@@ -69,6 +69,9 @@ class EntryPoint:
     def before_rule(self, step: Step) -> None:
         """The rule will run in this step, and may wait for other workers from now on."""
 
+    def after_update(self, step: Step) -> None:
+        """An optimizer has changed the weights, which the rule exchanges."""
+
     def after_step(self, step: Step) -> None:
         """An optimizer's step has ended; with `step.runs_rule`, set the samples to report."""
 

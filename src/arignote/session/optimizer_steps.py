@@ -262,6 +262,7 @@ def _tell_of_update(steps: list[Step]) -> None:
     for step in steps:
         if step.session.weights is not None and not step.only_follows:
             step.session.weights.after_update(step.optimizer, runs_rule=step.runs_rule)
+            step.session.entry_point.after_update(step)
 
 
 @internals.not_compiled

@@ -122,10 +122,15 @@ def fsdp():
 
 
 def deepspeed():
-    module = nn.Linear(4, 4)
-    optimizer = torch.optim.SGD(module.parameters(), 0.1)
-    engine = {"__name__": "deepspeed.runtime.engine", "optimizer": optimizer}
-    train(module, eval("lambda: optimizer.step()", engine))
+    """A package with DeepSpeed's names stands in for it."""
+    folder = Path(f"packages-{rank}").resolve()
+    (folder / "deepspeed/runtime").mkdir(parents=True)
+    (folder / "deepspeed/__init__.py").touch()
+    source = "class DeepSpeedEngine:\n    def __init__(self, model): pass"
+    (folder / "deepspeed/runtime/engine.py").write_text(source)
+    with patch.object(sys, "path", [str(folder), *sys.path]):
+        from deepspeed.runtime.engine import DeepSpeedEngine
+    DeepSpeedEngine(nn.Linear(4, 4))
 
 
 def attach():

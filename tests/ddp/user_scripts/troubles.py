@@ -19,7 +19,7 @@ def wrap(model):
         from torch.distributed.fsdp import FullyShardedDataParallel
 
         return FullyShardedDataParallel(model, device_id=torch.device("cpu"))
-    if trouble in ("deepspeed", "no-ddp"):
+    if trouble == "no-ddp":
         return model
     group = dist.new_subgroups(1)[0] if trouble == "subgroup" else None
     model = DistributedDataParallel(model, process_group=group)
@@ -36,15 +36,11 @@ def train(_=None):
     torch.manual_seed(rank)
     model = wrap(nn.Linear(4, 1))
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
-    step = optimizer.step
-    if trouble == "deepspeed":
-        engine = {"__name__": "deepspeed.runtime.engine", "optimizer": optimizer}
-        step = eval("lambda: optimizer.step()", engine)
     with model.join() if trouble == "join" else contextlib.nullcontext():
         for number in range(40):
             optimizer.zero_grad()
             model(torch.randn(3, 4)).square().mean().backward()
-            step()
+            optimizer.step()
             Path("stepped").touch()
             if trouble == "drift" and rank == 1:
                 model.module.weight.data += 0.01 * torch.randn(4)

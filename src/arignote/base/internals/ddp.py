@@ -17,7 +17,8 @@ from typing import Any, NamedTuple, Protocol
 
 from arignote.base.internals.autograd import is_in_backward
 from arignote.base.internals.compiler import not_compiled
-from arignote.base.internals.patches import Patch, patch_of_backward
+from arignote.base.internals.imports import after_import
+from arignote.base.internals.patches import Change, Patch, patch_of_backward
 from arignote.base.lazy import torch
 from arignote.base.log import logger
 
@@ -64,6 +65,7 @@ _COLLECTIVES = (
     "all_gather_object",
     "all_gather_single",
     "all_reduce",
+    "all_reduce_coalesced",
     "all_to_all",
     "all_to_all_single",
     "barrier",
@@ -81,6 +83,21 @@ _COLLECTIVES = (
     "scatter_object_list",
 )
 _AMONG_SOME = ("new_group", "recv", "recv_object_list", "send", "send_object_list")
+_FUNCTIONAL_MODULE = "torch.distributed._functional_collectives"
+_FUNCTIONAL = (
+    "all_gather_into_tensor_coalesced",
+    "all_gather_single",
+    "all_gather_single_coalesced",
+    "all_gather_tensor",
+    "all_reduce",
+    "all_reduce_coalesced",
+    "all_to_all_single",
+    "broadcast",
+    "reduce_scatter_single",
+    "reduce_scatter_single_coalesced",
+    "reduce_scatter_tensor",
+    "reduce_scatter_tensor_coalesced",
+)
 
 
 class Reducer(Protocol):
@@ -95,6 +112,9 @@ class Reducer(Protocol):
     def expect_backward(self) -> None:
         """DDP would average the gradients of the next backward pass."""
 
+    def refuse_join(self) -> None:
+        """The script has entered `join()`, which needs torch's reducer."""
+
     def before_backward(self, roots: Any) -> None:
         """A backward pass from `roots` begins, while this is in `awaiting_backward`."""
 
@@ -108,8 +128,15 @@ class Collective(NamedTuple):
     blocks: bool
     is_among_some: bool
     """Whether other workers need not make the call, whatever the group."""
-    tensor: Any = None
-    """Its argument of that name, if it has one."""
+    arguments: dict[str, Any]
+    """By their names."""
+    is_functional: bool = False
+    """Whether it returns its result at once, and the first use of that waits."""
+
+    @property
+    def tensor(self) -> Any:
+        """Its one tensor, or this worker's part of a gather, if it has such an argument."""
+        return self.arguments.get("self" if self.is_functional else "tensor")
 
 
 awaiting_backward: weakref.WeakKeyDictionary[Reducer, None] = weakref.WeakKeyDictionary()
@@ -131,7 +158,7 @@ class _StandIn:
         self._refuse(f"the communication hook {name}")
 
     def _set_forward_pass_work_handle(self, *_: object) -> None:
-        self._refuse("join()")
+        self.ours.refuse_join()
 
     def _get_ddp_logging_data(self) -> Any:
         return SimpleNamespace(strs_map={}, ints_map={})
@@ -243,10 +270,10 @@ def patches_of_process_group(around: Callable[..., None]) -> list[Patch]:
     return [Patch(owner, "init_process_group", wrap) for owner in owners]
 
 
-def patches_of_collectives(around: Callable[[Collective, Callable[[], Any]], Any]) -> list[Patch]:
+def patches_of_collectives(around: Callable[[Collective, Callable[[], Any]], Any]) -> list[Change]:
     """Return the patches that turn a collective into `around(collective, run)`."""
     dist: Any = torch.distributed
-    patches = []
+    patches = [Change(functools.partial(_patch_functional_collectives, around))]
     for name in (*_COLLECTIVES, *_AMONG_SOME, BROADCAST_OF_WEIGHTS):
         if name not in vars(dist):
             continue
@@ -268,12 +295,52 @@ def _wrap_collective(around: Callable[..., Any], name: str, original: Any) -> An
             return original(*arguments, **options)
         given = dict(zip(names, arguments, strict=False)) | options
         blocks = not given.get("async_op")
-        call = Collective(
-            name, given.get("group"), blocks, name in _AMONG_SOME, given.get("tensor")
-        )
+        call = Collective(name, given.get("group"), blocks, name in _AMONG_SOME, given)
         return around(call, functools.partial(original, *arguments, **options))
 
     return collective
+
+
+def _patch_functional_collectives(around: Callable[..., Any]) -> Callable[[], None]:
+    """Replace them for good, once the script or DTensor imports them."""
+
+    def patch() -> None:
+        module = sys.modules[_FUNCTIONAL_MODULE]
+        for name in _FUNCTIONAL:
+            if name in vars(module):
+                setattr(module, name, _wrap_functional(around, name, getattr(module, name)))
+
+    after_import(_FUNCTIONAL_MODULE, patch)
+    return _nothing
+
+
+def _wrap_functional(around: Callable[..., Any], name: str, original: Any) -> Any:
+    names = inspect.signature(original).parameters
+
+    @functools.wraps(original)
+    def collective(*arguments: Any, **options: Any) -> Any:
+        if torch.compiler.is_compiling():
+            return original(*arguments, **options)
+        given = dict(zip(names, arguments, strict=False)) | options
+        group = _group_of(given.get("group"))
+        if group is None:
+            return original(*arguments, **options)
+        call = Collective(name, group, False, False, given, is_functional=True)
+        return around(call, functools.partial(original, *arguments, **options))
+
+    return collective
+
+
+def _group_of(group: Any) -> Any:
+    """Return the process group that a functional collective means; None for a list of ranks."""
+    dist: Any = torch.distributed
+    if isinstance(group, str):
+        return dist.distributed_c10d._resolve_process_group(group)
+    if isinstance(group, tuple) and isinstance(group[0], dist.DeviceMesh):
+        return group[0].get_group(group[1])
+    if isinstance(group, dist.DeviceMesh) and group.ndim == 1:
+        return group.get_group()
+    return group if isinstance(group, dist.ProcessGroup) else None
 
 
 def _is_for_buffers(name: str) -> bool:

@@ -1,0 +1,41 @@
+"""Patch a package when the script imports it, because importing it ourselves would take long."""
+
+from __future__ import annotations
+
+import functools
+import sys
+from collections.abc import Callable
+from types import ModuleType
+from typing import Any
+
+
+def after_import(name: str, then: Callable[[], None]) -> None:
+    """Call `then` as soon as the module with this name has been executed, which may be now."""
+    if name in sys.modules:
+        then()
+    else:
+        sys.meta_path.insert(0, _AfterImport(name, then))
+
+
+class _AfterImport:
+    """A finder for `sys.meta_path`, which calls `then` once a package has been executed."""
+
+    def __init__(self, package: str, then: Callable[[], None]) -> None:
+        self._package = package
+        self._then = then
+
+    def find_spec(self, name: str, path: Any = None, target: Any = None) -> Any:
+        if name != self._package:
+            return None
+        later = sys.meta_path[sys.meta_path.index(self) + 1 :]
+        specs = (one.find_spec(name, path, target) for one in later if hasattr(one, "find_spec"))
+        spec: Any = next(filter(None, specs), None)
+        if spec is not None:
+            spec.loader.exec_module = functools.partial(self._execute, spec.loader.exec_module)
+        return spec
+
+    def _execute(self, original: Callable[[ModuleType], None], module: ModuleType) -> None:
+        original(module)
+        # The loader of an archive serves all of its modules.
+        if module.__name__ == self._package:
+            self._then()

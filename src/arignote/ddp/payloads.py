@@ -1,0 +1,82 @@
+"""What one of the script's collectives carries, according to its name and its arguments."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from arignote.base import internals
+from arignote.base.internals.ddp import Collective
+from arignote.base.internals.fsdp import local_tensor
+
+_INPUTS = (
+    "self",
+    "inputs",
+    "input",
+    "input_list",
+    "input_tensor",
+    "input_tensor_list",
+    "tensor",
+    "tensors",
+)
+"""The names that torch's functions have for their input."""
+_OUTPUTS = ("tensor_list", "output_tensor")
+
+
+class Payload(NamedTuple):
+    """The tensors of one call, on this worker."""
+
+    is_sum: bool
+    """Whether the workers' tensors are reduced, and not only handed over."""
+    given: list[Tensor]
+    """What this worker contributes."""
+    written: list[Tensor]
+    """The script's tensors that a gather or a broadcast overwrites."""
+    elements: int
+    """Those of the whole: of a sum before it is scattered, and of all parts of a gather."""
+    size_bytes: int
+
+
+def payload_of(collective: Collective, workers: int) -> Payload | None:
+    """Return None if the call has no tensors, as a barrier, or has objects in their place."""
+    name = collective.name
+    arguments = collective.arguments
+    inputs = _tensors(arguments, _INPUTS)
+    if not inputs:
+        return None
+    given = inputs
+    written = _tensors(arguments, _OUTPUTS) if "all_gather" in name else []
+    is_sum = "reduce" in name
+    elements = sum(one.numel() for one in written or inputs)
+    if name in ("broadcast", "scatter"):
+        written = [] if collective.is_functional else inputs
+        if name == "scatter":
+            given = _tensors(arguments, ("scatter_list",))
+            elements *= workers
+        elif not _is_source(collective):
+            given = []
+    elif "gather" in name and not written:
+        elements *= workers
+    return Payload(is_sum, given, written, elements, elements * inputs[0].element_size())
+
+
+def dense_values(tensor: Tensor) -> Tensor:
+    """Return what a worker really has of a tensor that may be sparse or sharded."""
+    tensor = local_tensor(tensor)
+    return internals.sparse_parts(tensor)[1] if tensor.is_sparse else tensor
+
+
+def _tensors(arguments: dict[str, Any], names: tuple[str, ...]) -> list[Tensor]:
+    value = next((arguments[name] for name in names if name in arguments), None)
+    values = value if isinstance(value, list | tuple) else [value]
+    return [dense_values(one) for one in values if isinstance(one, Tensor)]
+
+
+def _is_source(collective: Collective) -> bool:
+    arguments = collective.arguments
+    if arguments.get("src") is not None and not collective.is_functional:
+        return bool(arguments["src"] == torch.distributed.get_rank())
+    source = arguments.get("group_src", arguments.get("src"))
+    return bool(source == torch.distributed.get_rank(collective.group))

@@ -1,0 +1,51 @@
+"""Only some workers save, because their own validation losses differ."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+from torch_launch import started_workers
+
+SCRIPT = """
+import sys, torch, torch.distributed as dist, torch.distributed.checkpoint as dcp
+dist.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 2))
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+for epoch in range(6):
+    for _ in range(2):
+        model(torch.randn(6, 4)).square().mean().backward()
+        optimizer.step()
+    is_best = epoch < 2 or (epoch == int(sys.argv[1]) and dist.get_rank() == int(sys.argv[2]))
+    if is_best and "alone" in sys.argv:
+        dist.barrier()
+    elif is_best:
+        dcp.save(model.state_dict(), checkpoint_id="best")
+    if "barrier" in sys.argv:
+        dist.barrier()
+dist.destroy_process_group()
+"""
+SAVE = r"the save of a checkpoint \(train.py:14\).*validation losses .* all_reduce of the loss"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("arguments", "words"),
+    [
+        ("2 0", SAVE),
+        ("2 1 barrier", SAVE),
+        ("5 1", SAVE),
+        ("2 0 alone", "at barrier .* whether to save a checkpoint"),
+    ],
+)
+def test_the_error_names_the_save(cli, arguments, words):
+    (cli.folder / "train.py").write_text(SCRIPT)
+    rule = "trickle:one_in=3,delay=1"
+    with started_workers(cli, 2, "train.py", *arguments.split(), ARIGNOTE_RULE=rule) as waits:
+        ended = [wait() for wait in waits]
+    # A worker that has finished before the other one saves has no error.
+    failed = [one for one in ended if one.returncode]
+    assert failed
+    for one in failed:
+        assert one.returncode == 2 and re.search(f"error: .*{words}", one.stderr), one.stderr
+        assert "Traceback" not in one.stderr
