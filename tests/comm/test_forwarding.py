@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import queue
 import socket
 from types import SimpleNamespace
 
@@ -13,7 +14,7 @@ from torch_launch import free_port
 from arignote.base import internals
 from arignote.base.errors import UserError
 from arignote.base.internals import gloo
-from arignote.comm import forwarding, master_port, process_groups, rendezvous
+from arignote.comm import forwarding, master_port, nccl_setup, process_groups, rendezvous, waiting
 from arignote.comm.base import Peer
 from arignote.comm.master_port import RelayAddress, find_relay
 
@@ -72,6 +73,8 @@ def test_stores_share_the_relay_which_ends_with_them(monkeypatch):
     [
         ("auto", PUBLIC, ["blocked"], True, "forwarded"),
         ("auto", PUBLIC, [], True, "direct"),
+        ("auto", PUBLIC, ["NCCL"], True, "forwarded"),
+        ("direct", PUBLIC, ["NCCL"], True, "direct"),
         ("auto", None, ["blocked"], True, "direct"),
         ("auto", PUBLIC, ["blocked"], False, "direct"),
         ("direct", PUBLIC, ["blocked"], True, "direct"),
@@ -86,17 +89,49 @@ def test_the_way(monkeypatch, mode, relay, failures, torch_works, expected):
     monkeypatch.setattr(master_port, "find_relay", lambda _: relay)
     monkeypatch.setattr(internals, "works", lambda _: torch_works)
     monkeypatch.setattr(forwarding.interfaces, "choose_interfaces", lambda _: [ENDPOINT])
-    monkeypatch.setattr(forwarding, "direct_failures", lambda *_: failures)
-    monkeypatch.setattr(forwarding, "_forward_gloo", lambda *_: None)
+    of_gloo = [] if failures == ["NCCL"] else failures
+    monkeypatch.setattr(forwarding, "direct_failures", lambda *_: of_gloo)
+    monkeypatch.setattr(nccl_setup, "failures_between_hosts", lambda *_, **__: failures)
+    monkeypatch.setenv("ARIGNOTE_WAY", '["of another run"]')
+    monkeypatch.setattr(forwarding, "forward_gloo", lambda *_, **__: None)
     monkeypatch.setattr(rendezvous.Members, "gather", lambda _, name, own: [own, own])
     monkeypatch.setattr(rendezvous.Members, "leave", lambda _: None)
-    notes = [{"network": name, "torch": "9"} for name in "ab"]
+    notes = [{"network": name, "torch": "9", "word": ""} for name in "ab"]
     members = rendezvous.Members(None, 0, (Peer(0, "a", 1), Peer(1, "b", 2)), notes, "a")
     try:
         way = "direct" if forwarding.choose_way(members, 1.0) else "forwarded"
     except UserError as error:
         way = str(error)
     assert expected in way
+    assert (forwarding.way_of_worker() is not None) == (way == "forwarded")
+
+
+@pytest.mark.parametrize("mode", ["auto", "one-port", "tunnel", "direct"])
+def test_a_master_port_that_is_in_use(monkeypatch, mode):
+    monkeypatch.setenv("ARIGNOTE_CONNECT", mode)
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        port = other.getsockname()[1]
+        first = rendezvous.Rendezvous(0, 2, f"tcp://127.0.0.1:{port}")
+        with pytest.raises(UserError, match=f"^the master port {port} is already in use .*: end "):
+            rendezvous.wait_for_workers(first, 60.0)
+
+
+def test_a_launcher_that_connects_to_a_port_in_use_says_so(monkeypatch):
+    said = queue.Queue()
+    monkeypatch.setattr(waiting, "NOTICE_SECONDS", 0.01)
+    monkeypatch.setattr(waiting, "say", said.put)
+    monkeypatch.setattr(master_port, "_used_ports", set())
+    monkeypatch.setenv("ARIGNOTE_CONNECT", "tunnel")
+
+    def connect(*_, **__):
+        while "if this is the first host, that port is already in use" not in said.get(timeout=60):
+            pass
+
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        given = {"host_name": "localhost", "port": other.getsockname()[1]}
+        with pytest.raises(dist.DistNetworkError):
+            master_port._open(None, None, given | {"is_master": True}, True)
+        master_port._open(connect, None, given, None)
 
 
 def test_mpi_between_hosts_is_no_tunnel(monkeypatch):

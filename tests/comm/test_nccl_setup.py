@@ -1,13 +1,15 @@
 """Which interfaces NCCL would take, and their trial. tests/netlab has broken networks."""
 
 import socket
+import threading
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import pytest
 from thread_communicator import run_threads, thread_comms
 
 from arignote.base import accelerator, network
-from arignote.comm import nccl_setup, ports
+from arignote.comm import interfaces, nccl_setup, ports
 from arignote.comm.interfaces import Endpoint
 
 ADDRESSES = {
@@ -49,10 +51,32 @@ def test_patterns(host, monkeypatch, pattern, expected):
     assert chosen() == expected
 
 
-def test_a_newer_version_with_infiniband(host, monkeypatch, tmp_path):
-    monkeypatch.setattr(accelerator, "nccl_version", lambda: "2.28.3")
+@pytest.fixture
+def card(monkeypatch, tmp_path):
+    """The file with the state of an active InfiniBand port."""
     (tmp_path / "infiniband").mkdir()
+    state = tmp_path / "cards/mlx5_0/ports/1/state"
+    state.parent.mkdir(parents=True)
+    state.write_text("4: ACTIVE\n")
+    monkeypatch.setattr(nccl_setup, "_CARDS", tmp_path / "cards")
+    monkeypatch.setattr(nccl_setup, "_VERBS", "libc.so.6")
+    return state
+
+
+def test_a_newer_version_with_infiniband(host, card, monkeypatch):
+    monkeypatch.setattr(accelerator, "nccl_version", lambda: "2.28.3")
     assert chosen() == "eth10"
+
+
+@pytest.mark.parametrize("cause", ["down", "no library", "NCCL_IB_DISABLE=1", "NCCL_NET=Socket"])
+def test_a_card_that_nccl_does_not_take(host, card, monkeypatch, cause):
+    if cause == "down":
+        card.write_text("1: DOWN\n")
+    elif cause == "no library":
+        monkeypatch.setattr(nccl_setup, "_VERBS", "libmissing.so")
+    else:
+        monkeypatch.setenv(*cause.split("="))
+    assert chosen() == "eth1 eth10 veth1"
 
 
 def test_variables_override_the_file(host, monkeypatch, tmp_path):
@@ -86,3 +110,56 @@ def test_a_proxy_that_accepts_the_connection_does_not_count():
         cause = pool.submit(ports._dial, {"place": proxy.getsockname(), "word": "word"})
         proxy.accept()[0].close()
         assert cause.result() == "something else answers there"
+
+
+@pytest.mark.parametrize(
+    ("second", "blocked", "expected"),
+    [
+        ({}, "", ""),
+        ({"version": "2.28.3"}, "", "b has NCCL 2.28.3, but worker 0 on a has NCCL 2.27.3"),
+        ({"uses": False}, "", "worker 0 on a would use NCCL, but worker 1 on b would not"),
+        ({"card": True}, "", "card on b, but sockets on a: set NCCL_IB_DISABLE=1"),
+        ({}, "eth0", "NCCL uses eth0 on b, but a cannot reach"),
+        ({"interfaces": ["ib0", "eth0"]}, "ib0", ""),
+        ({"interfaces": ["ib0", "eth0"]}, "ib0 eth0", "NCCL uses eth0 on b, but a cannot reach"),
+        ({"interfaces": ["eth0", "eth1"]}, "eth1", ""),
+        ({"interfaces": ["eth0", "eth1"], "named": "eth"}, "eth1", "NCCL may also use eth1 on b"),
+        ({"named": "wg0", "version": "2.28.3"}, "", ""),
+    ],
+)
+def test_what_forwarding_must_mend(monkeypatch, second, blocked, expected):
+    """`second` is how host b differs from a, and `blocked` has its interfaces that a misses."""
+    usual = {"version": "2.27.3", "uses": True, "card": False, "interfaces": ["eth0"], "named": ""}
+    own = threading.local()
+    dialed = []
+
+    def dial(offer):
+        dialed.append(offer)
+        return "refused" * (offer["worker"] == 1 and offer["endpoint"]["interface"] in blocked)
+
+    def addresses():
+        return {name: ["127.0.0.1"] for name in own.interfaces}
+
+    monkeypatch.setattr(network, "interface_addresses", addresses)
+    monkeypatch.setattr(network, "idle_interfaces", set)
+    monkeypatch.setattr(interfaces, "interface_of_gloo", lambda: "eth0")
+    monkeypatch.setattr(accelerator, "nccl_version", lambda: own.version)
+    monkeypatch.setattr(nccl_setup, "_takes_card", lambda: own.card)
+    monkeypatch.setattr(nccl_setup, "_setting", lambda name: own.named * name.endswith("IFNAME"))
+    monkeypatch.setattr(nccl_setup, "_trials", {})
+    monkeypatch.setattr(ports, "_dial", dial)
+
+    def work(comm):
+        vars(own).update(usual | (second if comm.rank else {}))
+        members = SimpleNamespace(rank=comm.rank, peers=comm.peers)
+        members.gather = lambda name, item: comm.allgather_object(item, name)
+        found = nccl_setup.failures_between_hosts(members, uses_nccl=own.uses)
+        so_far = len(dialed)
+        assert nccl_setup.failures_between_hosts(members, uses_nccl=own.uses) == found
+        assert len(dialed) == so_far
+        return found
+
+    first, other = run_threads(thread_comms(2, hosts="ab"), work)
+    assert first == other
+    assert len(first) == bool(expected)
+    assert expected in "".join(first)

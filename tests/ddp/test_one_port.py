@@ -2,6 +2,7 @@
 
 import json
 import re
+import socket
 from pathlib import Path
 
 import pytest
@@ -31,6 +32,8 @@ def test_nccl_stays_within_a_host(cli, rule, sizes):
         "means": [1.5, 2, 2],
         "backends": ["nccl", "arignote", "arignote"],
         "sizes of NCCL's communicators": [sizes, sizes, []],
+        "default devices": ["cuda", "cpu"],
+        "copy after the barrier": 1,
     }
     assert "has NCCL" not in first.stderr
 
@@ -78,3 +81,49 @@ def test_torchrun_refuses_in_one_line(cli):
     for mode, words in (("oneport", "mean 'one-port'"), ("tunnel", "ssh -N -L .* first.invalid")):
         ended = run_launcher(cli, *command, code=2, ARIGNOTE_CONNECT=mode)
         assert re.fullmatch(f"arignote: error: .*{words}.*\n", ended.stderr)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("options", "mode"),
+    [
+        ("--master-port={} --nnodes=2", "auto"),
+        ("--master-port={} --nnodes=1", "auto"),
+        ("--rdzv-backend=c10d --rdzv-endpoint=localhost:{} --rdzv-conf=is_host=1", "tunnel"),
+    ],
+)
+def test_torchrun_names_a_port_that_is_in_use(cli, options, mode):
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        command = *TORCHRUN, *options.format(other.getsockname()[1]).split(), SCRIPT
+        ended = run_launcher(cli, *command, code=2, ARIGNOTE_RULE="bsp", ARIGNOTE_CONNECT=mode)
+    assert re.fullmatch(r"arignote: error: the master port \d+ is already in .*\n", ended.stderr)
+
+
+MESH = """
+import torch.distributed as dist
+from torch.distributed.device_mesh import init_device_mesh
+init_device_mesh("cpu", (2,))
+from arignote.comm.forwarding import way_of_worker
+assert way_of_worker() is not None
+dist.barrier()
+"""
+
+
+@pytest.mark.parametrize("rule", ["", pytest.param("bsp", marks=pytest.mark.slow)])
+def test_a_mesh_that_creates_the_group_is_forwarded(cli, rule):
+    (cli.folder / "mesh.py").write_text(MESH)
+    run_on_hosts(cli, "ab", "mesh.py", ARIGNOTE_CONNECT="one-port", ARIGNOTE_RULE=rule)
+
+
+@pytest.mark.slow
+@pytest.mark.simulated_gpu
+def test_a_direct_run_says_why_nccl_does_not_start(cli):
+    variables = {"ARIGNOTE_RULE": "bsp", "ARIGNOTE_CONNECT": "direct", "NCCL_SOCKET_IFNAME": "lo"}
+    variables["PYTHONPATH"] = f"{TESTS / 'gpu/simulated'}:{cli.environment['PYTHONPATH']}"
+    first, _ = run_on_hosts(cli, "ab", TESTS / "gpu/programs/unlike_nccl.py", **variables)
+    assert re.search(
+        "init_process_group may fail or hang, because .* has NCCL 2.28.0, .*=one-port .*\n"
+        "arignote: worker 0 waits for NCCL in init_process_group: .*NCCL_IB_DISABLE=1",
+        first.stderr,
+    )
+    assert json.loads(first.stdout.partition("RESULT")[2]) == {"NCCL's communicators": 1}

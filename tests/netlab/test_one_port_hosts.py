@@ -170,14 +170,89 @@ def test_a_missing_interface_is_not_bypassed(netlab):
         assert "no interface wg0" in out
 
 
+ONE_WAY = f"[ $N = 0 ] || {firewall()}"
+IB0 = "ip link add ib0 type bridge; ip address add 172.17.$N.1/24 dev ib0; ip link set ib0 up"
+
+
 @slow
 @pytest.mark.simulated_gpu
-def test_nccl_needs_both_directions(netlab):
+@pytest.mark.parametrize(
+    ("prefix", "setup", "cause"),
+    [
+        ("", ONE_WAY, "NCCL uses eth0 on h1"),
+        ("", f"{IB0}; {ONE_WAY}", "NCCL uses eth0 on h1"),
+        ("NCCL_MINOR=$N", "true", "worker 1 on h1 has NCCL 2.1.0"),
+    ],
+    ids=["one direction", "one direction and ib0", "versions"],
+)
+def test_auto_takes_the_master_port_if_nccl_cannot_work(netlab, prefix, setup, cause):
     gpu = SCRIPTS.parents[1] / "gpu"
     command = f"PYTHONPATH={gpu}/simulated:$PYTHONPATH {WORKER} {gpu}/programs/own_group.py plain"
-    for out in on_hosts(netlab, command, f"[ $N = 0 ] || {firewall()}"):
-        assert FORWARDED in out
+    for out in on_hosts(netlab, f"{prefix} {command}", setup):
+        assert f"{FORWARDED}, because {cause}" in out
+        assert "gets NCCL_SOCKET_IFNAME" not in out
+        assert "ARIGNOTE_CONNECT" not in out
         assert 'RESULT {"plain": [0, []]}' in out
+
+
+CHILDREN = """
+import multiprocessing, os, sys, torch, torch.distributed as dist
+RANK = int(os.environ["RANK"])
+def child(name, rank, url=None, backend="gloo"):
+    os.environ.update(MASTER_PORT="23456", TORCHELASTIC_USE_AGENT_STORE="False")
+    try:
+        dist.init_process_group(backend, url, rank=rank, world_size=2)
+    except RuntimeError as error:
+        return print(name, error, flush=True)
+    dist.all_reduce(total := torch.tensor(RANK + 1), group=dist.new_group())
+    print(name, total.item(), flush=True)
+def run(way, *children):
+    context = multiprocessing.get_context(way)
+    started = [context.Process(target=child, args=one) for one in children]
+    [one.start() for one in started], [one.join() for one in started]
+if __name__ == "__main__":
+    dist.init_process_group("gloo")
+    dist.destroy_process_group()
+    run("spawn", ("spawned", RANK))
+    run("fork", ("forked", RANK))
+    run("fork", ("nccl", RANK, None, "nccl"))
+    run("fork", ("swapped", 1 - RANK))
+    run("fork", *(("local", rank, "tcp://localhost:23457") for rank in range(2)))
+"""
+ASYNC_SAVE = """
+import torch, torch.distributed as dist, torch.distributed.checkpoint as dcp
+from torch.distributed.checkpoint.state_dict_saver import AsyncCheckpointerType
+if __name__ == "__main__":
+    dist.init_process_group("gloo")
+    state = {f"of {dist.get_rank()}": torch.tensor(dist.get_rank() + 1)}
+    kind = AsyncCheckpointerType.PROCESS
+    for folder in ("first", "second"):
+        dcp.async_save(state, checkpoint_id=folder, async_checkpointer_type=kind).result()
+    dcp.load(both := {f"of {n}": torch.tensor(0) for n in range(2)}, checkpoint_id="second")
+    print("loaded", *map(int, both.values()))
+"""
+TUNNELED = pytest.param(TUNNEL, ONLY_SSH, marks=needs_sshd, id="ssh")
+
+
+@slow
+@pytest.mark.parametrize(("prefix", "setup"), [pytest.param("", firewall(), id="auto"), TUNNELED])
+def test_the_children_of_workers_have_groups_of_their_own(netlab, prefix, setup):
+    (netlab.folder / "children.py").write_text(CHILDREN)
+    for host, out in enumerate(on_hosts(netlab, f"{prefix} {WORKER} ../children.py", setup)):
+        assert "spawned 3\nforked 3\n" in out
+        assert re.search('nccl the child processes .* pass "gloo"', out)
+        assert re.search("swapped a child of worker .* rank" if prefix else "swapped 3", out)
+        assert out.count(f"local {2 * host + 2}") == 2
+
+
+@slow
+@pytest.mark.parametrize(
+    ("prefix", "setup"), [pytest.param("DCP_USE_PREFIX_STORE=1", firewall(), id="store"), TUNNELED]
+)
+def test_async_save_in_a_process(netlab, prefix, setup):
+    (netlab.folder / "save.py").write_text(ASYNC_SAVE)
+    for out in on_hosts(netlab, f"{prefix} {STATIC} ../save.py", setup):
+        assert "loaded 1 2" in out
 
 
 @slow

@@ -185,6 +185,7 @@ def test_nccl_gets_the_routed_interface_unless_the_user_has_chosen(netlab, card,
     script = shlex.quote(str(GPU / "programs" / "own_group.py"))
     worker = WORKER.replace("train.py", f"{script} plain eth0")
     command = f"{ON_GPUS} ARIGNOTE_RULE=trickle NCCL_SOCKET_IFNAME={named} {worker}"
+    command = f"{DIRECT} {command}" if named else command  # `auto` would forward.
     for out in on_hosts(netlab, command, setup=f"{UBUNTU}; {DOCKER.replace('docker0', card)}"):
         assert out.endswith("exit 0\n"), out
         assert out.count("gets NCCL_SOCKET_IFNAME=eth0") == (not named)
@@ -201,7 +202,7 @@ def test_nccl_gets_the_routed_interface_unless_the_user_has_chosen(netlab, card,
 @pytest.mark.simulated_gpu
 def test_doctor_compares_and_tries_nccl(netlab):
     (netlab.folder / "on_gpus.py").write_text(DOCTOR_ON_GPUS)
-    command = f"HOST=$N {ON_GPUS} {PYTHON} on_gpus.py doctor {NODE} --seconds=0"
+    command = f"{DIRECT} HOST=$N {ON_GPUS} {PYTHON} on_gpus.py doctor {NODE} --seconds=0"
     setup = f"if [ $N = 1 ]; then {DOCKER.replace('docker0', 'ib0')}; fi"
     for out in on_hosts(netlab, command, setup=setup):
         assert "h1 has NCCL 2.21.0, but worker 0 on h0 has NCCL 2.20.0" in out

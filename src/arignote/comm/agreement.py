@@ -60,7 +60,8 @@ def harmless_differences(notes: Notes) -> Iterator[str]:
 
 def different_nccl(notes: Notes) -> Iterator[str]:
     """Yield a line if the notes differ in `NCCL`, whose recent versions refuse all others."""
-    return _differences(notes, ("NCCL",), "install the same build of torch on all hosts")
+    advice = f"install the same build of torch everywhere{connect_mode.OR_ONE_PORT}"
+    return _differences(notes, ("NCCL",), advice)
 
 
 def _differences(notes: Notes, keys: Sequence[str], advice: str) -> Iterator[str]:

@@ -15,6 +15,8 @@ TUNNEL = "tunnel"
 """As `one-port`, and everything listens on loopback only."""
 DIRECT = "direct"
 _MODES = (AUTO, ONE_PORT, TUNNEL, DIRECT)
+OR_ONE_PORT = f", or start a launcher of torch with {CONNECT_VARIABLE}={ONE_PORT} on all hosts"
+"""The end of an advice about NCCL between hosts, which a forwarded run does not need."""
 
 
 def mode() -> str:
@@ -30,10 +32,16 @@ def is_forwarding_asked() -> bool:
     return (os.environ.get(CONNECT_VARIABLE) or AUTO) not in (AUTO, DIRECT)
 
 
+def tunnel_command(host: str, port: int, its_port: int) -> str:
+    """Return the command that leads `port` to a port of `host`."""
+    # Without the option, ssh keeps a dead tunnel open for hours if it is idle.
+    return f"ssh -N -L {port}:localhost:{its_port} {host} -o ServerAliveInterval=30"
+
+
 def tunnel_recipe(host: str, port: int) -> str:
     """Return how to reach the first host through ssh."""
     return (
-        f"run `ssh -N -L {port}:localhost:{port} {host}` on the other hosts, and give all hosts "
+        f"run `{tunnel_command(host, port, port)}` on the other hosts, and give all hosts "
         f"{CONNECT_VARIABLE}={TUNNEL} and --master-addr localhost"
     )
 

@@ -7,24 +7,47 @@ forwarded, also the script's, and connections within a host stay direct.
 
 from __future__ import annotations
 
+import json
 import os
 import socket
 from collections.abc import Sequence
-from dataclasses import replace
 from ipaddress import ip_address
+from typing import NamedTuple
 
 from arignote.base import internals
 from arignote.base.control import CONNECT_VARIABLE
 from arignote.base.errors import LostWorkerError
 from arignote.base.internals import gloo
 from arignote.comm import interfaces, master_port, nccl_setup, ports, waiting
-from arignote.comm.connect_mode import AUTO, ONE_PORT, TUNNEL, is_forwarding_asked, mode
+from arignote.comm.connect_mode import AUTO, OR_ONE_PORT, TUNNEL, is_forwarding_asked, mode
 from arignote.comm.interfaces import Endpoint
 from arignote.comm.relay.forwarder import Forwarder
 from arignote.comm.rendezvous import Members
 
 _FIRST_ADDRESS = ip_address("127.77.0.1")
 """Worker 0 listens here, and the others at the following addresses."""
+_WAY_VARIABLE = "ARIGNOTE_WAY"
+"""A forwarded worker leaves its `Way` in this variable, for its children."""
+_patch = internals.Holder()
+
+
+class Way(NamedTuple):
+    """How a worker reaches the relay."""
+
+    host: str
+    port: int
+    seconds: float
+    """The time after which a silent link counts as lost."""
+    start: str
+    """The name of this start of the run."""
+    master: str
+    """Worker 0's MASTER_ADDR."""
+
+
+def way_of_worker() -> Way | None:
+    """Return the way of the worker whose child this process is; None if that is not forwarded."""
+    text = os.environ.get(_WAY_VARIABLE)
+    return Way(*json.loads(text)) if text else None
 
 
 def choose_way(
@@ -40,6 +63,7 @@ def choose_way(
         UserError: the user has asked for the master port, but it cannot be used.
         LostWorkerError: a worker or the relay has stopped answering.
     """
+    os.environ.pop(_WAY_VARIABLE, None)  # A worker of another run may have started this one.
     spans_hosts = len({peer.host for peer in members.peers}) > 1
     if spans_hosts and is_forwarding_asked():
         relay = master_port.find_relay(members.store)
@@ -49,36 +73,32 @@ def choose_way(
         # An interface that is missing may be the user's VPN, which we must not bypass.
         may_forward = mode() == AUTO and members.remote and all(one.address for one in endpoints)
         relay = master_port.find_relay(members.store) if may_forward else None
-        if relay is None or not (failures := direct_failures(members, endpoints, uses_nccl)):
+        if relay is None:
             return endpoints
-        if _obstacles(members, relay):
+        failures = direct_failures(members, endpoints)
+        failures = failures or nccl_setup.failures_between_hosts(members, uses_nccl=uses_nccl)
+        if not failures or _obstacles(members, relay):
             return endpoints
-        os.environ[CONNECT_VARIABLE] = ONE_PORT  # This tells the worker's children.
         if members.is_first_of_host:
-            waiting.say(
-                "all workers connect through the master port, "
-                f"because {failures[0].removesuffix(f': {interfaces.FIREWALL}')}"
-            )
+            cause = failures[0].removesuffix(f": {interfaces.FIREWALL}").removesuffix(OR_ONE_PORT)
+            waiting.say(f"all workers connect through the master port, because {cause}")
     assert relay is not None
-    _forward_gloo(members, relay, seconds)
+    master = members.gather("master", os.environ.get("MASTER_ADDR", ""))[0]
+    way = Way(relay.host, relay.port, seconds, members.start, master)
+    os.environ[_WAY_VARIABLE] = json.dumps(way)
+    forward_gloo(members, way, reports=members.is_first_of_host)
     return None
 
 
-def direct_failures(
-    members: Members, endpoints: Sequence[Endpoint], uses_nccl: bool = False
-) -> list[str]:
+def direct_failures(members: Members, endpoints: Sequence[Endpoint]) -> list[str]:
     """Try the connections to gloo's interfaces; return a line for each failure; collective."""
     if lines := list(interfaces.unusable_interfaces(members, endpoints)):
         return lines
     own = endpoints[members.rank]
-    if uses_nccl:
-        of_nccl = nccl_setup.own_endpoints(own.host, own.routed)
-        own = replace(own, has_nccl=any(one.address == own.address for one in of_nccl))
 
     def dials(target: Endpoint) -> bool:
         # gloo works behind a firewall or NAT that only blocks the other direction.
-        is_lower = ip_address(target.address).packed <= ip_address(own.address).packed
-        return is_lower or target.has_nccl
+        return ip_address(target.address).packed <= ip_address(own.address).packed
 
     return list(ports.unreachable([own], members.rank, members.gather, dials).values())
 
@@ -102,21 +122,26 @@ def _obstacles(members: Members, relay: master_port.RelayAddress | None) -> list
     return list(filter(None, members.gather("obstacles", own)))
 
 
-def _forward_gloo(members: Members, relay: master_port.RelayAddress, seconds: float) -> None:
+def forward_gloo(members: Members, way: Way, *, reports: bool) -> None:
+    """Lead the new groups of gloo in this process through the relay.
+
+    Args:
+        reports: whether this process says so if the connection of its host breaks.
+    """
+    global _patch
     own = members.peers[members.rank]
     remote = {str(_FIRST_ADDRESS + peer.rank) for peer in members.peers if peer.host != own.host}
-    way = "the tunnel at" if mode() == TUNNEL else "the connection to"
-    way += f" {relay.host}, port {relay.port},"
-    speaker = own.host if members.is_first_of_host else ""
+    name = "the tunnel at" if mode() == TUNNEL else "the connection to"
+    name += f" {way.host}, port {way.port},"
 
     def lost(error: OSError) -> LostWorkerError:
         return LostWorkerError(
-            f"{own} cannot use {way} because of an error ({error.strerror or error}): check it, "
+            f"{own} cannot use {name} because of an error ({error.strerror or error}): check it, "
             "and that the first host is still running"
         )
 
     try:
-        forwarder = Forwarder((relay.host, relay.port), speaker, way, seconds)
+        forwarder = Forwarder((way.host, way.port), own.host if reports else "", name, way.seconds)
     except OSError as error:
         raise lost(error) from None
 
@@ -134,4 +159,10 @@ def _forward_gloo(members: Members, relay: master_port.RelayAddress, seconds: fl
             raise lost(error) from None
         return port
 
-    gloo.patch_of_gloo(str(_FIRST_ADDRESS + members.rank), redirect).hold()
+    stop_forwarding()
+    _patch = gloo.patch_of_gloo(str(_FIRST_ADDRESS + members.rank), redirect).hold()
+
+
+def stop_forwarding() -> None:
+    """Let new groups of gloo connect directly again. A forked child inherits its worker's patch."""
+    _patch.remove()

@@ -37,8 +37,6 @@ class Endpoint:
     """Whether we have chosen the interface in place of loopback."""
     variable: str = INTERFACE_VARIABLE
     """The variable that chooses the interface."""
-    has_nccl: bool = False
-    """Whether NCCL listens on gloo's interface too. All workers may then dial it."""
 
     def __str__(self) -> str:
         return f"{self.host} at {self.address} ({self.interface})"

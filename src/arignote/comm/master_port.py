@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import json
 import os
+import platform
 import socket
 import time
 import uuid
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import timedelta
@@ -65,6 +66,8 @@ _own_relays: weakref.WeakKeyDictionary[Any, _OwnRelay] = weakref.WeakKeyDictiona
 """The relay of each store that this process serves behind one."""
 _stores_of_run: list[Any] = []
 """Process groups only keep the C++ half of a store alive."""
+_used_ports: set[int] = set()
+"""Elastic torchrun connects to a port at which it could not listen, whatever has that port."""
 _may_span_hosts: ContextVar[bool | None] = ContextVar("may_span_hosts", default=None)
 _elastic_store: weakref.ref[Any] | None = None
 
@@ -154,6 +157,31 @@ def check_address(host: str, port: int) -> None:
         )
 
 
+@contextmanager
+def naming_used_port(port: int | str) -> Iterator[None]:
+    """Raise a UserError if the block cannot open the run's store because its port is in use."""
+    try:
+        yield
+    except dist.DistNetworkError as error:
+        if not _is_in_use(error):
+            raise
+        raise UserError(
+            f"the master port {port} is already in use on {platform.node()} (EADDRINUSE): "
+            f"{_advice_for_used_port(port)}"
+        ) from None
+
+
+def _is_in_use(error: Exception) -> bool:
+    return "already in use" in str(error)
+
+
+def _advice_for_used_port(port: int | str) -> str:
+    return (
+        f"end the program that has it, such as an earlier run (`ss -ltnp sport = {port}` names "
+        "it), or give all hosts another port, as with --master-port or MASTER_PORT"
+    )
+
+
 def _construct(original: Callable[..., None], store: Any, given: dict[str, Any]) -> None:
     """Replace the constructor of TCPStore."""
     global _elastic_store
@@ -165,7 +193,8 @@ def _construct(original: Callable[..., None], store: Any, given: dict[str, Any])
         return
     os.environ.pop(_STORE_VARIABLE, None)
     try:
-        _open(original, store, given, launcher.most_hosts > 1)
+        with nullcontext() if launcher.may_connect else naming_used_port(given.get("port", 0)):
+            _open(original, store, given, launcher.most_hosts > 1)
     except UserError as error:
         # torchrun would print a traceback.
         waiting.say(f"error: {error}")
@@ -187,10 +216,22 @@ def _open(
     if may_span_hosts is not None:
         check_address(host, port)
     if given.get("is_master"):
-        with waiting.notice(waiting.waiting_for_clients(port)):
-            _serve(original, store, given, wants_relay=bool(may_span_hosts and port))
+        try:
+            with waiting.notice(waiting.waiting_for_clients(port)):
+                _serve(original, store, given, wants_relay=bool(may_span_hosts and port))
+        except dist.DistNetworkError as error:
+            if _is_in_use(error):
+                _used_ports.add(port)
+            raise
         return
-    with waiting.notice(waiting.waiting_for_master(host, port)):
+    line = waiting.waiting_for_master(host, port)
+    if port in _used_ports:
+        # The other program may be the tunnel that leads to the first host.
+        line += (
+            "; if this is the first host, that port is already in use: "
+            f"{_advice_for_used_port(port)}"
+        )
+    with waiting.notice(line):
         # torch would print a C++ traceback for each connection that the tunnel closes.
         seconds = given.get("timeout", _STORE_TIMEOUT).total_seconds()
         if may_span_hosts and mode() == TUNNEL and (cause := wait_for_port(host, port, seconds)):
@@ -246,8 +287,12 @@ def _start_relay(port: int) -> tuple[_OwnRelay, socket.socket] | None:
 def _listeners_of_relay(port: int) -> Iterator[socket.socket]:
     if mode() == TUNNEL:
         yield _listen(_LOOPBACK, port)
-        with suppress(dist.DistNetworkError):
+        try:
             yield _listen("::1", port)
+        except dist.DistNetworkError as error:
+            # IPv6 may be missing. But if another program has the port, ssh would lead to that.
+            if _is_in_use(error):
+                raise
     else:
         yield _listen("::" if socket.has_dualstack_ipv6() else "0.0.0.0", port)
 

@@ -6,16 +6,21 @@ in its src/misc/socket.cc, except for the hint that it takes from NCCL_COMM_ID.
 
 from __future__ import annotations
 
+import ctypes
+import json
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
+from typing import NamedTuple
 
 from arignote.base import accelerator, network
 from arignote.comm import agreement, interfaces, ports, waiting
-from arignote.comm.base import Communicator
+from arignote.comm.base import Communicator, Peer
+from arignote.comm.connect_mode import OR_ONE_PORT
 from arignote.comm.interfaces import Endpoint
+from arignote.comm.rendezvous import Members
 
 INTERFACE_VARIABLE = "NCCL_SOCKET_IFNAME"
 _DEFAULT_PATTERNS = ("ib", "^docker,lo,virbr", "docker", "lo", "virbr")
@@ -24,80 +29,181 @@ _MOST_INTERFACES = 16
 _SKIPS_IDLE_SINCE = (2, 28)
 """Older versions also take interfaces that are not running (NVIDIA/nccl#1798)."""
 _INFINIBAND = Path("/dev/infiniband")
+_CARDS = Path("/sys/class/infiniband")
+_VERBS = "libibverbs.so.1"
+
+_trials: dict[str, dict[Endpoint, str]] = {}
+"""The result for each set of workers and interfaces, since a blocked port costs seconds."""
 
 
 @dataclass
 class Setup:
     """What the workers have found together. It is the same on all of them."""
 
-    versions: list[str]
-    endpoints: list[Endpoint]
+    versions: list[str] = field(default_factory=list)
+    endpoints: list[Endpoint] = field(default_factory=list)
     """Where each worker's NCCL listens first."""
-    problems: list[str] = field(default_factory=list)
+    certain: list[str] = field(default_factory=list)
+    """The problems with which NCCL cannot start."""
+    likely: list[str] = field(default_factory=list)
+    """The problems that depend on a choice of NCCL which we cannot foresee."""
     better_interfaces: dict[str, str] = field(default_factory=dict)
     """What to set NCCL_SOCKET_IFNAME to, for the hosts on which NCCL's choice does not work."""
     unreachable: set[Endpoint] = field(default_factory=set)
 
+    @property
+    def problems(self) -> list[str]:
+        """A line for each problem, with its remedy."""
+        return self.certain + self.likely
+
+
+class _Workers(NamedTuple):
+    """Those who examine together, before or after they have a communicator."""
+
+    rank: int
+    peers: Sequence[Peer]
+    routed: str
+    gather: ports.Gather
+
+    @property
+    def host(self) -> str:
+        return self.peers[self.rank].host
+
+
+def _connected(comm: Communicator, what: str) -> _Workers:
+    routed = _working_interface(comm)
+    return _Workers(comm.rank, comm.peers, routed, lambda _, one: comm.allgather_object(one, what))
+
 
 def examine(comm: Communicator, what: str) -> Setup:
     """Compare NCCL's versions, and try its interfaces; collective, and all must have NCCL."""
-    host = comm.peers[comm.rank].host
-    own = own_endpoints(host, _working_interface(comm))
-    note = {"name": host, "NCCL": accelerator.nccl_version(), "endpoint": asdict(own[0])}
-    notes = comm.allgather_object(note, what)
-    found = Setup([one["NCCL"] for one in notes], [Endpoint(**one["endpoint"]) for one in notes])
-    found.problems += agreement.different_nccl(notes)
+    return _examine(_connected(comm, what))
+
+
+def failures_between_hosts(members: Members, *, uses_nccl: bool) -> list[str]:
+    """Return the problems that `choose_interface` would leave, if forwarding helps; collective."""
+    workers = _Workers(members.rank, members.peers, interfaces.interface_of_gloo(), members.gather)
+    _, setup = _best_choice(workers, uses_nccl)
+    # An interface that is missing may be the user's VPN, and NCCL also needs it within a host.
+    return setup.problems if all(one.address for one in setup.endpoints) else []
+
+
+def choose_interface(comm: Communicator, what: str, *, uses_nccl: bool) -> list[str]:
+    """Give NCCL the routed interface where its own choice does not work; collective.
+
+    NCCL reads the variable only once, so this must come before its first communicator.
+
+    Returns:
+        The problems between the hosts that remain.
+    """
+    if comm.host_count == 1:
+        return []
+    workers = _connected(comm, what)
+    better, setup = _best_choice(workers, uses_nccl)
+    if better:
+        os.environ[INTERFACE_VARIABLE] = better
+        if comm.local_rank == 0:
+            waiting.say(
+                f"{workers.host} gets {INTERFACE_VARIABLE}={better}, because the other hosts "
+                "cannot reach an interface that NCCL would choose"
+            )
+    return setup.problems
+
+
+def advice_for_wait(comm: Communicator) -> str:
+    """Return what to try if NCCL does not connect, although we have found no problem."""
+    advice = f"NCCL_DEBUG=INFO shows more; check {INTERFACE_VARIABLE}, or try NCCL_P2P_DISABLE=1"
+    if comm.host_count > 1:
+        # We cannot try whether the cards of two hosts reach each other.
+        advice += f" or NCCL_IB_DISABLE=1{OR_ONE_PORT}"
+    return advice
+
+
+def _best_choice(workers: _Workers, uses_nccl: bool) -> tuple[str, Setup]:
+    """Return this worker's new value of the variable, if any, and what is found with it."""
+    users = workers.gather("nccl/users", uses_nccl and bool(accelerator.nccl_version()))
+    if not any(users):
+        return "", Setup()
+    if not all(users):
+        user, other = (workers.peers[users.index(one)] for one in (True, False))
+        line = (
+            f"worker {user.rank} on {user.host} would use NCCL, but worker {other.rank} on "
+            f'{other.host} would not: use the backend "gloo"{OR_ONE_PORT}'
+        )
+        return "", Setup(certain=[line])
+    setup = _examine(workers)
+    if not setup.better_interfaces:
+        return "", setup
+    better = ""
+    if workers.host in setup.better_interfaces and not _setting(INTERFACE_VARIABLE):
+        own = own_endpoints(workers.host, workers.routed)
+        # One of NCCL's own that works may be faster than the routed interface.
+        names = [one.interface for one in own if one not in setup.unreachable]
+        better = ",".join(names or [setup.better_interfaces[workers.host]])
+        if any(_matches(one.interface, better) for one in setup.unreachable.intersection(own)):
+            better = f"={better}"  # eth1 would also mean eth10.
+    return better, _examine(workers, better)
+
+
+def _examine(workers: _Workers, named: str = "") -> Setup:
+    own = own_endpoints(workers.host, workers.routed, named)
+    note = {"name": workers.host, "NCCL": accelerator.nccl_version(), "card": _takes_card()}
+    notes = workers.gather("nccl/setup", note | {"endpoints": [asdict(one) for one in own]})
+    firsts = [Endpoint(**one["endpoints"][0]) for one in notes]
+    found = Setup([one["NCCL"] for one in notes], firsts, [*agreement.different_nccl(notes)])
     failures = {
         one: f"NCCL finds no interface {one.interface} with an address on {one.host}: {one.remedy}"
-        for one in found.endpoints
+        for one in firsts
         if not one.address
     }
-    if not failures and comm.host_count > 1:
-        lines = ports.unreachable(own, comm.rank, lambda _, item: comm.allgather_object(item, what))
-        found.unreachable = set(lines)
-        for one, line in lines.items():
+    if not failures and len({peer.host for peer in workers.peers}) > 1:
+        # The key names the processes, so either all of them have it, or none.
+        key = json.dumps([[peer.pid for peer in workers.peers], notes], sort_keys=True)
+        if key not in _trials:
+            _trials[key] = ports.unreachable(own, workers.rank, workers.gather)
+        found.unreachable = set(_trials[key])
+        for one, line in _trials[key].items():
             # One remedy serves all interfaces of a host.
             if all(one.host != other.host for other in failures):
-                verb = "uses" if one in found.endpoints else "may also use"
+                verb = "uses" if one in firsts else "may also use"
                 failures[one] = f"NCCL {verb} {one.interface} on {one.host}, but {line}"
-    found.problems += failures.values()
+        found.likely += _unlike_networks(notes)
+    for one, line in failures.items():
+        (found.certain if one in firsts else found.likely).append(line)
     found.better_interfaces = {one.host: one.routed for one in failures if one.is_off_route}
     return found
 
 
-def choose_interface(comm: Communicator, what: str, *, uses_nccl: bool) -> None:
-    """Give NCCL the routed interface where its own choice does not work; collective.
+def _unlike_networks(notes: agreement.Notes) -> Iterator[str]:
+    """Each process takes the first network for which it has a device, whatever the others take."""
+    hosts = {note["card"]: note["name"] for note in reversed(notes)}
+    if len(hosts) > 1:
+        yield (
+            f"NCCL would use an InfiniBand or RoCE card on {hosts[True]}, but sockets on "
+            f"{hosts[False]}: set NCCL_IB_DISABLE=1 everywhere{OR_ONE_PORT}"
+        )
 
-    NCCL reads the variable only once, so this must come before its first communicator.
+
+def _takes_card() -> bool:
+    """Return whether NCCL finds an active InfiniBand or RoCE port, as in its `ncclIbInit`."""
+    if _setting("NCCL_IB_DISABLE") == "1" or _setting("NCCL_NET").lower() == "socket":
+        return False
+    with suppress(OSError):
+        # A container sees its machine's cards in /sys even if it may not use them.
+        states = _CARDS.glob("*/ports/*/state") if _INFINIBAND.exists() else ()
+        if any("ACTIVE" in one.read_text().split() for one in states):
+            ctypes.CDLL(_VERBS)
+            return True
+    return False
+
+
+def own_endpoints(host: str, routed: str, named: str = "") -> list[Endpoint]:
+    """Return where NCCL may listen on this host; if nowhere, one endpoint without an address.
+
+    Args:
+        named: a value to assume for NCCL_SOCKET_IFNAME.
     """
-    if comm.host_count == 1:
-        return
-    host = comm.peers[comm.rank].host
-    may_change = None
-    if uses_nccl and accelerator.nccl_version():
-        own = own_endpoints(host, _working_interface(comm))
-        may_change = not _setting(INTERFACE_VARIABLE) and any(one.is_off_route for one in own)
-    answers = comm.allgather_object(may_change, what)
-    if None in answers or not any(answers):
-        return
-    setup = examine(comm, what)
-    if may_change and host in setup.better_interfaces:
-        # One of NCCL's own that works may be faster than the routed interface.
-        names = [one.interface for one in own if one not in setup.unreachable]
-        better = ",".join(names or [setup.better_interfaces[host]])
-        if any(_matches(one.interface, better) for one in setup.unreachable.intersection(own)):
-            better = f"={better}"  # eth1 would also mean eth10.
-        os.environ[INTERFACE_VARIABLE] = better
-        if comm.local_rank == 0:
-            waiting.say(
-                f"{host} gets {INTERFACE_VARIABLE}={better}, because the other hosts cannot reach "
-                "an interface that NCCL would choose"
-            )
-
-
-def own_endpoints(host: str, routed: str) -> list[Endpoint]:
-    """Return where NCCL may listen on this host; if nowhere, one endpoint without an address."""
-    named = _setting(INTERFACE_VARIABLE)
+    named = named or _setting(INTERFACE_VARIABLE)
     candidates = list(_addresses())
     chosen: dict[str, str] = {}
     # NCCL ignores a value of one character.
@@ -107,9 +213,8 @@ def own_endpoints(host: str, routed: str) -> list[Endpoint]:
                 chosen.setdefault(name, address)
         if chosen:
             break
-    # The workers meet on the first interface. Without InfiniBand, tensors may take any of them.
-    has_infiniband = _INFINIBAND.exists() and _setting("NCCL_IB_DISABLE") != "1"
-    used = list(chosen.items())[: 1 if has_infiniband else _MOST_INTERFACES]
+    # The workers meet on the first interface. Without a card, tensors may take any of them.
+    used = list(chosen.items())[: 1 if _takes_card() else _MOST_INTERFACES]
     return [
         Endpoint(host, name, address, routed, variable=INTERFACE_VARIABLE)
         for name, address in used or [(named, "")]

@@ -225,7 +225,8 @@ def _open_store(rendezvous: Rendezvous, timeout: timedelta) -> Any:
         if is_launched and (store := master_port.store_of_launcher(rendezvous.rank, port, timeout)):
             return store
         place = rendezvous.init_method, rendezvous.rank, rendezvous.size
-        return next(dist.rendezvous(*place, timeout=timeout))[0]
+        with master_port.naming_used_port(port):
+            return next(dist.rendezvous(*place, timeout=timeout))[0]
 
 
 def _may_need_relay(rendezvous: Rendezvous) -> bool:

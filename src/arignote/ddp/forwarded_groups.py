@@ -7,11 +7,14 @@ A group within a host gets what the script has asked for.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
+import torch
+
 from arignote.base import accelerator, nccl_order
+from arignote.base.devices import ACCELERATOR
 from arignote.base.internals import Holder
 from arignote.base.internals.gloo import patch_of_new_group
 from arignote.comm.base import Communicator
@@ -32,30 +35,54 @@ def would_use_nccl(backend: str | None) -> bool:
     return dist.is_nccl_available() and "nccl" in libraries_of(backend) and accelerator.count() > 0
 
 
-def prepare(workers: Communicator, backend: str | None) -> dict[str, Any]:
+def gpu_of(given: Mapping[str, Any]) -> torch.device | None:
+    """Return the `device_id` among the arguments of `init_process_group`, if it is a GPU."""
+    device = given.get("device_id")
+    device = torch.device(ACCELERATOR, device) if isinstance(device, int) else device
+    return device if device is not None and accelerator.is_gpu(device) else None
+
+
+def backend_of(given: Mapping[str, Any]) -> str | None:
+    """Return the backend that these arguments of `init_process_group` ask for, if any."""
+    return given.get("backend") or ("nccl" if gpu_of(given) else None)
+
+
+def is_only_for_gpus(backend: str | None) -> bool:
+    """Return whether torch would take the GPU for the device of a group with this backend."""
+    return would_use_nccl(backend) and libraries_of(backend) == {"nccl"}
+
+
+def prepare(workers: Communicator, given: Mapping[str, Any]) -> dict[str, Any]:
     """Return the arguments of `init_process_group` to replace, and watch subgroups; collective."""
     global _patch
     _patch.remove()
-    needs_ours = any(workers.allgather_object(_opens_ports(backend), "init_process_group"))
+    backend = backend_of(given)
+    needs_ours = any(workers.allgather_object(opens_ports(backend), "init_process_group"))
     asked = backend or dist.Backend.UNDEFINED
-    _patch = patch_of_new_group(partial(_backend_of_subgroup, workers, asked)).hold()
+    _patch = patch_of_new_group(partial(_subgroup, workers, asked, gpu_of(given))).hold()
     # With a `device_id`, DeviceMesh would split the default group instead of creating new ones.
     return {"backend": _OURS if needs_ours else backend, "pg_options": None, "device_id": None}
 
 
-def _backend_of_subgroup(
-    workers: Communicator, default: str, ranks: Sequence[int] | None, backend: str | None
-) -> str | None:
+def _subgroup(
+    workers: Communicator, default: str, gpu: torch.device | None, given: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Return the arguments of a new group to replace."""
+    ranks, backend = given.get("ranks"), given.get("backend")
     hosts = {peer.host for peer in workers.peers if ranks is None or peer.rank in ranks}
     if len(hosts) > 1:
-        backend = backend or dist.get_backend()
-        return _OURS if _opens_ports(backend) else backend
+        if opens_ports(backend or dist.get_backend()):
+            return {"backend": _OURS, "backend_options": None, "device_id": None}
+        return {}
     # The script gets our name from `get_backend`.
     backend = default if backend in (None, "", _OURS) else backend
-    nccl_order.has_own_subgroup |= "nccl" in libraries_of(backend)
-    return backend
+    if "nccl" not in libraries_of(backend):
+        return {"backend": backend}
+    nccl_order.has_own_subgroup = True
+    # It would inherit the device from the default group, and connect at once.
+    return {"backend": backend, "device_id": given.get("device_id")}
 
 
-def _opens_ports(backend: str | None) -> bool:
+def opens_ports(backend: str | None) -> bool:
     """Return whether a backend would bypass the relay."""
     return not libraries_of(backend) <= {"gloo", "fake"}

@@ -88,7 +88,7 @@ def _misplaced(comm: Communicator, backends: Sequence[str], gpus: Sequence[str])
 def _first_collective(group: Any, device: torch.device, comm: Communicator, what: str) -> None:
     advice = "check the network between the hosts"
     if _backend(group, device) == "nccl":
-        advice = "NCCL_DEBUG=INFO shows more; check NCCL_SOCKET_IFNAME, or try NCCL_P2P_DISABLE=1"
+        advice = nccl_setup.advice_for_wait(comm)
     line = f"worker {comm.rank} waits for the first collective of the script's group: {advice}"
     timeout_seconds = comm.timeout_seconds
     try:

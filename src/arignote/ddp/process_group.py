@@ -12,15 +12,18 @@ import multiprocessing
 import os
 import signal
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from datetime import timedelta
 from typing import Any
 
 import torch
 
 from arignote.base.control import EXCHANGE_VARIABLE, RULE_VARIABLE
+from arignote.base.devices import ACCELERATOR
 from arignote.base.errors import UserError
 from arignote.base.internals import ddp as internals
-from arignote.comm.connect_mode import is_forwarding_asked
+from arignote.base.internals.rendezvous import patches_of_default_device, patches_of_meshes
+from arignote.comm import waiting
 from arignote.ddp import accelerate
 from arignote.ddp.refusals import refuse
 from arignote.session.record import of_process
@@ -29,29 +32,38 @@ timeout = timedelta(minutes=30)
 """The timeout of the script's process group; gloo's default unless the script gives one."""
 TIMEOUT_NAME = "the timeout of init_process_group"
 _group_numbers = itertools.count()
+_stands_for_nccl = False
+"""Whether the default group has our backend, where the script has asked for NCCL alone."""
+
+
+def install() -> None:
+    """Let the groups that torch's own code creates and asks be what the script would expect."""
+    for patch in (*patches_of_meshes(), *patches_of_default_device(_default_device)):
+        patch.hold()
+
+
+def _default_device() -> torch.device | None:
+    """Our backend also serves the CPU, to which torch would then load a model's meta tensors."""
+    return torch.device(ACCELERATOR) if _stands_for_nccl else None
 
 
 def init_process_group(original: Callable[..., None], *arguments: Any, **options: Any) -> None:
     """Join the run, and create the group with `original`."""
-    global timeout
-    from arignote.comm import nccl_setup
+    global timeout, _stands_for_nccl
     from arignote.comm.gloo import GlooCommunicator
     from arignote.comm.process_groups import started_by_mpi
     from arignote.comm.rendezvous import dist, rendezvous_for, with_place_from_url
-    from arignote.ddp import forwarded_groups
+    from arignote.ddp import child_groups, forwarded_groups
     from arignote.session import children
-    from arignote.session.process import process
+    from arignote.session.process import identity, process
 
+    _stands_for_nccl = False
+    given = with_place_from_url(inspect.signature(original).bind(*arguments, **options).arguments)
     if children.is_helper():
         # A worker's child has a group of its own, as that of `async_save` does.
-        if is_forwarding_asked():
-            raise UserError(
-                "a worker's child process cannot create a group through the master port: use a "
-                "thread, as with AsyncCheckpointerType.THREAD"
-            )
-        original(*arguments, **options)
+        original(**given | child_groups.prepare(given, identity()))
         return
-    given = with_place_from_url(inspect.signature(original).bind(*arguments, **options).arguments)
+    backend = forwarded_groups.backend_of(given)
     timeout = given.get("timeout") or timeout
     uses_nccl = False
     if started_by_mpi():
@@ -63,7 +75,7 @@ def init_process_group(original: Callable[..., None], *arguments: Any, **options
             return
     else:
         _refuse_unknown_size(given)
-        uses_nccl = forwarded_groups.would_use_nccl(given.get("backend"))
+        uses_nccl = forwarded_groups.would_use_nccl(backend)
         workers = process(rendezvous_for(given, timeout, uses_nccl=uses_nccl)).groups.workers
     _check_number(given, "world_size", workers.size)
     _check_number(given, "rank", workers.rank)
@@ -74,16 +86,35 @@ def init_process_group(original: Callable[..., None], *arguments: Any, **options
         accelerate.mention_unused_accelerator()
     if not isinstance(workers, GlooCommunicator):
         original("arignote", "mpi://", timeout=timeout)
+        _stands_for_nccl = forwarded_groups.is_only_for_gpus(backend)
         return
     _refuse_different_variables(workers)
     # torchrun's store outlives a restart, and gloo would find the dead workers' addresses there.
     store = dist.PrefixStore(f"script/{next(_group_numbers)}", workers.store)
     place = {"init_method": None, "store": store, "rank": workers.rank, "world_size": workers.size}
     if workers.is_forwarded:
-        place |= forwarded_groups.prepare(workers, given.get("backend"))
-    else:
-        nccl_setup.choose_interface(workers, "init_process_group", uses_nccl=uses_nccl)
-    original(**given | place)
+        original(**given | place | forwarded_groups.prepare(workers, given))
+        _stands_for_nccl = forwarded_groups.is_only_for_gpus(backend)
+        return
+    with _prepare_nccl(workers, uses_nccl, starts=forwarded_groups.gpu_of(given) is not None):
+        original(**given | place)
+
+
+def _prepare_nccl(workers: Any, uses_nccl: bool, *, starts: bool) -> AbstractContextManager[None]:
+    """Choose NCCL's interface, and return the context in which to create the group; collective.
+
+    Args:
+        starts: whether NCCL connects within `init_process_group`, as it does with a `device_id`.
+    """
+    from arignote.comm import nccl_setup
+
+    problems = nccl_setup.choose_interface(workers, "init_process_group", uses_nccl=uses_nccl)
+    if not (uses_nccl and starts):
+        return nullcontext()  # The wrap tries the group (`group_trial.py`).
+    for line in problems if workers.local_rank == 0 else ():
+        waiting.say(f"init_process_group may fail or hang, because {line}")
+    advice = nccl_setup.advice_for_wait(workers)
+    return waiting.notice(f"worker {workers.rank} waits for NCCL in init_process_group: {advice}")
 
 
 def _refuse_unknown_size(given: Mapping[str, Any]) -> None:

@@ -45,6 +45,9 @@ class Gloo(NCCL):
     def _check(self, device: torch.device) -> None:
         pass
 
+    def _check_network(self) -> str:
+        return ""
+
     def _open(self, store: Any, address: str, device: torch.device) -> Any:
         options = dist.ProcessGroupGloo._Options()
         options._devices = [dist.ProcessGroupGloo.create_device(hostname=address)]
@@ -67,6 +70,8 @@ def fake_nccl(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(dist, "is_nccl_available", lambda: True)
     monkeypatch.setattr(dist, "ProcessGroupNCCL", dist.ProcessGroupGloo, raising=False)
+    monkeypatch.setattr(accelerator, "nccl_version", lambda: "2.27.3")
+    monkeypatch.setenv("NCCL_SOCKET_IFNAME", "lo")
     count = iter(range(100))
     monkeypatch.setattr(accelerator, "identity", lambda device: f"GPU-{next(count)}")
 

@@ -5,13 +5,16 @@ import os
 
 import torch
 import torch.distributed as dist
+from torch.distributed.distributed_c10d import _get_pg_default_device
 from torch.nn.parallel import DistributedDataParallel
 
+from arignote.base.internals import backend as internals
 from common import difference, report, simulation
 
 RANK = int(os.environ["RANK"])
 DEVICE = torch.device("cuda", RANK)
 simulation.machine.nccl_version = 2, 27 + RANK // 2, 0
+internals.gpus_in_use = lambda: sorted(simulation.machine.contexts)
 sizes = []
 construct = dist.ProcessGroupNCCL.__init__
 
@@ -59,8 +62,16 @@ all_sizes = [None] * 3
 dist.all_gather_object(all_sizes, sizes)
 if RANK == 0:
     torch.save(model.module.weight.detach().cpu(), "weight.pt")
+copied = own.to("cpu", non_blocking=True)
 dist.barrier(device_ids=[RANK])
+after_barrier = copied[0].item()
 results = {"gathered": gathered[:, 0].tolist(), "received": received.mean().item()}
 results |= {"means": means, "backends": backends, "sizes of NCCL's communicators": all_sizes}
+# Torch loads a model's meta tensors onto this device.
+devices = [_get_pg_default_device().type]
+dist.destroy_process_group()
+dist.init_process_group("cpu:gloo,cuda:nccl")
+devices.append(_get_pg_default_device().type)
+results |= {"default devices": devices, "copy after the barrier": after_barrier}
 report(RANK, results | {"difference": difference(torch.load("weight.pt"), alone.weight.detach())})
 dist.destroy_process_group()

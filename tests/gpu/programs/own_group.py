@@ -16,6 +16,7 @@ from common import machine_with, simulation
 RANK = int(os.environ["RANK"])
 # Nothing here calls set_device, and nothing should touch GPU 0.
 OWN = f"cuda:{RANK + 1}"
+simulation.machine.nccl_version = 2, int(os.environ.get("NCCL_MINOR", "0")), 0
 
 
 def train(device=OWN, group=None):

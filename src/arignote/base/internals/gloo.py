@@ -96,18 +96,15 @@ def patch_of_gloo(address: str, redirect: Redirect) -> Patch:
     return Patch(lambda: _dist.ProcessGroupGloo, "__init__", wrap)
 
 
-def patch_of_new_group(choose: Callable[[Any, Any], Any]) -> Patch:
-    """Return the patch by which a subgroup gets the backend `choose(ranks, backend)`."""
+def patch_of_new_group(changes: Callable[[dict[str, Any]], dict[str, Any]]) -> Patch:
+    """Return the patch by which `changes(given)` replaces some arguments of a new subgroup."""
 
     def wrap(original: Callable[..., Any]) -> Callable[..., Any]:
         def new_group(*arguments: Any, **options: Any) -> Any:
             given = inspect.signature(original).bind(*arguments, **options).arguments
             if given.get("ranks") is not None:
                 given["ranks"] = list(given["ranks"])
-            given["backend"] = choose(given.get("ranks"), given.get("backend"))
-            if given["backend"] == "arignote":
-                given.update(backend_options=None, device_id=None)
-            return original(**given)
+            return original(**given | changes(given))
 
         return new_group
 

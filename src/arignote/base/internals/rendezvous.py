@@ -1,4 +1,4 @@
-"""The places at which torchrun and `init_process_group` wait for other hosts."""
+"""The places at which torchrun and `init_process_group` meet other hosts, and create a group."""
 
 from __future__ import annotations
 
@@ -26,6 +26,8 @@ class Launcher(NamedTuple):
 
     is_elastic: bool
     most_hosts: int
+    may_connect: bool = False
+    """Whether it connects to the port if it cannot listen there."""
 
 
 def patch_of_store(around: Callable[[Callable[..., None], Any, dict[str, Any]], None]) -> Patch:
@@ -35,6 +37,34 @@ def patch_of_store(around: Callable[[Callable[..., None], Any, dict[str, Any]], 
         around(original, store, dict(zip(_STORE_ARGUMENTS, values, strict=False)) | named)
 
     return Patch(lambda: _dist.TCPStore, "__init__", functools.partial(_wrap, construct))
+
+
+def patches_of_meshes() -> list[Patch]:
+    """Return the patch by which a mesh that finds no default group creates it as a script does.
+
+    DeviceMesh has imported `init_process_group` itself before any patch.
+    """
+
+    def call(_: Any, *arguments: Any, **options: Any) -> None:
+        _dist.init_process_group(*arguments, **options)
+
+    return _patch_if_there(_dist.device_mesh, "init_process_group", call)
+
+
+def patches_of_default_device(choose: Callable[[], Any]) -> list[Patch]:
+    """Return the patch by which `choose()`, unless it is None, is the default group's device."""
+
+    def device_of(original: Callable[..., Any], group: Any = None) -> Any:
+        is_default = _dist.is_initialized() and group in (None, _dist.group.WORLD)
+        return (is_default and choose()) or original(group)
+
+    return _patch_if_there(_dist.distributed_c10d, "_get_pg_default_device", device_of)
+
+
+def _patch_if_there(module: Any, name: str, around: Callable[..., Any]) -> list[Patch]:
+    if name not in vars(module):
+        return []
+    return [Patch(lambda: module, name, functools.partial(_wrap, around))]
 
 
 def store_takes_listener() -> bool:
@@ -53,7 +83,8 @@ def calling_launcher() -> Launcher | None:
             if module == f"{_RENDEZVOUS}.static_tcp_rendezvous":
                 return Launcher(False, frame.f_locals["self"].world_size)
             if module == f"{_RENDEZVOUS}.c10d_rendezvous_backend" and _has_rounds():
-                return Launcher(True, frame.f_locals["params"].max_nodes)
+                settings = frame.f_locals["params"]
+                return Launcher(True, settings.max_nodes, settings.get("is_host") is None)
     return None
 
 

@@ -26,8 +26,10 @@ def register() -> None:
         names = ("RULE", "EXCHANGE", "STARTED", "SHARES", "CONNECT")
         if any(os.environ.get(f"ARIGNOTE_{name}") for name in names):
             from arignote import ddp, fsdp
+            from arignote.ddp import process_group
 
             ddp.install()
+            process_group.install()
             fsdp.install()
 
 

@@ -10,9 +10,11 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
+import torch
 from torch import Tensor
 
-from arignote.base import internals
+from arignote.base import accelerator, internals
+from arignote.base.devices import ACCELERATOR
 from arignote.base.errors import UserError
 from arignote.base.internals import backend
 from arignote.base.internals.backend import below_autograd, c10d
@@ -42,7 +44,9 @@ class Group(Members):
 
     @collective("barrier", c10d.BarrierOptions)
     def barrier(self, opts: Any) -> Completed:
-        """Wait for all members."""
+        """Wait for all members and, as NCCL does, for the work on their current streams."""
+        for index in backend.gpus_in_use():
+            accelerator.wait_for_stream(torch.device(ACCELERATOR, index))
         return self._run(partial(self._collectives.match, "barrier"), [], opts)
 
     @collective("allreduce_", c10d.AllreduceOptions)

@@ -32,6 +32,7 @@ from arignote.base import accelerator, internals, nccl_order
 from arignote.base.devices import ACCELERATOR
 from arignote.base.errors import ArignoteError, LostWorkerError, UserError
 from arignote.base.lazy import LazyModule, torch
+from arignote.comm import nccl_setup, waiting
 from arignote.comm.base import Communicator
 from arignote.exchange.base import Codec, Route, State
 from arignote.exchange.routes.rendezvous import open_store
@@ -90,10 +91,12 @@ class NCCL(Route):
         if self._group is not None or self.comm.size == 1:
             return
         self._check(device)
+        line = f"{self.comm.peers[self.comm.rank]} waits for {_START}: {self._check_network()}"
         cause = ""
         try:
             self._store, address = open_store(self.comm, self.name)
-            self._group = self._open(self._store, address, device)
+            with waiting.notice(line):
+                self._group = self._open(self._store, address, device)
         except ArignoteError:
             raise
         except RuntimeError as error:
@@ -182,6 +185,16 @@ class NCCL(Route):
                     f"nccl does not support two workers on one GPU, but workers "
                     f"{names.index(name)} and {rank} share {name}: use ipc:fp32 or allreduce:fp32"
                 )
+
+    def _check_network(self) -> str:
+        """Refuse what NCCL would retry for an hour, and return advice for a wait; collective."""
+        if self.comm.host_count > 1:
+            setup = nccl_setup.examine(self.comm, _START)
+            for line in setup.certain:
+                raise UserError(f"nccl cannot start, because {line}; or use --exchange asa")
+            for line in setup.likely:
+                return line
+        return nccl_setup.advice_for_wait(self.comm)
 
     def _open(self, store: Any, address: str, device: torch.device) -> Any:
         """Open the group, and run a first all-reduce so that NCCL connects now."""
