@@ -37,10 +37,17 @@ def message_bytes(link_mbit: int) -> int:
     return _EAGER_BYTES * min(max(link_mbit // 1000, 1), 16) if link_mbit else 1 << 18
 
 
-def plain_bytes(comm: Communicator, link_mbit: int) -> int:
-    """Return the size of a message without a codec, on which no bit of the result depends."""
+def plain_bytes(comm: Communicator, link_mbit: int, part_bytes: int = 0) -> int:
+    """Return the size of a message without a codec, on which no bit of the result depends.
+
+    Args:
+        part_bytes: what a worker sends in one hop of a ring.
+    """
+    short = message_bytes(link_mbit)
     # Gloo wakes several threads for each message. On a fast link, short ones would take a core.
-    return GLOO_BYTES if comm.uses_gloo and link_mbit >= 1000 else message_bytes(link_mbit)
+    # And a distant host may only seem slow: each further window would wait for a round trip.
+    needs_long = link_mbit >= 1000 or part_bytes > WINDOW * short
+    return GLOO_BYTES if comm.uses_gloo and needs_long else short
 
 
 class Pieces:
@@ -127,7 +134,8 @@ def ring_allreduce_(
         add_: reduces its second argument into its first.
         finish_: changes a piece that has been reduced over all workers, before it is passed on.
     """
-    pieces = Pieces(comm, vector.tensor_split(comm.size), plain_bytes(comm, link_mbit))
+    most_bytes = plain_bytes(comm, link_mbit, vector.nbytes // comm.size)
+    pieces = Pieces(comm, vector.tensor_split(comm.size), most_bytes)
     last = comm.size - 2
 
     def inbox(hop: int, piece: int) -> torch.Tensor:
@@ -156,7 +164,8 @@ def ring_allgather_(
 
     The parts are contiguous and on the CPU. They may differ in size.
     """
-    pieces = Pieces(comm, [part.view(-1) for part in parts], plain_bytes(comm, link_mbit))
+    most_bytes = plain_bytes(comm, link_mbit, max(part.nbytes for part in parts))
+    pieces = Pieces(comm, [part.view(-1) for part in parts], most_bytes)
     return circulate(
         comm,
         comm.size - 1,
