@@ -59,7 +59,7 @@ class PeerMessage:
 def _header(numbers: Sequence[float] = ()) -> torch.Tensor:
     """`numbers` and zeros, shape (1 + NUMBERS,)."""
     padded = [*numbers, *([0.0] * (1 + NUMBERS - len(numbers)))]
-    return torch.tensor(padded, dtype=torch.float64)
+    return torch.tensor(padded, dtype=torch.float64, device="cpu")
 
 
 class Mailbox:
@@ -114,7 +114,7 @@ class Mailbox:
     def buffer(self, size: int) -> torch.Tensor:
         """Memory for a payload, uint8; reuses recycled memory if possible."""
         free = self._free[size]
-        return free.pop() if free else torch.empty(size, dtype=torch.uint8)
+        return free.pop() if free else torch.empty(size, dtype=torch.uint8, device="cpu")
 
     def recycle(self, payload: torch.Tensor | None) -> None:
         """Allow this memory to be reused for another payload."""
@@ -429,7 +429,7 @@ class Client:
         answer, back = self._local.handle(rank, numbers, payload)
         if back is not None and reply is not None and back is not reply:
             reply.copy_(back)
-        header = torch.tensor([_MESSAGE, *answer], dtype=torch.float64)
+        header = torch.tensor([_MESSAGE, *answer], dtype=torch.float64, device="cpu")
         return PeerMessage(rank, header, reply, [])
 
     def finish(self, message: PeerMessage, what: str) -> list[float]:
