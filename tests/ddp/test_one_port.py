@@ -32,7 +32,8 @@ def test_nccl_stays_within_a_host(cli, rule, sizes):
         "means": [1.5, 2, 2],
         "backends": ["nccl", "arignote", "arignote"],
         "sizes of NCCL's communicators": [sizes, sizes, []],
-        "default devices": ["cuda", "cpu"],
+        "connected at once": ["cuda:0", "", ""],
+        "devices after a load": ["cuda", "cpu"],
         "copy after the barrier": 1,
     }
     assert "has NCCL" not in first.stderr

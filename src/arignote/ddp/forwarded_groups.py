@@ -80,7 +80,7 @@ def _subgroup(
         return {"backend": backend}
     nccl_order.has_own_subgroup = True
     # It would inherit the device from the default group, and connect at once.
-    return {"backend": backend, "device_id": given.get("device_id")}
+    return {"backend": backend, "device_id": given.get("device_id") or gpu}
 
 
 def opens_ports(backend: str | None) -> bool:

@@ -5,16 +5,14 @@ import os
 
 import torch
 import torch.distributed as dist
-from torch.distributed.distributed_c10d import _get_pg_default_device
+from torch.distributed.checkpoint.state_dict import StateDictOptions, set_model_state_dict
 from torch.nn.parallel import DistributedDataParallel
 
-from arignote.base.internals import backend as internals
 from common import difference, report, simulation
 
 RANK = int(os.environ["RANK"])
 DEVICE = torch.device("cuda", RANK)
 simulation.machine.nccl_version = 2, 27 + RANK // 2, 0
-internals.gpus_in_use = lambda: sorted(simulation.machine.contexts)
 sizes = []
 construct = dist.ProcessGroupNCCL.__init__
 
@@ -30,6 +28,14 @@ def train(model, batches):
         optimizer.zero_grad()
         model(batch).square().mean().backward()
         optimizer.step()
+
+
+def device_after_load():
+    """Torch loads a model of meta tensors onto the device of the default group."""
+    empty = torch.nn.Linear(7, 5, device="meta")
+    options = StateDictOptions(full_state_dict=True)
+    set_model_state_dict(empty, alone.state_dict(), options=options)
+    return empty.weight.device.type
 
 
 dist.ProcessGroupNCCL.__init__ = note_size
@@ -52,12 +58,14 @@ dist.recv(received, (RANK - 1) % 3)
 work.wait()
 means = []
 backends = []
+connected = []
 for ranks, backend in (([0, 1], None), ([0, 2], None), ([0, 2], "cpu:gloo,cuda:nccl")):
     group = dist.new_group(ranks, backend=backend)
     if RANK in ranks:
         dist.all_reduce(mean := own.clone(), dist.ReduceOp.AVG, group)
         means.append(mean[0].item())
         backends.append(dist.get_backend(group))
+        connected.append(str(getattr(group, "connected_device", "")))
 all_sizes = [None] * 3
 dist.all_gather_object(all_sizes, sizes)
 if RANK == 0:
@@ -67,11 +75,11 @@ dist.barrier(device_ids=[RANK])
 after_barrier = copied[0].item()
 results = {"gathered": gathered[:, 0].tolist(), "received": received.mean().item()}
 results |= {"means": means, "backends": backends, "sizes of NCCL's communicators": all_sizes}
-# Torch loads a model's meta tensors onto this device.
-devices = [_get_pg_default_device().type]
+devices = [device_after_load()]
 dist.destroy_process_group()
 dist.init_process_group("cpu:gloo,cuda:nccl")
-devices.append(_get_pg_default_device().type)
-results |= {"default devices": devices, "copy after the barrier": after_barrier}
+devices.append(device_after_load())
+results |= {"devices after a load": devices, "copy after the barrier": after_barrier}
+results["connected at once"] = connected
 report(RANK, results | {"difference": difference(torch.load("weight.pt"), alone.weight.detach())})
 dist.destroy_process_group()
