@@ -30,13 +30,18 @@ ALIGN = 1024
 """Slices start at multiples of this, so that no two workers write to the same cache line."""
 
 
+def host_zeros(*shape: int) -> torch.Tensor:
+    """Return zeros in float32 on the CPU, whatever defaults a script has set for torch."""
+    return torch.zeros(shape, dtype=torch.float32, device="cpu")
+
+
 @dataclass
 class State:
     """The state of a codec between rounds, for one vector on one worker."""
 
-    worker: torch.Tensor = field(default_factory=lambda: torch.zeros(0, 0))
+    worker: torch.Tensor = field(default_factory=lambda: host_zeros(0, 0))
     """(worker_rows, elements that this worker encodes): state for its own values."""
-    owner: torch.Tensor = field(default_factory=lambda: torch.zeros(0, 0))
+    owner: torch.Tensor = field(default_factory=lambda: host_zeros(0, 0))
     """(owner_rows, elements of its slice): state for the means that it sends as their owner."""
     rounds: int = 0
     """Rounds so far; seeds random rounding."""
@@ -115,13 +120,13 @@ class Codec(ABC):
 
         Compiling may take seconds, during which the other workers would wait.
         """
-        values = torch.zeros(elements)
+        values = host_zeros(elements)
         for rows, size in (
             (self.worker_rows, self.wire_bytes(elements)),
             (self.owner_rows, self.mean_wire_bytes(elements, workers)),
         ):
-            wire = torch.zeros(size, dtype=torch.uint8)
-            self.encode(values, wire, torch.zeros(rows, elements), 0)
+            wire = torch.zeros(size, dtype=torch.uint8, device="cpu")
+            self.encode(values, wire, host_zeros(rows, elements), 0)
             self.decode(wire, values)
 
 

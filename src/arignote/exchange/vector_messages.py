@@ -11,11 +11,11 @@ import torch
 
 from arignote.comm.base import Communicator
 from arignote.comm.messages import Mailbox, PeerMessage
-from arignote.exchange.base import Codec
+from arignote.exchange.base import Codec, host_zeros
 
 Array: TypeAlias = npt.NDArray[Any]
 
-_NO_STATE = torch.zeros(0, 0)
+_NO_STATE = host_zeros(0, 0)
 _MOST_ARRIVING = _MOST_SENDING = 2
 _ALIGN = 64
 _STREAM = 160508325
@@ -35,10 +35,10 @@ class WireFormat:
         self.lossless = codec.lossless
         self._codec, self._dtype = codec, dtype
         kept = 0 if codec.lossless else elements
-        self._narrow = torch.empty(kept, dtype=torch.float32)
+        self._narrow = torch.empty(kept, dtype=torch.float32, device="cpu")
         """Values in float32, the input of codecs."""
         self._values = (
-            self._narrow if dtype == torch.float32 else torch.empty(kept, dtype=dtype)
+            self._narrow if dtype == torch.float32 else self._narrow.new_empty(kept, dtype=dtype)
         ).numpy()
 
     def size(self, elements: int) -> int:
@@ -164,7 +164,7 @@ def sendrecv(
     if codec.lossless:
         wire, arrived = mine, theirs
     else:
-        wire, arrived = torch.empty(2, codec.wire_bytes(mine.numel()), dtype=torch.uint8)
+        wire, arrived = mine.new_empty(2, codec.wire_bytes(mine.numel()), dtype=torch.uint8)
         codec.encode(mine, wire, _NO_STATE, 0)
     comm.wait([comm.receive(arrived, source, _TAG), comm.send(wire, to, _TAG)], what)
     if not codec.lossless:

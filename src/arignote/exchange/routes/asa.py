@@ -18,7 +18,7 @@ from arignote.base.devices import ACCELERATOR, CPU
 from arignote.base.lazy import torch
 from arignote.comm.base import Communicator, Request
 from arignote.comm.cuda_aware import cuda_aware
-from arignote.exchange.base import ALIGN, Codec, Route, State, cut
+from arignote.exchange.base import ALIGN, Codec, Route, State, cut, host_zeros
 from arignote.exchange.codecs.fp32 import FP32
 from arignote.exchange.routes.asa_on_device import RoundOnDevice
 
@@ -65,8 +65,8 @@ class ASA(Route):
         """Each worker encodes the whole vector and, as an owner, its slice of the mean."""
         own = self.slices(elements, codec)[self.comm.rank]
         return State(
-            worker=torch.zeros(codec.worker_rows, elements),
-            owner=torch.zeros(codec.owner_rows, own.stop - own.start),
+            worker=host_zeros(codec.worker_rows, elements),
+            owner=host_zeros(codec.owner_rows, own.stop - own.start),
         )
 
     def mean_(self, vector: torch.Tensor, codec: Codec, state: State, what: str) -> int:
@@ -88,7 +88,7 @@ class ASA(Route):
     def buffer(self, size: int, dtype: torch.dtype, *key: object) -> torch.Tensor:
         """Memory that is reused in every round."""
         if (dtype, key) not in self._buffers or self._buffers[dtype, key].numel() < size:
-            self._buffers[dtype, key] = torch.empty(size, dtype=dtype)
+            self._buffers[dtype, key] = torch.empty(size, dtype=dtype, device="cpu")
         return self._buffers[dtype, key][:size]
 
 

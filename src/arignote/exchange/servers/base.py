@@ -133,7 +133,7 @@ class SharedParameterServer(ParameterServer):
         self._weights = self._memory.row(0)
         self._updates = SharedRows(comm, 1, torch.int64, rows=1, locks=1)
         """Number of updates so far."""
-        self._block = torch.empty(min(elements, _BLOCK_ELEMENTS), dtype=dtype).numpy()
+        self._block = torch.empty(min(elements, _BLOCK_ELEMENTS), dtype=dtype, device="cpu").numpy()
         self._seen = 0
 
     def push_pull(

@@ -53,7 +53,7 @@ class Shard:
     ) -> None:
         self._rule = rule
         self._format = WireFormat(codec, min(elements, CHUNK_ELEMENTS), dtype)
-        rows = torch.zeros(1 + rule.state_rows(workers), elements, dtype=dtype)
+        rows = torch.zeros(1 + rule.state_rows(workers), elements, dtype=dtype, device="cpu")
         self._chunks = torch.split(rows, CHUNK_ELEMENTS, dim=1)
         self._updates = 0
         self._seen: dict[int, int] = {}
@@ -161,7 +161,7 @@ class RemoteParameterServer(ParameterServer):
         return PushPull(int(replies[0][1]), wire_bytes, load)
 
     def read(self, row: int = 0) -> torch.Tensor:
-        out = torch.empty(self._elements, dtype=self._dtype)
+        out = torch.empty(self._elements, dtype=self._dtype, device="cpu")
         self._transfer(_READ, [row], WHAT, lambda place: (None, out[place].view(torch.uint8)))
         return out
 
