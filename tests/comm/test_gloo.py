@@ -15,11 +15,12 @@ import torch.distributed as dist
 
 from arignote.base.errors import LostWorkerError, UserError
 from arignote.comm import gloo_messages
-from arignote.comm.base import Peer
+from arignote.comm.base import LinkRate, Peer
 from arignote.comm.gloo import GlooCommunicator, join_gloo
 from arignote.comm.gloo_messages import SHORT_BYTES, Messages
 from arignote.comm.rendezvous import Rendezvous
-from arignote.comm.ring import ring_allreduce_
+from arignote.comm.ring import WINDOW, ring_allreduce_
+from arignote.exchange.exchange import open_exchange
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "worker_checks"))
 import comm_checks
@@ -129,6 +130,28 @@ def test_the_longer_messages_of_a_ring_on_a_fast_link_change_no_bit():
         for vector, mbit in ((slow, 100), (fast, 1000)):
             ring_allreduce_(comm, vector, mbit, "a sum", add_=torch.Tensor.add_, finish_=id)
         assert torch.equal(slow, fast)
+
+    on_workers(3, work)
+
+
+@pytest.mark.parametrize("codec", ["fp32", "bf16"])
+def test_a_long_vector_fits_into_the_window_of_a_ring_on_a_link_that_seems_slow(codec):
+    """Each further window would wait for a round trip. The longer messages change no bit."""
+
+    def work(comm):
+        exchange = open_exchange(f"ring:{codec}", comm)
+        exchange.route.link = LinkRate(10)
+        send, sent = comm.send, []
+        comm.send = lambda *arguments: sent.append(arguments) or send(*arguments)
+        results, counts = [], []
+        for comm.uses_gloo in (False, True):
+            sent.clear()
+            generator = torch.Generator().manual_seed(comm.rank)
+            results.append(torch.randn(2_000_003, generator=generator))
+            exchange.mean_(results[-1], what="a mean")
+            counts.append(len(sent) / 4)  # Three workers make four hops.
+        assert counts[0] > WINDOW >= counts[1]
+        assert torch.equal(*results)
 
     on_workers(3, work)
 

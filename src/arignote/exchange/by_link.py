@@ -10,6 +10,9 @@ from dataclasses import dataclass
 
 BUCKET = 1 << 20
 """Minimum number of elements in a bucket (a vector's first one may have fewer), on a fast link."""
+GPU_BUCKET = 25 << 18
+"""The same for a GPU whose vectors cross a link through host memory: 25 MiB, as in DDP. Its
+backward pass is too short to hide much, and each bucket waits for round trips."""
 _BUCKET_SECONDS = 0.01
 """On a slower link, a bucket is as small as it can be without the link idling much between two."""
 LEAST_ELEMENTS = 1 << 15

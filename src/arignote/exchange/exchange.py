@@ -17,6 +17,7 @@ from arignote.comm.link_rate import find_link_rate
 from arignote.config.exchange_spec import ExchangeSpec
 from arignote.config.registry import ROUTES
 from arignote.exchange.base import Codec, Route, State, size_text
+from arignote.exchange.by_link import GPU_BUCKET, bucket_elements
 from arignote.exchange.codecs.fp32 import FP32
 from arignote.exchange.routes.asa import ASA
 from arignote.exchange.routes.ring import RingOrASA
@@ -58,8 +59,7 @@ def open_exchange(
         if is_known:
             exchange.route.connect(device)
     exchange.is_on_gpus = accelerator.is_gpu(device)
-    # GPUs may have a network of their own, of which MPI's messages between CPUs say nothing.
-    if exchange.route.follows_link and device.type == "cpu":
+    if exchange.route.follows_link:
         exchange.route.link = find_link_rate(comm, may_measure=measures_link)
     return exchange
 
@@ -87,7 +87,8 @@ def _open_mixed(spec: ExchangeSpec, comm: Communicator) -> Exchange:
 def candidates(comm: Communicator, device: torch.device) -> list[str]:
     """Return the routes that `auto` tries, best first; the last one always works."""
     if device.type != "cpu":
-        return ["nccl", "ipc", "allreduce", "asa"]
+        # asa waits for more round trips than a ring.
+        return ["nccl", "ipc", "allreduce", "asa" if comm.host_count == 1 else "ring"]
     if comm.host_count == 1:
         return ["shm", "asa"]
     # With several workers per host, hier sends less between hosts.
@@ -152,6 +153,13 @@ class Exchange:
     def link(self) -> LinkRate:
         """The rate between the hosts, which buckets, routes and factors follow."""
         return self.route.link
+
+    @property
+    def bucket_elements(self) -> int:
+        """The minimum number of elements in a bucket of the overlap."""
+        # The state and the error of a lossy codec depend on the buckets, so they follow no link.
+        mbit = self.link.mbit if self.route.follows_link and self.codec.lossless else 0
+        return GPU_BUCKET if mbit and self.is_on_gpus else bucket_elements(mbit)
 
     def announce(self) -> dict[str, Any]:
         """After the first step, say once what crosses the network; empty if nothing does."""
@@ -244,6 +252,8 @@ class Exchange:
     def _through_host(self, vector: torch.Tensor, dtype: torch.dtype, what: str) -> int:
         """Exchange `vector` through host memory, converted to `dtype`."""
         in_chunks = self.codec.lossless and self.route.splittable and not self.is_mixed
+        # Over a link, each chunk would wait for round trips, which take longer than the copies.
+        in_chunks = in_chunks and not (self.route.follows_link and self.link.mbit)
         if vector.device not in self._staging:
             self._staging[vector.device] = Staging(vector.device)
 

@@ -9,6 +9,8 @@ import torch
 from thread_communicator import run_threads, thread_comms
 
 from arignote.base.errors import UserError
+from arignote.comm.base import LinkRate
+from arignote.exchange.by_link import GPU_BUCKET
 from arignote.exchange.exchange import open_exchange
 from arignote.exchange.routes import allreduce
 from arignote.exchange.routes.hier import Hierarchical
@@ -60,3 +62,20 @@ def test_a_cuda_aware_mpi_is_used(aware: bool, name: str, monkeypatch: pytest.Mo
     assert refused.get("allreduce") == (None if aware else "MPI is not CUDA-aware")
     # This machine has none of the GPUs that these need.
     assert {"nccl", "ipc"} <= set(refused)
+
+
+def test_gpus_without_nccl_take_the_ring_and_large_buckets_between_hosts(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(allreduce.accelerator, "is_gpu", lambda device: True)
+    monkeypatch.setattr(allreduce, "cuda_aware", lambda: False)
+
+    def work(comm: Any) -> None:
+        comm.link_rate = LinkRate(10, "measured")
+        exchange = open_exchange("auto", comm, torch.device("meta"))
+        assert (exchange.name, exchange.bucket_elements) == ("ring:fp32", GPU_BUCKET)
+        # A run of an earlier release has no rate, and must go on summing by rank.
+        assert exchange.link.resume(0, same_workers=True)
+        assert (exchange.name, exchange.bucket_elements) == ("asa:fp32", 1 << 20)
+
+    run_threads(thread_comms(3, hosts="aab"), work)

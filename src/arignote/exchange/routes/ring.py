@@ -12,7 +12,14 @@ workers.
 from __future__ import annotations
 
 from arignote.base.lazy import torch
-from arignote.comm.ring import Pieces, circulate, message_bytes, ring_allreduce_, ring_wins
+from arignote.comm.ring import (
+    Pieces,
+    circulate,
+    message_bytes,
+    plain_bytes,
+    ring_allreduce_,
+    ring_wins,
+)
 from arignote.exchange.base import Codec, State
 from arignote.exchange.routes.asa import ASA
 
@@ -46,7 +53,11 @@ class Ring(ASA):
     def _encoded_mean_(self, vector: torch.Tensor, codec: Codec, state: State, what: str) -> int:
         comm, last = self.comm, self.comm.size - 2
         ratio = 4 * codec.chunk // codec.wire_bytes(codec.chunk)
-        pieces = Pieces(comm, vector.tensor_split(comm.size), ratio * message_bytes(self.link.mbit))
+        most_bytes = message_bytes(self.link.mbit)
+        if codec.block == 1:
+            # It rounds each element by itself, so longer messages change no bit.
+            most_bytes = plain_bytes(comm, self.link.mbit, vector.nbytes // ratio // comm.size)
+        pieces = Pieces(comm, vector.tensor_split(comm.size), ratio * most_bytes)
 
         def inbox(hop: int, piece: int) -> torch.Tensor:
             size = codec.wire_bytes(pieces.arriving(hop, piece).numel())
