@@ -1,0 +1,78 @@
+"""The Trainer with FSDP2 and LoRA trains, saves and resumes on two hosts that only ssh connects."""
+
+from __future__ import annotations
+
+import shlex
+import shutil
+import sys
+from importlib.util import find_spec
+from pathlib import Path
+
+import pytest
+import torch
+from obstacles import SSH, SSHD, firewall
+from safetensors.torch import load_file
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.timeout(900),
+    pytest.mark.skipif(shutil.which("nft") is None, reason="nftables is not installed"),
+    pytest.mark.skipif(find_spec("peft") is None, reason="`make test-all` installs peft"),
+    pytest.mark.skipif(shutil.which(SSHD) is None, reason="sshd is not installed"),
+]
+
+SCRIPT = Path(__file__).parents[1] / "worker_checks/lora_trainer.py"
+TRAIN = f"MASTER_PORT=29500 {shlex.join([sys.executable, str(SCRIPT)])} $N"
+KINDS = "FULL", "SHARDED"
+
+
+def on_hosts(netlab, folder, command, setup="true"):
+    """Run a command on both hosts, in a folder that they share; return their outputs."""
+    folder.mkdir()
+    path = shlex.quote(netlab.environment["PYTHONPATH"])
+    enter = f"set -e; cd {folder}; export TMPDIR=/dev/shm OMP_NUM_THREADS=1 PYTHONPATH={path}"
+    lines = [f"ssh h{n} {shlex.quote(f'{enter} N={n}; {setup}')}" for n in range(2)]
+    for n in range(2):
+        whole = shlex.quote(f"{enter} N={n}; {command}; echo finished")
+        lines.append(f"ssh h{n} {whole} > {folder}/out{n} 2>&1 &")
+    netlab("2", "1gbit", "--", "sh", "-ec", "\n".join([*lines, "wait"]), timeout=500)
+    outs = [(folder / f"out{n}").read_text() for n in range(2)]
+    assert all("\nfinished\n" in out for out in outs), "\n".join(outs)
+    return outs
+
+
+def adapters(folder, run):
+    return {kind: torch.load(folder / kind / f"{run}.pt") for kind in KINDS}
+
+
+def through_the_tunnel(netlab, rule):
+    """Return the last adapters of a whole run, and of one that has resumed from its middle."""
+    folder = netlab.folder / rule
+    variables = f"MASTER_ADDR=localhost ARIGNOTE_CONNECT=tunnel ARIGNOTE_RULE={rule}"
+    command = f"{variables} {TRAIN} first resumed"
+    outs = on_hosts(netlab, folder, command, f"{firewall(22)}; {SSH}")
+    assert [out.count("the backend is arignote") for out in outs] == [4, 4]
+    assert outs[0].count("takes over the exchange of FSDP") == 2 * len(KINDS)
+    first, resumed = adapters(folder, "first"), adapters(folder, "resumed")
+    saved = load_file(folder / "FULL/resumed/adapter_model.safetensors")
+    wanted = {name.replace(".default", ""): one for name, one in resumed["FULL"].items()}
+    torch.testing.assert_close(saved, wanted, rtol=0, atol=0)
+    return first, resumed
+
+
+def test_bsp_has_the_adapters_of_plain_fsdp(netlab):
+    first, resumed = through_the_tunnel(netlab, "bsp")
+    torch.testing.assert_close(resumed, first, rtol=0, atol=1e-6)
+    plain = netlab.folder / "plain"
+    on_hosts(netlab, plain, f"MASTER_ADDR=h0 {TRAIN} first")
+    torch.testing.assert_close(first, adapters(plain, "first"), rtol=0, atol=1e-5)
+
+
+def test_trickle_goes_on_from_its_checkpoint(netlab):
+    first, resumed = through_the_tunnel(netlab, "trickle")
+    for kind in KINDS:
+        # These matrices start at zero. A resume loses the messages in flight, and the other
+        # host's optimizer state, but a run that had lost the adapters would be much further off.
+        names = [name for name in first[kind] if "lora_B" in name]
+        whole, second = (torch.cat([run[kind][n] for n in names]) for run in (first, resumed))
+        assert (second - whole).norm() < 0.3 * whole.norm()
