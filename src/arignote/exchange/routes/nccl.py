@@ -76,7 +76,7 @@ class NCCL(Route):
         if self.comm.is_forwarded and self.comm.host_count > 1:
             raise UserError(
                 "nccl opens ports of its own, but the hosts are connected through the master "
-                "port: use the exchange auto or asa"
+                "port: use the exchange auto or ring"
             )
         self.require_gpus(accelerator.why_none())
         missing = self.comm.allgather_object(not dist.is_nccl_available(), _START)
@@ -111,7 +111,7 @@ class NCCL(Route):
             self._group = self._store = None
             raise UserError(
                 f"{cause}; NCCL_DEBUG=WARN shows more, and NCCL_SOCKET_IFNAME chooses the "
-                "interface; or use --exchange asa"
+                "interface; or use --exchange ring"
             )
 
     def for_thread(self, comm: Communicator) -> Route:
@@ -191,7 +191,7 @@ class NCCL(Route):
         if self.comm.host_count > 1:
             setup = nccl_setup.examine(self.comm, _START)
             for line in setup.certain:
-                raise UserError(f"nccl cannot start, because {line}; or use --exchange asa")
+                raise UserError(f"nccl cannot start, because {line}; or use --exchange ring")
             for line in setup.likely:
                 return line
         return nccl_setup.advice_for_wait(self.comm)
