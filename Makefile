@@ -86,7 +86,7 @@ $(ALL): $(DOCS)
 EXTRAS := mpi,demo,onnx,hf,parquet,frameworks,tensorboard,wandb,mlflow,optuna,jax,pytensor
 # The newest huggingface_hub needs a later click than our lowest, and the newest pyarrow a later NumPy.
 OLD_ENOUGH := 'click==8.1.*' 'pyarrow<21'
-TESTS  ?= $(shell grep '^tests/' tests/versions/selection.txt)
+TESTS  ?= $(shell grep -E '^(tests/|--deselect=)' tests/versions/selection.txt)
 # Other versions may warn, so the tests do not treat warnings as errors there.
 check = set -f; PYTHONDONTWRITEBYTECODE= $(1)/bin/python -m pytest -o filterwarnings= $(TESTS)
 
