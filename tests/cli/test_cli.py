@@ -14,7 +14,7 @@ import pytest
 
 import arignote
 from arignote.cli import main
-from arignote.config.registry import CODECS, DATA, MODELS, ROUTES, RULES
+from arignote.config.registry import CODECS, DATA, HOOKS, MODELS, ROUTES, RULES
 from arignote.launch.hostcheck import HostFacts
 from arignote.recorder.events import EventFile
 from arignote.tools.doctor import checks as doctor
@@ -64,7 +64,7 @@ def test_version(call):
 @pytest.mark.parametrize(
     ("family", "registries"),
     [
-        ("rules", (RULES,)),
+        ("rules", (RULES, HOOKS)),
         ("exchanges", (ROUTES, CODECS)),
         ("models", (MODELS,)),
         ("data", (DATA,)),

@@ -139,6 +139,7 @@ def names() -> Iterator[str]:
         kind: {entry.name: family.load(entry.name).options_type for entry in family}
         for kind, family in families.items()
     }
+    options["rule"] |= {entry.name: registry.HOOKS.load(entry.name) for entry in registry.HOOKS}
     options |= {"augment": augment_options.STEPS, "mix": augment_options.MIXES}
     for kind, members in options.items():
         for name, model in members.items():

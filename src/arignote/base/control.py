@@ -42,6 +42,8 @@ RUN_VARIABLE = "ARIGNOTE_RUN"
 """It names the fork server of a script that may be restarted."""
 RULE_VARIABLE = "ARIGNOTE_RULE"
 """It names the rule that takes over the exchange of a script's DistributedDataParallel modules."""
+QSGD = "qsgd"
+"""The rule that leaves torch's reducer in place, and so only serves such modules."""
 EXCHANGE_VARIABLE = "ARIGNOTE_EXCHANGE"
 """It names the exchange of that rule."""
 SHARES_VARIABLE = "ARIGNOTE_SHARES"
@@ -64,6 +66,11 @@ _RANKS = ("OMPI_COMM_WORLD_RANK", "PMIX_RANK", "PMI_RANK", "SLURM_PROCID")
 
 _SIGKILL = 9
 """Windows lacks the name, and must get as far as the line that says to use Linux."""
+
+
+def is_qsgd(rule: str | None) -> bool:
+    """Return whether the text of a rule names qsgd."""
+    return (rule or "").partition(":")[0].strip() == QSGD
 
 
 def variables(folder: str, environment: dict[str, str], *, on_one_host: bool) -> dict[str, str]:

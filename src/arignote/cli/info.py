@@ -8,10 +8,10 @@ import click
 
 from arignote.cli.train import newest_run
 from arignote.config.plugins import Registry
-from arignote.config.registry import CODECS, DATA, MODELS, ROUTES, RULES
+from arignote.config.registry import CODECS, DATA, HOOKS, MODELS, ROUTES, RULES
 
 _FAMILIES: dict[str, tuple[Registry, ...]] = {
-    "rules": (RULES,),
+    "rules": (RULES, HOOKS),
     "exchanges": (ROUTES, CODECS),
     "models": (MODELS,),
     "data": (DATA,),

@@ -60,7 +60,7 @@ def run(script: str, arguments: tuple[str, ...], dry_run: bool, module: bool, **
     resolved = _settings(given)
     settings, log = resolved.launch, resolved.recorder.log
     _check_script(script, module=module)
-    variables = rule_variables(given["rule"], given["exchange"], settings)
+    variables = rule_variables(given["rule"], given["exchange"], settings, given["shares"])
     if given["shares"] is not None:
         check_shares(given["shares"], settings)
         variables[SHARES_VARIABLE] = given["shares"]

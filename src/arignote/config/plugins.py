@@ -68,10 +68,14 @@ class Registry:
         table: a header with the names of `Entry`'s fields, then one line per member. Two or more
             spaces separate the columns.
         base: the `module:Class` that a user's class must inherit from. If empty, any class will do.
+        elsewhere: names that users may give in other places, with the error that they get here.
     """
 
-    def __init__(self, kind: str, table: str, *, base: str = "") -> None:
+    def __init__(
+        self, kind: str, table: str, *, base: str = "", elsewhere: dict[str, str] | None = None
+    ) -> None:
         self.kind = kind
+        self._elsewhere = elsewhere or {}
         self._base = base
         fields, *rows = (re.split(" {2,}", line.strip()) for line in table.strip().splitlines())
         self._entries = {row[0]: Entry(**dict(zip(fields, row, strict=True))) for row in rows}
@@ -89,7 +93,8 @@ class Registry:
             UserError: there is none; the message names the nearest and all known names.
         """
         if name not in self._entries:
-            raise UserError(unknown(self.kind, name, self._entries))
+            known = [*self._entries, *self._elsewhere]
+            raise UserError(self._elsewhere.get(name) or unknown(self.kind, name, known))
         return self._entries[name]
 
     def find(self, name: str) -> ClassSource:

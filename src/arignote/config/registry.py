@@ -31,7 +31,20 @@ RULES = Registry(
     two-level         rules.two_level:TwoLevel      INNER/OUTER, such as bsp/diloco: one rule within a host, another across hosts
     """,
     base="arignote.rules.base:Rule",
+    elsewhere={
+        "qsgd": "qsgd only serves a script with DistributedDataParallel: "
+        "for arignote train and attach, use the rule bsp with the exchange asa:int8, or trickle"
+    },
 )
+
+HOOKS = Registry(
+    "DDP hook",
+    """
+    name  target                    summary
+    qsgd  qsgd.options:QsgdOptions  a rule only for DDP scripts, which keeps their meaning: the gradients cross the link in 8 or 4 bits
+    """,
+)
+"""Rules that leave torch's reducer in place. Their class is that of their options."""
 
 ROUTES = Registry(
     "route",

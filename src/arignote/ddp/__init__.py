@@ -10,6 +10,8 @@
     collectives, messages   have their sizes compared, with shares        sizes.py
     TCPStore's constructor  starts the relay, also in torchrun            comm/master_port.py
 
+The rule qsgd only shares the first and the last of these; `with_qsgd.py` has its own patches.
+
 If the workers' weights differ, so can the decisions of their scripts. `progress.py` names
 what follows, and `buffers.py` replaces DDP's broadcast. What we do for a framework is in
 `trainer.py`, `accelerate.py` and `lightning.py`.
@@ -25,12 +27,12 @@ from typing import Any
 import torch
 from torch.nn.modules.module import register_module_module_registration_hook
 
-from arignote.base.control import EXCHANGE_VARIABLE, RULE_VARIABLE, SHARES_VARIABLE
+from arignote.base.control import EXCHANGE_VARIABLE, RULE_VARIABLE, SHARES_VARIABLE, is_qsgd
 from arignote.base.internals import ddp as internals
 from arignote.base.internals.sizes import patches_of_calls
 from arignote.comm.connect_mode import is_forwarding_asked, keep_on_loopback
 from arignote.comm.master_port import store_patch
-from arignote.ddp import accelerate, collectives, optimizers, process_group, unused
+from arignote.ddp import accelerate, collectives, optimizers, process_group, unused, with_qsgd
 from arignote.ddp.refusals import FSDP1, refuse, rule_option, stop
 from arignote.session.alone import at_normal_exit
 from arignote.session.record import of_process
@@ -56,6 +58,9 @@ def install() -> None:
     accelerate.prepare()
     of_process.needs_wrapper = True
     at_normal_exit(unused.at_exit)
+    if is_qsgd(os.environ.get(RULE_VARIABLE)):
+        with_qsgd.install()
+        return
     optimizers.watch()
     patches = internals.patches_of_collectives(collectives.call)
     if internals.can_replace_reducer():

@@ -6,23 +6,26 @@ import os
 import sys
 from pathlib import Path
 
-from arignote.base.control import EXCHANGE_VARIABLE, RULE_VARIABLE
+from arignote.base.control import EXCHANGE_VARIABLE, RULE_VARIABLE, SHARES_VARIABLE, is_qsgd
 from arignote.base.errors import UserError
 from arignote.config.exchange_spec import AUTO, ExchangeSpec
 from arignote.config.rule_spec import RuleSpec
 from arignote.config.settings import Launch
 from arignote.config.shares import Shares
 from arignote.launch.placement import devices_here, place
+from arignote.qsgd.options import checked_options
 
 _AUTOLOAD = "TORCH_DEVICE_BACKEND_AUTOLOAD"
 """Unless it is 1, `import torch` does not call our entry point."""
 
 
-def rule_variables(rule: str | None, exchange: str | None, settings: Launch) -> dict[str, str]:
+def rule_variables(
+    rule: str | None, exchange: str | None, settings: Launch, shares: str | None = None
+) -> dict[str, str]:
     """Return the variables that give a script this rule and exchange; none if it gets no rule.
 
     Args:
-        rule, exchange: the flags. Without a flag, the launcher's own variable counts.
+        rule, exchange, shares: the flags. Without a flag, the launcher's own variable counts.
 
     Raises:
         UserError: one is unknown, they do not suit each other, or a script cannot use the rule.
@@ -35,6 +38,9 @@ def rule_variables(rule: str | None, exchange: str | None, settings: Launch) -> 
         return {}
     if os.environ.get(_AUTOLOAD, "1") != "1":
         raise UserError(f"{_AUTOLOAD} keeps torch from loading the rule into a script: unset it")
+    if rule is not None and is_qsgd(rule):
+        checked_options(rule, exchange, shares or os.environ.get(SHARES_VARIABLE))
+        return {RULE_VARIABLE: rule, EXCHANGE_VARIABLE: AUTO}
     rule_spec = RuleSpec("bsp" if rule is None else rule)
     exchange_spec = ExchangeSpec(AUTO if exchange is None else exchange)
     names = (rule_spec.name, exchange_spec.codec)

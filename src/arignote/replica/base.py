@@ -3,7 +3,6 @@
 # ruff: noqa: B027 (methods that do nothing by default may be overridden)
 from __future__ import annotations
 
-import ctypes
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
@@ -11,9 +10,8 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias
 
 import torch
-import xxhash
 
-from arignote.base.internals import plain_parts
+from arignote.base.checksums import checksum_of as checksum_of
 
 if TYPE_CHECKING:
     from arignote.comm.base import Communicator
@@ -224,22 +222,6 @@ def real(tensor: torch.Tensor) -> torch.Tensor:
     if tensor.is_complex():
         return torch.view_as_real(tensor.detach())
     return tensor
-
-
-def memory_of(tensor: torch.Tensor) -> memoryview:
-    """Return the bytes of a contiguous tensor on the CPU, which the caller must keep alive."""
-    # After a call of `.numpy()`, the storage could never be resized.
-    return memoryview((ctypes.c_char * tensor.nbytes).from_address(tensor.data_ptr()))
-
-
-def checksum_of(tensors: Iterable[torch.Tensor]) -> int:
-    """Return a checksum of the bits of dense tensors."""
-    digest = xxhash.xxh3_64()
-    for tensor in tensors:
-        for part in plain_parts(tensor):
-            host = part.detach().cpu().contiguous()
-            digest.update(memory_of(host))
-    return digest.intdigest()
 
 
 def by_dtype(tensors: Iterable[torch.Tensor]) -> list[list[torch.Tensor]]:

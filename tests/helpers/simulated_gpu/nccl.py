@@ -17,13 +17,22 @@ import threading
 import time
 import uuid
 from collections import deque
+from contextlib import contextmanager
 from types import SimpleNamespace
 
 import numpy as np
 import torch
 import torch.distributed as dist
 
-from simulated_gpu.streams import SKIP_WAITS, Event, Stream, current_stream, machine, plain
+from simulated_gpu.streams import (
+    SKIP_WAITS,
+    Event,
+    Stream,
+    current_stream,
+    index_of,
+    machine,
+    plain,
+)
 from simulated_gpu.tensors import HOST, place, put
 
 _PIECE = 1 << 22
@@ -69,8 +78,11 @@ class ProcessGroupNCCL:
         _groups[self._name] = self
         machine.nccl_groups += 1
 
-    def _start(self, source, targets, results, options):
-        """Send `source`; later, copy `results(all sources)` into `targets`."""
+    def _start(self, source, targets, results, options, splits=None):
+        """Send `source`; later, copy `results(all sources)` into `targets`.
+
+        With `splits`, the sizes that it sends and expects, each source is only this worker's part.
+        """
         if machine.nccl_error:
             raise dist.DistBackendError(machine.nccl_error)
         if any(place(one) < 0 or not one.is_contiguous() for one in (source, *targets)):
@@ -90,6 +102,8 @@ class ProcessGroupNCCL:
         launches = {name: group._calls for name, group in list(_groups.items())}
         call, self._calls = self._calls, self._calls + 1
         facts = {"gpu": where, "values": [source.numel(), str(source.dtype)], "launches": launches}
+        if splits:
+            facts |= {"values": ["splits", str(source.dtype)], "splits": splits}
         with plain():
             self._send(call, put(source.clone(), HOST), facts)
             aliases = [torch.ops.aten.alias(target) for target in targets]
@@ -140,7 +154,13 @@ class ProcessGroupNCCL:
         self._check_facts(facts, theirs, rank)
         pieces = range(theirs["pieces"])
         data = b"".join(self._store.get(f"{call}/{rank}/{number}") for number in pieces)
-        return torch.from_numpy(np.frombuffer(data, np.uint8).copy()).view(dtype)
+        values = torch.from_numpy(np.frombuffer(data + bytes(8), np.uint8).copy())
+        values = values[: len(data)].view(dtype)
+        if "splits" not in facts:
+            return values
+        own = values.split(theirs["splits"][0])[self._rank]
+        assert len(own) == facts["splits"][1][rank], f"worker {rank} has sent {len(own)} elements"
+        return own
 
     def allreduce(self, tensors, options=None):
         return self._start(tensors[0], tensors, lambda parts: [_reduce(parts, options)], options)
@@ -165,7 +185,10 @@ class ProcessGroupNCCL:
         return self._start(whole, [part], lambda p: [self._own(_reduce(p, options))], options)
 
     def alltoall_base(self, output, tensor, output_rows, input_rows, options):
-        assert not output_rows, "only equal parts are imitated"
+        if output_rows:
+            assert tensor.ndim == 1, "unequal parts are only imitated for vectors"
+            splits = [list(input_rows), list(output_rows)]
+            return self._start(tensor, [output], lambda p: [torch.cat(p)], options, splits)
         return self._start(tensor, [output], lambda p: [torch.cat([*map(self._own, p)])], options)
 
     def _set_default_timeout(self, timeout):
@@ -181,8 +204,22 @@ class ProcessGroupNCCL:
         machine.nccl_groups -= 1
 
 
+@contextmanager
+def _lent_to_gpu(tensors):
+    """DDP's C++ code sees only the CPU. It sends sizes from there, and reads them at once."""
+    lent = [(one, place(one)) for one in tensors if place(one) < 0 and not one.is_floating_point()]
+    for one, _ in lent:
+        put(one, index_of())
+    yield
+    for group in list(_groups.values()) if lent else ():
+        for stream in group._streams.values():
+            stream.run()
+    for one, where in lent:
+        put(one, where)
+
+
 class ScriptGroup(dist.ProcessGroup):
-    """What `init_process_group("nccl")` creates under torch's launchers. It only has all_reduce."""
+    """What `init_process_group("nccl")` creates under torch's launchers. It has what DDP needs."""
 
     Options = SimpleNamespace
 
@@ -192,6 +229,29 @@ class ScriptGroup(dist.ProcessGroup):
 
     def allreduce(self, tensors, opts=None):
         return self._backend.allreduce(tensors, opts)
+
+    def broadcast(self, tensors, opts):
+        with _lent_to_gpu(tensors):
+            return self._backend.broadcast(tensors, opts)
+
+    def allgather(self, lists, tensors, opts):
+        with _lent_to_gpu([*lists[0], *tensors]):
+            return self._backend.allgather(lists, tensors, opts)
+
+    def alltoall_base(self, *arguments):
+        return self._backend.alltoall_base(*arguments)
+
+    all_to_all_single = alltoall_base
+
+    def getBackendName(self):  # noqa: N802
+        return "nccl"
+
+    def _get_backend(self, device):
+        """Torch asks for it if the group has a `device_id`, and then lets it connect."""
+        return SimpleNamespace(supports_splitting=True, eager_connect_single_device=self._connect)
+
+    def _connect(self, device):
+        self.connected_device = device
 
     def _set_sequence_number_for_group(self):
         pass

@@ -95,9 +95,11 @@ def install():
 
     cuda_aware.cuda_aware = lambda: machine.is_cuda_aware
     from arignote.base import accelerator
+    from arignote.base.internals import backend
     from arignote.compat.torch_backend import dispatch
 
     accelerator.torch = _Torch()
+    backend.gpus_in_use = lambda: sorted(machine.contexts)
     if major := os.environ.get("ARIGNOTE_SIMULATED_GPU_CAPABILITY"):
         machine.capability = int(major), 0
     # The backend would take our dispatch mode for one of the script's.

@@ -1,0 +1,189 @@
+"""Give torch's own reducer a communication hook, unless the script has one; see `arignote.qsgd`.
+
+A reducer takes one hook, and Accelerate, Lightning and DDP itself register theirs after the
+constructor. So ours comes at the first forward pass. It is given to the reducer and not to the
+wrapper, which would pickle it.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import weakref
+from collections.abc import Callable, Sequence
+from typing import Any, Protocol
+
+from arignote.base.internals.assumptions import assumption, works
+from arignote.base.internals.compiler import not_compiled
+from arignote.base.internals.patches import Patch
+from arignote.base.lazy import torch
+
+HOOKS = "how DDP takes a communication hook"
+CommHook = Callable[[Any], Any]
+"""Gets a bucket, and returns the future of its mean."""
+
+
+class Wrapper:
+    """What a hook must know of a DDP module. It must not keep that alive, which holds the hook."""
+
+    def __init__(self, ddp: Any) -> None:
+        self._ddp = weakref.proxy(ddp)
+        self.name = f"DDP({type(ddp.module).__name__})"
+        self.group = ddp.process_group
+        self.device: torch.device = ddp.device
+        self.skips_buckets = bool(getattr(ddp, "skip_all_reduce_unused_params", False))
+
+    @property
+    def divides_by_active_workers(self) -> bool:
+        """Whether workers that have run out of batches under `join()` do not count in the mean."""
+        join = self._ddp._join_config
+        counts = join.enable and join.is_first_joinable
+        return bool(counts and not self._ddp._divide_by_initial_world_size)
+
+    def dense_parameters(self) -> list[torch.Tensor]:
+        """Return the parameters whose gradients are averaged, and not sparse."""
+        pairs = zip(*self._ddp._build_params_for_reducer(), strict=True)
+        return [parameter for parameter, is_sparse in pairs if not is_sparse]
+
+
+class Rule(Protocol):
+    """What the patches call."""
+
+    def before_constructor(self, arguments: dict[str, Any]) -> None:
+        """A module is about to be wrapped; the `arguments` may be changed."""
+
+    def after_constructor(self, wrapper: Wrapper) -> None:
+        """A module has been wrapped. Unlike a copy, that is collective."""
+
+    def to_broadcast(self, tensors: Sequence[torch.Tensor], group: Any) -> Sequence[torch.Tensor]:
+        """Return those of a module's tensors that DDP has to send; collective."""
+
+    def hook_for(self, wrapper: Wrapper) -> CommHook | None:
+        """Return the hook for a wrapper at its first use, which one worker may make alone."""
+
+    def stays_plain(self, wrapper: Wrapper, reason: str) -> None:
+        """The wrapper cannot have our hook."""
+
+
+class _Slot:
+    """The reducer's one hook. If the script registers its own after all, this one calls that."""
+
+    def __init__(self, hook: CommHook, wrapper: Wrapper) -> None:
+        self.hook = hook
+        self.wrapper: Wrapper | None = wrapper
+        """None once the hook is the script's."""
+
+
+_slots: weakref.WeakKeyDictionary[Any, _Slot | None] = weakref.WeakKeyDictionary()
+"""For each reducer that has been used; None if it has no hook of ours."""
+_OWN_HOOK = "it has a communication hook of its own"
+
+
+def _ddp() -> Any:
+    return torch.nn.parallel.DistributedDataParallel
+
+
+def _dist() -> Any:
+    return torch.distributed
+
+
+@not_compiled
+def _call(slot: _Slot, bucket: Any) -> Any:
+    return slot.hook(bucket)
+
+
+def patches_for(rule: Rule) -> list[Patch]:
+    """Return the patches that let `rule` serve every DDP module.
+
+    Unless `HOOKS` works, it is only that of the constructor, in which `rule` should stop the run.
+    """
+    register: Any = getattr(_dist(), "_register_comm_hook", None)
+
+    def wrap_constructor(original: Any) -> Any:
+        @functools.wraps(original)
+        def construct(*arguments: Any, **options: Any) -> None:
+            given = inspect.signature(original).bind(*arguments, **options)
+            rule.before_constructor(given.arguments)
+            original(*given.args, **given.kwargs)
+            ddp = given.args[0]
+            rule.after_constructor(Wrapper(ddp))
+            if getattr(ddp, "_use_python_reducer", False):
+                rule.stays_plain(Wrapper(ddp), "torch.compile is set to use the Python reducer")
+            elif not hasattr(ddp, "reducer"):
+                rule.stays_plain(Wrapper(ddp), "it delays the all-reduce of all parameters")
+
+        return construct
+
+    def wrap_copy(original: Any) -> Any:
+        def set_state(ddp: Any, state: Any) -> None:
+            original(ddp, state)
+            ddp._lazy_init_ran = False  # The copy has a new reducer.
+
+        return set_state
+
+    def offer_hook(ddp: Any) -> None:
+        if not hasattr(ddp, "reducer") or ddp.reducer in _slots:
+            return
+        _slots[ddp.reducer] = None
+        wrapper = Wrapper(ddp)
+        if ddp._get_ddp_logging_data().get("comm_hook"):
+            rule.stays_plain(wrapper, _OWN_HOOK)
+        elif (hook := rule.hook_for(wrapper)) is not None:
+            _slots[ddp.reducer] = slot = _Slot(hook, wrapper)
+            register(ddp.reducer, slot, _call)
+
+    def wrap_first_forward(original: Any) -> Any:
+        def lazy_init(ddp: Any) -> None:
+            original(ddp)  # It registers the hook of optimizers that step in backward.
+            offer_hook(ddp)
+
+        return not_compiled(lazy_init)
+
+    def wrap_joined_pass(original: Any) -> Any:
+        def match_pass(ddp: Any) -> None:
+            offer_hook(ddp)  # A worker without any batch has made no forward pass.
+            original(ddp)
+
+        return match_pass
+
+    def wrap_registration(original: Any) -> Any:
+        def register_hook(reducer: Any, state: Any, hook: Any) -> None:
+            slot = _slots.get(reducer)
+            if slot is None or slot.wrapper is None:
+                original(reducer, state, hook)
+                return
+            rule.stays_plain(slot.wrapper, _OWN_HOOK)
+            slot.hook, slot.wrapper = functools.partial(hook, state), None
+
+        return register_hook
+
+    def wrap_broadcast(original: Any) -> Any:
+        def broadcast(group: Any, tensors: Any, *arguments: Any, **options: Any) -> None:
+            original(group, list(rule.to_broadcast(tensors, group)), *arguments, **options)
+
+        return broadcast
+
+    constructor = Patch(_ddp, "__init__", wrap_constructor)
+    if not works(HOOKS):
+        return [constructor]
+    return [
+        constructor,
+        Patch(_ddp, "__setstate__", wrap_copy),
+        Patch(_ddp, "_lazy_init", wrap_first_forward),
+        Patch(_ddp, "_match_all_reduce_for_bwd_pass", wrap_joined_pass),
+        Patch(_dist, "_register_comm_hook", wrap_registration),
+        Patch(lambda: _dist().utils, "_sync_params_and_buffers", wrap_broadcast),
+    ]
+
+
+@assumption(HOOKS)
+def _names_are_in_use() -> bool:
+    def calls(function: Any, name: str) -> bool:
+        return name in inspect.unwrap(function).__code__.co_names
+
+    return (
+        calls(_ddp()._pre_forward, "_lazy_init")
+        and calls(_ddp()._match_all_reduce_for_bwd_pass, "_run_comm_hook")
+        and calls(_ddp().register_comm_hook, "_register_comm_hook")
+        and calls(_dist().utils._sync_module_states, "_sync_params_and_buffers")
+    )

@@ -1,0 +1,140 @@
+"""Give a script's DDP modules the hook of qsgd, which replaces all else in this folder.
+
+Torch's reducer stays, and there is no session. This file knows the run, and so the hosts.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import torch
+import torch.distributed as dist
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from arignote.base import control, internals
+from arignote.base.errors import UserError
+from arignote.base.internals import fsdp, reducer
+from arignote.base.internals.reducer import CommHook, Wrapper
+from arignote.comm.waiting import say
+from arignote.ddp import unused
+from arignote.ddp.refusals import refuse, rule_option, stop
+from arignote.session.record import of_process
+
+
+def install() -> None:
+    """Prepare this process for the script's wrappers."""
+    for patch in reducer.patches_for(_Qsgd()):
+        patch.hold()
+    fsdp.replace_function("fully_shard", _refuse_fsdp)
+
+
+def _refuse_fsdp(*_: object, **__: object) -> None:
+    refuse("FSDP with qsgd", f"use {rule_option('bsp')} or {rule_option('trickle')}")
+
+
+class _Qsgd:
+    """See `reducer.Rule`."""
+
+    def __init__(self) -> None:
+        self._host_groups: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()
+        """For each group of all workers, that of this host's workers."""
+        self._said: set[str] = set()
+        # Until a wrapper is used, steps may mean that each worker trains alone.
+        self._watch = register_optimizer_step_pre_hook(_note_step)
+
+    def before_constructor(self, arguments: dict[str, Any]) -> None:
+        from arignote.qsgd.start import bucket_megabytes
+
+        _bits()  # A wrong option stops the run here, before anything is sent.
+        of_process.has_wrapper = True
+        has_size = arguments.get("bucket_cap_mb") is not None or arguments.get("bucket_cap_mb_list")
+        if dist.is_initialized() and not has_size and len(set(_hosts_of(None))) > 1:
+            arguments["bucket_cap_mb"] = bucket_megabytes(arguments["module"])
+
+    def after_constructor(self, wrapper: Wrapper) -> None:
+        if _wants_host_group(wrapper) and wrapper.group not in self._host_groups:
+            self._host_groups[wrapper.group] = _new_host_group(wrapper.group)
+
+    def to_broadcast(self, tensors: Sequence[torch.Tensor], group: Any) -> Sequence[torch.Tensor]:
+        from arignote.qsgd.start import differing
+
+        return differing(tensors, group) if len(set(_hosts_of(group))) > 1 else tensors
+
+    def hook_for(self, wrapper: Wrapper) -> CommHook | None:
+        hosts = _hosts_of(wrapper.group)
+        if len(set(hosts)) == 1:
+            self.stays_plain(wrapper, "all its workers are on one host")
+            return None
+        from arignote.qsgd.hook import Hook
+        from arignote.qsgd.route import Route
+
+        self._note_use()
+        host_group = self._host_groups.get(wrapper.group) if _wants_host_group(wrapper) else None
+        return Hook(wrapper, Route(wrapper.group, hosts, host_group), _bits()).average
+
+    def stays_plain(self, wrapper: Wrapper, reason: str) -> None:
+        self._note_use()
+        line = f"qsgd leaves {wrapper.name} as plain DDP, because {reason}"
+        if wrapper.group.rank() == 0 and line not in self._said:
+            self._said.add(line)
+            say(line)
+
+    def _note_use(self) -> None:
+        self._watch.remove()
+        unused.note_training()
+
+
+@internals.not_compiled
+def _note_step(*_: object) -> None:
+    if not torch.compiler.is_compiling():
+        unused.note_step()
+
+
+def _bits() -> int | None:
+    """Return the bits that the user has set."""
+    from arignote.qsgd.options import checked_options
+
+    names = control.EXCHANGE_VARIABLE, control.SHARES_VARIABLE
+    try:
+        options = checked_options(os.environ[control.RULE_VARIABLE], *map(os.getenv, names))
+        internals.require(reducer.HOOKS, "qsgd")
+    except UserError as error:
+        stop(str(error))
+    return None if options.bits == "auto" else int(options.bits)
+
+
+def _hosts_of(group: Any) -> list[str]:
+    """Return the host of each member of `group`; None stands for all workers."""
+    from arignote.session.process import process
+
+    peers = process().groups.workers.peers
+    return [peers[rank].host for rank in dist.get_process_group_ranks(group or dist.group.WORLD)]
+
+
+def _wants_host_group(wrapper: Wrapper) -> bool:
+    """Return whether the stages within a host should have a group, which no link holds up."""
+    from arignote.session.process import process
+
+    workers = process().groups.workers
+    # `new_group` needs all workers.
+    has_all = dist.get_process_group_ranks(wrapper.group) == list(range(workers.size))
+    # NCCL finds the fast way within a host itself, and a second communicator could deadlock.
+    link_has_nccl = wrapper.device.type != "cpu" and not workers.is_forwarded
+    return has_all and not link_has_nccl and 1 < workers.host_count < workers.size
+
+
+def _new_host_group(group: Any) -> Any:
+    """Create a group like `group` for each host, and return that of this one; collective."""
+    from arignote.ddp import process_group
+
+    hosts = _hosts_of(None)
+    by_host = {host: [rank for rank, one in enumerate(hosts) if one == host] for host in hosts}
+    backend = None if group is dist.group.WORLD else dist.get_backend(group)
+    groups = {
+        host: dist.new_group(ranks, process_group.timeout, backend)
+        for host, ranks in by_host.items()
+    }
+    return groups[hosts[dist.get_rank()]]

@@ -1,0 +1,21 @@
+"""qsgd: DDP's mean of the gradients, of which only 8 or 4 bits each cross the link.
+
+    g = sum over the hosts of round(the sum of the host's gradients / the number of workers)
+
+`round` is random, and its mean is exact. All workers decode the same bytes in the same order, so
+they get the same g, and keep identical weights. It is a communication hook on torch's own reducer,
+so a script means what it means under DDP.
+
+    hook.py       a backward pass, from a bucket to its future; begin here
+    route.py      the messages of one piece of a bucket, within a host and between the hosts
+    pipeline.py   when each message starts, and why that order is safe
+    code.py       the rounding, with torch's operations; fastest.py takes Numba or Triton for it
+    choice.py     how many bits the link allows, from the timings of timer.py
+    start.py      the size of the buckets, and the tensors that DDP's constructor sends
+
+`ddp/with_qsgd.py` gives the hook to a script's wrappers. The launcher imports this package for
+`options.py`, so this file imports nothing.
+
+Alistarh et al., QSGD, arXiv 1610.02132. Like Theano-MPI's `asa16`, it sends few bits and sums in
+full precision.
+"""

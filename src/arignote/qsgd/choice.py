@@ -1,0 +1,91 @@
+"""Find the most bits with which the steps hardly wait longer than with fewer.
+
+A *survey* tries 4, 8 and 32 bits for a few passes each, and stops at the first that costs more. It
+begins with 4, so a slow link never has to carry many. It is repeated if the wait has grown, and now
+and then in case the link has become faster.
+
+All workers feed this class the same timings, so they change in the same pass.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import NamedTuple
+
+BITS = (4, 8, 32)
+# Only `_HARDLY` was tuned, with benchmarks/qsgd_links.py.
+_HARDLY = 0.02
+"""More bits may add this share of a step to the wait."""
+_HOPELESS = 0.5
+"""Beyond this share of a step, more bits are not even tried."""
+_GROWN = 0.05
+"""A wait has grown if it has doubled, and has risen by this share of a step."""
+TRIAL_PASSES = 4
+STEADY_PASSES = 32
+_WINDOWS_TO_NEXT_SURVEY = 16
+"""A trial that fails costs at most about a dozen steps, which is 2 % of so many windows."""
+
+
+class Timing(NamedTuple):
+    """The seconds of a typical pass."""
+
+    wait: float
+    """The time for which the exchange holds up the computation, with its encoding and decoding."""
+    step: float
+
+    @property
+    def share(self) -> float:
+        """The share of a step that waits."""
+        return self.wait / self.step if self.step else 0.0
+
+
+class Choice:
+    """The bits of the next passes.
+
+    Args:
+        fixed: the bits that the user has set, if any.
+
+    Attributes:
+        passes: how many passes the next timing should cover.
+        settled: the timing of the present bits; None during a survey.
+    """
+
+    def __init__(self, fixed: int | None = None) -> None:
+        self._is_fixed = fixed is not None
+        self._survey()
+        self.bits = fixed or self.bits
+
+    def observe(self, timing: Timing) -> None:
+        """Take the timing of the last `passes` passes."""
+        if self._is_fixed:
+            self.settled, self.passes = timing, math.inf
+        elif self.settled is None:
+            self._try_next(timing)
+        else:
+            self._watch(timing, self.settled)
+
+    def _watch(self, timing: Timing, settled: Timing) -> None:
+        self._windows += 1
+        rise = timing.wait - settled.wait
+        has_grown = rise > max(settled.wait, _GROWN * timing.step)
+        may_rise = self._windows >= _WINDOWS_TO_NEXT_SURVEY and timing.share < _HOPELESS
+        if (has_grown and self.bits > BITS[0]) or (may_rise and self.bits < BITS[-1]):
+            self._survey()
+
+    def _survey(self) -> None:
+        self.bits: int = BITS[0]
+        self.passes: float = TRIAL_PASSES
+        self.settled: Timing | None = None
+        self._accepted: dict[int, Timing] = {}
+        self._windows = 0
+
+    def _try_next(self, timing: Timing) -> None:
+        least = min((one.wait for one in self._accepted.values()), default=timing.wait)
+        if timing.wait <= least + _HARDLY * timing.step:
+            self._accepted[self.bits] = timing
+            if self.bits < BITS[-1] and timing.share < _HOPELESS:
+                self.bits = BITS[len(self._accepted)]
+                return
+        self.bits = max(self._accepted)
+        self.passes = STEADY_PASSES
+        self.settled = self._accepted[self.bits]

@@ -1,0 +1,130 @@
+"""The rounding of gradients to 8 or 4 bits, with torch's operations.
+
+A block has 64 elements, and m is their largest magnitude. An element x becomes
+
+    sign(x) * m * (k / h)^2        k from 0 to h;  h = 127 for 8 bits, and 7 for 4
+
+where k is one of the two nearest levels, drawn so that the mean is x. The levels are squares,
+because Adam enlarges the errors of small elements. Zero stays zero, and a block with an inf or a
+NaN becomes NaN. The random numbers are a hash of the position, so no generator is involved.
+
+A block becomes a row of bytes: m as a bfloat16, and then h + sign(x) * k for each element. With 4
+bits, elements j and j + 32 share a byte.
+
+This file is the reference. Every operation is rounded separately, and the faster codes give the
+same bits, so workers with unlike hardware keep identical weights.
+"""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+import torch
+from torch import Tensor
+
+BLOCK = 64
+SCALE_BYTES = 2
+DTYPES = (torch.float32, torch.bfloat16, torch.float16)
+"""Gradients of other dtypes travel as they are."""
+
+# These are the bits of bfloat16 numbers.
+LEAST_SCALE = 17 << 7
+"""With 2^-110, no level is a denormal number, which some workers may flush to zero."""
+LARGEST_SCALE = 0x7F7F
+NAN_SCALE = 0x7FC0
+INFINITY = 0x7F800000
+"""The bits of a float32. Those of magnitudes sort like them: finite < infinity < NaN."""
+MIXERS = (0x61C88647, 0x7FEB352D, 0x2C1B3C6D)
+"""The odd factors of the hash. They are below 2^31, so that they fit a signed integer."""
+
+
+class Code(Protocol):
+    """Turns a vector into one row for each block, and sums such messages."""
+
+    row_bytes: int
+
+    def encode(self, values: Tensor, rows: int, seed: int) -> Tensor:
+        """Return `rows` rows for `values`, which are padded with zeros; `seed` has 31 bits."""
+
+    def decode(self, messages: Tensor, out: Tensor) -> None:
+        """Sum the `messages` in at least float32, and write the start of that sum to `out`."""
+
+
+class Exact:
+    """Leaves the values as they are, in the dtype of their gradients."""
+
+    def __init__(self, dtype: torch.dtype) -> None:
+        self._dtype = dtype
+        self.row_bytes = BLOCK * dtype.itemsize
+
+    def encode(self, values: Tensor, rows: int, seed: int) -> Tensor:
+        return blocks_of(values.to(self._dtype), rows)
+
+    def decode(self, messages: Tensor, out: Tensor) -> None:
+        wide = torch.promote_types(out.dtype, torch.float32)
+        out.copy_(messages.flatten(1)[:, : len(out)].sum(0, dtype=wide))
+
+
+class Rounded:
+    """Rounds to `bits` bits on any device."""
+
+    def __init__(self, bits: int) -> None:
+        self.bits = bits
+        self.highest = (1 << bits - 1) - 1
+        self.row_bytes = SCALE_BYTES + BLOCK * bits // 8
+
+    def encode(self, values: Tensor, rows: int, seed: int) -> Tensor:
+        h = self.highest
+        blocks = blocks_of(values.float(), rows)
+        largest = (blocks.view(torch.int32) & 0x7FFFFFFF).amax(1, keepdim=True)
+        is_finite = largest < INFINITY
+        # The scale is rounded up, so that no element lies above the highest level.
+        scale = ((largest.clamp(max=INFINITY) + 0xFFFF) >> 16).clamp(LEAST_SCALE, LARGEST_SCALE)
+        m = _as_float(scale)
+        # A number divided by a tensor would be a product with the reciprocal.
+        size = blocks.abs() * (torch.full_like(m, h * h) / m)
+        size = size.masked_fill(~is_finite, 0).clamp(max=h * h)
+        k = size.sqrt().floor()
+        k += _noise(largest, seed) * (k + k + 1) + k * k < size
+        digits = (h + torch.where(blocks < 0, -k, k)).to(torch.int32)
+        if self.bits == 4:
+            digits = digits[:, : BLOCK // 2] | digits[:, BLOCK // 2 :] << 4
+        scale = scale.masked_fill(~is_finite, NAN_SCALE)
+        return torch.cat([scale & 255, scale >> 8, digits], 1).to(torch.uint8)
+
+    def decode(self, messages: Tensor, out: Tensor) -> None:
+        h = self.highest
+        total = out.new_zeros((messages.shape[1], BLOCK), dtype=torch.float32)
+        for message in messages:
+            low, high = message[:, :SCALE_BYTES].int().split(1, 1)
+            unit = _as_float(low | high << 8) * (1 / (h * h))
+            digits = message[:, SCALE_BYTES:]
+            if self.bits == 4:
+                digits = torch.cat([digits & 15, digits >> 4], 1)
+            k = digits.float() - h
+            total += unit * (k * k.abs())
+        out.copy_(total.view(-1)[: len(out)])
+
+
+def blocks_of(values: Tensor, rows: int) -> Tensor:
+    """Return `values` as `rows` blocks, padded with zeros."""
+    if missing := rows * BLOCK - len(values):
+        values = torch.nn.functional.pad(values, (0, missing))
+    return values.view(rows, BLOCK)
+
+
+def _as_float(scale: Tensor) -> Tensor:
+    return (scale << 16).view(torch.float32)
+
+
+def _noise(largest: Tensor, seed: int) -> Tensor:
+    """Return a number from [0, 1) for each element of the blocks.
+
+    It also depends on the block's values, because a CUDA graph replays one seed in every step.
+    """
+    position = torch.arange(len(largest) * BLOCK, dtype=torch.int32, device=largest.device)
+    bits = (position.view(-1, BLOCK) + (largest ^ seed)) * MIXERS[0]
+    # The masks make these logical shifts.
+    bits = (bits ^ bits >> 16 & 0xFFFF) * MIXERS[1]
+    bits = (bits ^ bits >> 16 & 0xFFFF) * MIXERS[2]
+    return (bits >> 8 & 0xFFFFFF).float() * 2.0**-24

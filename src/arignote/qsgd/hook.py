@@ -1,0 +1,100 @@
+"""The communication hook: DDP calls it with each bucket of gradients, while backward goes on."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+import torch.distributed as dist
+import xxhash
+from torch import Tensor
+from torch.futures import Future
+
+from arignote.base import internals
+from arignote.base.internals.reducer import Wrapper
+from arignote.qsgd.choice import Choice
+from arignote.qsgd.code import Exact
+from arignote.qsgd.fastest import code_for
+from arignote.qsgd.pipeline import Pipeline
+from arignote.qsgd.report import Report
+from arignote.qsgd.route import Route
+from arignote.qsgd.timer import Timer
+
+_PIECE_ELEMENTS = 1 << 23
+"""DDP's first bucket is the whole model. Pieces bound the memory that coding it takes."""
+
+
+@internals.not_compiled
+class Hook:
+    """Averages the gradients of one wrapper.
+
+    Args:
+        bits: 4, 8 or 32; None lets them follow the wait.
+    """
+
+    def __init__(self, wrapper: Wrapper, route: Route, bits: int | None) -> None:
+        self._wrapper = wrapper
+        self._route = route
+        self._pipeline = Pipeline(route)
+        self._timer = Timer(route.group, wrapper.device)
+        self._report = Report(wrapper, route)
+        self.choice = Choice(bits)
+        self._roundings = 0
+        # These describe the running pass.
+        self._last_index = -1
+        self._workers = 0
+        self._pending: list[tuple[Future[Tensor], Tensor]] = []
+
+    def average(self, bucket: Any) -> Future[Tensor]:
+        """Start to replace the bucket's gradients by their mean over the workers."""
+        if bucket.index() <= self._last_index:
+            self._choose_bits()
+        self._last_index = bucket.index()
+        if not self._pending:
+            self._workers = self._count_workers()
+
+        gradients = bucket.buffer().detach()
+        future: Future[Tensor] = Future()
+        self._pending.append((future, gradients))
+        with self._timer.waiting():
+            gradients.div_(self._workers)
+            self._begin_sum(gradients)
+            # If DDP skips the buckets without gradients, any bucket may be the last one.
+            if bucket.is_last() or self._wrapper.skips_buckets:
+                self._pipeline.finish()
+                while self._pending:
+                    waiting, mean = self._pending.pop()
+                    waiting.set_result(mean)
+        return future
+
+    def _choose_bits(self) -> None:
+        """A further pass begins. Rarely, the workers compare their timings; collective."""
+        self._timer.end_pass()
+        if self._timer.passes >= self.choice.passes:
+            self.choice.observe(self._timer.agree())
+            self._report.show(self.choice)
+
+    def _count_workers(self) -> int:
+        """Return the number by which DDP would divide the sum; collective."""
+        if not self._wrapper.divides_by_active_workers:
+            return int(self._route.group.size())
+        # Under `join()`, a worker that has run out of batches calls the hook without a pass.
+        is_active = internals.is_in_backward()
+        count = torch.full((1,), is_active, dtype=torch.int32, device=self._wrapper.device)
+        dist.all_reduce(count, group=self._route.group)
+        return int(count)
+
+    def _begin_sum(self, gradients: Tensor) -> None:
+        route, device = self._route, gradients.device
+        code = code_for(self.choice.bits, gradients.dtype, device)
+        # Unless the hosts have groups, nothing is faster than the backend's own all-reduce.
+        if gradients.is_sparse or (isinstance(code, Exact) and route.host_group is None):
+            self._pipeline.begin(route.all_reduce_(gradients), device)
+            return
+        for piece in gradients.split(_PIECE_ELEMENTS):
+            self._pipeline.begin(route.sum_(piece, code, self._next_seed), device)
+
+    def _next_seed(self) -> int:
+        """Return a new seed for each message of each worker, so that the errors cancel."""
+        self._roundings += 1
+        return xxhash.xxh32_intdigest(self._roundings.to_bytes(8, "little"), self._route.rank) >> 1

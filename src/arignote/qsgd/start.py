@@ -1,0 +1,40 @@
+"""What changes in DDP's constructor: the size of the buckets, and the tensors that it sends."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
+
+from arignote.base.checksums import checksum_of
+
+_BUCKETS = 12
+"""No computation hides the last bucket, so it should be small. But each takes a round trip."""
+_LEAST_MB = 0.25
+_MB_OF_DDP = 25
+
+
+def bucket_megabytes(module: nn.Module) -> float | None:
+    """Return a `bucket_cap_mb` with which the module overlaps; None if DDP's default does."""
+    trained = (one for one in module.parameters() if one.requires_grad and not is_lazy(one))
+    size = sum(one.numel() * one.element_size() for one in trained) / 2**20 / _BUCKETS
+    return max(size, _LEAST_MB) if size < _MB_OF_DDP else None
+
+
+def differing(tensors: Sequence[Tensor], group: Any) -> list[Tensor]:
+    """Return those of `tensors` that are not equal on all members of `group`; collective.
+
+    Seeded or pretrained tensors are equal already, and a slow link would need minutes for them.
+    """
+    if not tensors:
+        return []
+    own = [checksum_of([tensor]) >> 1 for tensor in tensors]
+    # One maximum also gives the minimum, as that of the negated numbers.
+    both = [own, [-checksum for checksum in own]]
+    bounds = torch.tensor(both, dtype=torch.int64, device=tensors[0].device)
+    dist.all_reduce(bounds, dist.ReduceOp.MAX, group)
+    return [one for one, high, low in zip(tensors, *bounds.tolist(), strict=True) if high != -low]

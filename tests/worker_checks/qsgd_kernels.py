@@ -1,0 +1,54 @@
+"""Checks of qsgd's Triton kernels that need no GPU; the argument names one."""
+
+import ast
+import re
+import sys
+from types import SimpleNamespace
+
+import numpy as np
+import torch
+import triton
+from qsgd_vectors import DTYPES, drawn, same_results
+from triton.backends.compiler import GPUTarget
+
+from arignote.qsgd import fastest, with_triton
+from arignote.qsgd.code import Rounded
+from arignote.qsgd.with_numba import NumbaCode
+from arignote.qsgd.with_triton import TritonCode
+
+
+def agree():
+    """The interpreter runs the kernels."""
+    assert fastest.has_kernels(torch.device("cpu"))
+    for seed, size in enumerate((1, 63, 64, 65, 1023, 2500, 6400, 6401, 9999)):
+        values = drawn(size, DTYPES[seed % 3], seed)
+        for bits in (4, 8):
+            for other in (Rounded(bits), NumbaCode(bits)):
+                assert same_results(TritonCode(bits), other, values, 2**31 - 1 >> seed), size
+
+
+def compile_for(backend, architecture, warp_size):
+    """Triton gets the arguments of real launches, but only compiles for them."""
+    target = GPUTarget(backend, ast.literal_eval(architecture), int(warp_size))
+    answers = {"target": lambda: target, "device": lambda: 0, "stream": lambda _: 0}
+    driver = SimpleNamespace(**{f"get_current_{name}": one for name, one in answers.items()})
+    triton.runtime.driver.set_active(driver)
+    binaries = set()
+
+    def compile_only(kernel, programs, *arguments):
+        stages = kernel.warmup(*arguments, grid=(programs,), **with_triton.OPTIONS).asm
+        binaries.add(stages["cubin" if backend == "cuda" else "hsaco"])
+        # These would give other bits than a CPU. A product that names no rounding may be fused.
+        assert not re.search(r"\bmul\.f32|\bfma\.|\.approx|\.full", stages.get("ptx", ""))
+
+    with_triton.launch = compile_only
+    for bits in (4, 8):
+        for size in (1, 64, 1000):
+            code, values = TritonCode(bits), torch.ones(size)
+            code.decode(code.encode(values, 16, size)[None], values)
+    assert len(binaries) == 4
+
+
+if __name__ == "__main__":
+    with np.errstate(all="ignore"):
+        globals()[sys.argv[1]](*sys.argv[2:])
