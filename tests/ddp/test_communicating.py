@@ -99,3 +99,23 @@ def test_under_fsdp_only_a_division_between_hosts_is_refused(cli):
     run_on_hosts(cli, "aabb", "train.py", ARIGNOTE_RULE=TRICKLE)
     ended = run_on_hosts(cli, "aabb", "train.py", "world", code=2, ARIGNOTE_RULE=TRICKLE)
     assert re.search("Owners does with broadcast .*ARIGNOTE_RULE=bsp", ended[0].stderr)
+
+
+COMPILED = """
+import torch, torch.distributed as dist, torch.distributed._functional_collectives as functional
+dist.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
+@torch.compile(backend="aot_eager", fullgraph=True)
+def summed_twice(numbers):
+    numbers = functional.all_reduce(numbers, "sum", dist.group.WORLD) + 1
+    dist.all_reduce(numbers)
+    return numbers
+assert summed_twice(torch.ones(2)).tolist() == [6, 6]
+dist.destroy_process_group()
+"""
+
+
+@pytest.mark.slow
+def test_collectives_can_still_be_compiled(cli):
+    (cli.folder / "train.py").write_text(COMPILED)
+    run_workers(cli, 2, "train.py", ARIGNOTE_RULE=TRICKLE)

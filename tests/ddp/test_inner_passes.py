@@ -1,5 +1,6 @@
 """Backward passes that a script runs within its own."""
 
+import re
 from pathlib import Path
 
 import pytest
@@ -16,5 +17,12 @@ def test_gradient_caching_may_synchronize_only_its_last_piece(cli):
 
 @pytest.mark.slow
 def test_the_same_with_factors_between_hosts(cli):
-    first, _ = run_on_hosts(cli, "ab", SCRIPT, ARIGNOTE_RULE="bsp", ARIGNOTE_LINK_MBIT="10")
-    assert "as factors" in first.stderr and " 0 layers" not in first.stderr
+    first, _ = run_on_hosts(
+        cli, "ab", SCRIPT, ARIGNOTE_RULE="bsp:factors=on", ARIGNOTE_LINK_MBIT="10"
+    )
+    assert re.search("[1-9] layers? travels? as factors", first.stderr), first.stderr
+
+
+@pytest.mark.slow
+def test_the_same_with_attach(cli):
+    run_workers(cli, 2, SCRIPT, "attach")

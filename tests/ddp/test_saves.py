@@ -10,6 +10,7 @@ from torch_launch import started_workers
 SCRIPT = """
 import sys, torch, torch.distributed as dist, torch.distributed.checkpoint as dcp
 dist.init_process_group("gloo")
+group = dist.new_group()
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 2))
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
 for epoch in range(6):
@@ -19,13 +20,15 @@ for epoch in range(6):
     is_best = epoch < 2 or (epoch == int(sys.argv[1]) and dist.get_rank() == int(sys.argv[2]))
     if is_best and "alone" in sys.argv:
         dist.barrier()
+    elif is_best and "async" in sys.argv:
+        dcp.async_save(model.state_dict(), checkpoint_id="best", process_group=group).result()
     elif is_best:
         dcp.save(model.state_dict(), checkpoint_id="best")
     if "barrier" in sys.argv:
         dist.barrier()
 dist.destroy_process_group()
 """
-SAVE = r"the save of a checkpoint \(train.py:14\).*validation losses .* all_reduce of the loss"
+SAVE = r"the save of a checkpoint \(train.py:1[57]\).*validation losses .* all_reduce of the loss"
 
 
 @pytest.mark.slow
@@ -35,6 +38,7 @@ SAVE = r"the save of a checkpoint \(train.py:14\).*validation losses .* all_redu
         ("2 0", SAVE),
         ("2 1 barrier", SAVE),
         ("5 1", SAVE),
+        ("2 1 async", SAVE),
         ("2 0 alone", "at barrier .* whether to save a checkpoint"),
     ],
 )

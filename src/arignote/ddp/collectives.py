@@ -12,6 +12,7 @@ import threading
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable
+from contextlib import nullcontext
 from functools import partial
 from traceback import walk_stack
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -20,7 +21,7 @@ import torch
 
 from arignote.base import internals
 from arignote.base.errors import UserError
-from arignote.base.internals.ddp import BROADCAST_OF_WEIGHTS, Collective
+from arignote.base.internals.ddp import BROADCAST_OF_WEIGHTS, SAVE, SAVER_MODULE, Collective
 from arignote.base.log import logger
 from arignote.ddp import accelerate, lightning
 from arignote.ddp.payloads import payload_of
@@ -43,9 +44,6 @@ _STEPS_IN_A_ROW = 8
 """After so many steps that each had a collective, we take it that all steps have one. This is an
 estimate; `gathers_in_every_step` in tests/ddp/user_scripts/apart.py must reach it."""
 _PLACES_NAMED = 3
-SAVE = "the save of a checkpoint"
-"""The name of all collectives within `torch.distributed.checkpoint.save`."""
-_SAVER = "torch.distributed.checkpoint.state_dict_saver"
 
 progress: Progress | None = None
 """None until several workers train a module."""
@@ -235,9 +233,11 @@ def _call(progress: Progress, collective: Collective, run: Callable[[], Any]) ->
             return run()
     progress.before_collective(str(place), blocks=collective.blocks)
     begun = time.perf_counter()
-    # Another group may have a longer timeout than our wait.
-    if place.name == SAVE and group in (None, torch.distributed.group.WORLD):
-        progress.wait_for_all_to_save(str(place))
+    if place.name == SAVE:
+        # A group for saves may have a longer timeout than the default group, which is ours.
+        is_default = group in (None, torch.distributed.group.WORLD)
+        with nullcontext() if is_default else progress.without_deadline(progress.comm):
+            progress.wait_for_all_to_save(str(place))
     _of_all.comm = progress.comm
     try:
         returned = run() if around_all is None else around_all(collective, run)
@@ -268,7 +268,7 @@ def place_of(name: str) -> Place:
     """Return where the script or its framework calls the function `name`."""
     for frame, line in walk_stack(inspect.currentframe()):
         module = frame.f_globals.get("__name__", "")
-        if module == _SAVER:
+        if module == SAVER_MODULE:
             name = SAVE
         if not module.startswith(_WRAPPERS):
             file = frame.f_code.co_filename.rpartition("/")[2]

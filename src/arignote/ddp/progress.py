@@ -24,10 +24,10 @@ from contextlib import contextmanager
 
 from arignote.base import failure, internals
 from arignote.base.errors import LostWorkerError, UserError
+from arignote.base.internals.ddp import SAVE
 from arignote.base.log import logger
 from arignote.comm.base import Communicator
 from arignote.comm.keepalive import Keepalive
-from arignote.ddp.collectives import SAVE
 from arignote.ddp.journal import ENDED, LEFT_GROUP, STEP, Journal, Position, StepEntry, Worker
 from arignote.ddp.skips import Skips
 from arignote.rules.slots import Slots

@@ -1,11 +1,12 @@
 """Gradient caching: a hook of the loss embeds the pieces of a batch again, each with its own pass.
 
-Each variant must give the gradient of one process.
+Each variant must give the gradient of one process. With the argument `attach`, it uses no DDP.
 """
 
 import copy
 import gc
 import itertools
+import sys
 from contextlib import nullcontext
 
 import torch
@@ -61,8 +62,14 @@ def cached_loss(model, tokens, synchronized):
 def check(synchronized, batches, checkpoints):
     torch.manual_seed(0)
     alone = Encoder(checkpoints)
-    model = DistributedDataParallel(copy.deepcopy(alone), find_unused_parameters=True)
+    model = copy.deepcopy(alone)
     optimizers = [torch.optim.SGD(one.parameters(), 0.1) for one in (model, alone)]
+    if "attach" in sys.argv:
+        import arignote
+
+        model.no_sync = arignote.attach(model, optimizers[0]).no_sync
+    else:
+        model = DistributedDataParallel(model, find_unused_parameters=True)
     for _ in range(3):
         for number, tokens in enumerate(torch.randint(50, (batches, size, 8)), 1):
             with nullcontext() if number == batches else model.no_sync():

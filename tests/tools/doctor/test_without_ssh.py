@@ -51,7 +51,8 @@ def test_a_fast_link_gets_a_rule_only_for_shares(monkeypatch, capsys, slower, va
     found = examined(monkeypatch, host("cpu", 100), host("cpu", slower, slower), is_fast=True)
     assert list(found.variables.values()) == [variables] * 2
     monkeypatch.setattr(without_ssh, "examine_together", lambda *_, **__: found)
-    assert main(["doctor", *NODE.split(), "0"]) == 0
+    with pytest.raises(SystemExit, match="0"):
+        main(["doctor", *NODE.split(), "0"])
     printed = capsys.readouterr().out
     assert ("set no rule" in printed, "export" in printed) == (not variables, bool(variables))
 

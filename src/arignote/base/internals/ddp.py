@@ -59,6 +59,9 @@ UNSUPPORTED_CALLS = (
 """The other calls in the source of those versions. A test checks that torch has no further one."""
 
 BROADCAST_OF_WEIGHTS = "_broadcast_coalesced"
+SAVER_MODULE = "torch.distributed.checkpoint.state_dict_saver"
+SAVE = "the save of a checkpoint"
+"""Our name for the collectives within that module."""
 _COLLECTIVES = (
     "all_gather",
     "all_gather_into_tensor",
@@ -273,7 +276,7 @@ def patches_of_process_group(around: Callable[..., None]) -> list[Patch]:
 def patches_of_collectives(around: Callable[[Collective, Callable[[], Any]], Any]) -> list[Change]:
     """Return the patches that turn a collective into `around(collective, run)`."""
     dist: Any = torch.distributed
-    patches = [Change(functools.partial(_patch_functional_collectives, around))]
+    patches = [Change(functools.partial(_patch_later, around))]
     for name in (*_COLLECTIVES, *_AMONG_SOME, BROADCAST_OF_WEIGHTS):
         if name not in vars(dist):
             continue
@@ -301,25 +304,44 @@ def _wrap_collective(around: Callable[..., Any], name: str, original: Any) -> An
     return collective
 
 
-def _patch_functional_collectives(around: Callable[..., Any]) -> Callable[[], None]:
-    """Replace them for good, once the script or DTensor imports them."""
+def _patch_later(around: Callable[..., Any]) -> Callable[[], None]:
+    """Replace the functional collectives and `async_save` for good, once they are imported."""
 
-    def patch() -> None:
+    def patch_saver() -> None:
+        module: Any = sys.modules[SAVER_MODULE]
+        module.async_save = _wrap_async_save(around, module.async_save)
+
+    def patch_functional() -> None:
         module = sys.modules[_FUNCTIONAL_MODULE]
         for name in _FUNCTIONAL:
             if name in vars(module):
                 setattr(module, name, _wrap_functional(around, name, getattr(module, name)))
 
-    after_import(_FUNCTIONAL_MODULE, patch)
+    after_import(SAVER_MODULE, patch_saver)
+    after_import(_FUNCTIONAL_MODULE, patch_functional)
     return _nothing
+
+
+def _wrap_async_save(around: Callable[..., Any], original: Any) -> Any:
+    """Its collectives run in another thread or process, so the call itself stands for them."""
+
+    @functools.wraps(original)
+    def async_save(*arguments: Any, **options: Any) -> Any:
+        if not options.get("no_dist") and options.get("use_collectives", True):
+            around(Collective(SAVE, options.get("process_group"), True, False, {}), _nothing)
+        return original(*arguments, **options)
+
+    return async_save
 
 
 def _wrap_functional(around: Callable[..., Any], name: str, original: Any) -> Any:
     names = inspect.signature(original).parameters
+    # The compiler follows a script into this wrapper, and cannot trace our lazy `torch`.
+    is_compiling = torch.compiler.is_compiling
 
     @functools.wraps(original)
     def collective(*arguments: Any, **options: Any) -> Any:
-        if torch.compiler.is_compiling():
+        if is_compiling():
             return original(*arguments, **options)
         given = dict(zip(names, arguments, strict=False)) | options
         group = _group_of(given.get("group"))
