@@ -12,9 +12,12 @@ from pathlib import Path
 import pretended_hosts
 import pytest
 from pretended_hosts import run_on_hosts
+from torch.distributed import fsdp
 from torch_launch import run_launcher
 
 CASES = Path(__file__).parents[1] / "worker_checks/fsdp/cases.py"
+BY_HAND = CASES.with_name("by_hand.py")
+EXCHANGES = CASES.with_name("exchanges.py")
 EXAMPLES = os.environ.get("ARIGNOTE_HABIT_EXAMPLES", "5")
 SEED = os.environ.get("ARIGNOTE_HABIT_SEED", "0")
 
@@ -26,15 +29,49 @@ def test_the_start_and_one_drawn_script(cli):
 
 @pytest.mark.slow
 def test_single_habits(cli):
-    names = """summed norm_by_hand own_hook step_in_backward late_all_reduce unfrozen teacher
+    names = """summed own_hook step_in_backward late_all_reduce unfrozen teacher
     ignored finalized_by_hand own_mesh checkpoints reloaded masters skipped
     scattered_in_every_step one_amount scaled scattered_update compiled refused"""
     run_on_hosts(cli, "aabb", CASES, *names.split(), ARIGNOTE_RULE="bsp")
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    "names",
+    [
+        "first_use wrapped_shards wrong_checkpoints transposed_mesh",
+        "kept_mesh operations_stay_on_host",
+        "compiled_use",
+        "spmd",
+        "generation",
+        "late_adapters",
+    ],
+)
+def test_shards_and_meshes_by_hand(cli, names):
+    if names == "spmd" and not hasattr(fsdp, "DataParallelMeshDims"):
+        pytest.skip("this torch has no dp_mesh_dims")
+    said = run_on_hosts(cli, "aabb", BY_HAND, *names.split(), ARIGNOTE_RULE="bsp")[0].stderr
+    assert "DistributedDataParallel" not in said
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("hosts", "names"),
+    [
+        ("aabb", "reduce_dtypes named_exchange pass_for_each_unit accumulated_in_float32"),
+        ("aabb", "no_overlap room_for_nccl other_units_on_each_host"),
+        ("aabb", "drift_of_last_worker"),
+        ("ab", "stochastic_rounding"),
+        ("abc", "reduce_dtypes pass_for_each_unit"),
+    ],
+)
+def test_what_bsp_sends(cli, hosts, names):
+    run_on_hosts(cli, hosts, EXCHANGES, *names.split(), ARIGNOTE_RULE="bsp")
+
+
+@pytest.mark.slow
 def test_other_rules_and_two_models(cli):
-    names = "functional_norm", "two_models", "other_rules"
+    names = "two_models", "other_rules"
     run_on_hosts(cli, "aabb", CASES, *names, ARIGNOTE_RULE="bsp")
 
 
@@ -53,7 +90,7 @@ def test_three_hosts_whose_ranks_alternate(cli):
 @pytest.mark.slow
 @pytest.mark.parametrize(("hosts", "further"), [("aabb", "periodic"), ("ab", "ddp")])
 def test_drawn_scripts(cli, hosts, further):
-    arguments = SEED, EXAMPLES, "bsp", "equal", "disjoint", further
+    arguments = SEED, EXAMPLES, "bsp", "equal", "disjoint", "by_hand", further
     run_on_hosts(cli, hosts, CASES.with_name("drawn.py"), *arguments, ARIGNOTE_RULE="bsp")
 
 

@@ -21,6 +21,7 @@ def test_bsp_gives_the_weights_of_plain_fsdp_and_trickle_runs(cli, hosts):
         said = run_on_hosts(cli, hosts, PROGRAM, f"with-{rule}", *NAMES, **variables)[0].stderr
         assert said.count(f"{rule} takes over the exchange of FSDP") == (7 if rule else 0)
         assert "only some workers" not in said
+        assert "hosts has all shards" not in said
         return torch.load(cli.folder / f"with-{rule}/weights.pt")
 
     torch.testing.assert_close(run("bsp"), run(""), atol=1e-5, rtol=0)

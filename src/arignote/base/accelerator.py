@@ -137,6 +137,11 @@ def memory_bytes(index: int) -> tuple[int, int]:
     return free, total
 
 
+def free_cached_memory() -> None:
+    """Give the memory that torch keeps for later tensors back to the driver."""
+    torch.cuda.empty_cache()
+
+
 def is_out_of_memory(error: BaseException) -> bool:
     """Return whether `error` says that a device is out of memory.
 

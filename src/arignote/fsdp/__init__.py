@@ -3,12 +3,14 @@
 Worker i of each host holds the same shard. These workers are *peers*, and have a session on plain
 views of their shards. All else is as for a DDP script, so this folder builds on `ddp/`.
 
-    fully_shard             gets the mesh of the host                     sharding.py, hosts.py
+    fully_shard             gets the mesh of the host                     sharding.py, meshes.py
     a forward pass          the first one takes the first host's shards   training.py, loading.py
     FSDP's reduce-scatter   shows that the backward pass synchronizes     model.py
     the end of that pass    starts a session, and averages under bsp      training.py, steps.py
+    bsp                     sends new gradients, and mends a drift        gradients.py, drift.py
+    shards by hand          get one line, and `from_local` is made right  own_use.py, wrapping.py
     loads                   reach all hosts                               loading.py
-    saves                   take the first host's pieces                  this file
+    saves                   take the first host's pieces                  this file, saving.py
     what cannot work        stays plain FSDP, until it is to be trained   refusals.py
 
 `import torch` calls `install`, so the other files are only imported when the script gets that far.
@@ -16,10 +18,12 @@ views of their shards. All else is as for a DDP script, so this folder builds on
 
 from __future__ import annotations
 
+import os
 from functools import partial
 from importlib import import_module
 from typing import Any
 
+from arignote.base.control import RULE_VARIABLE, is_qsgd
 from arignote.base.internals import fsdp as internals
 from arignote.session.record import of_process
 
@@ -33,10 +37,9 @@ _FILES = {
 
 
 def install() -> None:
-    """Prepare this process for `fully_shard`, if `ddp.install` has found a rule."""
-    if not of_process.needs_wrapper:
+    """Prepare this process for `fully_shard`, if `ddp.install` has found a rule that serves it."""
+    if not of_process.needs_wrapper or is_qsgd(os.environ.get(RULE_VARIABLE)):
         return
-    internals.let_meshes_join()
     internals.replace_function("dedup_save_plans", _prefer_first_host)
     for name in _FILES:
         internals.replace_function(name, partial(_call, name))

@@ -9,7 +9,9 @@ from typing import Any
 
 import torch
 from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.tensor import Replicate
 
+from arignote.base.internals.dtensor import mesh_of
 from arignote.base.log import logger
 from arignote.comm.base import Communicator
 from arignote.comm.rendezvous import dist
@@ -18,6 +20,10 @@ from arignote.session.process import at_line, process
 
 meshes: dict[tuple[Any, ...], DeviceMesh] = {}
 """Those of this host, which `fully_shard` has got in place of the script's."""
+kept: dict[DeviceMesh, int] = {}
+"""The script's meshes on which its parameters stay, with the dimension that lies within a host."""
+substitutes: dict[DeviceMesh, DeviceMesh] = {}
+"""Its other meshes, with those of this host on which their parameters are instead."""
 _groups: dict[tuple[Any, ...], Any] = {}
 
 
@@ -66,35 +72,62 @@ def before_collective(name: str) -> str:
     return place
 
 
-def mesh_for(given: DeviceMesh) -> DeviceMesh:
-    """Return the mesh of this host, named like the sharding dimension of `given`; collective."""
-    names = given.mesh_dim_names and tuple(given.mesh_dim_names[-1:])
+def mesh_for(given: DeviceMesh, dimension: int, *, is_kept: bool) -> DeviceMesh:
+    """Return the mesh of this host, named like the sharding dimension of `given`; collective.
+
+    Args:
+        is_kept: whether that dimension has this host's workers.
+    """
     # A script may destroy its process group, and create another one.
     kind = dist.group.WORLD, given.device_type
-    if kind not in _groups:
-        # The script may be building its model on the meta device.
-        with torch.device("cpu"):
-            _groups[kind] = _group_of_host(given)
-    if (*kind, names) not in meshes:
-        mesh = DeviceMesh.from_group(_groups[kind], given.device_type, mesh_dim_names=names)
-        meshes[(*kind, names)] = mesh
-    return meshes[(*kind, names)]
+    # The script may be building its model on the meta device.
+    with torch.device("cpu"):
+        _begin(*kind)
+        if is_kept:
+            kept[given] = dimension
+        elif kind not in _groups:
+            _groups[kind] = _group_of_host(dist.get_backend(given.get_group(dimension)))
+        own = _mesh_of(given.get_group(dimension) if is_kept else _groups[kind], given, dimension)
+    if not is_kept:
+        substitutes[given] = own
+    return own
 
 
-def _group_of_host(given: DeviceMesh) -> Any:
-    device = torch.empty(0, device=given.device_type).device
-    workers.before_wrapper("fully_shard", dist.group.WORLD, device)
+def host_mesh_of(mesh: DeviceMesh) -> DeviceMesh:
+    """Return the mesh on which FSDP runs for one that is `kept`."""
+    return _mesh_of(mesh.get_group(kept[mesh]), mesh, kept[mesh])
+
+
+def _mesh_of(group: Any, given: DeviceMesh, dimension: int) -> DeviceMesh:
+    names = given.mesh_dim_names and (given.mesh_dim_names[dimension],)
+    key = group, given.device_type, names
+    if key not in meshes:
+        collectives.groups_of_fsdp.add(group)
+        meshes[key] = DeviceMesh.from_group(group, given.device_type, mesh_dim_names=names)
+    return meshes[key]
+
+
+@functools.cache
+def _begin(world: Any, device_type: str) -> None:
+    workers.before_wrapper("fully_shard", world, torch.empty(0, device=device_type).device)
+    grid()
+
+
+def _group_of_host(backend: str) -> Any:
     options: dict[str, Any] = {"timeout": process_group.timeout}
-    backend = dist.get_backend(given.get_group(given.ndim - 1))
     if dist.get_backend() == "gloo" and "nccl" in backend:
         # Torch has given the script's mesh a faster backend than the default one.
         options["backend"] = backend
     groups = [dist.new_group(ranks, **options) for ranks in ranks_by_host()]
-    own = groups[grid().peers.rank]
-    collectives.groups_of_fsdp.add(own)
-    return own
+    return groups[grid().peers.rank]
+
+
+def placements_on(mesh: DeviceMesh, placement: Any) -> list[Any]:
+    """Return the placements on a mesh that is `kept`, for this one within the host."""
+    return [placement if number == kept[mesh] else Replicate() for number in range(mesh.ndim)]
 
 
 def is_ours(tensor: Any) -> bool:
-    """Return whether `tensor` is a DTensor on a mesh of this host."""
-    return getattr(tensor, "device_mesh", None) in meshes.values()
+    """Return whether `tensor` is a DTensor on a mesh of this host, or on one that is `kept`."""
+    mesh = mesh_of(tensor)
+    return mesh in kept or mesh in meshes.values()

@@ -13,9 +13,10 @@ from torch import Tensor, nn
 
 from arignote.base import internals
 from arignote.base.internals.ddp import Collective
+from arignote.base.internals.dtensor import relabel
 from arignote.ddp import collectives, optimizers
 from arignote.ddp.refusals import is_sharded, stop
-from arignote.fsdp import hosts, norms
+from arignote.fsdp import hosts
 from arignote.fsdp.model import Model
 from arignote.fsdp.resharding import placements_for, resharded
 from arignote.fsdp.steps import hosts_differ
@@ -110,9 +111,17 @@ def distribute_tensor(
 ) -> Any:
     """Replace torch's function, whose source would reach only its own host."""
     global _loads
-    result = original(tensor, device_mesh, placements_for(device_mesh, placements), **options)
+    placements = placements_for(device_mesh, placements)
     has_source = options.get("src_data_rank", 0) is not None and not is_sharded(tensor)
-    if not (has_source and hosts.is_ours(result)) or _is_within_own_step():
+    if has_source and _is_like_parameter(device_mesh, placements, options):
+        # Torch would send it over the link even if all hosts have it, or must keep their own.
+        within = [placements[hosts.kept[device_mesh]]]
+        result = original(tensor, hosts.host_mesh_of(device_mesh), within, **options)
+        relabel(result, device_mesh, hosts.placements_on(device_mesh, result.placements[0]))
+    else:
+        result = original(tensor, device_mesh, placements, **options)
+        has_source = has_source and result.device_mesh in hosts.meshes.values()
+    if not has_source or _is_within_own_step():
         return result
     _loads += 1
     hosts.before_collective("distribute_tensor")
@@ -121,6 +130,14 @@ def distribute_tensor(
         if all(of_process.steps - back in _scattered_at for back in range(_HABITUAL)):
             _mention_scatters(str(collectives.place_of("distribute_tensor")))
     return result
+
+
+def _is_like_parameter(mesh: Any, placements: Any, options: dict[str, Any]) -> bool:
+    """Return whether it goes from worker 0 to a mesh that is `kept`, alike for all hosts."""
+    if mesh not in hosts.kept or placements is None or options.get("src_data_rank", 0):
+        return False
+    within = placements[hosts.kept[mesh]] if len(placements) == mesh.ndim else None
+    return list(placements) == hosts.placements_on(mesh, within)
 
 
 def _is_within_own_step() -> bool:
@@ -140,8 +157,6 @@ def _mention_scatters(place: str) -> None:
 def _around_collective(collective: Collective, run: Callable[[], Any]) -> Any:
     global _has_broadcast
     tensor = collective.tensor
-    if tensor is not None and collective.name == "all_reduce":
-        norms.watch.before_all_reduce(tensor)
     begun = time.perf_counter()
     returned = run()
     if tensor is not None and collective.name in ("broadcast", "scatter"):

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
-import torch
 from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
 
 from arignote.base import accelerator
 from arignote.base.internals import fsdp as internals
 from arignote.fsdp import hosts, steps
+from arignote.fsdp.gradients import average_now, wire_dtype
 from arignote.fsdp.shards import Shard
 
 if TYPE_CHECKING:
@@ -31,7 +32,6 @@ class Unit:
         divisor: what the script wants the sum of all workers' gradients to be divided by.
         script_hook: what it has given to `set_all_reduce_hook`.
         is_reduced: whether FSDP has reduced gradients of which no session knows yet.
-        is_averaged: whether the peers have averaged those already.
     """
 
     model: Model
@@ -44,7 +44,6 @@ class Unit:
         self.divisor: float | None = None
         self.script_hook: Callable[[Tensor], None] | None = None
         self.is_reduced = False
-        self.is_averaged = False
 
     def is_due(self, *, is_finalized: bool = False) -> bool:
         """Return whether it has new gradients, and the script expects them to be complete now."""
@@ -54,6 +53,7 @@ class Unit:
 
     def after_reduce_scatter(self, gradients: Tensor) -> None:
         """FSDP has reduced the unit's gradients within the host, and these are this worker's."""
+        is_first = not self.is_reduced
         self.is_reduced = True
         if accelerator.is_gpu(gradients.device):
             # A hook moves FSDP's further work to another stream, and torch 2.13 may reuse this
@@ -61,32 +61,38 @@ class Unit:
             accelerator.keep_for_current_stream(gradients)
         if self.divisor is not None:
             gradients.mul_(hosts.grid().everyone.size / self.divisor)
-        # The script's hooks must see the mean of all workers, so it cannot wait for the pass's end.
-        self.is_averaged = not steps.hosts_differ() and self._has_hooks()
-        if self.is_averaged:
-            _average_now(gradients)
+        if not steps.hosts_differ():
+            self._plan_mean(gradients, is_first=is_first)
         if self.script_hook is not None:
             self.script_hook(gradients)
+
+    def _plan_mean(self, gradients: Tensor, *, is_first: bool) -> None:
+        trained = [shard for shard in self.shards if shard.parameter().requires_grad]
+        # FSDP demands one dtype of a unit's trained parameters.
+        dtype = wire_dtype(gradients.dtype, (trained or self.shards)[0].parameter().dtype)
+        if self._has_hooks():
+            # They must see the mean of all workers, so it cannot wait for the end of the pass.
+            average_now(gradients, dtype)
+            return
+        # If the mean does not follow at once, the script may look at `.grad` or reset it before.
+        sets_aside = is_first and self.is_due()
+        for shard in trained or self.shards:
+            shard.is_new = True
+            shard.wire_dtype = dtype
+            if sets_aside:
+                shard.set_earlier_aside()
 
     def _has_hooks(self) -> bool:
         parameters = (shard.parameter() for shard in self.shards)
         return self.script_hook is not None or any(map(internals.has_gradient_hooks, parameters))
 
 
-def _average_now(gradients: Tensor) -> None:
-    peers = hosts.grid().peers
-    what = f"the exchange of {len(gradients):,} gradients for a hook of the script"
-    total = gradients.to("cpu", torch.promote_types(gradients.dtype, torch.float32), copy=True)
-    peers.synchronize(what)
-    peers.allreduce_(total, what)
-    gradients.copy_(total.div_(peers.size))
-
-
 class Model:
     """An outermost sharded module, with all units within it."""
 
-    def __init__(self, name: str, units: Sequence[Unit]) -> None:
-        self.name = name
+    def __init__(self, module: nn.Module, units: Sequence[Unit]) -> None:
+        self.module = weakref.ref(module)
+        self.name = type(module).__name__.removeprefix("FSDP")
         self.units = units
         self.shards = [shard for unit in units for shard in unit.shards]
         self.is_agreed = False
@@ -101,7 +107,7 @@ class Model:
         return [one for one in self.shards if one.view is None and one.parameter().requires_grad]
 
 
-def add(modules: Sequence[nn.Module], *, is_hybrid: bool) -> None:
+def add(modules: Sequence[nn.Module], *, is_hybrid: bool) -> Unit:
     """Follow the modules of one call of `fully_shard`, which absorb the models within them."""
     layers = [layer for module in modules for layer in module.modules()]
     inner = list(dict.fromkeys(filter(None, map(unit_of, layers))))
@@ -110,7 +116,7 @@ def add(modules: Sequence[nn.Module], *, is_hybrid: bool) -> None:
     _units.update({id(module): unit for module in new})
     for one in inner:
         models.pop(one.model, None)
-    model = Model(type(new[0]).__name__.removeprefix("FSDP"), [*inner, unit])
+    model = Model(new[0], [*inner, unit])
     models[model] = None
     for one in model.units:
         one.model = model
@@ -120,6 +126,7 @@ def add(modules: Sequence[nn.Module], *, is_hybrid: bool) -> None:
     for shard in model.shards:
         shard.number, shard.name = places.get(id(shard.parameter()), (len(named), shard.name))
     model.shards.sort(key=lambda shard: shard.number)
+    return unit
 
 
 def unit_of(module: nn.Module) -> Unit | None:

@@ -19,17 +19,18 @@ from arignote.base.internals import works
 from arignote.base.internals.fsdp import root_of
 from arignote.ddp.refusals import ONLY_FSDP, OTHER_SHARDING, Obstacle, sharding
 from arignote.fsdp.hosts import ranks_by_host
+from arignote.fsdp.meshes import Layout
 
 _CONTEXT = Obstacle("context parallelism", ONLY_FSDP)
 _CONTEXT_DIMENSION = re.compile("cp|sp|(context|sequence)(_parallel)?")
 """FSDP spans such a dimension of a mesh too, so only its name tells what it is for."""
 
 
-def obstacle_to(modules: Sequence[nn.Module], mesh: Any) -> Obstacle | None:
+def obstacle_to(modules: Sequence[nn.Module], layout: Layout) -> Obstacle | None:
     """Return what keeps these modules from being sharded within hosts, if anything does."""
     hosts = ranks_by_host()
     counts = [len(ranks) for ranks in hosts]
-    if not works("FSDP2"):
+    if not works("FSDP2") or (layout.named is not None and not works("dp_mesh_dims")):
         advice = "upgrade Arignote, or use an older torch"
         return Obstacle(f"the FSDP of torch {torch.__version__}", advice)
     if os.environ.get(SHARES_VARIABLE):
@@ -40,15 +41,16 @@ def obstacle_to(modules: Sequence[nn.Module], mesh: Any) -> Obstacle | None:
     if any(list(peers) != sorted(peers) for peers in zip(*hosts, strict=True)):
         # The lowest rank of all peers must be on the same host, since its shard is saved.
         return Obstacle("FSDP on hosts with mixed ranks", "give each host consecutive ranks")
-    root = root_of(mesh)
+    root = root_of(layout.mesh)
     dimensions = zip(root.mesh_dim_names or (), root.shape, strict=False)
     if any(size > 1 and _CONTEXT_DIMENSION.fullmatch(name) for name, size in dimensions):
         return _CONTEXT
-    if mesh.size() != sum(counts):
-        feature = f"FSDP over {mesh.size()} of {sum(counts)} workers"
+    if layout.workers != sum(counts):
+        feature = f"FSDP over {layout.workers} of {sum(counts)} workers"
         return Obstacle(f"{feature}, as with tensor, pipeline or expert parallelism", ONLY_FSDP)
     parameters = (one for module in modules for one in module.parameters())
-    if mesh.ndim > 2 or any(map(sharding.is_foreign, parameters)):
+    others = (one for one in parameters if not layout.is_replicated(one))
+    if (layout.mesh.ndim > 2 and layout.named is None) or any(map(sharding.is_foreign, others)):
         return sharding.obstacle or OTHER_SHARDING
     return None
 

@@ -9,6 +9,7 @@ from torch import Tensor
 from torch.distributed import tensor as dtensor
 from torch.optim import Optimizer
 
+from arignote.base.internals.dtensor import relabel
 from arignote.base.internals.fsdp import replace_method
 from arignote.ddp.refusals import is_sharded
 from arignote.fsdp import hosts
@@ -24,9 +25,16 @@ def resharded(value: Any, mesh: Any) -> Any:
     """Return a DTensor of another mesh on `mesh`, which is collective, and all else as it is."""
     if not is_sharded(value) or value.device_mesh == mesh:
         return value
+    if mesh in hosts.kept and value.device_mesh == hosts.host_mesh_of(mesh):
+        # Version 0.5.0 stored such shards, with the name of a group that no longer exists.
+        value = value.detach()
+        relabel(value, mesh, hosts.placements_on(mesh, value.placements[0]))
+        return value
     with torch.no_grad():
         whole = value.detach().to(value.device_mesh.device_type).full_tensor()
     placements = [one for one in value.placements if one.is_shard()][-1:] or None
+    if placements and mesh in hosts.kept:
+        placements = hosts.placements_on(mesh, placements[0])
     return dtensor.distribute_tensor(whole, mesh, placements, src_data_rank=None).to(value.device)
 
 
@@ -36,6 +44,8 @@ def placements_for(mesh: Any, placements: Any) -> Any:
         return placements
     if mesh in hosts.meshes.values():
         return placements[-1:]
+    if mesh in hosts.kept and len(placements) == 1:
+        return hosts.placements_on(mesh, placements[0])
     if mesh.ndim == 2 and len(placements) == 1:
         return [dtensor.Replicate(), *placements]
     return placements

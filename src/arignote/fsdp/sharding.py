@@ -10,10 +10,22 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 
 from arignote.base.internals import fsdp as internals
+from arignote.base.internals.dtensor import mesh_of
 from arignote.comm.rendezvous import dist
 from arignote.ddp import trainer
 from arignote.ddp.refusals import rule_option, sharding
-from arignote.fsdp import functional, hosts, loading, model, resharding, steps, training
+from arignote.fsdp import (
+    generation,
+    hosts,
+    loading,
+    model,
+    resharding,
+    steps,
+    training,
+    wrapping,
+)
+from arignote.fsdp.meshes import Layout, shard_on_host
+from arignote.fsdp.own_use import own_use
 from arignote.fsdp.refusals import obstacle_to
 from arignote.session.record import of_process
 
@@ -25,25 +37,31 @@ def fully_shard(original: Any, module: Any, *, mesh: Any = None, **options: Any)
             dist.init_process_group()
         mesh = _default_mesh(dist.group.WORLD)
     modules = [module] if isinstance(module, nn.Module) else list(module)
-    if obstacle := obstacle_to(modules, mesh):
+    layout = Layout(mesh, options.get("dp_mesh_dims"))
+    if obstacle := obstacle_to(modules, layout):
         sharding.obstacle = obstacle
         return original(module, mesh=mesh, **options)
     of_process.has_wrapper = True
     if len(hosts.ranks_by_host()) == 1:
         _leave_to_torch()
-        sharding.meshes.add(mesh)
-        return original(module, mesh=mesh, **options)
-    own = hosts.mesh_for(mesh)
-    sharding.meshes.add(own)
+        returned = original(module, mesh=mesh, **options)
+        # With `dp_mesh_dims`, torch may join some of the mesh's dimensions.
+        parameters = (one for some in modules for one in some.parameters())
+        sharding.meshes.update({mesh, *map(mesh_of, parameters)} - {None})
+        return returned
+    is_kept = layout.shards_within_hosts()
+    own = hosts.mesh_for(mesh, layout.dimension, is_kept=is_kept)
+    sharding.meshes.add(mesh if is_kept else own)
     _patch_torch()
-    _say_cost(own.size(), mesh.size(mesh.ndim - 1))
-    if mesh.ndim == 2 and dist.get_process_group_ranks(mesh.get_group(1)) != own.mesh.tolist():
-        _mention_other_shards()
+    _say_cost(own.size(), layout.shards)
     if type(options.get("reshard_after_forward")) is int:
         # For a number, each host would create other process groups, and hang.
         options["reshard_after_forward"] = options["reshard_after_forward"] > 1
-    returned = original(module, mesh=own, **options)
-    model.add(modules, is_hybrid=mesh.ndim == 2)
+    returned = shard_on_host(functools.partial(original, module), modules, layout, own, options)
+    unit = model.add(modules, is_hybrid=layout.is_hybrid)
+    if not is_kept:
+        own_use.watch()
+        wrapping.follow(shard.parameter() for shard in unit.shards)
     # NCCL's average over a single worker may lose gradients in torch 2.8 (pytorch#144045).
     if (own.device_type == "cpu" and _average_is_sum(dist.group.WORLD)) or own.size() == 1:
         for one in filter(model.unit_of, modules):
@@ -84,16 +102,8 @@ def _leave_to_torch() -> None:
 
 
 @functools.cache
-def _mention_other_shards() -> None:
-    hosts.say(
-        "the shards lie on all workers of a host, and not along the script's mesh: if the script "
-        "sums or gathers them itself, as for a norm, use parameter.device_mesh.get_group()"
-    )
-
-
-@functools.cache
 def _patch_torch() -> None:
-    functional.install()
+    generation.install()
     model.install()
     resharding.install()
     training.install()

@@ -5,11 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 
 from arignote.base.internals import is_wrapper
+from arignote.base.internals.dtensor import mesh_of
 from arignote.base.internals.fsdp import local_tensor
 from arignote.ddp.refusals import refuse
+from arignote.fsdp import hosts
 from arignote.replica import views
 
 
@@ -20,6 +23,10 @@ class Shard:
         parameter: returns the DTensor, also while the module holds the gathered parameter.
         number, name: its place among the parameters of its model.
         view: None until a session has it.
+        is_new: whether it has a gradient that bsp is yet to average.
+        wire_dtype: see `gradients.wire_dtype`.
+        has_mean: whether bsp has averaged its gradient since the last step.
+        earlier: that mean, while FSDP reduces a further gradient.
     """
 
     def __init__(self, parameter: Callable[[], Tensor]) -> None:
@@ -28,6 +35,10 @@ class Shard:
         self.name = "a parameter"
         self.was_meta = parameter().is_meta
         self.view: nn.Parameter | None = None
+        self.is_new = False
+        self.wire_dtype: torch.dtype | None = None
+        self.has_mean = False
+        self.earlier: Tensor | None = None
 
     def current_view(self) -> nn.Parameter:
         """Return the view, after following a shard that FSDP has padded, pinned or loaded."""
@@ -44,6 +55,25 @@ class Shard:
         if views.optimized(self.view) is not parameter:
             views.bind(self.view, parameter)
         return self.view
+
+    def is_on_substitute(self) -> bool:
+        """Return whether its mesh is not the script's."""
+        return mesh_of(self.parameter()) in hosts.substitutes.values()
+
+    def set_earlier_aside(self) -> None:
+        """Keep FSDP from adding to the mean of earlier passes, which the link would round."""
+        parameter = self.parameter()
+        if self.has_mean and self.wire_dtype not in (None, parameter.dtype):
+            self.earlier, parameter.grad = parameter.grad, None
+
+    def add_earlier(self) -> None:
+        """Undo `set_earlier_aside`, and add the new gradient."""
+        if self.earlier is None:
+            return
+        parameter = self.parameter()
+        if parameter.grad is not None:
+            local_tensor(self.earlier).add_(local_tensor(parameter.grad))
+        parameter.grad, self.earlier = self.earlier, None
 
 
 class ShardedModel(nn.Module):

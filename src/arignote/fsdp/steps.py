@@ -8,17 +8,22 @@ from collections.abc import Sequence
 
 import torch
 
-from arignote.base import internals
+from arignote.base import accelerator, internals
 from arignote.base.control import RULE_VARIABLE
 from arignote.base.internals.fsdp import is_creating_state
 from arignote.comm.link_rate import find_link_rate
 from arignote.config.rule_spec import RuleSpec
 from arignote.ddp import optimizers, start
-from arignote.ddp.refusals import stop
 from arignote.ddp.steps import Steps
 from arignote.fsdp import hosts
+from arignote.fsdp.drift import ShardDrift
+from arignote.fsdp.gradients import NewGradients, stop_for_uneven_gradient
 from arignote.fsdp.shards import Shard, ShardedModel
 from arignote.replica import views
+from arignote.rules import bsp
+from arignote.rules.driver import uses_route
+from arignote.session.averaging import Averaging
+from arignote.session.backward import Backward
 from arignote.session.optimizer_steps import Step
 
 
@@ -29,9 +34,12 @@ def _rule() -> RuleSpec:
 @functools.cache
 def _between_hosts(text: str) -> RuleSpec:
     rule = RuleSpec(text)
-    if rule.name == "bsp" and "factors" not in text:
-        # No layer multiplies by a shard, so there are no sufficient factors to look for.
-        return RuleSpec(f"{text}{',' if ':' in text else ':'}factors=off")
+    if rule.name == "bsp":
+        # No layer multiplies by a shard, so there are no sufficient factors to look for. And a
+        # thread for the overlap would get nothing to do, but would keep NCCL from FSDP in backward.
+        options = rule.options.model_dump(exclude_defaults=True)
+        options |= {"factors": "off", "overlap": "off"}
+        return RuleSpec("bsp:" + ",".join(f"{key}={value}" for key, value in options.items()))
     # FSDP itself is the rule within a host.
     return getattr(rule.options, "outer", rule)
 
@@ -50,7 +58,11 @@ class ShardedSteps(Steps):
         # If all groups of peers measured at once, each would see only a part of the link.
         grid.peers.link_rate = find_link_rate(grid.everyone)
         peers = grid.peers.split(0)
-        session = start.session_for(ShardedModel(shards), "fully_shard", _rule(), peers=peers)
+        model = ShardedModel(shards)
+        if uses_route(_rule()) and any(accelerator.is_gpu(p.device) for p in model.parameters()):
+            # After a backward pass, torch's cache may hold the memory that NCCL needs to start.
+            accelerator.free_cached_memory()
+        session = start.session_for(model, "fully_shard", _rule(), peers=peers)
         super().__init__(session)
         self.shards = shards
         self._loads = loads
@@ -62,6 +74,23 @@ class ShardedSteps(Steps):
         optimizers.reducers[self] = None
         for optimizer in list(optimizers.created):
             self.optimizers.offer(optimizer)
+        self._selects = False
+        self._drift: ShardDrift | None = None
+        self._first_bytes: int | None = None
+        """The bytes that were sent before the first step, until that ends."""
+        if session.averaging is not None:
+            self._prepare_means(session.averaging)
+
+    def _prepare_means(self, averaging: Averaging) -> None:
+        session = self.session
+        exchange = session.rule.exchange
+        new = NewGradients(self.shards, session.replica.gradients, exchange)
+        self._selects = bsp.select(session.rule, new)
+        if averaging.drift is not None:
+            self._drift = averaging.drift = ShardDrift(averaging.drift)
+        # A step may have several passes, so its bytes are known only when it ends.
+        exchange.announcement = {}
+        self._first_bytes = session.recorder.wire_bytes
 
     @property
     def steps(self) -> Steps | None:
@@ -91,8 +120,33 @@ class ShardedSteps(Steps):
 
     def average(self) -> None:
         """Replace the gradients by their means over the peers, if the rule does so; collective."""
-        if self.session.backward is None:
+        backward = self.session.backward
+        if backward is None:
             return
+        if self._selects:
+            backward.average_by_hand(in_step=False)
+        elif any(shard.is_new for shard in self.shards):
+            self._average_all(backward)
+        for shard in self.shards:
+            shard.add_earlier()
+            shard.has_mean |= shard.is_new and self._selects
+            shard.is_new = False
+            assert shard.view is not None
+            shard.view.grad = None
+        if self._drift is not None:
+            self._drift.report()
+        if not self.session.optimizers:
+            self._announce_bytes()
+
+    def _announce_bytes(self) -> None:
+        if self._first_bytes is not None:
+            exchange = self.session.rule.exchange
+            exchange.traffic = 0, self.session.recorder.wire_bytes - self._first_bytes
+            exchange.announcement = self._first_bytes = None
+
+    def _average_all(self, backward: Backward) -> None:
+        for shard in self.shards:
+            shard.add_earlier()
         trained = self.session.replica.trained
         gradients = [views.gradient_of(view) for view in trained]
         for view, gradient in zip(trained, gradients, strict=True):
@@ -100,17 +154,15 @@ class ShardedSteps(Steps):
                 view.grad = gradient.to(view.dtype)
             elif views.optimized(view).grad is not None:
                 view.grad = torch.zeros_like(view)  # The shard is empty.
-        self.session.backward.average_by_hand(in_step=False)
+        backward.average_by_hand(in_step=False)
         for view, gradient in zip(trained, gradients, strict=True):
             mean = view.grad
-            view.grad = None
             if mean is None:
                 continue
             if gradient is not None:
                 gradient.copy_(mean)
             elif views.optimized(view).grad is None:
-                name = next(shard.name for shard in self.shards if shard.view is view)
-                stop(f"{name} has a gradient on only some hosts: use the same layers on all")
+                stop_for_uneven_gradient(next(one for one in self.shards if one.view is view))
 
     def after_backward(self) -> None:
         if self._link is not None and self.has_new_pass:
@@ -126,9 +178,16 @@ class ShardedSteps(Steps):
         self.follow_shards()
         super().before_step(step)
 
+    def before_rule(self, step: Step) -> None:
+        super().before_rule(step)
+        self._announce_bytes()
+
     def after_step(self, step: Step) -> None:
         super().after_step(step)
         step.all_samples *= hosts.grid().host.size
+        if step.runs_rule and self._selects:
+            for shard in self.shards:
+                shard.has_mean = False
 
     def after_rule(self) -> None:
         super().after_rule()

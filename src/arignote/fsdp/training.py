@@ -20,9 +20,10 @@ from arignote.base import internals
 from arignote.base.internals import fsdp as internals_fsdp
 from arignote.ddp import optimizers, unused
 from arignote.ddp.refusals import is_sharded, refuse, rule_option
-from arignote.fsdp import hosts, loading, norms
+from arignote.fsdp import hosts, loading
 from arignote.fsdp.model import Model, models, unit_of
 from arignote.fsdp.steps import ShardedSteps, hosts_differ
+from arignote.session.record import of_process
 
 
 def install() -> None:
@@ -56,7 +57,13 @@ def _before_forward(module: nn.Module, inputs: Any) -> None:
 
 
 def _backward(original: Any, *arguments: Any, **options: Any) -> None:
-    original(*arguments, **options)
+    try:
+        original(*arguments, **options)
+    except BaseException:
+        # The script may go on, as after a lack of memory.
+        for shard in (shard for model in models for shard in model.shards):
+            shard.add_earlier()
+        raise
     # Reentrant checkpoints run passes within the script's.
     if not internals.is_in_backward():
         _end_pass([model for model in models if any(unit.is_due() for unit in model.units)])
@@ -81,11 +88,10 @@ def _end_pass(reached: Sequence[Model]) -> None:
     _start(reached)
     for steps in _steps_of(reached):
         steps.note_pass()
-    for steps in _steps_of([unit.model for unit in units if not unit.is_averaged]):
+    for steps in _steps_of(reached):
         steps.average()
     for one in optimizers.open_steps():
         one.after_backward()
-    norms.watch.after_pass([shard for model in reached for shard in model.shards])
 
 
 def _steps_of(some: Sequence[Model]) -> list[ShardedSteps]:
@@ -106,6 +112,28 @@ def _before_step(optimizer: Optimizer, *_: object) -> None:
     unfinished = [model for model in models if any(unit.is_reduced for unit in model.units)]
     _end_pass(_updated_by(optimizer, unfinished))
     _start(_updated_by(optimizer, [model for model in models if model.without_session()]))
+    if not (of_process.is_taken_over or of_process.has_warned or optimizers.open_steps()):
+        _look_for_late_adapters(optimizer)
+
+
+def _look_for_late_adapters(optimizer: Optimizer) -> None:
+    """Say so if all that is trained was added to a model after its sharding."""
+    own = {id(one) for group in optimizer.param_groups for one in group["params"]}
+    layers = (model.module() for model in models if model.has_run and not model.without_session())
+    if any(
+        id(one) in own and not is_sharded(one)
+        for m in layers
+        if m is not None
+        for one in m.parameters()
+    ):
+        # The general line would send the user to a DDP wrapper, which this script does not have.
+        of_process.has_warned = True
+        hosts.say(
+            f"{rule_option()} has no effect, because fully_shard manages none of the trained "
+            "parameters, so the Trainer averages each by itself over the link, and other scripts "
+            "may not average them at all: add adapters before the model is sharded; with "
+            "transformers, leave out distributed_config, and give the Trainer fsdp=True"
+        )
 
 
 def _updated_by(optimizer: Optimizer, some: Sequence[Model]) -> list[Model]:
@@ -156,6 +184,8 @@ def _description(some: Sequence[Model], steps: ShardedSteps) -> str:
         f"of {grid.host.size} worker{'s' * (grid.host.size > 1)}: {parameters:,} parameters, "
         f"{session.rule.description}"
     )
+    if narrow := next(filter(None, (shard.wire_dtype for shard in steps.shards)), None):
+        text += f", but gradients travel as {str(narrow).removeprefix('torch.')}, as in FSDP"
     if session.rule.weights_are_local:
         text += "; a host validates its own weights, and checkpoints have those of the first host"
     return text

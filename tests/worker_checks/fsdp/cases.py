@@ -1,13 +1,25 @@
 """Single habits of FSDP scripts, on two hosts or more. The arguments name them."""
 
 import os
-import sys
 from contextlib import contextmanager
 
 import torch
 import torch.distributed as dist
 import torch.distributed._functional_collectives as funcol
 import torch.distributed.checkpoint as dcp
+from scripts import (
+    TRICKLE,
+    adam,
+    assert_one_model,
+    assert_said,
+    backward,
+    build,
+    generator,
+    like_plain,
+    network,
+    run,
+    train,
+)
 from sides import (
     HOST,
     HOSTS,
@@ -32,53 +44,6 @@ from arignote.ddp.refusals import sharding
 from arignote.rules.trickle.amount import Amount
 from arignote.rules.trickle.passes.tables import can_address
 from arignote.session.process import process
-
-TRICKLE = "trickle:one_in=3,delay=1"
-generator = torch.Generator()
-
-
-def network(seed=0):
-    torch.manual_seed(seed)
-    generator.manual_seed(RANK)
-    return nn.Sequential(nn.Linear(6, 9), nn.Tanh(), nn.Linear(9, 1))
-
-
-def build(side, mesh=None, seed=0):
-    model = network(seed)
-    sharder(side, mesh)(model[0])
-    return sharder(side, mesh)(model)
-
-
-def adam(model):
-    return torch.optim.AdamW(model.parameters(), 0.02, eps=1e-3)
-
-
-def backward(model):
-    x = torch.randn(8, 6, generator=generator)
-    loss = (model(x) - x[:, :1]).square().mean()
-    loss.backward()
-    return loss.detach()
-
-
-def train(model, steps=4, optimizer=None):
-    optimizer = optimizer or adam(model)
-    for _ in range(steps):
-        backward(model)
-        optimizer.step()
-        optimizer.zero_grad()
-    return optimizer
-
-
-def assert_said(words, times=1):
-    assert sum(words in line for line in lines) == times * (RANK == 0), lines
-
-
-def assert_one_model(model):
-    assert_close(whole(model), of_worker_0(whole(model)), 0)
-
-
-def like_plain(script):
-    return lambda: assert_close(whole(script("bsp")), whole(script("plain")))
 
 
 def start():
@@ -396,23 +361,6 @@ def one_amount():
     assert rule._weights.amount == Amount(5, 3)
 
 
-def norm_by_hand():
-    model = build("bsp")
-    dist.all_reduce(backward(model))
-    assert_said("too large", 0)
-    dist.all_reduce(sum(one.grad.to_local().square().sum() for one in model.parameters()))
-    assert_said(f"makes it {len(HOSTS)} times too large")
-
-
-def functional_norm():
-    model = build("bsp", mesh_of(replicate=SIZE, shard=1))
-    assert_said("not along the script's mesh")
-    backward(model)
-    squares = sum(one.grad.to_local().square().sum() for one in model.parameters())
-    funcol.all_reduce(squares, reduceOp="sum", group=mesh_of(dp=SIZE)).item()
-    assert_said("times too large")
-
-
 def scattered_in_every_step():
     model = build(TRICKLE)
     optimizer = adam(model)
@@ -477,12 +425,10 @@ def one_host():
     assert_said("on one host, this is plain FSDP")
 
 
-for name in sys.argv[1:]:
-    print(name, file=sys.stderr)
-    lines.clear()
-    if name == "drawn":
-        import drawn
+def drawn():
+    import drawn
 
-        drawn.main(1, 1, "bsp", "equal", "disjoint")
-    else:
-        globals()[name]()
+    drawn.main(1, 1, "bsp", "equal", "disjoint", "by_hand")
+
+
+run(globals())

@@ -6,6 +6,7 @@ from itertools import count
 
 import torch
 import torch.distributed.checkpoint as dcp
+from hands import HANDS
 from sides import (
     HOST,
     HOSTS,
@@ -13,7 +14,10 @@ from sides import (
     RANK,
     SIZE,
     assert_close,
+    forget_own_use,
+    hybrid_mesh,
     lines,
+    lines_of_own_use,
     mesh_of,
     of_worker_0,
     sharder,
@@ -36,6 +40,7 @@ AXES = {
     "optimizer": ("adamw", "sgd", "nesterov", "two", "rmsprop"),
     "step": ("plain", "clipped", "accumulated", "no sync", "closure"),
     "between": ("nothing", "evaluation", "state dict", "resume", "swap"),
+    "by hand": ("norm", "items", "ema", "owners", "data"),
 }
 FEATURES = 3
 """Each host has so many of its own."""
@@ -64,6 +69,12 @@ class Network(nn.Module):
         return self.last(x + self.block(x))
 
 
+def mesh_for(habits):
+    if habits["mesh"] == "hybrid":
+        return hybrid_mesh()
+    return mesh_of(dp=SIZE, tp=1)["dp"] if habits["mesh"] == "sliced" else mesh_of(dp=SIZE)
+
+
 def sharded(habits, side):
     torch.manual_seed(0)
     model = Network(habits)
@@ -74,11 +85,7 @@ def sharded(habits, side):
     if habits["start"] != "seeded":
         with torch.device("meta"):
             model = Network(habits)
-    mesh = None
-    if habits["mesh"] == "hybrid":
-        mesh = mesh_of(replicate=len(HOSTS), shard=len(HOSTS[0]))
-    elif habits["mesh"] == "sliced":
-        mesh = mesh_of(dp=SIZE, tp=1)["dp"]
+    mesh = mesh_for(habits)
     options = {
         "gathered": {"reshard_after_forward": False},
         "number": {"reshard_after_forward": side in ("plain", "alone") or SIZE},
@@ -204,6 +211,36 @@ def disjoint(habits, rule=f"bsp/{TRICKLE}"):
     assert max(losses) < 0.1, losses
 
 
+def by_hand(habits):
+    """The script ends with plain FSDP's values or with our line; a hybrid mesh needs none."""
+
+    def script(side, seed):
+        model = sharded(habits, side)
+        optimizers = optimizers_for(model, habits["optimizer"])
+        hands = HANDS[habits["by hand"]](model, mesh_for(habits))
+        generator = torch.Generator().manual_seed(hands.seed(seed))
+        optimizers[0].register_step_pre_hook(lambda *_: hands.before_update())
+        # A closure makes its gradients only within the step.
+        kind = habits["step"].replace("closure", "plain")
+        for _ in range(4):
+            make_step(model, optimizers, kind, lambda: loss_of(model, generator))
+        hands.finish()
+        return whole(model)
+
+    is_hybrid = habits["mesh"] == "hybrid"
+    # With equal data on all hosts, a rule on weights has plain FSDP's result too.
+    for rule, seed in [("bsp", RANK), (TRICKLE, LOCAL_RANK)][: 1 + (habits["by hand"] != "data")]:
+        assert not lines_of_own_use()
+        ours = script(rule, seed)
+        said = lines_of_own_use()
+        assert len(said) == (not is_hybrid), said
+        assert all("(hands.py:" in line for line in said), said
+        if is_hybrid or HANDS[habits["by hand"]].is_right:
+            assert_close(ours, script("plain", seed))
+        assert_no_false_alarm()
+        forget_own_use()
+
+
 def periodic(habits):
     equal(habits, "bsp/local-sgd:period=3")
     disjoint(habits, "diloco:period=3,outer_momentum=0.3")
@@ -228,16 +265,23 @@ def scripts(seed):
 
 
 def main(seed, number, *checks):
+    forget_own_use()
     for _, habits in zip(range(int(number)), scripts(int(seed)), strict=False):
         for check in checks:
             print(check, habits, file=sys.stderr)
             globals()[check](habits)
+    assert not lines_of_own_use()
+    assert_no_false_alarm()
+
+
+def assert_no_false_alarm():
     false_alarms = (
         "only some workers",
         "overwrit",
         "no effect",
         "in every step",
         "does not manage",
+        "drift apart",
     )
     assert not [line for line in lines if any(words in line for words in false_alarms)]
 

@@ -11,8 +11,10 @@ import torch.distributed as dist
 from torch.distributed._composable.fsdp import fully_shard
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
+from arignote.base.internals.dtensor import mesh_of as mesh_of_tensor
 from arignote.ddp.refusals import sharding
 from arignote.fsdp.hosts import ranks_by_host
+from arignote.fsdp.own_use import own_use
 
 if os.environ["WORLD_SIZE"] == "2":
     init_device_mesh("cpu", (2,))  # Many scripts leave it to this call to create the group.
@@ -55,9 +57,25 @@ def sharder(side, mesh=None):
 
 def _plain(module, **options):
     fully_shard.__wrapped__(module, **options)
+    if options.get("dp_mesh_dims"):  # Torch may join some dimensions of the mesh.
+        sharding.meshes.update(map(mesh_of_tensor, module.parameters()))
     if torch.__version__ < "2.9":  # Its gloo would sum the gradients.
         (module[0] if isinstance(module, list) else module).set_force_sum_reduction_for_comms(True)
     return module
+
+
+def hybrid_mesh():
+    return mesh_of(replicate=len(HOSTS), shard=len(HOSTS[0]))
+
+
+def forget_own_use():
+    """Let the next sharded model be that of a script which has not handled a shard yet."""
+    own_use.has_happened = False
+    lines.clear()
+
+
+def lines_of_own_use():
+    return of_worker_0([line for line in lines if "hosts has all shards" in line])
 
 
 def whole(model):

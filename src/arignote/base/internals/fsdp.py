@@ -8,13 +8,15 @@ from __future__ import annotations
 import functools
 import inspect
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
 from traceback import walk_stack
 from types import ModuleType
 from typing import Any
 
 from arignote.base.internals.assumptions import assumption
+from arignote.base.internals.dtensor import has_names, spec_like, unwatched_reads
+from arignote.base.internals.imports import after_import
 from arignote.base.lazy import torch
 
 Around = Callable[..., Any]
@@ -32,30 +34,6 @@ _PRIVATE = "torch.distributed.fsdp._fully_shard"
 _replaced: set[str] = set()
 
 
-class _AfterImport:
-    """A finder for `sys.meta_path`, which calls `then` once a package has been executed."""
-
-    def __init__(self, package: str, then: Callable[[], None]) -> None:
-        self._package = package
-        self._then = then
-
-    def find_spec(self, name: str, path: Any = None, target: Any = None) -> Any:
-        if name != self._package:
-            return None
-        later = sys.meta_path[sys.meta_path.index(self) + 1 :]
-        specs = (one.find_spec(name, path, target) for one in later if hasattr(one, "find_spec"))
-        spec: Any = next(filter(None, specs), None)
-        if spec is not None:
-            spec.loader.exec_module = functools.partial(self._execute, spec.loader.exec_module)
-        return spec
-
-    def _execute(self, original: Callable[[ModuleType], None], module: ModuleType) -> None:
-        original(module)
-        # The loader of an archive serves all of its modules.
-        if module.__name__ == self._package:
-            self._then()
-
-
 def _wrapped(original: Any, around: Around) -> Any:
     # This also copies `fully_shard.state`, through which torch finds a module's state.
     @functools.wraps(original)
@@ -65,9 +43,9 @@ def _wrapped(original: Any, around: Around) -> Any:
     return replacement
 
 
-def _rebind(name: str, original: Any, replacement: Any) -> None:
+def _rebind(name: str, original: Any, replacement: Any, prefix: str = "torch.distributed.") -> None:
     for path, module in list(sys.modules.items()):
-        if path.startswith("torch.distributed.") and vars(module).get(name) is original:
+        if path.startswith(prefix) and getattr(module, "__dict__", {}).get(name) is original:
             setattr(module, name, replacement)
 
 
@@ -82,29 +60,59 @@ def replace_function(name: str, around: Around) -> None:
             _rebind(name, original, _wrapped(original, around))
             _replaced.add(name)
 
-    if package in sys.modules:
-        replace()
-    else:
-        sys.meta_path.insert(0, _AfterImport(package, replace))
+    after_import(package, replace)
+
+
+def replace_everywhere(module: str, name: str, around: Around) -> None:
+    """Replace a function for good, also in the modules that have imported it already."""
+
+    def replace() -> None:
+        original = getattr(sys.modules[module], name)
+        _rebind(name, original, _wrapped(original, around), prefix="")
+
+    after_import(module, replace)
+
+
+def replace_from_local(around: Around) -> None:
+    """Replace `DTensor.from_local` for good; the script's frame is the second above `around`."""
+    owner = import_module("torch.distributed.tensor").DTensor
+    owner.from_local = staticmethod(_wrapped(owner.from_local, around))
+
+
+def before_checkpoint(hook: Callable[[Any], None]) -> None:
+    """Show `hook` what torch.distributed.checkpoint is about to save, in the script's thread."""
+    package = "torch.distributed.checkpoint"
+
+    def around(original: Any, *arguments: Any, **options: Any) -> Any:
+        state = original(*arguments, **options)
+        hook(state)
+        return state
+
+    def replace() -> None:
+        module = import_module(f"{package}.state_dict_saver")
+        if hasattr(module, "_stateful_to_state_dict"):
+            replace_method(module, "_stateful_to_state_dict", around)
+
+    after_import(package, replace)
+
+
+def replace_question_of_generate(around: Around) -> None:
+    """Replace the method by which transformers asks if a sequence is unfinished, if it is known."""
+    module = "transformers.generation.utils"
+    name = "_has_unfinished_sequences"
+    expected = ["self", "this_peer_finished", "synced_gpus", "device"]
+
+    def replace() -> None:
+        owner = getattr(sys.modules[module], "GenerationMixin", type)
+        if list(inspect.signature(getattr(owner, name, lambda: None)).parameters) == expected:
+            replace_method(owner, name, around)
+
+    after_import(module, replace)
 
 
 def replace_method(owner: type | ModuleType, name: str, around: Around) -> None:
     """Replace a method for good."""
     setattr(owner, name, _wrapped(getattr(owner, name), around))
-
-
-def replace_functional_collectives(around: Around) -> None:
-    """Replace those that scripts call; each has the arguments `self` and `group`."""
-    module = import_module("torch.distributed._functional_collectives")
-    for name in ("all_reduce", "all_gather_single", "all_gather_tensor", "broadcast"):
-        if hasattr(module, name):
-            replace_method(module, name, around)
-
-
-def let_meshes_join() -> None:
-    """A mesh creates the default group if there is none, by a name that predates our patch."""
-    patched = torch.distributed.init_process_group
-    _rebind("init_process_group", inspect.unwrap(patched), patched)
 
 
 def before_outermost_forward(hook: Callable[[Any, Any], None]) -> None:
@@ -133,6 +141,11 @@ def after_reductions(hook: Callable[[Any], None]) -> None:
         replace_method(owner, "wait_for_gradient_reduction", around)
 
 
+def is_sharded_module(module: Any) -> bool:
+    """Return whether `fully_shard` has got this very module."""
+    return hasattr(type(module), "_get_fsdp_state")
+
+
 class State:
     """What one call of `fully_shard` has made of `module`."""
 
@@ -143,8 +156,24 @@ class State:
 
     def parameters(self) -> list[Callable[[], Any]]:
         """Return a getter for each sharded parameter, since a load may replace the object."""
-        held = (one for group in self._groups for one in group.fsdp_params)
-        return [functools.partial(getattr, one, "sharded_param") for one in held]
+        return [functools.partial(getattr, one, "sharded_param") for one in self._held()]
+
+    def _held(self) -> list[Any]:
+        return [one for group in self._groups for one in group.fsdp_params]
+
+    def relabel(self, mesh: Any, placements_for: Callable[[Any], Sequence[Any]]) -> None:
+        """Show the shards and their gradients on `mesh`; FSDP's collectives stay as they are."""
+        for one in self._held():
+            spec = one._sharding_spec
+            one._sharding_spec = spec_like(spec, mesh, placements_for(spec.placements[-1]))
+            one.sharded_param._spec = one._sharding_spec
+
+    def gather_as(self, specs: Mapping[int, Any]) -> None:
+        """Give the gathered parameters the specs that `dtensor.replicated_on` has replaced."""
+        for one in self._held() if specs else ():
+            spec = one._unsharded_dtensor_spec = specs[id(one._unsharded_dtensor_spec)]
+            # FSDP reduces a gradient along these dimensions itself.
+            one._dp_dim_indices = frozenset(range(spec.mesh.ndim))
 
     def set_hook(self, hook: Callable[[torch.Tensor], None]) -> None:
         """Do what torch's own `set_all_reduce_hook` does."""
@@ -166,7 +195,8 @@ class State:
 
 def local_tensor(tensor: torch.Tensor) -> torch.Tensor:
     """Return this worker's part of a DTensor, always as the same object, or else `tensor`."""
-    return getattr(tensor, "_local_tensor", tensor)
+    read = unwatched_reads.get(type(tensor))
+    return getattr(tensor, "_local_tensor", tensor) if read is None else read(tensor)
 
 
 def has_gradient_hooks(parameter: torch.Tensor) -> bool:
@@ -196,16 +226,13 @@ def is_creating_state(optimizer: Any) -> bool:
 @assumption("FSDP2")
 def _has_known_names() -> bool:
     # A real trial would need a process group of its own.
+    private = _PRIVATE.removeprefix("torch.distributed.")
     expected = {
-        f"{_PRIVATE}._fsdp_state": "._root_pre_forward( .iter_forward_root .is_last_backward",
-        f"{_PRIVATE}._fsdp_param_group": "._all_reduce_hook .all_reduce_grads .fsdp_params",
-        f"{_PRIVATE}._fsdp_param": ".sharded_param ._local_tensor",
-        f"{_PRIVATE}._fully_shard": "._get_fsdp_state( ._fsdp_param_group",
-        "torch.distributed.checkpoint.default_planner": "dedup_save_plans(",
-        "torch.distributed.checkpoint.state_dict": "_init_optim_state(",
+        f"{private}._fsdp_state": "._root_pre_forward( .iter_forward_root .is_last_backward",
+        f"{private}._fsdp_param_group": "._all_reduce_hook .all_reduce_grads .fsdp_params",
+        f"{private}._fsdp_param": ".sharded_param ._local_tensor",
+        f"{private}._fully_shard": "._get_fsdp_state( ._fsdp_param_group",
+        "checkpoint.default_planner": "dedup_save_plans(",
+        "checkpoint.state_dict": "_init_optim_state(",
     }
-    for module, names in expected.items():
-        source = inspect.getsource(import_module(module))
-        if not all(name in source for name in names.split()):
-            return False
-    return _replaced >= _FUNCTIONS.keys() - {"context_parallel"}
+    return has_names(expected) and _replaced >= _FUNCTIONS.keys() - {"context_parallel"}

@@ -237,8 +237,8 @@ class Matrix:
         self.vector, self.start, self.size = vector, start, size
         self.stop = start + size[0] * size[1]
         self.compiled = torch.device(device).type == "cpu"
-        self.first_q = torch.randn(rank, size[1], generator=torch.Generator().manual_seed(seed))
-        self.first_q = self.first_q.to(device)
+        generator = torch.Generator().manual_seed(seed)
+        self.first_q = torch.randn(rank, size[1], generator=generator, device="cpu").to(device)
         self.d = torch.zeros(size, device=device)
         """The error, plus P Q^T of the last round."""
         self.p = torch.zeros(size[0], rank, device=device)

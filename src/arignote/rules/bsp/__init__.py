@@ -47,6 +47,7 @@ from arignote.rules.bsp.updates import (
     Delayed,
     FixedOrder,
     Replicated,
+    Selection,
     Sharded,
     Update,
 )
@@ -71,6 +72,7 @@ class BSP(Rule):
 
     _shows_gradients = True
     _update: Update
+    _selection: Selection | None = None
 
     @property
     def exchanges_weights(self) -> bool:  # type: ignore[override]
@@ -148,6 +150,8 @@ class BSP(Rule):
 
     def average_gradients(self, replica: Replica, step_input: StepInput) -> StepResult:
         assert isinstance(self._update, Replicated)
+        if self._selection is not None:
+            return self._update.average_selection(self._selection, step_input)
         return self._update.average_gradients(replica, step_input)
 
     def flush(self, replica: Replica) -> None:
@@ -176,3 +180,12 @@ class BSP(Rule):
 
     def _load_common(self, state: dict[str, Any]) -> None:
         self._update.restore(state["common"])
+
+
+def select(rule: Rule, selection: Selection) -> bool:
+    """Let `rule` average only `selection` from now on, and return whether it can."""
+    # The state of a codec belongs to fixed places in the vectors, and a subclass may read those.
+    if type(rule) is not BSP or not rule.exchange.codec.on_devices:
+        return False
+    rule._selection = selection
+    return True

@@ -12,10 +12,10 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Protocol
 
 from arignote.base.errors import UserError
-from arignote.exchange.by_link import bucket_elements
 from arignote.rules.base import Rule, StepInput, StepResult
 from arignote.rules.bsp.options import BSPOptions
 
@@ -28,6 +28,20 @@ if TYPE_CHECKING:
 
 _SWAP_ELEMENTS = 1 << 18
 """The number of elements that `_swap` copies at a time."""
+
+
+class Selection(Protocol):
+    """Gradients that an entry point has chosen, to be averaged in place of the whole vectors."""
+
+    def checksum(self) -> int:
+        """Return a positive number below 2**20, which tells what this worker has chosen."""
+
+    def average(self, what: str, *, is_agreed: bool) -> int:
+        """Average them, and return the bytes that this worker sent; collective.
+
+        Args:
+            is_agreed: whether all workers have the same checksum.
+        """
 
 
 class Update(ABC):
@@ -157,10 +171,7 @@ class Replicated(Update):
         self.close()
         self.overlap = None
         note = self._open_factors(replica, overlaps)
-        # The state and the error of a lossy codec depend on the buckets, so it keeps large ones.
-        follows_link = exchange.route.follows_link and exchange.codec.lossless
-        least = bucket_elements(exchange.link.mbit if follows_link else 0)
-        buckets = buckets_of(replica.shapes, least)
+        buckets = buckets_of(replica.shapes, exchange.bucket_elements)
         # A single bucket is only ready when backward ends, so a thread would just cost time.
         if options.overlap == "on" or self._factors or (overlaps and len(buckets) > 1):
             self.overlap = Overlap(exchange, replica.gradients, buckets, self.what, self._factors)
@@ -233,6 +244,13 @@ class Replicated(Update):
             layers = self._factors.count if self._factors else 0
             self.exchange.traffic = layers, self.recorder.wire_bytes - before
         return result
+
+    def average_selection(self, selection: Selection, step_input: StepInput) -> StepResult:
+        """Average only these gradients; their checksum travels in place of the probe."""
+        result = self.synchronize(replace(step_input, probe=selection.checksum(), incomplete=False))
+        self.recorder.sent(selection.average(self.what(), is_agreed=result.same_gradient))
+        self.recorder.end("comm")
+        return replace(result, same_gradient=False)
 
 
 class Sharded(Update):

@@ -1,0 +1,102 @@
+"""Stop a script that would save weights which it has joined from the shards of all workers.
+
+Such a tensor has each row once for each host. We look at what is saved, so it does not matter how
+the script has built it. Only a script that handles shards itself is checked (`own_use.py`).
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import torch
+
+from arignote.base.internals import fsdp as internals
+from arignote.ddp import collectives
+from arignote.ddp.refusals import stop
+from arignote.fsdp import hosts
+from arignote.fsdp.model import models
+from arignote.fsdp.shards import Shard
+
+Shape = tuple[int, ...]
+
+
+@functools.cache
+def install() -> None:
+    """Patch torch and safetensors for good."""
+    internals.replace_everywhere("torch", "save", _save)
+    internals.replace_everywhere("safetensors.torch", "save_file", _save)
+    internals.before_checkpoint(functools.partial(check, call="the checkpoint"))
+
+
+def _save(original: Any, *arguments: Any, **options: Any) -> Any:
+    saved = arguments[0] if arguments else options
+    # One tensor has no name, and torch's checkpoints make such a call for each of theirs.
+    if not isinstance(saved, torch.Tensor):
+        check(saved, original.__name__)
+    return original(*arguments, **options)
+
+
+def check(saved: Any, call: str) -> None:
+    """Raise a UserError if `saved` has a parameter, or a state of one, in a joined shape."""
+    found = list(_shapes_in(saved, ".", set()))
+    if not found:
+        return
+    shards = [shard for model in models for shard in model.shards if shard.is_on_substitute()]
+    joined = {shard: _joined_shapes(shard) for shard in shards}
+    suspects = set().union(*joined.values())
+    for path, shape in found:
+        named = [one for one in shards if f".{one.name}." in path] if shape in suspects else []
+        if not any(shape in _right_shapes(one) for one in named):
+            for shard in named:
+                if shape in joined[shard]:
+                    _refuse(call, shard, shape)
+    # Without names, one shape could be a coincidence, but not those of a whole model.
+    right = set().union(*map(_right_shapes, shards))
+    unexplained = {shape for _, shape in found} - right
+    for model in list(models):
+        trained = (one for one in model.shards if one in joined and one.parameter().requires_grad)
+        telling = [one for one in trained if joined[one] - right]
+        if len(telling) > 1 and all(joined[one] & unexplained for one in telling):
+            _refuse(call, telling[0], min(joined[telling[0]] & unexplained))
+
+
+def _shapes_in(value: Any, path: str, seen: set[int]) -> Iterator[tuple[str, Shape]]:
+    """Yield the shape of each tensor, after its keys, which have a dot on both sides."""
+    if isinstance(value, torch.Tensor):
+        if not value.is_nested:
+            yield path, tuple(value.shape)
+    elif isinstance(value, Mapping | list | tuple) and id(value) not in seen:
+        seen.add(id(value))
+        pairs = value.items() if isinstance(value, Mapping) else enumerate(value)
+        for key, one in pairs:
+            yield from _shapes_in(one, f"{path}{key}.", seen)
+
+
+def _right_shapes(shard: Shard) -> set[Shape]:
+    parameter = shard.parameter()
+    return {tuple(parameter.shape), tuple(internals.local_tensor(parameter).shape)}
+
+
+def _joined_shapes(shard: Shard) -> set[Shape]:
+    """Return what the shards of all workers, or along the script's mesh, would add up to."""
+    grid = hosts.grid()
+    parameter: Any = shard.parameter()
+    shape = tuple(parameter.shape)
+    dimension = parameter.placements[-1].dim
+    padded = -(-shape[dimension] // grid.host.size)
+    counts = {grid.everyone.size, *(one.size(one.ndim - 1) for one in hosts.substitutes)}
+    lengths = {shape[dimension] * grid.peers.size}
+    lengths |= {padded * count for count in counts - {grid.host.size}}
+    shapes = {(*shape[:dimension], length, *shape[dimension + 1 :]) for length in lengths}
+    return shapes - _right_shapes(shard)
+
+
+def _refuse(call: str, shard: Shard, shape: Shape) -> None:
+    stop(
+        f"{collectives.place_of(call)} would store {shard.name} with the shape {shape} instead of "
+        f"{tuple(shard.parameter().shape)}, because the script has joined the shards of several "
+        "hosts, each of which has all: use full_tensor(), or use parameter.device_mesh in "
+        "from_local and its get_group() in a gather"
+    )

@@ -1,0 +1,239 @@
+"""Scripts that handle shards or meshes by hand, on two hosts of two workers."""
+
+import copy
+import functools
+
+import pytest
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+from scripts import TRICKLE, adam, assert_said, backward, build, generator, network, run, train
+from sides import (
+    HOST,
+    LOCAL_RANK,
+    RANK,
+    SIZE,
+    assert_close,
+    forget_own_use,
+    hybrid_mesh,
+    lines,
+    lines_of_own_use,
+    mesh_of,
+    sharder,
+    whole,
+)
+from torch import nn, save
+from torch.distributed.tensor import (
+    DTensor,
+    Replicate,
+    Shard,
+    distribute_module,
+    distribute_tensor,
+)
+
+from arignote.base.errors import UserError
+from arignote.ddp.refusals import sharding
+from arignote.fsdp import hosts
+
+
+def first_use():
+    uses = {
+        "to_local": lambda one: one.grad.to_local(),
+        "_local_tensor": lambda one: one._local_tensor,
+        "device_mesh": lambda one: one.device_mesh.get_rank(),
+        "item": lambda one: one.grad.norm().item(),
+        "float": lambda one: float(one.grad.sum()),
+    }
+    for name, use in uses.items():
+        forget_own_use()
+        model = build("bsp")
+        train(model, 1)
+        backward(model)
+        weight = model[0].weight
+        nn.utils.clip_grad_norm_(model.parameters(), 1.0).full_tensor().item()
+        (weight.grad * 2).redistribute(placements=[Replicate()]).to_local()
+        distribute_tensor(torch.ones(9, 6), weight.device_mesh, weight.placements)
+        distribute_tensor(torch.ones(8), mesh_of(dp=SIZE), [Shard(0)]).to_local()
+        copy.deepcopy(model.state_dict())
+        assert not lines_of_own_use()
+        use(weight)
+        uses["to_local"](weight)
+        (line,) = lines_of_own_use()
+        assert line.startswith(f"{name} (by_hand.py:{use.__code__.co_firstlineno}) uses "), line
+
+
+def _even_model():
+    """The host's shard of the second bias is as long as a quarter of the first."""
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(3, 16), nn.Linear(16, 8))
+    expected = copy.deepcopy(model.state_dict())
+    return sharder("bsp")(model), expected
+
+
+def wrapped_shards():
+    model, expected = _even_model()
+    mesh = mesh_of(dp=SIZE)
+    for name, one in model.state_dict().items():
+        own = one.to_local().clone()
+        cut = expected[name].chunk(SIZE)[RANK]
+        layout = {"shape": one.shape, "stride": one.stride()}
+        wrapped = [
+            DTensor.from_local(own, mesh, one.placements),
+            DTensor.from_local(own, device_mesh=mesh, placements=[Shard(0)], **layout),
+            # These are right as they are.
+            DTensor.from_local(cut, mesh, one.placements),
+            DTensor.from_local(cut, mesh, [Shard(0)]),
+            DTensor.from_local(cut, mesh, [Shard(0)], **layout),
+        ]
+        assert [one.device_mesh == mesh for one in wrapped] == [False, False, True, True, True]
+        for tensor in wrapped:
+            assert_close(tensor.full_tensor(), expected[name], 0)
+
+
+def wrong_checkpoints():
+    from safetensors.torch import save_file
+
+    model, expected = _even_model()
+    shards = {name: one.to_local() for name, one in model.state_dict().items()}
+    wrapped = {k: DTensor.from_local(v, mesh_of(dp=SIZE), [Shard(0)]) for k, v in shards.items()}
+    gathered = {}
+    for name, shard in shards.items():
+        pieces = [torch.empty_like(shard) for _ in range(SIZE)]
+        dist.all_gather(pieces, shard)
+        gathered[name] = torch.cat(pieces)
+    file = f"wrong-{RANK}"
+    for wrong in (
+        functools.partial(dcp.save, {"ema": wrapped}, checkpoint_id=file),
+        functools.partial(torch.save, {"ema.0.weight": gathered["0.weight"]}, file),
+        functools.partial(save, list(gathered.values()), file),
+        functools.partial(save_file, gathered, file),
+    ):
+        with pytest.raises(UserError, match=r"store 0.weight with the shape \(32, 3\) instead of"):
+            wrong()
+    torch.save([expected, shards, model.state_dict(), {"rows": torch.ones(32, 3)}], file)
+
+
+def transposed_mesh():
+    """Its pieces are as large as a host's, but lie on other workers."""
+    ranks = torch.arange(SIZE).view(2, -1).T
+    mesh = dist.DeviceMesh("cpu", ranks, mesh_dim_names=("replicate", "shard"))
+    weight = sharder("bsp", mesh)(nn.Linear(4, 4)).weight
+    with pytest.raises(UserError, match="not clear for which mesh"):
+        DTensor.from_local(weight.to_local(), mesh, weight.placements)
+
+
+def kept_mesh():
+    forget_own_use()
+    mesh = hybrid_mesh()
+    model = build(TRICKLE, mesh)
+    backward(model)
+    weight = model[0].weight
+    for one in (weight, weight.grad, model.state_dict()["0.weight"]):
+        assert (one.device_mesh, one.placements) == (mesh, (Replicate(), Shard(0)))
+    assert weight.device_mesh.get_group() is mesh.get_group("shard")
+    given = distribute_tensor(torch.full((9, 6), RANK + 1.0), mesh, weight.placements)
+    assert_close((given + weight).full_tensor(), weight.full_tensor() + 1)
+    # A worker's shards from version 0.5.0 are on the host's mesh.
+    old = dist.DeviceMesh.from_group(mesh.get_group("shard"), "cpu", mesh_dim_names=("shard",))
+    stored = distribute_tensor(torch.ones(9, 6), old, [Shard(0)], src_data_rank=None)
+    old._dim_group_names = ["gone"]
+    model.load_state_dict({"0.weight": stored}, strict=False)
+    assert_close(weight.full_tensor(), torch.ones(9, 6))
+    assert not lines_of_own_use()
+
+
+def operations_stay_on_host():
+    """Adafactor's outer product would be divided among the hosts, which have other gradients."""
+
+    class Factored(torch.optim.Optimizer):
+        @torch.no_grad()
+        def step(self):
+            (one,) = self.param_groups[0]["params"]
+            scale = one.grad.norm(dim=1, keepdim=True) @ one.grad.norm(dim=0, keepdim=True)
+            assert all(placement.is_replicate() for placement in scale.placements[:-1]), scale
+            one.sub_(one.grad / scale.sqrt(), alpha=0.1)
+
+    def script(mesh):
+        model = build("local-sgd:period=2", mesh)
+        train(model, 4, Factored([model[0].weight], {}))
+        return whole(model)
+
+    assert_close(script(hybrid_mesh()), script(mesh_of(dp=SIZE)))
+
+
+def spmd():
+    from torch.distributed.fsdp import DataParallelMeshDims as Dims
+
+    def script(side, mesh, dims, seed=RANK):
+        model = distribute_module(network(), mesh)
+        generator.manual_seed(seed)
+        for unit in (model[0], model):
+            sharder(side, mesh)(unit, dp_mesh_dims=dims)
+        optimizer = adam(model)
+        for _ in range(3):
+            placements = [Shard(0) if size > 1 else Replicate() for size in mesh.shape]
+            x = DTensor.from_local(torch.randn(8, 6, generator=generator), mesh, placements)
+            model(x).to_local().square().mean().backward()
+            nn.utils.clip_grad_norm_(model.parameters(), 0.1)
+            optimizer.step()
+            optimizer.zero_grad()
+        return whole(model), model[0].weight
+
+    forget_own_use()
+    for mesh, dims in [
+        (mesh_of(dp=SIZE), Dims("dp")),
+        (mesh_of(dp=SIZE), Dims(replicate="dp")),
+        (mesh_of(dp=SIZE, cp=1, tp=1), Dims(("dp", "cp"))),
+        (mesh_of(replicate=2, shard=2, tp=1), Dims("shard", "replicate")),
+    ]:
+        for rule, seed in (("bsp", RANK), (TRICKLE, LOCAL_RANK)):
+            ours, weight = script(rule, mesh, dims, seed)
+            assert hosts.is_ours(weight)
+            assert_close(ours, script("plain", mesh, dims, seed)[0])
+    assert weight.device_mesh == mesh
+    assert not lines_of_own_use()
+    with pytest.raises(UserError, match="FSDP over 2 of 4 workers"):
+        script("bsp", mesh_of(data=2, tp=2), Dims("data"))
+    sharding.obstacle = None
+
+
+def compiled_use():
+    """The watch must not keep the compiler from a function on DTensors."""
+    forget_own_use()
+    weight = build("bsp")[0].weight.detach()
+
+    @torch.compile(backend="aot_eager", fullgraph=True)
+    def doubled(one):
+        layout = {"shape": one.shape, "stride": one.stride()}
+        return DTensor.from_local(one.to_local() * 2, one.device_mesh, one.placements, **layout)
+
+    assert_close(doubled(weight).full_tensor(), 2 * weight.full_tensor())
+    (line,) = lines_of_own_use()
+    assert line.startswith("to_local (by_hand.py:"), line
+
+
+def generation():
+    """One worker of the first host ends late, and the other host does not wait for it."""
+    from transformers import GPT2Config, GPT2LMHeadModel
+
+    torch.manual_seed(0)
+    sizes = {"vocab_size": 32, "n_embd": 8, "n_layer": 1, "n_head": 1}
+    model = GPT2LMHeadModel(GPT2Config(**sizes, bos_token_id=None, eos_token_id=None)).eval()
+    options = {"inputs": torch.full((1, 2), RANK), "max_new_tokens": 2 if RANK else 6}
+    expected = model.generate(**options)
+    passes = []
+    sharder(TRICKLE)(model).register_forward_hook(lambda *_: passes.append(1))
+    assert_close(model.generate(**options), expected, 0)
+    assert len(passes) == (2 if HOST else 6), passes
+
+
+def late_adapters():
+    """It must be the only case, since the line is for a process in which no rule has run."""
+    model = sharder(TRICKLE)(network()).requires_grad_(False)
+    model.append(nn.Linear(1, 1))
+    train(model, 6, adam(model[-1]))
+    assert_said("leave out distributed_config, and give the Trainer fsdp=True")
+    assert not [line for line in lines if "takes over" in line]
+
+
+run(globals())
