@@ -243,7 +243,7 @@ class DividedUpdates:
     def _read_gradients(self) -> None:
         self._gradients = []
         for gradient in map(gradient_of, self._trained()):
-            values = torch.zeros(0) if gradient is None else dense_values(gradient)
+            values = torch.zeros(0, device="cpu") if gradient is None else dense_values(gradient)
             self._gradients.append((_nonzero(values), checksum_of([_sample(values)])))
 
     def _compare(self) -> bool:

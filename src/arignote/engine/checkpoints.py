@@ -620,7 +620,7 @@ def write_state(file: IO[bytes], state: Any) -> None:
 def _dtype_name(dtype: torch.dtype) -> str:
     """Return the name of a data type in safetensors files."""
     # We read it from the header of an empty file, which begins after 8 bytes for its length.
-    file = safetensors.torch.save({"it": torch.empty(0, dtype=dtype)})
+    file = safetensors.torch.save({"it": torch.empty(0, dtype=dtype, device="cpu")})
     return str(json.loads(file[8:])["it"]["dtype"])
 
 

@@ -235,7 +235,9 @@ class MemoryStore:
             return torch.split(vector, _MESSAGE_BYTES)
 
         sizes = self._comm.allgather_object(len(content), what)
-        backups = {rank: torch.empty(sizes[rank], dtype=torch.uint8) for rank in self._kept}
+        backups = {
+            rank: torch.empty(sizes[rank], dtype=torch.uint8, device="cpu") for rank in self._kept
+        }
         requests = [
             self._comm.receive(part, rank, _TAG)
             for rank, backup in backups.items()

@@ -249,7 +249,7 @@ class FlatGradients:
         if factors is not None and factors.deferred is not None:
             return factors.deferred.missing[-1][0]
         if gradient is None or gradient.is_sparse:
-            return torch.zeros(0)
+            return torch.zeros(0, device="cpu")
         return gradient.detach().flatten()[:64]
 
     def collect(self) -> None:
@@ -337,7 +337,7 @@ def _add_second_gradients(slot: _Slot, comm: Communicator) -> None:
 
 def _used_indices(slot: _Slot, dimensions: int, comm: Communicator) -> torch.Tensor:
     """Return the indices that the sparse gradient of any worker has; collective."""
-    used = torch.zeros(slot.view.shape[:dimensions])
+    used = torch.zeros(slot.view.shape[:dimensions], device="cpu")
     if slot.parameter.grad is not None:
         indices = internals.sparse_parts(slot.parameter.grad)[0]
         used[tuple(indices.cpu())] = 1

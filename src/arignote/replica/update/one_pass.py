@@ -132,12 +132,12 @@ def _rounds_like_torch(kind: type[torch.optim.Optimizer]) -> bool:
         options |= {"momentum": 0.9, "nesterov": True}
     random = torch.Generator().manual_seed(0)
     # This size covers a full block and a partial one.
-    theirs = torch.randn(BLOCK + 3, generator=random)
+    theirs = torch.randn(BLOCK + 3, generator=random, device="cpu")
     mine = theirs.clone()
     state = dict[str, Any]()
     optimizer = kind([theirs], **options)
     for _ in range(3):
-        theirs.grad = torch.randn(theirs.shape, generator=random)
+        theirs.grad = torch.randn(theirs.shape, generator=random, device="cpu")
         update(kind, optimizer.param_groups[0], mine, state, theirs.grad.numpy()[None], 0)
         optimizer.step()
     return torch.equal(mine, theirs)
@@ -232,7 +232,7 @@ def update(
         _sgd(rows, start, weights, buffer, is_new, group["nesterov"], numbers)
         return
     if not state:
-        state["step"] = torch.tensor(0.0)
+        state["step"] = torch.tensor(0.0, device="cpu")
         state["exp_avg"] = torch.zeros_like(tensor)
         state["exp_avg_sq"] = torch.zeros_like(tensor)
     state["step"] += 1
