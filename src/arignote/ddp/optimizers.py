@@ -63,8 +63,10 @@ def _offer(optimizer: Optimizer) -> None:
     for group in optimizer.param_groups:
         if any(map(sharding.is_foreign, group["params"])):
             refuse(*sharding.obstacle or OTHER_SHARDING)
-    if sharding.hosts_differ:
-        # A Trainer may have got a model that was sharded already.
+    parameters = (one for group in optimizer.param_groups for one in group["params"])
+    if sharding.hosts_differ and any(is_sharded(one) and one.requires_grad for one in parameters):
+        # A Trainer may have got a model that was sharded already. Adapters that it does not shard
+        # get no rule.
         trainer.count_tokens_alone()
     for steps in open_steps():
         steps.optimizers.offer(optimizer)
