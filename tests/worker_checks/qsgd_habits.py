@@ -271,7 +271,7 @@ def overflow_on_one_worker():
 @habit(is_usual=False)
 def compiled():
     torch.compiler.reset()
-    return train(torch.compile(DDP(Net(), **SMALL), backend="aot_eager"))
+    return train(torch.compile(DDP(Net()), backend="aot_eager"))
 
 
 def drawn(seed):

@@ -44,30 +44,35 @@ class NumbaCode(Rounded):
 
 @jit
 def _encode(values: Floats, seed: int, highest: int, message: Any) -> None:
+    whole = len(values) // BLOCK
+    _encode_blocks(values[: whole * BLOCK].reshape(whole, BLOCK), 0, seed, highest, message)
+    rest = np.zeros((len(message) - whole, BLOCK), np.float32)
+    for j in range(len(values) - whole * BLOCK):
+        rest[0, j] = values[whole * BLOCK + j]
+    _encode_blocks(rest, whole, seed, highest, message[whole:])
+
+
+@jit
+def _encode_blocks(blocks: Floats, first_row: int, seed: int, highest: int, message: Any) -> None:
     h = _f32(highest)
-    padded = np.empty(BLOCK, np.float32)
     digits = np.empty(BLOCK, np.int32)
-    for row in range(len(message)):
-        block = values[row * BLOCK : (row + 1) * BLOCK]
-        if len(block) < BLOCK:
-            for j in range(BLOCK):
-                padded[j] = block[j] if j < len(block) else 0
-            block = padded
+    for row in range(len(blocks)):
         largest = _i32(0)
         for j in range(BLOCK):
-            largest = max(largest, magnitude(block[j]))
+            largest = max(largest, magnitude(blocks[row, j]))
         if largest < INFINITY:
             scale = min(max((largest + 0xFFFF) >> 16, LEAST_SCALE), LARGEST_SCALE)
             factor = h * h / _i32(scale << 16).view(np.float32)
-            first = _u32(row * BLOCK + (largest ^ seed))
+            first = _u32((first_row + row) * BLOCK + (largest ^ seed))
             for j in range(BLOCK):
-                size = min(abs(block[j]) * factor, h * h)
+                size = min(abs(blocks[row, j]) * factor, h * h)
                 k = np.floor(np.sqrt(size))
                 k += _f32(_noise(_u32(first + _u32(j))) * (k + k + _f32(1)) + k * k < size)
-                digits[j] = _i32(h - k if block[j] < 0 else h + k)
+                digits[j] = _i32(h - k if blocks[row, j] < 0 else h + k)
         else:
             scale = NAN_SCALE
-            digits[:] = highest
+            for j in range(BLOCK):
+                digits[j] = highest
         message[row, 0] = scale & 255
         message[row, 1] = scale >> 8
         if highest == 7:

@@ -106,6 +106,8 @@ def patches_for(rule: Rule) -> list[Patch]:
             rule.before_constructor(given.arguments)
             original(*given.args, **given.kwargs)
             ddp = given.args[0]
+            # The reducer has its own copy. `torch.compile` reads this one, and refuses less.
+            ddp.bucket_bytes_cap = max(ddp.bucket_bytes_cap, _dist()._DEFAULT_FIRST_BUCKET_BYTES)
             rule.after_constructor(Wrapper(ddp))
             if getattr(ddp, "_use_python_reducer", False):
                 rule.stays_plain(Wrapper(ddp), "torch.compile is set to use the Python reducer")
