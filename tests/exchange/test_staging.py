@@ -140,3 +140,12 @@ def test_chunks_are_exchanged_while_later_ones_are_copied() -> None:
     assert torch.equal(vector, expected)
     assert waiting == [2, 1, 0]
     assert up.pending == []
+
+
+def test_vectors_of_many_lengths_share_one_buffer() -> None:
+    staging = Staging(CPU)
+    for elements in (10, 4000, 1700, 3, 4001, 2000):
+        vector = noise(elements, elements)
+        staging.through(vector, torch.float32, lambda chunk, _: len(chunk.neg_()), in_chunks=True)
+        assert torch.equal(vector, -noise(elements, elements))
+    assert [len(memory) for memory in staging._host.values()] == [4001]

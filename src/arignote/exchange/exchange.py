@@ -349,7 +349,8 @@ class Staging:
     def __init__(self, device: torch.device) -> None:
         self._device = device
         self._down, self._up = SideStream(device), SideStream(device)
-        self._host: dict[tuple[int, torch.dtype], torch.Tensor] = {}
+        self._host: dict[torch.dtype, torch.Tensor] = {}
+        """Vectors of all lengths share these, since the lengths may vary from step to step."""
 
     def through(
         self,
@@ -373,13 +374,16 @@ class Staging:
             The sum of what `exchange` returned.
         """
         elements = vector.numel()
-        if (elements, dtype) not in self._host:
-            memory = accelerator.host_memory(elements, dtype, self._device)
-            self._host[elements, dtype] = memory
-        host = self._host[elements, dtype]
+        if dtype not in self._host or len(self._host[dtype]) < elements:
+            # Torch does not reuse pinned memory before a copy from it has ended.
+            self._host[dtype] = accelerator.host_memory(elements, dtype, self._device)
+        host = self._host[dtype]
         step = CHUNK if in_chunks else max(elements, 1)
         chunks = [slice(a, min(a + step, elements)) for a in range(0, elements, step)]
         self._down.follow()
+        # The last vector must have left that memory, even if its caller had another stream.
+        with self._up.inside():
+            self._down.follow()
         arrivals = [self._down.copy_(host[chunk], vector[chunk]) for chunk in chunks]
         wire_bytes = 0
         for chunk, arrival in zip(chunks, arrivals, strict=True):
