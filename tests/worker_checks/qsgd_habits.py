@@ -308,7 +308,7 @@ def weights_after(function, rule):
     torch.manual_seed(0)
     with nullcontext() if rule else as_plain_ddp(), mock.patch.object(DDP, "__init__", note_start):
         model = function()
-    return (flat([model]), torch.cat(starts), torch.rand(())) if model else (None,) * 3
+    return (None,) * 3 if model is None else (flat([model]), torch.cat(starts), torch.rand(()))
 
 
 def check(function, *, members=range(SIZE), is_rounded=True, rounding=1e-4, noise=0.3, **_):

@@ -19,7 +19,7 @@ from arignote.base.errors import UserError
 from arignote.base.internals import fsdp, reducer
 from arignote.base.internals.reducer import CommHook, Wrapper
 from arignote.comm.waiting import say
-from arignote.ddp import unused
+from arignote.ddp import deepspeed, unused
 from arignote.ddp.refusals import refuse, rule_option, stop
 from arignote.session.record import of_process
 
@@ -28,6 +28,7 @@ def install() -> None:
     """Prepare this process for the script's wrappers."""
     for patch in reducer.patches_for(_Qsgd()):
         patch.hold()
+    deepspeed.watch()
     fsdp.replace_function("fully_shard", _refuse_fsdp)
 
 
