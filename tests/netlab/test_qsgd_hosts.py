@@ -63,7 +63,7 @@ def test_the_bytes_cross_the_link_once_for_each_host(netlab, hosts, per_host, bi
 
 
 def test_a_slow_link_gets_four_bits_from_the_first_step_on(netlab):
-    ended = under_torchrun(netlab, 2, 1, "10mbit", "ARIGNOTE_RULE=qsgd", 10)
+    ended = under_torchrun(netlab, 2, 1, "3mbit", "ARIGNOTE_RULE=qsgd", 8)
     assert json.loads(ended.out)[1] < WEIGHTS * 0.6
     assert "in 4 bits: 0.53 MB instead of 4 MB" in ended.err and "trickle" in ended.err
 

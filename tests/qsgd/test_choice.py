@@ -35,6 +35,13 @@ def test_a_wait_that_fewer_bits_do_not_shorten_is_no_reason_for_them():
     assert bits_of_passes(Choice(), 100, 0.01, fixed_cost=0.3)[-1] == 32
 
 
+def test_coding_that_takes_longer_than_the_step_is_given_up():
+    choice = Choice()
+    for _ in range(3):
+        choice.observe(Timing(0.3, 0.4) if choice.bits < 32 else Timing(0.01, 0.11))
+    assert choice.bits == 32 and choice.settled
+
+
 def test_it_follows_a_link_that_changes():
     choice = Choice()
     assert bits_of_passes(choice, 100, 0.1)[-1] == 32

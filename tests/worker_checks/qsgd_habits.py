@@ -90,6 +90,31 @@ def pieces_of_a_bucket():
 
 
 @habit
+def buckets_left_to_ddp():
+    """A layer that is each worker's own must not change the size of the buckets."""
+    net = Net()
+    net.layers.extend(nn.Linear(*pair) for pair in ((37, 300), *[(300, 300)] * 12, (300, 37)))
+    net.own = nn.Linear(1 + 1000 * RANK, 1000, bias=False)
+    net.empty = nn.Parameter(torch.zeros(0, dtype=torch.float16))
+    DDP._set_params_and_buffers_to_ignore_for_model(net, ["own.weight"])
+    model = train(DDP(net, find_unused_parameters=True), 2)
+    buckets = len(model.reducer._get_zeros_like_grad_buckets())
+    assert buckets >= 7 if SPANS_HOSTS else buckets <= 3, buckets
+    return model
+
+
+@habit
+def buffer_that_appears_later():
+    def fill(net, _):
+        net.cache = torch.ones(3)
+
+    net = Net()
+    net.register_buffer("cache", None)
+    net.register_forward_pre_hook(fill)
+    return train(DDP(net, **SMALL), 7)
+
+
+@habit
 def views_of_buckets():
     return train(DDP(Net(), gradient_as_bucket_view=True, static_graph=True, **SMALL))
 
@@ -299,7 +324,8 @@ def weights_after(function, rule):
     starts, construct = [], DDP.__init__
 
     def flat(modules):
-        return torch.cat([p.detach().double().flatten() for m in modules for p in m.parameters()])
+        shared = (p for m in modules for p in m.parameters() if not hasattr(p, "_ddp_ignored"))
+        return torch.cat([p.detach().double().flatten() for p in shared])
 
     def note_start(ddp, *arguments, **options):
         construct(ddp, *arguments, **options)
@@ -335,7 +361,7 @@ first_seed = 1000 * int(os.environ.get("ARIGNOTE_HABIT_SEED", "0")) + 100 * SIZE
 for seed in range(first_seed, first_seed + int(count)):
     # The weights of most of these are bfloat16, whose rounding Adam enlarges.
     chosen[f"drawn script {seed}"] = partial(drawn, seed), {"rounding": 0.1}
-warnings.simplefilter("ignore")
+warnings.filterwarnings("error", module="arignote")
 gc.freeze()
 for name, (function, checks) in chosen.items():
     print(f"checking {name}", flush=True)

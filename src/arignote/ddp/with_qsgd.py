@@ -52,7 +52,10 @@ class _Qsgd:
         _bits()  # A wrong option stops the run here, before anything is sent.
         of_process.has_wrapper = True
         has_size = arguments.get("bucket_cap_mb") is not None or arguments.get("bucket_cap_mb_list")
-        if dist.is_initialized() and not has_size and len(set(_hosts_of(None))) > 1:
+        group, mesh = arguments.get("process_group"), arguments.get("device_mesh")
+        if mesh is not None and mesh.ndim == 1:
+            group = mesh.get_group()
+        if dist.is_initialized() and not has_size and _spans_hosts(group):
             arguments["bucket_cap_mb"] = bucket_megabytes(arguments["module"])
 
     def after_constructor(self, wrapper: Wrapper) -> None:
@@ -62,11 +65,10 @@ class _Qsgd:
     def to_broadcast(self, tensors: Sequence[torch.Tensor], group: Any) -> Sequence[torch.Tensor]:
         from arignote.qsgd.start import differing
 
-        return differing(tensors, group) if len(set(_hosts_of(group))) > 1 else tensors
+        return differing(tensors, group) if _spans_hosts(group) else tensors
 
     def hook_for(self, wrapper: Wrapper) -> CommHook | None:
-        hosts = _hosts_of(wrapper.group)
-        if len(set(hosts)) == 1:
+        if not _spans_hosts(wrapper.group):
             self.stays_plain(wrapper, "all its workers are on one host")
             return None
         from arignote.qsgd.hook import Hook
@@ -74,7 +76,8 @@ class _Qsgd:
 
         self._note_use()
         host_group = self._host_groups.get(wrapper.group) if _wants_host_group(wrapper) else None
-        return Hook(wrapper, Route(wrapper.group, hosts, host_group), _bits()).average
+        route = Route(wrapper.group, _hosts_of(wrapper.group), host_group)
+        return Hook(wrapper, route, _bits()).average
 
     def stays_plain(self, wrapper: Wrapper, reason: str) -> None:
         self._note_use()
@@ -115,6 +118,10 @@ def _hosts_of(group: Any) -> list[str]:
     return [peers[rank].host for rank in dist.get_process_group_ranks(group or dist.group.WORLD)]
 
 
+def _spans_hosts(group: Any) -> bool:
+    return len(set(_hosts_of(group))) > 1
+
+
 def _wants_host_group(wrapper: Wrapper) -> bool:
     """Return whether the stages within a host should have a group, which no link holds up."""
     from arignote.session.process import process
@@ -123,7 +130,8 @@ def _wants_host_group(wrapper: Wrapper) -> bool:
     # `new_group` needs all workers.
     has_all = dist.get_process_group_ranks(wrapper.group) == list(range(workers.size))
     # NCCL finds the fast way within a host itself, and a second communicator could deadlock.
-    link_has_nccl = wrapper.device.type != "cpu" and not workers.is_forwarded
+    has_gloo = f"{wrapper.device.type}:gloo" in dist.get_backend_config(wrapper.group)
+    link_has_nccl = not (has_gloo or workers.is_forwarded or wrapper.device.type == "cpu")
     return has_all and not link_has_nccl and 1 < workers.host_count < workers.size
 
 

@@ -13,11 +13,12 @@ import math
 from typing import NamedTuple
 
 BITS = (4, 8, 32)
-# Only `_HARDLY` was tuned, with benchmarks/qsgd_links.py.
+# No measurement set these thresholds. benchmarks/qsgd_links.py shows what they lead to.
 _HARDLY = 0.02
 """More bits may add this share of a step to the wait."""
-_HOPELESS = 0.5
-"""Beyond this share of a step, more bits are not even tried."""
+_HOPELESS_SHARE = 0.5
+_HOPELESS_SECONDS = 1.0
+"""With a wait beyond both, more bits are not even tried. A shorter one may be the coding."""
 _GROWN = 0.05
 """A wait has grown if it has doubled, and has risen by this share of a step."""
 TRIAL_PASSES = 4
@@ -30,13 +31,18 @@ class Timing(NamedTuple):
     """The seconds of a typical pass."""
 
     wait: float
-    """The time for which the exchange holds up the computation, with its encoding and decoding."""
+    """The time for which the exchange holds up the computation. On a CPU, coding does so too."""
     step: float
 
     @property
     def share(self) -> float:
         """The share of a step that waits."""
         return self.wait / self.step if self.step else 0.0
+
+    @property
+    def is_hopeless(self) -> bool:
+        """Whether a trial of more bits would only waste much time."""
+        return self.share > _HOPELESS_SHARE and self.wait > _HOPELESS_SECONDS
 
 
 class Choice:
@@ -68,7 +74,7 @@ class Choice:
         self._windows += 1
         rise = timing.wait - settled.wait
         has_grown = rise > max(settled.wait, _GROWN * timing.step)
-        may_rise = self._windows >= _WINDOWS_TO_NEXT_SURVEY and timing.share < _HOPELESS
+        may_rise = self._windows >= _WINDOWS_TO_NEXT_SURVEY and not timing.is_hopeless
         if (has_grown and self.bits > BITS[0]) or (may_rise and self.bits < BITS[-1]):
             self._survey()
 
@@ -83,7 +89,7 @@ class Choice:
         least = min((one.wait for one in self._accepted.values()), default=timing.wait)
         if timing.wait <= least + _HARDLY * timing.step:
             self._accepted[self.bits] = timing
-            if self.bits < BITS[-1] and timing.share < _HOPELESS:
+            if self.bits < BITS[-1] and not timing.is_hopeless:
                 self.bits = BITS[len(self._accepted)]
                 return
         self.bits = max(self._accepted)

@@ -37,7 +37,7 @@ class Hook:
         self._route = route
         self._pipeline = Pipeline(route)
         self._timer = Timer(route.group, wrapper.device)
-        self._report = Report(wrapper, route)
+        self._report = Report(wrapper.name, route)
         self.choice = Choice(bits)
         self._roundings = 0
         # These describe the running pass.
@@ -48,12 +48,13 @@ class Hook:
     def average(self, bucket: Any) -> Future[Tensor]:
         """Start to replace the bucket's gradients by their mean over the workers."""
         if bucket.index() <= self._last_index:
-            self._choose_bits()
+            self._begin_next_pass()
         self._last_index = bucket.index()
         if not self._pending:
             self._workers = self._count_workers()
 
         gradients = bucket.buffer().detach()
+        self._report.note(gradients)
         future: Future[Tensor] = Future()
         self._pending.append((future, gradients))
         with self._timer.waiting():
@@ -67,12 +68,12 @@ class Hook:
                     waiting.set_result(mean)
         return future
 
-    def _choose_bits(self) -> None:
-        """A further pass begins. Rarely, the workers compare their timings; collective."""
+    def _begin_next_pass(self) -> None:
+        """Rarely, the workers compare their timings, and may choose other bits; collective."""
         self._timer.end_pass()
         if self._timer.passes >= self.choice.passes:
             self.choice.observe(self._timer.agree())
-            self._report.show(self.choice)
+        self._report.end_pass(self.choice)
 
     def _count_workers(self) -> int:
         """Return the number by which DDP would divide the sum; collective."""
@@ -88,7 +89,8 @@ class Hook:
         route, device = self._route, gradients.device
         code = code_for(self.choice.bits, gradients.dtype, device)
         # Unless the hosts have groups, nothing is faster than the backend's own all-reduce.
-        if gradients.is_sparse or (isinstance(code, Exact) and route.host_group is None):
+        is_plain = isinstance(code, Exact) and route.host_group is None
+        if is_plain or gradients.is_sparse or not gradients.numel():
             self._pipeline.begin(route.all_reduce_(gradients), device)
             return
         for piece in gradients.split(_PIECE_ELEMENTS):

@@ -14,7 +14,7 @@ class QsgdOptions(Options):
 
     bits: Literal["auto", "32", "8", "4"] = "auto"
     """The bits of each gradient between the hosts; 32 sends the gradients as they are. `auto`
-    takes the most with which the steps hardly wait. With a number, a run repeats its bits."""
+    takes the most with which the steps hardly wait. With a number, a run repeats exactly."""
 
 
 def checked_options(rule: str, exchange: str | None, shares: str | None) -> QsgdOptions:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from arignote.base.internals.reducer import Wrapper
+import torch
+from torch import Tensor
+
 from arignote.comm.waiting import say
 from arignote.qsgd.choice import Choice
 from arignote.qsgd.code import BLOCK
@@ -16,38 +18,42 @@ _LONG_WAIT = 1 / 3
 class Report:
     """Lets the first worker of the group print a line whenever other bits have been chosen."""
 
-    def __init__(self, wrapper: Wrapper, route: Route) -> None:
-        self._wrapper = wrapper
+    def __init__(self, name: str, route: Route) -> None:
+        self._name = name
         self._route = route
         self._shown_bits = 0
+        self._buckets: list[tuple[int, torch.dtype, torch.device]] = []
 
-    def show(self, choice: Choice) -> None:
-        """Print the line, if it is due."""
-        if self._route.rank or choice.settled is None or choice.bits == self._shown_bits:
-            return
-        self._shown_bits = bits = choice.bits
-        share = choice.settled.share
-        what = "as they are" if bits == 32 else f"in {bits} bits"
-        size = _megabytes(self._bytes(bits))
+    def note(self, bucket: Tensor) -> None:
+        """Count a bucket of the running pass, unless it is sparse."""
+        if not bucket.is_sparse:
+            self._buckets.append((bucket.numel(), bucket.dtype, bucket.device))
+
+    def end_pass(self, choice: Choice) -> None:
+        """Print the line if it is due."""
+        if choice.settled and choice.bits != self._shown_bits and self._route.rank == 0:
+            self._shown_bits = choice.bits
+            say(self._line(choice.bits, choice.settled.share))
+        self._buckets.clear()
+
+    def _line(self, bits: int, share: float) -> str:
+        sent = f"as they are: {self._size(32)}"
         if bits < 32:
-            size += f" instead of {_megabytes(self._bytes(32))}"
+            sent = f"in {bits} bits: {self._size(bits)} instead of {self._size(32)}"
         line = (
-            f"qsgd sends the gradients of {self._wrapper.name} {what}: {size} from each of "
+            f"qsgd sends the gradients of {self._name} {sent} from each of "
             f"{self._route.hosts} hosts in a step, and {share:.0%} of a step waits for them"
         )
         if share >= _LONG_WAIT:
             line += "; the rule trickle would hide that, but lets the workers' weights differ"
-        say(line)
+        return line
 
-    def _bytes(self, bits: int) -> float:
-        """Return what a host sends for the dense gradients, without padding."""
+    def _size(self, bits: int) -> str:
+        """Return what a host sends with so many bits, without padding."""
         message = sum(
-            one.numel() / BLOCK * code_for(bits, one.dtype, one.device).row_bytes
-            for one in self._wrapper.dense_parameters()
+            elements / BLOCK * code_for(bits, dtype, device).row_bytes
+            for elements, dtype, device in self._buckets
         )
         hosts = self._route.hosts
-        return message * 2 * (hosts - 1) / hosts
-
-
-def _megabytes(size: float) -> str:
-    return f"{size / 1e6:,.0f} MB" if size >= 1e7 else f"{size / 1e6:.2g} MB"
+        megabytes = message * 2 * (hosts - 1) / hosts / 1e6
+        return f"{megabytes:,.0f} MB" if megabytes >= 10 else f"{megabytes:.2g} MB"

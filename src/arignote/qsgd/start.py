@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from arignote.base.checksums import checksum_of
+from arignote.base.internals.reducer import averaged_parameters
 
 _BUCKETS = 12
 """No computation hides the last bucket, so it should be small. But each takes a round trip."""
@@ -20,7 +21,7 @@ _MB_OF_DDP = 25
 
 def bucket_megabytes(module: nn.Module) -> float | None:
     """Return a `bucket_cap_mb` with which the module overlaps; None if DDP's default does."""
-    trained = (one for one in module.parameters() if one.requires_grad and not is_lazy(one))
+    trained = (one for one in averaged_parameters(module) if not is_lazy(one))
     size = sum(one.numel() * one.element_size() for one in trained) / 2**20 / _BUCKETS
     return max(size, _LEAST_MB) if size < _MB_OF_DDP else None
 

@@ -40,10 +40,12 @@ class Wrapper:
         counts = join.enable and join.is_first_joinable
         return bool(counts and not self._ddp._divide_by_initial_world_size)
 
-    def dense_parameters(self) -> list[torch.Tensor]:
-        """Return the parameters whose gradients are averaged, and not sparse."""
-        pairs = zip(*self._ddp._build_params_for_reducer(), strict=True)
-        return [parameter for parameter, is_sparse in pairs if not is_sparse]
+
+def averaged_parameters(module: torch.nn.Module) -> list[torch.nn.Parameter]:
+    """Return the parameters whose gradients DDP will average. The others may differ by worker."""
+    ignored = set(getattr(module, "_ddp_params_and_buffers_to_ignore", ()))
+    named = module.named_parameters()
+    return [one for name, one in named if one.requires_grad and name not in ignored]
 
 
 class Rule(Protocol):
