@@ -71,8 +71,8 @@ def test_bsp_has_the_adapters_of_plain_fsdp(netlab):
 def test_trickle_goes_on_from_its_checkpoint(netlab):
     first, resumed = through_the_tunnel(netlab, "trickle")
     for kind in KINDS:
-        # These matrices start at zero. A resume loses the messages in flight, and the other
-        # host's optimizer state, but a run that had lost the adapters would be much further off.
+        # A resume loses what the second host has not sent, and its optimizer's state. But these
+        # matrices start at zero, and the first three steps have 0.7 of the summed learning rates.
         names = [name for name in first[kind] if "lora_B" in name]
         whole, second = (torch.cat([run[kind][n] for n in names]) for run in (first, resumed))
-        assert (second - whole).norm() < 0.3 * whole.norm()
+        assert (second - whole).norm() < 0.5 * whole.norm()

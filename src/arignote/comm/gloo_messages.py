@@ -178,9 +178,13 @@ class Messages:
             # They have one peer, so none of them is held up by a worker that is only slow.
             for one in queue:
                 one.awaited_since = time.monotonic()
-            # Somebody may wait for only the first ones, so each end is announced.
-            self._in_background(lambda: [self._wait_for([one]) for one in queue])
+            self._in_background(lambda: self._wait_for_each(queue))
         return transfer.is_done
+
+    def _wait_for_each(self, transfers: Sequence[Transfer]) -> None:
+        """Announce each end, because somebody may wait for only the first ones."""
+        for transfer in transfers:
+            self._wait_for([transfer])
 
     def watch(self, transfers: Sequence[Transfer]) -> None:
         """Let a thread set `is_done` of these transfers, one after the other."""
