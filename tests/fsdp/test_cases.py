@@ -59,7 +59,7 @@ def test_shards_and_meshes_by_hand(cli, names):
     ("hosts", "names"),
     [
         ("aabb", "reduce_dtypes named_exchange pass_for_each_unit accumulated_in_float32"),
-        ("aabb", "no_overlap room_for_nccl other_units_on_each_host"),
+        ("aabb", "cheap_watch no_overlap room_for_nccl other_units_on_each_host"),
         ("aabb", "drift_of_last_worker"),
         ("ab", "stochastic_rounding"),
         ("abc", "reduce_dtypes pass_for_each_unit"),
@@ -90,7 +90,14 @@ def test_three_hosts_whose_ranks_alternate(cli):
 @pytest.mark.slow
 @pytest.mark.parametrize(("hosts", "further"), [("aabb", "periodic"), ("ab", "ddp")])
 def test_drawn_scripts(cli, hosts, further):
-    arguments = SEED, EXAMPLES, "bsp", "equal", "disjoint", "by_hand", further
+    arguments = SEED, EXAMPLES, "bsp", "equal", "disjoint", further
+    run_on_hosts(cli, hosts, CASES.with_name("drawn.py"), *arguments, ARIGNOTE_RULE="bsp")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("hosts", ["aabb", "ab"])
+def test_drawn_scripts_that_handle_shards_by_hand(cli, hosts):
+    arguments = SEED, EXAMPLES, "by_hand"
     run_on_hosts(cli, hosts, CASES.with_name("drawn.py"), *arguments, ARIGNOTE_RULE="bsp")
 
 

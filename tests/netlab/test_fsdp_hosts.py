@@ -27,6 +27,12 @@ def test_over_mpi_with_a_run_folder(netlab):
     assert (netlab.folder / "run/summary.json").exists()
 
 
+def test_what_bsp_sends_over_mpi(netlab):
+    run = sys.executable, "-m", "arignote", "run", "--hosts=h0:1,h1:1", "--rule=bsp"
+    names = "reduce_dtypes", "pass_for_each_unit", "no_overlap", "drift_of_last_worker"
+    netlab("2", "1gbit", "--", *run, str(CASES.with_name("exchanges.py")), *names, timeout=220)
+
+
 def test_on_a_slow_link_with_a_run_folder(netlab):
     under_torchrun(netlab, "1mbit", "ARIGNOTE_OUT=run")
     assert (netlab.folder / "run/summary.json").exists()

@@ -9,7 +9,11 @@ from __future__ import annotations
 import ast
 import functools
 import linecache
+import sys
+import sysconfig
 from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
 from types import FrameType
 from typing import Any
 
@@ -32,6 +36,8 @@ _KNOWN_RIGHT = (
     "transformers.",
 )
 """These packages take all that they need from the DTensor itself."""
+_FIRST_STEPS = 8
+"""A library that handles shards in each step shows that within so many. This is an estimate."""
 
 
 class OwnUse:
@@ -39,13 +45,25 @@ class OwnUse:
 
     def __init__(self) -> None:
         self.has_happened = False
+        self._names: tuple[str, ...] = _NAMES
+        self._steps = 0
         self._ignored: set[Any] = {None}
         self._undo: Callable[[], None] | None = None
 
     def watch(self) -> None:
         """Begin, unless there is nothing more to say."""
         if self._undo is None and not self.has_happened:
-            self._undo = dtensor.watch_reads(_NAMES, self._ignored, self._see)
+            self._undo = dtensor.watch_reads(self._names, self._ignored, self._see)
+
+    def note_step(self) -> None:
+        """Stop watching the private name, which torch reads about 20 times per tensor and step."""
+        self._steps += 1
+        if self._steps != _FIRST_STEPS or self._undo is None or _is_named(dtensor.LOCAL_TENSOR):
+            return
+        self._undo()
+        self._undo = None
+        self._names = tuple(name for name in _NAMES if name != dtensor.LOCAL_TENSOR)
+        self.watch()
 
     def _see(self, tensor: Any, name: str, frame: FrameType) -> None:
         module = frame.f_globals["__name__"]
@@ -60,6 +78,18 @@ class OwnUse:
             self.has_happened = True
             saving.install()
             hosts.say(_line(name))
+
+
+def _is_named(name: str) -> bool:
+    """Return whether a file of the script has `name`, apart from installed packages."""
+    installed = tuple(map(sysconfig.get_path, ("stdlib", "purelib", "platlib")))
+    for path, module in list(sys.modules.items()):
+        file = str(getattr(module, "__dict__", {}).get("__file__"))
+        is_own = not (file.startswith(installed) or f"{path}.".startswith(_KNOWN_RIGHT))
+        with suppress(OSError):
+            if is_own and file.endswith(".py") and name.encode() in Path(file).read_bytes():
+                return True
+    return False
 
 
 def _is_own_use(tensor: Any, name: str, frame: FrameType) -> bool:
@@ -100,9 +130,9 @@ def _line(name: str) -> str:
     return (
         f"{place} uses {used}, but here each of the {grid.peers.size} hosts has all shards, so a "
         "norm, sum or gather over all workers counts each once for each host, and a parameter's "
-        "mesh has only this host's workers: for shards, use parameter.device_mesh in from_local, "
-        "its get_group() in collectives and its get_local_rank() as the rank, and for data and "
-        "losses use your own mesh; if the script does so already, all is right"
+        "mesh has only this host's workers: use full_tensor(), or else parameter.device_mesh in "
+        "from_local, its get_group() in collectives and its get_local_rank() as the rank, but your "
+        "own mesh for data and losses; if the script does so already, all is right"
     )
 
 

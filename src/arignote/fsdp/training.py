@@ -22,6 +22,7 @@ from arignote.ddp import optimizers, unused
 from arignote.ddp.refusals import is_sharded, refuse, rule_option
 from arignote.fsdp import hosts, loading
 from arignote.fsdp.model import Model, models, unit_of
+from arignote.fsdp.own_use import own_use
 from arignote.fsdp.steps import ShardedSteps, hosts_differ
 from arignote.session.record import of_process
 
@@ -103,6 +104,7 @@ def _steps_of(some: Sequence[Model]) -> list[ShardedSteps]:
 def _before_step(optimizer: Optimizer, *_: object) -> None:
     if torch.compiler.is_compiling() or internals_fsdp.is_creating_state(optimizer):
         return
+    own_use.note_step()
     if internals.is_in_backward():
         if hosts_differ() and any(map(hosts.is_ours, optimizer.param_groups[0]["params"])):
             refuse("FSDP with optimizer steps within backward", f"use {rule_option('bsp')}")

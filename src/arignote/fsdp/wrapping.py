@@ -71,7 +71,7 @@ def _is_shard_of_host(piece: Tensor, mesh: Any, placements: Sequence[Any], shape
     placement = placements[along[0]]
     if not (placement.is_shard() and -piece.ndim <= placement.dim < piece.ndim):
         return False
-    dimension = placement.dim % piece.ndim
+    dimension: int = placement.dim % piece.ndim
     length = piece.shape[dimension]
     parts = mesh.size(along[0])
     whole = (*piece.shape[:dimension], length * grid.host.size, *piece.shape[dimension + 1 :])

@@ -47,7 +47,7 @@ def first_use():
     for name, use in uses.items():
         forget_own_use()
         model = build("bsp")
-        train(model, 1)
+        train(model, 9)
         backward(model)
         weight = model[0].weight
         nn.utils.clip_grad_norm_(model.parameters(), 1.0).full_tensor().item()

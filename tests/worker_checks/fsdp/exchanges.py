@@ -9,8 +9,10 @@ from scripts import assert_said, build, generator, run, train
 from sides import HOST, HOSTS, RANK, assert_close, hybrid_mesh, of_worker_0, sharder, whole
 from torch import nn
 from torch.distributed.fsdp import MixedPrecisionPolicy
+from torch.distributed.tensor import DTensor
 
 from arignote.base.errors import UserError
+from arignote.base.internals.dtensor import LOCAL_TENSOR
 from arignote.exchange.base import size_text
 from arignote.session.process import process
 
@@ -132,6 +134,14 @@ def no_overlap():
     model = nn.Sequential(*(nn.Linear(1024, 1024) for _ in range(5)))
     sharder("bsp:overlap=on")(model)(torch.ones(1, 1024)).sum().backward()
     assert process().sessions[-1].rule._update.overlap is None
+
+
+def cheap_watch():
+    """It must be the first case. No file of this program has the private name."""
+    model = build("bsp")
+    for is_watched in (True, False):
+        train(model, 5)
+        assert isinstance(vars(DTensor)[LOCAL_TENSOR], property) == is_watched
 
 
 def room_for_nccl():

@@ -20,11 +20,11 @@ def regression():
     return nn.Sequential(nn.Linear(5, 11), nn.Tanh(), nn.Linear(11, 1)), loader
 
 
-def accelerate(folder):
+def accelerate(folder, **options):
     from accelerate import Accelerator, FullyShardedDataParallelPlugin
 
     plugin = FullyShardedDataParallelPlugin(fsdp_version=2, cpu_ram_efficient_loading=True)
-    accelerator = Accelerator(fsdp_plugin=plugin, gradient_accumulation_steps=2)
+    accelerator = Accelerator(fsdp_plugin=plugin, gradient_accumulation_steps=2, **options)
     model, loader = regression()
     optimizer = torch.optim.AdamW(model.parameters(), 0.01)
     model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
@@ -37,6 +37,13 @@ def accelerate(folder):
         accelerator.save_state(folder)
         accelerator.load_state(folder)
     return model
+
+
+def hybrid(folder):
+    from accelerate import ParallelismConfig
+
+    sizes = ParallelismConfig(dp_replicate_size=2, dp_shard_size=2)
+    return accelerate(folder, parallelism_config=sizes)
 
 
 def trainer(folder, adapt=lambda model: model):

@@ -134,7 +134,8 @@ def keep_operations_along(dimensions: Mapping[Any, int]) -> None:
 
     def propagate(schema: Any) -> Any:
         plan = original(schema)
-        if not plan.needs_redistribute or plan.use_val_from_redistribute_schema:
+        # A plan that has adjusted a shape among the arguments only fits its own layout.
+        if not plan.needs_redistribute or getattr(plan, "use_val_from_redistribute_schema", False):
             return plan
         wanted = plan.redistribute_schema
         inputs = specs_in((schema.args_schema, schema.kwargs_schema))
@@ -154,7 +155,7 @@ def _has_known_names() -> bool:
     # A real trial would need a process group of its own.
     expected = {
         "fsdp._fully_shard._fsdp_param": "._sharding_spec self.sharded_param._spec",
-        "tensor._sharding_prop": "self.propagate_op_sharding_non_cached use_val_from_redistribute",
+        "tensor._sharding_prop": "self.propagate_op_sharding_non_cached .redistribute_schema",
     }
     return has_names(expected)
 
