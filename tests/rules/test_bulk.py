@@ -13,6 +13,7 @@ import torch
 from thread_communicator import run_threads, thread_comms
 from torch import nn
 
+from arignote.base.checksums import checksum_of
 from arignote.base.errors import LostWorkerError
 from arignote.base.log import logger
 from arignote.config.registry import RULES
@@ -20,7 +21,6 @@ from arignote.config.rule_spec import RuleSpec
 from arignote.exchange.exchange import open_exchange
 from arignote.recorder.phases import Recorder
 from arignote.replica.array_replica import ArrayReplica
-from arignote.replica.base import checksum_of
 from arignote.replica.module_replica import ModuleReplica
 from arignote.replica.torch_replica import TorchReplica, plain_vector
 from arignote.rules import bulk, replaced

@@ -19,7 +19,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from arignote.replica.base import checksum_of
+from arignote.base.checksums import checksum_of
 from arignote.rules.trickle import Trickle
 from arignote.rules.trickle.amount import Amount
 from arignote.rules.trickle.choice import Choice

@@ -65,8 +65,8 @@ def install() -> None:
     patches = internals.patches_of_collectives(collectives.call)
     if internals.can_replace_reducer():
         patches += internals.patches_of_ddp(_new_reducer, _after_backward, refuse)
-    for patch in patches:
-        patch.hold()
+    for change in patches:
+        change.hold()
 
 
 def _new_reducer(ddp: Any) -> Any:

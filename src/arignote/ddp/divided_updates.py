@@ -27,9 +27,10 @@ import torch
 from torch import Tensor
 
 from arignote.base import internals
+from arignote.base.checksums import checksum_of
 from arignote.ddp.payloads import Payload, dense_values
 from arignote.ddp.refusals import equal_weights_rule, refuse
-from arignote.replica.base import checksum_of, real
+from arignote.replica.base import real
 from arignote.replica.probe import sample
 from arignote.replica.views import gradient_of
 

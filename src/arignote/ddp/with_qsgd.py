@@ -6,6 +6,7 @@ Torch's reducer stays, and there is no session. This file knows the run, and so 
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Sequence
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -22,6 +23,9 @@ from arignote.comm.waiting import say
 from arignote.ddp import deepspeed, unused
 from arignote.ddp.refusals import refuse, rule_option, stop
 from arignote.session.record import of_process
+
+_SECONDS_WITHOUT_WRAPPER = 60.0
+"""A script that has a process group may first train something else, such as a baseline."""
 
 
 def install() -> None:
@@ -44,7 +48,8 @@ class _Qsgd:
         """For each group of all workers, that of this host's workers."""
         self._said: set[str] = set()
         # Until a wrapper is used, steps may mean that each worker trains alone.
-        self._watch = register_optimizer_step_pre_hook(_note_step)
+        self._watch = register_optimizer_step_pre_hook(self._note_step)
+        self._first_step: float | None = None
 
     def before_constructor(self, arguments: dict[str, Any]) -> None:
         from arignote.qsgd.start import bucket_megabytes
@@ -86,15 +91,18 @@ class _Qsgd:
             self._said.add(line)
             say(line)
 
+    @internals.not_compiled
+    def _note_step(self, *_: object) -> None:
+        if torch.compiler.is_compiling():
+            return
+        self._first_step = self._first_step or time.monotonic()
+        may_wrap_later = of_process.rank is not None and not of_process.has_wrapper
+        if not may_wrap_later or time.monotonic() > self._first_step + _SECONDS_WITHOUT_WRAPPER:
+            unused.note_step()
+
     def _note_use(self) -> None:
         self._watch.remove()
         unused.note_training()
-
-
-@internals.not_compiled
-def _note_step(*_: object) -> None:
-    if not torch.compiler.is_compiling():
-        unused.note_step()
 
 
 def _bits() -> int | None:

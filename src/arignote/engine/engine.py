@@ -17,6 +17,7 @@ from typing import Any
 import torch
 
 from arignote.base.accelerator import DeviceClock, is_gpu
+from arignote.base.checksums import checksum_of
 from arignote.base.log import logger
 from arignote.comm.process_groups import ProcessGroups
 from arignote.config.exchange_spec import ExchangeSpec
@@ -29,7 +30,7 @@ from arignote.engine.unlike_workers import SpeedWatch
 from arignote.exchange.buffer_mean import BufferMean
 from arignote.exchange.exchange import open_exchange
 from arignote.recorder.phases import Recorder
-from arignote.replica.base import Replica, checksum_of
+from arignote.replica.base import Replica
 from arignote.replica.probe import every
 from arignote.rules import replaced
 from arignote.rules.base import Rule, StepInput, StepResult

@@ -21,11 +21,12 @@ from typing import Any, TypeVar
 import numpy as np
 import torch
 
+from arignote.base.checksums import checksum_of
 from arignote.base.seeds import load_random_state, random_state, seed_worker
 from arignote.comm.objects import allgather_over
 from arignote.data.sharding import worker_slice
 from arignote.exchange.tree import TreeSum
-from arignote.replica.base import Replica, checksum_of
+from arignote.replica.base import Replica
 from arignote.replica.buffers import empty_buffers
 from arignote.replica.torch_replica import BaseModuleReplica
 from arignote.rules.base import Rule, StepInput

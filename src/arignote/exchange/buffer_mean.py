@@ -15,10 +15,10 @@ from typing import TypeAlias
 
 import xxhash
 
+from arignote.base.checksums import checksum_of
 from arignote.base.lazy import torch
 from arignote.base.log import logger
 from arignote.comm.base import Communicator
-from arignote.replica.base import checksum_of
 from arignote.replica.constants import local_checksum
 
 Buffers: TypeAlias = "Mapping[str, torch.Tensor]"

@@ -42,7 +42,7 @@ _NO_FACTORS = -1
 
 def reason_products_differ(comm: Communicator) -> str:
     """Say why a matrix product may not be bitwise identical on all workers; collective."""
-    from arignote.replica.base import checksum_of
+    from arignote.base.checksums import checksum_of
 
     matrix = torch.arange(1 << 15, dtype=torch.float32, device="cpu").view(128, 256)
     matrix = (matrix % 251 - 125) / 127

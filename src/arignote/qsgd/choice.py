@@ -58,8 +58,14 @@ class Choice:
 
     def __init__(self, fixed: int | None = None) -> None:
         self._is_fixed = fixed is not None
-        self._survey()
-        self.bits = fixed or self.bits
+        self._survey(fixed or BITS[0])
+
+    def _survey(self, bits: int = BITS[0]) -> None:
+        self.bits = bits
+        self.passes: float = TRIAL_PASSES
+        self.settled: Timing | None = None
+        self._accepted: dict[int, Timing] = {}
+        self._windows = 0
 
     def observe(self, timing: Timing) -> None:
         """Take the timing of the last `passes` passes."""
@@ -77,13 +83,6 @@ class Choice:
         may_rise = self._windows >= _WINDOWS_TO_NEXT_SURVEY and not timing.is_hopeless
         if (has_grown and self.bits > BITS[0]) or (may_rise and self.bits < BITS[-1]):
             self._survey()
-
-    def _survey(self) -> None:
-        self.bits: int = BITS[0]
-        self.passes: float = TRIAL_PASSES
-        self.settled: Timing | None = None
-        self._accepted: dict[int, Timing] = {}
-        self._windows = 0
 
     def _try_next(self, timing: Timing) -> None:
         least = min((one.wait for one in self._accepted.values()), default=timing.wait)

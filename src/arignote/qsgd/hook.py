@@ -93,7 +93,7 @@ class Hook:
         if is_plain or gradients.is_sparse or not gradients.numel():
             self._pipeline.begin(route.all_reduce_(gradients), device)
             return
-        for piece in gradients.split(_PIECE_ELEMENTS):
+        for piece in torch.split(gradients, _PIECE_ELEMENTS):
             self._pipeline.begin(route.sum_(piece, code, self._next_seed), device)
 
     def _next_seed(self) -> int:

@@ -75,7 +75,7 @@ class Route:
         messages = arrived().view(-1, self.hosts // parts, lane_rows, message.shape[1])
         if self._has_neighbors:
             messages = self._gather_within_host(messages)
-        for summands, out in zip(messages, values.split(lane_rows * BLOCK), strict=False):
+        for summands, out in zip(messages, torch.split(values, lane_rows * BLOCK), strict=False):
             code.decode(summands, out)
 
     def _sum_within_host(self, values: Tensor, lane_rows: int) -> Tensor:

@@ -11,8 +11,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias
 
 import torch
 
-from arignote.base.checksums import checksum_of as checksum_of
-
 if TYPE_CHECKING:
     from arignote.comm.base import Communicator
     from arignote.comm.shared_memory import CommonVector

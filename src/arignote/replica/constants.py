@@ -8,8 +8,8 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
+from arignote.base.checksums import checksum_of
 from arignote.base.internals import plain_parts
-from arignote.replica.base import checksum_of
 
 _PIECE_BYTES = 1 << 23
 _SMALL_BYTES = 1 << 16

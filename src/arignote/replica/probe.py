@@ -11,7 +11,8 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from arignote.base.accelerator import Reading
-from arignote.replica.base import checksum_of, real
+from arignote.base.checksums import checksum_of
+from arignote.replica.base import real
 
 Values = NDArray[np.float64]
 

@@ -16,9 +16,10 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from arignote.base.checksums import checksum_of
 from arignote.base.errors import UserError
 from arignote.comm.base import Communicator
-from arignote.replica.base import checksum_of, overwrite
+from arignote.replica.base import overwrite
 from arignote.replica.constants import rounded
 from arignote.rules import bulk
 

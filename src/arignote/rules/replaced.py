@@ -105,7 +105,7 @@ def means_of(
     Returns:
         The means, and the parts for which some workers have passed nothing.
     """
-    from arignote.replica.base import checksum_of
+    from arignote.base.checksums import checksum_of
 
     # Checksums show who has which part, and whether the values are equal, without sending them.
     checksums = [[*part, checksum_of([value])] for part, value in own.items()]

@@ -13,11 +13,11 @@ import torch
 
 from arignote.base import internals
 from arignote.base.accelerator import Reading
+from arignote.base.checksums import checksum_of
 from arignote.base.errors import UserError
 from arignote.base.log import logger
 from arignote.engine.engine import Engine
 from arignote.exchange.buffer_mean import all_equal
-from arignote.replica.base import checksum_of
 from arignote.replica.gradients.weighted import padding_warning
 from arignote.replica.module_replica import ModuleReplica, fingerprint
 from arignote.rules import bulk

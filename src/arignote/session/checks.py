@@ -8,11 +8,11 @@ from typing import Any
 import torch
 from torch import nn
 
+from arignote.base.checksums import checksum_of
 from arignote.base.errors import UserError
 from arignote.base.internals import plain_parts
 from arignote.base.log import logger
 from arignote.comm.base import Communicator
-from arignote.replica.base import checksum_of
 from arignote.replica.buffers import buffers_of
 from arignote.replica.module_replica import fingerprint, layout_of
 from arignote.rules.base import Rule

@@ -22,8 +22,9 @@ import torch
 from torch import nn
 
 from arignote.base.accelerator import Reading
+from arignote.base.checksums import checksum_of
 from arignote.base.log import logger
-from arignote.replica.base import by_dtype, checksum_of, real
+from arignote.replica.base import by_dtype, real
 from arignote.replica.module_replica import ModuleReplica
 from arignote.replica.probe import Probe, flat_view, sample, values_of
 from arignote.rules import replaced

@@ -21,10 +21,11 @@ import numpy as np
 import torch
 import xxhash
 
+from arignote.base.checksums import checksum_of
 from arignote.base.errors import CheckpointError
 from arignote.engine.checkpoints import pack
 from arignote.models.base import OURS, Model
-from arignote.replica.base import checksum_of, real
+from arignote.replica.base import real
 
 _Path = tuple[Any, ...]
 """The name of an attribute, followed by the keys of an item in it."""

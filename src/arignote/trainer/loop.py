@@ -5,11 +5,11 @@ from __future__ import annotations
 import time
 from dataclasses import asdict, dataclass, field, replace
 
+from arignote.base.checksums import checksum_of
 from arignote.config.settings import Settings
 from arignote.engine.checkpoints import weights_sha256
 from arignote.engine.engine import Engine
 from arignote.engine.few_rounds import too_few_rounds, values_for
-from arignote.replica.base import checksum_of
 from arignote.rules.base import Rule, StepInput
 from arignote.trainer.rebuild import rebuild_if_outdated
 from arignote.trainer.saving import Position, Saver

@@ -17,7 +17,8 @@ from typing import Any, NamedTuple, Protocol
 import torch
 from torch import Tensor, nn
 
-from arignote.replica.base import Place, checksum_of
+from arignote.base.checksums import checksum_of
+from arignote.replica.base import Place
 from arignote.replica.gradients import products
 
 
