@@ -1,6 +1,6 @@
 """The speed of qsgd beside DDP and its fp16 hook, on two emulated hosts.
 
-    python benchmarks/qsgd_links.py [--rounds 7] [--steps 4] [LINK ...]
+    python benchmarks/qsgd_links.py [--rounds 14] [--steps 2] [LINK ...]
 
 A GPT of 1.8 M weights takes 1,024 tokens in a step, so a pass over its weights is as small a part
 of a step as on a GPU. One pair of workers has a wrapper for each method, and they take turns.
@@ -23,7 +23,7 @@ from tempfile import TemporaryDirectory
 import click
 from unchanged_script import NETLAB, echo_headings, echo_row
 
-MBIT = (10_000, 1000, 300, 100, 50, 25)
+MBIT = (10_000, 1000, 300, 100, 40)
 RULES = {"32": "qsgd:bits=32", "8": "qsgd:bits=8", "4": "qsgd:bits=4", "qsgd": "qsgd"}
 METHODS = ("alone", "DDP", "fp16", *RULES)
 WIDTH, LENGTH, TOKENS = 192, 128, 128
@@ -123,7 +123,8 @@ def measure(mbit, rounds, steps):
         program = f"{sys.executable} {Path(__file__).resolve()} worker {rounds} {steps} {result}"
         command = f"{variables} OMP_NUM_THREADS=1 {program}"
         both = f"ssh h1 'RANK=1 {command}' & RANK=0 {command}; wait $!"
-        lab = [sys.executable, NETLAB, "2", f"{mbit}mbit", "--", "sh", "-ec", both]
+        rate = f"{mbit}mbit" if mbit % 1000 else f"{mbit // 1000}gbit"
+        lab = [sys.executable, NETLAB, "2", rate, "--", "sh", "-ec", both]
         done = subprocess.run(lab, capture_output=True, text=True, check=False)
         if done.returncode:
             raise click.ClickException(done.stderr)
@@ -135,8 +136,8 @@ def cell(ratios):
 
 
 @click.command(help=__doc__)
-@click.option("--rounds", default=7)
-@click.option("--steps", default=4, help="The steps of each method in a round.")
+@click.option("--rounds", default=14)
+@click.option("--steps", default=2, help="The steps of each method in a round.")
 @click.argument("links", nargs=-1, type=int)
 def main(rounds, steps, links):
     speeds = "DDP", "fp16 hook", "`bits=32`", "`bits=8`", "`bits=4`", "`qsgd`"

@@ -19,7 +19,7 @@ def bits_of_passes(choice, passes, steps_on_link, fixed_cost=0.0):
 
 
 @pytest.mark.parametrize(
-    ("steps_on_link", "bits"), [(0.01, 32), (0.2, 32), (1, 8), (4, 4), (99, 4)]
+    ("steps_on_link", "bits"), [(0.01, 32), (0.1, 32), (0.7, 8), (4, 4), (99, 4)]
 )
 def test_it_settles_on_the_most_bits_that_hardly_wait_and_rarely_leaves_them(steps_on_link, bits):
     found = bits_of_passes(Choice(), 2000, steps_on_link)
@@ -39,6 +39,13 @@ def test_coding_that_takes_longer_than_the_step_is_given_up():
     choice = Choice()
     for _ in range(3):
         choice.observe(Timing(0.3, 0.4) if choice.bits < 32 else Timing(0.01, 0.11))
+    assert choice.bits == 32 and choice.settled
+
+
+def test_a_little_noise_at_8_bits_does_not_end_the_survey():
+    choice = Choice()
+    for wait in (0.06, 0.08, 0.02):
+        choice.observe(Timing(wait, 1))
     assert choice.bits == 32 and choice.settled
 
 

@@ -1,8 +1,8 @@
 """Find the most bits with which the steps hardly wait longer than with fewer.
 
-A *survey* tries 4, 8 and 32 bits for a few passes each, and stops at the first that costs more. It
-begins with 4, so a slow link never has to carry many. It is repeated if the wait has grown, and now
-and then in case the link has become faster.
+A *survey* tries 4, 8 and 32 bits for a few passes each, and stops where they clearly cost more.
+It begins with 4, so a slow link never has to carry many. It is repeated if the wait has grown, and
+now and then in case the link has become faster.
 
 All workers feed this class the same timings, so they change in the same pass.
 """
@@ -13,14 +13,14 @@ import math
 from typing import NamedTuple
 
 BITS = (4, 8, 32)
-# No measurement set these thresholds. benchmarks/qsgd_links.py shows what they lead to.
-_HARDLY = 0.02
+# Only `_HARDLY` was tuned, with benchmarks/qsgd_links.py.
+_HARDLY = 0.01
 """More bits may add this share of a step to the wait."""
 _HOPELESS_SHARE = 0.5
 _HOPELESS_SECONDS = 1.0
 """With a wait beyond both, more bits are not even tried. A shorter one may be the coding."""
-_GROWN = 0.05
-"""A wait has grown if it has doubled, and has risen by this share of a step."""
+_CLEARLY = 0.05
+"""Two waits that differ by less than this share of a step may differ by chance."""
 TRIAL_PASSES = 4
 STEADY_PASSES = 32
 _WINDOWS_TO_NEXT_SURVEY = 16
@@ -64,7 +64,7 @@ class Choice:
         self.bits = bits
         self.passes: float = TRIAL_PASSES
         self.settled: Timing | None = None
-        self._accepted: dict[int, Timing] = {}
+        self._tried: dict[int, Timing] = {}
         self._windows = 0
 
     def observe(self, timing: Timing) -> None:
@@ -79,18 +79,19 @@ class Choice:
     def _watch(self, timing: Timing, settled: Timing) -> None:
         self._windows += 1
         rise = timing.wait - settled.wait
-        has_grown = rise > max(settled.wait, _GROWN * timing.step)
+        has_grown = rise > max(settled.wait, _CLEARLY * timing.step)
         may_rise = self._windows >= _WINDOWS_TO_NEXT_SURVEY and not timing.is_hopeless
         if (has_grown and self.bits > BITS[0]) or (may_rise and self.bits < BITS[-1]):
             self._survey()
 
     def _try_next(self, timing: Timing) -> None:
-        least = min((one.wait for one in self._accepted.values()), default=timing.wait)
-        if timing.wait <= least + _HARDLY * timing.step:
-            self._accepted[self.bits] = timing
-            if self.bits < BITS[-1] and not timing.is_hopeless:
-                self.bits = BITS[len(self._accepted)]
-                return
-        self.bits = max(self._accepted)
+        self._tried[self.bits] = timing
+        least = min(one.wait for one in self._tried.values())
+        is_worse = timing.wait > least + _CLEARLY * timing.step
+        if self.bits < BITS[-1] and not (is_worse or timing.is_hopeless):
+            self.bits = BITS[len(self._tried)]
+            return
+        bearable = least + _HARDLY * timing.step
+        self.bits = max(bits for bits, one in self._tried.items() if one.wait <= bearable)
         self.passes = STEADY_PASSES
-        self.settled = self._accepted[self.bits]
+        self.settled = self._tried[self.bits]

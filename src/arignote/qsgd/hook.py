@@ -58,7 +58,7 @@ class Hook:
         future: Future[Tensor] = Future()
         self._pending.append((future, gradients))
         with self._timer.waiting():
-            gradients.div_(self._workers)
+            gradients.mul_(1 / self._workers)
             self._begin_sum(gradients)
             # If DDP skips the buckets without gradients, any bucket may be the last one.
             if bucket.is_last() or self._wrapper.skips_buckets:
