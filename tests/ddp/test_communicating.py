@@ -19,7 +19,10 @@ DIVIDED = {
     "gathers_updates": "all_gather",
     "sums_padded_updates": "all_reduce",
     "wraps_an_optimizer_of_its_part": "broadcast",
+    "divides_and_averages_the_rest": "broadcast",
+    "tells_shapes_and_owners": "broadcast",
 }
+UNSURE = ("sums_a_tenth", "sums_as_much_as_a_division", "averages_in_bytes", "averages_by_sends")
 HEAVY = {
     "averages": r"4.1 kB per step, most of it in all_reduce \(communicating.py:\d+\), while the "
     r"rule saves at most the gradients' 4.4 kB: .* leave that to the rule",
@@ -46,15 +49,18 @@ def outcomes_of(ended):
     ("size", "rule"), [(2, TRICKLE), slow(3, TRICKLE), slow(2, "diloco:period=3")]
 )
 def test_only_a_division_is_refused_and_large_collectives_are_named(cli, size, rule):
-    ended = run_workers(cli, size, SCRIPT, *HEAVY, *LIGHT, *DIVIDED, ARIGNOTE_RULE=rule)
+    right = (*HEAVY, *LIGHT, *UNSURE, "averages_in_pairs")
+    ended = run_workers(cli, size, SCRIPT, *right, *DIVIDED, ARIGNOTE_RULE=rule)
     for outcomes in map(outcomes_of, ended):
-        assert {outcomes[name] for name in (*HEAVY, *LIGHT)} == {"trained"}, outcomes
+        assert {outcomes[name] for name in right} == {"trained"}, outcomes
         for name, call in DIVIDED.items():
             words = rf"divides its work .* Custom does with {call} \(communicating.py:\d+\).*=qsgd"
             assert re.match(f"UserError: .*{words}", outcomes[name]), name
     told = {name: text for text, name in re.findall(r"(?s)(.*?)end of (\w+)\n", ended[0].stderr)}
     for name, words in HEAVY.items():
         assert len(re.findall(f"own collectives carry .*{words}", told[name])) == 1, told[name]
+    warned = [name for name in right for _ in re.findall("Custom may divide .*=qsgd", told[name])]
+    assert warned == ["gathers_largest_entries", *UNSURE, *["averages_in_pairs"] * (size > 2)]
     assert [name for name in LIGHT if "collectives carry" in told[name]] == []
     assert re.search(r"in every step.* all_reduce \(.* take at least", told["sums_functionally"])
 
@@ -111,6 +117,12 @@ def summed_twice(numbers):
     dist.all_reduce(numbers)
     return numbers
 assert summed_twice(torch.ones(2)).tolist() == [6, 6]
+# With torch 2.8, the compiler's later traces look like this. They must not count.
+from arignote.ddp.collectives import progress
+before = progress._own.position
+with torch._subclasses.FakeTensorMode():
+    functional.all_reduce(torch.ones(2), "sum", dist.group.WORLD)
+assert progress._own.position == before
 dist.destroy_process_group()
 """
 

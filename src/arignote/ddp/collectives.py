@@ -21,7 +21,7 @@ import torch
 
 from arignote.base import internals
 from arignote.base.errors import UserError
-from arignote.base.internals.ddp import BROADCAST_OF_WEIGHTS, SAVE, SAVER_MODULE, Collective
+from arignote.base.internals.ddp import BROADCAST_OF_WEIGHTS, ISEND, SAVE, SAVER_MODULE, Collective
 from arignote.base.log import logger
 from arignote.ddp import accelerate, lightning
 from arignote.ddp.payloads import payload_of
@@ -177,17 +177,22 @@ def call(collective: Collective, run: Callable[[], Any]) -> Any:
 def _measure(progress: Progress, divided: DividedUpdates, collective: Collective) -> bool:
     """Note what a collective carries, in whatever thread; return whether it has tensors."""
     size = _size_of(collective.group, progress)
-    if collective.is_among_some or size < 2:
+    # The sender counts a single transfer, in the `isend` from which torch builds the others.
+    if (collective.is_among_some and collective.name != ISEND) or size < 2:
         return False
     payload = payload_of(collective, size)
     if payload is None:
         return False
     place = partial(_place_text, collective.name)
-    if size == progress.workers:
-        is_main = threading.current_thread() is threading.main_thread()
+    is_main = threading.current_thread() is threading.main_thread()
+    if size == progress.workers and not collective.is_among_some:
         # The calls of other threads fall into an update only by chance.
         if is_main or (payload.is_sum and internals.is_in_backward()):
             divided.note(collective.name, payload, place)
+    elif (is_main or internals.is_in_backward()) and _crosses_link(collective.group, progress.comm):
+        divided.note_among_some(payload)
+    if collective.is_among_some:
+        return True
     if volume.is_watching and _crosses_link(collective.group, progress.comm):
         volume.note(place(), payload.size_bytes, is_sum=payload.is_sum)
     return True
@@ -227,6 +232,8 @@ def _call(progress: Progress, collective: Collective, run: Callable[[], Any]) ->
         if group is None or group is torch.distributed.group.WORLD:
             progress.leave_group()
         return run()
+    if collective.name == ISEND:
+        return run()  # It waits for nobody.
     place = place_of(collective.name)
     if collective.is_among_some or _size_of(group, progress) != progress.workers:
         with progress.waiting_for_some(str(place)):

@@ -11,8 +11,11 @@ preconditioner. So we look at what a step with collectives has done. It has divi
 2. the collectives carried enough elements for that update, and
 3. a worker has sent too little for its gradient of these weights to be part of it.
 
+Compressed gradients can look the same. So if the step also had indices, bytes, single transfers,
+subgroups or sums with masks, we only warn.
+
 The workers compare that in a few of the steps in which they have waited for each other anyway.
-Divisions that this misses, as within subgroups or in buffers of bytes, are left to `volume.py`.
+Divisions without a gather, a broadcast or a sum of all workers are left to `volume.py`.
 """
 
 from __future__ import annotations
@@ -20,7 +23,8 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Callable, Sequence
-from dataclasses import astuple, dataclass
+from dataclasses import astuple, dataclass, field, replace
+from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
@@ -28,6 +32,7 @@ from torch import Tensor
 
 from arignote.base import internals
 from arignote.base.checksums import checksum_of
+from arignote.base.log import logger
 from arignote.ddp.payloads import Payload, dense_values
 from arignote.ddp.refusals import equal_weights_rule, refuse
 from arignote.replica.base import real
@@ -47,12 +52,28 @@ _QUIET_STEPS = 16
 """After so many steps without a collective, we stop preparing for a look."""
 _TOLERANCE = 1e-3
 """Updates are the same if they differ by less than this part of their norm."""
-_SMALL_SUMS = 1 / 8
-"""Sums with less than this part of the update's elements are norms or losses."""
-_PADDED = 0.6
-"""A worker that fills only its own part of a sum has at most half of its gradient's entries there.
-One that sums its gradient has all, but for those that underflow in 16 bits."""
-_INDICES = (torch.int16, torch.int32, torch.int64)
+_SMALL = 1 / 8
+"""Less than this part of the update's elements are norms, losses or shapes."""
+_BY_CHANCE = 1 / 64
+"""So small a part of the updates may be equal by chance, as the signs of a short tensor can be."""
+_DESCRIPTION = 32
+"""A worker needs at most so many integers or bytes for the shape and the owner of a tensor."""
+_WHOLE = 0.9
+"""A worker that sums its gradient has all of its entries there, but for those that underflow."""
+_COVERED = 0.7
+_SHARED = 1 / 16
+"""If each worker fills its own part of a sum, they fill most places together, and hardly any twice.
+Masks that fill as many places overlap more."""
+_MARKS = 256
+"""We compare so many places of each sum."""
+
+
+class Verdict(Enum):
+    """Whether a step has divided its work."""
+
+    NO = auto()
+    MAYBE = auto()
+    YES = auto()
 
 
 @dataclass
@@ -63,12 +84,14 @@ class Carried:
     """Those of all sums since the backward pass began, because hooks may average gradients too."""
     filled: int = 0
     """How many of them were not zero on this worker."""
+    marks: list[tuple[int, str]] = field(default_factory=list)
+    """For each summed tensor, a stride, and a 1 for each nonzero element at that stride."""
+    hidden: int = 0
+    """Those in which gradients could come unseen: indices, bytes, sends, and calls of subgroups."""
     handed: int = 0
-    """Those of the other collectives within the update."""
+    """The floats of the other collectives within the update."""
     own: int = 0
     """How many of them came from this worker, and could be gradients."""
-    has_indices: bool = False
-    """Whether indices were among them, so that all gradients may have come in a sparse form."""
 
 
 class Update(NamedTuple):
@@ -92,7 +115,7 @@ class Report(NamedTuple):
     updates: list[Update]
 
 
-def is_divided(reports: Sequence[Report]) -> bool:
+def verdict_of(reports: Sequence[Report]) -> Verdict:
     """Return whether the three conditions at the top of this file hold."""
     by_shard = defaultdict(list)
     for report in reports:
@@ -110,16 +133,41 @@ def is_divided(reports: Sequence[Report]) -> bool:
     for report in reports:
         filled[report.replica] += report.carried.filled
         own[report.replica] += report.carried.own
-    carried = reports[0].carried
-    if not common or carried.has_indices:
-        return False
+    if not common:
+        return Verdict.NO
+    summed, handed = reports[0].carried.summed, reports[0].carried.handed
+    hidden = max(report.carried.hidden for report in reports)
+    sent_all = all(filled[one] + own[one] >= _WHOLE * gradient[one] for one in gradient)
+    descriptions = _DESCRIPTION * len(reports) * len(reports[0].updates)
+    may_be_hidden = hidden > min(_SMALL * common, descriptions) or (hidden and sent_all)
     # Parts may be padded, at worst with one tensor for each worker. If there is far more, the
     # collectives serve something else, and a few updates are equal by chance, as signs can be.
-    most = 2 * len(reports) * common
-    if carried.summed > _SMALL_SUMS * common:
-        is_padded = any(filled[one] < _PADDED * gradient[one] for one in gradient)
-        return common <= carried.summed <= most and is_padded
-    return common <= carried.handed <= most and min(own.values()) < common
+    padding = 2 * len(reports)
+    if summed >= common:
+        has_gaps = any(filled[one] < _WHOLE * gradient[one] for one in gradient)
+        is_suspect = summed <= padding * common and has_gaps
+        total = sum(filled.values())
+        is_sure = total >= _COVERED * common and _filled_twice(reports) <= _SHARED * total
+    else:
+        # Muon may average the gradients of the embeddings, and divide only the other weights.
+        rest = common - summed
+        is_enough = any(rest <= one <= padding * rest for one in (handed, hidden))
+        is_suspect = is_enough and min(own.values()) < rest
+        # If all weights are handed over, large sums may have had their gradients in a short form.
+        may_be_summed = summed > _SMALL * common and handed >= common
+        is_sure = _BY_CHANCE * common < rest <= handed and not may_be_summed
+    if not is_suspect:
+        return Verdict.NO
+    return Verdict.YES if is_sure and not may_be_hidden else Verdict.MAYBE
+
+
+def _filled_twice(reports: Sequence[Report]) -> int:
+    """Estimate at how many places of the sums several workers had something other than zero."""
+    total = 0
+    for marks in zip(*(report.carried.marks for report in reports), strict=False):
+        places = zip(*(text for _, text in marks), strict=False)
+        total += marks[0][0] * sum(place.count("1") > 1 for place in places)
+    return total
 
 
 def _is_common(updates: Sequence[Update]) -> bool:
@@ -145,9 +193,10 @@ class DividedUpdates:
         self._sessions = sessions
         self._carried = Carried()
         self._has_updated = False
+        self._has_warned = False
         self._place = ""
-        """The largest collective of the running update, if it has one."""
-        self._largest = 0
+        """The collective that most likely divides the running update, if it has one."""
+        self._largest = False, 0
         self._steps = 0
         """The number of updates with collectives so far."""
         self._looks_for = 0
@@ -181,6 +230,8 @@ class DividedUpdates:
         if payload.is_sum:
             carried.summed += payload.elements
             carried.filled += sum(map(_nonzero if self._looks_for else torch.numel, payload.given))
+            if self._looks_for:
+                carried.marks += map(_marks, payload.given)
         elif is_updating:
             tensors = payload.given or payload.written
             if any(one.is_floating_point() for one in tensors):
@@ -188,13 +239,24 @@ class DividedUpdates:
                 if self._weights and not self._are_weights(payload.written):
                     # A worker that has no part in this turn often sends zeros.
                     carried.own += sum(one.numel() for one in payload.given if _nonzero(one))
-            elif any(one.dtype in _INDICES and one.numel() > 1 for one in tensors):
-                carried.has_indices = True
+            else:
+                carried.hidden += payload.elements
         # All workers must count the same steps, and only these calls have one size on all.
         is_alike = name.startswith(("all_reduce", "all_gather", "broadcast"))
-        if is_updating and is_alike and payload.elements > max(self._largest, self._comm.size):
-            self._largest = payload.elements
+        # Beside a sum that averages some gradients, the division is in the other call.
+        weight = not payload.is_sum and payload.elements > _DESCRIPTION, payload.elements
+        if (
+            is_updating
+            and is_alike
+            and payload.elements > self._comm.size
+            and weight > self._largest
+        ):
+            self._largest = weight
             self._place = place()
+
+    def note_among_some(self, payload: Payload) -> None:
+        """A send begins, or a collective of some of the workers."""
+        self._carried.hidden += payload.elements
 
     def after_update(self, optimizer: torch.optim.Optimizer) -> None:
         """An optimizer has changed the weights; collective if it has called a collective itself.
@@ -206,27 +268,35 @@ class DividedUpdates:
         if not (self._place or self._looks_for) or self._is_updating():
             return
         place = self._place
-        is_refused = False
+        verdict = Verdict.NO
         if place:
             self._steps += 1
-            is_refused = _is_due(self._steps) and self._compare()
+            if _is_due(self._steps):
+                verdict = self._compare()
             self._looks_for = _QUIET_STEPS * _is_due(self._steps + 1)
         else:
             self._looks_for -= 1
         self._weights = []
         self._forget_update()
-        if is_refused:
+        if verdict is Verdict.YES:
             refuse(
                 f"an optimizer that divides its work among the workers, as "
                 f"{type(optimizer).__name__} does with {place}, since each weight would learn from "
                 "only some of the samples",
                 f"use {equal_weights_rule()}, which averages the gradients first",
             )
+        if verdict is Verdict.MAYBE and self._comm.rank == 0 and not self._has_warned:
+            self._has_warned = True
+            logger.warning(
+                f"{type(optimizer).__name__} may divide its work among the workers with {place}: "
+                "unless it averages the gradients itself, each weight learns from only some of the "
+                f"samples, so use {equal_weights_rule()}, which averages them first"
+            )
 
     def _forget_update(self) -> None:
         self._place = ""
-        self._largest = 0
-        self._carried = Carried(self._carried.summed, self._carried.filled)
+        self._largest = False, 0
+        self._carried = replace(self._carried, handed=0, own=0)
 
     def _is_updating(self) -> bool:
         return any(session.is_updating for session in self._sessions())
@@ -247,7 +317,7 @@ class DividedUpdates:
             values = torch.zeros(0, device="cpu") if gradient is None else dense_values(gradient)
             self._gradients.append((_nonzero(values), checksum_of([_sample(values)])))
 
-    def _compare(self) -> bool:
+    def _compare(self) -> Verdict:
         """Return whether this step has divided its work; collective."""
         comm = self._sessions()[0].comm
         own = [comm.rank, comm.peers[0].rank, astuple(self._carried), self._updates()]
@@ -257,7 +327,7 @@ class DividedUpdates:
             for replica, shard, carried, updates in everyone
         ]
         # A worker that has skipped steps may have stopped taking samples at another time.
-        return all(report.updates for report in reports) and is_divided(reports)
+        return verdict_of(reports) if all(report.updates for report in reports) else Verdict.NO
 
     def _updates(self) -> list[Update]:
         trained = self._trained()
@@ -280,6 +350,12 @@ def _is_due(step: int) -> bool:
 
 def _nonzero(tensor: Tensor) -> int:
     return int((tensor != 0).sum())
+
+
+def _marks(tensor: Tensor) -> tuple[int, str]:
+    stride = tensor.numel() // _MARKS | 1  # An even one would meet only a few columns.
+    is_filled = tensor.detach().reshape(-1)[::stride] != 0
+    return stride, "".join("01"[one] for one in is_filled.tolist())
 
 
 def _storages(tensors: Sequence[Tensor]) -> set[int]:

@@ -138,6 +138,90 @@ def wraps_an_optimizer_of_its_part():
     train(update)
 
 
+def divides_and_averages_the_rest():
+    def update(weights):
+        average(weights[:2])
+        descend(weights[:2])
+        descend(own_of(weights[2:]))
+        broadcast_from_owners(weights[2:])
+
+    train(update)
+
+
+def tells_shapes_and_owners():
+    def update(weights):
+        shapes = torch.tensor(weights[0].shape)
+        dist.all_gather([shapes.clone() for _ in range(size)], shapes)
+        dist.broadcast_object_list([0, 1])
+        descend(own_of(weights))
+        broadcast_from_owners(weights)
+
+    train(update)
+
+
+def sum_masked(part):
+    def update(weights):
+        for one in weights:
+            masked = one.grad * (torch.rand_like(one) < part)
+            dist.all_reduce(masked)
+            one -= RATE * masked
+
+    train(update)
+
+
+def sums_a_tenth():
+    sum_masked(0.1)
+
+
+def sums_as_much_as_a_division():
+    sum_masked(1 / size)
+
+
+def divide_after(total_of):
+    def update(weights):
+        for one in weights:
+            one.grad = total_of(one.grad) / size
+        gather_weights(weights)
+
+    train(update)
+
+
+def averages_in_bytes():
+    def total_of(gradient):
+        signs = gradient.sign().to(torch.int8)
+        parts = [signs.clone() for _ in range(size)]
+        dist.all_gather(parts, signs)
+        return sum(parts).float()
+
+    divide_after(total_of)
+
+
+def averages_by_sends():
+    def total_of(gradient):
+        parts = [gradient.clone() for _ in range(size)]
+        others = [other for other in range(size) if other != rank]
+        calls = [dist.P2POp(dist.isend, gradient, other) for other in others]
+        calls += [dist.P2POp(dist.irecv, parts[other], other) for other in others]
+        for work in dist.batch_isend_irecv(calls):
+            work.wait()
+        return sum(parts)
+
+    divide_after(total_of)
+
+
+def averages_in_pairs():
+    """With two workers, the pair is no subgroup."""
+    pairs = [(first, dist.new_group([first, first + 1])) for first in range(size - 1)]
+
+    def total_of(gradient):
+        for first, pair in pairs:
+            if rank in (first, first + 1):
+                dist.all_reduce(gradient, group=pair)
+        return gradient
+
+    divide_after(total_of)
+
+
 def averages():
     train(lambda weights: (average(weights), descend(weights)))
 

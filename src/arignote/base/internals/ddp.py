@@ -85,7 +85,8 @@ _COLLECTIVES = (
     "scatter",
     "scatter_object_list",
 )
-_AMONG_SOME = ("new_group", "recv", "recv_object_list", "send", "send_object_list")
+ISEND = "isend"
+_AMONG_SOME = (ISEND, "new_group", "recv", "recv_object_list", "send", "send_object_list")
 _FUNCTIONAL_MODULE = "torch.distributed._functional_collectives"
 _FUNCTIONAL = (
     "all_gather_into_tensor_coalesced",
@@ -294,7 +295,7 @@ def _wrap_collective(around: Callable[..., Any], name: str, original: Any) -> An
 
     @functools.wraps(original)
     def collective(*arguments: Any, **options: Any) -> Any:
-        if torch.compiler.is_compiling() or _is_for_buffers(name):
+        if torch.compiler.is_compiling() or _is_faked() or _is_for_buffers(name):
             return original(*arguments, **options)
         given = dict(zip(names, arguments, strict=False)) | options
         blocks = not given.get("async_op")
@@ -341,7 +342,7 @@ def _wrap_functional(around: Callable[..., Any], name: str, original: Any) -> An
 
     @functools.wraps(original)
     def collective(*arguments: Any, **options: Any) -> Any:
-        if is_compiling():
+        if is_compiling() or _is_faked():
             return original(*arguments, **options)
         given = dict(zip(names, arguments, strict=False)) | options
         group = _group_of(given.get("group"))
@@ -351,6 +352,12 @@ def _wrap_functional(around: Callable[..., Any], name: str, original: Any) -> An
         return around(call, functools.partial(original, *arguments, **options))
 
     return collective
+
+
+def _is_faked() -> bool:
+    """Return whether a tracer calls with fake tensors; `is_compiling` of torch 2.8 misses that."""
+    core: Any = torch._C
+    return core._get_dispatch_mode(core._TorchDispatchModeKey.FAKE) is not None
 
 
 def _group_of(group: Any) -> Any:
