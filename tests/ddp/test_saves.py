@@ -26,6 +26,8 @@ for epoch in range(6):
         dcp.save(model.state_dict(), checkpoint_id="best")
     if "barrier" in sys.argv:
         dist.barrier()
+    if "async_op" in sys.argv:
+        dist.all_reduce(torch.ones(1), async_op=True).wait()
 dist.destroy_process_group()
 """
 SAVE = r"the save of a checkpoint \(train.py:1[57]\).*validation losses .* all_reduce of the loss"
@@ -53,3 +55,12 @@ def test_the_error_names_the_save(cli, arguments, words):
     for one in failed:
         assert one.returncode == 2 and re.search(f"error: .*{words}", one.stderr), one.stderr
         assert "Traceback" not in one.stderr
+
+
+@pytest.mark.slow
+def test_the_save_is_named_if_the_other_worker_waits_outside_of_its_call(cli):
+    (cli.folder / "train.py").write_text(SCRIPT)
+    rule = "trickle:one_in=3,delay=1"
+    with started_workers(cli, 2, "train.py", 2, 0, "async_op", ARIGNOTE_RULE=rule) as waits:
+        saver = waits[0]()
+    assert saver.returncode == 2 and re.search(f"error: .*{SAVE}", saver.stderr), saver.stderr

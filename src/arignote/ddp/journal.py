@@ -2,7 +2,7 @@
 
 DDP makes every worker run the same synchronizing backward passes and the same collectives. So their
 numbers are a `Position` that means the same on all workers. A note has its sender's position, what
-it does there, and the steps that it has begun since its last note.
+it does there, its last save, and the steps that it has begun since its last note.
 """
 
 from __future__ import annotations
@@ -50,6 +50,8 @@ class Worker:
     position: Position
     doing: str = ""
     """The collective in which it waits, `LEFT_GROUP`, `ENDED`, or nothing."""
+    last_save: int = 0
+    """The number of its last collective that belonged to the save of a checkpoint."""
 
     @property
     def has_left(self) -> bool:
@@ -97,7 +99,7 @@ class Journal:
         state = self.own.position, self.own.doing
         if self._steps or state != self._told:
             self._told = state
-            self.notes.send(self.notes.comm.others, [*state, self._steps])
+            self.notes.send(self.notes.comm.others, [*state, self.own.last_save, self._steps])
             self._steps.clear()
         self.read()
 
@@ -106,7 +108,7 @@ class Journal:
         self.notes.poll()
         for peer in self.peers:
             while note := self.notes.take(peer.rank):
-                position, peer.doing, steps = note.value
+                position, peer.doing, peer.last_save, steps = note.value
                 peer.position = Position(*position)
                 for module, number, rate, at in steps:
                     self._on_step(peer.rank, StepEntry(module, number, rate, Position(*at)))

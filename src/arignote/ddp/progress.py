@@ -99,6 +99,9 @@ class Progress:
         Raises:
             UserError: another worker has left its loop, and will not make this call.
         """
+        if place.startswith(SAVE):
+            # Every note with the new position must have this.
+            self._own.last_save = self._own.position.collectives + 1
         # The others would take this worker for stuck, if it named the place before it caught up.
         self._arrive_at(place)
         self._journal.tell(place if blocks else "")
@@ -124,15 +127,13 @@ class Progress:
             except LostWorkerError:
                 self.explain_failure()
                 raise
-            if peer.doing == ENDED or self._is_apart_at_save(peer):
+            if peer.last_save < own.collectives:
                 raise self._stuck(peer, place)
 
     def _is_apart_at_save(self, peer: Worker) -> bool:
-        """Return whether `peer` and this worker are at the same turn, but only one saves."""
-        is_same_turn = peer.position.collectives == self._own.position.collectives
-        if not (is_same_turn and peer.doing) or peer.doing.startswith(_AMONG_SOME):
-            return False
-        return peer.doing.startswith(SAVE) != self._own.doing.startswith(SAVE)
+        """Return whether `peer` or this worker has come to the other's last save without saving."""
+        earlier, later = sorted((peer, self._own), key=lambda one: one.last_save)
+        return earlier.last_save < later.last_save <= earlier.position.collectives
 
     def _arrive_at(self, place: str) -> None:
         self._journal.advance(collectives=1)
@@ -304,7 +305,7 @@ class Progress:
         )
         if failure.likely_cause:
             return UserError(places)  # The report adds that cause, which is not the script's fault.
-        if peer.doing.startswith(SAVE) != what.startswith(SAVE):
+        if self._is_apart_at_save(peer) or peer.doing.startswith(SAVE) != what.startswith(SAVE):
             return UserError(f"{places}: {_SAVE_ADVICE}, and give all the same number of batches")
         if theirs != own:
             line = f"{places}, so one of them has left its loop: {_UNEVEN_ADVICE}"
