@@ -31,6 +31,7 @@ FEATURES = {
     "sharded_weights_in_optimizer": "tensor or expert parallelism",
     "fsdp": "uses FSDP1 .*fsdp_version: 2 in Accelerate.* in the Trainer",
     "deepspeed": "DeepSpeed: .*Trainer or of TRL.*fsdp=True.*Accelerate.*fsdp_version: 2",
+    "deepspeed_with_configured_optimizer": "DeepSpeed",
     "attach": r"calls arignote\.attach",
     "other_size": "world_size 3 where the run has 2",
     "other_rank": "rank [01] where the run has [01]",

@@ -1,8 +1,12 @@
-"""Refuse DeepSpeed as soon as a script turns it on. Importing it is no reason, since many do."""
+"""Refuse DeepSpeed as soon as we know that it trains.
+
+Importing it is no reason, since many do. Nor is an engine that only runs a teacher.
+"""
 
 from __future__ import annotations
 
 import functools
+import inspect
 import os
 import sys
 from collections.abc import Callable
@@ -14,10 +18,21 @@ from arignote.ddp.refusals import DEEPSPEED, refuse
 
 
 def watch() -> None:
-    """Stop at DeepSpeed's engine, or under Accelerate at its state, before a model is loaded."""
-    _refuse_in("deepspeed.runtime.engine", "DeepSpeedEngine", lambda: True)
+    """Stop at an engine that trains, or under Accelerate at its state, before a model is loaded."""
+    engine = "deepspeed.runtime.engine", "DeepSpeedEngine"
+    _refuse_in(*engine, "__init__", _gets_optimizer)
+    # An optimizer that only the configuration names may never be used.
+    for method in ("backward", "step"):
+        _refuse_in(*engine, method, lambda _: True)
+    _refuse_in("deepspeed.runtime.pipe.engine", "PipelineEngine", "train_batch", lambda _: True)
     for state in ("PartialState", "AcceleratorState"):
-        _refuse_in("accelerate.state", state, _is_on_in_accelerate)
+        _refuse_in("accelerate.state", state, "__init__", lambda _: _is_on_in_accelerate())
+
+
+def _gets_optimizer(given: dict[str, Any]) -> bool:
+    if given.get("optimizer") is None or "model" not in given:
+        return False
+    return any(one.requires_grad for one in given["model"].parameters())
 
 
 def _is_on_in_accelerate() -> bool:
@@ -25,20 +40,25 @@ def _is_on_in_accelerate() -> bool:
     return os.environ.get("ACCELERATE_USE_DEEPSPEED", "").lower() == "true"
 
 
-def _refuse_in(module: str, name: str, is_on: Callable[[], bool]) -> None:
-    """Let the constructor of this class refuse the script if `is_on()`."""
+def _refuse_in(
+    module: str, name: str, method: str, trains: Callable[[dict[str, Any]], bool]
+) -> None:
+    """Let a method of this class refuse the script if `trains(its arguments by their names)`."""
 
-    def wrap(original: Callable[..., None]) -> Callable[..., None]:
+    def wrap(original: Callable[..., Any]) -> Callable[..., Any]:
+        names = inspect.signature(original).parameters
+
         @functools.wraps(original)
-        def construct(*arguments: Any, **options: Any) -> None:
-            if is_on():
+        def call(*arguments: Any, **options: Any) -> Any:
+            if trains(dict(zip(names, arguments, strict=False)) | options):
                 refuse(*DEEPSPEED)
-            original(*arguments, **options)
+            return original(*arguments, **options)
 
-        return construct
+        return call
 
     def patch() -> None:
-        if owner := getattr(sys.modules[module], name, None):
-            Patch(lambda: owner, "__init__", wrap).hold()
+        owner = getattr(sys.modules[module], name, None)
+        if owner and method in vars(owner):
+            Patch(lambda: owner, method, wrap).hold()
 
     after_import(module, patch)

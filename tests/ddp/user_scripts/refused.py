@@ -121,16 +121,37 @@ def fsdp():
     FullyShardedDataParallel(nn.Linear(4, 4), device_id=torch.device("cpu"))
 
 
-def deepspeed():
+ENGINE = """
+class DeepSpeedEngine:
+    def __init__(self, args, model, optimizer=None): pass
+    def backward(self, loss): pass
+"""
+
+
+def engine(*arguments, **options):
     """A package with DeepSpeed's names stands in for it."""
     folder = Path(f"packages-{rank}").resolve()
-    (folder / "deepspeed/runtime").mkdir(parents=True)
+    (folder / "deepspeed/runtime").mkdir(parents=True, exist_ok=True)
     (folder / "deepspeed/__init__.py").touch()
-    source = "class DeepSpeedEngine:\n    def __init__(self, model): pass"
-    (folder / "deepspeed/runtime/engine.py").write_text(source)
+    (folder / "deepspeed/runtime/engine.py").write_text(ENGINE)
     with patch.object(sys, "path", [str(folder), *sys.path]):
         from deepspeed.runtime.engine import DeepSpeedEngine
-    DeepSpeedEngine(nn.Linear(4, 4))
+    return DeepSpeedEngine(None, *arguments, **options)
+
+
+def deepspeed():
+    module = nn.Linear(4, 4)
+    engine(module, optimizer=torch.optim.SGD(module.parameters(), 0.1))
+
+
+def deepspeed_with_configured_optimizer():
+    try:
+        without_optimizer = engine(nn.Linear(4, 4))
+        frozen = nn.Linear(4, 4).requires_grad_(False)
+        engine(frozen, torch.optim.SGD(frozen.parameters(), 0.1))
+    except RuntimeError:
+        raise AssertionError("a teacher was refused") from None
+    without_optimizer.backward(None)
 
 
 def attach():
