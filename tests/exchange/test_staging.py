@@ -92,7 +92,7 @@ def small_and_late(monkeypatch: pytest.MonkeyPatch) -> None:
         ("shm:fp32", "aaa"),
         ("asa:fp32", "ab"),
         ("asa:fp32", "aaa"),
-        ("hier:fp32", "aaa"),
+        ("hier:fp32", "aabbb"),
         ("allreduce:fp32", "aa"),
     ],
 )
@@ -112,8 +112,7 @@ def test_chunks_have_the_bits_of_the_whole(
 @pytest.mark.parametrize(
     ("text", "hosts"),
     # MPI may add in another order for another length; a codec's slices would be others.
-    # And over a link, each chunk would wait for round trips.
-    [("allreduce:fp32", "aaa"), ("asa:fp16", "aa"), ("asa:onebit", "aaa"), ("hier:fp32", "aabbb")],
+    [("allreduce:fp32", "aaa"), ("asa:fp16", "aa"), ("asa:onebit", "aaa")],
 )
 def test_vectors_that_cannot_be_split_are_sent_whole(text: str, hosts: str) -> None:
     direct = rounds(text, hosts, 6001, torch.float32, staged=False)

@@ -230,7 +230,7 @@ class Engine:
         by_class = same_workers and bool(states[0].get("factors_by_class", True))
         has_other_layers = by_class != exchange.factors_by_class
         exchange.factors_by_class = by_class
-        has_other_link = exchange.link.resume(stored_mbit, same_workers=same_workers and same_rule)
+        has_other_link = exchange.resume_link(stored_mbit, same_workers=same_workers and same_rule)
         if has_other_link or has_other_layers:
             rule.link_changed(replica)
         if same_rule and same_workers:

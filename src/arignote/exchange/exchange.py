@@ -59,7 +59,8 @@ def open_exchange(
         if is_known:
             exchange.route.connect(device)
     exchange.is_on_gpus = accelerator.is_gpu(device)
-    if exchange.route.follows_link:
+    # A rate changes the rounding, so a route that the user has named for GPUs goes without one.
+    if exchange.route.follows_link and (spec.is_auto or device.type == "cpu"):
         exchange.route.link = find_link_rate(comm, may_measure=measures_link)
     return exchange
 
@@ -161,6 +162,14 @@ class Exchange:
         mbit = self.link.mbit if self.route.follows_link and self.codec.lossless else 0
         return GPU_BUCKET if mbit and self.is_on_gpus else bucket_elements(mbit)
 
+    def resume_link(self, stored: int, *, same_workers: bool) -> bool:
+        """Take the rate of a checkpoint, as `LinkRate.resume` does; return whether it changed."""
+        if self.is_on_gpus and same_workers and not stored and self.link.mbit:
+            # Up to version 0.5.0, GPUs ignored even a rate that was set.
+            self.link.mbit, self.link.source = 0, ""
+            return True
+        return self.link.resume(stored, same_workers=same_workers)
+
     def announce(self) -> dict[str, Any]:
         """After the first step, say once what crosses the network; empty if nothing does."""
         if self.announcement is not None:
@@ -252,8 +261,6 @@ class Exchange:
     def _through_host(self, vector: torch.Tensor, dtype: torch.dtype, what: str) -> int:
         """Exchange `vector` through host memory, converted to `dtype`."""
         in_chunks = self.codec.lossless and self.route.splittable and not self.is_mixed
-        # Over a link, each chunk would wait for round trips, which take longer than the copies.
-        in_chunks = in_chunks and not (self.route.follows_link and self.link.mbit)
         if vector.device not in self._staging:
             self._staging[vector.device] = Staging(vector.device)
 

@@ -64,18 +64,21 @@ def test_a_cuda_aware_mpi_is_used(aware: bool, name: str, monkeypatch: pytest.Mo
     assert {"nccl", "ipc"} <= set(refused)
 
 
+@pytest.mark.parametrize("source", ["measured", "set"])
 def test_gpus_without_nccl_take_the_ring_and_large_buckets_between_hosts(
-    monkeypatch: pytest.MonkeyPatch,
+    monkeypatch: pytest.MonkeyPatch, source: Any
 ) -> None:
     monkeypatch.setattr(allreduce.accelerator, "is_gpu", lambda device: True)
     monkeypatch.setattr(allreduce, "cuda_aware", lambda: False)
 
     def work(comm: Any) -> None:
-        comm.link_rate = LinkRate(10, "measured")
+        comm.link_rate = LinkRate(10, source)
         exchange = open_exchange("auto", comm, torch.device("meta"))
         assert (exchange.name, exchange.bucket_elements) == ("ring:fp32", GPU_BUCKET)
         # A run of an earlier release has no rate, and must go on summing by rank.
-        assert exchange.link.resume(0, same_workers=True)
+        assert exchange.resume_link(0, same_workers=True)
         assert (exchange.name, exchange.bucket_elements) == ("asa:fp32", 1 << 20)
+        named = open_exchange("ring", comm, torch.device("meta"))
+        assert (named.link.mbit, named.bucket_elements) == (0, 1 << 20)
 
     run_threads(thread_comms(3, hosts="aab"), work)
