@@ -112,6 +112,9 @@ def test_a_proxy_that_accepts_the_connection_does_not_count():
         assert cause.result() == "something else answers there"
 
 
+TWO = {"interfaces": ["eth0", "eth1"], "named": "eth"}
+
+
 @pytest.mark.parametrize(
     ("second", "blocked", "expected"),
     [
@@ -124,6 +127,11 @@ def test_a_proxy_that_accepts_the_connection_does_not_count():
         ({"interfaces": ["ib0", "eth0"]}, "ib0 eth0", "NCCL uses eth0 on b, but a cannot reach"),
         ({"interfaces": ["eth0", "eth1"]}, "eth1", ""),
         ({"interfaces": ["eth0", "eth1"], "named": "eth"}, "eth1", "NCCL may also use eth1 on b"),
+        (TWO | {"all": {"NCCL_NET": "FasTrak"}}, "eth1", ""),
+        (TWO | {"all": {"NCCL_NET_PLUGIN": "ofi"}}, "eth1", ""),
+        (TWO | {"all": {"NCCL_NET_PLUGIN": "ofi"}}, "eth0", "NCCL uses eth0 on b"),
+        (TWO | {"all": {"NCCL_NET_PLUGIN": "none"}}, "eth1", "may also use"),
+        (TWO | {"all": {"NCCL_NET_PLUGIN": "ofi", "NCCL_NET": "Socket"}}, "eth1", "may also use"),
         ({"named": "wg0", "version": "2.28.3"}, "", ""),
     ],
 )
@@ -137,6 +145,9 @@ def test_what_forwarding_must_mend(monkeypatch, second, blocked, expected):
         dialed.append(offer)
         return "refused" * (offer["worker"] == 1 and offer["endpoint"]["interface"] in blocked)
 
+    def setting(name):
+        return own.named if name.endswith("IFNAME") else second.get("all", {}).get(name, "")
+
     def addresses():
         return {name: ["127.0.0.1"] for name in own.interfaces}
 
@@ -145,7 +156,7 @@ def test_what_forwarding_must_mend(monkeypatch, second, blocked, expected):
     monkeypatch.setattr(interfaces, "interface_of_gloo", lambda: "eth0")
     monkeypatch.setattr(accelerator, "nccl_version", lambda: own.version)
     monkeypatch.setattr(nccl_setup, "_takes_card", lambda: own.card)
-    monkeypatch.setattr(nccl_setup, "_setting", lambda name: own.named * name.endswith("IFNAME"))
+    monkeypatch.setattr(nccl_setup, "_setting", setting)
     monkeypatch.setattr(nccl_setup, "_trials", {})
     monkeypatch.setattr(ports, "_dial", dial)
 

@@ -50,6 +50,8 @@ class Setup:
     better_interfaces: dict[str, str] = field(default_factory=dict)
     """What to set NCCL_SOCKET_IFNAME to, for the hosts on which NCCL's choice does not work."""
     unreachable: set[Endpoint] = field(default_factory=set)
+    has_plugin: bool = False
+    """Whether all name a network plug-in, which chooses the devices for the tensors itself."""
 
     @property
     def problems(self) -> list[str]:
@@ -85,7 +87,10 @@ def failures_between_hosts(members: Members, *, uses_nccl: bool) -> list[str]:
     workers = _Workers(members.rank, members.peers, interfaces.interface_of_gloo(), members.gather)
     _, setup = _best_choice(workers, uses_nccl)
     # An interface that is missing may be the user's VPN, and NCCL also needs it within a host.
-    return setup.problems if all(one.address for one in setup.endpoints) else []
+    if not all(one.address for one in setup.endpoints):
+        return []
+    # Our guesses are about NCCL's own networks, and the relay is far slower than a plug-in's.
+    return setup.certain if setup.has_plugin else setup.problems
 
 
 def choose_interface(comm: Communicator, what: str, *, uses_nccl: bool) -> list[str]:
@@ -148,9 +153,11 @@ def _best_choice(workers: _Workers, uses_nccl: bool) -> tuple[str, Setup]:
 def _examine(workers: _Workers, named: str = "") -> Setup:
     own = own_endpoints(workers.host, workers.routed, named)
     note = {"name": workers.host, "NCCL": accelerator.nccl_version(), "card": _takes_card()}
-    notes = workers.gather("nccl/setup", note | {"endpoints": [asdict(one) for one in own]})
+    note |= {"plug-in": _names_plugin(), "endpoints": [asdict(one) for one in own]}
+    notes = workers.gather("nccl/setup", note)
     firsts = [Endpoint(**one["endpoints"][0]) for one in notes]
     found = Setup([one["NCCL"] for one in notes], firsts, [*agreement.different_nccl(notes)])
+    found.has_plugin = all(one["plug-in"] for one in notes)
     failures = {
         one: f"NCCL finds no interface {one.interface} with an address on {one.host}: {one.remedy}"
         for one in firsts
@@ -182,6 +189,13 @@ def _unlike_networks(notes: agreement.Notes) -> Iterator[str]:
             f"NCCL would use an InfiniBand or RoCE card on {hosts[True]}, but sockets on "
             f"{hosts[False]}: set NCCL_IB_DISABLE=1 everywhere{OR_ONE_PORT}"
         )
+
+
+def _names_plugin() -> bool:
+    """Return whether the user asks for a network other than the two that NCCL has itself."""
+    if name := _setting("NCCL_NET").lower():
+        return name not in ("socket", "ib")
+    return _setting("NCCL_NET_PLUGIN").lower() not in ("", "none")
 
 
 def _takes_card() -> bool:
