@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from pretended_hosts import run_on_hosts
-from torch_launch import TORCHRUN, free_port, run_launcher
+from torch_launch import TORCHRUN, free_port, run_launcher, run_workers
 
 TESTS = Path(__file__).parents[1]
 CHECKS = TESTS / "worker_checks"
@@ -98,6 +98,27 @@ def test_torchrun_names_a_port_that_is_in_use(cli, options, mode):
         command = *TORCHRUN, *options.format(other.getsockname()[1]).split(), SCRIPT
         ended = run_launcher(cli, *command, code=2, ARIGNOTE_RULE="bsp", ARIGNOTE_CONNECT=mode)
     assert re.fullmatch(r"arignote: error: the master port \d+ is already in .*\n", ended.stderr)
+
+
+OTHER_PORT = """
+import os, sys, torch.distributed as dist
+try:
+    if os.environ["RANK"] == "0":
+        dist.init_process_group("gloo", f"tcp://127.0.0.1:{sys.argv[1]}", rank=0, world_size=2)
+except dist.DistNetworkError as error:
+    print(error)
+dist.init_process_group("gloo")
+dist.barrier()
+dist.destroy_process_group()
+"""
+
+
+@pytest.mark.slow
+def test_a_script_may_catch_a_used_port_and_try_another(cli):
+    (cli.folder / "train.py").write_text(OTHER_PORT)
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        first, _ = run_workers(cli, 2, "train.py", other.getsockname()[1], ARIGNOTE_RULE="bsp")
+    assert re.match(r"the master port \d+ is already in use", first.stdout)
 
 
 MESH = """

@@ -165,7 +165,11 @@ def naming_used_port(port: int | str) -> Iterator[None]:
     except dist.DistNetworkError as error:
         if not _is_in_use(error):
             raise
-        raise UserError(
+
+        class UsedPortError(UserError, dist.DistNetworkError):  # type: ignore[misc]
+            """A script may catch torch's error, to try another port."""
+
+        raise UsedPortError(
             f"the master port {port} is already in use on {platform.node()} (EADDRINUSE): "
             f"{_advice_for_used_port(port)}"
         ) from None

@@ -264,6 +264,8 @@ def _store_errors(rank: int) -> Iterator[None]:
     """Turn the errors of torch's store into ours."""
     try:
         yield
+    except UserError:
+        raise  # That of a used port is also one of torch's.
     except ValueError as error:
         raise UserError(f"the rendezvous of the workers failed: {first_line(error)}") from None
     except dist.DistError as error:
