@@ -39,8 +39,8 @@ def test_single_habits(cli):
 @pytest.mark.parametrize(
     "names",
     [
-        "first_use wrapped_shards wrong_checkpoints transposed_mesh",
-        "kept_mesh operations_stay_on_host",
+        "use_by_others first_use wrapped_shards few_rows wrong_checkpoints other_meshes",
+        "one_dimension kept_mesh operations_stay_on_host compiled_on_kept_mesh",
         "compiled_use",
         "spmd",
         "generation",

@@ -9,6 +9,7 @@ views of their shards. All else is as for a DDP script, so this folder builds on
     the end of that pass    starts a session, and averages under bsp      training.py, steps.py
     bsp                     sends new gradients, and mends a drift        gradients.py, drift.py
     shards by hand          get one line, and `from_local` is made right  own_use.py, wrapping.py
+    calls by some workers   agree without a collective                    answers.py
     loads                   reach all hosts                               loading.py
     saves                   take the first host's pieces                  this file, saving.py
     what cannot work        stays plain FSDP, until it is to be trained   refusals.py

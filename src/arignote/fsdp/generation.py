@@ -13,6 +13,7 @@ from arignote.base.internals.fsdp import replace_question_of_generate
 from arignote.comm.rendezvous import dist
 from arignote.ddp.refusals import sharding
 from arignote.fsdp import hosts
+from arignote.fsdp.model import unit_of
 
 
 def install() -> None:
@@ -23,8 +24,8 @@ def install() -> None:
 def _goes_on(
     original: Any, model: Any, this_peer_finished: Any, synced_gpus: bool, device: torch.device
 ) -> Any:
-    # A model that we could not take over still spans the hosts.
-    if not synced_gpus or sharding.obstacle is not None:
+    # A model that we have not sharded, or only in part, may span the hosts.
+    if not synced_gpus or sharding.obstacle is not None or not any(map(unit_of, model.modules())):
         return original(model, this_peer_finished, synced_gpus, device)
     unfinished = torch.tensor(0.0 if this_peer_finished else 1.0, device=device)
     dist.all_reduce(unfinished, group=list(hosts.meshes.values())[-1].get_group())

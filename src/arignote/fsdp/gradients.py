@@ -37,11 +37,11 @@ _bytes_of_hooks = 0
 """What `average_now` has sent, and no session has counted yet."""
 
 
-def wire_dtype(reduced_in: torch.dtype, kept_in: torch.dtype) -> torch.dtype | None:
+def wire_dtype(reduced_in: torch.dtype) -> torch.dtype | None:
     """Return the dtype of two bytes in which such gradients travel, if they do."""
     if (os.environ.get(EXCHANGE_VARIABLE) or "auto") != "auto":
         return None  # The user has chosen a codec.
-    return next((one for one in (kept_in, reduced_in) if one in _CODECS), None)
+    return reduced_in if reduced_in in _CODECS else None
 
 
 def average_now(gradients: Tensor, dtype: torch.dtype | None) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import logging
+import uuid
 from pathlib import Path
 from typing import Any
 
@@ -35,6 +36,15 @@ def ranks_by_host() -> list[list[int]]:
     return list(found.values())
 
 
+@functools.cache
+def lies_within_hosts(mesh: DeviceMesh, dimension: int) -> bool:
+    """Return whether each row of `mesh` along this dimension has the workers of one host."""
+    # The script may be building its model on the meta device.
+    with torch.device("cpu"):
+        rows = mesh.mesh.movedim(dimension, -1).reshape(-1, mesh.size(dimension)).tolist()
+    return sorted(rows) == sorted(ranks_by_host())
+
+
 class Grid:
     """This worker's communicators; building it is collective."""
 
@@ -42,6 +52,8 @@ class Grid:
         self.everyone = everyone
         self.host = everyone.split(everyone.neighbors[0])
         self.peers = everyone.split(everyone.local_rank)
+        self.token = everyone.allgather_object(uuid.uuid4().hex, "fully_shard")[0]
+        """It sets our keys apart from those that a store has kept from before a restart."""
         if self.host.rank > 0:
             logger.addFilter(_is_not_from_rule)
 

@@ -11,13 +11,17 @@ import math
 from collections.abc import Sequence
 from typing import Any
 
-import torch
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.tensor import DTensor
 
 from arignote.base.internals import dtensor, works
 from arignote.base.internals import fsdp as internals
-from arignote.fsdp import hosts
+from arignote.ddp import collectives
+from arignote.fsdp import answers, hosts
+from arignote.fsdp.resharding import placements_for
+
+_has_said = False
 
 
 class Layout:
@@ -54,10 +58,7 @@ class Layout:
         """Return whether each worker gets the same shard as on the mesh of its host."""
         if self.mesh.size(self.dimension) != self.shards or not works("meshes of DTensors"):
             return False
-        # The script may be building its model on the meta device.
-        with torch.device("cpu"):
-            rows = self.mesh.mesh.movedim(self.dimension, -1).reshape(-1, self.shards).tolist()
-        return sorted(rows) == sorted(hosts.ranks_by_host())
+        return hosts.lies_within_hosts(self.mesh, self.dimension)
 
 
 def shard_on_host(
@@ -87,11 +88,48 @@ def shard_on_host(
 @functools.cache
 def _patch_torch() -> None:
     dtensor.keep_operations_along(hosts.kept)
-    internals.replace_method(DeviceMesh, "get_group", _get_group)
+    # Up to version 0.5.0, a parameter's mesh had one dimension. These keep such scripts running.
+    internals.replace_method(DeviceMesh, "get_group", _along_host)
+    internals.replace_method(DeviceMesh, "get_local_rank", _along_host)
+    internals.replace_method(DTensor, "redistribute", _redistribute)
+    internals.replace_factories(_create)
 
 
-def _get_group(original: Any, mesh: DeviceMesh, mesh_dim: Any = None) -> Any:
-    """Up to version 0.5.0, a parameter's mesh had one dimension, so scripts need not name it."""
-    if mesh_dim is None and mesh.ndim > 1:
-        mesh_dim = hosts.kept.get(mesh)
+def _along_host(original: Any, mesh: DeviceMesh, mesh_dim: Any = None) -> Any:
+    if mesh_dim is None and mesh.ndim > 1 and mesh in hosts.kept:
+        mesh_dim = hosts.kept[mesh]
+        _mention_dimensions(original.__name__, mesh_dim)
     return original(mesh, mesh_dim)
+
+
+def _mention_dimensions(call: str, dimension: int) -> None:
+    """Without a dimension, `size()` is valid in plain torch too, so it must keep its meaning."""
+    global _has_said
+    if _has_said:
+        return
+    _has_said = True
+    answers.say(
+        "dimensions",
+        f"{collectives.place_of(call)} names no dimension, so it refers to this host's workers, "
+        "but unlike in version 0.5.0, the parameters stay on your mesh of hosts x workers, "
+        "whose size() counts all workers, and whose placements have an entry for each dimension: "
+        f"use size({dimension}), placements[{dimension}] and {call}({dimension}) for this host",
+    )
+
+
+def _redistribute(
+    original: Any, tensor: Any, device_mesh: Any = None, placements: Any = None, **options: Any
+) -> Any:
+    placements = _completed(device_mesh or dtensor.mesh_of(tensor), placements)
+    return original(tensor, device_mesh, placements, **options)
+
+
+def _create(original: Any, *arguments: Any, **options: Any) -> Any:
+    if "placements" in options:
+        options["placements"] = _completed(options.get("device_mesh"), options["placements"])
+    return original(*arguments, **options)
+
+
+def _completed(mesh: Any, placements: Any) -> Any:
+    is_short = isinstance(placements, list | tuple) and len(placements) == 1 and mesh in hosts.kept
+    return placements_for(mesh, placements) if is_short else placements

@@ -68,8 +68,7 @@ class Unit:
 
     def _plan_mean(self, gradients: Tensor, *, is_first: bool) -> None:
         trained = [shard for shard in self.shards if shard.parameter().requires_grad]
-        # FSDP demands one dtype of a unit's trained parameters.
-        dtype = wire_dtype(gradients.dtype, (trained or self.shards)[0].parameter().dtype)
+        dtype = wire_dtype(gradients.dtype)
         if self._has_hooks():
             # They must see the mean of all workers, so it cannot wait for the end of the pass.
             average_now(gradients, dtype)

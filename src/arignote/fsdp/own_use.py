@@ -19,7 +19,7 @@ from typing import Any
 
 from arignote.base.internals import dtensor
 from arignote.ddp import collectives
-from arignote.fsdp import hosts, saving
+from arignote.fsdp import answers, hosts, saving
 
 _MESH = "device_mesh"
 _NAMES = (_MESH, "to_local", dtensor.LOCAL_TENSOR, "item", "__float__")
@@ -77,7 +77,7 @@ class OwnUse:
             undo()
             self.has_happened = True
             saving.install()
-            hosts.say(_line(name))
+            answers.say("own use", _line(name))
 
 
 def _is_named(name: str) -> bool:

@@ -46,12 +46,16 @@ def check(saved: Any, call: str) -> None:
     shards = [shard for model in models for shard in model.shards if shard.is_on_substitute()]
     joined = {shard: _joined_shapes(shard) for shard in shards}
     suspects = set().union(*joined.values())
+    others: list[tuple[str, str]] = []
     for path, shape in found:
         named = [one for one in shards if f".{one.name}." in path] if shape in suspects else []
         if not any(shape in _right_shapes(one) for one in named):
-            for shard in named:
-                if shape in joined[shard]:
-                    _refuse(call, shard, shape)
+            for shard in (one for one in named if shape in joined[one]):
+                before, _, after = path.rpartition(f".{shard.name}.")
+                if (before, after) not in others:
+                    if not _is_other_model(dict(found), before, after, shards):
+                        _refuse(call, shard, shape)
+                    others.append((before, after))
     # Without names, one shape could be a coincidence, but not those of a whole model.
     right = set().union(*map(_right_shapes, shards))
     unexplained = {shape for _, shape in found} - right
@@ -60,6 +64,22 @@ def check(saved: Any, call: str) -> None:
         telling = [one for one in trained if joined[one] - right]
         if len(telling) > 1 and all(joined[one] & unexplained for one in telling):
             _refuse(call, telling[0], min(joined[telling[0]] & unexplained))
+
+
+def _is_other_model(found: dict[str, Shape], before: str, after: str, shards: list[Shard]) -> bool:
+    """Return whether these keys belong to a wider model with the same names, such as a teacher.
+
+    It shows by a tensor that differs from its namesakes along a dimension that no join changes.
+    """
+    fits: dict[str, bool] = {}
+    for shard in shards:
+        parameter: Any = shard.parameter()
+        shape = found.get(f"{before}.{shard.name}.{after}", ())
+        if len(shape) == parameter.ndim:
+            differing = {axis for axis, size in enumerate(shape) if size != parameter.shape[axis]}
+            is_alike = differing <= {parameter.placements[-1].dim}
+            fits[shard.name] = is_alike or fits.get(shard.name, False)
+    return not all(fits.values())
 
 
 def _shapes_in(value: Any, path: str, seen: set[int]) -> Iterator[tuple[str, Shape]]:

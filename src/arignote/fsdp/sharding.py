@@ -107,6 +107,7 @@ def _patch_torch() -> None:
     model.install()
     resharding.install()
     training.install()
+    wrapping.install()
 
 
 @functools.cache

@@ -2,11 +2,14 @@
 
 import copy
 import functools
+from unittest.mock import patch
 
 import pytest
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
+from safetensors.torch import save_file
+from safetensors.torch import save_file as safe_save_file
 from scripts import TRICKLE, adam, assert_said, backward, build, generator, network, run, train
 from sides import (
     HOST,
@@ -34,6 +37,21 @@ from torch.distributed.tensor import (
 from arignote.base.errors import UserError
 from arignote.ddp.refusals import sharding
 from arignote.fsdp import hosts
+
+
+def _of_all(value):
+    found = [None] * SIZE
+    dist.all_gather_object(found, value)
+    return found
+
+
+def use_by_others():
+    """It must be the first case."""
+    weight = build("bsp")[0].weight
+    if RANK:
+        with patch("arignote.fsdp.answers._LINE_SECONDS", 0.1):
+            weight.to_local()
+    assert sum("hosts has all shards" in line for some in _of_all(lines) for line in some) == 1
 
 
 def first_use():
@@ -90,9 +108,27 @@ def wrapped_shards():
             assert_close(tensor.full_tensor(), expected[name], 0)
 
 
-def wrong_checkpoints():
-    from safetensors.torch import save_file
+def few_rows():
+    """Some workers' pieces fit both layouts, and worker 0 also wraps its own alone."""
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(3, 5), nn.Linear(5, 1))
+    expected = copy.deepcopy(model.state_dict())
+    mesh = mesh_of(dp=SIZE)
+    for name, one in sharder("bsp")(model).state_dict().items():
+        own = one.to_local().clone()
+        cut = distribute_tensor(expected[name], mesh, [Shard(0)], src_data_rank=None).to_local()
+        layout = {"shape": one.shape, "stride": one.stride()}
+        if RANK == 0:
+            with patch("arignote.fsdp.wrapping._ANSWER_SECONDS", 0.1):
+                assert DTensor.from_local(cut, mesh, [Shard(0)], **layout).device_mesh == mesh
+        for wrapped in (
+            DTensor.from_local(own, mesh, [Shard(0)], **layout),
+            DTensor.from_local(cut, mesh, [Shard(0)], **layout),
+        ):
+            assert_close(wrapped.full_tensor(), expected[name], 0)
 
+
+def wrong_checkpoints():
     model, expected = _even_model()
     shards = {name: one.to_local() for name, one in model.state_dict().items()}
     wrapped = {k: DTensor.from_local(v, mesh_of(dp=SIZE), [Shard(0)]) for k, v in shards.items()}
@@ -102,24 +138,77 @@ def wrong_checkpoints():
         dist.all_gather(pieces, shard)
         gathered[name] = torch.cat(pieces)
     file = f"wrong-{RANK}"
+    teacher = nn.Sequential(nn.Linear(3, 32), nn.Linear(32, 8)).state_dict()
+    moments = {name: {"step": torch.ones(()), "mean": one} for name, one in gathered.items()}
     for wrong in (
         functools.partial(dcp.save, {"ema": wrapped}, checkpoint_id=file),
         functools.partial(torch.save, {"ema.0.weight": gathered["0.weight"]}, file),
         functools.partial(save, list(gathered.values()), file),
         functools.partial(save_file, gathered, file),
+        # Transformers and Accelerate import it so, before the script's first use of a shard.
+        functools.partial(safe_save_file, gathered, file),
+        functools.partial(torch.save, {"teacher": teacher, "student": gathered}, file),
+        functools.partial(torch.save, moments, file),
     ):
         with pytest.raises(UserError, match=r"store 0.weight with the shape \(32, 3\) instead of"):
             wrong()
     torch.save([expected, shards, model.state_dict(), {"rows": torch.ones(32, 3)}], file)
+    torch.save({"teacher": teacher, "student": expected}, file)
 
 
-def transposed_mesh():
-    """Its pieces are as large as a host's, but lie on other workers."""
+def other_meshes():
+    """Their pieces are as large as a host's. On the transposed one, they lie on other workers."""
     ranks = torch.arange(SIZE).view(2, -1).T
-    mesh = dist.DeviceMesh("cpu", ranks, mesh_dim_names=("replicate", "shard"))
-    weight = sharder("bsp", mesh)(nn.Linear(4, 4)).weight
-    with pytest.raises(UserError, match="not clear for which mesh"):
-        DTensor.from_local(weight.to_local(), mesh, weight.placements)
+    transposed = dist.DeviceMesh("cpu", ranks, mesh_dim_names=("replicate", "shard"))
+    model, expected = _even_model()
+    own = model[0].weight.to_local().detach().clone()
+    cut = expected["0.weight"].chunk(2)[transposed.get_local_rank(1)]
+    placements = [Replicate(), Shard(0)]
+    for piece, mesh in ((own, mesh_of(hosts=2, workers=2)), (cut, transposed)):
+        wrapped = DTensor.from_local(piece, mesh, placements)
+        assert_close(wrapped.full_tensor(), expected["0.weight"], 0)
+    errors = []
+    for piece in (torch.zeros_like(own), own):
+        try:
+            DTensor.from_local(piece, transposed, placements)
+        except UserError as error:
+            errors.append(str(error))
+    # On each host, the later worker sees the difference.
+    assert sum("not clear for which mesh" in one for some in _of_all(errors) for one in some) == 2
+
+
+def one_dimension():
+    """A script for version 0.5.0. It must be the first case, so that no other mesh has a model."""
+    weight = build("bsp", hybrid_mesh())[0].weight.detach()
+    expected = weight.full_tensor()
+    mesh = weight.device_mesh
+    layout = {"shape": weight.shape, "stride": weight.stride()}
+    wrapped = DTensor.from_local(weight.to_local(), mesh, [Shard(0)], **layout)
+    assert_close(wrapped.full_tensor(), expected, 0)
+    assert_close(weight.redistribute(placements=[Replicate()]).to_local(), expected, 0)
+    ones = torch.distributed.tensor.ones(9, 6, device_mesh=mesh, placements=[Shard(0)])
+    assert_close((weight + ones).full_tensor(), expected + 1, 0)
+    assert (mesh.size(), mesh.get_local_rank(1)) == (SIZE, LOCAL_RANK)
+    assert_said("names no dimension", 0)
+    assert mesh.get_local_rank() == LOCAL_RANK
+    assert mesh.get_group() is mesh.get_group(1)
+    (line,) = (one for one in _of_all(lines)[0] if "names no dimension" in one)
+    assert line.startswith("get_local_rank (by_hand.py:"), line
+    assert "size(1), placements[1]" in line
+
+
+def compiled_on_kept_mesh():
+    weight = build("bsp", hybrid_mesh())[0].weight.detach()
+
+    def doubled(one, count):
+        layout = {"shape": one.shape, "stride": one.stride()}
+        placements = [Replicate(), Shard(0)][-count:]
+        wrapped = DTensor.from_local(one.to_local() * 2, one.device_mesh, placements, **layout)
+        return wrapped.redistribute(placements=[Replicate()] * count).to_local()
+
+    for count in (2, 1):
+        compiled = torch.compile(doubled, backend="aot_eager", fullgraph=True, dynamic=False)
+        assert_close(compiled(weight, count), 2 * weight.full_tensor())
 
 
 def kept_mesh():
@@ -222,7 +311,13 @@ def generation():
     options = {"inputs": torch.full((1, 2), RANK), "max_new_tokens": 2 if RANK else 6}
     expected = model.generate(**options)
     passes = []
-    sharder(TRICKLE)(model).register_forward_hook(lambda *_: passes.append(1))
+    model.register_forward_hook(lambda *_: passes.append(1))
+    # A model that we have not sharded may need all workers in each pass.
+    build(TRICKLE)
+    model.generate(**options, synced_gpus=True)
+    assert len(passes) == 6, passes
+    passes.clear()
+    sharder(TRICKLE)(model)
     assert_close(model.generate(**options), expected, 0)
     assert len(passes) == (2 if HOST else 6), passes
 

@@ -62,6 +62,7 @@ def reduce_dtypes():
         (torch.float32, MixedPrecisionPolicy(torch.float16), 2),
         (torch.float32, MixedPrecisionPolicy(torch.bfloat16, torch.float32), 4),
         (torch.bfloat16, MixedPrecisionPolicy(), 2),
+        (torch.bfloat16, MixedPrecisionPolicy(reduce_dtype=torch.float32), 4),
     ]:
         for has_hook in (False, True):
             ours = script("bsp", weights, policy, has_hook)

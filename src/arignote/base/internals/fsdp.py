@@ -43,9 +43,11 @@ def _wrapped(original: Any, around: Around) -> Any:
     return replacement
 
 
-def _rebind(name: str, original: Any, replacement: Any, prefix: str = "torch.distributed.") -> None:
+def _rebind(original: Any, replacement: Any, prefix: str = "torch.distributed.") -> None:
     for path, module in list(sys.modules.items()):
-        if path.startswith(prefix) and getattr(module, "__dict__", {}).get(name) is original:
+        # A module may have imported it under another name.
+        held = dict(getattr(module, "__dict__", {})) if path.startswith(prefix) else {}
+        for name in (name for name, value in held.items() if value is original):
             setattr(module, name, replacement)
 
 
@@ -57,7 +59,7 @@ def replace_function(name: str, around: Around) -> None:
     def replace() -> None:
         original = getattr(sys.modules.get(package + module), name, None)
         if original is not None:
-            _rebind(name, original, _wrapped(original, around))
+            _rebind(original, _wrapped(original, around))
             _replaced.add(name)
 
     after_import(package, replace)
@@ -68,7 +70,7 @@ def replace_everywhere(module: str, name: str, around: Around) -> None:
 
     def replace() -> None:
         original = getattr(sys.modules[module], name)
-        _rebind(name, original, _wrapped(original, around), prefix="")
+        _rebind(original, _wrapped(original, around), prefix="")
 
     after_import(module, replace)
 
@@ -77,6 +79,13 @@ def replace_from_local(around: Around) -> None:
     """Replace `DTensor.from_local` for good; the script's frame is the second above `around`."""
     owner = import_module("torch.distributed.tensor").DTensor
     owner.from_local = staticmethod(_wrapped(owner.from_local, around))
+
+
+def replace_factories(around: Around) -> None:
+    """Replace the function behind DTensor's `zeros`, `randn` and the like, if it is known."""
+    module = import_module("torch.distributed.tensor._api")
+    if hasattr(module, "_dtensor_init_helper"):
+        replace_method(module, "_dtensor_init_helper", around)
 
 
 def before_checkpoint(hook: Callable[[Any], None]) -> None:
