@@ -16,7 +16,7 @@ from arignote.base.internals.compiler import not_compiled
 from arignote.base.lazy import torch
 
 LOCAL_TENSOR = "_local_tensor"
-_TRACER = "torch._dynamo.variables.tensor"
+_TRACERS = ("torch._dynamo.variables.tensor", "torch._dynamo.utils")
 unwatched_reads: dict[type, Callable[[Any], torch.Tensor]] = {}
 """For DTensor, what reads that attribute without the cost of `watch_reads`."""
 
@@ -107,7 +107,7 @@ def watch_reads(
 
 def is_traced(name: str, frame: FrameType) -> bool:
     """Return whether the compiler calls `to_local`, because the function that it traces does."""
-    return name == "to_local" and frame.f_globals.get("__name__") == _TRACER
+    return name == "to_local" and frame.f_globals.get("__name__") in _TRACERS
 
 
 def keep_operations_along(dimensions: Mapping[Any, int]) -> None:
