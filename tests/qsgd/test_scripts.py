@@ -41,7 +41,7 @@ def test_habits_keep_their_meaning(cli, hosts, drawn):
     ended = run(cli, hosts, HABITS, drawn)
     assert ended[0].stdout.count("checking") >= 20 + drawn
     assert unusual_lines(ended) == []
-    assert ended[0].stderr.count("because it has a communication hook of its own") == 1
+    assert "because it has another communication hook" in ended[0].stderr
     assert ("because all its workers are on one host" in ended[0].stderr) == (hosts == "aa")
 
 

@@ -46,7 +46,6 @@ class _Qsgd:
     def __init__(self) -> None:
         self._host_groups: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()
         """For each group of all workers, that of this host's workers."""
-        self._said: set[str] = set()
         # Until a wrapper is used, steps may mean that each worker trains alone.
         self._watch = register_optimizer_step_pre_hook(self._note_step)
         self._first_step: float | None = None
@@ -86,10 +85,8 @@ class _Qsgd:
 
     def stays_plain(self, wrapper: Wrapper, reason: str) -> None:
         self._note_use()
-        line = f"qsgd leaves {wrapper.name} as plain DDP, because {reason}"
-        if wrapper.group.rank() == 0 and line not in self._said:
-            self._said.add(line)
-            say(line)
+        if wrapper.group.rank() == 0:
+            say(f"qsgd leaves {wrapper.name} as plain DDP, because {reason}")
 
     @internals.not_compiled
     def _note_step(self, *_: object) -> None:

@@ -78,7 +78,7 @@ class _Slot:
 
 _slots: weakref.WeakKeyDictionary[Any, _Slot | None] = weakref.WeakKeyDictionary()
 """For each reducer that has been used; None if it has no hook of ours."""
-_OWN_HOOK = "it has a communication hook of its own"
+_OWN_HOOK = "it has another communication hook, from the script, a framework or mixed_precision"
 
 
 def _ddp() -> Any:
