@@ -94,12 +94,11 @@ def install():
     from arignote.comm import cuda_aware
 
     cuda_aware.cuda_aware = lambda: machine.is_cuda_aware
-    from arignote.base import accelerator
-    from arignote.base.internals import backend
+    from arignote.base import accelerator, internals
     from arignote.compat.torch_backend import dispatch
 
     accelerator.torch = _Torch()
-    backend.gpus_in_use = lambda: sorted(machine.contexts)
+    internals.gpus_in_use = lambda: sorted(machine.contexts)
     if major := os.environ.get("ARIGNOTE_SIMULATED_GPU_CAPABILITY"):
         machine.capability = int(major), 0
     # The backend would take our dispatch mode for one of the script's.

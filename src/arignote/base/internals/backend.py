@@ -66,13 +66,6 @@ def set_backend(group: Any, devices: list[str], backend: Any) -> None:
     group._set_default_backend(group.BackendType.CUSTOM)
 
 
-def gpus_in_use() -> list[int]:
-    """Return the GPUs on which this process has a context, without creating one."""
-    cuda: Any = torch.cuda
-    count = cuda.device_count() if cuda.is_initialized() else 0
-    return [index for index in range(count) if _core._cuda_hasPrimaryContext(index)]
-
-
 def set_description(group: Any, description: str) -> None:
     """Set the `group_desc` of a process group."""
     group._set_group_desc(description)

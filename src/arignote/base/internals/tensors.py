@@ -85,6 +85,14 @@ def for_each(operation: str, tensors: Sequence[torch.Tensor], *arguments: Sequen
             getattr(torch, f"_foreach_{operation}")(tensors, *arguments)
 
 
+def gpus_in_use() -> list[int]:
+    """Return the GPUs on which this process has a context, without creating one."""
+    cuda: Any = torch.cuda
+    core: Any = torch._C
+    count = cuda.device_count() if cuda.is_initialized() else 0
+    return [index for index in range(count) if core._cuda_hasPrimaryContext(index)]
+
+
 def share_gpu_memory(storage: Any) -> list[Any]:
     """Return the fields with which another process can call `open_gpu_memory`."""
     return list(storage._share_cuda_()[1:])

@@ -45,7 +45,7 @@ class Group(Members):
     @collective("barrier", c10d.BarrierOptions)
     def barrier(self, opts: Any) -> Completed:
         """Wait for all members and, as NCCL does, for the work on their current streams."""
-        for index in backend.gpus_in_use():
+        for index in internals.gpus_in_use():
             accelerator.wait_for_stream(torch.device(ACCELERATOR, index))
         return self._run(partial(self._collectives.match, "barrier"), [], opts)
 
