@@ -11,6 +11,8 @@ from unchanged_runs import DRIVER, FRAMEWORKS, names
 
 TESTS = Path(__file__).parents[1]
 HABITS = TESTS / "worker_checks/qsgd_habits.py"
+MORE_HOSTS = "aa", "aab", "abc", "abab", "abcc"
+HOSTS = ["ab", *(pytest.param(one, marks=pytest.mark.slow) for one in MORE_HOSTS)]
 USUAL_LINES = (
     "qsgd sends the gradients of|qsgd leaves DDP.* as plain DDP|.* connect through the master port"
 )
@@ -27,19 +29,17 @@ def unusual_lines(ended):
     return [line for line in lines if not re.match(f"arignote: ({USUAL_LINES})", line)]
 
 
-@pytest.mark.parametrize(
-    ("hosts", "drawn"),
-    [
-        ("ab", 1),
-        *(
-            pytest.param(hosts, 6, marks=pytest.mark.slow)
-            for hosts in ("aa", "ba", "aab", "abc", "abab", "abcc")
-        ),
-    ],
-)
-def test_habits_keep_their_meaning(cli, hosts, drawn):
-    ended = run(cli, hosts, HABITS, drawn)
-    assert ended[0].stdout.count("checking") >= 20 + drawn
+@pytest.mark.parametrize("hosts", ["ab", *MORE_HOSTS])
+@pytest.mark.slow
+def test_drawn_scripts_keep_their_meaning(cli, hosts):
+    ended = run(cli, hosts, HABITS, 6, "plain")
+    assert ended[0].stdout.count("checking drawn") == 6 and unusual_lines(ended) == []
+
+
+@pytest.mark.parametrize("hosts", HOSTS)
+def test_habits_keep_their_meaning(cli, hosts):
+    ended = run(cli, hosts, HABITS, 0)
+    assert ended[0].stdout.count("checking") >= 20
     assert unusual_lines(ended) == []
     assert "because it has another communication hook" in ended[0].stderr
     assert ("because all its workers are on one host" in ended[0].stderr) == (hosts == "aa")

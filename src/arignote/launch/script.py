@@ -149,7 +149,7 @@ def run_recorded(
             else:
                 sys.stderr.write(
                     "arignote: no step was recorded: that takes an optimizer in arignote.attach, "
-                    f"and a worker 0 that sees {folder}\n"
+                    f"and a worker 0 that sees {folder}; the rule qsgd records none\n"
                 )
     return code
 
