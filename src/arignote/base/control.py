@@ -44,6 +44,8 @@ RULE_VARIABLE = "ARIGNOTE_RULE"
 """It names the rule that takes over the exchange of a script's DistributedDataParallel modules."""
 QSGD = "qsgd"
 """The rule that leaves torch's reducer in place, and so only serves such modules."""
+AUTO_RULE = "auto"
+"""The rule that begins as qsgd, and hands over to trickle if the steps still wait long."""
 EXCHANGE_VARIABLE = "ARIGNOTE_EXCHANGE"
 """It names the exchange of that rule."""
 SHARES_VARIABLE = "ARIGNOTE_SHARES"
@@ -69,8 +71,18 @@ _SIGKILL = 9
 
 
 def is_qsgd(rule: str | None) -> bool:
-    """Return whether the text of a rule names qsgd."""
-    return (rule or "").partition(":")[0].strip() == QSGD
+    """Return whether the text of a rule names qsgd, or auto, which begins as qsgd."""
+    return rule_name(rule) in (QSGD, AUTO_RULE)
+
+
+def is_auto(rule: str | None) -> bool:
+    """Return whether the text of a rule names auto."""
+    return rule_name(rule) == AUTO_RULE
+
+
+def rule_name(rule: str | None) -> str:
+    """Return the text of a registered rule without its options."""
+    return (rule or "").partition(":")[0].strip()
 
 
 def variables(folder: str, environment: dict[str, str], *, on_one_host: bool) -> dict[str, str]:

@@ -32,8 +32,9 @@ RULES = Registry(
     """,
     base="arignote.rules.base:Rule",
     elsewhere={
-        "qsgd": "qsgd only serves a script with DistributedDataParallel: "
+        name: f"{name} only serves a script with DistributedDataParallel or FSDP: "
         "for arignote train and attach, use the rule bsp with the exchange asa:int8, or trickle"
+        for name in ("auto", "qsgd")
     },
 )
 
@@ -41,10 +42,11 @@ HOOKS = Registry(
     "DDP hook",
     """
     name  target                    summary
-    qsgd  qsgd.options:QsgdOptions  a rule only for DDP scripts, which keeps their meaning: the gradients cross the link in 8 or 4 bits
+    auto  qsgd.options:AutoOptions  a rule only for DDP and FSDP scripts: qsgd, and trickle if the steps still wait long for the link
+    qsgd  qsgd.options:QsgdOptions  a rule only for DDP and FSDP scripts, which keeps their meaning: the gradients cross the link in 8 or 4 bits
     """,
 )
-"""Rules that leave torch's reducer in place. Their class is that of their options."""
+"""Rules that begin with the reducer of torch. Their class is that of their options."""
 
 ROUTES = Registry(
     "route",

@@ -1,9 +1,10 @@
-"""The options of qsgd, and what it does not go with."""
+"""The options of qsgd and auto, and what they do not go with."""
 
 from __future__ import annotations
 
 from typing import Literal
 
+from arignote.base.control import AUTO_RULE
 from arignote.base.errors import UserError
 from arignote.config.exchange_spec import AUTO
 from arignote.config.spec import Options, parse_options, parse_spec
@@ -17,21 +18,31 @@ class QsgdOptions(Options):
     takes the most with which the steps hardly wait. With a number, a run repeats exactly."""
 
 
+class AutoOptions(Options):
+    """`auto` has no options. To fix something, name the rule that it has chosen."""
+
+
 def checked_options(rule: str, exchange: str | None, shares: str | None) -> QsgdOptions:
-    """Return the options in the text of the rule.
+    """Return the options of qsgd for the text of the rule, which is qsgd or auto.
 
     Raises:
         UserError: an option is wrong, or the run has an exchange or shares.
     """
-    options = parse_options(QsgdOptions, parse_spec(rule), "rule qsgd")
+    spec = parse_spec(rule)
+    if spec.name == AUTO_RULE and (spec.arguments or spec.options):
+        raise UserError(
+            f"the rule auto has no options, but got {rule}: leave them out, or give them to the "
+            "rule qsgd or trickle"
+        )
+    options = parse_options(QsgdOptions, spec, "rule qsgd")
     if exchange and exchange != AUTO:
         raise UserError(
-            f"qsgd has its own messages, but the exchange is {exchange}: leave that out, or use "
-            "the rule bsp"
+            f"{spec.name} has its own messages, but the exchange is {exchange}: leave that out, or "
+            "use the rule bsp"
         )
     if shares:
         raise UserError(
-            f"qsgd weighs all workers alike, as DDP does, but the shares are {shares}: leave them "
-            "out, or use the rule bsp or trickle"
+            f"{spec.name} weighs all workers alike, as DDP does, but the shares are {shares}: "
+            "leave them out, or use the rule bsp or trickle"
         )
     return options
