@@ -13,7 +13,7 @@ NEWEST := .venv-newest
 # COMPILE does that for the few that are imported.
 PIP := -m pip install --quiet --no-compile
 UV  := -m uv pip install --quiet --no-cache
-COMPILE := tests/helpers/compile_imports.py
+COMPILE := tests/support/helpers/compile_imports.py
 PINNED := --constraint constraints.txt
 
 .PHONY: setup train lint types style imports collect pytest test test-all test-lowest test-newest docs clean
@@ -86,12 +86,12 @@ $(ALL): $(DOCS)
 EXTRAS := mpi,demo,onnx,hf,parquet,frameworks,tensorboard,wandb,mlflow,optuna,jax,pytensor
 # The newest huggingface_hub needs a later click than our lowest, and the newest pyarrow a later NumPy.
 OLD_ENOUGH := 'click==8.1.*' 'pyarrow<21'
-TESTS  ?= $(shell grep -E '^(tests/|--deselect=)' tests/versions/selection.txt)
+TESTS  ?= $(shell grep -E '^(tests/|--deselect=)' tests/support/versions/selection.txt)
 # Other versions may warn, so the tests do not treat warnings as errors there.
 check = set -f; PYTHONDONTWRITEBYTECODE= $(1)/bin/python -m pytest -o filterwarnings= $(TESTS)
 
 test-lowest: $(LOWEST)/.ready
-	$(LOWEST)/bin/python tests/versions/lowest.py $(EXTRAS)
+	$(LOWEST)/bin/python tests/support/versions/lowest.py $(EXTRAS)
 	$(call check,$(LOWEST))
 
 test-newest: $(NEWEST)/.ready

@@ -23,7 +23,7 @@ from tempfile import TemporaryDirectory
 import click
 from unchanged_script import NETLAB, echo_headings, echo_row
 
-sys.path.append(str(Path(__file__).parents[1] / "tests/helpers"))
+sys.path.append(str(Path(__file__).parents[1] / "tests/support/helpers"))
 import obstacles
 
 LINKS = {

@@ -13,7 +13,7 @@ import click
 
 from arignote.tools.series import one_fork_server, train
 
-MODEL = f"{Path(__file__).parents[1] / 'tests/worker_checks/noisy_model.py'}:Noisy"
+MODEL = f"{Path(__file__).parents[1] / 'tests/support/worker_checks/noisy_model.py'}:Noisy"
 
 
 @click.command()

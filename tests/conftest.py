@@ -124,7 +124,7 @@ def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
         if item.get_closest_marker("cold"):
             patch.setenv("PYTHONPATH", pool.without_pools(os.environ.get("PYTHONPATH", "")))
         elif stub.find_pool():
-            patch.setenv("PYTHONPATH", _search_path(TESTS / "lean"))
+            patch.setenv("PYTHONPATH", _search_path(TESTS / "support/lean"))
         return (yield)
 
 
@@ -203,7 +203,7 @@ def _environment(mpi: str) -> dict[str, str]:
     environment = {k: v for k, v in os.environ.items() if not k.startswith("ARIGNOTE_")}
     # By this the processes of this test session are known from those of another.
     environment["ARIGNOTE_TEST"] = str(os.getpid())
-    environment["PYTHONPATH"] = _search_path(TESTS / "lean")
+    environment["PYTHONPATH"] = _search_path(TESTS / "support/lean")
     if mpi == "mpich":
         environment["ARIGNOTE_MPIRUN"] = str(MPICH)
     return environment

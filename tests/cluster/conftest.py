@@ -45,7 +45,7 @@ class User:
         (folder / "net.py").write_text(NET)
         self.environment = {k: v for k, v in os.environ.items() if not k.startswith("ARIGNOTE_")}
         before = self.environment.get("PYTHONPATH", "")
-        lean = os.pathsep.join(filter(None, [str(TESTS / "lean"), before]))
+        lean = os.pathsep.join(filter(None, [str(TESTS / "support/lean"), before]))
         self.environment |= {"ARIGNOTE_TEST": str(os.getpid()), "PYTHONPATH": lean}
         if mpi == "mpich":
             self.environment["ARIGNOTE_MPIRUN"] = str(MPICH)

@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-PROGRAM = str(Path(__file__).parents[1] / "worker_checks/frameworks.py")
+PROGRAM = str(Path(__file__).parents[1] / "support/worker_checks/frameworks.py")
 
 
 def test_the_weights_of_one_process(user: Any) -> None:

@@ -102,7 +102,7 @@ def test_a_killed_worker_is_replaced_from_memory(
 
 @pytest.mark.parametrize(("by", "death"), [((), "SIGSEGV"), (BY_MPIRUN, "SIGKILL")])
 def test_a_script_goes_on_from_memory(user: Any, by: tuple[str, ...], death: str) -> None:
-    script = str(Path(__file__).parents[1] / "worker_checks" / "snapshots.py")
+    script = str(Path(__file__).parents[1] / "support/worker_checks" / "snapshots.py")
     user.arignote("run", "--out", "undisturbed", *by, script, within=TWO)
     # Each host has its own /dev/shm, so the nodes do not see the launcher's temporary folder.
     user.environment |= {"KILL": "15 45", "DEATH": death, "TMPDIR": "/dev/shm"}

@@ -14,7 +14,7 @@ from arignote.comm.base import Communicator
 from arignote.comm.counter import RemoteCounter, SharedCounter
 from arignote.comm.serial import SerialCommunicator
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "worker_checks"))
+sys.path.insert(0, str(Path(__file__).parents[1] / "support/worker_checks"))
 import message_checks
 
 

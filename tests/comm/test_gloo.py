@@ -22,7 +22,7 @@ from arignote.comm.rendezvous import Rendezvous
 from arignote.comm.ring import WINDOW, ring_allreduce_
 from arignote.exchange.exchange import open_exchange
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "worker_checks"))
+sys.path.insert(0, str(Path(__file__).parents[1] / "support/worker_checks"))
 import comm_checks
 
 

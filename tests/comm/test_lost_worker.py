@@ -15,7 +15,7 @@ from thread_communicator import run_threads, thread_comms
 from arignote.base.errors import LostWorkerError, UserError
 from arignote.comm.watchdog import Watchdog
 
-PROGRAM = str(Path(__file__).parents[1] / "worker_checks" / "lost_worker.py")
+PROGRAM = str(Path(__file__).parents[1] / "support/worker_checks" / "lost_worker.py")
 
 
 @pytest.mark.parametrize(

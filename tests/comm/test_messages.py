@@ -16,7 +16,7 @@ from arignote.comm.base import Communicator
 from arignote.comm.messages import Client, Mailbox, RequestServer
 from script import Script
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "worker_checks"))
+sys.path.insert(0, str(Path(__file__).parents[1] / "support/worker_checks"))
 import message_checks
 
 

@@ -58,7 +58,7 @@ def shared(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[str, np.ndarray]]:
 def start(path: str, rank: int, how: str) -> subprocess.Popen[str]:
     command = [sys.executable, "-c", CHILD, path, str(rank), how]
     pipe = subprocess.PIPE
-    helpers = str(Path(__file__).parents[1] / "helpers")
+    helpers = str(Path(__file__).parents[1] / "support/helpers")
     environment = {**os.environ, "PYTHONPATH": helpers}
     return subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True, env=environment)
 

@@ -17,7 +17,7 @@ from arignote.comm.base import Communicator
 from arignote.comm.serial import SerialCommunicator
 from script import Script
 
-PROGRAMS = Path(__file__).parents[1] / "worker_checks"
+PROGRAMS = Path(__file__).parents[1] / "support/worker_checks"
 sys.path.insert(0, str(PROGRAMS))
 import comm_checks  # noqa: E402
 

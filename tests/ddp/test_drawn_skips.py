@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from torch_launch import run_workers
 
-SCRIPT = str(Path(__file__).parents[1] / "worker_checks/drawn_skips.py")
+SCRIPT = str(Path(__file__).parents[1] / "support/worker_checks/drawn_skips.py")
 SEED = os.environ.get("ARIGNOTE_HABIT_SEED", "0")
 EXAMPLES = os.environ.get("ARIGNOTE_HABIT_EXAMPLES", "8")
 

@@ -10,7 +10,7 @@ from pretended_hosts import run_on_hosts
 from torch_launch import TORCHRUN, free_port, run_launcher, run_workers
 
 TESTS = Path(__file__).parents[1]
-CHECKS = TESTS / "worker_checks"
+CHECKS = TESTS / "support/worker_checks"
 SCRIPT = TESTS / "ddp/user_scripts/far_apart.py"
 
 

@@ -53,7 +53,7 @@ def test_the_trainer_trickles_with_shares_and_without_collectives_in_its_steps(c
 
 
 def test_attach_the_other_rules_and_the_refusals(cli):
-    script = TESTS / "worker_checks/shares.py"
+    script = TESTS / "support/worker_checks/shares.py"
     first, _ = run_workers(cli, 2, script, ARIGNOTE_RULE="bsp", ARIGNOTE_SHARES="2,1")
     before, after = first.stderr.split("a validation in training mode")
     assert "did not train" not in before

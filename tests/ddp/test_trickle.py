@@ -10,7 +10,7 @@ import torch
 from torch_launch import TORCHRUN, free_port, run_launcher, run_workers
 from unchanged_runs import DRIVER
 
-LOOP = Path(__file__).parents[1] / "worker_checks/ddp_or_attach.py"
+LOOP = Path(__file__).parents[1] / "support/worker_checks/ddp_or_attach.py"
 FIXED = "trickle:one_in=7,delay=2"
 
 

@@ -15,7 +15,7 @@ from pretended_hosts import run_on_hosts
 from torch.distributed import fsdp
 from torch_launch import run_launcher
 
-CASES = Path(__file__).parents[1] / "worker_checks/fsdp/cases.py"
+CASES = Path(__file__).parents[1] / "support/worker_checks/fsdp/cases.py"
 BY_HAND = CASES.with_name("by_hand.py")
 EXCHANGES = CASES.with_name("exchanges.py")
 EXAMPLES = os.environ.get("ARIGNOTE_HABIT_EXAMPLES", "5")

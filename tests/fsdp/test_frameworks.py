@@ -8,7 +8,7 @@ import pytest
 import torch
 from pretended_hosts import run_on_hosts
 
-PROGRAM = Path(__file__).parents[1] / "worker_checks/fsdp/frameworks.py"
+PROGRAM = Path(__file__).parents[1] / "support/worker_checks/fsdp/frameworks.py"
 NAMES = "trainer", "lora", "accelerate", "lightning"
 
 

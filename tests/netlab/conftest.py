@@ -38,7 +38,7 @@ class Netlab:
         self.environment["ARIGNOTE_TEST"] = str(os.getpid())
         before = self.environment.get("PYTHONPATH", "")
         self.environment["PYTHONPATH"] = os.pathsep.join(
-            filter(None, [str(TESTS / "lean"), before])
+            filter(None, [str(TESTS / "support/lean"), before])
         )
 
     def start(self, *arguments: str) -> subprocess.Popen[str]:

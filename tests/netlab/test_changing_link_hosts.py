@@ -12,7 +12,7 @@ from torch_launch import TORCHRUN
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
-SCRIPT = str(Path(__file__).parents[1] / "worker_checks/changing_link.py")
+SCRIPT = str(Path(__file__).parents[1] / "support/worker_checks/changing_link.py")
 PHASES = ("30:10:0.15", "30:1:0.15", "50:10:0.15")
 LINE = re.compile(r"trickle:one_in=\d+,delay=\d+ \((?:from step (\d+))?.* sends ([\d.]+) kB")
 

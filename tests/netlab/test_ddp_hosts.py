@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-PROGRAM = str(Path(__file__).parents[1] / "worker_checks/frameworks.py")
+PROGRAM = str(Path(__file__).parents[1] / "support/worker_checks/frameworks.py")
 
 
 @pytest.mark.slow

@@ -18,7 +18,7 @@ DOCTOR = shlex.join([sys.executable, "-m", "arignote", "doctor"])
 def search_path(*first: Path) -> str:
     """PYTHONPATH: these folders, then what makes torch quick to import."""
     before = os.environ.get("PYTHONPATH", "")
-    return os.pathsep.join(filter(None, [*map(str, first), str(TESTS / "lean"), before]))
+    return os.pathsep.join(filter(None, [*map(str, first), str(TESTS / "support/lean"), before]))
 
 
 @pytest.mark.slow

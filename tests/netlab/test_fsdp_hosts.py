@@ -9,7 +9,7 @@ import pytest
 
 pytestmark = pytest.mark.slow
 
-CASES = Path(__file__).parents[1] / "worker_checks/fsdp/cases.py"
+CASES = Path(__file__).parents[1] / "support/worker_checks/fsdp/cases.py"
 NAMES = "start", "one_amount", "drawn"
 
 

@@ -21,7 +21,7 @@ pytestmark = [
     pytest.mark.skipif(shutil.which(SSHD) is None, reason="sshd is not installed"),
 ]
 
-SCRIPT = Path(__file__).parents[1] / "worker_checks/lora_trainer.py"
+SCRIPT = Path(__file__).parents[1] / "support/worker_checks/lora_trainer.py"
 TRAIN = f"MASTER_PORT=29500 {shlex.join([sys.executable, str(SCRIPT)])} $N"
 KINDS = "FULL", "SHARDED"
 

@@ -74,7 +74,7 @@ def workers(run: Path) -> int:
 
 def run_script(netlab, out, hosts, kill="", death="SIGKILL", code=0):
     """Return from which steps the script has started, and how it has ended."""
-    script = Path(__file__).parents[1] / "worker_checks" / "snapshots.py"
+    script = Path(__file__).parents[1] / "support/worker_checks" / "snapshots.py"
     variables = f'KILL="{kill}" DEATH={death} LAB=$(dirname "${{PATH%%:*}}")'
     command = f"{sys.executable} -m arignote run --restarts=2 -n 2 --hosts {hosts} --out {out}"
     passed = """--set 'launch.environment=["KILL", "DEATH", "LAB"]'"""

@@ -14,7 +14,7 @@ from torch_launch import TORCHRUN, hide_mpi
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(800)]
 
 TESTS = Path(__file__).parents[1]
-LOOP = str(TESTS / "worker_checks/launched.py")
+LOOP = str(TESTS / "support/worker_checks/launched.py")
 GPT = str(TESTS / "ddp/user_scripts/gpt.py")
 
 

@@ -18,9 +18,9 @@ pytestmark = pytest.mark.skipif(
 
 
 def check(folder, *arguments, interprets):
-    path = os.pathsep.join(map(str, [*FOLDERS, TESTS / "helpers"]))
+    path = os.pathsep.join(map(str, [*FOLDERS, TESTS / "support/helpers"]))
     variables = {"TRITON_INTERPRET": str(int(interprets)), "TRITON_CACHE_DIR": str(folder)}
-    command = [sys.executable, TESTS / "worker_checks/qsgd_kernels.py", *arguments]
+    command = [sys.executable, TESTS / "support/worker_checks/qsgd_kernels.py", *arguments]
     subprocess.run(command, env=os.environ | variables | {"PYTHONPATH": path}, check=True)
 
 

@@ -10,7 +10,7 @@ from torch_launch import TORCHRUN, free_port, run_launcher
 from unchanged_runs import DRIVER, FRAMEWORKS, names
 
 TESTS = Path(__file__).parents[1]
-HABITS = TESTS / "worker_checks/qsgd_habits.py"
+HABITS = TESTS / "support/worker_checks/qsgd_habits.py"
 MORE_HOSTS = "aa", "aab", "abc", "abab", "abcc"
 HOSTS = ["ab", *(pytest.param(one, marks=pytest.mark.slow) for one in MORE_HOSTS)]
 USUAL_LINES = (
@@ -19,7 +19,7 @@ USUAL_LINES = (
 
 
 def run(cli, hosts, *arguments, **variables):
-    path = f"{TESTS / 'helpers'}:{cli.environment['PYTHONPATH']}"
+    path = f"{TESTS / 'support/helpers'}:{cli.environment['PYTHONPATH']}"
     variables = {"ARIGNOTE_RULE": "qsgd", "PYTHONPATH": path} | variables
     return run_on_hosts(cli, hosts, *arguments, **variables)
 
@@ -59,8 +59,8 @@ def test_a_compiled_wrapper(cli):
 
 def run_jobs(cli, jobs, **variables):
     options = "--nproc-per-node=2", "--master-addr=127.0.0.1", f"--master-port={free_port()}"
-    hosts = TESTS / "helpers/pretended_hosts.py", "ab"
-    variables["PYTHONPATH"] = str(TESTS / "helpers")
+    hosts = TESTS / "support/helpers/pretended_hosts.py", "ab"
+    variables["PYTHONPATH"] = str(TESTS / "support/helpers")
     return run_launcher(cli, *TORCHRUN, *options, *hosts, DRIVER, *jobs, **variables)
 
 

@@ -9,8 +9,7 @@ ROOT = Path(__file__).parents[2]
 TESTS, SOURCE = ROOT / "tests", ROOT / "src/arignote"
 CROSS_CUTTING = (
     *("common", "runs", "habits", "surface", "formats", "gpu", "netlab", "cluster", "repository"),
-    *("helpers", "lean", "versions", "worker_checks", "user_scripts"),
-    *("ddp/user_scripts", "compat/horovod/user_scripts"),
+    *("support", "ddp/user_scripts", "compat/horovod/user_scripts"),
 )
 """Folders that mirror nothing, with all that is in them. CONTRIBUTING.md describes them."""
 
@@ -28,7 +27,7 @@ def test_no_test_file_lies_outside_the_folders():
 
 def test_the_lists_of_tests_name_paths_that_exist():
     """After a move, a stale path in `ONE_BY_ONE` would let tests compete for the cores."""
-    for name in ("tests/conftest.py", "tests/versions/selection.txt", "CONTRIBUTING.md"):
+    for name in ("tests/conftest.py", "tests/support/versions/selection.txt", "CONTRIBUTING.md"):
         paths = re.findall(r"\btests/[\w/]+(?:\.\w+)?", (ROOT / name).read_text(encoding="utf-8"))
         missing = [path for path in paths if "NAME" not in path and not (ROOT / path).exists()]
         assert paths and missing == [], name

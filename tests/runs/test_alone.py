@@ -52,7 +52,7 @@ def test_workers_that_never_exchange(cli, before, after, warns):
 
 @pytest.mark.slow
 def test_accelerate_on_cpus(cli):
-    program = Path(__file__).parents[1] / "worker_checks/not_alone.py"
+    program = Path(__file__).parents[1] / "support/worker_checks/not_alone.py"
     printed = cli("run", "-n", "2", str(program))
     assert "all hold" in printed.out
     assert "never exchanged" not in printed.err

@@ -16,7 +16,7 @@ from arignote.recorder.events import read_events
 sys.path.insert(0, str(Path(__file__).parent))
 from long_run import finish, start
 
-PROGRAM = str(Path(__file__).parents[1] / "worker_checks/attached_asynchronous.py")
+PROGRAM = str(Path(__file__).parents[1] / "support/worker_checks/attached_asynchronous.py")
 
 
 @pytest.mark.parametrize(

@@ -21,7 +21,7 @@ from torch import nn
 import arignote
 
 ROOT = Path(__file__).parents[2]
-PROGRAMS = ROOT / "tests/worker_checks"
+PROGRAMS = ROOT / "tests/support/worker_checks"
 RUN_ENDLESS = (
     *("-m", "arignote", "run", "-n", "2", "--set", "launch.grace_seconds=60"),
     str(PROGRAMS / "endless.py"),

@@ -5,7 +5,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-PROGRAM = str(Path(__file__).parents[1] / "worker_checks" / "large_vectors.py")
+PROGRAM = str(Path(__file__).parents[1] / "support/worker_checks" / "large_vectors.py")
 pytestmark = pytest.mark.slow
 
 

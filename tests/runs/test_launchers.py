@@ -15,7 +15,7 @@ from torch_launch import TORCHRUN, free_port, run_launcher, run_workers, started
 from unchanged_runs import DRIVER, FRAMEWORKS, PLAIN, RULES, check_against_torchrun, names
 
 TESTS = Path(__file__).parents[1]
-LOOP = TESTS / "worker_checks/launched.py"
+LOOP = TESTS / "support/worker_checks/launched.py"
 SCRIPTS = TESTS / "ddp/user_scripts"
 TAKEN_OVER = "takes over the exchange of DDP"
 WORKER_1 = r"worker 1 \(host \S+, pid \d+\)"
@@ -43,7 +43,7 @@ def test_the_bits_of_mpi(cli):
 
 
 def test_errors_name_their_cause(cli):
-    with started_workers(cli, 2, TESTS / "worker_checks/without_mpi.py") as waits:
+    with started_workers(cli, 2, TESTS / "support/worker_checks/without_mpi.py") as waits:
         first, second = (wait() for wait in waits)
     assert (first.returncode, second.returncode) == (3, -signal.SIGKILL), first.stderr
     no_mpi = "needs MPI, but the 2 workers were started without it, .*`arignote run -n 2 SCRIPT`"

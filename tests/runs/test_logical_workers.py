@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-MODELS = Path(__file__).parents[1] / "worker_checks" / "noisy_model.py"
+MODELS = Path(__file__).parents[1] / "support/worker_checks" / "noisy_model.py"
 
 
 def results(cli, model, out, *arguments):

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-LOOPS = str(ROOT / "tests/worker_checks/old_loops.py")
-THEN = json.loads((ROOT / "tests/worker_checks/old_loops.json").read_text())
+LOOPS = str(ROOT / "tests/support/worker_checks/old_loops.py")
+THEN = json.loads((ROOT / "tests/support/worker_checks/old_loops.json").read_text())
 """What the first release printed; `test_the_first_release` holds that true."""
 MISSED = "backward has averaged the gradients and buffers before the first replica.step"
 

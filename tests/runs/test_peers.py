@@ -8,4 +8,4 @@ from torch_launch import run_workers
 
 
 def test_two_groups_of_peers_do_not_mix(cli):
-    run_workers(cli, 4, Path(__file__).parents[1] / "worker_checks/groups_of_peers.py")
+    run_workers(cli, 4, Path(__file__).parents[1] / "support/worker_checks/groups_of_peers.py")

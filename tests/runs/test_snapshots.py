@@ -8,7 +8,7 @@ import pytest
 
 from arignote.recorder.events import read_events
 
-SCRIPT = str(Path(__file__).parents[1] / "worker_checks" / "snapshots.py")
+SCRIPT = str(Path(__file__).parents[1] / "support/worker_checks" / "snapshots.py")
 slow = pytest.mark.slow
 
 

@@ -19,7 +19,7 @@ with released_trickle.formula({version!r}):
 )
 def test_an_own_loop_resumes_to_the_weights_of_the_release(cli, version, loops):
     stored.unpack(version, cli.folder)
-    helpers = str(stored.FORMATS.with_name("helpers"))
+    helpers = str(stored.FORMATS.parent / "support/helpers")
     script = WITH_THE_OLD_TRICKLE.format(helpers=helpers, version=version)
     (cli.folder / "patched.py").write_text(script)
     cli("run", "-n", "2", "--set", "launch.threads=1", "patched.py", "resume")

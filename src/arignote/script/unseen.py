@@ -13,8 +13,8 @@ from arignote.session.batches import Loop
 from arignote.session.record import verdict
 from arignote.session.session import Session
 
-# No measurement set these two. `updates_that_no_hook_sees` in tests/worker_checks/habits.py must
-# be noticed with them.
+# No measurement set these two. `updates_that_no_hook_sees` in tests/support/worker_checks/habits.py
+# must be noticed with them.
 _WATCHED_BATCHES = 64
 """So many batches at the beginning of each loop are watched."""
 _LOADS = 1

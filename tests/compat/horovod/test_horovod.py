@@ -13,7 +13,7 @@ import pytest
 
 import arignote.horovod as hvd
 
-PROGRAM = Path(__file__).parents[2] / "worker_checks/horovod_checks.py"
+PROGRAM = Path(__file__).parents[2] / "support/worker_checks/horovod_checks.py"
 CHECKS = re.findall(r"^def (test_\w+)", PROGRAM.read_text(), re.MULTILINE)
 REDUCTION = "average= name= op= prescale_factor= postscale_factor= process_set="
 COMPRESSED = REDUCTION.replace("name=", "name= compression=")

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-PROGRAM = str(Path(__file__).parents[2] / "worker_checks/collectives.py")
+PROGRAM = str(Path(__file__).parents[2] / "support/worker_checks/collectives.py")
 
 
 @pytest.mark.parametrize("size", [pytest.param(2, marks=pytest.mark.slow), 3])

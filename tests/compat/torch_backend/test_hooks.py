@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-PROGRAMS = Path(__file__).parents[2] / "worker_checks"
+PROGRAMS = Path(__file__).parents[2] / "support/worker_checks"
 
 
 @pytest.mark.slow

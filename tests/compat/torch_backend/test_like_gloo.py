@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-PROGRAMS = Path(__file__).parents[2] / "worker_checks"
+PROGRAMS = Path(__file__).parents[2] / "support/worker_checks"
 
 
 def hold(cli: Any, program: str, size: int, backends: str, pattern: str = "") -> None:

@@ -11,7 +11,7 @@ import pytest
 import torch
 
 ROOT = Path(__file__).parents[3]
-PROGRAM = str(ROOT / "tests/worker_checks/recipes.py")
+PROGRAM = str(ROOT / "tests/support/worker_checks/recipes.py")
 PAGE = (ROOT / "docs/frameworks.md").read_text()
 RECIPES = dict(re.findall(r"<!-- recipe: (\w+) -->\n```python\n(.*?)```", PAGE, re.DOTALL))
 

@@ -11,9 +11,9 @@ MODULES = {
     "arignote.tools.doctor.self_test_worker",
 }
 
-exec((TESTS / "lean" / "sitecustomize.py").read_text())
+exec((TESTS / "support/lean" / "sitecustomize.py").read_text())
 if MODULES & set(sys.orig_argv) or any(word.endswith(".py") for word in sys.orig_argv[1:2]):
-    sys.path.append(str(TESTS / "helpers"))
+    sys.path.append(str(TESTS / "support/helpers"))
     import simulated_gpu
 
     simulated_gpu.install()

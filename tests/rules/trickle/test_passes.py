@@ -95,11 +95,15 @@ def test_the_triton_kernels_compile(gpu, tmp_path):
 
 def check_kernels(check, tmp_path):
     variables = {
-        "PYTHONPATH": os.pathsep.join([*TRITON_PATH, str(TESTS / "helpers")]),
+        "PYTHONPATH": os.pathsep.join([*TRITON_PATH, str(TESTS / "support/helpers")]),
         "TRITON_INTERPRET": str(int(not check.startswith("compiles"))),
         "TRITON_CACHE_DIR": str(tmp_path),
     }
-    command = [sys.executable, TESTS / "worker_checks" / "trickle_kernels.py", *check.split()]
+    command = [
+        sys.executable,
+        TESTS / "support/worker_checks" / "trickle_kernels.py",
+        *check.split(),
+    ]
     done = subprocess.run(
         command,
         cwd=tmp_path,

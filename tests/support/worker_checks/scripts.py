@@ -1,4 +1,4 @@
-"""Run the scripts of tests/user_scripts in turn, and save the weights that each ends with.
+"""Run the scripts of tests/support/user_scripts in turn, and save the weights that each ends with.
 
 Arguments: the folder for the weights; how: plain (as they are), attached (with the lines of
 CHANGES) or ddp (the same, but torch's DistributedDataParallel in place of our exchange); the

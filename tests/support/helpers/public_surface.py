@@ -22,7 +22,7 @@ from PIL import Image
 
 from arignote import cli
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 RELEASED, WITHDRAWN = ROOT / "tests/surface/released.txt", ROOT / "tests/surface/withdrawn.txt"
 UNRELEASED = ROOT / "tests/surface/unreleased.txt"
 

@@ -33,7 +33,7 @@ except ImportError:
     from arignote.checkpoint import load_state
     from arignote.comm.process_groups import form_groups
 
-FORMATS = Path(__file__).parents[1] / "formats"
+FORMATS = Path(__file__).parents[2] / "formats"
 STOP = 8
 """The step at which the stored runs were stopped: within a period, and mostly within an epoch."""
 BASE = {

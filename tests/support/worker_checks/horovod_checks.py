@@ -347,7 +347,7 @@ for name, test in list(globals().items()):
             print("holds:", name, flush=True)
 for command in sys.argv[1:]:
     sys.argv = command.split()
-    runpy.run_path(str(Path(__file__).parents[1] / "compat/horovod/user_scripts" / sys.argv[0]))
+    runpy.run_path(str(Path(__file__).parents[2] / "compat/horovod/user_scripts" / sys.argv[0]))
 if rank == 0 and size > 1:
     message = "allreduce.last: Horovod has been shut down: workers ["
     raises(hvd.HorovodInternalError, message, hvd.allreduce, torch.ones(1), None, "last")

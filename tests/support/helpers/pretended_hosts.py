@@ -26,7 +26,7 @@ def _fork_workers(size):
 
     import arignote.fsdp.sharding  # noqa: F401
 
-    import_module("torch._dynamo").reset()  # This replaces the stand-in of tests/lean.
+    import_module("torch._dynamo").reset()  # This replaces the stand-in of tests/support/lean.
     gc.freeze()
     for rank in range(size):
         if not os.fork():

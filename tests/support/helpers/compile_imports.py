@@ -20,7 +20,7 @@ rich.live rich.progress rich.table
 
 if __name__ == "__main__":
     sys.dont_write_bytecode = False
-    compileall.compile_dir(Path(__file__).parents[2] / "src", quiet=1)
+    compileall.compile_dir(Path(__file__).parents[3] / "src", quiet=1)
     for name in RUNS.split():
         import_module(name)
     # Numba imports the rest of itself when it first compiles a function.
