@@ -10,19 +10,21 @@ from __future__ import annotations
 
 import json
 import re
+import runpy
 import sys
 import tempfile
 import time
 from pathlib import Path
 from typing import Any
 
-import fsdp_on_cpus  # noqa: F401
 import psutil
 import torch
 import torch.distributed as dist
 import transformers
 from torch.distributed import fsdp
 from torch.distributed.device_mesh import init_device_mesh
+
+runpy.run_path(str(Path(__file__).parents[1] / "examples/fsdp_on_cpus.py"))
 
 TOKENS = 32
 HELD_ROWS = 128

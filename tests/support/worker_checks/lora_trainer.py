@@ -16,7 +16,7 @@ import torch.distributed as dist
 from accelerate.state import AcceleratorState
 from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainingArguments
 
-runpy.run_path(str(Path(__file__).parents[3] / "benchmarks/fsdp_on_cpus.py"))
+runpy.run_path(str(Path(__file__).parents[3] / "examples/fsdp_on_cpus.py"))
 
 
 def train(kind, run):

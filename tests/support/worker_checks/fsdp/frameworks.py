@@ -10,7 +10,7 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader, TensorDataset
 
-runpy.run_path(str(Path(__file__).parents[4] / "benchmarks/fsdp_on_cpus.py"))
+runpy.run_path(str(Path(__file__).parents[4] / "examples/fsdp_on_cpus.py"))
 SIZE = int(os.environ["WORLD_SIZE"])
 
 
