@@ -1,6 +1,7 @@
 """Worker 0's buffers follow to the others."""
 
 import gc
+import sys
 import threading
 import weakref
 from itertools import pairwise
@@ -13,6 +14,7 @@ from torch import nn
 from arignote.base.errors import UserError
 from arignote.comm.notes import Notes, Topic
 from arignote.ddp.buffers import broadcast_at_start, follow_worker_0
+from arignote.rules.slots import Slots
 from script import Script
 
 
@@ -99,6 +101,102 @@ def test_constant_buffers_cost_only_the_heads_of_a_few_frames():
     run = Run(lambda: holder(mask=torch.ones(512, 512), empty=torch.full([3], torch.nan)))
     run.train(64)
     assert [size for _, size in run.messages] == [64] * 11
+
+
+def with_slots(make, change, steps, seed):
+    """Train three workers in a drawn order; return the modules, and the step of each note."""
+    comms = thread_comms(3, script=Script(seed))
+    sent_in = []
+
+    def work(comm):
+        module = make()
+        slots = Slots(comm)
+        notes = Notes(comm, Topic.BUFFERS)
+        broadcast = follow_worker_0(module, notes, set(), slots)
+        send = notes.send
+        notes.send = lambda *arguments: (sent_in.append(slots.rounds), send(*arguments))
+        for step in range(1, steps + 1):
+            slots.open("a pass", is_pass=True, wants_meeting=False)
+            change(module, comm.rank, step)
+            slots.fill()
+            slots.after_step()
+            broadcast.after_step(step, 0)
+        return module
+
+    return run_threads(comms, work), sent_in
+
+
+def test_a_model_without_buffers_sends_no_frames():
+    _, sent_in = with_slots(lambda: nn.Linear(2, 2), lambda *_: None, 40, seed=0)
+    assert not sent_in
+
+
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize(
+    ("gained_at", "corrected_at"),
+    [
+        ((1, 1, 1), [None, 5, 5]),
+        ((10, 10, 10), [None, 20, 20]),
+        ((3, 20, None), [None, 28, None]),
+        ((20, 3, 30), [None, 28, 36]),
+        ((None, 3, None), [None, None, None]),
+    ],
+)
+def test_a_first_buffer_that_comes_later_follows_in_a_fixed_step(gained_at, corrected_at, seed):
+    found = [None] * 3
+
+    def change(module, rank, step):
+        if step == gained_at[rank]:
+            module[0].add_module("new", holder(book=torch.full([3], rank + 0.5)))
+        if rank and not found[rank] and any(one[0] == 0.5 for one in module.buffers()):
+            found[rank] = step - 1
+
+    with_slots(lambda: nn.Sequential(nn.Linear(2, 2)), change, 40, seed)
+    assert found == corrected_at
+
+
+def calls_of_steady_steps(layers, **buffers):
+    """Count the calls of Python's and of built-in functions in 32 steps of two workers."""
+
+    def make():
+        copies = [{name: one.clone() for name, one in buffers.items()} for _ in range(layers)]
+        return nn.Sequential(*(holder(**one) for one in copies))
+
+    run = Run(make)
+    run.train(8)
+    events = []
+    gc.collect()
+    sys.setprofile(lambda frame, event, argument: events.append(event))
+    try:
+        run.train(32)
+    finally:
+        sys.setprofile(None)
+    return events.count("call") + events.count("c_call")
+
+
+@pytest.mark.parametrize("buffers", [{}, {"mask": torch.ones(9, 9), "scale": torch.tensor(2)}])
+def test_constant_buffers_cost_no_call_for_each_module_or_tensor(buffers):
+    assert calls_of_steady_steps(100, **buffers) < calls_of_steady_steps(2, **buffers) + 98
+
+
+@pytest.mark.parametrize(
+    "edit",
+    [
+        lambda module: module.small.data.add_(1),
+        lambda module: module.large.data.add_(1),
+        lambda module: setattr(module.small, "data", module.small + 1),
+        lambda module: setattr(module, "small", module.small + 1),
+        lambda module: module.small.t_(),
+    ],
+)
+@pytest.mark.parametrize("rank", range(2))
+def test_a_buffer_that_was_constant_for_long_still_follows(edit, rank):
+    run = Run(lambda: holder(small=noise(0, 3, 3), large=torch.zeros(70_000)))
+    run.train(40)
+    edit(run.modules[rank])
+    run.train(70)
+    assert run.agrees("small")
+    assert run.agrees("large")
 
 
 def test_counters_never_go_backward_and_one_that_lags_catches_up():

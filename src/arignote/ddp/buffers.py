@@ -13,6 +13,9 @@ other in every step. Under a rule whose workers differ, this takes its place:
    transfer is complete, they correct the elements that differed from worker 0's at the look.
    If worker 0 had no change to report, they correct their buffer with the known copy.
 
+Under a rule with slots, worker 0 is *silent* until it has a buffer, and then names the step of its
+first frame. Only a worker that has a buffer itself waits to learn whether the silence has ended.
+
 A correction gives an element worker 0's value or leaves it alone, and computes nothing. So a
 variance stays positive, and an index stays in its range. If a correction overwrites what the
 script has set in the meantime, a later look finds the difference and mends it.
@@ -34,6 +37,7 @@ from arignote.base.errors import UserError
 from arignote.base.internals import is_wrapper, plain_parts
 from arignote.comm.base import Communicator
 from arignote.comm.notes import Note, Notes
+from arignote.ddp.still_buffers import StillBuffers
 from arignote.replica.base import overwrite
 from arignote.replica.buffers import buffers_of
 from arignote.replica.constants import local_checksum, rounded
@@ -97,7 +101,9 @@ def follow_worker_0(
         slots: those of the rule. Then only the steps with a round count.
     """
     buffers = _Buffers(module, ignored)
-    return Sender(buffers, notes) if notes.comm.rank == 0 else Receiver(buffers, notes, slots)
+    if notes.comm.rank == 0:
+        return Sender(buffers, notes, is_silent=slots is not None)
+    return Receiver(buffers, notes, slots)
 
 
 class _Buffers:
@@ -115,6 +121,9 @@ class _Buffers:
         """Those of the known values that are not on their buffer's device."""
         self.uncorrected = ""
         """The name of a buffer that has changed here alone, and has no copy."""
+        self._still: StillBuffers | None = None
+        """It is set if the last look found that all small buffers had their known values."""
+        self._still_values: dict[str, Tensor] = {}
         present = self.present()
         # The order of the names is that of the transfers, so the sizes must not change it.
         self.known.update(present)
@@ -134,6 +143,7 @@ class _Buffers:
         """Note another value of worker 0's buffer."""
         self.known[name] = value
         self._checksums.pop(name, None)
+        self._still = None
 
     def present(self) -> dict[str, Tensor]:
         """Return the buffers that the module has now."""
@@ -145,14 +155,32 @@ class _Buffers:
 
     def look(self, step: int, skipped: Set[str] = frozenset()) -> dict[str, Tensor]:
         """Return the values of the buffers that are due: the known tensor if equal, or a copy."""
-        present = self.present()
-        # A buffer that has vanished counts as empty, so that the others forget its last value.
-        vanished = dict.fromkeys(self.known, torch.empty(0))
         includes_large = step == 1 or step % _LARGE_LOOK_STEPS == 0
+        module = self._module()
+        large = None
+        if self._still is not None and module is not None and not skipped:
+            large = self._still.large_if_unchanged(module)
+        if large is None:
+            return self._look_at_each(skipped, includes_large=includes_large)
+        if not includes_large:
+            return self._still_values
+        return self._still_values | {name: self._value(name, one) for name, one in large.items()}
+
+    def _look_at_each(self, skipped: Set[str], *, includes_large: bool) -> dict[str, Tensor]:
+        # A buffer that has vanished counts as empty, so that the others forget its last value.
+        buffers = dict.fromkeys(self.known, torch.empty(0)) | self.present()
+        large = {name: one for name, one in buffers.items() if one.nbytes > _LARGE_BYTES}
         values = {}
-        for name, buffer in (vanished | present).items():
-            if name not in skipped and (includes_large or buffer.nbytes <= _LARGE_BYTES):
+        for name, buffer in buffers.items():
+            if name not in skipped and (includes_large or name not in large):
                 values[name] = self._value(name, buffer)
+        self._still = None
+        small = [name for name in buffers if name not in large]
+        are_known = all(name in values and values[name] is self.known.get(name) for name in small)
+        module = self._module()
+        if module is not None and are_known and all(_has_view(buffers[name]) for name in small):
+            self._still = StillBuffers(module, [_bytes(buffers[name]) for name in small], large)
+            self._still_values = {name: values[name] for name in small}
         return values
 
     def _value(self, name: str, buffer: Tensor) -> Tensor:
@@ -243,9 +271,10 @@ class Sender:
     data are that announcement, followed by the portions.
     """
 
-    def __init__(self, buffers: _Buffers, notes: Notes) -> None:
+    def __init__(self, buffers: _Buffers, notes: Notes, *, is_silent: bool) -> None:
         self._buffers = buffers
         self._notes = notes
+        self._is_silent = is_silent
         self._receivers = notes.comm.others
         self._transfers: dict[str, _Transfer] = {}
         self._step = 0
@@ -264,6 +293,11 @@ class Sender:
             return ""
         self._step = step
         announcement = self._begin_transfers(step)
+        if self._is_silent:
+            if not self._buffers.known:
+                return ""
+            self._is_silent = False
+            self._notes.send(self._receivers, step)
         allowance = max(self._allowance(step, sent_bytes) - len(announcement), 0)
         portions = _next_portions(self._transfers, allowance)
         body = b"".join([announcement, *(portion.numpy().data for portion in portions)])
@@ -276,8 +310,9 @@ class Sender:
         """Begin a transfer for each buffer that has changed; return their announcement."""
         entries = []
         if _is_look(step):
+            known = self._buffers.known
             for name, value in self._buffers.look(step, self._transfers.keys()).items():
-                if value is not self._buffers.known.get(name):
+                if name not in known or value is not known[name]:
                     self._buffers.learn(name, value)
                     self._transfers[name] = _Transfer(step, value.cpu())
                     entries.append([name, str(value.dtype).removeprefix("torch."), value.shape])
@@ -323,20 +358,18 @@ class Receiver:
         self._looks: dict[int, dict[str, Tensor]] = {}
         """This worker's values at each look whose frame it has not read yet."""
         self._repeated_steps = 0
+        self._is_silent = slots is not None
+        """Whether worker 0 has sent nothing so far, as far as this worker has looked."""
         self._has_ended = False
         self._has_warned = False
 
     def after_step(self, step: int, sent_bytes: int) -> str:
         """Wait for the frames that are due, and apply them; see `Sender.after_step`."""
-        self._notes.poll()
-        for due in range(self._repeated_steps + 1, step - _DELAY_STEPS + 1):
-            if not self._has_ended and (due in self._looks or self._transfers):
-                # After skips, the rule may let worker 0 be further behind than our delay.
-                if self._slots is not None and not self._slots.all_have_made(due, _WHAT):
-                    break
-                self._read(self._notes.next(0, _WHAT), due, self._looks.pop(due, {}))
-            self._repeated_steps = due
-        if _is_look(step) and step not in self._looks:
+        if self._is_silent and self._looks:
+            self._listen(step)
+        if not self._is_silent and (self._looks or self._transfers):
+            self._repeat(step - _DELAY_STEPS)
+        if _is_look(step) and step not in self._looks and step > self._repeated_steps:
             self._looks[step] = self._buffers.look(step)
         if self._has_warned or not self._buffers.uncorrected:
             return ""
@@ -350,6 +383,42 @@ class Receiver:
     def end(self) -> None:
         """Read no further frame."""
         self._has_ended = True
+        self._is_silent = False
+
+    def _listen(self, step: int) -> None:
+        """Forget the looks that are due and have no frame, or find that the frames have begun."""
+        assert self._slots is not None
+        while self._looks and (look := min(self._looks)) <= step - _DELAY_STEPS:
+            # Worker 0 sends what belongs to a step before it tells of its next round.
+            is_certain = not self._looks[look] or self._slots.all_have_made(look + 1, _WHAT)
+            for _, note in self._notes.arrived(_WHAT):
+                self._end_silence(note.value, step)
+                return
+            if not is_certain:
+                return
+            del self._looks[look]
+
+    def _end_silence(self, first_frame: int | None, step: int) -> None:
+        if first_frame is None:
+            self.end()
+            return
+        self._is_silent = False
+        self._repeated_steps = first_frame - 1
+        # A worker without buffers has not waited, and may have forgotten looks that have a frame.
+        looks = filter(_is_look, range(first_frame, step))
+        later = {look: values for look, values in self._looks.items() if look >= first_frame}
+        self._looks = {look: {} for look in looks} | later
+
+    def _repeat(self, last_step: int) -> None:
+        """Read the frames up to that step."""
+        self._notes.poll()
+        for due in range(self._repeated_steps + 1, last_step + 1):
+            if not self._has_ended and (due in self._looks or self._transfers):
+                # After skips, the rule may let worker 0 be further behind than our delay.
+                if self._slots is not None and not self._slots.all_have_made(due, _WHAT):
+                    break
+                self._read(self._notes.next(0, _WHAT), due, self._looks.pop(due, {}))
+            self._repeated_steps = due
 
     def _read(self, frame: Note, step: int, values: dict[str, Tensor]) -> None:
         """Apply the frame of `step`; `values` are this worker's own if that step had a look."""
@@ -411,6 +480,11 @@ def _is_plain(buffer: Tensor) -> bool:
     strides = zip(buffer.shape, buffer.stride(), strict=True)
     is_expanded = any(length > 1 and stride == 0 for length, stride in strides)
     return not is_expanded
+
+
+def _has_view(buffer: Tensor) -> bool:
+    """Return whether `_bytes` returns a view of the buffer, and no copy."""
+    return buffer.is_contiguous() and not (buffer.is_conj() or buffer.is_neg())
 
 
 def _are_alike(one: Tensor, other: Tensor) -> bool:
