@@ -70,6 +70,12 @@ def test_what_bsp_sends(cli, hosts, names):
 
 
 @pytest.mark.slow
+def test_a_steady_step_is_cheap(cli):
+    names = "no_call_for_each_tensor weights_are_read_before_backward views_follow_their_shards"
+    run_on_hosts(cli, "aabb", CASES.with_name("steady.py"), *names.split(), ARIGNOTE_RULE="bsp")
+
+
+@pytest.mark.slow
 def test_other_rules_and_two_models(cli):
     names = "two_models", "other_rules"
     run_on_hosts(cli, "aabb", CASES, *names, ARIGNOTE_RULE="bsp")

@@ -4,13 +4,13 @@ Worker i of each host holds the same shard. These workers are *peers*, and have 
 views of their shards. All else is as for a DDP script, so this folder builds on `ddp/`.
 
     fully_shard             gets the mesh of the host                     sharding.py, meshes.py
-    a forward pass          the first one takes the first host's shards   training.py, loading.py
+    a forward pass          the first one takes the first host's shards   training.py, first_use.py
     FSDP's reduce-scatter   shows that the backward pass synchronizes     model.py
     the end of that pass    starts a session, and averages under bsp      training.py, steps.py
     bsp                     sends new gradients, and mends a drift        gradients.py, drift.py
     shards by hand          get one line, and `from_local` is made right  own_use.py, wrapping.py
     calls by some workers   agree without a collective                    answers.py
-    loads                   reach all hosts                               loading.py
+    loads                   reach all hosts                               loading.py, loads.py
     saves                   take the first host's pieces                  this file, saving.py
     what cannot work        stays plain FSDP, until it is to be trained   refusals.py
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Sequence
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
@@ -23,6 +24,7 @@ models: WeakKeyDictionary[Model, None] = WeakKeyDictionary()
 """In the order of their creation. One that the script has dropped may linger on some workers."""
 _units: WeakValueDictionary[int, Unit] = WeakValueDictionary()
 """By the id of a module, which the unit keeps alive through its state."""
+_requires_grad = attrgetter("requires_grad")
 
 
 class Unit:
@@ -31,30 +33,28 @@ class Unit:
     Attributes:
         divisor: what the script wants the sum of all workers' gradients to be divided by.
         script_hook: what it has given to `set_all_reduce_hook`.
-        is_reduced: whether FSDP has reduced gradients of which no session knows yet.
     """
 
     model: Model
 
     def __init__(self, module: nn.Module, *, is_hybrid: bool) -> None:
-        self._state = internals.State(module)
-        self._state.set_hook(self.after_reduce_scatter)
+        self.state = internals.State(module)
+        self.state.set_hook(self.after_reduce_scatter)
         self._is_hybrid = is_hybrid
-        self.shards = [Shard(getter) for getter in self._state.parameters()]
+        self.shards = list(map(Shard, self.state.holders()))
         self.divisor: float | None = None
         self.script_hook: Callable[[Tensor], None] | None = None
-        self.is_reduced = False
 
     def is_due(self, *, is_finalized: bool = False) -> bool:
-        """Return whether it has new gradients, and the script expects them to be complete now."""
-        state = self._state
-        has_ended = self.is_reduced and (is_finalized or state.is_last_backward)
+        """Return whether the script expects the gradients that FSDP has reduced to be complete."""
+        state = self.state
+        has_ended = is_finalized or state.is_last_backward
         return has_ended and (state.requires_all_reduce or not self._is_hybrid)
 
     def after_reduce_scatter(self, gradients: Tensor) -> None:
         """FSDP has reduced the unit's gradients within the host, and these are this worker's."""
-        is_first = not self.is_reduced
-        self.is_reduced = True
+        is_first = self not in self.model.reduced
+        self.model.reduced[self] = None
         if accelerator.is_gpu(gradients.device):
             # A hook moves FSDP's further work to another stream, and torch 2.13 may reuse this
             # memory before that stream has read it.
@@ -94,6 +94,10 @@ class Model:
         self.name = type(module).__name__.removeprefix("FSDP")
         self.units = units
         self.shards = [shard for unit in units for shard in unit.shards]
+        self.reduced: dict[Unit, None] = {}
+        """The units with reduced gradients of which no session knows yet."""
+        self._idle = [shard.holder for shard in self.shards]
+        """Those of the shards without a session."""
         self.is_agreed = False
         """Whether the hosts have compared its first values."""
         self.has_run = False
@@ -101,8 +105,16 @@ class Model:
         self.steps: list[ShardedSteps] = []
         """One for each session. Layers that are unfrozen later get a further one."""
 
+    def is_due(self, *, is_finalized: bool = False) -> bool:
+        """Return whether it has new gradients, and the script expects them to be complete now."""
+        return any(unit.is_due(is_finalized=is_finalized) for unit in self.reduced)
+
     def without_session(self) -> list[Shard]:
         """Return the shards that are trained now, and that no rule exchanges yet."""
+        # Each step asks, so the usual answer takes no call in Python for a frozen parameter.
+        if not any(map(_requires_grad, map(internals.sharded_parameter, self._idle))):
+            return []
+        self._idle = [shard.holder for shard in self.shards if shard.view is None]
         return [one for one in self.shards if one.view is None and one.parameter().requires_grad]
 
 

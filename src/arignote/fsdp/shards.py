@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
@@ -10,7 +11,7 @@ from torch import Tensor, nn
 
 from arignote.base.internals import is_wrapper
 from arignote.base.internals.dtensor import mesh_of
-from arignote.base.internals.fsdp import local_tensor
+from arignote.base.internals.fsdp import local_tensor, local_tensors, sharded_parameter
 from arignote.ddp.refusals import refuse
 from arignote.fsdp import hosts
 from arignote.replica import views
@@ -20,6 +21,7 @@ class Shard:
     """This worker's part of one parameter.
 
     Attributes:
+        holder: FSDP's object for it.
         parameter: returns the DTensor, also while the module holds the gathered parameter.
         number, name: its place among the parameters of its model.
         view: None until a session has it.
@@ -29,11 +31,12 @@ class Shard:
         earlier: that mean, while FSDP reduces a further gradient.
     """
 
-    def __init__(self, parameter: Callable[[], Tensor]) -> None:
-        self.parameter = parameter
+    def __init__(self, holder: Any) -> None:
+        self.holder = holder
+        self.parameter: Callable[[], Tensor] = functools.partial(sharded_parameter, holder)
         self.number = 0
         self.name = "a parameter"
-        self.was_meta = parameter().is_meta
+        self.was_meta = self.parameter().is_meta
         self.view: nn.Parameter | None = None
         self.is_new = False
         self.wire_dtype: torch.dtype | None = None
@@ -74,6 +77,25 @@ class Shard:
         if parameter.grad is not None:
             local_tensor(self.earlier).add_(local_tensor(parameter.grad))
         parameter.grad, self.earlier = self.earlier, None
+
+
+class Places:
+    """Tells whether any of some shards has moved, without a call in Python for each."""
+
+    def __init__(self, shards: Sequence[Shard]) -> None:
+        self._holders = [shard.holder for shard in shards]
+        self._parameters: list[Tensor] = []
+        """They are kept, so that no other object gets one of their ids."""
+        self._places: list[int] = []
+
+    def have_changed(self) -> bool:
+        """Return whether a parameter has been replaced or has moved since the last call."""
+        parameters = list(map(sharded_parameter, self._holders))
+        places = [*map(id, parameters), *map(Tensor.data_ptr, local_tensors(parameters))]
+        before = self._places
+        self._parameters = parameters
+        self._places = places
+        return places != before
 
 
 class ShardedModel(nn.Module):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import os
 from collections.abc import Sequence
+from typing import Any
 
 import torch
 
@@ -18,7 +19,7 @@ from arignote.ddp.steps import Steps
 from arignote.fsdp import hosts
 from arignote.fsdp.drift import ShardDrift
 from arignote.fsdp.gradients import NewGradients, stop_for_uneven_gradient
-from arignote.fsdp.shards import Shard, ShardedModel
+from arignote.fsdp.shards import Places, Shard, ShardedModel
 from arignote.replica import views
 from arignote.rules import bsp
 from arignote.rules.driver import uses_route
@@ -65,6 +66,9 @@ class ShardedSteps(Steps):
         session = start.session_for(model, "fully_shard", _rule(), peers=peers)
         super().__init__(session)
         self.shards = shards
+        self._places = Places(shards)
+        self._has_read = False
+        """Whether the session has seen the weights with which the running pass began."""
         self._loads = loads
         self._link = session.driver.share_link(grid.host)
         session.engine.speed_watch = None  # It would advise shares.
@@ -99,8 +103,9 @@ class ShardedSteps(Steps):
 
     def follow_shards(self) -> None:
         """Let the session see the memory that the shards have now."""
-        for shard in self.shards:
-            shard.current_view()
+        if self._places.have_changed():
+            for shard in self.shards:
+                shard.current_view()
 
     def after_loads(self, loads: int) -> None:
         """All workers have loaded together so many times; collective if that number has grown."""
@@ -112,11 +117,28 @@ class ShardedSteps(Steps):
             replaced.after_common_load()
         self._loads = loads
 
+    def before_forward(self, inputs: Any) -> None:
+        self._has_read = False
+        super().before_forward(inputs)
+
+    def before_backward(self) -> None:
+        """Let the session read the weights, ahead of the work that this pass queues on the GPU.
+
+        The step waits for that reading, and would otherwise wait for the whole pass.
+        """
+        if self._has_read:
+            return
+        self._has_read = True
+        self.follow_shards()
+        if self.session.weights is not None:
+            self.session.weights.before_backward()
+
     def note_pass(self) -> None:
         """A backward pass has reduced gradients within the host."""
-        self.follow_shards()
+        self.before_backward()  # We may not have seen it begin, as before the session started.
+        self._has_read = False
         self.expect_backward()
-        self.session.begin_pass()
+        self.on_pass()
 
     def average(self) -> None:
         """Replace the gradients by their means over the peers, if the rule does so; collective."""

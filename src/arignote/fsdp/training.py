@@ -20,10 +20,12 @@ from arignote.base import internals
 from arignote.base.internals import fsdp as internals_fsdp
 from arignote.ddp import optimizers, unused
 from arignote.ddp.refusals import is_sharded, refuse, rule_option
-from arignote.fsdp import hosts, loading
+from arignote.fsdp import first_use, hosts
+from arignote.fsdp.loads import loads
 from arignote.fsdp.model import Model, models, unit_of
 from arignote.fsdp.own_use import own_use
 from arignote.fsdp.steps import ShardedSteps, hosts_differ
+from arignote.fsdp.traffic import traffic
 from arignote.session.record import of_process
 
 
@@ -38,7 +40,7 @@ def install() -> None:
 
 def _unshard(original: Any, module: nn.Module, *arguments: Any, **options: Any) -> Any:
     if unit := unit_of(module):
-        loading.agree_at_first(unit.model)
+        first_use.agree(unit.model)
     return original(module, *arguments, **options)
 
 
@@ -48,13 +50,33 @@ def _before_forward(module: nn.Module, inputs: Any) -> None:
     if unit is None or internals.is_in_backward():
         return
     model = unit.model
-    loading.before_forward(model)
+    _complete_loads(model)
     if not torch.is_grad_enabled():
         return
     for steps in _steps_of([model]):
+        unit.state.before_backward(functools.partial(_before_backward, model))
         steps.session.module.training = module.training
         # Without a sharded root, each layer is a model, and the samples must count only once.
         steps.before_forward(inputs if steps.shards[0] in model.shards else ())
+
+
+def _complete_loads(model: Model) -> None:
+    """A forward pass begins; collective at first, and if all workers have loaded together."""
+    loads.has_broadcast = False
+    first_use.agree(model)
+    if not model.has_run or model.loads_seen != loads.common:
+        traffic.report(shard.parameter() for shard in model.shards)
+    traffic.forget()
+    model.has_run = True
+    model.loads_seen = loads.common
+    for steps in model.steps if torch.is_grad_enabled() else ():
+        steps.after_loads(loads.common)
+
+
+@internals.not_compiled
+def _before_backward(model: Model) -> None:
+    for steps in _steps_of([model]):
+        steps.before_backward()
 
 
 def _backward(original: Any, *arguments: Any, **options: Any) -> None:
@@ -67,14 +89,14 @@ def _backward(original: Any, *arguments: Any, **options: Any) -> None:
         raise
     # Reentrant checkpoints run passes within the script's.
     if not internals.is_in_backward():
-        _end_pass([model for model in models if any(unit.is_due() for unit in model.units)])
+        _end_pass([model for model in models if model.is_due()])
 
 
 def _after_reductions(root: nn.Module) -> None:
     unit = unit_of(root)
     if unit is None or internals.is_in_backward():
         return
-    if any(one.is_due(is_finalized=True) for one in unit.model.units):
+    if unit.model.is_due(is_finalized=True):
         _end_pass([unit.model])
 
 
@@ -82,9 +104,8 @@ def _end_pass(reached: Sequence[Model]) -> None:
     """Tell the sessions of the gradients that FSDP has reduced; collective."""
     if not reached:
         return
-    units = [unit for model in reached for unit in model.units if unit.is_reduced]
-    for unit in units:
-        unit.is_reduced = False
+    for model in reached:
+        model.reduced.clear()
     # The first start tries torch with backward passes of its own, which must find nothing due.
     _start(reached)
     for steps in _steps_of(reached):
@@ -111,7 +132,7 @@ def _before_step(optimizer: Optimizer, *_: object) -> None:
         unused.note_training()
         return
     # The script may have announced a further pass, and has not made it.
-    unfinished = [model for model in models if any(unit.is_reduced for unit in model.units)]
+    unfinished = [model for model in models if model.reduced]
     _end_pass(_updated_by(optimizer, unfinished))
     _start(_updated_by(optimizer, [model for model in models if model.without_session()]))
     if not (of_process.is_taken_over or of_process.has_warned or optimizers.open_steps()):
@@ -160,7 +181,7 @@ def _start(some: Sequence[Model]) -> None:
 
 def _start_together(some: Sequence[Model]) -> None:
     for model in some:
-        loading.agree_at_first(model)
+        first_use.agree(model)
     shards = [shard for model in some for shard in model.without_session()]
     steps = ShardedSteps(shards, some[0].loads_seen)
     for model in some:

@@ -8,6 +8,7 @@ import sys
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from importlib import import_module
+from operator import attrgetter
 from types import FrameType
 from typing import Any
 
@@ -66,7 +67,9 @@ def watch_reads(
 
     def watched(name: str) -> property:
         original = inspect.getattr_static(owner, name)
-        read = original.__get__
+        # Torch reads the mesh several times for each tensor in a step. Its property is a function
+        # in Python too, so ours adds no call if it takes that one's place.
+        read = attrgetter("_spec.mesh") if name == "device_mesh" else original.__get__
 
         def get(tensor: Any) -> Any:
             frame = sys._getframe(1)

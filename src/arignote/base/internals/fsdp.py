@@ -10,12 +10,13 @@ import inspect
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
+from operator import attrgetter
 from traceback import walk_stack
 from types import ModuleType
 from typing import Any
 
 from arignote.base.internals.assumptions import assumption
-from arignote.base.internals.dtensor import has_names, spec_like, unwatched_reads
+from arignote.base.internals.dtensor import LOCAL_TENSOR, has_names, spec_like, unwatched_reads
 from arignote.base.internals.imports import after_import
 from arignote.base.lazy import torch
 
@@ -32,6 +33,9 @@ _FUNCTIONS = {
 """For each function, its package in torch.distributed, and a module of that which has it."""
 _PRIVATE = "torch.distributed.fsdp._fully_shard"
 _replaced: set[str] = set()
+
+sharded_parameter = attrgetter("sharded_param")
+"""Returns the DTensor of one of `State.holders`. Mapped over many, it makes no call in Python."""
 
 
 def _wrapped(original: Any, around: Around) -> Any:
@@ -129,13 +133,16 @@ def before_outermost_forward(hook: Callable[[Any, Any], None]) -> None:
 
     A module's own hooks would miss the methods of `register_fsdp_forward_method`.
     """
+    owner = import_module(f"{_PRIVATE}._fsdp_state").FSDPState
+    original = owner._root_pre_forward
 
-    def around(original: Any, state: Any, module: Any, *inputs: Any) -> Any:
+    @functools.wraps(original)
+    def root_pre_forward(state: Any, module: Any, *inputs: Any) -> Any:
         if state._state_ctx.iter_forward_root is None:
             hook(module, inputs)
         return original(state, module, *inputs)
 
-    replace_method(import_module(f"{_PRIVATE}._fsdp_state").FSDPState, "_root_pre_forward", around)
+    owner._root_pre_forward = root_pre_forward
 
 
 def after_reductions(hook: Callable[[Any], None]) -> None:
@@ -163,23 +170,20 @@ class State:
         groups = getattr(state, "_fsdp_param_groups", None)
         self._groups = list(filter(None, [state._fsdp_param_group] if groups is None else groups))
 
-    def parameters(self) -> list[Callable[[], Any]]:
-        """Return a getter for each sharded parameter, since a load may replace the object."""
-        return [functools.partial(getattr, one, "sharded_param") for one in self._held()]
-
-    def _held(self) -> list[Any]:
+    def holders(self) -> list[Any]:
+        """Return what holds each sharded parameter, since a load may replace that itself."""
         return [one for group in self._groups for one in group.fsdp_params]
 
     def relabel(self, mesh: Any, placements_for: Callable[[Any], Sequence[Any]]) -> None:
         """Show the shards and their gradients on `mesh`; FSDP's collectives stay as they are."""
-        for one in self._held():
+        for one in self.holders():
             spec = one._sharding_spec
             one._sharding_spec = spec_like(spec, mesh, placements_for(spec.placements[-1]))
             one.sharded_param._spec = one._sharding_spec
 
     def gather_as(self, specs: Mapping[int, Any]) -> None:
         """Give the gathered parameters the specs that `dtensor.replicated_on` has replaced."""
-        for one in self._held() if specs else ():
+        for one in self.holders() if specs else ():
             spec = one._unsharded_dtensor_spec = specs[id(one._unsharded_dtensor_spec)]
             # FSDP reduces a gradient along these dimensions itself.
             one._dp_dim_indices = frozenset(range(spec.mesh.ndim))
@@ -188,6 +192,19 @@ class State:
         """Do what torch's own `set_all_reduce_hook` does."""
         for group in self._groups:
             group._all_reduce_hook = hook
+
+    def before_backward(self, hook: Callable[[], None]) -> None:
+        """Call `hook` whenever a gradient reaches an output of the module, if that is known."""
+        state = self._state
+        original = getattr(type(state), "_pre_backward", None)
+        if original is None or "_pre_backward" in vars(state):
+            return
+
+        def pre_backward(gradient: torch.Tensor) -> Any:
+            hook()
+            return original(state, gradient)
+
+        state._pre_backward = pre_backward
 
     @property
     def requires_all_reduce(self) -> bool:
@@ -206,6 +223,12 @@ def local_tensor(tensor: torch.Tensor) -> torch.Tensor:
     """Return this worker's part of a DTensor, always as the same object, or else `tensor`."""
     read = unwatched_reads.get(type(tensor))
     return getattr(tensor, "_local_tensor", tensor) if read is None else read(tensor)
+
+
+def local_tensors(sharded: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+    """Return this worker's part of each of these DTensors, without a call in Python for each."""
+    read = unwatched_reads.get(type(sharded[0])) if sharded else None
+    return list(map(read or attrgetter(LOCAL_TENSOR), sharded))
 
 
 def has_gradient_hooks(parameter: torch.Tensor) -> bool:
