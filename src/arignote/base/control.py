@@ -68,6 +68,18 @@ _RANKS = ("OMPI_COMM_WORLD_RANK", "PMIX_RANK", "PMI_RANK", "SLURM_PROCID")
 
 _SIGKILL = 9
 """Windows lacks the name, and must get as far as the line that says to use Linux."""
+_handed_over_to = ""
+
+
+def running_rule() -> str | None:
+    """Return the rule that the variable names, or the one to which auto has handed over."""
+    return _handed_over_to or os.environ.get(RULE_VARIABLE)
+
+
+def hand_over_to(rule: str) -> None:
+    """Change the `running_rule`. The variable stays, because child processes inherit it."""
+    global _handed_over_to
+    _handed_over_to = rule
 
 
 def is_qsgd(rule: str | None) -> bool:

@@ -21,7 +21,13 @@ from pathlib import Path
 from pydantic import BaseModel, ConfigDict
 
 from arignote.base import control
-from arignote.base.errors import ArignoteError, ForeignError, LoaderError, LostWorkerError
+from arignote.base.errors import (
+    ArignoteError,
+    ForeignError,
+    LoaderError,
+    LostWorkerError,
+    UserError,
+)
 
 FAILURE_FILE = "failure.json"
 ERROR_PREFIX = "arignote: error: "
@@ -34,6 +40,8 @@ _LOST_PROCESS = re.compile(
 
 likely_cause = ""
 """Set once shares have changed the script's batches; every later failure ends with it."""
+advice = ""
+"""Set once the rule auto has handed over; it tells the user how to stay with qsgd."""
 
 
 class Report(BaseModel):
@@ -66,6 +74,11 @@ class Report(BaseModel):
         return f"{text}\narignote: {self.likely_cause}" if self.likely_cause else text
 
 
+def with_advice(line: str) -> str:
+    """Return a warning or an error, with `advice` unless it names qsgd itself."""
+    return f"{line}; {advice}" if advice and control.QSGD not in line else line
+
+
 def describe(error: BaseException, rank: int) -> Report:
     """Return the report for an `error` that was raised on worker `rank`."""
     expected = isinstance(error, ArignoteError)
@@ -73,6 +86,8 @@ def describe(error: BaseException, rank: int) -> Report:
     one_text = expected or isinstance(error, ForeignError)
     message = str(error) if one_text else "".join(traceback.format_exception(error))
     code = error.exit_code if isinstance(error, ArignoteError) else 1
+    if isinstance(error, UserError):
+        message = with_advice(message)
     if expected and likely_cause and "leave out the shares" not in message:
         message += f"; {likely_cause}"
     return Report(

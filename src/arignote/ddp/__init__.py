@@ -10,7 +10,8 @@
     collectives, messages   have their sizes compared, with shares        sizes.py
     TCPStore's constructor  starts the relay, also in torchrun            comm/master_port.py
 
-The rule qsgd only shares the first and the last of these; `with_qsgd.py` has its own patches.
+The rule qsgd only shares the first and the last of these; `with_qsgd.py` has its own patches. The
+rule auto begins as qsgd, and `auto.py` makes the others if it hands over to `trickle`.
 
 If the workers' weights differ, so can the decisions of their scripts. `progress.py` names
 what follows, and `buffers.py` replaces DDP's broadcast. What we do for a framework is in
@@ -32,7 +33,7 @@ from arignote.base.internals import ddp as internals
 from arignote.base.internals.sizes import patches_of_calls
 from arignote.comm.connect_mode import is_forwarding_asked, keep_on_loopback
 from arignote.comm.master_port import store_patch
-from arignote.ddp import accelerate, collectives, optimizers, process_group, unused, with_qsgd
+from arignote.ddp import accelerate, patches, process_group, unused, with_qsgd
 from arignote.ddp.refusals import FSDP1, refuse, rule_option, stop
 from arignote.session.alone import at_normal_exit
 from arignote.session.record import of_process
@@ -60,24 +61,9 @@ def install() -> None:
     at_normal_exit(unused.at_exit)
     if is_qsgd(os.environ.get(RULE_VARIABLE)):
         with_qsgd.install()
-        return
-    optimizers.watch()
-    patches = internals.patches_of_collectives(collectives.call)
-    if internals.can_replace_reducer():
-        patches += internals.patches_of_ddp(_new_reducer, _after_backward, refuse)
-    for change in patches:
-        change.hold()
-
-
-def _new_reducer(ddp: Any) -> Any:
-    from arignote.ddp.reducer import Reducer
-
-    return Reducer(ddp)
-
-
-def _after_backward() -> None:
-    for steps in optimizers.open_steps():
-        steps.after_backward()
+    else:
+        patches.watch_script()
+        patches.replace_reducers()
 
 
 def _on_new_child(parent: torch.nn.Module, name: str, child: Any) -> None:

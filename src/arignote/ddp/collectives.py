@@ -53,6 +53,8 @@ groups_of_fsdp: set[Any] = set()
 """They lie within this host, and the other hosts are told nothing of their collectives."""
 around_all: Callable[[Collective, Callable[[], Any]], Any] | None = None
 """Under FSDP, it runs each collective of all workers."""
+observer: Callable[[Collective], None] | None = None
+"""Under the rule auto, it is told of each call until the hand-over."""
 _is_inside = False
 """Whether the main thread is within a collective, which may be built from others."""
 _of_all = threading.local()
@@ -162,6 +164,8 @@ volume = Volume()
 @internals.not_compiled
 def call(collective: Collective, run: Callable[[], Any]) -> Any:
     """Return `run()`, which calls a function of torch.distributed for the script."""
+    if observer is not None:
+        observer(collective)
     if progress is None or collective.group in groups_of_fsdp:
         return run()
     if divided_updates is None or getattr(_measured, "is_inside", False):

@@ -7,7 +7,6 @@ optimizers are found instead of named.
 
 from __future__ import annotations
 
-import os
 import weakref
 from typing import Any
 
@@ -44,6 +43,17 @@ class Reducer:
         # The start of a rule gives all workers worker 0's tensors, which DDP does only if asked.
         ignored = ddp.parameters_to_ignore
         kept = {id(one) for name, one in ddp.module.named_parameters() if name in ignored}
+        self._begin(ddp, kept, syncs_buffers=syncs_buffers)
+
+    def take_over(self) -> None:
+        """Go on where torch's reducer has stopped, between two steps; collective."""
+        ddp: Any = self._ddp()
+        # Only DDP's constructor sends frozen weights, but its next pass would send the buffers.
+        kept = {id(one) for one in ddp.module.parameters() if not one.requires_grad}
+        self._begin(ddp, kept, syncs_buffers=internals_ddp.broadcasts_buffers(ddp))
+
+    def _begin(self, ddp: Any, kept: set[int], *, syncs_buffers: bool) -> None:
+        ignored = ddp.parameters_to_ignore
         common_buffers = []
         for name, buffer in buffers_of(ddp.module).items():
             if syncs_buffers and name not in ignored:
@@ -109,7 +119,7 @@ class Reducer:
 
 
 def _rule() -> RuleSpec:
-    return rule_spec(os.environ.get(control.RULE_VARIABLE) or "bsp")
+    return rule_spec(control.running_rule() or "bsp")
 
 
 def _start(ddp: Any, kept: set[int] | None = None) -> Session:

@@ -49,15 +49,18 @@ def rule_option(rule: str = "") -> str:
 
 def equal_weights_rule() -> str:
     """Return how this user chooses the best rule under which all workers keep the same weights."""
-    # qsgd serves neither FSDP nor shares.
-    needs_bsp = sharding.meshes or os.environ.get(SHARES_VARIABLE)
+    needs_bsp = os.environ.get(SHARES_VARIABLE)  # qsgd serves no shares.
     return rule_option("bsp" if needs_bsp else "qsgd")
 
 
 def refuse_without_reducer(feature: str) -> NoReturn:
     """Stop the run, because `feature` needs torch's reducer, which only qsgd keeps."""
+    refuse(*_needs_reducer(feature))
+
+
+def _needs_reducer(feature: str) -> Obstacle:
     shares = ", without shares" if os.environ.get(SHARES_VARIABLE) else ""
-    refuse(feature, f"use {rule_option('qsgd')}{shares}")
+    return Obstacle(feature, f"use {rule_option('qsgd')}{shares}")
 
 
 def refuse(feature: str, advice: str = "") -> NoReturn:
@@ -99,15 +102,22 @@ sharding = Sharding()
 
 def check_wrapper(ddp: Any, workers: int) -> None:
     """Raise a UserError unless all workers train all of the wrapper's module."""
+    if obstacle := obstacle_of_wrapper(ddp, workers):
+        refuse(*obstacle)
+
+
+def obstacle_of_wrapper(ddp: Any, workers: int) -> Obstacle | None:
+    """Return what `check_wrapper` would refuse."""
     module = ddp.module
     if ddp.process_group.size() != workers:
-        refuse_without_reducer("DDP over a part of the workers")
+        return _needs_reducer("DDP over a part of the workers")
     trained = {name for name, parameter in module.named_parameters() if parameter.requires_grad}
     if trained & ddp.parameters_to_ignore:
-        refuse_without_reducer("trained parameters that DDP is told to ignore")
+        return _needs_reducer("trained parameters that DDP is told to ignore")
     if any(map(is_sharded, module.parameters())):
-        refuse("DDP around sharded weights", ONLY_FSDP)
+        return Obstacle("DDP around sharded weights", ONLY_FSDP)
     for layer in module.modules():
         group = layer.process_group if isinstance(layer, SyncBatchNorm) else None
         if group is not None and group.size() != workers:
-            refuse_without_reducer("SyncBatchNorm over a part of the workers")
+            return _needs_reducer("SyncBatchNorm over a part of the workers")
+    return None

@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
 import torch
@@ -17,12 +17,16 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from arignote.base import control, internals
 from arignote.base.errors import UserError
-from arignote.base.internals import fsdp, reducer
+from arignote.base.internals import reducer
+from arignote.base.internals.ddp import patch_of_optimizers
 from arignote.base.internals.reducer import CommHook, Wrapper
 from arignote.comm.waiting import say
-from arignote.ddp import deepspeed, unused
-from arignote.ddp.refusals import refuse, rule_option, stop
+from arignote.ddp import deepspeed, optimizers, patches, unused
+from arignote.ddp.refusals import stop
 from arignote.session.record import of_process
+
+if TYPE_CHECKING:
+    from arignote.qsgd.route import Route
 
 _SECONDS_WITHOUT_WRAPPER = 60.0
 """A script that has a process group may first train something else, such as a baseline."""
@@ -30,14 +34,12 @@ _SECONDS_WITHOUT_WRAPPER = 60.0
 
 def install() -> None:
     """Prepare this process for the script's wrappers."""
-    for patch in reducer.patches_for(_Qsgd()):
-        patch.hold()
+    reducer.serve_with(_Qsgd())
+    if control.is_auto(control.running_rule()):
+        # By the time of a hand-over, the script has built its optimizers and imported its names.
+        patch_of_optimizers(lambda new: optimizers.created.setdefault(new, None)).hold()
+        patches.watch_collectives()
     deepspeed.watch()
-    fsdp.replace_function("fully_shard", _refuse_fsdp)
-
-
-def _refuse_fsdp(*_: object, **__: object) -> None:
-    refuse("FSDP with qsgd", f"use {rule_option('bsp')} or {rule_option('trickle')}")
 
 
 class _Qsgd:
@@ -53,7 +55,7 @@ class _Qsgd:
     def before_constructor(self, arguments: dict[str, Any]) -> None:
         from arignote.qsgd.start import bucket_megabytes
 
-        _bits()  # A wrong option stops the run here, before anything is sent.
+        given_bits()  # A wrong option stops the run here, before anything is sent.
         of_process.has_wrapper = True
         has_size = arguments.get("bucket_cap_mb") is not None or arguments.get("bucket_cap_mb_list")
         group, mesh = arguments.get("process_group"), arguments.get("device_mesh")
@@ -63,6 +65,10 @@ class _Qsgd:
             arguments["bucket_cap_mb"] = bucket_megabytes(arguments["module"])
 
     def after_constructor(self, wrapper: Wrapper) -> None:
+        if control.is_auto(control.running_rule()) and _spans_hosts(wrapper.group):
+            from arignote.ddp import auto
+
+            auto.end_trials_of(wrapper.ddp.parameters())
         if _wants_host_group(wrapper) and wrapper.group not in self._host_groups:
             self._host_groups[wrapper.group] = _new_host_group(wrapper.group)
 
@@ -81,12 +87,15 @@ class _Qsgd:
         self._note_use()
         host_group = self._host_groups.get(wrapper.group) if _wants_host_group(wrapper) else None
         route = Route(wrapper.group, _hosts_of(wrapper.group), host_group)
-        return Hook(wrapper, route, _bits()).average
+        if control.is_auto(control.running_rule()):
+            return _hook_of_auto(wrapper, route)
+        return Hook(wrapper, route, given_bits()).average
 
     def stays_plain(self, wrapper: Wrapper, reason: str) -> None:
         self._note_use()
         if wrapper.group.rank() == 0:
-            say(f"qsgd leaves {wrapper.name} as plain DDP, because {reason}")
+            rule = control.rule_name(control.running_rule())
+            say(f"{rule} leaves {wrapper.name} as plain DDP, because {reason}")
 
     @internals.not_compiled
     def _note_step(self, *_: object) -> None:
@@ -102,7 +111,27 @@ class _Qsgd:
         unused.note_training()
 
 
-def _bits() -> int | None:
+def _hook_of_auto(wrapper: Wrapper, route: Route) -> CommHook:
+    from arignote.ddp import auto, wrappers
+    from arignote.qsgd.hook import Hook
+
+    trial = None
+    if wrapper.group.size() == dist.get_world_size():
+        parameters = reducer.averaged_parameters(wrapper.ddp.module)
+        trial = auto.trial_for(wrapper.name, parameters, wrappers.LiveWrapper(wrapper))
+    elif route.rank == 0:
+        auto.say_stay(wrapper.name, "it has only a part of the workers")
+    hook = Hook(wrapper, route, None, trial and trial.after_pass)
+
+    def average(bucket: Any) -> Any:
+        wrappers.trained.add(wrapper.ddp)
+        with auto.own_collectives():
+            return hook.average(bucket)
+
+    return average
+
+
+def given_bits() -> int | None:
     """Return the bits that the user has set."""
     from arignote.qsgd.options import checked_options
 

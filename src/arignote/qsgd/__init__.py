@@ -11,6 +11,7 @@ so a script means what it means under DDP.
     pipeline.py   when each message starts, and why that order is safe
     code.py       the rounding, with torch's operations; fastest.py takes Numba or Triton for it
     choice.py     how many bits the link allows, from the timings of timer.py
+    decision.py   whether the rule auto gains by handing over to `trickle`
     start.py      the size of the buckets, and the tensors that DDP's constructor sends
 
 `ddp/with_qsgd.py` gives the hook to a script's wrappers. The launcher imports this package for

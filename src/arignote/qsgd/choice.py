@@ -33,6 +33,23 @@ class Timing(NamedTuple):
     wait: float
     """The time for which the exchange holds up the computation. On a CPU, coding does so too."""
     step: float
+    coding: float = 0.0
+    """The part of `wait` in which a CPU encodes and decodes."""
+
+    @property
+    def link(self) -> float:
+        """The rest of `wait`, which is for the link."""
+        return self.wait - self.coding
+
+    @property
+    def link_share(self) -> float:
+        """The share of a step that waits for the link."""
+        return self.link / self.step if self.step else 0.0
+
+    @property
+    def step_without_link(self) -> float:
+        """What a step would take if the link held nothing up."""
+        return max(self.step - self.link, 0.0)
 
     @property
     def share(self) -> float:

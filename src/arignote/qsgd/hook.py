@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import torch
@@ -30,13 +32,22 @@ class Hook:
 
     Args:
         bits: 4, 8 or 32; None lets them follow the wait.
+        holds_survey: it gets the timer after each pass, and returns whether 4 bits must stay.
     """
 
-    def __init__(self, wrapper: Wrapper, route: Route, bits: int | None) -> None:
+    def __init__(
+        self,
+        wrapper: Wrapper,
+        route: Route,
+        bits: int | None,
+        holds_survey: Callable[[Timer], bool] | None = None,
+    ) -> None:
+        self._holds_survey = holds_survey
         self._wrapper = wrapper
         self._route = route
         self._pipeline = Pipeline(route)
-        self._timer = Timer(route.group, wrapper.device)
+        least = partial(dist.all_reduce, op=dist.ReduceOp.MIN, group=route.group)
+        self._timer = Timer(least, wrapper.device)
         self._report = Report(wrapper.name, route)
         self.choice = Choice(bits)
         self._roundings = 0
@@ -71,7 +82,8 @@ class Hook:
     def _begin_next_pass(self) -> None:
         """Rarely, the workers compare their timings, and may choose other bits; collective."""
         self._timer.end_pass()
-        if self._timer.passes >= self.choice.passes:
+        is_held = self._holds_survey is not None and self._holds_survey(self._timer)
+        if not is_held and self._timer.passes >= self.choice.passes:
             self.choice.observe(self._timer.agree())
         self._report.end_pass(self.choice)
 
@@ -93,8 +105,9 @@ class Hook:
         if is_plain or gradients.is_sparse or not gradients.numel():
             self._pipeline.begin(route.all_reduce_(gradients), device)
             return
+        timed = self._timer.timed(code)
         for piece in torch.split(gradients, _PIECE_ELEMENTS):
-            self._pipeline.begin(route.sum_(piece, code, self._next_seed), device)
+            self._pipeline.begin(route.sum_(piece, timed, self._next_seed), device)
 
     def _next_seed(self) -> int:
         """Return a new seed for each message of each worker, so that the errors cancel."""

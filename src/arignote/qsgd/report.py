@@ -5,6 +5,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
+from arignote.base import control
 from arignote.comm.waiting import say
 from arignote.qsgd.choice import Choice
 from arignote.qsgd.code import BLOCK
@@ -44,8 +45,9 @@ class Report:
             f"qsgd sends the gradients of {self._name} {sent} from each of "
             f"{self._route.hosts} hosts in a step, and {share:.0%} of a step waits for them"
         )
-        if share >= _LONG_WAIT:
-            line += "; the rule trickle would hide that, but lets the workers' weights differ"
+        # Under auto, a line of its own has said why qsgd goes on.
+        if share >= _LONG_WAIT and not control.is_auto(control.running_rule()):
+            line += "; the rule auto hides that where it pays, but lets the workers' weights differ"
         return line
 
     def _size(self, bits: int) -> str:

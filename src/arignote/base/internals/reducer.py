@@ -15,7 +15,7 @@ from typing import Any, Protocol
 
 from arignote.base.internals.assumptions import assumption, works
 from arignote.base.internals.compiler import not_compiled
-from arignote.base.internals.patches import Patch
+from arignote.base.internals.patches import Holder, Patch
 from arignote.base.lazy import torch
 
 HOOKS = "how DDP takes a communication hook"
@@ -28,10 +28,16 @@ class Wrapper:
 
     def __init__(self, ddp: Any) -> None:
         self._ddp = weakref.proxy(ddp)
+        self._reference = weakref.ref(ddp)
         self.name = f"DDP({type(ddp.module).__name__})"
         self.group = ddp.process_group
         self.device: torch.device = ddp.device
         self.skips_buckets = bool(getattr(ddp, "skip_all_reduce_unused_params", False))
+
+    @property
+    def ddp(self) -> Any:
+        """The wrapper itself, which is alive while its reducer runs."""
+        return self._reference()
 
     @property
     def divides_by_active_workers(self) -> bool:
@@ -78,6 +84,9 @@ class _Slot:
 
 _slots: weakref.WeakKeyDictionary[Any, _Slot | None] = weakref.WeakKeyDictionary()
 """For each reducer that has been used; None if it has no hook of ours."""
+_wrappers: weakref.WeakKeyDictionary[Any, list[int]] = weakref.WeakKeyDictionary()
+"""All wrappers and their copies, each with the ids of the parameters that its reducer has."""
+_holders: list[Holder] = []
 _OWN_HOOK = "it has another communication hook, from the script, a framework or mixed_precision"
 
 
@@ -94,8 +103,56 @@ def _call(slot: _Slot, bucket: Any) -> Any:
     return slot.hook(bucket)
 
 
-def patches_for(rule: Rule) -> list[Patch]:
-    """Return the patches that let `rule` serve every DDP module.
+def serve_with(rule: Rule) -> None:
+    """Let `rule` serve every DDP module, until `remove_patches`."""
+    _holders.extend(patch.hold() for patch in _patches_for(rule))
+
+
+def remove_patches() -> None:
+    """Leave new wrappers alone from now on."""
+    while _holders:
+        _holders.pop().remove()
+
+
+def live_wrappers() -> list[Any]:
+    """Return the wrappers that were built or copied since `serve_with`."""
+    return list(_wrappers)
+
+
+def has_same_parameters(ddp: Any) -> bool:
+    """Return whether the wrapper trains just the parameters with which it was built."""
+    return _wrappers.get(ddp) == _ids_of_averaged(ddp)
+
+
+def _ids_of_averaged(ddp: Any) -> list[int]:
+    return list(map(id, averaged_parameters(ddp.module)))
+
+
+def feature_of_reducer(ddp: Any) -> str:
+    """Return something that the wrapper uses, and that only torch's reducer can do, if any.
+
+    Within its hook this would hang, because the reducer holds the lock of its logger.
+    """
+    if getattr(ddp, "_use_python_reducer", False) or ddp._delay_all_reduce_params:
+        return "a delayed or compiled all_reduce"
+    if ddp._get_ddp_logging_data().get("comm_hook") or hasattr(ddp, "buffer_hook"):
+        return "a communication hook"
+    return "join()" if has_joined(ddp) else ""
+
+
+def has_joined(ddp: Any) -> bool:
+    """Return whether the wrapper is or was within `join()`."""
+    return bool(ddp._join_config.enable)
+
+
+def build_reducer_anew(ddp: Any) -> None:
+    """Detach torch's reducer from the parameters, and let our patch of DDP build another one."""
+    ddp._remove_autograd_hooks()
+    ddp._ddp_init_helper()
+
+
+def _patches_for(rule: Rule) -> list[Patch]:
+    """Return the patches for `serve_with`.
 
     Unless `HOOKS` works, it is only that of the constructor, in which `rule` should stop the run.
     """
@@ -108,6 +165,7 @@ def patches_for(rule: Rule) -> list[Patch]:
             rule.before_constructor(given.arguments)
             original(*given.args, **given.kwargs)
             ddp = given.args[0]
+            _wrappers[ddp] = _ids_of_averaged(ddp)
             # The reducer has its own copy. `torch.compile` reads this one, and refuses less.
             ddp.bucket_bytes_cap = max(ddp.bucket_bytes_cap, _dist()._DEFAULT_FIRST_BUCKET_BYTES)
             rule.after_constructor(Wrapper(ddp))
@@ -121,6 +179,7 @@ def patches_for(rule: Rule) -> list[Patch]:
     def wrap_copy(original: Any) -> Any:
         def set_state(ddp: Any, state: Any) -> None:
             original(ddp, state)
+            _wrappers[ddp] = _ids_of_averaged(ddp)
             ddp._lazy_init_ran = False  # The copy has a new reducer.
 
         return set_state
