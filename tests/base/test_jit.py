@@ -88,6 +88,21 @@ def test_the_cache_serves_no_old_loop_after_a_change_in_another_file(tmp_path, m
     assert result_and_hits() == (22222, 1)
 
 
+CACHED = """
+import sys
+import numpy
+from arignote.base.jit import largest_magnitude
+print(largest_magnitude(numpy.ones(3, numpy.float32)), "numba.np.arrayobj" in sys.modules)
+"""
+
+
+def test_a_cached_loop_of_ours_is_loaded_without_the_compiler(tmp_path, monkeypatch):
+    monkeypatch.setenv("NUMBA_CACHE_DIR", str(tmp_path))
+    for has_compiler in (True, False):
+        output = subprocess.check_output([sys.executable, "-c", CACHED], text=True)
+        assert output.split() == [str(0x3F800000), str(has_compiler)]
+
+
 def test_the_pass_of_trickle_is_cached_for_all_processes_until_its_code_changes(monkeypatch):
     before = with_numba._one_pass._fingerprint
     program = f"from {with_numba.__name__} import _one_pass; print(_one_pass._fingerprint)"

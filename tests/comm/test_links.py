@@ -14,6 +14,8 @@ from arignote.comm.links import measure_rate
         (4, {}, [1, 2, 4]),
         (4, {"confirms": True}, [1, 2, 4, 4]),
         (1000, {"skips_sizes": True}, [1, 4, 16, 32]),
+        (5, {"skips_sizes": True}, [1, 4]),
+        (9, {"skips_sizes": True}, [1, 4, 9]),
     ],
 )
 def test_the_message_grows_until_it_takes_long_enough(most_bytes, options, wanted):

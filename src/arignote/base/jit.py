@@ -18,6 +18,8 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from arignote.base.internals.numba_cache import load_without_compiler
+
 Floats = npt.NDArray[np.float32]
 
 
@@ -44,9 +46,13 @@ class Loop:
         # loops and constants of other files. It names the cache's files after the function.
         self._function.__qualname__ = f"{self._function.__name__}_{self._fingerprint}"
         try:
-            return numba.njit(cache=True, **self._options)(self._function)
+            compiled = numba.njit(cache=True, **self._options)(self._function)
         except RuntimeError:
             return numba.njit(**self._options)(self._function)
+        # A user's loop may need more of Numba than ours do.
+        if self._function.__module__.startswith("arignote."):
+            load_without_compiler(compiled)
+        return compiled
 
     @property
     def _fingerprint(self) -> str:

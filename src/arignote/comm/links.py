@@ -38,7 +38,7 @@ def measure_rate(
         seconds_for: times a message of so many bytes. It must return the same on all ranks that
             take part, so that they stop together.
         least_bytes: the size of the first message.
-        most_bytes: a message of at least this size is the last one.
+        most_bytes: a message of more than half of this size is the last one.
         enough_seconds: so is a message that takes this long.
         confirms: time the last message twice, in case another process has held it up.
         skips_sizes: quadruple a message that was far too short, which saves round trips.
@@ -46,13 +46,13 @@ def measure_rate(
     size = least_bytes
     while True:
         seconds = seconds_for(size)
-        is_largest = size >= most_bytes
+        is_largest = 2 * size > most_bytes
         if confirms and (is_largest or seconds >= enough_seconds):
             seconds = min(seconds, seconds_for(size))
         if is_largest or seconds >= enough_seconds:
             return size / seconds
         if skips_sizes and seconds <= enough_seconds / 3:
-            size *= 4
+            size = min(4 * size, most_bytes)
         else:
             size *= 2
 

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from os import _exit
 from pathlib import Path
 from types import FrameType, TracebackType
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import torch
 
@@ -24,10 +24,12 @@ from arignote.comm.rendezvous import Rendezvous, default_group_size
 from arignote.comm.serial import SerialCommunicator
 from arignote.engine import faults
 from arignote.recorder.events import OUT_VARIABLE
-from arignote.rules.parameter_server import serve
 from arignote.session import alone, changed_batches, children
-from arignote.session.attachment import Attachment
 from arignote.session.batches import BatchInfo, Loops
+
+if TYPE_CHECKING:
+    # It imports the whole engine, which a script under qsgd does not need.
+    from arignote.session.attachment import Attachment
 
 _JOIN_SECONDS = 300.0
 """How long the first call waits for the others. It is the default of `attach`, not measured."""
@@ -96,6 +98,8 @@ class Process:
         else:
             atexit.register(self.leave)
         if self.groups.is_server:
+            from arignote.rules.parameter_server import serve
+
             # A parameter server never returns to the script.
             serve(self.groups)
             everyone.close()

@@ -1,0 +1,42 @@
+"""Load compiled loops from Numba's cache without starting its compiler.
+
+Before Numba looks into its cache, it imports all that it can compile, and with that much of SciPy.
+That takes longer than the import of Numba itself. A cached loop needs only Numba's allocator, and
+after a miss the compiler imports the rest by itself.
+"""
+
+from __future__ import annotations
+
+import sys
+from contextlib import suppress
+from importlib import import_module
+from typing import Any
+
+
+def load_without_compiler(dispatcher: Any) -> None:
+    """Change how a result of `numba.njit(cache=True)` loads; another Numba keeps its own way.
+
+    The loop must not hash, because the compiler's imports define the symbols for that.
+    """
+    with suppress(AttributeError, ImportError):
+        cache = dispatcher._cache
+        load = cache._load_overload
+        start_allocator = import_module("numba.core.runtime").rtsys.initialize
+        environments: Any = import_module("numba.core.environment")
+        rebuild = environments._rebuild_env
+
+        def rebuild_without_import(module: str, *rest: Any) -> Any:
+            # Each function in the loop, such as `max`, would import the module that implements it,
+            # for its globals. Only Numba's object mode reads those, so any module will do.
+            return rebuild(module if module in sys.modules else "numba", *rest)
+
+        def load_overload(signature: Any, context: Any) -> Any:
+            start_allocator(context)
+            # The caller holds the lock of Numba's compiler, so no other thread loads meanwhile.
+            environments._rebuild_env = rebuild_without_import
+            try:
+                return load(signature, context)
+            finally:
+                environments._rebuild_env = rebuild
+
+        cache.load_overload = load_overload
