@@ -31,6 +31,20 @@ _WAY_VARIABLE = "ARIGNOTE_WAY"
 _patch = internals.Holder()
 
 
+class Direct(NamedTuple):
+    """The workers connect to each other."""
+
+    endpoints: list[Endpoint]
+
+
+class Forwarded(NamedTuple):
+    """The workers connect through the relay."""
+
+    relay: master_port.RelayAddress
+    cause: str = ""
+    """Why direct connections fail; empty if the user has asked for the relay."""
+
+
 class Way(NamedTuple):
     """How a worker reaches the relay."""
 
@@ -53,7 +67,7 @@ def way_of_worker() -> Way | None:
 def choose_way(
     members: Members, seconds: float, *, uses_nccl: bool = False
 ) -> list[Endpoint] | None:
-    """Return the endpoints for direct connections, or start to forward and return None; collective.
+    """Take the `best_way`: return its endpoints, or start to forward and return None; collective.
 
     Args:
         seconds: the time after which a silent link counts as lost.
@@ -64,30 +78,38 @@ def choose_way(
         LostWorkerError: a worker or the relay has stopped answering.
     """
     os.environ.pop(_WAY_VARIABLE, None)  # A worker of another run may have started this one.
+    best = best_way(members, uses_nccl=uses_nccl)
+    if isinstance(best, Direct):
+        return best.endpoints
+    if best.cause and members.is_first_of_host:
+        waiting.say(f"all workers connect through the master port, because {best.cause}")
+    master = members.gather("master", os.environ.get("MASTER_ADDR", ""))[0]
+    way = Way(best.relay.host, best.relay.port, seconds, members.start, master)
+    os.environ[_WAY_VARIABLE] = json.dumps(way)
+    forward_gloo(members, way, reports=members.is_first_of_host)
+    return None
+
+
+def best_way(members: Members, *, uses_nccl: bool) -> Direct | Forwarded:
+    """Return how the workers should connect, which is the same on all of them; collective."""
     spans_hosts = len({peer.host for peer in members.peers}) > 1
     if spans_hosts and is_forwarding_asked():
         relay = master_port.find_relay(members.store)
         members.refuse(_obstacles(members, relay))
-    else:
-        endpoints = interfaces.choose_interfaces(members)
-        # An interface that is missing may be the user's VPN, which we must not bypass.
-        may_forward = mode() == AUTO and members.remote and all(one.address for one in endpoints)
-        relay = master_port.find_relay(members.store) if may_forward else None
-        if relay is None:
-            return endpoints
-        failures = direct_failures(members, endpoints)
-        failures = failures or nccl_setup.failures_between_hosts(members, uses_nccl=uses_nccl)
-        if not failures or _obstacles(members, relay):
-            return endpoints
-        if members.is_first_of_host:
-            cause = failures[0].removesuffix(f": {interfaces.FIREWALL}").removesuffix(OR_ONE_PORT)
-            waiting.say(f"all workers connect through the master port, because {cause}")
-    assert relay is not None
-    master = members.gather("master", os.environ.get("MASTER_ADDR", ""))[0]
-    way = Way(relay.host, relay.port, seconds, members.start, master)
-    os.environ[_WAY_VARIABLE] = json.dumps(way)
-    forward_gloo(members, way, reports=members.is_first_of_host)
-    return None
+        assert relay is not None
+        return Forwarded(relay)
+    endpoints = interfaces.choose_interfaces(members)
+    # An interface that is missing may be the user's VPN, which we must not bypass.
+    may_forward = mode() == AUTO and members.remote and all(one.address for one in endpoints)
+    relay = master_port.find_relay(members.store) if may_forward else None
+    if relay is None:
+        return Direct(endpoints)
+    failures = direct_failures(members, endpoints)
+    failures = failures or nccl_setup.failures_between_hosts(members, uses_nccl=uses_nccl)
+    if not failures or _obstacles(members, relay):
+        return Direct(endpoints)
+    cause = failures[0].removesuffix(f": {interfaces.FIREWALL}").removesuffix(OR_ONE_PORT)
+    return Forwarded(relay, cause)
 
 
 def direct_failures(members: Members, endpoints: Sequence[Endpoint]) -> list[str]:
@@ -148,8 +170,11 @@ def forward_gloo(members: Members, way: Way, *, reports: bool) -> None:
     def redirect(listener: gloo.Place, peer: gloo.Place) -> int:
         if peer[0] not in remote:
             return peer[1]
+        # gloo dials from the higher address to the lower one. So the forwarder listens in the
+        # place of a lower peer, and dials in the place of a higher one.
+        gloo_dials = ip_address(listener[0]) > ip_address(peer[0])
         try:
-            if socket.inet_aton(listener[0]) > socket.inet_aton(peer[0]):
+            if gloo_dials:
                 local = socket.create_server((peer[0], 0))
             else:
                 local = socket.create_connection(listener)
