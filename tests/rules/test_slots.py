@@ -31,6 +31,8 @@ class Program:
     """The ranks and passes in which a worker asks for a meeting that it does not need."""
     barriers_before_steps: set[int] = field(default_factory=set)
     barriers_after_steps: set[int] = field(default_factory=set)
+    unwaited: set[int] = field(default_factory=set)
+    """After these passes, the script begins a collective for which it does not wait."""
 
 
 class Worker:
@@ -52,6 +54,8 @@ class Worker:
             for _ in range(slots.rounds_to_catch_up("a pass")):
                 self.try_round()
             self.open(is_pass=True)
+            if number in program.unwaited:
+                slots.before_collective()
             self.barrier_if(number in program.barriers_before_steps)
             for _ in range(steps):
                 if not slots.is_open:
@@ -137,7 +141,7 @@ def drawn(seed, passes=12):
         )
     wishes = {(rank, number) for rank in range(size) for number in some(0.2)}
     barriers = some(draw.choice([0, 0.3])), some(draw.choice([0, 0.3, 1]))
-    return Program(steps, draw.randint(1, 3), some(0.2), wishes, *barriers)
+    return Program(steps, draw.randint(1, 3), some(0.2), wishes, *barriers, some(0.5))
 
 
 @pytest.mark.parametrize("seed", range(30))
@@ -183,6 +187,19 @@ def test_a_meeting_waits_until_all_have_made_the_same_round():
 def test_a_wish_of_one_worker_is_no_meeting():
     workers = run(Program([[1] * 4] * 2, wishes={(0, 2), (0, 3), (1, 3), (1, 4)}))
     assert [worker.met for worker in workers] == [[[3, 2]]] * 2
+
+
+@pytest.mark.parametrize("order", range(6))
+def test_a_worker_that_is_ahead_stays_while_a_third_one_needs_its_messages(order):
+    workers = {}
+
+    def end(worker):
+        workers[worker.comm.rank] = worker
+        worker.leave_alone()
+        if worker.comm.rank == 0:
+            assert workers[2].slots.rounds == 5
+
+    run(Program([[1, 1, 1], [1, 1, 0], [1, 1, 3]], delay=3), end, order)
 
 
 def test_a_worker_that_has_left_its_loop_before_a_round_of_another_is_named():
