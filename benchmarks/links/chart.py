@@ -1,0 +1,74 @@
+"""The chart of the curve."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from statistics import median
+
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+
+from links import plan
+from links.figures import TASK_TITLES, TITLES, Link, Results, links_of
+
+_STYLES = {
+    plan.DDP: ("#444444", "s"),
+    plan.FP16: ("#999999", "D"),
+    plan.POWERSGD: ("#b08a5a", "^"),
+    plan.QSGD: ("#2e9c6a", "v"),
+    plan.TRICKLE: ("#d9730d", "x"),
+    plan.AUTO: ("#1f6fd0", "o"),
+}
+_GPU_JOBS = {
+    "Llama 8B, LoRA, 4090": (20e6, 1.33),  # torchtune's README
+    "ResNet-50, 4090": (25.6e6, 0.34),  # lambdal/deeplearning-benchmark
+    "BERT-base, 3090": (110e6, 0.56),  # lambdal/deeplearning-benchmark
+    "Qwen2.5 1.5B, 4090": (1.54e9, 3.5),  # IST-DASLab/llmq, scaled to 32,768 tokens
+    "GPT-2, 4090": (124e6, 0.074),  # tylerromero.com, scaled to 8,192 tokens
+}
+"""The trained weights of published jobs, and the seconds of their steps."""
+_GPU_BITS_PER_SECOND = 1e9
+
+
+def _draw_task(axes: Axes, links: list[Link]) -> None:
+    ratios = [link.ratio for link in links]
+    for method, (color, marker) in _STYLES.items():
+        rounds = [link.over(method) for link in links]
+        label, width = TITLES[method].strip("`"), 2.6 if method == plan.AUTO else 1.2
+        medians = [median(one) for one in rounds]
+        axes.plot(ratios, medians, color=color, marker=marker, ms=4, lw=width, label=label)
+        axes.vlines(ratios, [*map(min, rounds)], [*map(max, rounds)], color, alpha=0.4)
+    axes.axhline(1, color="black", lw=0.7, ls="--")
+    axes.set(title=TASK_TITLES[links[0].run.task.name], xscale="log")
+    axes.xaxis.set_major_formatter("{x:g}")
+    axes.spines[["top", "right"]].set_visible(False)
+
+
+def _mark_gpu_jobs(axes: Axes) -> None:
+    for name, (weights, step_seconds) in _GPU_JOBS.items():
+        ratio = 32 * weights / _GPU_BITS_PER_SECOND / step_seconds
+        axes.plot(ratio, 0.94, marker="^", color="#555555", ms=5)
+        axes.text(ratio, 0.84, name, rotation=25, ha="right", va="top", size=8)
+    axes.set(ylim=(0, 1))
+    axes.set_axis_off()
+
+
+def draw(results: Results, path: Path) -> None:
+    """Write the chart with a panel for each task, unless no link is measured yet."""
+    curves = [links for task in (plan.GPT, plan.CNN) if (links := links_of(results, task))]
+    if not curves:
+        return
+    figure = Figure(figsize=(9, 5), layout="constrained")
+    panels, marks = figure.subplots(
+        2, len(curves), sharex="col", sharey="row", squeeze=False, height_ratios=(4, 1)
+    )
+    for axes, below, links in zip(panels, marks, curves, strict=True):
+        _draw_task(axes, links)
+        axes.tick_params(labelbottom=True)
+        axes.set_xlabel("R: the link's time for the gradients, over a step's")
+        _mark_gpu_jobs(below)
+    panels[0].set(ylabel="samples a second, over one machine's", ylim=(0, None))
+    figure.legend(*panels[0].get_legend_handles_labels(), loc="outside upper center", ncols=6)
+    note = "Two emulated hosts with CPUs. ▲ Published GPU jobs at 1 Gbit/s, as calculated."
+    figure.supxlabel(note, fontsize=9)
+    figure.savefig(path, dpi=110)

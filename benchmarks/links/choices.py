@@ -1,0 +1,30 @@
+"""What a rule has chosen, as its lines say."""
+
+from __future__ import annotations
+
+import re
+
+from links import plan
+
+_BITS = r"qsgd sends the gradients of \S+ (?:in (\d+) bits|as they are)"
+_AMOUNT = r"trickle:(one_in=\d+,delay=\d+)"
+
+
+def lines_of_rules(output: str) -> list[str]:
+    """Return Arignote's lines in the output of a worker."""
+    return re.findall(r"(?m)^arignote: (?:worker \d+: )?(.+)$", output)
+
+
+def has_chosen(rule: str, lines: list[str]) -> bool:
+    """Return whether the rule has ended its trials, so that its next steps are ordinary ones."""
+    text = "\n".join(lines)
+    keeps_qsgd = rule == plan.QSGD or "auto keeps" in text
+    return bool(re.search(_BITS if keeps_qsgd else _AMOUNT, text))
+
+
+def choice_in(lines: list[str]) -> str:
+    """Return the first choice in Markdown, and the last if the rule has changed it."""
+    text = "\n".join(lines)
+    found = [f"`{amount}`" for amount in re.findall(_AMOUNT, text)]
+    found = found or [f"{bits or 32} bits" for bits in re.findall(_BITS, text)]
+    return " to ".join(dict.fromkeys(found[:1] + found[-1:]))

@@ -1,0 +1,100 @@
+"""Make one run within `scripts/netlab`, whose end also ends all processes and namespaces."""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from links import plan
+from links.choices import lines_of_rules
+from links.plan import Result, Run
+
+ROOT = Path(__file__).resolve().parents[2]
+_FEW_PAGE_FAULTS = (
+    "glibc.malloc.mmap_max=0:glibc.malloc.trim_threshold=17179869184:glibc.malloc.hugetlb=1"
+)
+"""This shortens the steps of distilgpt2, whose times are not compared."""
+
+
+class RunError(Exception):
+    """A run has given no result."""
+
+
+def result_of(run: Run, data: Path) -> Result:
+    """Make a run, and return what its workers have measured."""
+    with TemporaryDirectory(prefix="arignote-links-") as name:
+        folder = Path(name)
+        _launch(run, data, folder)
+        first, *others = (json.loads(one.read_text()) for one in sorted(folder.glob("?.json")))
+        if run.part == plan.CURVE:
+            return first
+        launched = float((folder / "launched").read_text())
+        for moment in "first_step_ended", "last_step_ended":
+            first[moment] = max(one[moment] for one in (first, *others)) - launched
+        return first | {"lines": lines_of_rules((folder / "run.log").read_text())}
+
+
+def _launch(run: Run, data: Path, folder: Path) -> None:
+    script = f"date +%s.%N > {shlex.quote(str(folder / 'launched'))}; "
+    first = shlex.join(_command(run, 0, data, folder))
+    if run.ratio == plan.LOOPBACK:
+        hosts, script = ["1", "10gbit"], script + first
+    else:
+        second = shlex.quote(shlex.join(_command(run, 1, data, folder)))
+        script += f"(ssh h1 {second} || kill $$) & {first}; wait $!"
+        hosts = ["2", f"{run.mbit:g}mbit"]
+    # The signal also ends the lab if this process is killed.
+    netlab = ["setpriv", "--pdeathsig", "TERM", sys.executable, str(ROOT / "scripts/netlab")]
+    with (folder / "run.log").open("w") as log:
+        command = [*netlab, *hosts, "--", "sh", "-ec", script]
+        lab = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+    try:
+        code = lab.wait(300 + 4 * plan.expected_seconds(run))
+        problem = f"ended with {code}" if code else ""
+    except subprocess.TimeoutExpired as error:
+        problem = f"has not ended in {error.timeout:.0f} s"
+    finally:
+        lab.terminate()
+        lab.wait()
+    if problem:
+        logs = {path.name: path.read_text()[-3000:] for path in sorted(folder.glob("*.log"))}
+        ends = "".join(f"\n--- {name}\n{text}" for name, text in logs.items() if text)
+        raise RunError(f"{run.name} {problem}{ends}")
+
+
+def _command(run: Run, host: int, data: Path, folder: Path) -> list[str]:
+    """Return the command of a host. Both begin with the same variables, whatever the caller's."""
+    variables = {
+        "PATH": os.defpath,
+        "HOME": str(Path.home()),
+        "TMPDIR": str(folder),
+        # The results name the commit of this clone, so its source must be the one that runs.
+        "PYTHONPATH": f"{ROOT / 'src'}:{ROOT / 'benchmarks'}",
+        "PYTHONUNBUFFERED": "1",
+        "OMP_NUM_THREADS": "1",
+        "HF_HUB_OFFLINE": "1",
+        "GLOO_SOCKET_IFNAME": "lo" if run.ratio == plan.LOOPBACK else "eth0",
+    }
+    if run.task.name == plan.DISTILGPT2.name:
+        variables["GLIBC_TUNABLES"] = _FEW_PAGE_FAULTS
+    if run.method in plan.RULES:
+        variables["ARIGNOTE_RULE"] = run.method
+    torchrun = ["-m", "torch.distributed.run"]
+    if run.part == plan.CURVE:
+        variables |= {"RANK": str(host), "LOCAL_RANK": "0", "WORLD_SIZE": "2", "MASTER_ADDR": "h0"}
+        variables["TORCH_DEVICE_BACKEND_AUTOLOAD"] = "0"
+        program = ["-m", "links.turns"]
+    elif run.method in (plan.ONE, plan.HALF):
+        program = ["-m", "links.train"]
+    elif run.ratio == plan.LOOPBACK:
+        program = [*torchrun, "--nproc-per-node=2", "--master-addr=127.0.0.1", "-m", "links.train"]
+    else:
+        program = [*torchrun, "--nnodes=2", f"--node-rank={host}", "--master-addr=h0"]
+        program += ["-m", "links.train"]
+    words = [f"{name}={value}" for name, value in variables.items()]
+    return ["env", "-i", *words, sys.executable, *program, run.to_json(), str(data), str(folder)]

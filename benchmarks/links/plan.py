@@ -1,0 +1,170 @@
+"""All that the study fixes before it measures. A result counts only while its settings are here."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any, NamedTuple
+
+RESULTS = Path(__file__).parents[2] / "docs/benchmarks/links.jsonl"
+Result = dict[str, Any]
+
+
+@dataclass(frozen=True)
+class Task:
+    """A model of `train.py`, and how two workers train it."""
+
+    name: str
+    batch: int
+    """The samples of one worker in a step."""
+    steps: int
+    learning_rate: float
+    weights: int
+    step_seconds: float
+    """The step of one idle core of a 2 GHz Xeon. It only turns R into the rates of the links."""
+    bucket_share: float
+    """The part of the gradients that fills a bucket; 0 leaves DDP's default."""
+
+
+# The learning rates are conventions: nanoGPT's for characters, 0.1 for 256 images, and a usual one
+# for fine-tuning. A bucket is the same part of the model as DDP's 25 MB are of GPT-2 and ResNet-50.
+GPT = Task("gpt", 8, 660, 1e-3, 1_829_441, 0.24, 25 / 498)
+CNN = Task("cnn", 64, 390, 0.05, 1_886_122, 0.24, 25 / 102)
+DISTILGPT2 = Task("distilgpt2", 2, 40, 1e-4, 81_912_576, 1.5, 0)
+
+SEEDS = (0, 1, 2)
+CURVE_ROUNDS = {0.2: 7, 1: 7, 3: 5, 10: 5, 30: 5, 100: 5}
+"""The rounds for each R. On fast links the methods are close, so they need more."""
+NEAR, FAR, FARTHEST = 1, 10, 100
+"""The values of R at which `auto` trains to the end."""
+LOOPBACK = 0
+"""This R stands for no link: the workers share a host."""
+
+ONE = "one"
+"""One idle machine accumulates the batches of both workers."""
+HALF = "half"
+"""One idle machine makes a step for each of these batches."""
+COPY = "copy"
+"""Both hosts train, each for itself."""
+DDP, FP16, POWERSGD = OF_TORCH = "ddp", "fp16", "powersgd"
+QSGD, TRICKLE, AUTO = RULES = "qsgd", "trickle", "auto"
+IN_TURNS = "turns"
+"""The method of a run of the curve, which has all of `CURVE_METHODS`."""
+CURVE_METHODS = (COPY, *OF_TORCH, *RULES)
+
+SIZES, CURVE, WHOLE, LOSS, MORE = PARTS = "sizes", "curve", "whole", "loss", "more"
+SIZES_STEPS = 12
+
+
+@dataclass(frozen=True)
+class Run:
+    """One launch, which gives one line of the results."""
+
+    part: str
+    task: Task
+    method: str
+    ratio: float = LOOPBACK
+    """R: the time that the link needs for the fp32 gradients, divided by that of a step."""
+    seed: int = 0
+    rounds: int = 0
+
+    @property
+    def name(self) -> str:
+        """A path whose beginnings select runs on the command line."""
+        return f"{self.part}/{self.task.name}/{self.ratio:g}/{self.method}/{self.seed}"
+
+    @property
+    def mbit(self) -> float:
+        """The rate of the link, with two digits."""
+        return float(f"{32e-6 * self.task.weights / self.task.step_seconds / self.ratio:.2g}")
+
+    def to_json(self) -> str:
+        """Return the settings for a worker's command line."""
+        return json.dumps(asdict(self))
+
+    @staticmethod
+    def of(settings: dict[str, Any]) -> Run:
+        """Return the run whose settings were read from JSON."""
+        return Run(**settings | {"task": Task(**settings["task"])})
+
+
+def runs() -> list[Run]:
+    """Return all runs in their order. Those that are compared by time follow each other."""
+    found = [Run(SIZES, task, HALF) for task in (GPT, CNN, DISTILGPT2)]
+    for task in GPT, CNN:
+        found += [Run(CURVE, task, IN_TURNS, r, rounds=n) for r, n in CURVE_ROUNDS.items()]
+    # The repeats of the whole runs have different seeds, so they give the GPT's loss too.
+    for seed in SEEDS:
+        found += [Run(WHOLE, GPT, *one, seed) for one in ((AUTO, FAR), (DDP, LOOPBACK))]
+        found += [Run(WHOLE, GPT, ONE)] if seed == SEEDS[0] else []
+        found += [Run(WHOLE, GPT, AUTO, NEAR, seed)]
+    found += [Run(WHOLE, GPT, HALF)]
+    for part, task, methods in (
+        (LOSS, CNN, [(DDP, LOOPBACK), (AUTO, FAR)]),
+        (LOSS, DISTILGPT2, [(DDP, LOOPBACK), (AUTO, FAR)]),
+        (MORE, GPT, [(AUTO, FARTHEST), (POWERSGD, LOOPBACK)]),
+        (MORE, CNN, [(AUTO, NEAR), (POWERSGD, LOOPBACK)]),
+        (MORE, DISTILGPT2, [(AUTO, NEAR)]),
+    ):
+        found += [Run(part, task, *one, seed) for seed in SEEDS for one in methods]
+    return found
+
+
+def measured(path: Path) -> dict[Run, Result]:
+    """Return the last result of each planned run that the file has, in the order of the plan."""
+    lines = path.read_text().splitlines() if path.exists() else []
+    found = {Run.of(result["run"]): result for result in map(json.loads, lines)}
+    return {run: found[run] for run in runs() if run in found}
+
+
+_BYTES = {DDP: 1.05, FP16: 0.53, POWERSGD: 0.035, QSGD: 0.14}
+"""What a step waits for, as a part of the fp32 gradients. It sets lengths, and enters no result."""
+
+
+def expected_step(run: Run, method: str) -> float:
+    """Return roughly the seconds of a step."""
+    return run.task.step_seconds * max(1.2, 0.5 + run.ratio * _BYTES.get(method, 0))
+
+
+class Turns(NamedTuple):
+    """How a method is timed on a link of the curve."""
+
+    warm_up: int
+    """The steps before the first round. A rule makes further ones until it has chosen."""
+    rounds: int
+    lead_in: int
+    """The steps of each turn before its clock starts."""
+    steps: int
+
+
+def turns_of(run: Run, method: str) -> Turns:
+    """Return few steps for a method that mostly waits for the link, whose rate does not vary."""
+    if method in (TRICKLE, AUTO):
+        # After a pause no message is on its way, so the first steps could not wait for one.
+        return Turns(2, run.rounds, 3, 8)
+    seconds = expected_step(run, method)
+    if seconds < 1:
+        return Turns(2, run.rounds, 1, min(max(round(1.5 / seconds), 2), 6))
+    # DDP's first step has one bucket, which hardly matters beside so long a wait.
+    warm_up = 0 if method in (DDP, FP16) and seconds > 2 else 2
+    return Turns(warm_up, min(run.rounds, 3 if seconds < 10 else 2), 0, 1)
+
+
+def expected_seconds(run: Run) -> float:
+    """Return roughly how long a run takes."""
+    task = run.task
+    start = 25 if task.name == DISTILGPT2.name else 10
+    if run.part == SIZES:
+        return start / 2 + SIZES_STEPS * task.step_seconds
+    # A rule chooses in about five steps on a slow link, and in about thirteen on a fast one.
+    choice = max(5 * expected_step(run, QSGD), 13 * task.step_seconds)
+    if run.part == CURVE:
+        seconds = 2 * start + 2 * choice
+        for method in CURVE_METHODS:
+            one = turns_of(run, method)
+            steps = one.warm_up + one.rounds * (one.lead_in + one.steps)
+            seconds += steps * expected_step(run, method)
+        return seconds
+    step = 2 * task.step_seconds if run.method in (ONE, HALF) else expected_step(run, run.method)
+    return start + 10 + task.steps * step + (choice if run.method == AUTO else 0)

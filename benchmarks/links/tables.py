@@ -1,0 +1,232 @@
+"""The tables of the study in Markdown. What is not measured yet has no row."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from statistics import mean, median
+
+from links import plan
+from links.choices import choice_in
+from links.figures import (
+    TASK_TITLES,
+    TITLES,
+    Results,
+    beside_ddp,
+    by_seed,
+    links_of,
+    score_of,
+    unit_of,
+    whole_over,
+)
+from links.plan import AUTO, CNN, DDP, FAR, GPT, LOOPBACK, NEAR, ONE, Result, Task
+
+Row = Sequence[str]
+_OF_BEST = 0.95
+_ON_SLOW_LINKS = 1.8
+_LOSS_MARGIN = 0.5
+_WHOLE_OVER_ONE = 1.6
+_WHOLE_OF_CEILING = 0.95
+_LEAST_STEP_SECONDS = 0.2
+_MOST_PASS_SHARE = 0.03
+_LEAST_WHOLE_SECONDS = 300
+_MOST_ASLEEP_SHARE = 0.02
+
+
+def _table(headings: Row, rows: Iterable[Row]) -> str:
+    lines = [f"| {' | '.join(row)} |" for row in (headings, *rows)]
+    rule = "|---" * len(headings) + "|"
+    return "\n".join([lines[0], rule, *lines[1:]]) if lines[1:] else ""
+
+
+def _spread(values: Sequence[float], form: str = ".2f") -> str:
+    """Return the median, and in brackets the range."""
+    if len(values) < 2:
+        return "".join(f"{value:{form}}" for value in values)
+    return f"{median(values):{form}} ({min(values):{form}} to {max(values):{form}})"
+
+
+def _ratio(ratio: float) -> str:
+    return f"{float(f'{ratio:.2g}'):g}"
+
+
+def _choices(runs: Iterable[Result]) -> str:
+    return "; ".join(dict.fromkeys(choice_in(one["lines"]) for one in runs))
+
+
+def sizes(results: Results) -> str:
+    """The tasks on one idle machine."""
+    rows = []
+    for run, result in results.items():
+        if run.part != plan.SIZES:
+            continue
+        task, step = run.task, result["step_seconds"]
+        of_ddp = [link.result["methods"][DDP]["buckets"] for link in links_of(results, task)]
+        share = f"{100 * result['update_seconds'] / step:.1f} %"
+        settings = f"{result['weights'] / 1e6:.1f} M", f"{task.steps}", f"{task.learning_rate:g}"
+        buckets = str(max(of_ddp, default=""))
+        rows.append([TASK_TITLES[task.name], *settings, f"{step:.2f}", share, buckets])
+    measured = "step, s", "the optimizer's part", "buckets"
+    return _table(["task", "weights", "steps", "learning rate", *measured], rows)
+
+
+def curve(results: Results) -> str:
+    """The samples a second over those of one machine beside a copy."""
+    rows = [
+        [
+            *(TASK_TITLES[task.name], f"{link.run.mbit:g}", _ratio(link.ratio)),
+            *(_spread(link.over(method)) for method in TITLES),
+            _spread(link.over_best_of_torch),
+        ]
+        for task in (GPT, CNN)
+        for link in links_of(results, task)
+    ]
+    return _table(["task", "Mbit/s", "R", *TITLES.values(), "`auto` over torch's best"], rows)
+
+
+def choices(results: Results) -> str:
+    """What the rules have chosen on the links of the curve."""
+    rows = [
+        [TASK_TITLES[task.name], _ratio(link.ratio)]
+        + [choice_in(link.result["methods"][rule]["lines"]) for rule in plan.RULES]
+        for task in (GPT, CNN)
+        for link in links_of(results, task)
+    ]
+    return _table(["task", "R", *(TITLES[rule] for rule in plan.RULES)], rows)
+
+
+def _kinds(parts: Sequence[str]) -> list[tuple[Task, str, float]]:
+    """Return the kinds of runs of two workers, with each task's DDP first."""
+    runs = (run for run in plan.runs() if run.part in parts and run.method in TITLES)
+    kinds = {(run.task, run.method, run.ratio) for run in runs}
+    tasks, methods = list(TASK_TITLES), list(TITLES)
+    return sorted(kinds, key=lambda one: (tasks.index(one[0].name), methods.index(one[1]), one[2]))
+
+
+def _title(method: str, ratio: float) -> str:
+    return TITLES[method] + (f" at R = {ratio:g}" if ratio else "")
+
+
+def loss(results: Results) -> str:
+    """The quality after equal samples."""
+    rows = []
+    for task, method, ratio in _kinds([plan.WHOLE, plan.LOSS, plan.MORE]):
+        if not (runs := by_seed(results, task, method, ratio).values()):
+            continue
+        scores = ", ".join(f"{score_of(one):.{2 if task == CNN else 3}f}" for one in runs)
+        apart = [] if method == DDP else beside_ddp(results, task, method, ratio)
+        beside = f"{mean(apart):+.2f} {unit_of(task)}" if apart else ""
+        rows.append([TASK_TITLES[task.name], _title(method, ratio), _choices(runs), scores, beside])
+    headings = "task", "method", "it chose", "loss, or accuracy in %, by seed", "beside DDP"
+    return _table(headings, rows)
+
+
+def whole(results: Results) -> str:
+    """The GPT's runs from their launch to their last step."""
+    rows = []
+    for title, method, ratio in (
+        ("one machine", ONE, LOOPBACK),
+        ("DDP on loopback, the ceiling", DDP, LOOPBACK),
+        (_title(AUTO, NEAR), AUTO, NEAR),
+        (_title(AUTO, FAR), AUTO, FAR),
+        ("one machine, half the batch, twice the steps", plan.HALF, LOOPBACK),
+    ):
+        if not (runs := by_seed(results, GPT, method, ratio).values()):
+            continue
+        times = [_spread([one["last_step_ended"] for one in runs], ".0f")]
+        times += [f"{median(one['first_step_ended'] for one in runs):.0f}"]
+        for other in ONE, DDP:
+            times += ["" if method == other else _spread(whole_over(results, method, ratio, other))]
+        rows.append([title, *times, _spread([one["loss"] for one in runs], ".3f")])
+    speeds = "speed over one machine's", "over the ceiling's"
+    return _table(["method", "seconds", "of them to the first step's end", *speeds, "loss"], rows)
+
+
+def _verdict(is_met: bool, count: int = 1, planned: int = 1) -> str:
+    word = "met" if is_met else "**missed**"
+    return word if count == planned else f"{word} so far, with {count} of {planned}"
+
+
+def _curve_goals(results: Results, task: Task) -> Iterator[Row]:
+    name, links = TASK_TITLES[task.name], links_of(results, task)
+    for what, least, speeds in (
+        ("torch's best", _OF_BEST, [median(link.over_best_of_torch) for link in links]),
+        ("one machine", 1, [median(link.over(AUTO)) for link in links]),
+    ):
+        if links:
+            worst = links[speeds.index(min(speeds))]
+            found = f"{min(speeds):.3f} at R = {_ratio(worst.ratio)}"
+            verdict = _verdict(min(speeds) >= least, len(links), len(plan.CURVE_ROUNDS))
+            yield f"{name}: `auto` over {what}, at its worst R", f"{least} or more", found, verdict
+    if slow := [median(link.over(AUTO)) for link in links if link.run.ratio >= FAR]:
+        what = f"{name}: `auto` over one machine, as the median from R = {FAR} on"
+        planned = sum(ratio >= FAR for ratio in plan.CURVE_ROUNDS)
+        verdict = _verdict(median(slow) >= _ON_SLOW_LINKS, len(slow), planned)
+        yield what, f"{_ON_SLOW_LINKS} or more", f"{median(slow):.3f}", verdict
+
+
+def _loss_goals(results: Results) -> Iterator[Row]:
+    for task, method, ratio in _kinds([plan.WHOLE, plan.LOSS, plan.MORE]):
+        if method == AUTO and (apart := beside_ddp(results, task, method, ratio)):
+            harm, unit = -mean(apart) if task == CNN else mean(apart), unit_of(task)
+            what = f"{TASK_TITLES[task.name]}: {_title(method, ratio)} beside DDP"
+            verdict = _verdict(harm <= _LOSS_MARGIN, len(apart), len(plan.SEEDS))
+            yield (
+                what,
+                f"at most {_LOSS_MARGIN} {unit} worse",
+                f"{mean(apart):+.2f} {unit}",
+                verdict,
+            )
+
+
+def _whole_goals(results: Results) -> Iterator[Row]:
+    for what, other, least in (
+        ("one machine", ONE, _WHOLE_OVER_ONE),
+        ("the ceiling", DDP, _WHOLE_OF_CEILING),
+    ):
+        if speeds := whole_over(results, AUTO, FAR, other):
+            count = len(beside_ddp(results, GPT, AUTO, FAR) if other == DDP else speeds)
+            verdict = _verdict(median(speeds) >= least, count, len(plan.SEEDS))
+            title = f"whole runs at R = {FAR} over {what}"
+            yield title, f"{least} or more", f"{median(speeds):.3f}", verdict
+
+
+def goals(results: Results) -> str:
+    """What `auto` should reach, and whether it does."""
+    rows = [*_curve_goals(results, GPT), *_curve_goals(results, CNN)]
+    rows += [*_loss_goals(results), *_whole_goals(results)]
+    return _table(["what", "goal", "measured", "result"], rows)
+
+
+def flaws(results: Results) -> Iterator[str]:
+    """Say where this machine or the runs are not as the plan assumes."""
+    for run, result in results.items():
+        if result["has_changes"]:
+            yield f"{run.name} ran with changes that are not committed"
+        if run.part == plan.SIZES and result["weights"] != run.task.weights:
+            yield f"{run.name} has {result['weights']:,} weights, so its R is wrong"
+        if run.part == plan.SIZES and run.task in (GPT, CNN):
+            if result["step_seconds"] < _LEAST_STEP_SECONDS:
+                yield f"{run.name} has steps below {_LEAST_STEP_SECONDS} s"
+            if result["update_seconds"] > _MOST_PASS_SHARE * result["step_seconds"]:
+                yield f"{run.name} needs over {_MOST_PASS_SHARE:.0%} of a step for its optimizer"
+        if run.method == ONE and result["last_step_ended"] < _LEAST_WHOLE_SECONDS:
+            yield f"{run.name} took less than {_LEAST_WHOLE_SECONDS} s"
+        if result.get("asleep_cpu_seconds", 0) > _MOST_ASLEEP_SHARE * plan.expected_seconds(run):
+            yield f"{run.name} has workers that use a core during the turns of the others"
+        if run.method == AUTO and not choice_in(result["lines"]):
+            yield f"{run.name} has printed no choice"
+
+
+def machine(results: Results) -> str:
+    """The sentence about the software and the hardware."""
+    sentences = (
+        f"Arignote {one['version']} measured this on {one['cores']} cores ({one['processor']}), "
+        f"with PyTorch {one['torch']}."
+        for one in results.values()
+    )
+    return " ".join(dict.fromkeys(sentences))
+
+
+TABLES: dict[str, Callable[[Results], str]] = {
+    table.__name__: table for table in (sizes, curve, choices, loss, whole, goals, machine)
+}

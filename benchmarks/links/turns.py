@@ -1,0 +1,187 @@
+"""One of the two hosts of a link of the curve.
+
+    RANK=0 TORCH_DEVICE_BACKEND_AUTOLOAD=0 python -m links.turns RUN DATA FOLDER
+
+A process has only one rule, and a rule chooses in its first steps. So the host imports torch once,
+and forks a new worker for each method. The workers take turns, and sleep between them. The hosts
+keep in step through a socket in FOLDER, so the workers call no collective that the script lacks.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import sys
+import time
+import traceback
+from importlib import import_module
+from importlib.metadata import entry_points
+from multiprocessing.connection import Client, Connection, Listener, Pipe
+from pathlib import Path
+from typing import Any, NoReturn
+
+from links import plan
+from links.choices import has_chosen, lines_of_rules
+from links.plan import Run
+from links.train import Training
+
+RANK = int(os.environ.get("RANK", 0))
+_MOST_STEPS_TO_CHOOSE = 40
+_WAIT_SECONDS = 120
+
+
+class OtherHost:
+    """A connection that does not use the link."""
+
+    def __init__(self, folder: Path) -> None:
+        path = str(folder / "hosts")
+        if RANK == 0:
+            with Listener(path) as listener:
+                self._connection = listener.accept()
+            return
+        deadline = time.monotonic() + _WAIT_SECONDS
+        while True:
+            try:
+                self._connection = Client(path)
+                return
+            except (FileNotFoundError, ConnectionRefusedError):
+                if time.monotonic() > deadline:
+                    raise
+                time.sleep(0.05)
+
+    def gather(self, own: Any = None) -> list[Any]:
+        """Wait for the other host, and return the values of both by rank."""
+        self._connection.send(own)
+        theirs = self._connection.recv()
+        return [theirs, own] if RANK else [own, theirs]
+
+
+class Worker:
+    """The process that trains with one method on this host."""
+
+    def __init__(self, run: Run, method: str, data: Path, folder: Path) -> None:
+        self.steps = 0
+        self._log = folder / f"{method}-{RANK}.log"
+        self._log.touch()
+        self._connection, theirs = Pipe()
+        self.pid = os.fork()
+        if not self.pid:
+            self._live(run, method, data, theirs)
+        theirs.close()
+
+    def _live(self, run: Run, method: str, data: Path, host: Connection) -> NoReturn:
+        try:
+            log = os.open(self._log, os.O_WRONLY | os.O_APPEND)
+            os.dup2(log, 1)
+            os.dup2(log, 2)
+            os.environ["MASTER_PORT"] = str(29500 + 10 * plan.CURVE_METHODS.index(method))
+            if method in plan.RULES:
+                os.environ["ARIGNOTE_RULE"] = method
+                # This is how `import torch` ends, unless its autoload is off.
+                for backend in entry_points(group="torch.backends"):
+                    backend.load()()
+            _serve(Training(run, method, data), method, host)
+        except BaseException:
+            traceback.print_exc()
+        finally:
+            os._exit(1)
+
+    def turn(self, lead_in: int, steps: int) -> dict[str, float]:
+        """Make so many steps, and return what `_serve` says of them."""
+        self._connection.send((lead_in, steps))
+        self.steps += lead_in + steps
+        return self._connection.recv()
+
+    def lines(self) -> list[str]:
+        """Return what the rule has printed so far."""
+        return lines_of_rules(self._log.read_text())
+
+
+def _serve(training: Training, method: str, host: Connection) -> NoReturn:
+    steps = training.steps()
+    while True:
+        fell_asleep = time.process_time()
+        lead_in, count = host.recv()
+        found = {"asleep_cpu_seconds": time.process_time() - fell_asleep}
+        for _ in range(lead_in):
+            next(steps)
+        begun = time.perf_counter()
+        for _ in range(count):
+            next(steps)
+        found["step_seconds"] = (time.perf_counter() - begun) / count
+        if method == plan.DDP:
+            sizes = training.wrapper._get_ddp_logging_data().get("rebuilt_bucket_sizes", "")
+            found["buckets"] = len(sizes.split(","))
+        host.send(found)
+
+
+def _wait_for_idle_link() -> None:
+    """Wait until all that this host has sent has arrived, or it would slow the next method."""
+    deadline = time.monotonic() + _WAIT_SECONDS
+    while time.monotonic() < deadline:
+        tables = (path.read_text().splitlines()[1:] for path in Path("/proc/net").glob("tcp*"))
+        # The fifth column begins with the bytes that the peer has not acknowledged.
+        if not any(int(row.split()[4].partition(":")[0], 16) for rows in tables for row in rows):
+            return
+        time.sleep(0.01)
+    raise TimeoutError("the link stays busy after a turn")
+
+
+def _warm_up(worker: Worker, run: Run, method: str, other: OtherHost) -> None:
+    if steps := plan.turns_of(run, method).warm_up:
+        worker.turn(0, steps)
+    while method in plan.RULES and not any(other.gather(has_chosen(method, worker.lines()))):
+        if worker.steps >= _MOST_STEPS_TO_CHOOSE:
+            sys.exit(f"{method} has printed no choice that `choices.py` knows")
+        worker.turn(0, 1)
+    _wait_for_idle_link()
+    other.gather()
+
+
+def measure(run: Run, workers: dict[str, Worker], other: OtherHost) -> dict[str, Any]:
+    """Let the workers take their turns, and return the result of the link."""
+    found: dict[str, Any] = {
+        method: {"warm_up_steps": one.steps, "step_seconds": []} for method, one in workers.items()
+    }
+    asleep = 0.0
+    for number in range(run.rounds):
+        # Each round begins with another method.
+        first = number % len(workers)
+        for method in plan.CURVE_METHODS[first:] + plan.CURVE_METHODS[:first]:
+            turns = plan.turns_of(run, method)
+            if number >= turns.rounds:
+                continue
+            own = workers[method].turn(turns.lead_in, turns.steps)
+            # A message of the last step may not even be in its socket before both have ended.
+            both = other.gather(own)
+            _wait_for_idle_link()
+            other.gather()
+            found[method]["step_seconds"].append([one["step_seconds"] for one in both])
+            asleep += own["asleep_cpu_seconds"]
+            if "buckets" in own:
+                found[method]["buckets"] = own["buckets"]
+    for method, worker in workers.items():
+        found[method]["lines"] = worker.lines()
+    return {"methods": found, "asleep_cpu_seconds": asleep}
+
+
+def main(run: Run, data: Path, folder: Path) -> None:
+    """Measure one link. The launcher's deadline ends any wait for a worker or the other host."""
+    # The first optimizer would import this in each worker, which takes seconds.
+    import_module("torch._dynamo")
+    other = OtherHost(folder)
+    workers: dict[str, Worker] = {}
+    try:
+        for method in plan.CURVE_METHODS:
+            workers[method] = Worker(run, method, data, folder)
+            _warm_up(workers[method], run, method, other)
+        (folder / f"{RANK}.json").write_text(json.dumps(measure(run, workers, other)))
+        other.gather()
+    finally:
+        for worker in workers.values():
+            os.kill(worker.pid, signal.SIGKILL)
+
+
+if __name__ == "__main__":
+    main(Run.of(json.loads(sys.argv[1])), Path(sys.argv[2]), Path(sys.argv[3]))

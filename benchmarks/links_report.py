@@ -1,0 +1,48 @@
+"""Write the tables, the goals and the chart from the results of `links_measure.py`.
+
+    python benchmarks/links_report.py [PAGE...] [--results FILE]
+
+It prints all tables, and draws the chart beside the results. In each PAGE, it rewrites what stands
+between `<!-- links: NAME -->` and `<!-- end -->`. The names are sizes, curve, choices, loss, whole,
+goals and machine. What is not measured yet is left out.
+"""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import click
+from links import chart, plan
+from links.tables import TABLES, flaws
+
+_BLOCK = re.compile(r"(<!-- links: (\S+) -->\n).*?(?=<!-- end -->)", re.DOTALL)
+
+
+def rewrite(page: Path, tables: dict[str, str]) -> None:
+    """Put the tables between their markers."""
+    text = page.read_text()
+    names = {name for _, name in _BLOCK.findall(text)}
+    if not names or names - tables.keys():
+        raise click.ClickException(f"{page} needs <!-- links: NAME --> with {', '.join(tables)}")
+    page.write_text(_BLOCK.sub(lambda block: f"{block[1]}\n{tables[block[2]]}\n\n", text))
+
+
+@click.command(help=__doc__)
+@click.argument("pages", nargs=-1, type=click.Path(path_type=Path))
+@click.option("--results", type=click.Path(path_type=Path), default=plan.RESULTS)
+def main(pages: tuple[Path, ...], results: Path) -> None:
+    found = plan.measured(results)
+    if not found:
+        raise click.ClickException(f"{results} has no run of the plan: run links_measure.py")
+    tables = {name: table(found) for name, table in TABLES.items()}
+    click.echo("\n\n".join(filter(None, tables.values())))
+    for page in pages:
+        rewrite(page, tables)
+    chart.draw(found, results.with_suffix(".png"))
+    for flaw in flaws(found):
+        click.echo(f"warning: {flaw}", err=True)
+
+
+if __name__ == "__main__":
+    main()
