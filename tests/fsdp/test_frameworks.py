@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+import slow_link
 import torch
 from pretended_hosts import run_on_hosts
 
@@ -30,3 +31,28 @@ def test_bsp_gives_the_weights_of_plain_fsdp_and_trickle_runs(cli, hosts):
 
     torch.testing.assert_close(run("bsp"), run(""), atol=1e-5, rtol=0)
     run("trickle")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(700)
+@pytest.mark.parametrize(("hosts", "connect"), [("ab", "direct"), ("aabb", "one-port")])
+def test_qsgd_with_32_bits_gives_the_weights_of_plain_fsdp(cli, hosts, connect):
+    def run(rule, **variables):
+        variables |= {"ARIGNOTE_RULE": rule, "LOCAL_WORLD_SIZE": str(len(hosts))}
+        said = run_on_hosts(cli, hosts, PROGRAM, f"with-{rule}", *NAMES, **variables)[0].stderr
+        assert "drift apart" not in said and "no effect" not in said
+        assert ("qsgd sends the gradients of FSDP" in said) == bool(rule)
+        return torch.load(cli.folder / f"with-{rule}/weights.pt")
+
+    ours = run("qsgd:bits=32", ARIGNOTE_CONNECT=connect)
+    torch.testing.assert_close(ours, run(""), atol=1e-5, rtol=0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["trainer", "accelerate", "lightning"])
+def test_auto_hands_over_and_the_script_saves_and_resumes(cli, name):
+    variables = {"ARIGNOTE_RULE": "auto", "LOCAL_WORLD_SIZE": "2"}
+    said = run_on_hosts(cli, "ab", slow_link.__file__, PROGRAM, "out", name, **variables)[0].stderr
+    assert said.count("auto hands FSDP") == 1, said
+    assert "trickle takes over the exchange of FSDP" in said
+    assert "only some workers" not in said

@@ -11,12 +11,43 @@ pytestmark = pytest.mark.slow
 
 CASES = Path(__file__).parents[1] / "support/worker_checks/fsdp/cases.py"
 NAMES = "start", "one_amount", "drawn"
+BYTES = """
+import time, psutil, torch, torch.distributed as dist
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+def sent():
+    dist.barrier()
+    time.sleep(0.2)
+    count = psutil.net_io_counters(pernic=True)["eth0"].bytes_sent
+    dist.barrier()
+    return count
+mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))
+torch.manual_seed(0)
+model = torch.nn.Sequential(*(torch.nn.Linear(999, 999) for _ in range(4)))
+for unit in (*model, model):
+    fully_shard(unit, mesh=mesh)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+torch.manual_seed(dist.get_rank())
+for step in range(7):
+    before = sent() if step == 1 else step and before
+    optimizer.zero_grad()
+    model(torch.randn(2, 999)).square().mean().backward()
+    optimizer.step()
+each = (sent() - before) / 6
+own = torch.cat([one.full_tensor().detach().flatten() for one in model.parameters()])
+dist.broadcast(first := own.clone(), 0)
+assert torch.equal(own, first)
+if dist.get_rank() == 0:
+    print(each)
+dist.barrier()
+dist.destroy_process_group()
+"""
 
 
-def under_torchrun(netlab, rate, variables=""):
+def under_torchrun(netlab, rate, variables="", script=""):
     launcher = f"{sys.executable} -m torch.distributed.run --nnodes 2 --nproc-per-node 2"
     host = f"cd {netlab.folder}; env ARIGNOTE_RULE=bsp {variables} {launcher} --master-addr h0"
-    script = f"{CASES} {' '.join(NAMES)}"
+    script = script or f"{CASES} {' '.join(NAMES)}"
     both = f"ssh h1 '{host} --node-rank 1 {script}' & {host} --node-rank 0 {script}; wait $!"
     return netlab("2", rate, "--", "sh", "-ec", both, timeout=220)
 
@@ -40,3 +71,12 @@ def test_on_a_slow_link_with_a_run_folder(netlab):
 
 def test_through_one_port(netlab):
     under_torchrun(netlab, "1gbit", "ARIGNOTE_CONNECT=one-port")
+
+
+def test_four_bits_are_a_seventh_of_hybrid_shardings_bytes(netlab):
+    (netlab.folder / "train.py").write_text(BYTES)
+    rules = "ARIGNOTE_RULE= GLOO_SOCKET_IFNAME=eth0", "ARIGNOTE_RULE=qsgd:bits=4"
+    hybrid, ours = (under_torchrun(netlab, "1gbit", rule, "train.py") for rule in rules)
+    print(hybrid.out, ours.out)
+    assert float(hybrid.out) / float(ours.out) >= 7
+    assert "in 4 bits: 2.1 MB instead of 16 MB" in ours.err and "drift" not in ours.err

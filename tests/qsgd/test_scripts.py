@@ -94,10 +94,7 @@ torch.manual_seed(0)
 model = torch.nn.Linear(200, 100)
 if how == "python reducer":
     torch._dynamo.config.optimize_ddp = "python_reducer"
-if how == "fsdp":
-    from torch.distributed.fsdp import fully_shard
-    fully_shard(model)
-elif how == "attach":
+if how == "attach":
     import arignote
     arignote.attach(model, torch.optim.SGD(model.parameters()), rule="qsgd")
 elif how != "no wrapper":
@@ -132,7 +129,7 @@ def test_fixed_bits_repeat_and_get_one_line(cli, script):
 @pytest.mark.slow
 def test_a_slow_worker_is_no_reason_for_fewer_bits(cli, script):
     first, _ = run(cli, "ab", script, "slow worker")
-    assert "as they are" in first.stderr and "trickle" not in first.stderr
+    assert "as they are" in first.stderr and "the rule auto" not in first.stderr
 
 
 @pytest.mark.parametrize(
@@ -153,7 +150,6 @@ def test_a_line_says_if_the_hook_does_not_run(cli, script, how, words):
         ("", {"ARIGNOTE_SHARES": "1,2"}, "the shares are 1,2: .* bsp or trickle"),
         ("", {"ARIGNOTE_RULE": "qsgd:bits=2"}, "bits.*'32', '8' or '4'"),
         ("attach", {"ARIGNOTE_RULE": ""}, "qsgd only serves a script with .* use the rule bsp"),
-        pytest.param("fsdp", {}, "FSDP with qsgd: use ARIGNOTE_RULE=bsp", marks=pytest.mark.slow),
     ],
 )
 def test_what_it_cannot_serve_gets_one_line(cli, script, how, variables, words):

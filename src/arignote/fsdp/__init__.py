@@ -8,6 +8,7 @@ views of their shards. All else is as for a DDP script, so this folder builds on
     FSDP's reduce-scatter   shows that the backward pass synchronizes     model.py
     the end of that pass    starts a session, and averages under bsp      training.py, steps.py
     bsp                     sends new gradients, and mends a drift        gradients.py, drift.py
+    qsgd, auto              need no session, and round each unit          with_qsgd.py, link.py
     shards by hand          get one line, and `from_local` is made right  own_use.py, wrapping.py
     calls by some workers   agree without a collective                    answers.py
     loads                   reach all hosts                               loading.py, loads.py
@@ -19,12 +20,10 @@ views of their shards. All else is as for a DDP script, so this folder builds on
 
 from __future__ import annotations
 
-import os
 from functools import partial
 from importlib import import_module
 from typing import Any
 
-from arignote.base.control import RULE_VARIABLE, is_qsgd
 from arignote.base.internals import fsdp as internals
 from arignote.session.record import of_process
 
@@ -39,7 +38,7 @@ _FILES = {
 
 def install() -> None:
     """Prepare this process for `fully_shard`, if `ddp.install` has found a rule that serves it."""
-    if not of_process.needs_wrapper or is_qsgd(os.environ.get(RULE_VARIABLE)):
+    if not of_process.needs_wrapper:
         return
     internals.replace_function("dedup_save_plans", _prefer_first_host)
     for name in _FILES:

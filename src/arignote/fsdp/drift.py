@@ -1,4 +1,4 @@
-"""Under bsp, shards that drift apart between the hosts take the first host's values.
+"""Under bsp and qsgd, shards that drift apart between the hosts take the first host's values.
 
 Plain FSDP has one copy of each weight, so a script may change it with a worker's own random
 numbers, as stochastic rounding does. Unlike under DDP, that is no fault of the script.
@@ -8,17 +8,34 @@ from __future__ import annotations
 
 import functools
 import math
+import weakref
+import zlib
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import NamedTuple
 
-from arignote.comm.base import Communicator
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from arignote.base.internals.fsdp import local_tensors
+from arignote.comm.base import Communicator, ScalarsRequest
+from arignote.ddp.refusals import rule_option, stop
+from arignote.exchange.buffer_mean import all_equal
 from arignote.fsdp import hosts
+from arignote.fsdp.shards import Shard
 from arignote.rules.first_values import broadcast_differing_
 from arignote.session.drift import DriftCheck
+from arignote.session.entry_point import Advice
 
 _PATIENCE = 8
 """A small drift is mended once in so many steps, which adds an eighth to one direction's bytes."""
 _STRICTER = 32
 """Then the weights may differ by a 16th of their precision, and otherwise by twice that precision.
 `stochastic_rounding` in tests/fsdp bounds the drift that these two numbers leave."""
+_STALE = 16
+"""After so many passes without an optimizer's step, the script may update its weights itself."""
+_WHAT = "the comparison of the hosts' shards"
 
 
 class ShardDrift(DriftCheck):
@@ -27,8 +44,11 @@ class ShardDrift(DriftCheck):
     def __init__(self, replaced: DriftCheck) -> None:
         vars(self).update(vars(replaced))
         self._mended_at = -math.inf
-        self._is_known = False
-        """Whether all workers of this host know of a drift."""
+
+    @property
+    def has_mended(self) -> bool:
+        """Whether this worker's shards have drifted from those of a peer."""
+        return math.isfinite(self._mended_at)
 
     def _tolerance(self, rounding: float) -> float:
         is_due = self._step - self._mended_at >= _PATIENCE
@@ -39,15 +59,147 @@ class ShardDrift(DriftCheck):
         if broadcast_differing_(weights, comm, "the broadcast of shards that have drifted apart"):
             self._mended_at = self._step
 
-    def report(self) -> None:
-        """Say once that a shard of any worker was mended; collective within the first host."""
+
+class DriftReport:
+    """Says once that a shard of any worker was mended."""
+
+    def __init__(self) -> None:
+        self._is_known = False
+        """Whether all workers of this host know of a drift."""
+
+    def after_pass(self, *, has_mended: bool) -> None:
+        """Tell it of this worker's shards; collective within the first host."""
         grid = hosts.grid()
         if self._is_known or grid.peers.rank > 0:
             return
-        has_mended = math.isfinite(self._mended_at)
-        if grid.host.allreduce_scalars([has_mended], "the comparison of the hosts' shards")[0]:
+        if grid.host.allreduce_scalars([has_mended], _WHAT)[0]:
             self._is_known = True
             _mention_drift()
+
+
+class _Watched:
+    """The shards that one optimizer updates, or those of a model without one.
+
+    It holds neither between its calls, since the script may drop them to free their memory.
+    """
+
+    def __init__(self, optimizer: Optimizer | None = None) -> None:
+        self._optimizer = optimizer and weakref.ref(optimizer)
+        self._optimizers: list[Optimizer] = []
+        advice = Advice(
+            start="fully_shard",
+            rule_option=rule_option("{}"),
+            mean_of_loss="an all_reduce of the loss",
+            sharding="a DistributedSampler",
+            rank="rank",
+            without_drift_check=f"without {rule_option()}, FSDP has no copies that could differ",
+        )
+        self.drift = ShardDrift(DriftCheck(nn.Module(), self._optimizers, advice))
+        self._parameters: list[weakref.ref[Tensor]] = []
+        self._updates = 0
+
+    def take(self, parameters: Sequence[Tensor]) -> None:
+        """Take the fingerprints after an update."""
+        self._parameters = list(map(weakref.ref, parameters))
+        self._updates += 1
+        with self._held() as shards:
+            self.drift.take(shards, self._updates)
+
+    def check(self, sums: Sequence[float], peers: Communicator) -> None:
+        """See `DriftCheck.check`."""
+        with self._held():
+            self.drift.check(sums, peers)
+
+    @contextmanager
+    def _held(self) -> Iterator[list[Tensor]]:
+        alive = [one for reference in self._parameters if (one := reference()) is not None]
+        # A worker may have only empty shards.
+        shards = list(filter(Tensor.numel, local_tensors(alive))) or [torch.zeros(1, device="cpu")]
+        self._optimizers[:] = filter(None, [self._optimizer and self._optimizer()])
+        self.drift.follow(shards)
+        try:
+            yield shards
+        finally:
+            self.drift.follow(())
+            self._optimizers.clear()
+
+
+class _Sent(NamedTuple):
+    position: ScalarsRequest
+    fingerprints: dict[_Watched, ScalarsRequest]
+
+
+class Comparison:
+    """Compares the hosts without a session, for qsgd.
+
+    The numbers start with the first unit of a pass, so they have arrived when its gradients have.
+    """
+
+    def __init__(self) -> None:
+        self._peers = hosts.grid().peers.split(0)
+        self._position = _Watched().drift
+        self._report = DriftReport()
+        self.has_mended = False
+        self._watched = weakref.WeakKeyDictionary[Optimizer | Shard, _Watched]()
+        self._updated: dict[_Watched, None] = {}
+        """Those with fingerprints that are not sent yet."""
+        self._sent: _Sent | None = None
+        self._steps = 0
+        self._passes_since_step = 0
+        self._units = 0
+        """A checksum of the gradients that have crossed the link."""
+
+    def after_step(self, optimizer: Optimizer) -> None:
+        """Any optimizer of the process has made a step."""
+        parameters = (one for group in optimizer.param_groups for one in group["params"])
+        if trained := [one for one in parameters if one.requires_grad and hosts.is_ours(one)]:
+            self._steps += 1
+            self._passes_since_step = 0
+            self._take(optimizer, trained)
+
+    def _take(self, owner: Optimizer | Shard, parameters: Sequence[Tensor]) -> None:
+        if owner not in self._watched:
+            self._watched[owner] = _Watched(owner if isinstance(owner, Optimizer) else None)
+        self._watched[owner].take(parameters)
+        self._updated[self._watched[owner]] = None
+
+    def note_unit(self, names: object) -> None:
+        """The gradients with these `names` are about to cross the link."""
+        if self._sent is None:
+            self._peers.timeout_seconds = hosts.grid().everyone.timeout_seconds
+            # `all_equal` needs an integer below 2**20.
+            units = self._units % (1 << 20)
+            send = self._peers.iallreduce_scalars
+            position = send([units, units**2, *self._position.numbers(self._steps, 0)])
+            fingerprints = {one: send(one.drift.numbers(0, 0)) for one in self._updated}
+            self._sent = _Sent(position, fingerprints)
+            self._updated.clear()
+        self._units = zlib.crc32(repr(names).encode(), self._units)
+
+    def end_pass(self, shards: Sequence[Shard]) -> None:
+        """Mend the shards that have drifted apart; collective.
+
+        Raises:
+            UserError: the hosts have made different steps, or have different settings.
+        """
+        sent, self._sent = self._sent, None
+        if sent is not None:
+            self._check(sent)
+        self._report.after_pass(has_mended=self.has_mended)
+        self._passes_since_step += 1
+        if self._passes_since_step > _STALE:
+            parameters = (shard.parameter() for shard in shards)
+            self._take(shards[0], [one for one in parameters if one.requires_grad])
+
+    def _check(self, sent: _Sent) -> None:
+        # After unlike steps, the hosts may have sent unlike numbers of fingerprints.
+        units, squares, *position = sent.position.wait(_WHAT)
+        if not all_equal(units, squares, self._peers.size):
+            stop("a parameter had a gradient on only some hosts: use the same layers on all")
+        self._position.check(position, self._peers)
+        for watched, request in sent.fingerprints.items():
+            watched.check(request.wait(_WHAT).tolist(), self._peers)
+            self.has_mended |= watched.drift.has_mended
 
 
 @functools.cache

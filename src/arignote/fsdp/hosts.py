@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import logging
 import uuid
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -126,12 +127,22 @@ def _begin(world: Any, device_type: str) -> None:
 
 
 def _group_of_host(backend: str) -> Any:
+    return _new_groups(ranks_by_host(), backend)[grid().peers.rank]
+
+
+def group_of_peers(backend: str) -> Any:
+    """Create a group of the workers that hold each shard, and return this one's; collective."""
+    group = _new_groups(list(zip(*ranks_by_host(), strict=True)), backend)[grid().host.rank]
+    collectives.groups_of_fsdp.add(group)
+    return group
+
+
+def _new_groups(members: Sequence[Sequence[int]], backend: str) -> list[Any]:
     options: dict[str, Any] = {"timeout": process_group.timeout}
     if dist.get_backend() == "gloo" and "nccl" in backend:
         # Torch has given the script's mesh a faster backend than the default one.
         options["backend"] = backend
-    groups = [dist.new_group(ranks, **options) for ranks in ranks_by_host()]
-    return groups[grid().peers.rank]
+    return [dist.new_group(list(ranks), **options) for ranks in members]
 
 
 def placements_on(mesh: DeviceMesh, placement: Any) -> list[Any]:

@@ -13,7 +13,7 @@ from torch.distributed.fsdp import FSDPModule
 
 from arignote.base import accelerator
 from arignote.base.internals import fsdp as internals
-from arignote.fsdp import hosts, steps
+from arignote.fsdp import hosts, steps, with_qsgd
 from arignote.fsdp.gradients import average_now, wire_dtype
 from arignote.fsdp.shards import Shard
 
@@ -33,17 +33,21 @@ class Unit:
     Attributes:
         divisor: what the script wants the sum of all workers' gradients to be divided by.
         script_hook: what it has given to `set_all_reduce_hook`.
+        qsgd: what averages its gradients while `with_qsgd.is_running`.
     """
 
     model: Model
 
-    def __init__(self, module: nn.Module, *, is_hybrid: bool) -> None:
+    def __init__(self, module: nn.Module, qsgd: with_qsgd.Qsgd | None, *, is_hybrid: bool) -> None:
         self.state = internals.State(module)
         self.state.set_hook(self.after_reduce_scatter)
         self._is_hybrid = is_hybrid
         self.shards = list(map(Shard, self.state.holders()))
         self.divisor: float | None = None
         self.script_hook: Callable[[Tensor], None] | None = None
+        self.qsgd = qsgd
+        self._unsent: Tensor | None = None
+        """Under qsgd, the sum of the passes for which the script has turned the all-reduce off."""
 
     def is_due(self, *, is_finalized: bool = False) -> bool:
         """Return whether the script expects the gradients that FSDP has reduced to be complete."""
@@ -61,10 +65,30 @@ class Unit:
             accelerator.keep_for_current_stream(gradients)
         if self.divisor is not None:
             gradients.mul_(hosts.grid().everyone.size / self.divisor)
-        if not steps.hosts_differ():
+        if self.qsgd is not None and with_qsgd.is_running():
+            self._send(self.qsgd, gradients)
+        elif not steps.hosts_differ():
             self._plan_mean(gradients, is_first=is_first)
         if self.script_hook is not None:
             self.script_hook(gradients)
+
+    def _send(self, qsgd: with_qsgd.Qsgd, gradients: Tensor) -> None:
+        has_hooks = self._has_hooks()
+        if self._unsent is not None:
+            gradients.add_(self._unsent)
+            self._unsent = None
+        if not (has_hooks or self.is_due(is_finalized=True)):
+            # Hybrid sharding too keeps these out of `.grad` until its next all-reduce.
+            self._unsent = gradients.clone()
+            gradients.zero_()
+            return
+        reduction = internals.running_reduction()
+        reached = set(map(id, reduction.holders)) if reduction else set()
+        names = [shard.name for shard in self.shards if id(shard.holder) in reached]
+        # Otherwise FSDP's own stream, or a hook, may still use `.grad` when we would add to it.
+        can_wait = reduction is not None and self.is_due() and not has_hooks
+        can_wait = can_wait and not internals.is_offloaded(self.shards[0].holder)
+        qsgd.average(gradients, names, reduction if can_wait else None)
 
     def _plan_mean(self, gradients: Tensor, *, is_first: bool) -> None:
         trained = [shard for shard in self.shards if shard.parameter().requires_grad]
@@ -118,12 +142,12 @@ class Model:
         return [one for one in self.shards if one.view is None and one.parameter().requires_grad]
 
 
-def add(modules: Sequence[nn.Module], *, is_hybrid: bool) -> Unit:
+def add(modules: Sequence[nn.Module], qsgd: with_qsgd.Qsgd | None, *, is_hybrid: bool) -> Unit:
     """Follow the modules of one call of `fully_shard`, which absorb the models within them."""
     layers = [layer for module in modules for layer in module.modules()]
     inner = list(dict.fromkeys(filter(None, map(unit_of, layers))))
     new: list[Any] = [one for one in modules if not unit_of(one) and isinstance(one, FSDPModule)]
-    unit = Unit(new[0], is_hybrid=is_hybrid)
+    unit = Unit(new[0], qsgd, is_hybrid=is_hybrid)
     _units.update({id(module): unit for module in new})
     for one in inner:
         models.pop(one.model, None)
@@ -162,5 +186,7 @@ def _set_divisor(original: Any, module: nn.Module, factor: float) -> None:
 def _set_hook(original: Any, module: nn.Module, hook: Any, **options: Any) -> None:
     if unit := unit_of(module):
         unit.script_hook = hook
+        if unit.qsgd is not None:
+            unit.qsgd.has_script_hook = True
         hook = unit.after_reduce_scatter
     original(module, hook, **options)

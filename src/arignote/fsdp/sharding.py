@@ -12,7 +12,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from arignote.base.internals import fsdp as internals
 from arignote.base.internals.dtensor import mesh_of
 from arignote.comm.rendezvous import dist
-from arignote.ddp import trainer
+from arignote.ddp import patches, trainer
 from arignote.ddp.refusals import rule_option, sharding
 from arignote.fsdp import (
     generation,
@@ -22,6 +22,7 @@ from arignote.fsdp import (
     resharding,
     steps,
     training,
+    with_qsgd,
     wrapping,
 )
 from arignote.fsdp.meshes import Layout, shard_on_host
@@ -32,6 +33,7 @@ from arignote.session.record import of_process
 
 def fully_shard(original: Any, module: Any, *, mesh: Any = None, **options: Any) -> Any:
     """Shard a module, or a list of them, within this host; the first call is collective."""
+    patches.watch_script()  # qsgd needs none of that for DDP.
     if mesh is None:
         if not dist.is_initialized():
             dist.init_process_group()
@@ -53,12 +55,13 @@ def fully_shard(original: Any, module: Any, *, mesh: Any = None, **options: Any)
     own = hosts.mesh_for(mesh, layout.dimension, is_kept=is_kept)
     sharding.meshes.add(mesh if is_kept else own)
     _patch_torch()
+    qsgd = with_qsgd.rule_for(mesh, layout.dimension)
     _say_cost(own.size(), layout.shards)
     if type(options.get("reshard_after_forward")) is int:
         # For a number, each host would create other process groups, and hang.
         options["reshard_after_forward"] = options["reshard_after_forward"] > 1
     returned = shard_on_host(functools.partial(original, module), modules, layout, own, options)
-    unit = model.add(modules, is_hybrid=layout.is_hybrid)
+    unit = model.add(modules, qsgd, is_hybrid=layout.is_hybrid)
     if not is_kept:
         own_use.watch()
         wrapping.follow(shard.parameter() for shard in unit.shards)

@@ -48,9 +48,7 @@ class Shard:
         parameter = self.parameter()
         values = local_tensor(parameter)
         if self.view is None:
-            if is_wrapper(values):
-                feature = f"FSDP with trained weights of the class {type(values).__name__}"
-                refuse(feature, "keep them as plain tensors, as without float8 all-gathers")
+            self.refuse_subclass()
             # An empty shard keeps this element, so that no worker is left without a session.
             self.view = nn.Parameter(values.new_zeros(1))
         if values.numel() and self.view.data_ptr() != values.data_ptr():
@@ -58,6 +56,13 @@ class Shard:
         if views.optimized(self.view) is not parameter:
             views.bind(self.view, parameter)
         return self.view
+
+    def refuse_subclass(self) -> None:
+        """Stop the run unless its values are a plain tensor."""
+        values = local_tensor(self.parameter())
+        if is_wrapper(values):
+            feature = f"FSDP with trained weights of the class {type(values).__name__}"
+            refuse(feature, "keep them as plain tensors, as without float8 all-gathers")
 
     def is_on_substitute(self) -> bool:
         """Return whether its mesh is not the script's."""

@@ -3,21 +3,19 @@
 from __future__ import annotations
 
 import functools
-import os
 from collections.abc import Sequence
 from typing import Any
 
 import torch
 
-from arignote.base import accelerator, internals
-from arignote.base.control import RULE_VARIABLE
+from arignote.base import accelerator, control, internals
 from arignote.base.internals.fsdp import is_creating_state
 from arignote.comm.link_rate import find_link_rate
 from arignote.config.rule_spec import RuleSpec
 from arignote.ddp import optimizers, start
 from arignote.ddp.steps import Steps
 from arignote.fsdp import hosts
-from arignote.fsdp.drift import ShardDrift
+from arignote.fsdp.drift import DriftReport, ShardDrift
 from arignote.fsdp.gradients import NewGradients, stop_for_uneven_gradient
 from arignote.fsdp.shards import Places, Shard, ShardedModel
 from arignote.replica import views
@@ -29,7 +27,7 @@ from arignote.session.optimizer_steps import Step
 
 
 def _rule() -> RuleSpec:
-    return _between_hosts(os.environ.get(RULE_VARIABLE) or "bsp")
+    return _between_hosts(control.running_rule() or "bsp")
 
 
 @functools.cache
@@ -47,7 +45,7 @@ def _between_hosts(text: str) -> RuleSpec:
 
 def hosts_differ() -> bool:
     """Return whether each host steps with its own gradient."""
-    return start.exchanges_weights(_rule())
+    return not control.is_qsgd(control.running_rule()) and start.exchanges_weights(_rule())
 
 
 class ShardedSteps(Steps):
@@ -80,6 +78,7 @@ class ShardedSteps(Steps):
             self.optimizers.offer(optimizer)
         self._selects = False
         self._drift: ShardDrift | None = None
+        self._drift_report = DriftReport()
         self._first_bytes: int | None = None
         """The bytes that were sent before the first step, until that ends."""
         if session.averaging is not None:
@@ -156,7 +155,7 @@ class ShardedSteps(Steps):
             assert shard.view is not None
             shard.view.grad = None
         if self._drift is not None:
-            self._drift.report()
+            self._drift_report.after_pass(has_mended=self._drift.has_mended)
         if not self.session.optimizers:
             self._announce_bytes()
 

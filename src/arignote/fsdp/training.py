@@ -19,8 +19,8 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from arignote.base import internals
 from arignote.base.internals import fsdp as internals_fsdp
 from arignote.ddp import optimizers, unused
-from arignote.ddp.refusals import is_sharded, refuse, rule_option
-from arignote.fsdp import first_use, hosts
+from arignote.ddp.refusals import equal_weights_rule, is_sharded, refuse, rule_option
+from arignote.fsdp import first_use, hosts, with_qsgd
 from arignote.fsdp.loads import loads
 from arignote.fsdp.model import Model, models, unit_of
 from arignote.fsdp.own_use import own_use
@@ -80,16 +80,26 @@ def _before_backward(model: Model) -> None:
 
 
 def _backward(original: Any, *arguments: Any, **options: Any) -> None:
+    # Reentrant checkpoints run passes within the script's.
+    if internals.is_in_backward():
+        original(*arguments, **options)
+        return
+    rules = list(with_qsgd.rules.values())
+    for qsgd in rules:
+        qsgd.sees_end = True
     try:
         original(*arguments, **options)
     except BaseException:
         # The script may go on, as after a lack of memory.
         for shard in (shard for model in models for shard in model.shards):
             shard.add_earlier()
+        for qsgd in rules:
+            qsgd.link.abandon()
         raise
-    # Reentrant checkpoints run passes within the script's.
-    if not internals.is_in_backward():
-        _end_pass([model for model in models if model.is_due()])
+    finally:
+        for qsgd in rules:
+            qsgd.sees_end = False
+    _end_pass([model for model in models if model.is_due()])
 
 
 def _after_reductions(root: nn.Module) -> None:
@@ -106,6 +116,10 @@ def _end_pass(reached: Sequence[Model]) -> None:
         return
     for model in reached:
         model.reduced.clear()
+    if with_qsgd.is_running():
+        for qsgd in with_qsgd.rules.values():
+            qsgd.end_pass(_name_of(reached), [one for model in reached for one in model.shards])
+        return
     # The first start tries torch with backward passes of its own, which must find nothing due.
     _start(reached)
     for steps in _steps_of(reached):
@@ -128,13 +142,14 @@ def _before_step(optimizer: Optimizer, *_: object) -> None:
     own_use.note_step()
     if internals.is_in_backward():
         if hosts_differ() and any(map(hosts.is_ours, optimizer.param_groups[0]["params"])):
-            refuse("FSDP with optimizer steps within backward", f"use {rule_option('bsp')}")
+            refuse("FSDP with optimizer steps within backward", f"use {equal_weights_rule()}")
         unused.note_training()
         return
     # The script may have announced a further pass, and has not made it.
     unfinished = [model for model in models if model.reduced]
     _end_pass(_updated_by(optimizer, unfinished))
-    _start(_updated_by(optimizer, [model for model in models if model.without_session()]))
+    if not with_qsgd.is_running():
+        _start(_updated_by(optimizer, [model for model in models if model.without_session()]))
     if not (of_process.is_taken_over or of_process.has_warned or optimizers.open_steps()):
         _look_for_late_adapters(optimizer)
 
@@ -197,14 +212,17 @@ def _start_together(some: Sequence[Model]) -> None:
             _mention_unsharded()
 
 
+def _name_of(some: Sequence[Model]) -> str:
+    return f"FSDP({', '.join(dict.fromkeys(model.name for model in some))})"
+
+
 def _description(some: Sequence[Model], steps: ShardedSteps) -> str:
     grid = hosts.grid()
     session = steps.session
-    names = ", ".join(dict.fromkeys(model.name for model in some))
     parameters = sum(shard.parameter().numel() for shard in steps.shards)
     text = (
-        f"{session.name} takes over the exchange of FSDP({names}) between {grid.peers.size} hosts "
-        f"of {grid.host.size} worker{'s' * (grid.host.size > 1)}: {parameters:,} parameters, "
+        f"{session.name} takes over the exchange of {_name_of(some)} between {grid.peers.size} "
+        f"hosts of {grid.host.size} worker{'s' * (grid.host.size > 1)}: {parameters:,} parameters, "
         f"{session.rule.description}"
     )
     if narrow := next(filter(None, (shard.wire_dtype for shard in steps.shards)), None):

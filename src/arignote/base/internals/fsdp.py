@@ -13,9 +13,9 @@ from importlib import import_module
 from operator import attrgetter
 from traceback import walk_stack
 from types import ModuleType
-from typing import Any
+from typing import Any, NamedTuple
 
-from arignote.base.internals.assumptions import assumption
+from arignote.base.internals.assumptions import assumption, works
 from arignote.base.internals.dtensor import LOCAL_TENSOR, has_names, spec_like, unwatched_reads
 from arignote.base.internals.imports import after_import
 from arignote.base.lazy import torch
@@ -219,6 +219,47 @@ class State:
         return context.is_last_backward and not is_manual
 
 
+class Reduction(NamedTuple):
+    """What FSDP does with the vector that its all-reduce hook gets.
+
+    Attributes:
+        holders: those of the parameters that have a gradient in it, in order.
+        lengths: their elements in it, with the padding.
+        divisor: what FSDP is yet to divide it by.
+    """
+
+    holders: Sequence[Any]
+    lengths: Sequence[int]
+    divisor: float
+
+    def add(self, values: torch.Tensor) -> None:
+        """Do the same with a further vector, once FSDP has set the parameters' gradients."""
+        gradients = local_tensors([sharded_parameter(one).grad for one in self.holders])
+        padded = values.to(gradients[0].dtype).split_with_sizes(self.lengths)
+        pairs = zip(padded, gradients, strict=True)
+        parts = [part[: gradient.numel()].view(gradient.shape) for part, gradient in pairs]
+        torch._foreach_add_(gradients, parts, alpha=1 / self.divisor)
+
+
+def running_reduction() -> Reduction | None:
+    """Within the all-reduce hook, return what follows it; None if this torch does not show that."""
+    if not works("FSDP2's reduction"):
+        return None
+    # The hook gets only the vector, and FSDP has already dropped the gathered gradients.
+    for frame, _ in walk_stack(sys._getframe()):
+        if frame.f_code.co_name == "foreach_reduce":
+            known = frame.f_locals
+            sizes = known["padded_unsharded_sizes"]
+            lengths = [size.numel() // known["world_size"] for size in sizes]
+            return Reduction(known["fsdp_params"], lengths, known["postdivide_factor"] or 1)
+    return None
+
+
+def is_offloaded(holder: Any) -> bool:
+    """Return whether FSDP copies this parameter's gradient to the host."""
+    return bool(holder.offload_to_cpu)
+
+
 def local_tensor(tensor: torch.Tensor) -> torch.Tensor:
     """Return this worker's part of a DTensor, always as the same object, or else `tensor`."""
     read = unwatched_reads.get(type(tensor))
@@ -268,3 +309,16 @@ def _has_known_names() -> bool:
         "checkpoint.state_dict": "_init_optim_state(",
     }
     return has_names(expected) and _replaced >= _FUNCTIONS.keys() - {"context_parallel"}
+
+
+@assumption("FSDP2's reduction")
+def _reduces_as_known() -> bool:
+    source = inspect.getsource(import_module(f"{_PRIVATE}._fsdp_collectives").foreach_reduce)
+    after_hook = source.partition("all_reduce_hook(reduce_output)")[2]
+    expected = (
+        "_div_if_needed(reduce_output, postdivide_factor)",
+        "padded_unsharded_sizes, fsdp_params",
+        "padded_unsharded_size.numel() // world_size",
+        "fsdp_param.offload_to_cpu",
+    )
+    return all(words in after_hook for words in expected)

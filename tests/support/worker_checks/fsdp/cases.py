@@ -8,6 +8,7 @@ import torch.distributed as dist
 import torch.distributed._functional_collectives as funcol
 import torch.distributed.checkpoint as dcp
 from scripts import (
+    LAUNCHED,
     TRICKLE,
     adam,
     assert_one_model,
@@ -111,7 +112,7 @@ def late_all_reduce(side):
             nn.utils.clip_grad_norm_(model.parameters(), 0.1)
             optimizer.step()
             optimizer.zero_grad()
-    assert side == "plain" or process().sessions[-1].averaging.exchanges == 2
+    assert side != "bsp" or process().sessions[-1].averaging.exchanges == 2
     return model
 
 
@@ -209,7 +210,7 @@ def teacher(side):
         optimizer.zero_grad()
         with torch.no_grad():
             torch._foreach_lerp_(list(average.parameters()), list(model.parameters()), 0.3)
-    assert process().attached - started == (side != "plain")
+    assert process().attached - started == (side == "bsp")
     return average
 
 
@@ -417,7 +418,7 @@ def unequal_hosts():
 
 
 def one_host():
-    model = build("trickle")
+    model = build(LAUNCHED)
     train(model)
     expected = build("plain")
     train(expected)

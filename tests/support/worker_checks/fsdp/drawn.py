@@ -196,6 +196,12 @@ def bsp(habits):
     assert_close(whole(train(habits, "bsp")), whole(train(habits, "plain")))
 
 
+def qsgd(habits):
+    assert_close(whole(train(habits, "qsgd:bits=32")), whole(train(habits, "plain")))
+    weights = whole(disjoint(habits, "qsgd:bits=4"))
+    assert_close(weights, of_worker_0(weights), 0)
+
+
 def equal(habits, rule=TRICKLE):
     ours = whole(train(habits, rule, seed=LOCAL_RANK))
     assert_close(ours, whole(train(habits, "alone", seed=LOCAL_RANK)))
@@ -209,6 +215,7 @@ def disjoint(habits, rule=f"bsp/{TRICKLE}"):
     # A model that knows nothing of a host's features has a loss of about 0.75 there.
     losses = [loss_of(loaded, torch.Generator(), host).item() for host in range(len(HOSTS))]
     assert max(losses) < 0.1, losses
+    return model
 
 
 def by_hand(habits):

@@ -1,11 +1,14 @@
 """The parts of a small FSDP script, from which the programs of single habits build theirs."""
 
+import os
 import sys
 
 import torch
 from sides import RANK, assert_close, lines, of_worker_0, sharder, whole
 from torch import nn
 
+LAUNCHED = os.environ["ARIGNOTE_RULE"]
+"""The rule with which the test has started this program; `sharder` changes the variable."""
 TRICKLE = "trickle:one_in=3,delay=1"
 generator = torch.Generator()
 
@@ -51,7 +54,7 @@ def assert_one_model(model):
 
 
 def like_plain(script):
-    return lambda: assert_close(whole(script("bsp")), whole(script("plain")))
+    return lambda: assert_close(whole(script(LAUNCHED)), whole(script("plain")))
 
 
 def run(cases):

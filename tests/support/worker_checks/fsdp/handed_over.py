@@ -1,0 +1,98 @@
+"""FSDP scripts under auto, on a link that seems slow. The arguments name the cases."""
+
+import gc
+from contextlib import contextmanager
+from unittest.mock import patch
+
+import drawn
+import slow_link
+import torch
+from scripts import adam, assert_one_model, backward, build, run, train
+from sides import HOST, RANK, of_worker_0
+
+from arignote.base import control
+from arignote.base.internals.fsdp import local_tensor
+from arignote.ddp import auto, collectives
+from arignote.fsdp import with_qsgd
+
+
+@contextmanager
+def decision(*words, share=0.9):
+    """Let the block be a script of its own, whose one decision has these words."""
+    slow_link.pretend(share)
+    control.hand_over_to("")
+    with_qsgd.rules.clear()
+    collectives.observer = auto._on_collective
+    gc.collect()
+    lines = []
+    with patch.object(auto, "say", lines.append):
+        yield
+    assert len(lines) == (RANK == 0), lines
+    (line,) = of_worker_0(lines)
+    assert all(one in line for one in words), line
+    assert control.is_auto(control.running_rule()) == ("auto keeps" in line)
+
+
+def fast_link():
+    with decision("auto keeps FSDP(Sequential) with qsgd", share=0.01):
+        train(model := build("auto"), 8)
+    assert_one_model(model)
+
+
+def unknown_optimizer():
+    class Own(torch.optim.SGD):
+        pass
+
+    with decision("auto keeps", "optimizer Own"):
+        model = build("auto")
+        train(model, 8, Own(model.parameters(), 0.1))
+    assert_one_model(model)
+
+
+def all_reduce_hook():
+    with decision("auto keeps", "hooks that expect the mean"):
+        model = build("auto")
+        model[0].set_all_reduce_hook(torch.relu_)
+        train(model, 8)
+    assert_one_model(model)
+
+
+def turns_of_layers():
+    with decision("auto keeps", "freezes"):
+        model = build("auto")
+        optimizer = adam(model)
+        for step in range(8):
+            model[0].requires_grad_(step == 0)
+            train(model, 1, optimizer)
+
+
+def two_models():
+    with decision("auto keeps"):
+        models = build("auto"), build("auto", seed=1)
+        optimizers = [*map(adam, models)]
+        for step in range(8):
+            train(models[step % 2], 1, optimizers[step % 2])
+
+
+def drifting_shards():
+    """A process remembers a drift, so this must be the last case."""
+    with decision("auto keeps", "drift apart"):
+        model = build("auto")
+        optimizer = adam(model)
+        optimizer.register_step_post_hook(
+            lambda *_: local_tensor(model[0].bias).detach().add_(HOST)
+        )
+        for _ in range(8):
+            backward(model)
+            optimizer.step()
+
+
+def drawn_scripts():
+    """Each host has features of its own, which the first must learn after the hand-over."""
+    for _, habits in zip(range(5), drawn.scripts(0), strict=False):
+        with decision("auto hands FSDP(", "trickle"):
+            drawn.disjoint(habits, "auto")
+    drawn.assert_no_false_alarm()
+
+
+run(globals())
