@@ -75,13 +75,13 @@ def test_drift_is_an_error(cli):
     assert "differ" in the_error(cli(*RUN, SCRIPT, "drift", code=2))
 
 
-def test_without_a_rule_the_option_is_mentioned_once(cli):
+def test_on_one_host_no_rule_is_advised(cli):
     # A thread of gloo that frees its last operation while Python ends aborts the process, also
     # without Arignote. The pause lets it do so before.
     script = Path(SCRIPT).with_name("gan.py").read_text()
     (cli.folder / "gan.py").write_text(f"{script}import time\ntime.sleep(0.5)\n")
     ended = cli("run", "-n", "2", "gan.py")
-    assert ended.err.count("--rule") == 1
+    assert "--rule" not in ended.err
     assert "takes over" not in ended.err
 
 

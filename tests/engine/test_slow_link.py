@@ -71,6 +71,13 @@ def test_one_line_with_the_speed_and_the_option(form, hosts, option):
     assert same_bits(found, weights("bsp", hosts, 20, exchange="auto"))
 
 
+@pytest.mark.parametrize(("exchange", "more"), [("", ""), ("ring", " with the exchange auto")])
+def test_a_script_that_can_have_auto_is_advised_that(monkeypatch, exchange, more):
+    monkeypatch.setenv("ARIGNOTE_EXCHANGE", exchange)
+    said, *_ = run("bsp", "aabb", lambda rank, step: SLOW_LINK, rule_option="--rule auto")
+    assert f"of one machine: --rule auto{more} rounds the gradients, or " in said[0][1]
+
+
 def late(is_late):
     return {"calc": 9.0, "comm": 1.0} if is_late else {"calc": 1.0, "sync": 8.0, "comm": 1.0}
 

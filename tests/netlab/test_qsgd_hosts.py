@@ -39,8 +39,8 @@ dist.destroy_process_group()
 """
 
 
-def under_torchrun(netlab, hosts, per_host, rate, variables, steps):
-    (netlab.folder / "train.py").write_text(SCRIPT)
+def under_torchrun(netlab, hosts, per_host, rate, variables, steps, script=SCRIPT):
+    (netlab.folder / "train.py").write_text(script)
     torchrun = f"{shlex.quote(sys.executable)} -m torch.distributed.run --master-addr=h0"
     command = f"cd {netlab.folder}; {variables} OMP_NUM_THREADS=1 {torchrun} --nnodes={hosts}"
     command += f" --nproc-per-node={per_host} --node-rank={{}} train.py {steps}"
@@ -65,11 +65,31 @@ def test_the_bytes_cross_the_link_once_for_each_host(netlab, hosts, per_host, bi
 def test_a_slow_link_gets_four_bits_from_the_first_step_on(netlab):
     ended = under_torchrun(netlab, 2, 1, "3mbit", "ARIGNOTE_RULE=qsgd", 8)
     assert json.loads(ended.out)[1] < WEIGHTS * 0.6
-    assert "in 4 bits: 0.53 MB instead of 4 MB" in ended.err and "trickle" in ended.err
+    assert "in 4 bits: 0.53 MB instead of 4 MB" in ended.err and "the rule auto" in ended.err
+
+
+STEADY = SCRIPT.replace("assert everyone == [own] * len(everyone)", "")
+
+
+@pytest.mark.parametrize("way", ["direct", "one-port"])
+def test_auto_notices_a_slow_link_by_itself(netlab, way):
+    variables = f"ARIGNOTE_RULE=auto ARIGNOTE_CONNECT={way}"
+    ended = under_torchrun(netlab, 2, 1, "3mbit", variables, 12, STEADY)
+    assert "auto hands DDP(Linear) over to trickle after " in ended.err
+    assert json.loads(ended.out)[1] < WEIGHTS * 0.45
+
+
+def test_auto_hands_over_over_mpi(netlab):
+    (netlab.folder / "train.py").write_text(STEADY)
+    run = sys.executable, "-m", "arignote", "run", "--hosts", "h0:2,h1:1", "--rule", "auto"
+    run += "--set", "launch.launcher=mpirun"
+    ended = netlab("2", "3mbit", "--", *run, "train.py", "12", timeout=230)
+    assert "over to bsp/trickle after " in ended.err and "--rule bsp/trickle repeats" in ended.err
 
 
 def test_our_launcher_starts_it_over_mpi(netlab):
     (netlab.folder / "train.py").write_text(SCRIPT)
     run = sys.executable, "-m", "arignote", "run", "--hosts", "h0:2,h1:1", "--rule", "qsgd:bits=4"
+    run += "--set", "launch.launcher=mpirun"
     ended = netlab("2", "1gbit", "--", *run, "train.py", "6", timeout=230)
     assert json.loads(ended.out)[1] < WEIGHTS * 0.6 and "in 4 bits" in ended.err

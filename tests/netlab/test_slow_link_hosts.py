@@ -34,7 +34,7 @@ for step in range(9):
     [
         (f"train digits-cnn {HOSTS} --steps 17 --rule bsp:factors=off", "--rule trickle"),
         (f"run {HOSTS} loop.py attach", 'attach(..., rule="trickle")'),
-        (f"run {HOSTS} --rule bsp loop.py ddp", "--rule trickle"),
+        (f"run {HOSTS} --rule bsp loop.py ddp", "--rule auto"),
     ],
     ids=["trainer", "attach", "ddp"],
 )
@@ -42,7 +42,7 @@ def test_the_line_appears_once(netlab, command, option):
     (netlab.folder / "loop.py").write_text(SCRIPT)
     ended = netlab("2", "5mbit", "--", "sh", "-c", f"{ARIGNOTE} {command} 2>&1", timeout=280)
     (line,) = [line for line in ended.out.splitlines() if "wait for the link" in line]
-    assert f"times the speed of one machine: {option} sends" in line
+    assert f"times the speed of one machine: {option} " in line
 
 
 @pytest.mark.slow
@@ -51,4 +51,4 @@ def test_without_a_rule_a_script_hears_what_it_sends(netlab):
     command = f"{ARIGNOTE} run {HOSTS} loop.py ddp"
     ended = netlab("2", "1gbit", "--", *shlex.split(command), timeout=280)
     assert ended.err.count("DDP averages 3 MB of gradients between the hosts in each step") == 1
-    assert "takes 24 ms or more at 1 Gbit/s" in ended.err
+    assert "takes 24 ms or more at 1 Gbit/s; with `--rule auto`" in ended.err

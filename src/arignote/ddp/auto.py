@@ -51,6 +51,8 @@ _RATE_TOLERANCE = 0.01
 """That of the warning in `progress.py`."""
 _WEIGHT_TOLERANCE = 1e-5
 """Unlike processors round the same float32 steps differently, but by less than this."""
+_COMPARED = 128
+"""At most so many weights are compared."""
 _WHAT = "the decision of the rule auto"
 
 
@@ -177,6 +179,7 @@ class Trial:
         obstacle = self._model.obstacle() or self.watch.obstacle()
         is_whole = self._phase is _Phase.TIMING and not any(map(is_sharded, self._parameters))
         weights = self.watch.weights().tolist() if is_whole and not obstacle else []
+        weights = weights[:: len(weights) // _COMPARED + 1]
         own = [obstacle, self.watch.has_seen_enough, list(self._timing), weights]
         return [_Vote(*one) for one in self._gather(own)]
 

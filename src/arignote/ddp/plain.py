@@ -58,6 +58,10 @@ class Watch:
     def __init__(self, parameters: Sequence[Tensor]) -> None:
         self._parameters = parameters
         self.ids = set(map(id, parameters))
+        self._by_size: dict[int, list[Tensor]] = {}
+        for one in parameters:
+            if size := dense_values(one).numel():
+                self._by_size.setdefault(size, []).append(one)
         self._obstacle = ""
         self.steps = 0
         self._stepped: WeakSet[Optimizer] = WeakSet()
@@ -116,15 +120,20 @@ class Watch:
         if self._obstacle or (collective.is_among_some and collective.name != ISEND):
             return
         payload = payload_of(collective, torch.distributed.get_world_size())
-        place = collectives.place_of(collective.name)
         if self._updating is not None and self._updating[0] == threading.get_ident():
+            place = collectives.place_of(collective.name)
             self._obstacle = f"the step of {self._updating[1]} calls {place}"
         elif payload is not None:
             self._bytes[-1] += payload.size_bytes
-            gradients = [one.grad for one in self._parameters if one.grad is not None]
-            own = _storages([*self._parameters, *gradients])
-            if not own.isdisjoint(_storages([*payload.given, *payload.written])):
+            if any(map(self._is_weight_or_gradient, (*payload.given, *payload.written))):
+                place = collectives.place_of(collective.name)
                 self._obstacle = f"the script sends weights or gradients itself, with {place}"
+
+    def _is_weight_or_gradient(self, tensor: Tensor) -> bool:
+        """Parts and copies only count by their size. This must not slow the timed steps down."""
+        alike = self._by_size.get(tensor.numel(), ())
+        own = (one for parameter in alike for one in (parameter, parameter.grad) if one is not None)
+        return any(dense_values(one).data_ptr() == tensor.data_ptr() for one in own)
 
     def obstacle(self) -> str:
         """Return the first obstacle so far, or an empty text."""
@@ -210,8 +219,3 @@ def _calling_optimizers() -> Iterator[object]:
             caller = unwrapped(frame.f_locals.get("self"))
             if hasattr(caller, "param_groups"):
                 yield caller
-
-
-def _storages(tensors: Sequence[Tensor]) -> set[int]:
-    parts = (part for one in tensors for part in internals.plain_parts(dense_values(one)))
-    return {part.untyped_storage().data_ptr() for part in parts if part.numel()}

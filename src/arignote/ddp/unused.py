@@ -93,22 +93,18 @@ def look_for_unseen_updates(session: Session) -> None:
 
 
 def mention_rules(module: nn.Module) -> None:
-    """Without a rule, let worker 0 of `arignote run` say at its first wrapper that there is one."""
+    """Without a rule, let worker 0 of `arignote run` say at its first wrapper if one may help."""
     is_worker = os.environ.get("ARIGNOTE_STARTED") == str(os.getpid())
     workers = os.environ.get("WORLD_SIZE", "1")
     if not is_worker or os.environ.get("RANK") != "0" or workers == "1" or of_process.has_wrapper:
         return
     of_process.has_wrapper = True
-    sys.stderr.write(
-        "arignote: this script uses DistributedDataParallel; with `arignote run --rule bsp` it "
-        "gets the same result by Arignote's exchanges\n"
-    )
     # We cannot time the script's own backend, so we say what it sends.
     trained = (p for p in module.parameters() if p.requires_grad and not is_lazy(p))
     megabytes = sum(p.numel() * p.element_size() for p in trained) / 1e6
     if megabytes >= 1 and os.environ.get("LOCAL_WORLD_SIZE") != workers:
         sys.stderr.write(
             f"arignote: DDP averages {megabytes:,.0f} MB of gradients between the hosts in each "
-            f"step, which takes {megabytes * 8:,.0f} ms or more at 1 Gbit/s; with `--rule bsp`, "
-            "the run says if it mostly waits for the link, and what would help\n"
+            f"step, which takes {megabytes * 8:,.0f} ms or more at 1 Gbit/s; with `--rule auto`, "
+            "the run sends fewer bytes if it waits for the link\n"
         )

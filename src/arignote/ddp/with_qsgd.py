@@ -1,4 +1,4 @@
-"""Give a script's DDP modules the hook of qsgd, which replaces all else in this folder.
+"""Give a script's DDP modules the hook of qsgd, which needs little else in this folder.
 
 Torch's reducer stays, and there is no session. This file knows the run, and so the hosts.
 """
@@ -99,7 +99,8 @@ class _Qsgd:
 
     @internals.not_compiled
     def _note_step(self, *_: object) -> None:
-        if torch.compiler.is_compiling():
+        # Under FSDP, no wrapper removes this hook.
+        if torch.compiler.is_compiling() or of_process.is_taken_over:
             return
         self._first_step = self._first_step or time.monotonic()
         may_wrap_later = of_process.rank is not None and not of_process.has_wrapper

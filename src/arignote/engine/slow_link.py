@@ -10,11 +10,14 @@ synchronize anyway: a step of bsp, or a round of a rule with a period. Other rul
 from __future__ import annotations
 
 import math
+import os
 from collections import deque
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from arignote.base.control import EXCHANGE_VARIABLE
 from arignote.comm.link_rate import coarse, find_link_rate
+from arignote.config.exchange_spec import AUTO
 from arignote.recorder.phases import PHASES
 from arignote.rules.base import Rule, StepInput
 from arignote.rules.bsp import BSP
@@ -87,7 +90,8 @@ class LinkWatch:
         """Return the line for the user once, and otherwise an empty text; collective.
 
         Args:
-            option_form: how this user chooses a rule, with `{}` for its name.
+            option_form: how this user chooses a rule, with `{}` for its name. For a script that
+                can have the rule auto, it is how to choose that one.
         """
         if self._has_found:
             return ""
@@ -141,15 +145,21 @@ def _advice(finding: Finding, rule: Rule, per_host: int, option_form: str) -> st
     # With several workers on a host, bsp runs within the hosts and trickle between them.
     suggestion = "trickle" if per_host == 1 else "bsp/trickle"
     option = option_form.format(suggestion)
-    if not rule.exchange.codec.lossless:
+    is_auto = option == option_form
+    # The rule auto takes no other exchange at all.
+    has_exchange = is_auto and os.environ.get(EXCHANGE_VARIABLE, AUTO) not in ("", AUTO)
+    if has_exchange or not rule.exchange.codec.lossless:
         option += " with the exchange auto"
     if rule.exchange.tree is not None:
         option += " without logical workers"
     price = "the result is then no longer exact" if _is_exact(rule) else "it changes the result"
+    remedy = "sends only what the link carries while a step computes"
+    if is_auto:
+        remedy = f"rounds the gradients, or if that is not enough, {remedy}"
     # The format `.2g` would write large numbers with an exponent.
     speed = f"{finding.speed:.2g}" if finding.speed < 10 else f"{finding.speed:.0f}"
     return (
         f"the workers wait for the link {finding.share:.0%} of the time, so "
         f"{rule.comm.host_count} hosts have about {speed} times the speed of one machine: {option} "
-        f"sends only what the link carries while a step computes, but {price}"
+        f"{remedy}, but {price}"
     )

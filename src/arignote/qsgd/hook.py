@@ -8,22 +8,16 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-import xxhash
 from torch import Tensor
 from torch.futures import Future
 
 from arignote.base import internals
 from arignote.base.internals.reducer import Wrapper
 from arignote.qsgd.choice import Choice
-from arignote.qsgd.code import Exact
-from arignote.qsgd.fastest import code_for
-from arignote.qsgd.pipeline import Pipeline
 from arignote.qsgd.report import Report
 from arignote.qsgd.route import Route
+from arignote.qsgd.sums import Sums
 from arignote.qsgd.timer import Timer
-
-_PIECE_ELEMENTS = 1 << 23
-"""DDP's first bucket is the whole model. Pieces bound the memory that coding it takes."""
 
 
 @internals.not_compiled
@@ -45,12 +39,11 @@ class Hook:
         self._holds_survey = holds_survey
         self._wrapper = wrapper
         self._route = route
-        self._pipeline = Pipeline(route)
         least = partial(dist.all_reduce, op=dist.ReduceOp.MIN, group=route.group)
         self._timer = Timer(least, wrapper.device)
+        self._sums = Sums(route, self._timer)
         self._report = Report(wrapper.name, route)
         self.choice = Choice(bits)
-        self._roundings = 0
         # These describe the running pass.
         self._last_index = -1
         self._workers = 0
@@ -70,10 +63,10 @@ class Hook:
         self._pending.append((future, gradients))
         with self._timer.waiting():
             gradients.mul_(1 / self._workers)
-            self._begin_sum(gradients)
+            self._sums.begin(gradients, self.choice.bits)
             # If DDP skips the buckets without gradients, any bucket may be the last one.
             if bucket.is_last() or self._wrapper.skips_buckets:
-                self._pipeline.finish()
+                self._sums.finish()
                 while self._pending:
                     waiting, mean = self._pending.pop()
                     waiting.set_result(mean)
@@ -96,20 +89,3 @@ class Hook:
         count = torch.full((1,), is_active, dtype=torch.int32, device=self._wrapper.device)
         dist.all_reduce(count, group=self._route.group)
         return int(count)
-
-    def _begin_sum(self, gradients: Tensor) -> None:
-        route, device = self._route, gradients.device
-        code = code_for(self.choice.bits, gradients.dtype, device)
-        # Unless the hosts have groups, nothing is faster than the backend's own all-reduce.
-        is_plain = isinstance(code, Exact) and route.host_group is None
-        if is_plain or gradients.is_sparse or not gradients.numel():
-            self._pipeline.begin(route.all_reduce_(gradients), device)
-            return
-        timed = self._timer.timed(code)
-        for piece in torch.split(gradients, _PIECE_ELEMENTS):
-            self._pipeline.begin(route.sum_(piece, timed, self._next_seed), device)
-
-    def _next_seed(self) -> int:
-        """Return a new seed for each message of each worker, so that the errors cancel."""
-        self._roundings += 1
-        return xxhash.xxh32_intdigest(self._roundings.to_bytes(8, "little"), self._route.rank) >> 1

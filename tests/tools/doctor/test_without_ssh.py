@@ -68,12 +68,25 @@ def test_shares_follow_only_a_difference_above_the_noise(monkeypatch, slower, no
 
 @pytest.mark.parametrize(
     ("given", "rule"),
-    [("", "bsp/trickle"), ("trickle:delay=1", "bsp/trickle:delay=1"), ("diloco", "diloco")],
+    [("", "auto"), ("trickle:delay=1", "bsp/trickle:delay=1"), ("diloco", "diloco")],
 )
 def test_a_host_with_several_workers_sends_one_message(monkeypatch, given, rule):
     monkeypatch.setenv("ARIGNOTE_RULE", given)
     found = examined(monkeypatch, host("cpu", 1), host("cpu", 1, 1))
     assert list(found.variables.values()) == [{"ARIGNOTE_RULE": rule}] * 2
+
+
+@pytest.mark.parametrize(
+    ("given", "variables"),
+    [
+        ("", {"ARIGNOTE_RULE": "bsp/trickle", "ARIGNOTE_SHARES": "2,1,1"}),
+        ("auto", {"ARIGNOTE_RULE": "auto"}),
+    ],
+)
+def test_auto_is_never_advised_together_with_shares(monkeypatch, given, variables):
+    monkeypatch.setenv("ARIGNOTE_RULE", given)
+    found = examined(monkeypatch, host("cpu", 100), host("cpu", 50, 50))
+    assert list(found.variables.values()) == [variables] * 2
 
 
 @pytest.mark.parametrize(

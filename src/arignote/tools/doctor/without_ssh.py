@@ -9,7 +9,13 @@ from typing import Any
 from pydantic import BaseModel
 
 from arignote.base import accelerator
-from arignote.base.control import CONNECT_VARIABLE, RULE_VARIABLE, SHARES_VARIABLE
+from arignote.base.control import (
+    AUTO_RULE,
+    CONNECT_VARIABLE,
+    RULE_VARIABLE,
+    SHARES_VARIABLE,
+    is_qsgd,
+)
 from arignote.base.devices import CPU
 from arignote.base.errors import LostWorkerError, UserError
 from arignote.base.network import interface_addresses, is_loopback_name
@@ -35,7 +41,7 @@ from arignote.tools.doctor.checks import Link
 _MEASURE_SECONDS = 60.0
 """How much longer a host may take to answer while it measures."""
 _FAST_MBIT = 5000
-"""Half of 10-gigabit Ethernet. For a slower link we suggest trickle, and otherwise no rule."""
+"""Half of 10-gigabit Ethernet. For a slower link we suggest auto, and otherwise no rule."""
 
 
 class Findings(BaseModel):
@@ -98,8 +104,10 @@ def examine_together(
             facts["gflops"] = [one.mean for one in by_host[-1]]
         found.advice += _missing_gpus(found)
         most_workers = max(comm.allgather_object(workers, "the numbers of workers"))
-        rule = _rule(found, members, most_workers)
-        _suggest_variables(found, rule, _shares(by_host), endpoints or [])
+        given = members.notes[0][RULE_VARIABLE]
+        shares = "" if is_qsgd(given) else _shares(by_host)
+        rule = _rule(found, given, most_workers, has_shares=bool(shares))
+        _suggest_variables(found, rule, shares, endpoints or [])
         if members.remote:
             _suggest_forwarding(found, comm, master)
         if not comm.is_forwarded:
@@ -196,10 +204,12 @@ def _examine_nccl(found: Findings, comm: Communicator) -> None:
             found.variables[host][nccl_setup.INTERFACE_VARIABLE] = better
 
 
-def _rule(found: Findings, members: Members, most_workers: int) -> str:
+def _rule(found: Findings, given: str, most_workers: int, *, has_shares: bool) -> str:
     """Return the user's rule or one that slow links need, with one sender for each host."""
     is_slow = any(min(link.there_mbit, link.back_mbit) < _FAST_MBIT for link in found.links)
-    rule: str = members.notes[0][RULE_VARIABLE] or ("trickle" if is_slow else "")
+    # Neither qsgd nor auto takes shares.
+    for_slow_link = "trickle" if has_shares else AUTO_RULE
+    rule = given or (for_slow_link if is_slow else "")
     if most_workers > 1 and rule.partition(":")[0] == "trickle":
         return f"bsp/{rule}"
     return rule

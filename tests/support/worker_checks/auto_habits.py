@@ -1,0 +1,369 @@
+"""DDP scripts for the rule auto, on a link that seems slow.
+
+auto_habits.py HOSTS PLAN        a letter for the host of each worker, and a JSON file
+
+PLAN has, for each job, the name of a habit below or the fields of a drawn script. A hand-over is
+for good, so each job gets workers of its own. They leave JOB-RANK.json and JOB-RANK.err.
+"""
+
+import copy
+import faulthandler
+import gc
+import json
+import os
+import sys
+from contextlib import nullcontext
+from datetime import timedelta
+from pathlib import Path
+
+import drawn_scripts
+import slow_link
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed import broadcast
+from torch.nn.parallel import DistributedDataParallel
+from torch_launch import free_port
+
+FEATURES, OUTPUTS, STEPS, LATER = 24, 4, 60, 12
+
+
+class Plain:
+    """Each worker sees only some features, so it can learn the others only from its peers."""
+
+    options = {}  # noqa: RUF012
+    batches = 1
+
+    def __init__(self):
+        self.rank, self.size = dist.get_rank(), dist.get_world_size()
+        torch.manual_seed(0)
+        self.truth = torch.randn(FEATURES, OUTPUTS)
+        self.net = self.build()
+        self.model = self.wrap()
+        self.optimizer = self.make_optimizer()
+        torch.manual_seed(1 + self.rank)
+
+    def build(self):
+        return nn.Sequential(nn.Linear(FEATURES, OUTPUTS))
+
+    def wrap(self):
+        return DistributedDataParallel(self.net, **self.options)
+
+    def make_optimizer(self):
+        return torch.optim.SGD(self.net.parameters(), 0.2 * self.size)
+
+    def loss(self):
+        inputs = torch.randn(64, FEATURES) * (torch.arange(FEATURES) % self.size == self.rank)
+        return (self.model(inputs) - inputs @ self.truth).square().mean() / self.batches
+
+    def backward(self):
+        self.net.zero_grad()
+        for _ in range(self.batches):
+            self.loss().backward()
+
+    def step(self, step):
+        self.backward()
+        self.optimizer.step()
+
+    def train(self):
+        for step in range(STEPS):
+            self.step(step)
+
+    def run(self):
+        self.train()
+        weight = self.net[0].weight.detach()
+        unexplained = (weight.T - self.truth).square().sum() / self.truth.square().sum()
+        return {"unexplained": float(unexplained), "sum": float(weight.double().sum())}
+
+
+class FastLink(Plain):
+    def train(self):
+        slow_link.pretend(0.05)
+        super().train()
+
+
+class MiddlingLink(Plain):
+    def train(self):
+        slow_link.pretend(0.25)
+        super().train()
+
+
+class OwnCheckpoints(FastLink):
+    def train(self):
+        self.net[0].bias.data += self.rank
+        super().train()
+
+
+class StaticGraph(Plain):
+    options = {"static_graph": True}  # noqa: RUF012
+
+
+class BucketViews(Plain):
+    options = {"gradient_as_bucket_view": True, "find_unused_parameters": True}  # noqa: RUF012
+
+    def step(self, step):
+        self.loss().backward()
+        with torch.no_grad():
+            self.optimizer.step()
+        self.optimizer.zero_grad(set_to_none=False)
+
+
+class Accumulation(Plain):
+    batches = 7
+
+
+class FirstStepsOverflow(Plain):
+    def train(self):
+        scaler = torch.amp.GradScaler("cpu")
+        for step in range(STEPS):
+            self.net.zero_grad()
+            overflows = step in (0, 1, 2, 3, 6, 7) and self.rank == 1
+            scaler.scale(self.loss() * (torch.inf if overflows else 1)).backward()
+            scaler.step(self.optimizer)
+            scaler.update()
+
+
+class Evaluation(Plain):
+    def step(self, step):
+        super().step(step)
+        dist.all_reduce(torch.zeros(100_000 if step == 1 else 2))
+
+
+class Copies(Plain):
+    """One worker has an EMA of the wrapper, and all have a teacher."""
+
+    def train(self):
+        teacher = DistributedDataParallel(self.build())
+        average = copy.deepcopy(self.model) if self.rank == 0 else None
+        for step in range(STEPS):
+            with torch.no_grad():
+                teacher(torch.ones(FEATURES))
+            self.step(step)
+            if average is not None:
+                average.load_state_dict(self.model.state_dict())
+                average(torch.ones(FEATURES))
+
+
+class OwnConstants(Plain):
+    """Frozen weights that a worker has set stay its own, and buffers follow worker 0."""
+
+    def build(self):
+        net = super().build()
+        net.own = nn.Parameter(torch.zeros(3), requires_grad=False)
+        net.register_buffer("common", torch.zeros(3))
+        return net
+
+    def step(self, step):
+        if step == 0:
+            self.net.own.data += self.rank
+        self.backward()
+        self.net.common += 1 + self.rank * (step < 4)
+        self.optimizer.step()
+        assert self.net.own[0] == self.rank and (step != 3 or self.net.common[0] == 4)
+
+
+class LoadAndWrapAgain(Plain):
+    def step(self, step):
+        if step == LATER:
+            self.net.load_state_dict({k: 0 * v for k, v in self.net.state_dict().items()})
+        if step in (1, 2 * LATER):
+            self.model = None
+            self.model = self.wrap()
+        super().step(step)
+
+
+class Compiled(Plain):
+    def wrap(self):
+        self.update = torch.compile(lambda: self.optimizer.step(), backend="eager")
+        return torch.compile(super().wrap(), backend="aot_eager")
+
+    def step(self, step):
+        self.backward()
+        self.update()
+
+
+class OwnHook(Plain):
+    def wrap(self):
+        from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
+
+        model = super().wrap()
+        model.register_comm_hook(None, allreduce_hook)
+        return model
+
+
+class Join(Plain):
+    def train(self):
+        with self.model.join():
+            for step in range(STEPS if self.rank == 0 else 2):
+                self.step(step)
+        super().train()
+
+
+class Subclass(Plain):
+    def make_optimizer(self):
+        return type("SGD", (torch.optim.SGD,), {})(self.net.parameters(), 0.4)
+
+
+class Lookahead(Plain):
+    def make_optimizer(self):
+        return Slow(super().make_optimizer())
+
+
+class Slow:
+    def __init__(self, inner):
+        self.inner, self.param_groups = inner, inner.param_groups
+
+    def step(self):
+        self.inner.step()
+
+
+class Overwrites(Plain):
+    def step(self, step):
+        super().step(step)
+        self.net[0].bias.data.zero_()
+
+
+class CoupledDecay(Plain):
+    def make_optimizer(self):
+        return torch.optim.Adam(self.net.parameters(), 0.1, weight_decay=1e-4)
+
+
+class ByHand(Plain):
+    def make_optimizer(self):
+        return None
+
+    def step(self, step):
+        self.backward()
+        for one in self.net.parameters():
+            one.data -= 0.4 * one.grad
+
+
+class SumInStep(Plain):
+    def make_optimizer(self):
+        optimizer = super().make_optimizer()
+        optimizer.register_step_post_hook(lambda *_: dist.all_reduce(torch.zeros(1)))
+        return optimizer
+
+
+class OwnerUpdates(Plain):
+    def step(self, step):
+        super().step(step)
+        broadcast(self.net[0].weight.data, 0)
+
+
+class LargeCollectives(Plain):
+    def step(self, step):
+        super().step(step)
+        dist.all_reduce(torch.zeros(1000))
+
+
+class LocalSteps(Plain):
+    def step(self, step):
+        with self.model.no_sync() if step == 1 else nullcontext():
+            super().step(step)
+
+
+class IdleOptimizer(Plain):
+    def train(self):
+        self.for_later = torch.optim.LBFGS(self.net.parameters())
+        super().train()
+
+
+class TwoWrappers(Plain):
+    def train(self):
+        other = Plain()
+        for step in range(STEPS):
+            self.step(step)
+            other.step(step)
+
+
+class SecondWrapperWaits(Plain):
+    def train(self):
+        self.other = Plain()
+        super().train()
+
+
+class FrozenForNow(Plain):
+    options = {"find_unused_parameters": True}  # noqa: RUF012
+
+    def step(self, step):
+        self.net[0].bias.requires_grad_(step > LATER)
+        super().step(step)
+
+
+class UnlikeRates(Plain):
+    def make_optimizer(self):
+        return torch.optim.SGD(self.net.parameters(), 0.4 + 0.01 * self.rank)
+
+
+class LateJoin(Plain):
+    def step(self, step):
+        with self.model.join() if step == LATER else nullcontext():
+            super().step(step)
+
+
+class LateLBFGS(Plain):
+    def step(self, step):
+        if step == LATER:
+            torch.optim.LBFGS(self.net.parameters())
+        super().step(step)
+
+
+class LateLayer(Plain):
+    def build(self):
+        net = super().build()
+        net[0].bias.requires_grad_(False)
+        return net
+
+    def step(self, step):
+        self.net[0].bias.requires_grad_(step > LATER)
+        super().step(step)
+
+
+class LateRates(Plain):
+    def step(self, step):
+        if step == LATER:
+            self.optimizer.param_groups[0]["lr"] /= 1 + self.rank
+        super().step(step)
+
+
+def work(name, job):
+    dist.init_process_group("gloo", timeout=timedelta(seconds=40))
+    rank = dist.get_rank()
+    if isinstance(job, str):
+        result = globals()[job]().run()
+    else:
+        found = drawn_scripts.Training(drawn_scripts.Script(**job), rank).run()
+        torch.save(found, f"{name}-{rank}.pt")
+        result = {"unexplained": found["unexplained"]}
+    Path(f"{name}-{rank}.json").write_text(json.dumps(result))
+    dist.destroy_process_group()
+
+
+def main(hosts, plan):
+    from arignote.comm import rendezvous
+    from arignote.ddp import auto, reducer  # noqa: F401
+    from arignote.qsgd.fastest import code_for
+
+    # Numba's start takes longer than a job.
+    for bits in (4, 8):
+        code = code_for(bits, torch.float32, torch.device("cpu"))
+        code.decode(code.encode(torch.ones(64), 1, 0)[None], torch.ones(64))
+    rendezvous.host_names = lambda _: list(hosts)
+    slow_link.pretend()
+    gc.freeze()
+    for name, job in json.loads(Path(plan).read_text()).items():
+        os.environ.update(MASTER_PORT=str(free_port()), WORLD_SIZE=str(len(hosts)))
+        for rank in range(len(hosts)):
+            if not os.fork():
+                faulthandler.dump_traceback_later(150, exit=True)
+                os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank))
+                os.dup2(os.open(f"{name}-{rank}.err", os.O_WRONLY | os.O_CREAT), 2)
+                work(name, job)
+                return
+        codes = [os.waitstatus_to_exitcode(os.wait()[1]) for _ in hosts]
+        Path(f"{name}.codes").write_text(json.dumps(codes))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
