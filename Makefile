@@ -16,7 +16,7 @@ UV  := -m uv pip install --quiet --no-cache
 COMPILE := tests/support/helpers/compile_imports.py
 PINNED := --constraint constraints.txt
 
-.PHONY: setup train lint types style imports collect pytest test test-all test-lowest test-newest docs clean
+.PHONY: setup train lint types style imports collect pytest test test-rest test-all test-lowest test-newest docs clean
 
 setup: $(READY)
 
@@ -59,16 +59,21 @@ PYTEST := PYTHONDONTWRITEBYTECODE= $(BIN)/python -m pytest
 collect: setup
 	@$(PYTEST) --collect-only -qq > $(VENV)/collected || { cat $(VENV)/collected; exit 1; }
 
-# Tests often wait for their workers, so three at a time keep two cores busy.
-JOBS  ?= 3
-WHICH := -m "not slow"
+# Whole runs often wait for their workers, so three at a time keep two cores busy.
+test: JOBS ?= 2
+pytest test-rest: JOBS ?= 3
+WHICH := -m "not slow and not extended"
 HOSTS := tests/netlab tests/cluster
 
 pytest: style imports collect
 	$(PYTEST) -n $(JOBS) $(WHICH)
 
 test: setup
-	@$(MAKE) $(BESIDE) types pytest
+	@$(MAKE) $(BESIDE) types pytest JOBS=$(JOBS)
+
+# What `make test` leaves out, apart from the slow tests. CI runs both.
+test-rest: setup
+	$(PYTEST) -n $(JOBS) -m "not slow and extended"
 
 # Everything, before a release: also the tests that take long.
 test-all: $(ALL)
@@ -123,7 +128,7 @@ $(DOCS): $(READY)
 docs: $(DOCS)
 	@$(BIN)/python benchmarks/headline.py
 	@rm -rf build/pages build/site && mkdir -p build/pages
-	@cp -r *.md docs examples build/pages
+	@tar -cf - *.md docs examples tests/README.md benchmarks/README.md | tar -xf - -C build/pages
 	@$(BIN)/zensical build --strict
 
 clean:

@@ -18,6 +18,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+import extended
 import hypothesis
 import psutil
 import pytest
@@ -128,8 +129,13 @@ def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
         return (yield)
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Begin with the longest group, and check that only slow tests download."""
+# The marks must be there before pytest selects by them.
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
+    """Mark the extended tests, begin with the longest, and check that only slow tests download."""
+    for item in extended.among(items):
+        item.add_marker(pytest.mark.extended)
+    items.sort(key=lambda item: not extended.is_in(item, extended.MAIN_USES.values()))
     items.sort(key=lambda item: not item.nodeid.startswith(ONE_BY_ONE[0]))
     for item in items:
         fixtures = set(getattr(item, "fixturenames", ()))

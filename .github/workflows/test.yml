@@ -25,3 +25,4 @@ jobs:
           python-version: "3.11"
       # It creates the environment, with the versions in constraints.txt and both MPIs.
       - run: make test
+      - run: make test-rest

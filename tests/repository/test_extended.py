@@ -1,0 +1,46 @@
+"""What `make test` runs, and what it leaves to `make test-rest`."""
+
+import subprocess
+from types import SimpleNamespace
+
+import extended
+import pytest
+
+
+def item(nodeid, *fixtures, function=lambda: None, marks=()):
+    return SimpleNamespace(
+        nodeid=nodeid,
+        fixturenames=fixtures,
+        function=function,
+        get_closest_marker=lambda name: name in marks,
+    )
+
+
+def test_a_new_test_finds_its_part():
+    cases = [item(f"tests/rules/test_new.py::test_a[{case}]") for case in range(5)]
+    first = [
+        item("tests/rules/test_new.py::test_a[long]", marks=["slow"]),
+        item(extended.MAIN_USES["arignote train"], "mpi_cli"),
+        item("tests/gpu_like/test_new.py::test_a", "tmp_path"),
+        *(item(f"tests/config/test_new.py::test_a[{case}]") for case in range(5)),
+        *cases[:3],
+    ]
+    rest = [
+        *cases[3:],
+        item("tests/ddp/test_new.py::test_a", "cli"),
+        item("tests/gpu/test_new.py::test_a"),
+        item("tests/base/test_new.py::test_a", function=lambda: subprocess.run("true")),
+        item("tests/runs/test_train.py::test_main_job[mpich]", "mpi_cli"),
+    ]
+    assert list(extended.among(first + rest)) == rest
+
+
+@pytest.mark.parametrize("use", extended.MAIN_USES)
+def test_each_main_use_has_its_run(request, use):
+    """If that test were renamed or marked `slow`, `make test` would silently lose it."""
+    config = request.config
+    is_whole = config.args_source is pytest.Config.ArgsSource.TESTPATHS
+    if not is_whole or config.getoption("keyword") or config.getoption("lf", False):
+        pytest.skip("only some tests were collected")
+    runs = [one for one in request.session.items if one.nodeid == extended.MAIN_USES[use]]
+    assert runs and not runs[0].get_closest_marker("slow")
