@@ -11,7 +11,7 @@ CROSS_CUTTING = (
     *("common", "runs", "habits", "surface", "formats", "gpu", "netlab", "cluster", "repository"),
     *("support", "ddp/user_scripts", "compat/horovod/user_scripts"),
 )
-"""Folders that mirror nothing, with all that is in them. CONTRIBUTING.md describes them."""
+"""Folders that mirror nothing, with all that is in them. tests/README.md describes them."""
 
 
 def test_every_folder_mirrors_the_source_or_cuts_across_it():
@@ -27,7 +27,13 @@ def test_no_test_file_lies_outside_the_folders():
 
 def test_the_lists_of_tests_name_paths_that_exist():
     """After a move, a stale path in `ONE_BY_ONE` would let tests compete for the cores."""
-    for name in ("tests/conftest.py", "tests/support/versions/selection.txt", "CONTRIBUTING.md"):
+    lists = (
+        "conftest.py",
+        "README.md",
+        "support/helpers/extended.py",
+        "support/versions/selection.txt",
+    )
+    for name in ("CONTRIBUTING.md", "docs/development/testing.md", *(f"tests/{x}" for x in lists)):
         paths = re.findall(r"\btests/[\w/]+(?:\.\w+)?", (ROOT / name).read_text(encoding="utf-8"))
         missing = [path for path in paths if "NAME" not in path and not (ROOT / path).exists()]
         assert paths and missing == [], name

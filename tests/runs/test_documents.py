@@ -34,7 +34,9 @@ ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text()
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 BENCHMARK_PAGES = sorted((ROOT / "docs/benchmarks").glob("*.md"))
-ALL_PAGES = [*PAGES, *BENCHMARK_PAGES, ROOT / "ARCHITECTURE.md", ROOT / "CONTRIBUTING.md"]
+DEVELOPMENT_PAGES = sorted((ROOT / "docs/development").glob("*.md"))
+BESIDE_THE_CODE = "ARCHITECTURE.md", "CONTRIBUTING.md", "tests/README.md", "benchmarks/README.md"
+ALL_PAGES = [*PAGES, *BENCHMARK_PAGES, *DEVELOPMENT_PAGES, *map(ROOT.joinpath, BESIDE_THE_CODE)]
 OWN_LOOP = ROOT / "docs/own-loop.md"
 EXAMPLE = "examples/plain_loop.py"
 
@@ -415,7 +417,11 @@ def test_the_readme_and_the_site_list_every_page() -> None:
         path, index = page.relative_to(ROOT), page.with_name("README.md")
         assert f'"{path}"' in site
         assert page == index or f"({page.name})" in index.read_text(), path
-    assert "(benchmarks/README.md)" in (ROOT / "docs/README.md").read_text()
+    manual = (ROOT / "docs/README.md").read_text()
+    assert "(benchmarks/README.md)" in manual
+    for page in DEVELOPMENT_PAGES:
+        assert f'"docs/development/{page.name}"' in site
+        assert f"(development/{page.name})" in manual
 
 
 def texts_in(file: Path) -> Iterator[str]:
