@@ -77,6 +77,5 @@ def test_four_bits_are_a_seventh_of_hybrid_shardings_bytes(netlab):
     (netlab.folder / "train.py").write_text(BYTES)
     rules = "ARIGNOTE_RULE= GLOO_SOCKET_IFNAME=eth0", "ARIGNOTE_RULE=qsgd:bits=4"
     hybrid, ours = (under_torchrun(netlab, "1gbit", rule, "train.py") for rule in rules)
-    print(hybrid.out, ours.out)
-    assert float(hybrid.out) / float(ours.out) >= 7
+    assert float(hybrid.out) / float(ours.out) >= 7, (hybrid.out, ours.out)
     assert "in 4 bits: 2.1 MB instead of 16 MB" in ours.err and "drift" not in ours.err

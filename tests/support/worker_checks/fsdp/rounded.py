@@ -17,7 +17,6 @@ from sides import (
     hybrid_mesh,
     of_worker_0,
     sharder,
-    whole,
 )
 from torch import nn
 from torch.distributed.fsdp import MixedPrecisionPolicy
