@@ -8,10 +8,8 @@ import sys
 from pathlib import Path
 
 import pytest
-import slow_link
 import torch
 from drawn_scripts import AXES, Script, is_right_under_ddp
-from pretended_hosts import run_on_hosts
 from torch_launch import run_launcher
 
 TESTS = Path(__file__).parents[1]
@@ -64,12 +62,12 @@ class Ended:
         return not any(self.codes) and all(one["unexplained"] < 0.1 for one in self.results)
 
 
-def run_jobs(cli, hosts, jobs, **variables):
+def run_jobs(cli, hosts, jobs, *modules, **variables):
     plan = jobs if isinstance(jobs, dict) else {name: name for name in jobs}
     (cli.folder / "plan.json").write_text(json.dumps(plan))
     path = f"{TESTS / 'support/helpers'}:{cli.environment['PYTHONPATH']}"
     variables |= {"ARIGNOTE_RULE": "auto", "PYTHONPATH": path}
-    run_launcher(cli, sys.executable, HABITS, hosts, "plan.json", **variables)
+    run_launcher(cli, sys.executable, HABITS, hosts, "plan.json", *modules, **variables)
 
     def texts(name, ending):
         return [one.read_text() for one in sorted(cli.folder.glob(f"{name}-?.{ending}"))]
@@ -182,23 +180,21 @@ def test_drawn_scripts_learn_from_both_workers(cli):
             assert first.any() and torch.equal(first, second), str(script)
 
 
-def run_script(cli, *arguments, **variables):
-    variables = {"ARIGNOTE_RULE": "auto", "LOCAL_WORLD_SIZE": "2"} | variables
-    return run_on_hosts(cli, "ab", slow_link.__file__, *arguments, **variables)
-
-
 @pytest.mark.slow
 @pytest.mark.cold
-@pytest.mark.parametrize("framework", ["trainer", "accelerate", "lightning"])
-def test_a_framework_hands_over_saves_and_resumes(cli, framework):
-    command = TESTS / "ddp/user_scripts/resumed.py", framework
-    first = run_script(cli, *command, 40, "compile")
-    second = run_script(cli, *command, 60, "compile", ARIGNOTE_CONNECT="tunnel")
-    for ended, steps, at_first in ((first, 40, 9), (second, 20, 0.1)):
-        assert re.search(HANDS_OVER.format("trickle", 4), ended[0].stderr), ended[0].stderr
-        for one in ended:
-            made, before, after = map(float, one.stdout.splitlines()[-1].split())
-            assert made == steps and before < at_first and after < 0.1, one.stdout
+@pytest.mark.parametrize(("how", "way"), [("eager", "direct"), ("compile", "tunnel")])
+@pytest.mark.parametrize(
+    ("framework", "module"),
+    [("trainer", "transformers.trainer"), ("accelerate",) * 2, ("lightning",) * 2],
+)
+def test_a_framework_hands_over_saves_and_resumes(cli, framework, module, how, way):
+    script = str(TESTS / "ddp/user_scripts/resumed.py")
+    jobs = {"first": [script, framework, "40", how], "resumed": [script, framework, "60", how]}
+    ended = run_jobs(cli, "ab", jobs, module, ARIGNOTE_CONNECT=way)
+    check_handed_over(ended)
+    for first, resumed in zip(*(one.results for one in ended.values()), strict=True):
+        assert (first["steps"], resumed["steps"]) == (40, 20)
+        assert resumed["at_first"] < 0.1 < first["at_first"]
 
 
 TOKENS = """
@@ -217,15 +213,15 @@ settings = transformers.TrainingArguments(
 )
 data = [{"labels": torch.ones(3, dtype=torch.long)}] * 300
 transformers.Trainer(net, settings, train_dataset=data, optimizers=(optimizer, None)).train()
-print(gradients, settings.average_tokens_across_devices)
+result = [gradients, settings.average_tokens_across_devices]
 """
 
 
 @pytest.mark.slow
 def test_the_trainer_counts_its_tokens_alone_from_the_right_step_on(cli):
     (cli.folder / "train.py").write_text(TOKENS)
-    for one in run_script(cli, "train.py"):
-        assert one.stdout.splitlines()[-1] == f"{[1.0] * 8} False"
+    (one,) = run_jobs(cli, "ab", {"tokens": ["train.py"]}, "transformers.trainer").values()
+    assert one.results == [[[1.0] * 8, False]] * 2, one
 
 
 @pytest.mark.parametrize(

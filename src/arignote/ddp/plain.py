@@ -161,7 +161,8 @@ class Watch:
     def _obstacles_of_step(self, optimizer: Optimizer) -> Iterator[str]:
         for one in (optimizer, *_calling_optimizers()):
             if not _is_known(one):
-                yield f"it does not know the optimizer {type(one).__name__}"
+                kind = type(one)
+                yield f"it does not know the optimizer {kind.__name__} of {kind.__module__}"
         name = type(optimizer).__name__
         if internals.is_in_backward():
             yield f"{name} steps within the backward pass"

@@ -1,7 +1,7 @@
 """A framework trains, saves and resumes: `resumed.py FRAMEWORK STEPS [compile]`.
 
-Two workers each see half of the features. Each prints its steps in this run, and the part of the
-targets that its model does not explain, before these steps and after them.
+Two workers each see half of the features. The result has the steps of this run, and the part of
+the targets that the model does not explain, after the first step and after the last.
 """
 
 import os
@@ -99,4 +99,4 @@ def with_trainer():
 
 
 globals()[f"with_{sys.argv[1]}"]()
-print(len(history), history[0], history[-1])
+result = {"steps": len(history), "at_first": history[0], "unexplained": history[-1]}

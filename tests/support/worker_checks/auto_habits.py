@@ -1,9 +1,11 @@
 """DDP scripts for the rule auto, on a link that seems slow.
 
-auto_habits.py HOSTS PLAN        a letter for the host of each worker, and a JSON file
+auto_habits.py HOSTS PLAN [MODULE...]
 
-PLAN has, for each job, the name of a habit below or the fields of a drawn script. A hand-over is
-for good, so each job gets workers of its own. They leave JOB-RANK.json and JOB-RANK.err.
+HOSTS has a letter for the host of each worker. The JSON file PLAN has, for each job, the name of a
+habit below, the fields of a drawn script, or a command whose script sets `result`. A hand-over is
+for good, so each job gets workers of its own, which are forked after the MODULEs are imported. They
+leave JOB-RANK.json and JOB-RANK.err.
 """
 
 import copy
@@ -11,13 +13,14 @@ import faulthandler
 import gc
 import json
 import os
+import runpy
 import sys
 from contextlib import nullcontext
 from datetime import timedelta
+from importlib import import_module
 from pathlib import Path
 
 import drawn_scripts
-import slow_link
 import torch
 import torch.distributed as dist
 from torch import nn
@@ -26,6 +29,20 @@ from torch.nn.parallel import DistributedDataParallel
 from torch_launch import free_port
 
 FEATURES, OUTPUTS, STEPS, LATER = 24, 4, 60, 12
+
+
+def pretend_link(share):
+    """From now on, qsgd finds that a step takes a second, of which `share` waits for the link."""
+    from arignote.qsgd.choice import Timing
+    from arignote.qsgd.timer import Timer
+
+    agree = Timer.agree
+
+    def agree_on_share(timer, **options):
+        agree(timer, **options)
+        return Timing(share, 1.0)
+
+    Timer.agree = agree_on_share
 
 
 class Plain:
@@ -78,13 +95,13 @@ class Plain:
 
 class FastLink(Plain):
     def train(self):
-        slow_link.pretend(0.05)
+        pretend_link(0.05)
         super().train()
 
 
 class MiddlingLink(Plain):
     def train(self):
-        slow_link.pretend(0.25)
+        pretend_link(0.25)
         super().train()
 
 
@@ -328,6 +345,15 @@ class LateRates(Plain):
 
 
 def work(name, job):
+    if isinstance(job, list):
+        sys.argv = job
+        result = runpy.run_path(job[0], run_name="__main__").get("result")
+    else:
+        result = train(name, job)
+    Path(f"{name}-{os.environ['RANK']}.json").write_text(json.dumps(result))
+
+
+def train(name, job):
     dist.init_process_group("gloo", timeout=timedelta(seconds=40))
     rank = dist.get_rank()
     if isinstance(job, str):
@@ -336,24 +362,28 @@ def work(name, job):
         found = drawn_scripts.Training(drawn_scripts.Script(**job), rank).run()
         torch.save(found, f"{name}-{rank}.pt")
         result = {"unexplained": found["unexplained"]}
-    Path(f"{name}-{rank}.json").write_text(json.dumps(result))
     dist.destroy_process_group()
+    return result
 
 
-def main(hosts, plan):
+def main(hosts, plan, *modules):
     from arignote.comm import rendezvous
     from arignote.ddp import auto, reducer  # noqa: F401
     from arignote.qsgd.fastest import code_for
 
-    # Numba's start takes longer than a job.
+    # The compiler's import and Numba's start take longer than a job.
+    import_module("torch._dynamo").reset()
+    for module in modules:
+        import_module(module)
     for bits in (4, 8):
         code = code_for(bits, torch.float32, torch.device("cpu"))
         code.decode(code.encode(torch.ones(64), 1, 0)[None], torch.ones(64))
     rendezvous.host_names = lambda _: list(hosts)
-    slow_link.pretend()
+    pretend_link(0.9)
     gc.freeze()
     for name, job in json.loads(Path(plan).read_text()).items():
         os.environ.update(MASTER_PORT=str(free_port()), WORLD_SIZE=str(len(hosts)))
+        os.environ["LOCAL_WORLD_SIZE"] = os.environ["WORLD_SIZE"]
         for rank in range(len(hosts)):
             if not os.fork():
                 faulthandler.dump_traceback_later(150, exit=True)
