@@ -80,11 +80,12 @@ class DriftReport:
 class _Watched:
     """The shards that one optimizer updates, or those of a model without one.
 
-    It holds neither between its calls, since the script may drop them to free their memory.
+    It holds neither between its calls, since the script may drop them to free their memory. Nor
+    may it refer to a parameter weakly: torch then refuses to swap it, as `Module.to` does.
     """
 
-    def __init__(self, optimizer: Optimizer | None = None) -> None:
-        self._optimizer = optimizer and weakref.ref(optimizer)
+    def __init__(self, owners: Sequence[Optimizer | Shard] = ()) -> None:
+        self._owners = [weakref.ref(owner) for owner in owners]
         self._optimizers: list[Optimizer] = []
         advice = Advice(
             start="fully_shard",
@@ -95,12 +96,10 @@ class _Watched:
             without_drift_check=f"without {rule_option()}, FSDP has no copies that could differ",
         )
         self.drift = ShardDrift(DriftCheck(nn.Module(), self._optimizers, advice))
-        self._parameters: list[weakref.ref[Tensor]] = []
         self._updates = 0
 
-    def take(self, parameters: Sequence[Tensor]) -> None:
+    def take(self) -> None:
         """Take the fingerprints after an update."""
-        self._parameters = list(map(weakref.ref, parameters))
         self._updates += 1
         with self._held() as shards:
             self.drift.take(shards, self._updates)
@@ -112,16 +111,25 @@ class _Watched:
 
     @contextmanager
     def _held(self) -> Iterator[list[Tensor]]:
-        alive = [one for reference in self._parameters if (one := reference()) is not None]
+        owners = [one for reference in self._owners if (one := reference()) is not None]
+        parts = local_tensors([one for owner in owners for one in _trained_by(owner)])
         # A worker may have only empty shards.
-        shards = list(filter(Tensor.numel, local_tensors(alive))) or [torch.zeros(1, device="cpu")]
-        self._optimizers[:] = filter(None, [self._optimizer and self._optimizer()])
+        shards = list(filter(Tensor.numel, parts)) or [torch.zeros(1, device="cpu")]
+        self._optimizers[:] = [one for one in owners if isinstance(one, Optimizer)]
         self.drift.follow(shards)
         try:
             yield shards
         finally:
             self.drift.follow(())
             self._optimizers.clear()
+
+
+def _trained_by(owner: Optimizer | Shard) -> list[Tensor]:
+    if isinstance(owner, Shard):
+        parameters = [owner.parameter()]
+    else:
+        parameters = [one for group in owner.param_groups for one in group["params"]]
+    return [one for one in parameters if one.requires_grad and hosts.is_ours(one)]
 
 
 class _Sent(NamedTuple):
@@ -151,17 +159,17 @@ class Comparison:
 
     def after_step(self, optimizer: Optimizer) -> None:
         """Any optimizer of the process has made a step."""
-        parameters = (one for group in optimizer.param_groups for one in group["params"])
-        if trained := [one for one in parameters if one.requires_grad and hosts.is_ours(one)]:
+        if _trained_by(optimizer):
             self._steps += 1
             self._passes_since_step = 0
-            self._take(optimizer, trained)
+            self._take([optimizer])
 
-    def _take(self, owner: Optimizer | Shard, parameters: Sequence[Tensor]) -> None:
-        if owner not in self._watched:
-            self._watched[owner] = _Watched(owner if isinstance(owner, Optimizer) else None)
-        self._watched[owner].take(parameters)
-        self._updated[self._watched[owner]] = None
+    def _take(self, owners: Sequence[Optimizer | Shard]) -> None:
+        watched = self._watched.get(owners[0])
+        if watched is None:
+            watched = self._watched[owners[0]] = _Watched(owners)
+        watched.take()
+        self._updated[watched] = None
 
     def note_unit(self, names: object) -> None:
         """The gradients with these `names` are about to cross the link."""
@@ -188,8 +196,7 @@ class Comparison:
         self._report.after_pass(has_mended=self.has_mended)
         self._passes_since_step += 1
         if self._passes_since_step > _STALE:
-            parameters = (shard.parameter() for shard in shards)
-            self._take(shards[0], [one for one in parameters if one.requires_grad])
+            self._take(shards)
 
     def _check(self, sent: _Sent) -> None:
         # After unlike steps, the hosts may have sent unlike numbers of fingerprints.

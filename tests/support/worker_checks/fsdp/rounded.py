@@ -172,6 +172,7 @@ def failed_pass():
 def dropped_model_is_freed():
     model = build(FOUR)
     optimizer = train(model)
+    model.double()  # Torch swaps each parameter, unless something refers to it weakly.
     references = weakref.ref(optimizer), weakref.ref(local_tensor(model[0].weight))
     del model, optimizer
     gc.collect()
