@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import json
 import os
-import shlex
 import sys
 import uuid
 from importlib.machinery import PathFinder
@@ -24,7 +22,8 @@ from arignote.cli.options import (
 from arignote.cli.train import new_run_folder
 
 if TYPE_CHECKING:
-    from arignote.config.settings import Settings
+    from arignote.config.settings import Launch, Settings
+    from arignote.launch.ssh.job import Job
 
 
 @click.command(
@@ -55,6 +54,8 @@ def run(script: str, arguments: tuple[str, ...], dry_run: bool, module: bool, **
     from arignote.launch.run_folder import claim_folder
     from arignote.launch.script import prepare_script, run_recorded, run_script
     from arignote.launch.script_rule import check_shares, rule_variables
+    from arignote.launch.ssh.job import uses_ssh
+    from arignote.launch.variables import about_secrets
     from arignote.recorder.events import OUT_VARIABLE
 
     resolved = _settings(given)
@@ -70,19 +71,26 @@ def run(script: str, arguments: tuple[str, ...], dry_run: bool, module: bool, **
         folder = folder if dry_run else claim_folder(folder)
     if folder is not None:
         variables[OUT_VARIABLE] = str(folder.resolve())
+    words = ["-m", script, *arguments] if module else [script, *arguments]
+    if uses_ssh(settings, variables.get(RULE_VARIABLE)):
+        job = _job(settings, words, variables, given)
+        if dry_run:
+            click.echo(job.shell())
+            return 0
+        from arignote.launch.script import record
+        from arignote.launch.ssh.run import run_over_ssh
+
+        if folder is None:
+            return run_over_ssh(job, [])
+        return record(folder, log, lambda asked: run_over_ssh(job, asked))
     if settings.restarts:
         variables[RUN_VARIABLE] = uuid.uuid4().hex
     if given["master_port"] is not None:
         variables["MASTER_PORT"] = str(given["master_port"])
-    words = ["-m", script, *arguments] if module else [script, *arguments]
     launched = prepare_script(settings, words, variables)
     if launched.secrets_left:
-        names = json.dumps([*settings.environment, *launched.secrets_left])
-        asked = shlex.quote(f"launch.environment={names}")
         click.echo(
-            "arignote: other hosts do not get what looks secret: "
-            f"{', '.join(launched.secrets_left)}; to send it, add --set {asked}",
-            err=True,
+            f"arignote: {about_secrets(launched.secrets_left, settings.environment)}", err=True
         )
     if dry_run:
         click.echo(launched.shell())
@@ -94,6 +102,28 @@ def run(script: str, arguments: tuple[str, ...], dry_run: bool, module: bool, **
         sys.stdout.flush()
         os.execve(launched.argv[0], launched.argv, launched.environment)
     return run_script(settings, launched, words=words)
+
+
+def _job(
+    settings: Launch, words: list[str], variables: dict[str, str], given: dict[str, Any]
+) -> Job:
+    """Return the job for a run over ssh."""
+    from arignote.launch.hosts import merge_hosts, parse_host
+    from arignote.launch.placement import named_hosts
+    from arignote.launch.ssh.job import Job, needs_mpi
+
+    if given["spares"]:
+        raise needs_mpi("--spares")
+    hosts = named_hosts(settings)
+    if given["hosts"]:
+        # The settings have a number for each host.
+        hosts = merge_hosts(map(parse_host, given["hosts"].split(",")))
+    has_total = bool(given["workers"] or given["per_node"])
+    has_total |= settings.workers not in (1, sum(host.slots for host in hosts))
+    uncounted = [host.name for host in hosts if not (host.has_count or given["per_node"])]
+    job = Job(settings, words, variables, uncounted, has_total, given["master_port"] or 0)
+    job.check()
+    return job
 
 
 def _settings(given: dict[str, Any]) -> Settings:

@@ -46,6 +46,22 @@ def tunnel_recipe(host: str, port: int) -> str:
     )
 
 
+def way_to(host: str, port: int) -> str:
+    """Return the name of the connection to the master port, as the subject of a sentence."""
+    return f"{'the tunnel at' if mode() == TUNNEL else 'the connection to'} {host}, port {port},"
+
+
+def advice_after_restart() -> str:
+    """Return why a worker that has been there does not come back; empty before any restart."""
+    if os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") == "0":
+        return ""
+    way = "tunnel" if mode() == TUNNEL else "connection to the master port"
+    return (
+        f"its host's {way} has probably broken, or its torchrun has ended; a restart mends "
+        "neither, so check both, and start torchrun again on all hosts"
+    )
+
+
 def keep_on_loopback() -> None:
     """With `tunnel`, let gloo, NCCL and torch's RPC listen only on loopback."""
     if os.environ.get(CONNECT_VARIABLE) != TUNNEL:

@@ -6,10 +6,12 @@ torchrun imports torch, and with a rule also this file. So this runs before ther
 
 from __future__ import annotations
 
+import functools
 import json
 import os
 import platform
 import socket
+import sys
 import time
 import uuid
 import weakref
@@ -23,9 +25,10 @@ from typing import Any
 from arignote.base.control import CONNECT_VARIABLE
 from arignote.base.errors import UserError
 from arignote.base.internals import rendezvous as internals
+from arignote.base.internals.patches import Patch
 from arignote.base.lazy import LazyModule
 from arignote.comm import waiting
-from arignote.comm.connect_mode import AUTO, DIRECT, TUNNEL, mode, tunnel_recipe
+from arignote.comm.connect_mode import AUTO, DIRECT, TUNNEL, mode, tunnel_recipe, way_to
 from arignote.comm.relay import greeting, server
 from arignote.comm.relay.child import Child
 
@@ -39,6 +42,7 @@ _STORE_VARIABLE = "ARIGNOTE_STORE"
 """torchrun tells its workers in this variable where the store behind the relay is."""
 _STORE_TIMEOUT = timedelta(minutes=5)
 """This is torch's default."""
+_STATIC_RENDEZVOUS = "torch.distributed.elastic.rendezvous.static_tcp_rendezvous"
 _PROBE_SECONDS = 5.0
 _RETRY_SECONDS = 1.0
 """ssh prints a line for each try that fails."""
@@ -209,6 +213,8 @@ def _construct(original: Callable[..., None], store: Any, given: dict[str, Any])
     elif store in _own_relays:
         # Behind NAT, the first host may not reach the address under which the others know it.
         os.environ[_STORE_VARIABLE] = json.dumps([_LOOPBACK, given["port"], ""])
+    elif not given.get("is_master"):
+        _restart_patch.hold()
 
 
 def _open(
@@ -330,5 +336,36 @@ def _next_round(original: Callable[..., Any], *arguments: Any, **options: Any) -
     return this_round
 
 
+def _checking_store(original: Callable[[Any], Any]) -> Callable[[Any], Any]:
+    """Static torchrun keeps its store's connection for a restart, and never opens another."""
+
+    @functools.wraps(original)
+    def next_rendezvous(handler: Any) -> Any:
+        if not _is_connected_to(handler.master_port):
+            # torch would print a C++ traceback at the store's next use.
+            waiting.say(
+                f"error: {way_to(handler.master_addr, handler.master_port)} has broken, or the "
+                "first host's torchrun has ended; a restart mends neither, so check both, and "
+                "start torchrun again on all hosts"
+            )
+            raise SystemExit(1)
+        return original(handler)
+
+    return next_rendezvous
+
+
+def _is_connected_to(port: int) -> bool:
+    """Return False if this process is known to have no live connection to that port."""
+    import psutil
+
+    with suppress(psutil.Error, OSError):
+        own = [one for one in psutil.net_connections("tcp") if one.pid == os.getpid()]
+        return any(one.status == "ESTABLISHED" and one.raddr[1:] == (port,) for one in own)
+    return True
+
+
+_restart_patch = Patch(
+    lambda: sys.modules[_STATIC_RENDEZVOUS].StaticTCPRendezvous, "next_rendezvous", _checking_store
+)
 store_patch = internals.patch_of_store(_construct)
 _round_patch = internals.patch_of_elastic_rendezvous(_next_round)

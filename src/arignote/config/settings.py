@@ -71,9 +71,15 @@ class Launch(Section):
     spread: bool = False
     """Give all hosts the same number of workers, instead of filling one host after the other;
     `--nproc-per-node` sets it."""
-    launcher: Literal["auto", "mpirun", "srun"] = "auto"
-    """What starts the processes; auto: srun in a Slurm allocation whose PMI the MPI supports, else
-    mpirun."""
+    launcher: Literal["auto", "mpirun", "srun", "ssh"] = "auto"
+    """What starts the processes; auto: srun in a Slurm allocation whose PMI the MPI supports, ssh
+    for [some scripts](two-machines.md#when-it-takes-this-way), else mpirun."""
+    python: str = ""
+    """With ssh, the Python of the other hosts, or several with colons between them; empty: this
+    one's path, else that on a host's PATH."""
+    copy_gb: Annotated[float, Field(ge=0, le=10**6)] = 2.0
+    """With ssh, the largest working folder that is copied to other hosts; 0: they use the same
+    path without a copy."""
     mpirun: str = ""
     """The mpirun or mpiexec to use; empty: the one next to this Python, else on PATH."""
     mpirun_arguments: list[str] = []

@@ -94,6 +94,12 @@ def prepare(
     if found.library:
         environment |= mpi4py_variables(found.library, environment)
     hosts = placement.hosts
+    for host in hosts:
+        if not host.suits_mpi:
+            raise UserError(
+                f"MPI cannot use the host {host.name!r}: give it a name in ~/.ssh/config, or let "
+                "`arignote run` go over ssh with --set launch.launcher=ssh"
+            )
     on_one_host = not hosts or (len(hosts) == 1 and is_here(hosts[0].name))
     if on_one_host and placement.processes > 1:
         _check_shared_memory()
@@ -164,10 +170,16 @@ def forwarded_environment(
     Raises:
         UserError: `launch.environment` names a variable that is not set.
     """
+    asked = asked_variables(settings, environment)
+    return for_other_hosts(environment, {*asked, *worker_environment(placement)})
+
+
+def asked_variables(settings: Launch, environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables of `launch.environment`; raise a UserError if one is not set."""
     for name in settings.environment:
         if name not in environment:
             raise UserError(f"launch.environment: {name!r} is not set here, so it cannot be passed")
-    return for_other_hosts(environment, {*settings.environment, *worker_environment(placement)})
+    return {name: environment[name] for name in settings.environment}
 
 
 @dataclass(frozen=True)
@@ -188,10 +200,12 @@ def find_launcher(settings: Launch) -> Found:
         UserError: there is none, or it is unknown.
     """
     refuse_inside_srun()
+    if settings.launcher == "ssh":
+        raise UserError("launch.launcher='ssh' only serves `arignote run`: leave it out")
     alone = settings.workers == 1 and not settings.hosts and not settings.hostfile
     if alone and not _outside_our_nodes():
         return Found("", Direct(), "", "")
-    mpirun = _mpirun(settings)
+    mpirun = find_mpirun(settings)
     asked = settings.launcher == "srun"
     if asked or (settings.launcher == "auto" and "SLURM_JOB_ID" in os.environ):
         found = _srun(mpirun, alone=alone, asked=asked)
@@ -233,7 +247,8 @@ def _srun(mpirun: str | None, *, alone: bool, asked: bool) -> Found | None:
     return Found(srun, Slurm(pmi), f"Slurm ({pmi})", _library(mpirun, flavor) if mpirun else "")
 
 
-def _mpirun(settings: Launch) -> str | None:
+def find_mpirun(settings: Launch) -> str | None:
+    """Return MPI's launcher; None if there is none."""
     named = settings.mpirun or os.environ.get("ARIGNOTE_MPIRUN", "")
     if named:
         found = shutil.which(named)

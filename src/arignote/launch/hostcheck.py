@@ -8,7 +8,6 @@ all facts, looks at memory, cores and GPUs as well, and starts an MPI job.
 
 from __future__ import annotations
 
-import hashlib
 import os
 import platform
 import shlex
@@ -20,7 +19,6 @@ import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Any
 
@@ -37,6 +35,7 @@ from arignote.launch.command import prepare
 from arignote.launch.hosts import find_allocation, is_here
 from arignote.launch.network_check import interface_to
 from arignote.launch.placement import WORKER_GIB, named_hosts
+from arignote.launch.software import code_hash, version_of
 
 _PACKAGES = ("torch", "numpy", "mpi4py", "numba", "pydantic", "psutil", "safetensors")
 _REMOTE_SHELLS = (
@@ -113,8 +112,8 @@ def collect_facts(*, with_torch: bool = False, others: Sequence[str] = ()) -> Ho
         node=platform.node(),
         software={
             "Python": platform.python_version(),
-            "arignote": f"{arignote.__version__} (code {_code_hash()})",
-            **{name: _version(name) for name in _PACKAGES},
+            "arignote": f"{arignote.__version__} (code {code_hash()})",
+            **{name: version_of(name) for name in _PACKAGES},
             "MPI": run_child([sys.executable, "-c", _MPI]),
         },
         interfaces=list(addresses),
@@ -130,21 +129,6 @@ def collect_facts(*, with_torch: bool = False, others: Sequence[str] = ()) -> Ho
         has_gpu=has_gpu(),
         gpu_problem=run_child([sys.executable, "-c", _TORCH]) if with_torch else "",
     )
-
-
-def _version(package: str) -> str:
-    try:
-        return version(package)
-    except PackageNotFoundError:
-        return "not installed"
-
-
-def _code_hash() -> str:
-    """The first digits of the SHA-256 of arignote's Python files."""
-    folder, digest = Path(arignote.__file__).parent, hashlib.sha256()
-    for path in sorted(folder.rglob("*.py")):
-        digest.update(path.relative_to(folder).as_posix().encode() + path.read_bytes())
-    return digest.hexdigest()[:12]
 
 
 def run_child(

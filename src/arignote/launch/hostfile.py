@@ -6,7 +6,7 @@ import re
 import sys
 from collections import Counter
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
 
@@ -15,6 +15,11 @@ from arignote.base.files import read_text, user_path
 
 _USER = r"[A-Za-z0-9_][A-Za-z0-9_.-]*"
 _HOST = re.compile(rf"((?:{_USER}@)?[A-Za-z0-9][A-Za-z0-9_.-]*)(?::([0-9]{{1,9}}))?")
+_IPV6 = r"\[[0-9A-Fa-f:.]+(?:%\w+)?\]"
+_ACCOUNT = r"(?:\w[\w.@+\\-]*@)?"
+_NAME = rf"{_ACCOUNT}(?:\w[\w.+-]*|{_IPV6})"
+_ANY_HOST = re.compile(rf"(ssh://{_NAME}(?::[0-9]{{1,5}})?|{_NAME})(?::([0-9]{{1,9}}))?", re.ASCII)
+"""What only ssh accepts too: `ssh://me@name:port`, `[::1]`, and more characters."""
 _COUNT = re.compile(r"[0-9]{1,9}")
 _COMMENT = re.compile(r"(?:#|//)[^\r\n]*|/\*.*?\*/", re.DOTALL)
 _GRID_ENGINE = re.compile(r"(\S+\s+[0-9]+)\s+[^\s=]+@[^\s=]+(?:\s+[^\s=]+)?")
@@ -41,6 +46,20 @@ class Host:
 
     name: str
     slots: int
+    has_count: bool = field(default=True, compare=False)
+    """Whether the user has given the slots."""
+
+    @property
+    def text(self) -> str:
+        """What `parse_host` reads as this host."""
+        has_no_port = self.name.startswith("ssh://") and not re.search(r":[0-9]+$", self.name)
+        # In a URL, the first number is the port.
+        return self.name if has_no_port and self.slots == 1 else f"{self.name}:{self.slots}"
+
+    @property
+    def suits_mpi(self) -> bool:
+        """Whether MPI's launchers accept its name."""
+        return _HOST.fullmatch(self.name) is not None
 
 
 def parse_host(text: str) -> Host:
@@ -49,18 +68,20 @@ def parse_host(text: str) -> Host:
     Raises:
         UserError: it is neither.
     """
-    match = _HOST.fullmatch(text.strip())
+    match = _ANY_HOST.fullmatch(text.strip())
     if match is None or not int(match[2] or 1):
         raise UserError(f"got host {text.strip()!r}, expected name or name:slots, such as node1:4")
-    return Host(match[1], int(match[2] or 1))
+    return Host(match[1], int(match[2] or 1), has_count=bool(match[2]))
 
 
 def merge_hosts(hosts: Iterable[Host]) -> list[Host]:
     """Each host once, with all its slots."""
     slots: Counter[str] = Counter()
+    has_count: dict[str, bool] = {}
     for host in hosts:
+        has_count[host.name] = host.has_count or host.name in slots
         slots[host.name] += host.slots
-    return [Host(name, count) for name, count in slots.items()]
+    return [Host(name, count, has_count[name]) for name, count in slots.items()]
 
 
 def read_hostfile(path: Path) -> list[Host]:
@@ -122,7 +143,7 @@ def _parse_line(line: str) -> Host:
     name = f"{given['user']}@{match[1]}" if "user" in given else match[1]
     if not _HOST.fullmatch(name) or ":" in name:
         raise ValueError("expected one plain name of a user")
-    return Host(name, int(counts[0]))
+    return Host(name, int(counts[0]), has_count=bool(given.keys() & {"slots", "max_slots"}))
 
 
 @cache

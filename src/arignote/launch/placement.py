@@ -99,7 +99,7 @@ def launch_layer(
     # Either replaces both in lower layers.
     if hosts is not None:
         named = [parse_host(host) for host in hosts.split(",")]
-        layer |= {"hosts": [f"{host.name}:{host.slots}" for host in named], "hostfile": ""}
+        layer |= {"hosts": [host.text for host in named], "hostfile": ""}
     if hostfile is not None:
         named = read_hostfile(Path(hostfile))
         layer |= {"hosts": [], "hostfile": str(Path(user_path(hostfile)).resolve())}
@@ -147,7 +147,7 @@ def _per_host_layer(count: int, named: Sequence[Host]) -> dict[str, Any]:
     if hosts > 1:
         layer["spread"] = True
     if any(host.slots < count for host in named):
-        larger = [f"{host.name}:{max(host.slots, count)}" for host in named]
+        larger = [Host(host.name, max(host.slots, count)).text for host in named]
         layer |= {"hosts": larger, "hostfile": ""}
     return layer
 

@@ -6,7 +6,7 @@ import json
 import signal
 import socket
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -126,7 +126,15 @@ class Script(Recovery):
 def run_recorded(
     settings: Launch, launched: Launched, folder: Path, log: str, words: list[str] | None = None
 ) -> int:
-    """Like `run_script`, for a script whose events go to `folder`, and on to the logger `log`.
+    """Like `run_script`, for a script whose events go to `folder`, and on to the logger `log`."""
+    return record(folder, log, lambda asked: run_script(settings, launched, folder, asked, words))
+
+
+def record(folder: Path, log: str, run: Callable[[list[int]], int]) -> int:
+    """Record a run in `folder`, and return its exit code.
+
+    Args:
+        run: runs the script, and appends the signals that ask it to stop to its argument.
 
     Raises:
         UserError: the folder belongs to another run, or the logger is not installed.
@@ -140,7 +148,7 @@ def run_recorded(
         tail, asked = EventTail(folder, from_end=True), list[int]()
         code = 1
         try:
-            code = run_script(settings, launched, folder, asked, words)
+            code = run(asked)
         finally:
             if code or any(event["event"] == "step" for event in tail.new()):
                 status = "stopped" if asked else "failed" if code else "finished"
@@ -217,12 +225,24 @@ def run_script(
         )
     if outcome.divided and outcome.exit_code:
         sys.stderr.write(f"arignote: {shares}\n")
-    rule = launched.environment.get(RULE_VARIABLE)
-    if rule and not (outcome.exit_code or outcome.taken_over or script.was_taken_over):
-        if outcome.divided:
-            raise UserError(f"no DistributedDataParallel module has trained; {shares}")
-        raise UserError(
-            f"--rule {rule} had no effect, because no DistributedDataParallel module has trained: "
-            "let the script wrap its model in DDP, or leave out --rule"
+    if not outcome.exit_code:
+        has_trained = outcome.taken_over or script.was_taken_over
+        check_rule_had_effect(
+            launched.environment, has_trained=has_trained, has_divided=outcome.divided
         )
     return outcome.exit_code
+
+
+def check_rule_had_effect(
+    variables: Mapping[str, str], *, has_trained: bool, has_divided: bool
+) -> None:
+    """Raise a UserError if a script has ended well, but its rule has trained nothing."""
+    if not (rule := variables.get(RULE_VARIABLE)) or has_trained:
+        return
+    if has_divided:
+        shares = as_likely_cause(f"--shares {variables.get(SHARES_VARIABLE, '')}")
+        raise UserError(f"no DistributedDataParallel module has trained; {shares}")
+    raise UserError(
+        f"--rule {rule} had no effect, because no DistributedDataParallel module has trained: "
+        "let the script wrap its model in DDP, or leave out --rule"
+    )

@@ -25,6 +25,7 @@ from arignote.config.settings import Launch
 from arignote.launch.cause import RunEnd, WorkerEnd, find_cause
 from arignote.launch.command import Launched
 from arignote.launch.flavors.base import Death
+from arignote.launch.hosts import find_allocation
 from arignote.launch.leftovers import Leftovers
 from arignote.launch.loopback import move_to_loopback
 from arignote.launch.output import Output, Screen
@@ -35,6 +36,9 @@ _AFTER_FAILURE_HERE_SECONDS = 0.2
 _AFTER_END_SECONDS = 30.0
 _LOOK_SECONDS = 0.5
 _TERMINATE_SECONDS = 1.5
+_CONNECT_SECONDS = 12.0
+_STARTED = "started"
+"""File: `ranks.py` has begun a script's worker 0, in a run with other hosts."""
 _LATE, _ASKED, _ASKED_AGAIN = "not all workers have joined", "asked to stop", "asked again"
 
 
@@ -120,6 +124,8 @@ class Supervisor:
         self._output = Output(launched.flavor, screen)
         self._family: dict[int, psutil.Process] = {}
         self._has_forked = False
+        is_script_on_hosts = control.RELAY_VARIABLE in launched.environment
+        self._could_use_ssh = is_script_on_hosts and find_allocation() is None
         self._workers_left = True
         """Whether this host's fork server, if there is one, still has workers."""
         self._open_to_all = launched.flavor.stays_on_host and launched.local_processes > 0
@@ -185,6 +191,8 @@ class Supervisor:
             ended_at=ended_at,
         )
         self._show_held_lines(outcome, by_script=cause.by_script)
+        if outcome.exit_code and not self._asked and not (folder / _STARTED).exists():
+            self._name_ssh("MPI has started no worker")
         return outcome
 
     def _stdin(self) -> int | None:
@@ -202,9 +210,14 @@ class Supervisor:
         """Wait until the process ends, or return why it must be ended."""
         forwarded, joined, look_again = 0, False, 0.0
         since: dict[str, float] = {}  # when each reason to end the processes was first seen
+        connected_at = time.monotonic()
         while process.poll() is None:
             time.sleep(_POLL_SECONDS)
             now = time.monotonic()
+            if joined or not self._is_connecting(folder):
+                connected_at = now
+            elif now - connected_at > _CONNECT_SECONDS:
+                self._name_ssh(f"MPI has not connected the hosts within {_CONNECT_SECONDS:g} s")
             self._screen.refresh()
             if process.stdin is not None:
                 _pass_on_keyboard(process.stdin)
@@ -229,6 +242,22 @@ class Supervisor:
                 if now - since[reason] >= seconds:
                     return reason
         return ""
+
+    def _is_connecting(self, folder: Path) -> bool:
+        """Return whether MPI's daemons or the workers are trying to reach each other."""
+        if not self._could_use_ssh:
+            return False
+        return not (folder / _STARTED).exists() or any(folder.glob(control.joining("*")))
+
+    def _name_ssh(self, problem: str) -> None:
+        """Say once that a script can do without MPI."""
+        if self._could_use_ssh:
+            self._could_use_ssh = False
+            self._screen.line(
+                f"arignote: {problem}, and it needs all ports open in both directions; with "
+                "--set launch.launcher=ssh, the run needs only ssh",
+                error=True,
+            )
 
     def _reasons_to_end(self, folder: Path, joined: bool, asked_again: bool) -> dict[str, float]:
         """Why the processes must end; for each reason, how many seconds they have left."""

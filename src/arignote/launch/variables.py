@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import re
+import shlex
 from collections.abc import Collection, Mapping
 
 _NAMES = (
@@ -63,3 +65,12 @@ def secrets_left(environment: Mapping[str, str], forwarded: Collection[str]) -> 
     """Return the names of the secrets of common libraries that are not `forwarded`."""
     left = (name for name in environment if name.startswith(_LIBRARIES) and name not in forwarded)
     return sorted(name for name in left if is_secret(name, environment[name]))
+
+
+def about_secrets(left: Collection[str], asked: Collection[str]) -> str:
+    """Return the line that names the secrets that stay behind, and how to send them too."""
+    setting = shlex.quote(f"launch.environment={json.dumps([*asked, *left])}")
+    return (
+        f"other hosts do not get what looks secret: {', '.join(left)}; to send it, add "
+        f"--set {setting}"
+    )

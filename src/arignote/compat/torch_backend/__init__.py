@@ -17,6 +17,10 @@ def register() -> None:
     from arignote.session.alone import watch_if_launched
 
     watch_if_launched()
+    if "ARIGNOTE_CONTROL" in os.environ:
+        from arignote.launch.ssh.host.saves import note_saves
+
+        note_saves()
     dist: Any = torch.distributed
     if dist.is_available():
         dist.Backend.register_backend(

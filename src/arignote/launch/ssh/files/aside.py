@@ -1,0 +1,39 @@
+"""Keep a file where it is in nobody's way, instead of deleting or overwriting it."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import shutil
+import time
+from functools import cached_property
+from pathlib import Path
+
+
+class Aside:
+    """A new folder in `parent`, which is created for the first file."""
+
+    def __init__(self, parent: Path) -> None:
+        self._parent = parent
+
+    @cached_property
+    def folder(self) -> Path:
+        """It has the time as its name."""
+        self._parent.mkdir(parents=True, exist_ok=True)
+        now = time.strftime("%Y%m%d-%H%M%S")
+        for name in itertools.chain([now], (f"{now}-{n}" for n in itertools.count(2))):
+            try:
+                (self._parent / name).mkdir()
+            except FileExistsError:
+                continue
+            break
+        return self._parent / name
+
+    def keep(self, source: Path, path: str) -> Path:
+        """Move `source` to this relative path in the folder; return where it is."""
+        target = self.folder / path
+        while os.path.lexists(target):
+            target = target.with_name(f"{target.name}~")
+        target.parent.mkdir(parents=True, exist_ok=True)
+        shutil.move(source, target)
+        return target

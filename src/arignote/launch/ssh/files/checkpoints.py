@@ -1,0 +1,60 @@
+"""Find what the Hugging Face Trainer has left half written.
+
+Worker 0 writes the weights and the optimizer, then `trainer_state.json`, and then deletes older
+checkpoints. Meanwhile, each worker writes its random state, for which nobody waits.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import zipfile
+from collections.abc import Collection, Iterator
+from pathlib import Path
+
+
+def half_written(begun: Collection[Path], workers: int) -> Iterator[Path]:
+    """Yield what must go, so that `get_last_checkpoint` finds a checkpoint that loads.
+
+    Args:
+        begun: the checkpoints that the Trainer has begun to write in this run.
+    """
+    for folder in sorted(one for one in begun if one.is_dir() and _step(one) is not None):
+        is_worse = not _has_random_states(folder, workers) and _can_be_spared(folder, workers)
+        if is_worse or not _has_state(folder):
+            yield folder
+        else:
+            # The Trainer can do without a random state, but not load a part of one.
+            yield from (one for one in _random_states(folder) if not zipfile.is_zipfile(one))
+
+
+def _step(folder: Path) -> int | None:
+    match = re.fullmatch(r"checkpoint-(\d+)", folder.name)
+    return int(match[1]) if match else None
+
+
+def _has_state(folder: Path) -> bool:
+    try:
+        json.loads((folder / "trainer_state.json").read_bytes())
+    except (OSError, ValueError):
+        return False
+    return True
+
+
+def _random_states(folder: Path) -> list[Path]:
+    return sorted(folder.glob("rng_state*.pth"))
+
+
+def _has_random_states(folder: Path, workers: int) -> bool:
+    states = _random_states(folder)
+    # With `save_only_model`, there are none.
+    return not states or sum(map(zipfile.is_zipfile, states)) >= workers
+
+
+def _can_be_spared(folder: Path, workers: int) -> bool:
+    """Return whether it is the newest checkpoint, and the one before it is whole."""
+    steps = {step: one for one in folder.parent.iterdir() if (step := _step(one)) is not None}
+    *older, newest = (steps[step] for step in sorted(steps))
+    if newest != folder or not older:
+        return False
+    return _has_state(older[-1]) and _has_random_states(older[-1], workers)

@@ -1,0 +1,35 @@
+"""End all processes that an agent has started, also those that have left their parents."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import time
+from contextlib import suppress
+
+import psutil
+
+_PR_SET_CHILD_SUBREAPER = 36
+_DYING_SECONDS = 10.0
+"""A process in a driver's call may not even end by SIGKILL."""
+_LOOK_SECONDS = 0.02
+
+
+def adopt_orphans() -> None:
+    """Become the parent of each descendant whose own parent ends, in place of init."""
+    ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+
+
+def end_descendants(patience_seconds: float = 0.0) -> None:
+    """Kill the descendants that have not ended by themselves within this time."""
+    kill_at = time.monotonic() + patience_seconds
+    while time.monotonic() < kill_at + _DYING_SECONDS:
+        with suppress(ChildProcessError):
+            while os.waitpid(-1, os.WNOHANG)[0]:
+                pass
+        if not (left := psutil.Process().children(recursive=True)):
+            return
+        for process in left if time.monotonic() >= kill_at else ():
+            with suppress(psutil.Error):
+                process.kill()
+        time.sleep(_LOOK_SECONDS)

@@ -1,0 +1,95 @@
+"""A host's master port, and the trial by which the hosts find out whether they reach it."""
+
+from __future__ import annotations
+
+import queue
+import socket
+import threading
+import time
+from contextlib import suppress
+from ipaddress import ip_address
+
+import psutil
+
+from arignote.base.errors import UserError
+
+LOOPBACK = "127.0.0.1"
+_RETRY_SECONDS = 0.03
+
+
+class Port:
+    """Keeps a free port for torchrun or for a tunnel."""
+
+    def __init__(self) -> None:
+        self._holder, self._listener = socket.socket(), socket.socket()
+
+    def reserve(self, port: int) -> int:
+        """Reserve `port`, or any free one for 0; return its number."""
+        self.close()
+        self._holder = socket.socket()
+        # Linux gives a bound port to nobody who asks for a free one. But while we do not listen,
+        # this option lets torch and ssh bind it by its number.
+        self._holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        try:
+            self._holder.bind(("", port))
+        except OSError as error:
+            raise UserError(
+                f"port {port} cannot be used ({error.strerror}): leave out --master-port"
+            ) from None
+        return int(self._holder.getsockname()[1])
+
+    def listen(self, word: str, *, everywhere: bool) -> None:
+        """Send `word` to whoever connects to the reserved port."""
+        self.stop_listening()
+        port = self._holder.getsockname()[1]
+        if everywhere and socket.has_dualstack_ipv6():
+            listener = socket.create_server(("", port), family=socket.AF_INET6, dualstack_ipv6=True)
+        else:
+            listener = socket.create_server(("" if everywhere else LOOPBACK, port))
+        self._listener = listener
+        threading.Thread(target=_answer, args=(listener, word), daemon=True).start()
+
+    def stop_listening(self) -> None:
+        """Free the port for torchrun."""
+        with suppress(OSError), self._listener:
+            self._listener.shutdown(socket.SHUT_RDWR)
+
+    def close(self) -> None:
+        """Give the port up."""
+        self.stop_listening()
+        self._holder.close()
+
+
+def _answer(listener: socket.socket, word: str) -> None:
+    with suppress(OSError):
+        while True:
+            with listener.accept()[0] as client, suppress(OSError):
+                client.sendall(word.encode())
+
+
+def dial(addresses: list[str], port: int, word: str, seconds: float) -> str | None:
+    """Return the first of these addresses to answer with `word`; None if none does in time."""
+    deadline = time.monotonic() + seconds
+    found: queue.SimpleQueue[str] = queue.SimpleQueue()
+
+    def attempt(address: str) -> None:
+        while (left := deadline - time.monotonic()) > 0:
+            with suppress(OSError), socket.create_connection((address, port), left) as connection:
+                # Another machine may have the same private address.
+                if connection.recv(len(word)) == word.encode():
+                    found.put(address)
+                return
+            time.sleep(_RETRY_SECONDS)
+
+    for address in addresses:
+        threading.Thread(target=attempt, args=(address,), daemon=True).start()
+    try:
+        return found.get(timeout=seconds)
+    except queue.Empty:
+        return None
+
+
+def is_exposed(port: int) -> bool:
+    """Return whether something listens on this port outside loopback."""
+    listeners = [one.laddr for one in psutil.net_connections("tcp") if one.status == "LISTEN"]
+    return any(one and one.port == port and not ip_address(one.ip).is_loopback for one in listeners)

@@ -1,0 +1,155 @@
+"""What `arignote run` starts over ssh, and when it takes that way."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+
+from arignote.base import control
+from arignote.base.devices import CPU, DEVICES_VARIABLE, same_for_all
+from arignote.base.errors import UserError
+from arignote.comm.link_rate import LINK_VARIABLE
+from arignote.config.settings import Launch
+from arignote.launch.command import asked_variables, find_mpirun
+from arignote.launch.hosts import Host, find_allocation, refuse_inside_srun
+from arignote.launch.placement import named_hosts
+from arignote.launch.slots import distribute, fill
+from arignote.launch.variables import for_other_hosts
+
+_MOST_PER_HOST = 128
+_ALSO_FORWARDED = ("OMP_NUM_THREADS", "MKL_NUM_THREADS", "TERM", "COLORTERM", "NO_COLOR")
+
+
+def uses_ssh(settings: Launch, rule: str | None) -> bool:
+    """Return whether `arignote run` starts torchrun instead of MPI's launcher."""
+    if settings.launcher != "auto":
+        return settings.launcher == "ssh"
+    has_hosts = bool(settings.hosts or settings.hostfile)
+    if not (has_hosts or (rule and settings.workers > 1)) or find_allocation() is not None:
+        return False
+    return (has_hosts and control.is_qsgd(rule)) or find_mpirun(settings) is None
+
+
+@dataclass(frozen=True)
+class Job:
+    """A script with all that the user has asked for.
+
+    Args:
+        words: the script and its arguments.
+        variables: are set for the workers on all hosts.
+        uncounted: the hosts for which the user has given no number of workers.
+        port: the master port; 0 for free ones.
+    """
+
+    settings: Launch
+    words: Sequence[str]
+    variables: Mapping[str, str]
+    uncounted: Collection[str] = ()
+    has_total: bool = False
+    """Whether the user has given the number of all workers."""
+    port: int = 0
+
+    @property
+    def hosts(self) -> list[Host]:
+        """The hosts as the user has named them."""
+        return named_hosts(self.settings) or [Host("localhost", self.settings.workers)]
+
+    @property
+    def counted(self) -> Collection[str]:
+        """The hosts that get one worker for each GPU."""
+        devices = self.settings.devices
+        takes_gpus = not devices or (same_for_all(devices) and devices != [CPU])
+        is_qsgd = control.is_qsgd(self.variables.get(control.RULE_VARIABLE))
+        return self.uncounted if takes_gpus and is_qsgd else ()
+
+    def check(self) -> None:
+        """Raise a UserError for what only MPI's launchers can do."""
+        refuse_inside_srun()
+        asked_variables(self.settings, os.environ)
+        for option, value in (
+            ("--servers", self.settings.servers),
+            ("--min-workers", self.settings.min_workers),
+            ("launch.mpirun_arguments", self.settings.mpirun_arguments),
+        ):
+            if value:
+                raise needs_mpi(option)
+        for host in self.hosts:
+            if host.slots > _MOST_PER_HOST:
+                raise UserError(
+                    f"got {host.slots} workers for {host.name}, but at most {_MOST_PER_HOST} are "
+                    f"allowed: for a port, write ssh://{host.name}:{host.slots}"
+                )
+
+    def place(self, gpus: Mapping[str, int]) -> tuple[Host, ...]:
+        """Return the hosts that get workers, with their numbers; `gpus` has those counted."""
+        hosts = [Host(one.name, gpus.get(one.name) or one.slots) for one in self.hosts]
+        slots = sum(host.slots for host in hosts)
+        workers = self.settings.workers if self.has_total else slots
+        if workers > slots:
+            raise UserError(
+                f"{workers} workers but only {slots} slots on {len(hosts)} hosts: use -n {slots}, "
+                "or give the hosts more, as in node1:4"
+            )
+        if self.settings.spread:
+            return distribute(hosts, workers, spread=True)
+        return fill(hosts, workers)
+
+    def offered(self) -> dict[str, str]:
+        """Return the variables of this host that other hosts get if they have their paths."""
+        environment = {**control.without_variables(os.environ), **self.variables}
+        return for_other_hosts(environment, _ALSO_FORWARDED)
+
+    def required(self, workers_here: int, *, is_remote: bool) -> dict[str, str]:
+        """Return the variables that a host gets in any case."""
+        variables = asked_variables(self.settings, os.environ) | dict(self.variables)
+        if is_remote and "PYTHONPATH" not in self.settings.environment:
+            variables.pop("PYTHONPATH", None)
+        if self.settings.devices:
+            variables[DEVICES_VARIABLE] = ",".join(self.settings.devices)
+        if self.settings.link_mbit:
+            variables[LINK_VARIABLE] = str(self.settings.link_mbit)
+        if threads := self.settings.threads:
+            variables |= dict.fromkeys(("OMP_NUM_THREADS", "MKL_NUM_THREADS"), str(threads))
+        elif workers_here > 1:
+            # torchrun sets the same, and says so in five lines.
+            variables["OMP_NUM_THREADS"] = os.environ.get("OMP_NUM_THREADS", "1")
+        return variables
+
+    def shell(self) -> str:
+        """Return the commands that this job stands for, one for each host."""
+        hosts = self.place({})
+        assignments = [f"{name}={shlex.quote(value)}" for name, value in self.variables.items()]
+        lines = []
+        for index, host in enumerate(hosts):
+            options = torchrun_options(hosts, index, "ADDRESS", self.port or "PORT")
+            if host.name in self.counted:
+                options[2] = "--nproc-per-node=GPUS"
+            command = " ".join([*assignments, shlex.join(["torchrun", *options, *self.words])])
+            lines.append(f"{command}  # on {host.name}")
+        return "\n".join(lines)
+
+
+def needs_mpi(option: str) -> UserError:
+    """Return the error for an option that the way over ssh does not have."""
+    return UserError(
+        f"{option} needs MPI, but this run would go over ssh: leave it out, or add "
+        "--set launch.launcher=mpirun"
+    )
+
+
+def torchrun_options(hosts: Sequence[Host], index: int, address: str, port: object) -> list[str]:
+    """Return the options for the torchrun of one host."""
+    return [
+        *(f"--nnodes={len(hosts)}", f"--node-rank={index}"),
+        *(f"--nproc-per-node={hosts[index].slots}", f"--master-addr={address}"),
+        f"--master-port={port}",
+    ]
+
+
+def moved(variables: Mapping[str, str], root: str, folder: str) -> dict[str, str]:
+    """Return the variables for a host that has the working folder `root` at `folder`."""
+    inside = re.compile(rf"(?<![^:=,]){re.escape(root)}(?![^/:,])")
+    return {name: inside.sub(lambda _: folder, value) for name, value in variables.items()}

@@ -1,0 +1,195 @@
+"""One terminal for all workers. Worker 0 prints as it is, and the others' lines name them."""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+_HOLD_SECONDS = 3.0
+"""Other workers' errors wait so long, since they may turn out to repeat or to follow a failure."""
+_LINE_SECONDS = 0.3
+"""An unfinished line of worker 0 that is older is a progress bar or a question."""
+_PROGRESS_SECONDS = {True: 0.2, False: 10.0}
+"""By whether a terminal shows it."""
+_MOST_BYTES, _MOST_LINES = 1 << 16, 2000
+_ERASE = b"\r\x1b[K"
+
+
+class Terminal(NamedTuple):
+    """What the launcher's standard streams are."""
+
+    descriptors: list[int]
+    """Those that are terminals."""
+    merged: list[int]
+    """It has stderr if that leads where stdout does."""
+    size: list[int]
+
+    @classmethod
+    def find(cls) -> Terminal:
+        """Return the present state."""
+        descriptors = [number for number in range(3) if os.isatty(number)]
+        size, merged = [0, 0], []
+        with suppress(OSError, IndexError):
+            size = list(os.get_terminal_size(descriptors[-1]))
+        with suppress(OSError):
+            merged = [2] if os.path.samestat(os.fstat(1), os.fstat(2)) else []
+        return cls(descriptors, merged, size)
+
+
+@dataclass
+class _Source:
+    """A stream of another worker than worker 0."""
+
+    rest: bytes = b""
+    lines: list[bytes] = field(default_factory=list)
+    since: float = 0.0
+
+
+class Screen:
+    """Only the main thread calls these methods."""
+
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self._clock = clock
+        self._terminal = Terminal.find()
+        self._open: dict[int, bytes] = defaultdict(bytes)
+        """The unfinished line on each of our streams."""
+        self._open_since = 0.0
+        self._sources: dict[tuple[str, int, int], _Source] = defaultdict(_Source)
+        self._shown: dict[bytes, None] = {}
+        """The latest lines, without the names of their workers."""
+        self._remarks: list[str] = []
+        self._show_progress: Callable[[], None] = lambda: None
+        self.holds_errors = False
+
+    def say(self, line: str) -> None:
+        """Print a line of ours."""
+        self._insert(2, [f"arignote: {line}".encode(errors="replace")])
+
+    def remark(self, line: str) -> None:
+        """Print a line with `flush_remarks`, so that a run that cannot start has only its error."""
+        self._remarks.append(line)
+
+    def flush_remarks(self) -> None:
+        """Print the remarks."""
+        while self._remarks:
+            self.say(self._remarks.pop(0))
+
+    def printed(self, host: str, rank: int, descriptor: int, data: bytes) -> None:
+        """Show what a worker has printed."""
+        if rank == 0:
+            *lines, rest = (self._open[descriptor] + data).split(b"\n")
+            if lines or not self._open[descriptor]:
+                self._open_since = self._clock()
+            self._open[descriptor] = rest[-_MOST_BYTES:]
+            self._remember(lines)
+            _write(descriptor, data)
+            return
+        source = self._sources[host, rank, descriptor]
+        *lines, rest = (source.rest + data).split(b"\n")
+        # Of a progress bar, only the last state is worth a line.
+        source.rest = rest[max(0, rest.rfind(b"\r", 0, -1)) :]
+        if lines and not source.lines:
+            source.since = self._clock()
+        source.lines += map(_last_state, lines)
+
+    def refresh(self) -> None:
+        """Show what has waited long enough."""
+        now = self._clock()
+        self._show_progress()
+        if any(self._open.values()) and now - self._open_since < _LINE_SECONDS:
+            return
+        for key, source in self._sources.items():
+            is_due = not self.holds_errors and now - source.since >= _HOLD_SECONDS
+            if key[2] == 1 or is_due:
+                self._release(key)
+
+    def finish(self, shows_errors_of: Callable[[str, int], bool]) -> None:
+        """The workers have ended: show what is left, but only these hosts' and ranks' errors."""
+        self._end_lines()
+        for key, source in self._sources.items():
+            source.lines += filter(None, [_last_state(source.rest)])
+            if key[2] == 1 or shows_errors_of(*key[:2]):
+                self._release(key)
+        self._sources.clear()
+        self._shown.clear()
+        self.holds_errors = False
+
+    @contextmanager
+    def progress(self, title: str, size: int) -> Iterator[Callable[[int], None]]:
+        """Show a transfer; any thread may call the result with the bytes that have travelled."""
+        self.flush_remarks()
+        counts: list[int] = []
+        done, shown_at, is_terminal = 0, self._clock(), 2 in self._terminal.descriptors
+        whole = f"{size / 1e6:,.1f} MB" if size >= 1e5 else f"{size / 1e3:.1f} kB"
+        self.say(f"{title} ({whole})")
+
+        def show() -> None:
+            nonlocal done, shown_at
+            while counts:
+                done += counts.pop()
+            if self._clock() - shown_at >= _PROGRESS_SECONDS[is_terminal]:
+                shown_at = self._clock()
+                line = f"arignote: {min(done, size) / 1e6:,.1f} of {whole}".encode()
+                _write(2, _ERASE + line if is_terminal else line + b"\n")
+
+        self._show_progress = show
+        try:
+            yield counts.append
+        finally:
+            self._show_progress = lambda: None
+            _write(2, _ERASE if is_terminal else b"")
+
+    def _release(self, key: tuple[str, int, int]) -> None:
+        host, rank, descriptor = key
+        lines, self._sources[key].lines = self._sources[key].lines, []
+        # All workers give the same warnings, and each host says our lines.
+        if descriptor == 2 and all(line in self._shown or not line.strip() for line in lines):
+            return
+        if descriptor == 2:
+            lines = [one for one in lines if not (one in self._shown and b"arignote: " in one)]
+        self._remember(lines)
+        name = f"[worker {rank} on {host}] ".encode()
+        self._insert(descriptor, [name + line for line in lines])
+
+    def _remember(self, lines: list[bytes]) -> None:
+        self._shown |= dict.fromkeys(map(_last_state, lines))
+        if len(self._shown) > 2 * _MOST_LINES:
+            self._shown = dict.fromkeys(list(self._shown)[-_MOST_LINES:])
+
+    def _insert(self, descriptor: int, lines: list[bytes]) -> None:
+        """Print whole lines above worker 0's unfinished one."""
+        if not lines:
+            return
+        descriptor = 1 if descriptor in self._terminal.merged else descriptor
+        text, unfinished = b"".join(line + b"\n" for line in lines), self._open[descriptor]
+        if unfinished and descriptor in self._terminal.descriptors:
+            text = _ERASE + text + _last_state(unfinished)
+        elif unfinished:
+            text, self._open[descriptor] = b"\n" + text, b""
+        _write(descriptor, text)
+
+    def _end_lines(self) -> None:
+        for descriptor, unfinished in self._open.items():
+            # What goes to a file of its own stays as the script has written it.
+            if unfinished and (descriptor == 2 or self._terminal.merged):
+                _write(descriptor, b"\n")
+        self._open.clear()
+
+
+def _last_state(line: bytes) -> bytes:
+    return line.rstrip(b"\r").rpartition(b"\r")[2]
+
+
+def _write(descriptor: int, data: bytes) -> None:
+    stream = sys.stdout if descriptor == 1 else sys.stderr
+    # If the terminal is gone, the run's files must still come back.
+    with suppress(OSError):
+        stream.flush()
+        stream.buffer.write(data)
+        stream.buffer.flush()

@@ -1,0 +1,150 @@
+"""Runs over a stand-in for ssh, with a stand-in for torchrun, whose workers import no torch."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from contextlib import suppress
+
+import psutil
+import pytest
+
+SSH = """
+import os, socket, sys
+options = [one for one in sys.argv[1:] if one.startswith("-")]
+host, *command = sys.argv[1 + len(options):]
+home = os.path.join(os.environ["HOMES"], host.partition("@")[2])
+if "-Ocancel" in options or not os.path.isdir(home):
+    sys.exit(f"ssh: Could not resolve hostname {host}: Name or service not known")
+if command:
+    print("Welcome", end="", flush=True)
+    os.chdir(home)
+    kept = {name: os.environ[name] for name in ("PATH", "PYTHONPATH", "TMPDIR", "HOMES")}
+    os.execve("/bin/sh", ["sh", "-c", *command], {**kept, "HOME": home})
+def copy(source, target):
+    target.sendall(source.recv(4096))
+_, port, _, to_port = options[-1].split(":")
+listener = socket.create_server(("127.0.0.1", int(port)))
+while True:
+    with listener.accept()[0] as near:
+        try:
+            copy(socket.create_connection(("127.0.0.1", int(to_port))), near)
+        except OSError:
+            pass
+"""
+OWN_DISK = """
+import os
+if os.path.exists(os.path.expanduser("~/own-disk")):
+    real = os.path.lexists
+    os.path.lexists = lambda path: "/.arignote-" not in str(path) and real(path)
+"""
+"""Such a host does not see the file by which the launcher finds a shared folder."""
+TORCHRUN = """
+import os, subprocess, sys
+given = dict(one[2:].split("=", 1) for one in sys.argv[1:] if one.startswith("--") and "=" in one)
+folder = os.environ["ARIGNOTE_CONTROL"]
+ranks = {name.split("-")[1] for name in os.listdir(folder) if name.startswith("stream-")}
+command = sys.argv[sys.argv.index("--no-python") + 1:]
+place = {"MASTER_PORT": given["master-port"]}
+for one in [subprocess.Popen(command, env={**os.environ, **place, "RANK": r}) for r in ranks]:
+    one.wait()
+"""
+PRELUDE = """\
+import os, shutil, signal, sys, time
+from pathlib import Path
+rank, start = int(os.environ["RANK"]), int(os.environ["TORCHELASTIC_RESTART_COUNT"])
+def meet(name, workers=2):
+    Path(os.environ["HOMES"], f"{name}{start}-{rank}").touch()
+    while len(list(Path(os.environ["HOMES"]).glob(f"{name}{start}-*"))) < workers:
+        time.sleep(0.01)
+def write(path, text=""):
+    Path(path).parent.mkdir(parents=True, exist_ok=True)
+    Path(path).write_text(text)
+"""
+
+
+class Site:
+    """The folder `project`, and the hosts `me@b` and `me@c` with own disks, and `me@shared`."""
+
+    def __init__(self, top):
+        self.project, self.homes, self.temporary = top / "my 'project'", top / "homes", top / "tmp"
+        self.bin = top / "bin"
+        files = {
+            "bin/ssh": f"#!{sys.executable} -SI\n{SSH}",
+            "modules/sitecustomize.py": OWN_DISK,
+            "modules/torch/__init__.py": "",
+            "modules/torch/version.py": "__version__ = '2'\ncuda = None\nhip = None",
+            "modules/torch/distributed/run.py": TORCHRUN,
+            "homes/b/own-disk": "",
+            "homes/c/own-disk": "",
+            "homes/shared/nothing": "",
+        }
+        for path, text in files.items():
+            (top / path).parent.mkdir(parents=True, exist_ok=True)
+            (top / path).write_text(text)
+        (top / "bin/ssh").chmod(0o755)
+        for program in filter(None, map(shutil.which, ("sh", "tar", "rsync"))):
+            (self.bin / program.rpartition("/")[2]).symlink_to(program)
+        self.project.mkdir()
+        self.temporary.mkdir()
+        self.environment = {
+            "PATH": str(self.bin),
+            "PYTHONPATH": str(top / "modules"),
+            "HOMES": str(self.homes),
+            "HOME": str(self.homes / "shared"),
+            "TMPDIR": str(self.temporary),
+            # So nothing listens outside loopback.
+            "ARIGNOTE_CONNECT": "tunnel",
+        }
+
+    def start(self, script, *options, hosts="localhost,me@b", arguments=(), **streams):
+        train = self.project / "train.py"
+        if not train.exists() or train.read_text() != PRELUDE + script:
+            train.write_text(PRELUDE + script)
+        command = [sys.executable, "-m", "arignote", "run", "--set=launch.launcher=ssh", *options]
+        command += [f"--hosts={hosts}", "train.py", *arguments]
+        pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+        return subprocess.Popen(
+            command, cwd=self.project, env=self.environment, text=True, **pipes | streams
+        )
+
+    def run(self, script, *options, code=0, **given):
+        """Return stdout and stderr."""
+        with self.start(script, *options, **given) as process:
+            try:
+                out, err = process.communicate(timeout=120)
+            finally:
+                process.kill()
+        assert process.returncode == code, f"{out}\n{err}"
+        assert "Welcome" not in out + err
+        assert not self.processes() and not list(self.temporary.iterdir())
+        return out, err
+
+    def processes(self):
+        found = []
+        for process in psutil.process_iter():
+            with suppress(psutil.Error):
+                if process.environ().get("HOMES") == str(self.homes):
+                    found.append(process)
+        return found
+
+    def files(self, folder=None):
+        """Return the texts by their paths; all that is kept aside lies in `aside/`."""
+        found = {}
+        for top, _, names in os.walk(folder := folder or self.project):
+            for name in set(names) - {"train.py"}:
+                path = folder.joinpath(top, name)
+                parts = path.relative_to(folder).parts
+                parts = ("aside", *parts[3:]) if parts[0] == ".arignote" else parts
+                found["/".join(parts)] = path.read_text()
+        return found
+
+    def mirror(self, host="b"):
+        return min(self.homes.glob(f"{host}/.cache/arignote/mirrors/*/work/*"))
+
+
+@pytest.fixture
+def site(tmp_path):
+    return Site(tmp_path.resolve())

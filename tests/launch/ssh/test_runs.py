@@ -1,0 +1,206 @@
+"""Whole runs over the stand-in for ssh."""
+
+import fcntl
+import json
+import os
+import re
+import signal
+import struct
+import termios
+import time
+from contextlib import suppress
+
+import pytest
+
+ODD = "# a 'b' \"c\" [*]\\ é\n.txt"
+
+
+@pytest.mark.parametrize("program", ["rsync", "tar"])
+def test_the_folder_goes_there_and_what_the_run_wrote_comes_back(site, program):
+    if not (site.bin / program).exists():
+        pytest.skip(f"{program} is not installed")
+    (site.bin / ("tar" if program == "rsync" else "rsync")).unlink(missing_ok=True)
+    for name in (ODD, "stale", "edited", ".env"):
+        (site.project / name).write_text("mine")
+    (site.project / "outside").symlink_to(site.homes)
+    (site.project / "inside").symlink_to(site.project / "edited")
+    script = f"""
+if rank == 1:
+    print(sorted(os.listdir()), sys.argv[1:], os.readlink("inside"))
+if sys.argv[1:]:
+    write("same", "equal"), write("log", f"of {{rank}}"), write(f"out/{{rank}}" + {ODD!r}, "x")
+    write("edited", "theirs") if rank else write({str(site.project / "edited")!r}, "the user's")
+    rank and write("outside/file", "b")
+"""
+    arguments = ["a b", "it's", '"$HOME"', "--nnodes=3", "${local_rank}", ""]
+    out, err = site.run(script, arguments=arguments)
+    there = sorted([ODD, "edited", "inside", "stale", "train.py"])
+    assert out == f"[worker 1 on me@b] {there} {arguments} edited\n"
+    assert re.search(r"leaves out .*: \.env, outside\n", err) and "sending 4 files" in err
+    assert site.files() == {
+        **dict.fromkeys((ODD, "stale", ".env"), "mine"),
+        **dict.fromkeys(("edited", "inside"), "the user's"),
+        **dict.fromkeys((f"out/0{ODD}", f"out/1{ODD}"), "x"),
+        "same": "equal",
+        "log": "of 0",
+        "aside/me@b/log": "of 1",
+        "aside/me@b/edited": "theirs",
+        "aside/me@b/outside/file": "b",
+    }
+    for name in ("stale", "same"):
+        (site.project / name).unlink()
+    (site.mirror() / "never back").write_text("kept")
+    out, err = site.run(script)
+    assert "stale" not in out and "never" not in out and "sending 3 files" in err
+    kept = re.findall(r"has not brought back 1 file from me@b; see me@b:(.*)", err)[0]
+    assert site.files(site.homes / kept) == {"never back": "kept"}
+
+
+@pytest.mark.parametrize("hosts", ["localhost,me@b", "me@b,me@c", "me@b,me@shared"])
+def test_a_restart_finds_the_checkpoint_everywhere_and_a_deleted_one_nowhere(site, hosts):
+    script = """
+if start:
+    print(sorted(map(str, Path().glob("step*/*"))))
+    sys.exit()
+write(f"step1/{rank}"), meet("first"), time.sleep(0.3), write(f"step2/{rank}")
+rank or shutil.rmtree("step1")
+meet("second")
+rank and os.kill(os.getpid(), signal.SIGKILL)
+time.sleep(100)
+"""
+    out, err = site.run(script, "--restarts=1", hosts=hosts)
+    assert out.count("['step2/0', 'step2/1']") == 2
+    assert f"worker 1 on {hosts.split(',')[1]} was killed by SIGKILL; the script starts" in err
+    assert not (site.project / "step1").exists()
+
+
+def test_a_restart_waits_for_a_host_that_is_gone(site):
+    script = """
+import psutil
+if start:
+    sys.exit(not Path("of 1").exists())
+write(f"of {rank}"), meet("written")
+if rank:
+    home = Path.home()
+    home.rename(f"{home}.")
+    psutil.Process().parents()[2].terminate()
+time.sleep(100)
+"""
+    with site.start(script, "--restarts=1") as run:
+        said = ""
+        while "waiting up to 300 s for me@b" not in said:
+            said += (line := run.stderr.readline())
+            assert line, said
+        time.sleep(0.5)
+        (site.homes / "b.").rename(site.homes / "b")
+        said += run.communicate(timeout=100)[1]
+    assert run.returncode == 0 and "the ssh connection to me@b has broken" in said, said
+
+
+def test_a_failure_is_shown_once_with_its_host_and_code(site):
+    script = """
+meet("started", 3)
+print("a warning of all", file=sys.stderr)
+if rank == 2:
+    print("the cause", file=sys.stderr)
+    sys.exit(7)
+if rank == 1:
+    time.sleep(0.5)
+    sys.exit("an effect")
+time.sleep(100)
+"""
+    _, err = site.run(script, "--restarts=1", hosts="localhost,me@shared:2", code=7)
+    assert "copied" not in err and "an effect" not in err
+    assert err.endswith(
+        "[worker 2 on me@shared] the cause\n"
+        "arignote: error: worker 2 on me@shared has ended with the exit code 7\n"
+    )
+
+
+def test_a_mistake_of_all_workers_is_shown_once(site):
+    _, err = site.run("meet('all'); import nothing_like_it", code=1)
+    assert err.count("Traceback") == 1 and "worker 0 on localhost has ended" in err
+
+
+@pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 0), (signal.SIGKILL, -9)])
+def test_a_signal_reaches_all_workers_and_no_process_stays(site, number, code):
+    script = """
+if not os.fork():
+    os.setsid(), os.fork() and os._exit(0), time.sleep(100)
+try:
+    meet("started"), rank or print("ready"), time.sleep(100)
+except KeyboardInterrupt:
+    write(f"saved {rank}")
+"""
+    with site.start(script, "--set=launch.grace_seconds=2") as run:
+        assert run.stdout.readline() == "ready\n"
+        run.send_signal(number)
+        run.communicate(timeout=100)
+    while site.processes():
+        time.sleep(0.1)
+    assert run.returncode == code and not list(site.temporary.iterdir())
+    assert site.files() == ({} if code else {"saved 0": "", "saved 1": ""})
+
+
+def test_two_runs_share_the_hosts_and_the_folder(site):
+    script = """
+rank = int(sys.argv[1]) + rank
+meet("both", 4), write(f"of {rank}", os.getcwd() + os.environ["MASTER_PORT"])
+"""
+    with site.start(script, arguments=["0"]) as one, site.start(script, arguments=["2"]) as other:
+        said = [run.communicate(timeout=100) for run in (one, other)]
+    assert (one.returncode, other.returncode) == (0, 0), said
+    assert len(set(site.files().values())) == 4
+    assert len(list(site.homes.glob("b/.cache/arignote/mirrors/*"))) == 2
+
+
+def test_worker_0_has_a_terminal_and_the_keyboard(site):
+    script = """
+if rank == 0:
+    print("bar", sys.stderr.isatty(), os.get_terminal_size(2).columns, end="\\r", file=sys.stderr)
+    print(input("ask"))
+"""
+    ours, theirs = os.openpty()
+    fcntl.ioctl(theirs, termios.TIOCSWINSZ, struct.pack("4H", 20, 77, 0, 0))
+    streams = dict.fromkeys(("stdin", "stdout", "stderr"), theirs)
+    own = {"start_new_session": True, "preexec_fn": lambda: fcntl.ioctl(0, termios.TIOCSCTTY, 0)}
+    seen = b""
+    with site.start(script, hosts="me@b,localhost", **streams, **own) as run, suppress(OSError):
+        os.close(theirs)
+        while not seen.endswith(b"ask"):
+            seen += os.read(ours, 1)
+        os.write(ours, b"yes\n")
+        while more := os.read(ours, 100):
+            seen += more
+    os.close(ours)
+    assert run.returncode == 0 and b"bar True 77\raskyes\r\nyes\r\n" in seen, seen
+
+
+def test_other_hosts_get_no_secret_and_no_path_that_they_lack(site):
+    site.environment |= {"HF_TOKEN": "secret", "HF_HOME": "/no/such", "WANDB_MODE": "offline"}
+    site.environment |= {"WANDB_DIR": f"{site.project}/logs", "MINE": "x", "OTHER": "y"}
+    site.environment["PATH"] += ":/no/such"
+    script = "import json; rank and write('got', json.dumps(dict(os.environ)))"
+    _, err = site.run(script, '--set=launch.environment=["MINE"]')
+    got = json.loads(site.files()["got"])
+    assert not got.keys() & {"HF_TOKEN", "HF_HOME", "OTHER"} and "/no/such" not in got["PATH"]
+    assert (got["WANDB_MODE"], got["MINE"]) == ("offline", "x")
+    assert got["WANDB_DIR"] == f"{site.mirror()}/logs"
+    assert "looks secret: HF_TOKEN" in err and "me@b lacks the path in HF_HOME" in err
+
+
+def test_each_problem_gets_a_line(site):
+    _, err = site.run("", "--set=launch.python=~/none", hosts="localhost,me@x,me@b", code=2)
+    assert re.fullmatch(
+        "arignote: error: ssh cannot log in to me@x .*: check the name.*\n"
+        "arignote: error: me@b has no Python with Arignote at ~/none: .*pip install.*\n",
+        err,
+    )
+
+
+def test_without_a_copy_it_runs_in_the_same_path(site):
+    inside = [f"--data={site.project}/data"]
+    _, err = site.run("", arguments=inside, code=2)
+    assert re.fullmatch("arignote: error: the argument .* points into .*copy_gb=0\n", err)
+    out, _ = site.run("print(os.getcwd())", "--set=launch.copy_gb=0", arguments=inside)
+    assert out.count(str(site.project)) == 2 and not (site.homes / "b/.cache").exists()

@@ -1,0 +1,301 @@
+"""`arignote run` over a real ssh, between emulated hosts with own disks behind firewalls."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+from obstacles import OWN_MACHINE, SSHD
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.cold,
+    pytest.mark.timeout(600),
+    pytest.mark.skipif(not all(map(shutil.which, ("nft", SSHD))), reason="needs nft and sshd"),
+]
+
+PYTHON = shlex.quote(sys.executable)
+RUN = f"{PYTHON} -m arignote run"
+FIXED = "--rule qsgd:bits=4"
+PLAIN = (Path(__file__).parents[1] / "ddp/user_scripts/far_apart.py").read_text()
+TRAINER = """
+import json, os, signal, sys, time, torch, transformers
+from transformers.trainer_utils import get_last_checkpoint
+
+fault, rank = sys.argv[1], int(os.environ["RANK"])
+is_first_start = os.environ["TORCHELASTIC_RESTART_COUNT"] == "0"
+
+class Model(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.layers = torch.nn.Sequential(
+            torch.nn.Linear(16, 256), torch.nn.Dropout(0.2), torch.nn.Linear(256, 1)
+        )
+    def forward(self, inputs, labels):
+        return {"loss": (self.layers(inputs)[:, 0] - labels).square().mean()}
+
+class Trainer(transformers.Trainer):
+    def training_step(self, *arguments, **options):
+        time.sleep(0.02)
+        now = fault, self.state.global_step, is_first_start
+        if now == ("kill", 14, True) and rank == 1:
+            os.kill(os.getpid(), signal.SIGKILL)
+        if now == ("cut", 14, True):
+            open("/dev/shm/cut-now", "w").close()
+            time.sleep(3)
+        return super().training_step(*arguments, **options)
+    def _save_optimizer_and_scheduler(self, folder):
+        if (fault, self.state.global_step, is_first_start, rank) == ("save", 18, True, 0):
+            os.kill(os.getpid(), signal.SIGKILL)
+        super()._save_optimizer_and_scheduler(folder)
+
+torch.manual_seed(0)
+inputs = torch.randn(512, 16)
+model, data = Model(), [{"inputs": one, "labels": one.sum()} for one in inputs]
+out = f"out-{fault}"
+arguments = transformers.TrainingArguments(
+    out, max_steps=24, save_steps=6, save_total_limit=1, use_cpu=True, learning_rate=3e-3,
+    report_to=[], ddp_find_unused_parameters=False,
+)
+last = get_last_checkpoint(out) if os.path.isdir(out) else None
+print(f"worker {rank} begins at {last}")
+Trainer(model, arguments, train_dataset=data).train(resume_from_checkpoint=last)
+if rank == 0:
+    print("final loss", model.eval()(inputs, inputs.sum(1))["loss"].item())
+"""
+FSDP = """
+import torch, torch.distributed as dist, torch.distributed.checkpoint as dcp
+from torch.distributed.fsdp import fully_shard
+dist.init_process_group("gloo")
+torch.manual_seed(0)
+model = fully_shard(torch.nn.Linear(64, 64))
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+torch.manual_seed(dist.get_rank())
+for step in range(6):
+    optimizer.zero_grad()
+    model(torch.randn(4, 64)).square().mean().backward()
+    optimizer.step()
+open(f"digest{dist.get_rank()}", "w").write(str(model.weight.full_tensor().sum().item()))
+dist.destroy_process_group()
+"""
+LEFT = "grep -lsE 'arignote.launch.ss[h]|keeper.p[y]|train.p[y]|comm.rela[y]|BatchMod[e]' /proc/[0-9]*/cmdline"  # noqa: E501
+
+
+class Lab:
+    """Runs shell lines on h0, in the folder `home/my project`, which only that host has."""
+
+    def __init__(self, netlab):
+        self.netlab, self.top = netlab, netlab.folder
+        self.project = self.top / "disk0/my project"
+        self.project.mkdir(parents=True)
+
+    def __call__(self, lines, script=PLAIN, *, hosts=2, sshd="", has_mpi=False):
+        (self.project / "train.py").write_text(script)
+        top, mpis = self.top, [] if has_mpi else Path(sys.prefix).glob("bin/mpi[re][ux]*")
+        setup = [f"set -e; cd {top}; SSHD_OPTIONS={shlex.quote(sshd)}", OWN_MACHINE]
+        setup += [f"mount --bind /dev/null {program}" for program in mpis]
+        (top / "setup.sh").write_text("\n".join(setup))
+        (top / "lines.sh").write_text(
+            # ON is netlab's own ssh, which passes every firewall.
+            f"""ON=$(command -v ssh); TOP={top}
+            for n in $(seq 0 {hosts - 1}); do $ON h$n N=$n sh {top}/setup.sh || exit; done
+            export PATH={top}/bin:$PATH HOME={top}/home TMPDIR=/dev/shm OMP_NUM_THREADS=1
+            unset XDG_CACHE_HOME; cd "$HOME/my project"
+            note() {{ log=$TOP/$1.log; shift; "$@" > $log 2>&1; echo "exit $?" >> $log; }}
+            gone() {{
+                for _ in $(seq $(($1 * 5))); do [ -z "$({LEFT})" ] && return; sleep 0.2; done
+                echo "processes are left after $1 s"; cat $({LEFT}); exit 1
+            }}
+            {lines}
+            gone 5"""
+        )
+        return self.netlab(str(hosts), "1gbit", "--", "sh", f"{top}/lines.sh", timeout=500).out
+
+    def log(self, name, code=0):
+        text = (self.top / f"{name}.log").read_text()
+        assert text.endswith(f"exit {code}\n"), text
+        assert "Welcome" not in text
+        return text.removesuffix(f"exit {code}\n")
+
+
+@pytest.fixture
+def lab(netlab):
+    return Lab(netlab)
+
+
+def digests(text):
+    return re.findall(r"digest (\w+)", text)
+
+
+def test_the_weights_are_those_of_two_torchruns_by_hand(lab):
+    by_hand = (
+        f"env ARIGNOTE_RULE=qsgd:bits=4 ARIGNOTE_CONNECT=tunnel OMP_NUM_THREADS=1 {PYTHON} -m "
+        "torch.distributed.run --nnodes=2 --master-addr=localhost"
+    )
+    lab(f"""
+        note ours {RUN} --hosts localhost,b {FIXED} train.py listeners
+        ssh -N -R 29500:localhost:29500 b 2> /dev/null & tunnel=$!
+        cp train.py $TOP; $ON h1 {by_hand} --node-rank=1 $TOP/train.py > /dev/null &
+        note hand {by_hand} --node-rank=0 train.py; kill $tunnel""")
+    ours = lab.log("ours")
+    assert digests(ours) == digests(lab.log("hand")) * 2 != []
+    assert "through an ssh tunnel" in ours and "paths outside it are not copied" in ours
+    places = set(re.findall(r"LISTEN +\d+ +\d+ +(\S+)", ours))
+    assert {one for one in places if not one.startswith(("127.", "[::1]", "[::ffff:127."))} == {
+        "0.0.0.0:22",
+        "[::]:22",
+    }
+
+
+@pytest.mark.parametrize("hosts", ["localhost,b,c", "c,b"], ids=["here", "elsewhere"])
+def test_three_hosts_and_a_first_one_behind_a_jump_host(lab, hosts):
+    lab(f"note run {RUN} --hosts {hosts} --rule auto train.py", hosts=3)
+    found = digests(lab.log("run"))
+    assert found == found[:1] * len(hosts.split(",")) != []
+
+
+@pytest.mark.parametrize("hosts", ["localhost:2,b:2", "localhost,b,c"])
+def test_fsdp(lab, hosts):
+    lab(f"note run {RUN} --hosts {hosts} --rule auto train.py", FSDP, hosts=3)
+    lab.log("run")
+    found = [one.read_text() for one in lab.project.glob("digest*")]
+    assert found == found[:1] * (4 if ":" in hosts else 3) != []
+
+
+def test_the_trainer_on_three_hosts(lab):
+    lab(f"note run {RUN} --hosts localhost,b,c --rule auto train.py none", TRAINER, hosts=3)
+    assert "final loss" in lab.log("run")
+    assert len(list(lab.project.glob("out-none/*/rng_state_*.pth"))) == 3
+
+
+def test_without_a_firewall_it_connects_directly_unless_an_address_is_public(lab):
+    run = f"{RUN} --hosts localhost,b --rule bsp train.py"
+    # The lab has no way out, so this address is only its own.
+    lab(f"""
+        for n in 0 1; do $ON h$n nft flush ruleset; done; note private {run}
+        $ON h1 ip address add 1.2.3.4/32 dev eth0; note public {run}""")
+    assert re.search(r"connect directly, so port \d+ of localhost is open", lab.log("private"))
+    assert "through an ssh tunnel" in lab.log("public")
+
+
+CUT = """
+(until [ -e /dev/shm/cut-now ]; do sleep 0.1; done
+$ON h1 ip link set eth0 down; sleep 30; $ON h1 ip link set eth0 up) &
+"""
+_undisturbed = []
+
+
+@pytest.mark.parametrize(
+    ("fault", "hosts", "cause"),
+    [
+        ("kill", "localhost,b", "worker 1 on b was killed by SIGKILL"),
+        ("save", "localhost,b", "worker 0 on localhost was killed by SIGKILL"),
+        ("save", "b,localhost", "worker 0 on b was killed by SIGKILL"),
+        ("cut", "localhost,b", "b has been silent for 20 s"),
+    ],
+)
+def test_the_trainer_goes_on_after_a_fault(lab, fault, hosts, cause):
+    run = f"{RUN} --hosts {hosts} {FIXED} --restarts 2 train.py"
+    lines = [] if _undisturbed else [f"note none {run} none"]
+    lab("\n".join([*lines, CUT if fault == "cut" else "", f"note run {run} {fault}"]), TRAINER)
+
+    def loss(name):
+        return float(re.findall(r"final loss (\S+)", lab.log(name))[0])
+
+    _undisturbed[:] = _undisturbed or [loss("none")]
+    text = lab.log("run")
+    assert text.count(cause) == 1 and text.count("starts again") == 1 and "Traceback" not in text
+    assert text.count(f"begins at out-{fault}/checkpoint-12") == 2
+    assert ("checkpoint-18 half written" in text) == (fault == "save")
+    assert os.listdir(lab.project / f"out-{fault}") == ["checkpoint-24"]  # noqa: PTH208
+    last = lab.project / f"out-{fault}/checkpoint-24"
+    assert json.loads((last / "trainer_state.json").read_text())["global_step"] == 24
+    assert len(list(last.glob("rng_state_*.pth"))) == 2
+    assert loss("run") == pytest.approx(_undisturbed[0], rel=0.02)
+
+
+@pytest.mark.parametrize(
+    ("fault", "seconds", "code"),
+    [
+        ("kill -INT $run", 10, 130),
+        ("kill -KILL $run", 5, 137),
+        ("$ON h1 ip link set eth0 down", 25, 1),
+    ],
+    ids=["Ctrl-C", "SIGKILL", "cut"],
+)
+def test_no_process_stays_and_the_files_of_the_user_are_unchanged(lab, fault, seconds, code):
+    theirs = lab.top / "disk1/my project"
+    theirs.mkdir(parents=True)
+    (theirs / "train.py").write_text("theirs")
+    (lab.project / "notes.txt").write_text("mine")
+    stubborn = "import subprocess; subprocess.Popen(['setsid', 'sh', '-c', 'sleep 999 # train.py'])"
+    lab(
+        f"""
+        {RUN} --hosts localhost,b {FIXED} train.py endless > $TOP/run.log 2>&1 & run=$!
+        until [ -e training-2 ]; do kill -0 $run || exit; sleep 0.1; done
+        {fault}; gone {seconds}; wait $run; echo "exit $?" >> $TOP/run.log
+        for n in 0 1; do $ON h$n ls /dev/shm; done > $TOP/temporary""",
+        f"{stubborn}\n{PLAIN}",
+    )
+    assert "torch.distributed.elastic" not in lab.log("run", code)
+    assert (lab.top / "temporary").read_text() == ""
+    assert {one.name: one.read_text() for one in theirs.iterdir()} == {"train.py": "theirs"}
+    assert {one.name for one in lab.project.iterdir()} == {"train.py", "notes.txt", "training-2"}
+    assert (lab.project / "notes.txt").read_text() == "mine"
+
+
+def test_each_mistake_takes_one_line(lab):
+    old = lab.top / "old/arignote"
+    old.mkdir(parents=True)
+    (old / "__init__.py").write_text("__version__ = '0.4.0'")
+    run = f"timeout 15 {RUN} {FIXED} --hosts"
+    lab(f"""
+        note name {run} localhost,nobody train.py
+        note down {run} localhost,10.77.0.99 train.py
+        note password {run} localhost,nobody@b train.py
+        echo "export PYTHONPATH=$TOP/old" > $TOP/disk1/.bashrc
+        note version {run} localhost,b train.py
+        : > $TOP/disk1/.bashrc
+        truncate -s 3G data; note huge {run} localhost,b train.py
+        truncate -s 3M data; $ON h1 mount -t tmpfs -o size=1m tmpfs $HOME
+        note disk {run} localhost,b train.py
+        $ON h1 "cat /dev/zero > $HOME/all"; rm data; note full {run} localhost,b train.py
+        $ON h1 mount -t tmpfs tmpfs {sys.prefix}; note python {run} localhost,b train.py""")
+    for name, pattern in {
+        "name": "cannot log in to nobody .*check the name",
+        "down": "cannot log in to 10.77.0.99 .*ssh -v",
+        "password": "password.*ssh-copy-id nobody@b",
+        "version": "b has Arignote 0.4.0.*pip install",
+        "huge": "more than 2 GB.*launch.copy_gb=0",
+        "disk": "b: its disk has .* MB free",
+        "full": "b: its disk ",
+        "python": "b has no Python with Arignote.*pip install",
+    }.items():
+        assert re.fullmatch(f"arignote: error: .*{pattern}.*\n", lab.log(name, 2))
+
+
+@pytest.mark.parametrize(
+    ("option", "said"),
+    [
+        ("GatewayPorts=yes", "opens our tunnel to everybody"),
+        ("AllowTcpForwarding=no", "needs Allow"),
+    ],
+)
+def test_an_sshd_that_gives_no_safe_tunnel_is_named(lab, option, said):
+    lab(f"note run {RUN} --hosts localhost,b {FIXED} train.py", sshd=f"-o {option}")
+    assert said in lab.log("run", 2)
+
+
+def test_mpi_behind_a_firewall_names_the_way_over_ssh(lab):
+    lab(
+        f"""cp train.py $TOP; cd $TOP
+        note run timeout -k 5 20 {RUN} --hosts h0,h1 --rule bsp train.py""",
+        has_mpi=True,
+    )
+    assert "launch.launcher=ssh" in lab.log("run", 124)
