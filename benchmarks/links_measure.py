@@ -28,6 +28,7 @@ import click
 from links import plan
 from links.launch import ROOT, RunError, result_of
 from links.plan import Result, Run
+from links.tables import flaws
 
 from arignote import __version__
 from arignote.base.topology import processor_name
@@ -104,9 +105,12 @@ def main(data: Path, parts: tuple[str, ...], results: Path, only_lists: bool) ->
             click.echo(error)
             failed.append(run.name)
             continue
+        result = {"run": asdict(run), **before, **found}
         with results.open("a") as file:
-            file.write(json.dumps({"run": asdict(run), **before, **found}) + "\n")
+            file.write(json.dumps(result) + "\n")
         click.echo(f"{time.monotonic() - begun:.0f} s of about {plan.expected_seconds(run):.0f}")
+        for flaw in flaws({run: result}):
+            click.echo(f"warning: {flaw}", err=True)
     if failed:
         raise click.ClickException(f"these runs have failed: {', '.join(failed)}")
 

@@ -22,15 +22,16 @@ class Task:
     learning_rate: float
     weights: int
     step_seconds: float
-    """The step of one idle core of a 2 GHz Xeon. It only turns R into the rates of the links."""
+    """About the step of one core of a 2 GHz Xeon. It turns R into the rates of the links."""
     bucket_share: float
     """The part of the gradients that fills a bucket; 0 leaves DDP's default."""
 
 
-# The learning rates are conventions: nanoGPT's for characters, 0.1 for 256 images, and a usual one
-# for fine-tuning. A bucket is the same part of the model as DDP's 25 MB are of GPT-2 and ResNet-50.
-GPT = Task("gpt", 8, 660, 1e-3, 1_829_441, 0.24, 25 / 498)
-CNN = Task("cnn", 64, 390, 0.05, 1_886_122, 0.24, 25 / 102)
+# The learning rates are conventions: nanoGPT's for characters, about 0.1 for 256 images, and a
+# usual one for fine-tuning. A bucket is the same part of the model as DDP's 25 MB are of GPT-2 and
+# ResNet-50. The GPT's steps keep one machine busy for five minutes.
+GPT = Task("gpt", 8, 580, 1e-3, 1_829_441, 0.28, 25 / 498)
+CNN = Task("cnn", 48, 400, 0.04, 1_886_122, 0.24, 25 / 102)
 DISTILGPT2 = Task("distilgpt2", 2, 40, 1e-4, 81_912_576, 1.5, 0)
 
 SEEDS = (0, 1, 2)

@@ -29,6 +29,7 @@ _WHOLE_OF_CEILING = 0.95
 _LEAST_STEP_SECONDS = 0.2
 _MOST_PASS_SHARE = 0.03
 _LEAST_WHOLE_SECONDS = 300
+_STEP_TOLERANCE = 0.15
 _MOST_ASLEEP_SHARE = 0.02
 
 
@@ -204,6 +205,10 @@ def flaws(results: Results) -> Iterator[str]:
             yield f"{run.name} ran with changes that are not committed"
         if run.part == plan.SIZES and result["weights"] != run.task.weights:
             yield f"{run.name} has {result['weights']:,} weights, so its R is wrong"
+        if run.part == plan.SIZES:
+            step, planned = result["step_seconds"], run.task.step_seconds
+            if abs(step - planned) > _STEP_TOLERANCE * planned:
+                yield f"{run.name} has steps of {step:.2f} s, but the links are set for {planned} s"
         if run.part == plan.SIZES and run.task in (GPT, CNN):
             if result["step_seconds"] < _LEAST_STEP_SECONDS:
                 yield f"{run.name} has steps below {_LEAST_STEP_SECONDS} s"
