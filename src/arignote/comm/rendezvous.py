@@ -30,7 +30,7 @@ from arignote.base.lazy import LazyModule
 from arignote.base.network import is_loopback_name
 from arignote.comm import agreement, master_port, waiting
 from arignote.comm.base import Peer
-from arignote.comm.connect_mode import is_forwarding_asked
+from arignote.comm.connect_mode import advice_after_restart, is_forwarding_asked
 
 dist: Any = LazyModule("torch.distributed")
 _ADDRESS_VARIABLES = ("MASTER_ADDR", "MASTER_PORT")
@@ -248,6 +248,8 @@ def _rule_setting() -> str:
 
 
 def _advice_for_absence(size: int) -> str:
+    if advice := advice_after_restart():
+        return advice
     if rule := _rule_setting():
         return (
             f"check that every host has Arignote {arignote.__version__} and {rule}, and that all "
