@@ -5,7 +5,6 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-import slow_link
 import torch
 from pretended_hosts import run_on_hosts
 
@@ -52,7 +51,7 @@ def test_qsgd_with_32_bits_gives_the_weights_of_plain_fsdp(cli, hosts, connect):
 @pytest.mark.parametrize("name", ["trainer", "accelerate", "lightning"])
 def test_auto_hands_over_and_the_script_saves_and_resumes(cli, name):
     variables = {"ARIGNOTE_RULE": "auto", "LOCAL_WORLD_SIZE": "2"}
-    said = run_on_hosts(cli, "ab", slow_link.__file__, PROGRAM, "out", name, **variables)[0].stderr
+    said = run_on_hosts(cli, "ab", PROGRAM, "out", name, **variables)[0].stderr
     assert said.count("auto hands FSDP") == 1, said
     assert "trickle takes over the exchange of FSDP" in said
     assert "only some workers" not in said

@@ -73,6 +73,9 @@ def trainer(folder, adapt=lambda model: model):
         )
         running = transformers.Trainer(model, settings, train_dataset=samples)
         running.train(checkpoint)
+        # With a gradient of its own, each host must divide by its own tokens.
+        is_local = os.environ.get("ARIGNOTE_RULE") in ("trickle", "auto")
+        assert settings.average_tokens_across_devices != is_local
     running.evaluate(samples[:8])
     return model
 
@@ -125,6 +128,10 @@ def lightning(folder):
 def main(folder, *names):
     from accelerate.state import AcceleratorState
 
+    if os.environ.get("ARIGNOTE_RULE") == "auto":
+        from arignote.qsgd import choice, timer
+
+        timer.Timer.agree = lambda *_, **__: choice.Timing(0.9, 1.0)  # The link seems slow.
     torch.distributed.init_process_group("gloo")
     results = {}
     for name in names:

@@ -5,7 +5,6 @@ from contextlib import contextmanager
 from unittest.mock import patch
 
 import drawn
-import slow_link
 import torch
 from scripts import adam, assert_one_model, backward, build, run, train
 from sides import HOST, RANK, of_worker_0
@@ -14,12 +13,14 @@ from arignote.base import control
 from arignote.base.internals.fsdp import local_tensor
 from arignote.ddp import auto, collectives
 from arignote.fsdp import with_qsgd
+from arignote.qsgd.choice import Timing
+from arignote.qsgd.timer import Timer
 
 
 @contextmanager
 def decision(*words, share=0.9):
     """Let the block be a script of its own, whose one decision has these words."""
-    slow_link.pretend(share)
+    Timer.agree = lambda *_, **__: Timing(share, 1.0)
     control.hand_over_to("")
     with_qsgd.rules.clear()
     collectives.observer = auto._on_collective
