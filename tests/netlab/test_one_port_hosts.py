@@ -300,6 +300,20 @@ def test_a_broken_tunnel_is_named(netlab):
 
 @slow
 @needs_sshd
+@pytest.mark.cold
+def test_a_broken_tunnel_is_named_after_a_restart(netlab):
+    then = f"{once('training-2')}; kill -9 $(cat tunnel1)\n"
+    then += "until grep -q 'waiting for worker 1' out0 || grep -q ^exit out0; do sleep 0.1; done"
+    command = f"{TUNNEL} {STATIC} --max-restarts=1 {SCRIPT} endless"
+    first, second = on_hosts(netlab, command, SSH, then=f"{then}; exit", code=None)
+    assert re.search("waiting for worker 1 .* tunnel has probably broken", first)
+    assert "every host has Arignote" not in first
+    assert re.search("error: the tunnel at localhost, port 29500, has broken.*\nexit 1", second)
+    assert "frame #" not in second
+
+
+@slow
+@needs_sshd
 def test_a_finished_worker_names_a_host_that_vanishes_behind_a_tunnel(netlab):
     # In a recorded run, it waits for the others without a deadline.
     command = f"{TUNNEL} ARIGNOTE_OUT=run {WORKER} {SCRIPT} impatient saves-long"

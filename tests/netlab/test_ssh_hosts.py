@@ -46,8 +46,8 @@ class Trainer(transformers.Trainer):
         now = fault, self.state.global_step, is_first_start
         if now == ("kill", 14, True) and rank == 1:
             os.kill(os.getpid(), signal.SIGKILL)
-        if now == ("cut", 14, True):
-            open("/dev/shm/cut-now", "w").close()
+        if fault in ("cut", "reboot") and now[1:] == (14, True):
+            open("/dev/shm/now", "w").close()
             time.sleep(3)
         return super().training_step(*arguments, **options)
     def _save_optimizer_and_scheduler(self, folder):
@@ -184,10 +184,15 @@ def test_without_a_firewall_it_connects_directly_unless_an_address_is_public(lab
     assert "through an ssh tunnel" in lab.log("public")
 
 
-CUT = """
-(until [ -e /dev/shm/cut-now ]; do sleep 0.1; done
-$ON h1 ip link set eth0 down; sleep 30; $ON h1 ip link set eth0 up) &
-"""
+FROM_OUTSIDE = {
+    "cut": "$ON h1 ip link set eth0 down; sleep 30; $ON h1 ip link set eth0 up",
+    # The lab has its own process ids, and its `sleep` holds the host's namespaces.
+    "reboot": """net=$($ON h1 readlink /proc/self/ns/net)
+        kill -KILL $(for one in /proc/[0-9]*; do
+            [ "$(readlink $one/ns/net)" = $net ] && ! grep -q ^sleep $one/comm && echo ${one#/proc/}
+        done)
+        sleep 5; $ON h1 N=1 sh $TOP/setup.sh""",
+}
 _undisturbed = []
 
 
@@ -198,12 +203,16 @@ _undisturbed = []
         ("save", "localhost,b", "worker 0 on localhost was killed by SIGKILL"),
         ("save", "b,localhost", "worker 0 on b was killed by SIGKILL"),
         ("cut", "localhost,b", "b has been silent for 20 s"),
+        ("reboot", "localhost,b", "to b has broken"),
     ],
+    ids=["killed", "killed_saving", "remote_killed_saving", "cut", "reboot"],
 )
 def test_the_trainer_goes_on_after_a_fault(lab, fault, hosts, cause):
     run = f"{RUN} --hosts {hosts} {FIXED} --restarts 2 train.py"
     lines = [] if _undisturbed else [f"note none {run} none"]
-    lab("\n".join([*lines, CUT if fault == "cut" else "", f"note run {run} {fault}"]), TRAINER)
+    if fault in FROM_OUTSIDE:
+        lines += [f"(until [ -e /dev/shm/now ]; do sleep 0.1; done; {FROM_OUTSIDE[fault]}) &"]
+    lab("\n".join([*lines, f"note run {run} {fault}"]), TRAINER)
 
     def loss(name):
         return float(re.findall(r"final loss (\S+)", lab.log(name))[0])

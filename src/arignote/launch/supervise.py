@@ -78,7 +78,9 @@ def stop_signals(asked: list[int]) -> Iterator[None]:
     """Append signals that ask this process to stop to `asked`, instead of ending it."""
     numbers: tuple[int, ...] = ()
     if threading.current_thread() is threading.main_thread():
-        numbers = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGHUP)
+        numbers = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1)
+        # nohup lets a command outlive its terminal by ignoring this one.
+        numbers += () if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN else (signal.SIGHUP,)
     handlers = {n: signal.signal(n, lambda number, _: asked.append(number)) for n in numbers}
     try:
         yield

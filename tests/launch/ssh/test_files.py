@@ -131,6 +131,12 @@ def test_a_mirror_never_deletes_or_writes_through_a_link(tmp_path, mirror, then,
     assert texts(outside) == {"file": "sacred"} and texts(Path.cwd()) == then
 
 
+def test_a_folder_that_becomes_a_cache_is_not_deleted(tmp_path, mirror):
+    send(mirror, make(tmp_path / "source", {"data/a": "", "b": ""}))
+    make(Path.cwd(), {"data/CACHEDIR.TAG": ""}).joinpath("b").unlink()
+    assert mirror.changes()["deleted"] == ["b"]
+
+
 def test_what_a_broken_transfer_has_left_is_not_the_work_of_a_run(tmp_path, mirror):
     source = make(tmp_path / "source", {"a": "one", "b": "two"})
     mirror.prepare(dict(walk(source)))

@@ -8,7 +8,7 @@ import select
 import signal
 import time
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
 from arignote.base import control
@@ -21,7 +21,7 @@ from arignote.launch.ssh.host.keeper import ENDED
 from arignote.launch.ssh.host.torchrun import TORCHRUN_ENDED
 from arignote.launch.ssh.hosts import Hosts
 from arignote.launch.ssh.job import Job, moved, torchrun_options
-from arignote.launch.ssh.link import BROKE, Event, Link, LostHostError
+from arignote.launch.ssh.link import Event, Link, LostHostError
 from arignote.launch.ssh.screen import Screen, Terminal
 from arignote.launch.ssh.way import Way
 from arignote.recorder.events import OUT_VARIABLE
@@ -62,7 +62,7 @@ class Attempt:
 
     def run(self, way: Way, restarts: int, asked: list[int]) -> None:
         """Start the workers, and return when no process is left on the hosts that answer."""
-        with suppress(LostHostError):  # An event tells it too.
+        with suppress(LostHostError):  # `_watch` finds that host.
             lacking = self._hosts.each(lambda link: self._start(link, way, restarts))
             for name, variables in lacking.items():
                 if variables and not restarts:
@@ -93,8 +93,6 @@ class Attempt:
             for line in fields["text"].splitlines():
                 if line.startswith("arignote: waiting"):
                     self._screen.say(f"{host} is still waiting for the other hosts' torchrun")
-        elif name == BROKE:
-            self._failures.append(Failure(host, How.BROKE, why=fields["why"]))
         elif name == "mark":
             self.marks.add(fields["mark"])
             self._failures += self._failure_in(host, fields["mark"], fields.get("text", ""))
@@ -150,15 +148,19 @@ class Attempt:
                     return
                 continue
             self._follow_terminal()
-            for tunnel in way.tunnels:
-                if tunnel.has_broken and failed_at is None:
-                    why = f"the ssh tunnel to {tunnel.host} has broken"
-                    self._failures.append(Failure(tunnel.host, How.BROKE, why=why))
+            self._failures += [one for one in self._breaks(way) if one not in self._failures]
             if any(one.how not in (How.CALLED_EXIT, How.REPORTED) for one in self._failures):
                 failed_at, self._screen.holds_errors = failed_at or now, True
                 is_effect = is_only_effect(self._failures)
                 if now - failed_at > (_EFFECT_SECONDS if is_effect else _SETTLE_SECONDS):
                     return
+
+    def _breaks(self, way: Way) -> Iterator[Failure]:
+        for link in self._hosts.links:
+            if not link.is_open:
+                yield Failure(link.name, How.BROKE, why=link.why_closed)
+        for host in (tunnel.host for tunnel in way.tunnels if tunnel.has_broken):
+            yield Failure(host, How.BROKE, why=f"the ssh tunnel to {host} has broken")
 
     def _follow_terminal(self) -> None:
         """Pass a new size of the window and typed text on to worker 0."""

@@ -57,16 +57,8 @@ class Hosts:
         Raises:
             UserError: the last of the problems; the others have been printed.
         """
-
-        def attempt(link: Link) -> str:
-            try:
-                link.open(self._settings.python)
-                ask_and_check(link, self._settings, counts_gpus=link.name in counted)
-            except ArignoteError as error:
-                return str(error)
-            return ""
-
-        if problems := list(dict.fromkeys(filter(None, self.each(attempt).values()))):
+        answers = self.each(lambda link: self._open(link, counts_gpus=link.name in counted))
+        if problems := list(dict.fromkeys(filter(None, answers.values()))):
             for line in problems[:-1]:
                 self._screen.say(f"error: {line}")
             raise UserError(problems[-1])
@@ -75,24 +67,14 @@ class Hosts:
         """Give each lost host a new agent; raise an ArignoteError if one does not come back."""
         seconds = self._settings.start_timeout_seconds
         deadline = time.monotonic() + seconds
-
-        def attempt(link: Link) -> str:
-            try:
-                link.open(self._settings.python)
-                ask_and_check(link, self._settings, counts_gpus=False)
-            except ArignoteError as error:
-                # After a reboot, the disk with Python may come later than sshd.
-                link.close()
-                return str(error)
-            return ""
-
         lost = [name for name in self.by_name if name not in self.answering]
         if lost:
             self._screen.say(f"waiting up to {seconds:g} s for {', '.join(lost)}")
         while lost:
             self.each(Link.close, lost)
             self.by_name |= {name: Link(name, self.events) for name in lost}
-            problems = {name: line for name, line in self.each(attempt, lost).items() if line}
+            # After a reboot, Python's disk may come later than sshd, so any problem may pass.
+            problems = {name: line for name, line in self.each(self._open, lost).items() if line}
             if (lost := list(problems)) and time.monotonic() > deadline:
                 raise ArignoteError(
                     f"{lost[0]} has not come back within {seconds:g} s "
@@ -132,7 +114,7 @@ class Hosts:
         return {name: results[name] for name in names}
 
     def tell_all(self, request: str, **fields: object) -> list[object]:
-        """Return the answers of the hosts that still answer. An event tells of the others."""
+        """Return the answers of the hosts that still answer."""
 
         def call(link: Link) -> object:
             with suppress(LostHostError):
@@ -148,6 +130,16 @@ class Hosts:
             for _ in range(self.events.qsize()):
                 self.on_event(self.events.get_nowait())
         self._screen.refresh()
+
+    def _open(self, link: Link, *, counts_gpus: bool = False) -> str:
+        """Start and check an agent; return the problem, if there is one."""
+        try:
+            link.open(self._settings.python)
+            ask_and_check(link, self._settings, counts_gpus=counts_gpus)
+        except ArignoteError as error:
+            link.close()
+            return str(error)
+        return ""
 
     def close(self) -> None:
         """End all agents."""

@@ -21,8 +21,6 @@ from arignote.launch.ssh import login
 from arignote.launch.ssh.channel import SILENT_SECONDS, Channel, Kind, message_in, write_all
 from arignote.launch.ssh.host.facts import Facts
 
-BROKE = "broke"
-"""The event at the end of a connection, whose field `why` is a line for the user."""
 _LOGIN_SECONDS = 60.0
 _ANSWER_SECONDS = 600.0
 """How long an agent may live without answering or moving a byte, as if its disk hangs."""
@@ -66,7 +64,7 @@ class Link:
         self._answers: queue.SimpleQueue[dict[str, Any]] = queue.SimpleQueue()
         self._process: subprocess.Popen[bytes] | None = None
         self._active_at = 0.0
-        self._why = f"the connection to {name} is closed"
+        self.why_closed = f"the connection to {name} is closed"
 
     def open(self, python: str) -> None:
         """Log in and start the agent; `python` is the setting. Raises a LostHostError."""
@@ -116,7 +114,7 @@ class Link:
                 raise LostHostError(
                     f"{self.name} has not answered for {_ANSWER_SECONDS:g} s: check its disks"
                 )
-        raise LostHostError(self._why)
+        raise LostHostError(self.why_closed)
 
     def send_transfer(self, data: bytes) -> None:
         """Send bytes of rsync or tar."""
@@ -180,12 +178,11 @@ class Link:
                     time.sleep(0.01)
                 self._events.put(Event(self.name, name, fields))
         if self.channel.fell_silent:
-            self._why = f"{self.name} has been silent for {SILENT_SECONDS:g} s"
+            self.why_closed = f"{self.name} has been silent for {SILENT_SECONDS:g} s"
         elif self.is_remote:
-            self._why = f"the ssh connection to {self.name} has broken"
+            self.why_closed = f"the ssh connection to {self.name} has broken"
         else:
-            self._why = f"our process on {self.name} was killed"
-        self._events.put(Event(self.name, BROKE, {"why": self._why}))
+            self.why_closed = f"our process on {self.name} was killed"
         self.is_open = False
 
 

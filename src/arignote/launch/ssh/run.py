@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 from contextlib import closing, suppress
 from pathlib import Path
 
@@ -23,6 +24,9 @@ from arignote.launch.ssh.screen import Screen
 from arignote.launch.ssh.way import Way
 from arignote.launch.supervise import stop_signals
 from arignote.launch.variables import about_secrets, secrets_left
+
+_MOST_TRIES = 3
+"""How often a host may be lost again during one recovery."""
 
 
 def run_over_ssh(job: Job, asked: list[int]) -> int:
@@ -54,8 +58,6 @@ class Run:
         self._placed: tuple[Host, ...] = ()
         self._attempt: Attempt | None = None
         self._marks: set[str] = set()
-        self._has_work_elsewhere = False
-        """Whether workers have run since the mirrors' files have come back."""
 
     def run(self) -> int:
         """Return the exit code."""
@@ -79,6 +81,9 @@ class Run:
             way = self._recover()
         is_whole = self._collect_at_end()
         if self._asked:
+            if cause and cause.report and self._asked[0] != signal.SIGINT and not cause.may_pass:
+                # It may be the reason why nothing was saved.
+                self._screen.say(cause.line())
             # 0: the script has noticed the request, and has stopped by itself.
             return 0 if attempt.has_succeeded and is_whole else 128 + self._asked[0]
         if cause is not None:
@@ -93,12 +98,11 @@ class Run:
     def close(self) -> None:
         """End all agents, and say where files have stayed."""
         self._hosts.close()
-        for name in self._folders.mirrored if self._has_work_elsewhere else ():
-            if name not in self._folders.returned:
-                self._screen.say(
-                    f"what the run has written on {name} has not come back: it is in "
-                    f"{name}:{self._folders.paths[name]}, and the next run keeps it aside"
-                )
+        for name in sorted(self._folders.unreturned):
+            self._screen.say(
+                f"what the run has written on {name} has not come back: it is in "
+                f"{name}:{self._folders.paths[name]}, and the next run keeps it aside"
+            )
 
     def _prepare(self) -> None:
         hosts, job = self._hosts, self._job
@@ -140,11 +144,11 @@ class Run:
                 f"{control.CONNECT_VARIABLE}={connect_mode.TUNNEL} avoids that"
             )
         elif way.tunnels and not restarts:
-            self._screen.say(f"workers: {counts}; they connect through an ssh tunnel")
-        self._hosts.poll()
+            detour = " that passes this host" if len(way.tunnels) == len(self._placed) else ""
+            self._screen.say(f"workers: {counts}; they connect through an ssh tunnel{detour}")
+        self._folders.begin()
         attempt = Attempt(self._job, self._placed, self._hosts, self._folders, self._screen)
-        self._attempt, self._has_work_elsewhere = attempt, True
-        self._folders.returned.clear()
+        self._attempt = attempt
         try:
             attempt.run(way, restarts, self._asked)
         finally:
@@ -154,7 +158,7 @@ class Run:
 
     def _recover(self) -> Way:
         """Bring all hosts and their folders to one state, and return the way for a new start."""
-        tries_left = 3
+        tries_left = _MOST_TRIES
         while True:
             try:
                 self._hosts.reconnect()
@@ -179,7 +183,7 @@ class Run:
         """Return whether the files of all hosts have come back."""
         with suppress(LostHostError):
             self._collect()
-        return self._folders.returned >= set(self._folders.mirrored)
+        return not self._folders.unreturned
 
     def _on_event(self, event: Event) -> None:
         if event.name in ("removed", "saving"):

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import re
 import shlex
 import subprocess
+import time
 import uuid
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
@@ -23,7 +25,7 @@ _DIRECT_SECONDS = 0.6
 """Two round trips must fit. A firewall drops the packets, so every tunnel costs this time."""
 _ASKED_SECONDS = 5.0
 """The same, if the user wants no tunnel."""
-_TUNNEL_SECONDS = 15.0
+_TRIAL_SECONDS, _TUNNEL_SECONDS = 3.0, 30.0
 
 
 class Master(NamedTuple):
@@ -54,7 +56,7 @@ class Tunnel:
     """An ssh that forwards one port. Only the main thread may create one."""
 
     def __init__(self, host: str, option: str, port: int, to_port: int) -> None:
-        self.host = host
+        self.host, self._port = host, port
         self._forward = f"{option}{LOOPBACK}:{port}:{LOOPBACK}:{to_port}"
         self._errors = os.fdopen(os.memfd_create("errors"), "w+b")
         # The user's own forwardings for this host may fail, so a trial checks ours instead.
@@ -74,10 +76,13 @@ class Tunnel:
         """Whether ssh has failed. If a shared connection forwards the port, it may exit with 0."""
         return bool(self._process.poll())
 
-    def last_words(self) -> str:
-        """Return ssh's last line."""
+    def refusal(self) -> str:
+        """Return the line in which ssh says that it cannot forward the port; empty if none."""
         said = os.pread(self._errors.fileno(), 1 << 16, 0).decode(errors="replace").strip()
-        return said.rpartition("\n")[2].strip() or "nothing answers"
+        if self.has_broken:
+            return said.rpartition("\n")[2].strip() or "ssh has ended"
+        found = re.search(rf".*(prohibited|failed for listen port {self._port})[^\r\n]*", said)
+        return found[0] if found else ""
 
     def close(self) -> None:
         """End the forwarding, also that by a shared connection."""
@@ -167,13 +172,17 @@ class Way:
     def _try_tunnel(self, link: Link) -> None:
         port = self.masters[link.name].port
         trial = {"addresses": [LOOPBACK], "port": port, "word": self._word}
-        if not link.call("dial", **trial, seconds=_TUNNEL_SECONDS):
-            tunnel = next((one for one in self.tunnels if one.host == link.name), self.tunnels[0])
-            raise LostHostError(
-                f"ssh cannot open a tunnel to {tunnel.host} ({tunnel.last_words()}): its sshd "
-                f"needs AllowTcpForwarding yes, which `ssh {shlex.quote(destination(tunnel.host))} "
-                "sudo sshd -T` shows"
-            )
+        used = [one for one in self.tunnels if one.host in (link.name, self._hosts.links[0].name)]
+        deadline = time.monotonic() + _TUNNEL_SECONDS
+        while not link.call("dial", **trial, seconds=_TRIAL_SECONDS):
+            refused = [one for one in used if one.refusal()]
+            if refused or time.monotonic() > deadline:
+                tunnel = (refused or used)[-1]
+                raise LostHostError(
+                    f"ssh cannot open a tunnel to {tunnel.host} "
+                    f"({tunnel.refusal() or 'nothing answers'}): its sshd needs AllowTcpForwarding "
+                    f"yes, which `ssh {shlex.quote(destination(tunnel.host))} sudo sshd -T` shows"
+                )
         if link.call("is_exposed", port=port):
             raise UserError(
                 f"the sshd of {link.name} has GatewayPorts yes, and so opens our tunnel to "

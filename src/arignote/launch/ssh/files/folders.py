@@ -40,8 +40,8 @@ class Folders:
         self.paths: dict[str, str] = {}
         """The working folder of each host."""
         self.mirrored: list[str] = []
-        self.returned: set[str] = set()
-        """The hosts whose files have come back since the workers have last started."""
+        self.unreturned: set[str] = set()
+        """The hosts whose files have not come back since the workers have last started."""
         self._sharing: list[str] = []
         self._numbers: dict[str, int] = {}
         self._entered: dict[str, Link] = {}
@@ -90,7 +90,6 @@ class Folders:
             return
         if not is_first:
             self._base = dict(walk(self.root, []))
-        self._removed_at.clear()
         answers = self._hosts.each(
             lambda link: link.call("prepare_mirror", wanted=self._base), self.mirrored
         )
@@ -103,6 +102,12 @@ class Folders:
         files = {name: answer["files"] for name, answer in answers.items()}
         self._carry("sending", files, dict.fromkeys(files, self._base))
         self._hosts.each(lambda link: link.call("commit_mirror"), self.mirrored)
+
+    def begin(self) -> None:
+        """The workers start. What has been deleted so far was our own doing."""
+        self._hosts.poll()
+        self._removed_at.clear()
+        self.unreturned = set(self.mirrored)
 
     def note(self, host: str, event: str, fields: Mapping[str, Any]) -> None:
         """Take note of a deletion, or of a checkpoint that the Trainer has begun."""
@@ -121,7 +126,7 @@ class Folders:
         answers = self._hosts.each(lambda link: link.call("changes"), names)
         if any(answer["written"] or answer["deleted"] for answer in answers.values()):
             self._merge(answers)
-        self.returned.update(names)
+        self.unreturned -= set(names)
 
     def _merge(self, answers: Mapping[str, Any]) -> None:
         names = list(answers)

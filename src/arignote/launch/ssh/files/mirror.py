@@ -6,7 +6,7 @@
         work/FOLDER/    the mirror
         aside/TIME/     what an earlier run wrote, and did not bring back
 
-It only deletes paths that `walk` has found below `work/`, and `walk` follows no link.
+It only deletes and writes below `work/`, and never through a link.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from typing import Any
 from arignote.base.errors import UserError
 from arignote.launch.ssh.channel import SILENT_SECONDS
 from arignote.launch.ssh.files.aside import Aside
-from arignote.launch.ssh.files.listing import Listing, Type, changed, listing_in, walk
+from arignote.launch.ssh.files.listing import Listing, Type, changed, entry_at, listing_in, walk
 
 _LOCK_SECONDS = 3 * SILENT_SECONDS
 _RECORD = "record.json"
@@ -87,8 +87,9 @@ class Mirror:
         self._ours = {path: now[path] for path in self._theirs}
         self._pending = sorted(needed.keys() | now.keys() - self._wanted.keys())
         self._save()
-        for path in reversed(self._pending):
-            new, old = self._wanted.get(path), now.get(path)
+        # A folder comes before its contents, so no link is left on the way to a path.
+        for path in self._pending:
+            new, old = self._wanted.get(path), entry_at(self._work, path)
             # rsync sends only the differences from an old file.
             if old is not None and (new is None or new.type != old.type or old.type == Type.LINK):
                 _remove(self._work / path)
@@ -123,8 +124,10 @@ class Mirror:
         if self._last_run != self._run:
             return {"written": {}, "deleted": [], "present": []}
         now = dict(walk(self._work))
-        deleted = self._ours.keys() - now.keys() - set(self._pending)
-        return {"written": self._written(now), "deleted": sorted(deleted), "present": list(now)}
+        # A folder that the run has marked as a cache is only missing from the listing.
+        missing = self._ours.keys() - now.keys() - set(self._pending)
+        deleted = [path for path in missing if not os.path.lexists(self._work / path)]
+        return {"written": self._written(now), "deleted": deleted, "present": list(now)}
 
     def settle(self, written: dict[str, Any]) -> None:
         """Note that the launcher has dealt with these changes, so that nothing is kept aside."""

@@ -12,6 +12,7 @@ import json
 import os
 import signal
 import sys
+from contextlib import suppress
 
 JOB = "job.json"
 """File in the control folder: the script's words, and the variables that torchrun must not set."""
@@ -58,6 +59,9 @@ def main() -> None:
         _become_worker(folder, rank)
     code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
     _mark(f"{folder}/{ENDED}{rank}_{code}")
+    # Another process may get its id.
+    with suppress(FileNotFoundError):
+        os.unlink(f"{folder}/{PROCESS}{pid}")  # noqa: PTH108
 
 
 if __name__ == "__main__":

@@ -14,7 +14,7 @@ import psutil
 from arignote.base.errors import UserError
 
 LOOPBACK = "127.0.0.1"
-_RETRY_SECONDS = 0.03
+_RETRY_SECONDS = 0.05
 
 
 class Port:
@@ -71,14 +71,15 @@ def dial(addresses: list[str], port: int, word: str, seconds: float) -> str | No
     """Return the first of these addresses to answer with `word`; None if none does in time."""
     deadline = time.monotonic() + seconds
     found: queue.SimpleQueue[str] = queue.SimpleQueue()
+    is_over = threading.Event()
 
     def attempt(address: str) -> None:
-        while (left := deadline - time.monotonic()) > 0:
+        while not is_over.is_set() and (left := deadline - time.monotonic()) > 0:
             with suppress(OSError), socket.create_connection((address, port), left) as connection:
-                # Another machine may have the same private address.
+                # Another machine may have the same private address, or a tunnel may be half open.
                 if connection.recv(len(word)) == word.encode():
                     found.put(address)
-                return
+                    return
             time.sleep(_RETRY_SECONDS)
 
     for address in addresses:
@@ -87,6 +88,8 @@ def dial(addresses: list[str], port: int, word: str, seconds: float) -> str | No
         return found.get(timeout=seconds)
     except queue.Empty:
         return None
+    finally:
+        is_over.set()
 
 
 def is_exposed(port: int) -> bool:
