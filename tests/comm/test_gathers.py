@@ -14,7 +14,7 @@ def test_several_gathers_end_without_a_wait(wait_until):
         comm.thread_multiple = True
         gathers, wire = Gathers(comm, 10), torch.zeros(2, 3, 200_000, dtype=torch.uint8)
         wire[:, comm.rank] = torch.tensor([[1], [11]]) + comm.rank
-        started = [gathers.start(rows) for rows in wire]
+        started = [gathers.start(gathers.plan(rows)) for rows in wire]
         wait_until(lambda: not any(one.requests for one in started), 20, "the polls end them")
         found = wire.clone()
         for gather in started:
@@ -31,7 +31,7 @@ def test_the_time_between_two_messages_leaves_out_when_their_sender_began(wait_u
     now = [0.0]
     gathers = Gathers(first, 10, lambda: now[0])
     rows = torch.zeros(2, 2, 10, dtype=torch.uint8)
-    header, body = (gathers.start(part, is_timed=True) for part in rows)
+    header, body = (gathers.start(gathers.plan(part), is_timed=True) for part in rows)
     for seconds, gather in ((100.0, header), (103.0, body)):
         now[0] = seconds
         (arrival,) = gather.arrivals

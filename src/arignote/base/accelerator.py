@@ -18,7 +18,7 @@ from typing import Any
 import numpy as np
 
 from arignote.base import internals
-from arignote.base.devices import ACCELERATOR, is_accelerator
+from arignote.base.devices import ACCELERATOR
 from arignote.base.lazy import torch
 from arignote.base.topology import why_no_gpu
 
@@ -29,7 +29,7 @@ _OUT_OF_MEMORY = re.compile(
 
 def is_gpu(device: torch.device) -> bool:
     """Return whether `device` is an accelerator, not the CPU."""
-    return is_accelerator(device.type)
+    return device.type == ACCELERATOR
 
 
 def available() -> bool:
@@ -248,12 +248,13 @@ class Reading:
 
     def __init__(self, tensor: torch.Tensor) -> None:
         self._host = tensor.detach().to("cpu", non_blocking=True, copy=True)
-        self._arrival = Mark(tensor.device)
+        self._arrival = None if tensor.is_cpu else Mark(tensor.device)
 
     def get(self) -> torch.Tensor:
         """Return the values; this waits only if they have not arrived yet."""
-        if not self._arrival.done():
+        if self._arrival is not None and not self._arrival.done():
             self._arrival.wait()
+        self._arrival = None
         return self._host
 
 

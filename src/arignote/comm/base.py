@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal, Protocol
 
@@ -80,6 +80,25 @@ class ScalarsRequest(Protocol):
         Raises:
             LostWorkerError: a worker did not contribute within `timeout_seconds`.
         """
+
+
+class Carrier(Protocol):
+    """Sends the bytes of notes (`notes.py`) in their order, and never waits for a receiver."""
+
+    def send(self, ranks: Iterable[int], note: bytes) -> None:
+        """Begin to send a note to these workers."""
+
+    def poll(self) -> list[int]:
+        """Let notes arrive; return the workers from which one has at least begun to."""
+
+    def take(self, source: int) -> bytearray | None:
+        """Return the next note of a worker, if it is there; see `Notes.take`."""
+
+    def wait(self, source: int, what: str) -> None:
+        """Wait until the next note of a worker is there."""
+
+    def flush(self, what: str) -> None:
+        """Wait until all notes have left."""
 
 
 class Communicator(ABC):
@@ -156,6 +175,10 @@ class Communicator(ABC):
     def oversubscribed(self) -> bool:
         """Whether this host has fewer cores than ranks, so that busy waiting slows others down."""
         return len(self.neighbors) > (os.cpu_count() or 1)
+
+    def carrier(self, tag: int) -> Carrier | None:
+        """Return a way for notes that is cheaper than `send` and `receive`, if there is one."""
+        return None
 
     @property
     def local_rank(self) -> int:

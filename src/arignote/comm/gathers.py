@@ -1,7 +1,7 @@
 """All-gathers that cross the network while the worker computes, several at a time.
 
 Each worker sends its message to every other one directly, so the latency counts once. MPI moves
-data only inside its calls, so a thread polls the open requests, and sleeps between the polls.
+data only inside its calls, so one thread polls the open requests, and sleeps between the polls.
 That thread also notes when the messages of a timed all-gather arrive, over gloo too.
 """
 
@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from itertools import zip_longest
+from typing import NamedTuple
 
 from arignote.base.lazy import torch
 from arignote.comm.base import Communicator, Request
@@ -23,6 +24,14 @@ _TAG = 1
 _SHORTEST_NAP_SECONDS = 0.0005
 _LONGEST_NAP_SECONDS = 0.005
 _ASSUMED_MBIT = 100
+
+
+class Plan(NamedTuple):
+    """The transfers of an all-gather, as views that serve every step."""
+
+    receives: dict[int, list[torch.Tensor]]
+    sends: list[tuple[int, torch.Tensor]]
+    tag: int
 
 
 @dataclass(eq=False)
@@ -67,61 +76,76 @@ class Gathers:
         self._expected: dict[int, deque[Arrival]] = {other: deque() for other in comm.others}
         """The timed messages of each worker that have not arrived, in the order of their sends."""
         self._open: deque[Gather] = deque()
-        self._lock = threading.Condition()
+        # On one host there is no network, and a wait copies the messages at once.
+        self._has_network = comm.host_count > 1
+        self._lock = threading.RLock()
         """Only one thread may use the communicator at a time."""
+        self._changed = threading.Condition(self._lock)
         self._thread: threading.Thread | None = None
-        self._is_polling = False
+        self._is_idle = True
+        """Whether the thread must be started or woken for the next gather."""
+        self._has_ended = False
 
     def poll_every(self, seconds: float) -> None:
         """Poll about this often, or more often if the link's rate needs that."""
         self._nap_seconds = max(min(seconds, self._longest_nap_seconds), _SHORTEST_NAP_SECONDS)
 
-    def start(self, rows: torch.Tensor, *, is_timed: bool = False) -> Gather:
-        """Begin to fill `rows[q]`, a contiguous vector of bytes, with that of worker q.
+    def plan(self, rows: torch.Tensor) -> Plan:
+        """Plan to fill `rows[q]`, a contiguous vector of bytes, with that of worker q."""
+        incoming = [[row] for row in rows]
+        return self.plan_all_to_all([incoming[self.comm.rank]] * self.comm.size, incoming)
+
+    def plan_all_to_all(
+        self,
+        outgoing: Sequence[Sequence[torch.Tensor]],
+        incoming: Sequence[Sequence[torch.Tensor]],
+        tag: int = _TAG,
+    ) -> Plan:
+        """Plan to send the vectors `outgoing[q]` to worker q, and to fill `incoming[q]` from it."""
+        others = self.comm.others
+        # The receivers take turns, so that all their links are busy from the beginning.
+        turns = zip_longest(*(self._pieces(outgoing[other]) for other in others))
+        sends = [pair for turn in turns for pair in zip(others, turn, strict=True)]
+        return Plan(
+            {other: self._pieces(incoming[other]) for other in others},
+            [(other, piece) for other, piece in sends if piece is not None],
+            tag,
+        )
+
+    def start(self, plan: Plan, *, is_timed: bool = False) -> Gather:
+        """Begin the transfers of a plan.
 
         Args:
             is_timed: note when the messages arrive, if a thread can; see `seconds_between`.
         """
-        incoming = [[row] for row in rows]
-        outgoing = [incoming[self.comm.rank]] * self.comm.size
-        return self.start_all_to_all(outgoing, incoming, is_timed=is_timed)
-
-    def start_all_to_all(
-        self,
-        outgoing: Sequence[Sequence[torch.Tensor]],
-        incoming: Sequence[Sequence[torch.Tensor]],
-        *,
-        is_timed: bool = False,
-        tag: int = _TAG,
-    ) -> Gather:
-        """Begin to send the vectors `outgoing[q]` to worker q, and fill `incoming[q]` from it."""
         comm = self.comm
         gather = Gather()
-        receives: dict[int, deque[Request]] = {other: deque() for other in comm.others}
-        # On one host there is no network, and a wait copies the messages at once.
         # Gloo has a thread of its own, which moves the data but notes no times.
-        may_poll = comm.thread_multiple and comm.host_count > 1 and (is_timed or not comm.uses_gloo)
+        polls = self._has_network and comm.thread_multiple and (is_timed or not comm.uses_gloo)
         with self._lock:
-            for other in comm.others:
-                for piece in self._pieces(incoming[other]):
-                    receives[other].append(comm.receive(piece, other, tag))
-                gather.requests.extend(receives[other])
-            # The receivers take turns, so that all their links are busy from the beginning.
-            for pieces in zip_longest(*(self._pieces(outgoing[other]) for other in comm.others)):
-                for other, piece in zip(comm.others, pieces, strict=True):
-                    if piece is not None:
-                        gather.requests.append(comm.send(piece, other, tag))
-            self._open.append(gather)
-            if is_timed and may_poll:
-                for other, requests in receives.items():
-                    gather.arrivals.append(Arrival(requests))
+            for other, pieces in plan.receives.items():
+                receives: deque[Request] = deque()
+                for piece in pieces:
+                    receives.append(comm.receive(piece, other, plan.tag))
+                gather.requests.extend(receives)
+                if is_timed and polls:
+                    gather.arrivals.append(Arrival(receives))
                     self._expected[other].append(gather.arrivals[-1])
-            # Some versions of Python start no thread in an exit handler, where a script's run ends.
-            if may_poll and not self._is_polling and threading.main_thread().is_alive():
-                self._is_polling = True
-                self._thread = threading.Thread(target=self._poll, name="gathers", daemon=True)
-                self._thread.start()
+            for other, piece in plan.sends:
+                gather.requests.append(comm.send(piece, other, plan.tag))
+            self._open.append(gather)
+            if polls and self._is_idle:
+                self._wake_thread()
         return gather
+
+    def _wake_thread(self) -> None:
+        self._is_idle = False
+        if self._thread is not None:
+            self._changed.notify()
+        # Some versions of Python start no thread in an exit handler, where a script's run ends.
+        elif threading.main_thread().is_alive():
+            self._thread = threading.Thread(target=self._poll, name="gathers", daemon=True)
+            self._thread.start()
 
     def _pieces(self, vectors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
         pieces: list[torch.Tensor] = []
@@ -144,8 +168,10 @@ class Gathers:
         with self._lock:
             try:
                 for arrival in gather.arrivals:
-                    self._wait_for_arrival(arrival, what)
-                self.comm.wait(list(gather.requests), what)
+                    if arrival.complete_at == math.inf:
+                        self._wait_for_arrival(arrival, what)
+                if gather.requests:
+                    self.comm.wait(list(gather.requests), what)
             except BaseException:
                 self.abandon()
                 raise
@@ -177,10 +203,11 @@ class Gathers:
         """
         if not first.arrivals:
             return 0.0
-        pairs = zip(first.arrivals, second.arrivals, strict=True)
-        seen = max(later.missing_at - earlier.complete_at for earlier, later in pairs)
+        seen = 0.0
+        for earlier, later in zip(first.arrivals, second.arrivals, strict=True):
+            seen = max(seen, later.missing_at - earlier.complete_at)
         # On average, the polls miss half a nap at each end.
-        return max(seen, 0.0) + self._nap_seconds
+        return seen + self._nap_seconds
 
     def abandon(self) -> None:
         """Give up all open gathers, because the run ends with an error."""
@@ -189,20 +216,30 @@ class Gathers:
             self._open.clear()
             for arrivals in self._expected.values():
                 arrivals.clear()
+        self._end_thread()
 
     def _poll(self) -> None:
         with self._lock:
             # After an error in a script, no thread may be inside MPI when that is finalized.
-            while self._open and threading.main_thread().is_alive():
+            while not self._has_ended and threading.main_thread().is_alive():
+                self._is_idle = not self._open
+                if self._is_idle:
+                    self._changed.wait()
+                    continue
                 self._note_arrivals()
                 if _are_done(self._open[0].requests):
                     self._open.popleft()
                 else:
-                    self._lock.wait(self._nap_seconds)
-            self._is_polling = False
+                    self._changed.wait(self._nap_seconds)
+
+    def _end_thread(self) -> None:
+        with self._lock:
+            self._has_ended = True
+            self._changed.notify()
 
     def close(self) -> None:
         """Free the communicator, when all gathers have been waited for; collective."""
+        self._end_thread()
         if self._thread is not None:
             self._thread.join()
         self.comm.close()

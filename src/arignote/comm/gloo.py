@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, NoReturn
@@ -22,7 +22,7 @@ import torch
 from arignote.base import internals
 from arignote.base.errors import LostWorkerError
 from arignote.comm import agreement, waiting
-from arignote.comm.base import Communicator, Peer, Request, ScalarsRequest
+from arignote.comm.base import Carrier, Communicator, Peer, Request, ScalarsRequest
 from arignote.comm.diagnosis import Diagnosing, checksum
 from arignote.comm.forwarding import choose_way
 from arignote.comm.gloo_messages import CHECK_SECONDS, SHORT_BYTES, Bytes, Inbox, Messages, Transfer
@@ -147,6 +147,7 @@ class GlooCommunicator(Diagnosing):
         self.rank, self.peers, self.timeout_seconds = rank, peers, timeout_seconds
         self.library = f"gloo of torch {torch.__version__}"
         self._messages, self._numbers = messages, numbers
+        self._inboxes: dict[tuple[int, int], Inbox] = {}
         self._last_probed = rank
         self._status = _Queries(self)
 
@@ -154,10 +155,16 @@ class GlooCommunicator(Diagnosing):
         return self._numbers[receiver] * _TAGS + tag
 
     def _post(self, data: Bytes, to: int, tag: int) -> None:
-        self._messages.post(data, self.peers[to].rank, self._channel(to, tag))
+        self._messages.post(data, self.peers[to].rank, self._numbers[to] * _TAGS + tag)
 
     def _inbox(self, source: int, tag: int) -> Inbox:
-        return self._messages.inbox(self.peers[source].rank, self._channel(self.rank, tag))
+        if (source, tag) not in self._inboxes:
+            channel = self._channel(self.rank, tag)
+            self._inboxes[source, tag] = self._messages.inbox(self.peers[source].rank, channel)
+        return self._inboxes[source, tag]
+
+    def carrier(self, tag: int) -> Carrier:
+        return _Inboxes(self, tag)
 
     def iallreduce_scalars(self, values: Sequence[float]) -> ScalarsRequest:
         return self._begin_sum(len(values), values)
@@ -253,7 +260,8 @@ class GlooCommunicator(Diagnosing):
         return _Long(source, transfer, self._messages)
 
     def wait(self, requests: Sequence[Request], what: str) -> None:
-        self._messages.watch([one.transfer for one in requests if isinstance(one, _Long)])
+        if transfers := [one.transfer for one in requests if isinstance(one, _Long)]:
+            self._messages.watch(transfers)
         if late := self._late(requests, what):
             self._name_late(late, what)
 
@@ -263,7 +271,10 @@ class GlooCommunicator(Diagnosing):
         Raises:
             LostWorkerError: the peer of a request has ended.
         """
-        pending, changed, begun = list(requests), self._messages.changed, time.monotonic()
+        pending = [request for request in requests if not request.done()]
+        if not pending:
+            return set()
+        changed, begun = self._messages.changed, time.monotonic()
 
         def all_done() -> bool:
             pending[:] = [request for request in pending if not request.done()]
@@ -360,6 +371,45 @@ class _Queries(StatusQueries):
         return found
 
 
+class _Inboxes:
+    """A `Carrier` that posts each note whole, since an inbox takes a message of any length."""
+
+    def __init__(self, comm: GlooCommunicator, tag: int) -> None:
+        self._comm = comm
+        self._tag = tag
+        self._inboxes = {source: comm._inbox(source, tag) for source in comm.others}
+
+    def send(self, ranks: Iterable[int], note: bytes) -> None:
+        for rank in ranks:
+            self._comm._post(np.frombuffer(note, np.uint8), rank, self._tag)
+
+    def poll(self) -> list[int]:
+        return [source for source, one in self._inboxes.items() if one.claimed < one.arrived]
+
+    def take(self, source: int) -> bytearray | None:
+        inbox = self._inboxes[source]
+        if inbox.claimed >= inbox.arrived:
+            return None
+        return bytearray(inbox.messages.pop(inbox.claim()).data)
+
+    def wait(self, source: int, what: str) -> None:
+        self._comm.wait([_Unclaimed(source, self._inboxes[source])], what)
+
+    def flush(self, what: str) -> None:
+        """Gloo has a copy of each note."""
+
+
+@dataclass
+class _Unclaimed:
+    """The arrival of a message, which stays in its inbox."""
+
+    peer: int
+    inbox: Inbox
+
+    def done(self) -> bool:
+        return self.inbox.has_unclaimed
+
+
 @dataclass
 class _Scalars:
     """A pending all-reduce of scalars."""
@@ -415,6 +465,8 @@ class _Long:
 
 def _bytes(buffer: torch.Tensor) -> Bytes:
     """Return the memory of a contiguous tensor on the CPU."""
+    if buffer.dtype is torch.uint8 and buffer.ndim == 1:
+        return buffer.numpy()
     if not buffer.numel():
         return np.empty(0, np.uint8)
     return buffer.view(-1).view(torch.uint8).numpy()

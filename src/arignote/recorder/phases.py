@@ -19,6 +19,7 @@ from arignote.formats.events import metric_field
 
 PHASES = ("calc", "comm", "sync", "wait")
 """Computing; communicating; waiting for other workers; waiting for data."""
+_MOST_PIECES = 32
 
 
 @dataclass
@@ -87,10 +88,14 @@ class Recorder:
 
     def end(self, phase: str) -> None:
         """Add the time since the last `start` or `end` to `phase`."""
-        now = self._clock.now()
-        self._pieces.append((phase, self._last, now))
-        self._last = now
-        self._book(wait=False)
+        since, self._last = self._last, self._clock.now()
+        if isinstance(self._clock, HostClock):
+            self._seconds[phase] += self._last - since
+            return
+        self._pieces.append((phase, since, self._last))
+        # Asking a GPU for its events takes time, so that is done for several steps together.
+        if len(self._pieces) >= _MOST_PIECES:
+            self._book(wait=False)
 
     @property
     def seconds(self) -> dict[str, float]:
@@ -122,7 +127,9 @@ class Recorder:
 
     def note(self, name: str, value: float) -> None:
         """Add a value to a metric of the rule."""
-        self.notes.setdefault(name, Note()).add(Note(1, value, value, value))
+        if name not in self.notes:
+            self.notes[name] = Note()
+        self.notes[name].add(Note(1, value, value, value))
 
     def train_error(self, count: int, cost: float, error: float, samples: int = 1) -> None:
         """Add the mean loss and mean error of a training batch; `count` is the step."""

@@ -56,11 +56,12 @@ def unprofiled(call: Callable[..., Any], *arguments: Any) -> Any:
 
     If a record ends after the profiler has stopped, torch writes into memory that it has freed.
     """
-    _core()._autograd._enable_record_function(False)
+    core: Any = torch._C
+    core._autograd._enable_record_function(False)
     try:
         return call(*arguments)
     finally:
-        _core()._autograd._enable_record_function(True)
+        core._autograd._enable_record_function(True)
 
 
 @assumption("its profiler")

@@ -94,7 +94,7 @@ def _time_two_gathers(gathers: Gathers, size: int) -> tuple[float, float]:
     buffers = torch.zeros(2, comm.size, size, dtype=torch.uint8, device="cpu")
     comm.synchronize(_WHAT)
     begun = time.perf_counter()
-    started = [gathers.start(buffer) for buffer in buffers]
+    started = [gathers.start(gathers.plan(buffer)) for buffer in buffers]
     ends = []
     for gather in started:
         gathers.wait(gather, _WHAT)

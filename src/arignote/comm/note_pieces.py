@@ -1,0 +1,134 @@
+"""How the bytes of notes (`notes.py`) travel over MPI, whose receiver must know their size.
+
+A note travels as a head of fixed size, which holds a short note whole, and as the rest.
+"""
+
+from __future__ import annotations
+
+import struct
+import threading
+from collections import defaultdict, deque
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from arignote.base.lazy import torch
+from arignote.comm.base import Communicator, Request
+
+_LENGTH = struct.Struct("<I")
+_HEAD_BYTES = 64
+_PIECE_BYTES = 60_000
+"""MPI over TCP sends a message of this size without waiting for its receiver."""
+_NAP_SECONDS = 0.005
+
+
+@dataclass
+class _Incoming:
+    """A note whose receives have begun."""
+
+    head: bytearray
+    requests: list[Request]
+    rest: bytearray | None = None
+    """None until the head has told its length."""
+
+    def is_idle(self) -> bool:
+        self.requests = [request for request in self.requests if not request.done()]
+        return not self.requests
+
+
+class InPieces:
+    """A `Carrier` that sends the heads with `tag`, and the rest with the next one."""
+
+    def __init__(self, comm: Communicator, tag: int) -> None:
+        self._comm = comm
+        self._tag = tag
+        self._incoming: dict[int, deque[_Incoming]] = defaultdict(deque)
+        self._sends: deque[Request] = deque()
+        self._lock = threading.Condition()
+        """It guards `_sends`."""
+        self._is_polling = False
+
+    def send(self, ranks: Iterable[int], note: bytes) -> None:
+        """See `Carrier.send`."""
+        comm = self._comm
+        whole = bytearray(_LENGTH.pack(_LENGTH.size + len(note)) + note)
+        head = torch.frombuffer(whole[:_HEAD_BYTES].ljust(_HEAD_BYTES), dtype=torch.uint8)
+        rest = _pieces(whole[_HEAD_BYTES:]) if len(whole) > _HEAD_BYTES else []
+        with self._lock:
+            for rank in ranks:
+                self._sends.append(comm.send(head, rank, self._tag))
+                for piece in rest:
+                    self._sends.append(comm.send(piece, rank, self._tag + 1))
+            needs_thread = self._is_sending() and not self._is_polling and comm.thread_multiple
+            # Some versions of Python start no thread in an exit handler.
+            if needs_thread and threading.main_thread().is_alive():
+                self._is_polling = True
+                threading.Thread(target=self._keep_sending, name="notes", daemon=True).start()
+
+    def _is_sending(self) -> bool:
+        while self._sends and self._sends[0].done():
+            self._sends.popleft()
+        return bool(self._sends)
+
+    def _keep_sending(self) -> None:
+        """MPI moves data only inside its calls, and the script may be waiting for the receiver."""
+        with self._lock:
+            # After an error in a script, no thread may be inside MPI when that is finalized.
+            while threading.main_thread().is_alive() and self._is_sending():
+                self._lock.wait(_NAP_SECONDS)
+            self._is_polling = False
+
+    def poll(self) -> list[int]:
+        """See `Carrier.poll`."""
+        while (source := self._comm.probe(self._tag)) is not None:
+            self._receive_head(source)
+        for source, notes in self._incoming.items():
+            for note in notes:
+                if note.rest is not None:
+                    continue
+                if not note.is_idle():
+                    break
+                (length,) = _LENGTH.unpack_from(note.head)
+                note.rest = bytearray(max(length - _HEAD_BYTES, 0))
+                if note.rest:
+                    note.requests = self._receive(note.rest, source, self._tag + 1)
+        return [source for source, notes in self._incoming.items() if notes]
+
+    def _receive_head(self, source: int) -> None:
+        head = bytearray(_HEAD_BYTES)
+        request = self._comm.receive(torch.frombuffer(head, dtype=torch.uint8), source, self._tag)
+        self._incoming[source].append(_Incoming(head, [request]))
+
+    def _receive(self, memory: bytearray, source: int, tag: int) -> list[Request]:
+        return [self._comm.receive(piece, source, tag) for piece in _pieces(memory)]
+
+    def take(self, source: int) -> bytearray | None:
+        """See `Carrier.take`."""
+        notes = self._incoming[source]
+        if not notes or notes[0].rest is None or not notes[0].is_idle():
+            return None
+        whole = notes[0].head + notes[0].rest
+        notes.popleft()
+        return whole[_LENGTH.size : _LENGTH.unpack_from(whole)[0]]
+
+    def wait(self, source: int, what: str) -> None:
+        """See `Carrier.wait`."""
+        if not self._incoming[source]:
+            self._receive_head(source)
+        note = self._incoming[source][0]
+        while note.rest is None or not note.is_idle():
+            self._comm.wait(note.requests, what)
+            self.poll()
+
+    def flush(self, what: str) -> None:
+        """See `Carrier.flush`."""
+        with self._lock:
+            if self._sends:
+                self._comm.wait(list(self._sends), what)
+            self._sends.clear()
+
+
+def _pieces(memory: bytearray) -> list[torch.Tensor]:
+    """Return tensors that share this memory."""
+    view = memoryview(memory)
+    starts = range(0, len(memory), _PIECE_BYTES)
+    return [torch.frombuffer(view[at : at + _PIECE_BYTES], dtype=torch.uint8) for at in starts]
