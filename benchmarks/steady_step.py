@@ -38,7 +38,11 @@ def many_tensors(has_adapters):
         dense = nn.Linear(16, 16, bias=False).requires_grad_(not has_adapters)
         if not has_adapters:
             return dense
-        parts = {"dropout": nn.Identity(), "a": nn.Linear(16, 4, False), "b": nn.Linear(4, 16, False)}
+        parts = {
+            "dropout": nn.Identity(),
+            "a": nn.Linear(16, 4, False),
+            "b": nn.Linear(4, 16, False),
+        }
         named = {name: nn.ModuleDict({"default": part}) for name, part in parts.items()}
         return nn.ModuleDict({"base": dense, "embedding": nn.ParameterDict(), **named})
 
@@ -163,7 +167,7 @@ def main():
         turns = [[measure(task, *row) for row in rows.values()] for _ in range(given.turns)]
         for name, times in zip(rows, zip(*turns, strict=True), strict=True):
             spread = f"{min(times):.2f} to {max(times):.2f}"
-            print(f"{task}, {name}: {median(times):.2f} ms ({spread})", flush=True)
+            sys.stdout.write(f"{task}, {name}: {median(times):.2f} ms ({spread})\n")
 
 
 if __name__ == "__main__":

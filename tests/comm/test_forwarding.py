@@ -99,7 +99,7 @@ def test_the_way(monkeypatch, mode, relay, failures, torch_works, expected):
     notes = [{"network": name, "torch": "9", "word": ""} for name in "ab"]
     members = rendezvous.Members(None, 0, (Peer(0, "a", 1), Peer(1, "b", 2)), notes, "a")
     try:
-        way = "direct" if forwarding.choose_way(members, 1.0) else "forwarded"
+        way = "direct" if forwarding.take_way(members, 1.0) else "forwarded"
     except UserError as error:
         way = str(error)
     assert expected in way

@@ -280,8 +280,8 @@ class SideStream:
     def follow(self, mark: Mark | None = None) -> None:
         """Make this stream wait for `mark`, or by default for the work on the current stream."""
         mark = mark or Mark(self._device)
-        with self.inside():
-            mark.precede()
+        if self._stream is not None and mark._event is not None:
+            self._stream.wait_event(mark._event)
 
     def join(self) -> None:
         """Make later work on the current stream wait for the work on this stream."""

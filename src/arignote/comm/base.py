@@ -176,6 +176,10 @@ class Communicator(ABC):
         """Whether this host has fewer cores than ranks, so that busy waiting slows others down."""
         return len(self.neighbors) > (os.cpu_count() or 1)
 
+    def buffer_for(self, vector: torch.Tensor) -> Any:
+        """Return the form of a vector that `send` and `receive` take most cheaply."""
+        return vector
+
     def carrier(self, tag: int) -> Carrier | None:
         """Return a way for notes that is cheaper than `send` and `receive`, if there is one."""
         return None

@@ -64,9 +64,7 @@ def way_of_worker() -> Way | None:
     return Way(*json.loads(text)) if text else None
 
 
-def choose_way(
-    members: Members, seconds: float, *, uses_nccl: bool = False
-) -> list[Endpoint] | None:
+def take_way(members: Members, seconds: float, *, uses_nccl: bool = False) -> list[Endpoint] | None:
     """Take the `best_way`: return its endpoints, or start to forward and return None; collective.
 
     Args:

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from itertools import zip_longest
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from arignote.base.lazy import torch
 from arignote.comm.base import Communicator, Request
@@ -29,8 +29,8 @@ _ASSUMED_MBIT = 100
 class Plan(NamedTuple):
     """The transfers of an all-gather, as views that serve every step."""
 
-    receives: dict[int, list[torch.Tensor]]
-    sends: list[tuple[int, torch.Tensor]]
+    receives: dict[int, list[Any]]
+    sends: list[tuple[int, Any]]
     tag: int
 
 
@@ -147,7 +147,7 @@ class Gathers:
             self._thread = threading.Thread(target=self._poll, name="gathers", daemon=True)
             self._thread.start()
 
-    def _pieces(self, vectors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+    def _pieces(self, vectors: Sequence[torch.Tensor]) -> list[Any]:
         pieces: list[torch.Tensor] = []
         for vector in vectors:
             if self.comm.uses_gloo and vector.numel() > GLOO_BYTES:
@@ -157,7 +157,7 @@ class Gathers:
                 pieces += torch.split(vector, self._piece_bytes)
             elif vector.numel():
                 pieces.append(vector)
-        return pieces
+        return list(map(self.comm.buffer_for, pieces))
 
     def wait(self, gather: Gather, what: str) -> None:
         """Wait until the others' messages have arrived, and this worker's own has left.

@@ -24,7 +24,7 @@ from arignote.base.errors import LostWorkerError
 from arignote.comm import agreement, waiting
 from arignote.comm.base import Carrier, Communicator, Peer, Request, ScalarsRequest
 from arignote.comm.diagnosis import Diagnosing, checksum
-from arignote.comm.forwarding import choose_way
+from arignote.comm.forwarding import take_way
 from arignote.comm.gloo_messages import CHECK_SECONDS, SHORT_BYTES, Bytes, Inbox, Messages, Transfer
 from arignote.comm.interfaces import Endpoint, likely_cause, unusable_interfaces
 from arignote.comm.rendezvous import Members, Rendezvous, dist, first_line, wait_for_workers
@@ -55,7 +55,7 @@ def join_gloo(rendezvous: Rendezvous, timeout_seconds: float) -> GlooCommunicato
         for line in agreement.harmless_differences(members.notes):
             waiting.say(line)
     link_seconds = rendezvous.timeout.total_seconds() if rendezvous.timeout else timeout_seconds
-    endpoints = choose_way(members, link_seconds, uses_nccl=rendezvous.uses_nccl)
+    endpoints = take_way(members, link_seconds, uses_nccl=rendezvous.uses_nccl)
     members.refuse(unusable_interfaces(members, endpoints or []))
     return connect(members, endpoints, timeout_seconds)
 
@@ -155,13 +155,16 @@ class GlooCommunicator(Diagnosing):
         return self._numbers[receiver] * _TAGS + tag
 
     def _post(self, data: Bytes, to: int, tag: int) -> None:
-        self._messages.post(data, self.peers[to].rank, self._numbers[to] * _TAGS + tag)
+        self._messages.post(data, self.peers[to].rank, self._channel(to, tag))
 
     def _inbox(self, source: int, tag: int) -> Inbox:
         if (source, tag) not in self._inboxes:
             channel = self._channel(self.rank, tag)
             self._inboxes[source, tag] = self._messages.inbox(self.peers[source].rank, channel)
         return self._inboxes[source, tag]
+
+    def buffer_for(self, vector: torch.Tensor) -> Bytes:
+        return _bytes(vector)
 
     def carrier(self, tag: int) -> Carrier:
         return _Inboxes(self, tag)
@@ -235,34 +238,38 @@ class GlooCommunicator(Diagnosing):
 
     def _swap(self, sends: Mapping[int, Any], receives: Mapping[int, Any], what: str) -> None:
         """Send and receive contiguous vectors of NumPy, by the other's rank."""
-        requests = [self._receive(v.view(np.uint8), rank, _VECTOR) for rank, v in receives.items()]
-        requests += [self._send(v.view(np.uint8), rank, _VECTOR) for rank, v in sends.items()]
+        requests = [self.receive(v.view(np.uint8), rank, _VECTOR) for rank, v in receives.items()]
+        requests += [self.send(v.view(np.uint8), rank, _VECTOR) for rank, v in sends.items()]
         self.wait(requests, what)
 
-    def send(self, buffer: torch.Tensor, to: int, tag: int) -> Request:
-        return self._send(_bytes(buffer), to, tag)
-
-    def receive(self, buffer: torch.Tensor, source: int, tag: int) -> Request:
-        return self._receive(_bytes(buffer), source, tag)
-
-    def _send(self, data: Bytes, to: int, tag: int) -> Request:
+    def send(self, buffer: torch.Tensor | Bytes, to: int, tag: int) -> Request:
+        data = buffer if isinstance(buffer, np.ndarray) else _bytes(buffer)
+        channel = self._numbers[to] * _TAGS + tag
         if len(data) <= SHORT_BYTES:
-            self._post(data, to, tag)
+            self._messages.post(data, self.peers[to].rank, channel)
             return _Posted(to)
-        transfer = self._messages.send(data, self.peers[to].rank, self._channel(to, tag))
-        return _Long(to, transfer, self._messages)
+        return _Long(to, self._messages.send(data, self.peers[to].rank, channel), self._messages)
 
-    def _receive(self, data: Bytes, source: int, tag: int) -> Request:
+    def receive(self, buffer: torch.Tensor | Bytes, source: int, tag: int) -> Request:
+        data = buffer if isinstance(buffer, np.ndarray) else _bytes(buffer)
         if len(data) <= SHORT_BYTES:
-            return _Receipt(source, self._inbox(source, tag), data)
+            inbox = self._inboxes.get((source, tag)) or self._inbox(source, tag)
+            return _Receipt(source, inbox, data)
         channel = self._channel(self.rank, tag)
         transfer = self._messages.receive(data, self.peers[source].rank, channel)
         return _Long(source, transfer, self._messages)
 
     def wait(self, requests: Sequence[Request], what: str) -> None:
-        if transfers := [one.transfer for one in requests if isinstance(one, _Long)]:
+        transfers = []
+        is_pending = False
+        for request in requests:
+            if isinstance(request, _Long):
+                transfers.append(request.transfer)
+            elif not (isinstance(request, _Posted) or request.done()):
+                is_pending = True
+        if transfers:
             self._messages.watch(transfers)
-        if late := self._late(requests, what):
+        if (transfers or is_pending) and (late := self._late(requests, what)):
             self._name_late(late, what)
 
     def _late(self, requests: Sequence[Request], what: str) -> set[int]:
@@ -271,10 +278,7 @@ class GlooCommunicator(Diagnosing):
         Raises:
             LostWorkerError: the peer of a request has ended.
         """
-        pending = [request for request in requests if not request.done()]
-        if not pending:
-            return set()
-        changed, begun = self._messages.changed, time.monotonic()
+        pending, changed, begun = list(requests), self._messages.changed, time.monotonic()
 
         def all_done() -> bool:
             pending[:] = [request for request in pending if not request.done()]
@@ -376,12 +380,13 @@ class _Inboxes:
 
     def __init__(self, comm: GlooCommunicator, tag: int) -> None:
         self._comm = comm
-        self._tag = tag
+        self._messages = comm._messages
+        self._addresses = {to: (comm.peers[to].rank, comm._channel(to, tag)) for to in comm.others}
         self._inboxes = {source: comm._inbox(source, tag) for source in comm.others}
 
     def send(self, ranks: Iterable[int], note: bytes) -> None:
         for rank in ranks:
-            self._comm._post(np.frombuffer(note, np.uint8), rank, self._tag)
+            self._messages.post(np.frombuffer(note, np.uint8), *self._addresses[rank])
 
     def poll(self) -> list[int]:
         return [source for source, one in self._inboxes.items() if one.claimed < one.arrived]
@@ -390,7 +395,8 @@ class _Inboxes:
         inbox = self._inboxes[source]
         if inbox.claimed >= inbox.arrived:
             return None
-        return bytearray(inbox.messages.pop(inbox.claim()).data)
+        inbox.claimed += 1
+        return bytearray(inbox.messages.pop(inbox.claimed - 1).data)
 
     def wait(self, source: int, what: str) -> None:
         self._comm.wait([_Unclaimed(source, self._inboxes[source])], what)
@@ -465,8 +471,6 @@ class _Long:
 
 def _bytes(buffer: torch.Tensor) -> Bytes:
     """Return the memory of a contiguous tensor on the CPU."""
-    if buffer.dtype is torch.uint8 and buffer.ndim == 1:
-        return buffer.numpy()
     if not buffer.numel():
         return np.empty(0, np.uint8)
     return buffer.view(-1).view(torch.uint8).numpy()

@@ -43,11 +43,13 @@ class GlooGroup(GroupCommunicator, GlooCommunicator):
         super().__init__(messages, rank, peers, numbers, timeout_seconds)
         self.mailbox = _Mailbox(self)
 
-    def send(self, buffer: torch.Tensor, to: int, tag: int) -> Request:
-        return self._send(_memory(buffer), to, tag)
+    def send(self, buffer: torch.Tensor | Bytes, to: int, tag: int) -> Request:
+        data = buffer if isinstance(buffer, np.ndarray) else _memory(buffer)
+        return GlooCommunicator.send(self, data, to, tag)
 
-    def receive(self, buffer: torch.Tensor, source: int, tag: int) -> Request:
-        return self._receive(_memory(buffer), source, tag)
+    def receive(self, buffer: torch.Tensor | Bytes, source: int, tag: int) -> Request:
+        data = buffer if isinstance(buffer, np.ndarray) else _memory(buffer)
+        return GlooCommunicator.receive(self, data, source, tag)
 
     def gather_bytes(self, own: bytes, what: str) -> bytes:
         return b"".join(self._finish_gather(self._begin_gather(len(own), own), what))

@@ -127,7 +127,7 @@ class Messages:
 
     def post(self, data: Bytes, to: int, channel: int) -> None:
         """Send a copy of `data`, of any length, to an inbox; a worker that has ended misses it."""
-        with self._sending, suppress(RuntimeError):
+        with self._sending:
             if to in self._dismissed:
                 return
             for start in range(0, len(data) or 1, SHORT_BYTES):
@@ -136,7 +136,11 @@ class Messages:
                 has_more = start + SHORT_BYTES < len(data)
                 _HEADER.pack_into(envelope.data, 0, channel, len(part), has_more)
                 envelope[_HEADER.size :] = part
-                self._sent.append(_begin(self._group.send, envelope, to, _ENVELOPES))
+                tensors = [torch.from_numpy(envelope)]
+                try:
+                    self._sent.append(unprofiled(self._group.send, tensors, to, _ENVELOPES))
+                except RuntimeError:
+                    return
             if len(self._sent) >= _SENT_AT_ONCE:
                 sent, self._sent = self._sent, []
                 self._in_background(lambda: [_has_ended_well(work) for work in sent])

@@ -70,6 +70,7 @@ class Journal:
         self.own = Worker(comm.rank, Position())
         self.peers = [Worker(rank, Position()) for rank in sorted(comm.others)]
         self.notes = Notes(comm, Topic.PROGRESS)
+        self._others = comm.others
         self._on_step = on_step
         self._steps: list[StepEntry] = []
         self._sent_at = time.monotonic()
@@ -99,7 +100,7 @@ class Journal:
         state = self.own.position, self.own.doing
         if self._steps or state != self._told:
             self._told = state
-            self.notes.send(self.notes.comm.others, [*state, self.own.last_save, self._steps])
+            self.notes.send(self._others, [*state, self.own.last_save, self._steps])
             self._steps.clear()
         self.read()
 

@@ -194,7 +194,8 @@ class Progress:
         steps.setdefault(rank, step)
         if 0 in steps:
             for other in steps if rank == 0 else [rank]:
-                self._compare_rates(steps[0], other, steps[other].learning_rate)
+                if steps[other].learning_rate != steps[0].learning_rate:
+                    self._compare_rates(steps[0], other, steps[other].learning_rate)
         if len(self._steps) > _KEPT_STEPS:
             self._steps.popitem(last=False)
 

@@ -83,17 +83,17 @@ class Reducer:
     def steps(self) -> Steps | None:
         """What follows the module's training; None unless this wrapper has an open session."""
         steps = self._steps
-        return None if steps is None or steps.session.is_closed else steps
+        return None if steps is None or steps.session.attachment.is_closed else steps
 
     def before_forward(self, inputs: Any) -> None:
         """See `internals_ddp.Reducer.before_forward`."""
-        if self.steps is not None:
-            self.steps.before_forward(inputs)
+        if (steps := self.steps) is not None:
+            steps.before_forward(inputs)
 
     def expect_backward(self) -> None:
         """See `internals_ddp.Reducer.expect_backward`."""
-        if self.steps is not None:
-            self.steps.expect_backward()
+        if (steps := self.steps) is not None:
+            steps.expect_backward()
             return
         # The wrapper is a copy, or its module was wrapped again in the meantime. A start is
         # collective, and one worker may only evaluate it, so we wait for a backward pass.

@@ -72,6 +72,11 @@ class Skips:
 
     def before_step(self, module: int) -> None:
         """An optimizer's step begins."""
+        if not self._modules:
+            # The rule has slots, so no step of another worker is ever made up for.
+            for steps in self._unmatched.values():
+                steps.clear()
+            return
         if module in self._modules:
             self._note(f"{STEP} of module {module}", stepping=module)
         self._catch_up(STEP)

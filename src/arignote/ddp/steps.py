@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 import math
-import weakref
-from collections.abc import Callable, Set
-from functools import partial
+from collections.abc import Callable, Mapping, Set
+from operator import attrgetter
 from typing import Any
 
 import torch
 
 from arignote.base.log import logger
 from arignote.comm.notes import Notes, Topic
-from arignote.data.base import tensors_in
 from arignote.ddp import collectives, trainer, unused
 from arignote.ddp.buffers import Receiver, Sender, follow_worker_0
 from arignote.ddp.divided_updates import DividedUpdates
-from arignote.ddp.optimizers import Optimizers, open_steps
+from arignote.ddp.optimizer_order import Optimizers
+from arignote.ddp.optimizers import open_steps
+from arignote.ddp.pass_start import PassStart
 from arignote.ddp.progress import Progress
 from arignote.ddp.shares import WeightedSteps
 from arignote.replica.views import optimized
@@ -46,16 +46,14 @@ class Steps(EntryPoint):
         """The samples that forward passes have seen since the last step."""
         self._is_expecting = False
         """Whether the last forward pass has asked for a synchronizing backward pass."""
-        self.has_begun_pass = False
+        self._pass = PassStart(session.begin_pass)
         self.has_new_pass = False
         """Whether a synchronizing pass has begun whose slot is not open yet."""
         session.entry_point = self
         session.speed_watch.other_waits = lambda: collectives.waits.total_seconds
         self._set_no_sync()
         if session.backward is None:
-            # A strong reference would form a cycle through torch's C++ objects, which Python's
-            # garbage collector cannot see.
-            hook = partial(_on_gradient, weakref.ref(self))
+            hook = self._pass.hook()
             for parameter in session.replica.trained:
                 handle = parameter.register_post_accumulate_grad_hook(hook)  # type: ignore[no-untyped-call]
                 session.attachment.hooks.append(handle)
@@ -96,32 +94,34 @@ class Steps(EntryPoint):
     def before_forward(self, inputs: Any) -> None:
         """A forward pass with gradients begins."""
         session = self.session
-        self._set_no_sync()
-        for steps in self.optimizers.adopt_masters():
-            self._make_missed_steps(steps)
-        if self.has_begun_pass and self.number >= 0:
+        if session.backward is not None:
+            self._set_no_sync()
+        if self.optimizers.has_strangers:
+            for steps in self.optimizers.adopt_masters():
+                self._make_missed_steps(steps)
+        if self._pass.end() and self.number >= 0:
             unused.look_for_unseen_updates(session)
-        self.has_begun_pass = False
         self.optimizers.before_forward()
         if session.module.training:
-            rows = next((len(tensor) for tensor in tensors_in(inputs) if tensor.ndim), 0)
+            rows = _rows_of(inputs)
             self._rows += rows
             session.speed_watch.batch = rows
         if self._weighted is not None:
             self._weighted.before_forward(inputs)
         # A worker must not reach the sums of these layers before it has made a skipped step.
-        has_sums = any(layer.training for layer in session.synced_layers)
+        has_sums = any(map(attrgetter("training"), session.synced_layers))
         if self._progress is not None and self.number >= 0 and has_sums:
             self._progress.before_collective("SyncBatchNorm", blocks=False)
 
     def expect_backward(self) -> None:
         """The next backward pass synchronizes."""
         self._is_expecting = True
-        self._set_no_sync()
+        if self.session.backward is not None:
+            self._set_no_sync()
 
     def on_pass(self) -> None:
         session = self.session
-        self.has_begun_pass = True
+        self._pass.begun = None
         session.loops.is_in_step = True
         if self._divided is not None:
             self._divided.on_pass()
@@ -147,12 +147,13 @@ class Steps(EntryPoint):
             return
         # The pass of a closure lies within a step, where the rule cannot run.
         if not self.session.is_updating:
-            for _ in range(self._slots.rounds_to_catch_up(f"step {self.session.steps + 1}")):
+            for _ in range(self._slots.rounds_to_catch_up(f"step {self.session.rule.steps + 1}")):
                 Session.step_without_update([self.session])
         self._open_slot(self._slots, is_pass=True)
 
     def before_step(self, step: Step) -> None:
-        self._set_no_sync()
+        if self.session.backward is not None:
+            self._set_no_sync()
         self.optimizers.before_step(step.optimizer)
         if self._progress is not None:
             self._progress.skips.before_step(self.number)
@@ -174,7 +175,7 @@ class Steps(EntryPoint):
     def after_step(self, step: Step) -> None:
         record = self.session.record
         self.optimizers.after_step(step.optimizer)
-        self.has_begun_pass = False
+        self._pass.end()
         if not step.runs_rule:
             return
         if self._weighted is None or not self._weighted.knows_samples:
@@ -182,7 +183,7 @@ class Steps(EntryPoint):
             step.samples = self._rows or step.samples
             step.all_samples = self._rows * self.session.comm.size
         self._rows = 0
-        if record.passes:
+        if record.passes and not of_process.is_taken_over:
             unused.note_training()
         record.most_passes = max(record.most_passes, record.passes)
         record.passes = 0
@@ -204,11 +205,13 @@ class Steps(EntryPoint):
         session = self.session
         self._is_expecting = False
         # Modules that share an optimizer step after this pass, even if it misses some.
-        for steps in self._together():
-            steps.has_new_pass = True
+        for other in session.stepping_together:
+            if isinstance(other.entry_point, Steps):
+                other.entry_point.has_new_pass = True
         session.record.passes += 1
         of_process.passes += 1
-        if session.optimizers or not session.rule.exchanges_weights:
+        trains = session.optimizers or not session.rule.exchanges_weights
+        if trains and not of_process.is_taken_over:
             unused.note_training()
         if self._progress is not None:
             self._progress.on_pass(self.number)
@@ -220,7 +223,7 @@ class Steps(EntryPoint):
 
     def _open_slot(self, slots: Slots, *, is_pass: bool) -> None:
         session = self.session
-        what = f"step {session.steps + 1}"
+        what = f"step {session.rule.steps + 1}"
         # Right before the first step, whatever the script has loaded by then can still count.
         wants_meeting = session.driver.wants_meeting or not (is_pass or session.steps)
         if slots.open(what, is_pass=is_pass, wants_meeting=wants_meeting):
@@ -229,7 +232,8 @@ class Steps(EntryPoint):
 
     def _before_update(self) -> None:
         # The script may have called autograd's engine itself, so that we saw no end of the pass.
-        self.after_backward()
+        if self.has_new_pass:
+            self.after_backward()
         if self._slots is not None and not self._slots.is_open:
             self._open_slot(self._slots, is_pass=False)
 
@@ -263,8 +267,8 @@ class Steps(EntryPoint):
             Session.step_without_update(self.session.stepping_together)
 
     def _together(self) -> list[Steps]:
-        entry_points = (session.entry_point for session in self.session.stepping_together)
-        return [one for one in entry_points if isinstance(one, Steps)]
+        sessions = self.session.stepping_together
+        return [one.entry_point for one in sessions if isinstance(one.entry_point, Steps)]
 
 
 def _with_own_weights() -> list[Session]:
@@ -278,10 +282,18 @@ def _gradient_bytes() -> int:
     return sum(one.numel() * one.element_size() for one in trained)
 
 
-def _on_gradient(steps: weakref.ref[Steps], parameter: torch.Tensor) -> None:
-    """See a backward pass begin, without touching its gradients."""
-    if (found := steps()) is not None and not found.has_begun_pass:
-        found.session.begin_pass()
+def _rows_of(inputs: Any) -> int:
+    """Return the length of the first tensor with dimensions in nested dicts, lists and tuples."""
+    left = [inputs]
+    while left:
+        value = left.pop()
+        if isinstance(value, (dict, list, tuple)):  # This is faster than asking `Mapping`.
+            left += reversed(value.values() if isinstance(value, dict) else value)
+        elif hasattr(value, "requires_grad") and value.ndim:
+            return int(value.shape[0])
+        elif isinstance(value, Mapping):
+            left.append(list(value.values()))
+    return 0
 
 
 def _learning_rate(session: Session) -> float:

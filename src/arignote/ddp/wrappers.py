@@ -12,6 +12,7 @@ from torch import Tensor
 from arignote.base.internals import reducer
 from arignote.base.internals.reducer import Wrapper
 from arignote.ddp import optimizers, patches, refusals
+from arignote.ddp.optimizer_order import parameter_ids
 
 trained: WeakSet[Any] = WeakSet()
 """The wrappers whose gradients qsgd has averaged."""
@@ -40,7 +41,7 @@ class LiveWrapper:
 def obstacle_beside(parameters: Sequence[Tensor]) -> str:
     """Return an obstacle in any wrapper. Beside that of `parameters`, none may be trained."""
     own = set(map(id, parameters))
-    optimized = set().union(*map(optimizers.parameter_ids, list(optimizers.created)))
+    optimized = set().union(*map(parameter_ids, list(optimizers.created)))
     others = 0
     for ddp in reducer.live_wrappers():
         if obstacle := _obstacle_of(ddp):

@@ -115,7 +115,9 @@ class Engine:
     def step(self, replica: Replica, step_input: StepInput) -> StepResult:
         """Turn the gradient in `replica` into new weights, and count the step."""
         rule = self.rule
-        result = rule.step(replica, replace(step_input, stop=self.stop.is_set))
+        if step_input.stop != self.stop.is_set:
+            step_input = replace(step_input, stop=self.stop.is_set)
+        result = rule.step(replica, step_input)
         if self.logical is not None:
             before = self.logical.counts
             result = replace(result, loss=self.logical.end_step())
@@ -127,10 +129,11 @@ class Engine:
         if self.prints and rule.steps == 1 and rule.comm.size > 1:
             # Only the trainer knows how long its run will be.
             self._warn(defaults_need_long_run(rule.options))
-        if self._link_watch is not None and has_met(rule, step_input):
+        if self._may_meet and has_met(rule, step_input):
             self._watch_link(replica)
-        if self.speed_watch is not None and not self._stops_alone:
-            self._warn(self.speed_watch.after_step(step_input.samples))
+        watch = None if self._stops_alone else self.speed_watch
+        if watch is not None and (line := watch.after_step(step_input.samples)):
+            self._warn(line)
         rule.recorder.steps += 1
         rule.recorder.samples += round(step_input.samples)
         return result
@@ -147,6 +150,11 @@ class Engine:
         if includes_all:
             self._watch_link(replica)
         return result
+
+    @cached_property
+    def _may_meet(self) -> bool:
+        """Whether the link is watched after some steps. Ask only once the rule has started."""
+        return self._link_watch is not None and Driver(self.rule).has_rounds_of_all
 
     @cached_property
     def buffer_mean(self) -> BufferMean:

@@ -11,12 +11,15 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias
 
 import torch
 
+from arignote.replica.groups import Groups
+
 if TYPE_CHECKING:
     from arignote.comm.base import Communicator
     from arignote.comm.shared_memory import CommonVector
 
 Allocate: TypeAlias = Callable[[int, torch.dtype, torch.device], torch.Tensor]
 """Returns a zeroed vector for (elements, dtype, device), as a route's `allocate` does."""
+_NO_GROUPS = Groups((), ())
 
 
 class GradientListener(Protocol):
@@ -129,13 +132,9 @@ class Replica(ABC):
             tensors += [part.view(shape) for part, shape in zip(parts, shapes, strict=True)]
         return tensors
 
-    def _updating_optimizers(self) -> list[torch.optim.Optimizer]:
-        """Return the optimizers of torch that make the steps, if the model has such."""
-        return []
-
-    def _optimized_tensors(self) -> Sequence[torch.Tensor]:
-        """Return the parameter by which those optimizers know each of `_tensors`."""
-        return ()
+    def _groups(self) -> Groups:
+        """Return the parameter groups that update `_tensors`, if torch's optimizers do that."""
+        return _NO_GROUPS
 
     def free_copies(self) -> None:
         """Free `parameters` until their next use, if they are copies that a step does not need."""
@@ -143,7 +142,8 @@ class Replica(ABC):
     @property
     def normalizes_steps(self) -> bool:
         """Whether the optimizer divides by the size of the gradient, as Adam does, unlike SGD."""
-        return False
+        groups = self._groups()
+        return groups is not _NO_GROUPS and groups.normalizes_steps
 
     def update(self) -> None:
         """Run one optimizer step with `gradients`."""
@@ -271,33 +271,30 @@ class FlatCopies:
         self._tensors = list(tensors)
         self._allocate = allocate
         self._vectors, self._places = lay_out(self._tensors, allocate)
-        self._is_current = False
+        self.is_current = False
+        """Set it to False when the tensors have changed, to copy them again on the next use."""
 
     @property
     def vectors(self) -> tuple[torch.Tensor, ...]:
-        """The copies, refreshed at the first use after `collect`."""
-        if not self._is_current:
+        """The copies, refreshed unless they are current."""
+        if not self.is_current:
             if not self._vectors:
                 self._vectors, self._places = lay_out(self._tensors, self._allocate)
-            self._is_current = True
+            self.is_current = True
             with torch.no_grad():
                 for place in self._places:
                     place.view.copy_(real(place.tensor))
         return self._vectors
 
-    def collect(self) -> None:
-        """Call this when the tensors have changed, to copy them again on the next use."""
-        self._is_current = False
-
     def free(self) -> None:
         """Drop the copies, whose changes must have been published, until their next use."""
         self._vectors = ()
         self._places = []
-        self._is_current = False
+        self.is_current = False
 
     def publish(self) -> None:
         """Copy the vectors back into the tensors, if they were read."""
-        if self._is_current:
+        if self.is_current:
             for place in self._places:
                 overwrite(real(place.tensor), place.view)
 

@@ -19,7 +19,7 @@ def _registered(module: nn.Module) -> Iterator[tuple[str, nn.Module, str]]:
     """Yield the full name, the owner and the owner's key of each buffer, even one that is None."""
     require("the buffers of modules", "keeping them equal on all workers")
     for prefix, owner in module.named_modules():
-        for key in own_buffers(owner):
+        for key, _ in own_buffers(owner).items():
             name = f"{prefix}.{key}" if prefix else key
             yield name, owner, key
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Callable, Iterable, Sequence, Set
+from operator import attrgetter
 from typing import Any
 
 import torch
@@ -17,10 +18,10 @@ from torch import nn
 from arignote.replica import views
 from arignote.replica.base import Allocate, FlatCopies, by_dtype, real, shapes_of
 from arignote.replica.gradients.flat import FlatGradients
+from arignote.replica.groups import Groups
 from arignote.replica.optimizers import behind, only_follows
 from arignote.replica.torch_replica import (
     BaseModuleReplica,
-    is_normalizing,
     plain_vector,
     refuse_shared_memory,
 )
@@ -84,6 +85,7 @@ class ModuleReplica(BaseModuleReplica):
         self.left_to_others: Set[int] = frozenset()
         """The ids of parameters whose gradients a module averages that was attached later."""
         self._allocate = allocate
+        self._seen: tuple[Groups, list[bool], list[int]] | None = None
         # Complex numbers come first in their vector, where they are aligned.
         self.trained.sort(key=lambda parameter: not parameter.is_complex())
         self._is_in_place = in_place
@@ -103,6 +105,8 @@ class ModuleReplica(BaseModuleReplica):
             self.gradients = self.flat_gradients.vectors
         self.shapes = shapes_of(self.trained)
         self._in_order = [tensor for group in by_dtype(self.trained) for tensor in group]
+        self._has_views = any(views.optimized(tensor) is not tensor for tensor in self.trained)
+        self._has_complex = any(tensor.is_complex() for tensor in self.trained)
         self._laid_out = set(map(identity, self.trained))
 
     @property
@@ -115,24 +119,22 @@ class ModuleReplica(BaseModuleReplica):
     def _tensors(self) -> list[torch.Tensor]:
         if not self._is_in_place or self.flat_weights is None:
             return super()._tensors()
-        self.flat_weights.collect()
-        return [real(tensor) for tensor in self._in_order]
+        self.flat_weights.is_current = False
+        return list(map(real, self._in_order)) if self._has_complex else self._in_order
 
     def free_copies(self) -> None:
         if self._is_in_place and self.flat_weights is not None:
             self.flat_weights.free()
 
-    @property
-    def normalizes_steps(self) -> bool:
-        return all(map(is_normalizing, self._updating_optimizers()))
-
-    def _updating_optimizers(self) -> list[torch.optim.Optimizer]:
-        """Return the optimizers that make the steps, without those that wrap or follow them."""
-        leading = (one for one in self.optimizers if not self.is_follower(one))
-        return list({id(inner): inner for one in leading for inner in behind(one)}.values())
-
-    def _optimized_tensors(self) -> Sequence[torch.Tensor]:
-        return [views.optimized(tensor) for tensor in self._in_order]
+    def _groups(self) -> Groups:
+        known = self._known_groups
+        parameters = views.all_optimized(self._in_order) if self._has_views else self._in_order
+        if known is None or list(map(id, known.contents(self.optimizers, parameters))) != known.ids:
+            leading = (one for one in self.optimizers if not self.is_follower(one))
+            updating = {id(inner): inner for one in leading for inner in behind(one)}
+            known = Groups(list(updating.values()), parameters, self.optimizers)
+            self._known_groups = known
+        return known
 
     def is_follower(self, optimizer: torch.optim.Optimizer) -> bool:
         """Return whether `optimizer` only follows the steps of the others."""
@@ -170,6 +172,19 @@ class ModuleReplica(BaseModuleReplica):
         """
         laid_out = self._laid_out
         return [p for p in self._candidates() if p.requires_grad and identity(p) not in laid_out]
+
+    def may_miss_more(self) -> bool:
+        """Return whether `missing` may have grown since the last call, as far as optimizers go.
+
+        This is cheap enough for every step, because it does not walk the modules. A layer that
+        no optimizer has is not noticed.
+        """
+        groups = self._groups()
+        addresses = list(map(torch.Tensor.data_ptr, self.trained))
+        seen = groups, list(map(attrgetter("requires_grad"), groups.others)), addresses
+        has_changed = seen != self._seen
+        self._seen = seen
+        return has_changed
 
     def to_train(self) -> list[nn.Parameter]:
         """Return the parameters that `rebuild_layout` would lay out."""

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from torch import Tensor
 from torch.optim import Optimizer
 
-from arignote.replica.torch_replica import is_normalizing
+from arignote.replica.groups import is_normalizing
 from arignote.replica.views import local
 
 
@@ -16,6 +16,8 @@ def behind(optimizer: Optimizer) -> list[Optimizer]:
 
     A wrapper of SGD counts as an optimizer of its own, because LARS is written that way.
     """
+    if type(optimizer).__module__.startswith("torch.optim."):
+        return [optimizer]  # Torch's own wrap nothing, and this is asked in every step.
     inner = _innermost(optimizer, set())
     if inner == [optimizer] or not all(map(is_normalizing, inner)):
         return [optimizer]

@@ -69,7 +69,7 @@ class Probe:
         """Return the elements of each tensor, which may be views."""
         if not self._keeps_views:
             return list(map(self._pick, self.tensors))
-        addresses = [tensor.data_ptr() for tensor in self.tensors]
+        addresses = list(map(Tensor.data_ptr, self.tensors))
         if addresses != self._addresses:
             self._views = list(map(self._pick, self.tensors))
             self._has_one_device = len({view.device for view in self._views}) == 1
@@ -92,7 +92,8 @@ class Probe:
 
     def read(self) -> Reading:
         """Begin to copy the elements to the host; no GPU is waited for."""
-        return Reading(self.join())
+        parts = self.parts()
+        return Reading(torch.cat(parts) if self._has_one_device else self.join(parts))
 
     def checksum(self) -> int:
         """Return a number that changes with the elements; it waits for their devices."""

@@ -6,7 +6,6 @@ needs no copies. The module and the optimizer keep their parameter objects.
 
 from __future__ import annotations
 
-import re
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
@@ -31,10 +30,9 @@ from arignote.replica.base import (
 from arignote.replica.gradients.factors import DenseFactors, Passes, layers_of
 from arignote.replica.gradients.flat import FlatGradients
 from arignote.replica.gradients.passes import OwnPasses
+from arignote.replica.groups import Groups
 from arignote.replica.update import one_pass
 from arignote.replica.update.sharded import ELEMENTWISE, ShardedOptimizer, is_elementwise
-
-_NORMALIZING = re.compile("Ada(?!pt)|Muon|Lion|Lamb|LAMB|RMS|SOAP|Shampoo")
 
 
 def trained_parameters(
@@ -75,11 +73,6 @@ def refuse_shared_memory(parameters: Iterable[torch.Tensor]) -> None:
         )
 
 
-def is_normalizing(optimizer: torch.optim.Optimizer) -> bool:
-    """Return whether its class, or a base of that, is known to normalize its steps."""
-    return any(_NORMALIZING.search(kind.__name__) for kind in type(optimizer).__mro__)
-
-
 def plain_vector(elements: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
     """Allocate a vector that no route exchanges."""
     return torch.zeros(elements, dtype=dtype, device=device)
@@ -99,6 +92,7 @@ class BaseModuleReplica(Replica):
     flat_weights: FlatCopies | None = None
     """Copies of the weights, if rules need vectors of which the parameters are not views."""
     flat_gradients: FlatGradients | None = None
+    _known_groups: Groups | None = None
 
     def __init__(self, module: nn.Module, optimizers: Iterable[torch.optim.Optimizer]) -> None:
         self.module = module
@@ -171,14 +165,14 @@ class BaseModuleReplica(Replica):
         """Call this when weights and buffers have changed, to copy them on the next use."""
         self._flat_buffers = None
         if self.flat_weights is not None:
-            self.flat_weights.collect()
+            self.flat_weights.is_current = False
 
     def publish_parameters(self) -> None:
         flat = self._flat_buffers
         self._flat_buffers = None
         if flat is not None:
             flat.publish()
-        if self.flat_weights is not None:
+        if self.flat_weights is not None and self.flat_weights.is_current:
             self.flat_weights.publish()
 
     def load_named_tensors(self, tensors: dict[str, torch.Tensor]) -> None:
@@ -209,6 +203,8 @@ class TorchReplica(BaseModuleReplica):
     flat_gradients: FlatGradients
     was_rebuilt = False
     """Whether some parameters have been trained for longer than others."""
+    _views: tuple[tuple[torch.Tensor, ...], list[torch.Tensor]] | None = None
+    """The flat vectors, and their `_tensors`."""
 
     def __init__(
         self,
@@ -256,15 +252,18 @@ class TorchReplica(BaseModuleReplica):
     def learning_rate(self) -> float:
         return float(self.optimizer.param_groups[0]["lr"])
 
-    @property
-    def normalizes_steps(self) -> bool:
-        return is_normalizing(self.optimizer)
+    def _groups(self) -> Groups:
+        known = self._known_groups
+        if known is None or list(map(id, known.contents((), known.parameters))) != known.ids:
+            parameters = [tensor for group in by_dtype(self.trained) for tensor in group]
+            known = self._known_groups = Groups([self.optimizer], parameters)
+        return known
 
-    def _updating_optimizers(self) -> list[torch.optim.Optimizer]:
-        return [self.optimizer]
-
-    def _optimized_tensors(self) -> Sequence[torch.Tensor]:
-        return [tensor for group in by_dtype(self.trained) for tensor in group]
+    def _tensors(self) -> list[torch.Tensor]:
+        vectors = self.parameters
+        if self._views is None or self._views[0] is not vectors:
+            self._views = vectors, super()._tensors()
+        return self._views[1]
 
     def backward(self, loss: torch.Tensor, samples: float) -> None:
         """Run the backward pass of a step, whose batch has `samples`."""
@@ -327,7 +326,7 @@ class TorchReplica(BaseModuleReplica):
         else:
             one_pass.step(self.optimizer)
         if self.flat_weights is not None:
-            self.flat_weights.collect()
+            self.flat_weights.is_current = False
 
     @property
     def update_averages(self) -> bool:

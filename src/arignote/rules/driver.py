@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from arignote.config.rule_spec import RuleSpec
 from arignote.rules.base import Rule
+from arignote.rules.bsp import BSP
 from arignote.rules.periodic import Periodic
 from arignote.rules.replaced import Values
 from arignote.rules.slots import Slots
@@ -35,20 +36,22 @@ class Driver:
         self.edits_in_place = rule._edits_in_place
         self.follows_script = rule._follows_script
         self.restarts_alone = rule._restarts_alone
+        self.looks_before_update = rule._looks_before_update
+        """Whether a step may use the weights before the optimizer updates them."""
 
     @property
     def _across_hosts(self) -> Rule:
         return self._rule.outer if isinstance(self._rule, TwoLevel) else self._rule
 
     @property
-    def looks_before_update(self) -> bool:
-        """Whether a step may use the weights before the optimizer updates them."""
-        return self._rule._looks_before_update
-
-    @property
     def distorts_edits(self) -> bool:
         """Whether it would repeat or undo a change by the script that it is not told of."""
         return self._across_hosts._distorts_edits
+
+    @property
+    def has_rounds_of_all(self) -> bool:
+        """Whether all workers wait for each other in each step, or after each period."""
+        return isinstance(self._rule, BSP) or isinstance(self._across_hosts, Periodic)
 
     @property
     def has_ended_period(self) -> bool:
@@ -71,7 +74,7 @@ class Driver:
 
     def before_optimizers(self, replica: Replica) -> None:
         """The first optimizer of a script's step is about to run."""
-        self._across_hosts._before_optimizers(replica)
+        self._rule._before_optimizers(replica)
 
     @property
     def replaced(self) -> Values:
@@ -97,7 +100,7 @@ class Driver:
     def agrees_before_step(self) -> bool:
         """Whether the workers must ask each other for replaced weights before the next step."""
         rule = self._rule
-        if rule.options.asynchronous or self.restarts_alone or self._across_hosts._slots:
+        if rule.options.asynchronous or self.restarts_alone or rule._slots:
             return False
         # Before the first step, no worker should spend a period on weights that it is to give up.
         return rule.steps == 0 or not rule._agrees_in_rounds
@@ -113,7 +116,7 @@ class Driver:
 
     def use_slots(self) -> Slots | None:
         """Let the rule follow a DDP script's passes, if it can; see `slots.py`."""
-        return self._across_hosts._use_slots()
+        return self._rule._use_slots()
 
     def share_link(self, host: Communicator) -> SharedLink | None:
         """Let the rules of a host's shards choose together what they send, if they choose."""
@@ -122,7 +125,7 @@ class Driver:
     @property
     def wants_meeting(self) -> bool:
         """Whether it asks for a meeting when the next slot opens."""
-        return self._across_hosts._wants_meeting
+        return self._rule._wants_meeting
 
     def meet(self, replica: Replica) -> bool:
         """Make a meeting's collectives, and return whether they may have changed the weights."""

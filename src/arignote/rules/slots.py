@@ -31,34 +31,38 @@ and at its end. The workers of a host that `bsp` keeps equal skip together, as u
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
+from enum import IntEnum
 from typing import NamedTuple
 
 from arignote.base.errors import UserError
 from arignote.comm.base import Communicator
 from arignote.comm.notes import Notes, Topic
 
-_ALL_CLOSINGS = 1 << 40
+
+class _Stage(IntEnum):
+    """How far a worker is beyond its last pass."""
+
+    IN_STEPS = 0
+    BEFORE_PASS = 1
+    """It will open no further slot before that of its next pass."""
+    ENDED = 2
+    """It needs nothing more."""
 
 
 class _State(NamedTuple):
-    """What a worker tells. Each of the first three counts from the last change of those before."""
+    """What a worker tells.
+
+    The first four fields name its slot, and compare in the order of the slots. Each of them starts
+    anew when one before it changes.
+    """
 
     passes: int = 0
-    closings: float = 0
-    """It is infinite once the worker needs nothing more."""
+    stage: int = _Stage.IN_STEPS
+    closings: int = 0
     extra_steps: int = 0
     rounds: int = 0
     wants_meeting: bool = False
-
-    @property
-    def slot(self) -> tuple[int, float, int]:
-        return self.passes, self.closings, self.extra_steps
-
-    @property
-    def has_ended(self) -> bool:
-        return self.closings == math.inf
 
 
 class Slots:
@@ -68,19 +72,16 @@ class Slots:
         self.comm = comm
         self.is_open = False
         """Whether the present slot has had no step yet."""
+        self.rounds = 0
+        """The slots that this worker has filled."""
         self._notes = Notes(comm, Topic.SLOTS)
         self._own = _State()
         self._peers = dict.fromkeys(comm.others, self._own)
-        self._slot = self._own.slot
+        self._slot: tuple[int, ...] = self._own[:4]
         self._passes_at_last_round = 0
         self._empty = 0
         """The slots without a step since the last step."""
         self._usual_empty = 0
-
-    @property
-    def rounds(self) -> int:
-        """The slots that this worker has filled."""
-        return self._own.rounds
 
     def rounds_to_catch_up(self, what: str) -> int:
         """At the end of a pass, return the rounds to make without a step before `open`."""
@@ -88,8 +89,8 @@ class Slots:
         # An accumulation must not ask in each pass, since the answer waits behind our messages.
         if self._empty <= self._usual_empty:
             return 0
-        self._tell(_State(self._own.passes, _ALL_CLOSINGS, rounds=self.rounds))
-        self._slot = self._own.slot
+        self._tell(_State(self._own.passes, _Stage.BEFORE_PASS, rounds=self.rounds))
+        self._slot = self._own[:4]
         self._wait_for_all(self._has_opened, what)
         missing = max(0, *(peer.rounds - self.rounds for peer in self._peers.values()))
         if missing:
@@ -101,11 +102,10 @@ class Slots:
 
     def open(self, what: str, *, is_pass: bool, wants_meeting: bool) -> bool:
         """Open the next slot, and return whether all workers meet now."""
-        state = self._own._replace(extra_steps=self._own.extra_steps + 1)
-        if is_pass:
-            state = _State(state.passes + 1, rounds=self.rounds)
-        self._tell(state._replace(wants_meeting=wants_meeting))
-        self._slot = state.slot
+        passes, stage, closings, extra_steps, *_ = self._own
+        slot = (passes + 1, 0, 0, 0) if is_pass else (passes, stage, closings, extra_steps + 1)
+        self._tell(_State(*slot, self.rounds, wants_meeting))
+        self._slot = slot
         self.is_open = True
         if wants_meeting:
             self._wait_for_all(self._has_opened, what)
@@ -119,21 +119,28 @@ class Slots:
 
     def all_have_made(self, rounds: int, what: str) -> bool:
         """Return whether all peers have made so many rounds before the present slot."""
-        self._wait_for_all(lambda peer: peer.rounds >= rounds or self._has_opened(peer), what)
-        return all(peer.rounds >= rounds for peer in self._peers.values())
+        have_all = True
+        for rank, known in self._peers.items():
+            peer = known
+            while peer.rounds < rounds and peer[:4] < self._slot:
+                peer = self._peers[rank] = _State(*self._notes.next(rank, what).value)
+            have_all = have_all and peer.rounds >= rounds
+        return have_all
 
     def fill(self) -> None:
         """This worker makes a round."""
         self._passes_at_last_round = self._own.passes
-        self._tell(self._own._replace(rounds=self.rounds + 1, wants_meeting=False))
+        self.rounds += 1
+        self._tell(self._own._replace(rounds=self.rounds, wants_meeting=False))
 
     def before_collective(self) -> None:
         """The script is about to wait for all workers, or to end."""
-        self._tell(_State(self._own.passes, self._own.closings + 1, rounds=self.rounds))
+        passes, stage, closings, *_ = self._own
+        self._tell(_State(passes, stage, closings + 1, rounds=self.rounds))
         # In a long validation, nothing else would take these notes out of memory.
         self._notes.poll()
         for rank in self._peers:
-            while self._peers[rank].slot < self._own.slot and (note := self._notes.take(rank)):
+            while self._peers[rank][:4] < self._own[:4] and (note := self._notes.take(rank)):
                 self._peers[rank] = _State(*note.value)
 
     def rounds_behind(self, what: str) -> int:
@@ -158,16 +165,16 @@ class Slots:
         def is_settled(peer: _State) -> bool:
             # A peer that has left its loop never is, and whoever observes the wait names it.
             has_come = peer.passes >= self._passes_at_last_round
-            return has_come and (peer.rounds >= self.rounds or peer.has_ended)
+            return has_come and (peer.rounds >= self.rounds or peer.stage == _Stage.ENDED)
 
         self._wait_for_all(is_settled, what)
         is_ahead = any(peer.rounds < self.rounds for peer in self._peers.values())
         if not is_ahead:
             deliver()
-        self._tell(_State(self._own.passes, math.inf, rounds=self.rounds))
+        self._tell(_State(self._own.passes, _Stage.ENDED, rounds=self.rounds))
         if is_ahead:
             # Our last rounds will never be complete, but a third worker may need the earlier ones.
-            self._wait_for_all(lambda peer: peer.has_ended, what)
+            self._wait_for_all(lambda peer: peer.stage == _Stage.ENDED, what)
 
     def close(self, what: str) -> None:
         """Complete the notes; collective."""
@@ -178,7 +185,7 @@ class Slots:
         self._notes.send(self._peers, state)
 
     def _has_opened(self, peer: _State) -> bool:
-        return peer.slot >= self._slot
+        return peer[:4] >= self._slot
 
     def _wait_for_all(self, is_enough: Callable[[_State], bool], what: str) -> None:
         for rank in self._peers:

@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from arignote.exchange.exchange import Exchange
     from arignote.replica.base import Replica
     from arignote.rules.periodic import Lockstep
+    from arignote.rules.slots import Slots
 
 INNER = ("bsp", "local-sgd")
 OUTER = ("local-sgd", "post-local", "slowmo", "diloco", "streaming-diloco", "trickle")
@@ -173,6 +174,17 @@ class TwoLevel(Rule):
             # On one host, both of them sum in place.
             return Exchange(route.for_thread(self._host), FP32())
         return open_exchange("auto", self._host, device, is_mixed=self.exchange.is_mixed)
+
+    def _use_slots(self) -> Slots | None:
+        self._slots = self.outer._use_slots()
+        return self._slots
+
+    @property
+    def _wants_meeting(self) -> bool:
+        return self.outer._wants_meeting
+
+    def _before_optimizers(self, replica: Replica) -> None:
+        self.outer._before_optimizers(replica)
 
     def step(self, replica: Replica, step_input: StepInput) -> StepResult:
         result = self.outer.step(replica, step_input)

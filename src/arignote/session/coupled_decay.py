@@ -14,9 +14,11 @@ import math
 import zlib
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from typing import Any
+from itertools import chain
+from typing import Any, NamedTuple
 
 import numpy as np
+import torch
 from numpy.typing import NDArray
 from torch import Tensor
 from torch.optim import SGD, Optimizer
@@ -27,7 +29,7 @@ from arignote.comm.notes import Notes, Topic
 from arignote.replica.module_replica import ModuleReplica
 from arignote.replica.optimizers import behind
 from arignote.replica.probe import Probe, every, values_of
-from arignote.replica.views import gradient_of, local
+from arignote.replica.views import all_optimized, local, local_parts
 from arignote.rules.trickle.weight_decay import is_decoupled
 
 # These thresholds are reasoned. `test_coupled_decay.py` has the decays that they must tell apart.
@@ -46,9 +48,22 @@ _LEAST_LOSS = 0.01
 _LEAST_SHARE = 0.02
 """The part of a tensor's learned elements that must be erased; see `test_coupled_decay.py`."""
 _LEAST_ELEMENTS = 4
+_MOST_OPTIMIZERS = 16
+"""This only bounds the memory, if a script keeps changing which parameters it trains."""
 
-_Decayed = Sequence[tuple[Tensor, Mapping[str, Any]]]
-"""Parameters, each with its group."""
+
+class _Decayed(NamedTuple):
+    """The parameters that an optimizer decays, as the replica has them."""
+
+    key: int
+    """A checksum of their names and shapes, which is equal on all workers."""
+    parameters: list[Tensor]
+    numbers: list[int]
+    """For each, the number of its group among those with such a decay."""
+    probe: Probe
+
+
+_Groups = Sequence[Mapping[str, Any]]
 
 
 class DecayCheck:
@@ -59,9 +74,11 @@ class DecayCheck:
         self._comm = comm
         self._names = {id(p): name for name, p in replica.module.named_parameters()}
         self._tallies: dict[int, _Tally] = {}
-        """By a checksum of the parameters' names and shapes, which is equal on all workers."""
-        self._updating: dict[int, tuple[int, _Decayed]] = {}
-        """That key and the parameters, by the id of an optimizer that is within its step."""
+        """By `_Decayed.key`."""
+        self._decayed: dict[tuple[int, ...], tuple[object, _Decayed | None]] = {}
+        """By the ids of the parameters in each group. The entry keeps those alive."""
+        self._updating: dict[int, tuple[_Decayed, _Groups]] = {}
+        """By the id of an optimizer that is within its step."""
         self._flags: defaultdict[tuple[int, int], NDArray[np.uint8]] = defaultdict(
             lambda: np.zeros((2, _ELEMENTS), np.uint8)
         )
@@ -71,20 +88,23 @@ class DecayCheck:
 
     def before_update(self, optimizer: Optimizer) -> None:
         """Note the weights that `optimizer` is about to change."""
-        decayed = self._decayed_by(optimizer)
-        if not decayed:
+        groups = self._groups_of(optimizer)
+        if not groups:
             return
-        names = [self._names.get(id(parameter), "a parameter") for parameter, _ in decayed]
-        sizes = [parameter.numel() for parameter, _ in decayed]
-        key = zlib.crc32(repr((names, sizes)).encode())
-        if key not in self._tallies:
-            self._tallies[key] = _Tally(type(optimizer).__name__, names, sizes)
-        if self._tallies[key].steps < _REPORT_STEPS[-1]:
-            self._tallies[key].before_update(decayed)
-            self._updating[id(optimizer)] = key, decayed
+        trained = [[one for one in group["params"] if one.requires_grad] for group in groups]
+        ids = (*map(len, trained), *map(id, chain(*trained)))
+        if ids not in self._decayed:
+            if len(self._decayed) >= _MOST_OPTIMIZERS:
+                self._decayed.clear()
+            self._decayed[ids] = trained, self._plan(type(optimizer).__name__, trained)
+        decayed = self._decayed[ids][1]
+        if decayed is not None and self._tallies[decayed.key].steps < _REPORT_STEPS[-1]:
+            self._tallies[decayed.key].before_update(decayed)
+            self._updating[id(optimizer)] = decayed, groups
 
-    def _decayed_by(self, optimizer: Optimizer) -> _Decayed:
-        decayed = []
+    def _groups_of(self, optimizer: Optimizer) -> _Groups:
+        """Return the parameter groups whose decay may be a part of the gradient."""
+        groups = []
         for inner in behind(optimizer):
             is_seen_itself = inner is not optimizer and inner in self._replica.optimizers
             if is_seen_itself or isinstance(inner, SGD):
@@ -92,17 +112,31 @@ class DecayCheck:
             for group in inner.param_groups:
                 has_decay = group.get("weight_decay") and group.get("lr") is not None
                 if has_decay and not is_decoupled(inner, group):
-                    trained = (local(p) for p in group["params"] if p.requires_grad)
-                    decayed += [(p, group) for p in trained if p.is_floating_point() and p.numel()]
-        return decayed[: _ELEMENTS // 2]
+                    groups.append(group)
+        return groups
+
+    def _plan(self, optimizer_name: str, trained: Sequence[Sequence[Tensor]]) -> _Decayed | None:
+        found = [(local(p), number) for number, group in enumerate(trained) for p in group]
+        found = [(p, n) for p, n in found if p.is_floating_point() and p.numel()][: _ELEMENTS // 2]
+        if not found:
+            return None
+        parameters = [parameter for parameter, _ in found]
+        names = [self._names.get(id(parameter), "a parameter") for parameter in parameters]
+        sizes = [parameter.numel() for parameter in parameters]
+        key = zlib.crc32(repr((names, sizes)).encode())
+        if key not in self._tallies:
+            self._tallies[key] = _Tally(optimizer_name, names, sizes)
+        probe = Probe(parameters, self._tallies[key].pick, keeps_views=True)
+        return _Decayed(key, parameters, [number for _, number in found], probe)
 
     def after_update(self, optimizer: Optimizer) -> str:
         """Return a warning at most once, on worker 0, and otherwise an empty string."""
         warning = ""
         if id(optimizer) in self._updating:
-            key, decayed = self._updating.pop(id(optimizer))
+            decayed, groups = self._updating.pop(id(optimizer))
+            key = decayed.key
             tally = self._tallies[key]
-            tally.after_update(decayed)
+            tally.after_update(decayed, groups)
             if tally.steps in _REPORT_STEPS:
                 bits = np.packbits(tally.flags()).tobytes()
                 if self._comm.rank > 0:
@@ -142,23 +176,33 @@ class _Tally:
         self._lost_if_decoupled = np.zeros(elements)
         self._largest = np.zeros(elements)
 
-    def before_update(self, decayed: _Decayed) -> None:
-        self._before = self._sample([parameter for parameter, _ in decayed])
+    def pick(self, tensor: Tensor) -> Tensor:
+        return every(tensor, self._strides[tensor.numel()])
 
-    def after_update(self, decayed: _Decayed) -> None:
+    def before_update(self, decayed: _Decayed) -> None:
+        self._before = decayed.probe.read()
+
+    def after_update(self, decayed: _Decayed, groups: _Groups) -> None:
         if self._uncounted is not None:
             self._count(*self._uncounted)
-        parameters = [parameter for parameter, _ in decayed]
-        # With a closure, the gradients did not exist before the update.
-        gradients = [_gradient_of(parameter) for parameter in parameters]
-        groups = {id(group): group for _, group in decayed}
         # A rate may be a tensor on a GPU, so it is read only once.
-        rates = {key: [float(one["lr"]), float(one["weight_decay"])] for key, one in groups.items()}
-        readings = [self._before, self._sample(parameters), self._sample(gradients)]
-        self._uncounted = readings, [rates[id(group)] for _, group in decayed]
+        rates = [[float(group["lr"]), float(group["weight_decay"])] for group in groups]
+        # With a closure, the gradients did not exist before the update.
+        readings = [self._before, decayed.probe.read(), self._gradients(decayed.parameters)]
+        self._uncounted = readings, [rates[number] for number in decayed.numbers]
 
-    def _sample(self, tensors: Sequence[Tensor]) -> Reading:
-        return Probe(tensors, lambda tensor: every(tensor, self._strides[tensor.numel()])).read()
+    def _gradients(self, parameters: Sequence[Tensor]) -> Reading:
+        """Sample the gradients, which are new tensors in every step."""
+        gradients = local_parts([one.grad for one in all_optimized(parameters)])
+        parts = []
+        for parameter, gradient, length in zip(parameters, gradients, self._lengths, strict=True):
+            if gradient is None or not gradient.numel():
+                parts.append(parameter.new_zeros(length))
+            elif gradient.layout == torch.strided and gradient.is_contiguous():
+                parts.append(gradient.detach().view(-1)[:: self._strides[gradient.numel()]])
+            else:
+                parts.append(self.pick(gradient.to_dense()))
+        return Reading(torch.cat([part.to(parts[0].device) for part in parts]))
 
     def _count(self, readings: list[Reading], rates: list[list[float]]) -> None:
         size, size_after, gradient = (np.abs(values_of(reading)) for reading in readings)
@@ -189,13 +233,6 @@ class _Tally:
                     "data gives no gradient: use AdamW, weight_decay=0, or the rule bsp"
                 )
         return ""
-
-
-def _gradient_of(parameter: Tensor) -> Tensor:
-    gradient = gradient_of(parameter)
-    if gradient is None:
-        return parameter.new_zeros(1).expand(parameter.numel())
-    return gradient.to_dense()
 
 
 def _strides_for(sizes: Sequence[int]) -> dict[int, int]:

@@ -14,7 +14,7 @@ equal tensors in the same place, such as `state[...]['master']`, are accepted on
 weights may stand still for long, but the other workers' steps must reach them.
 
 In each step, a proven pair is verified on a few elements, and a pair on trial on all. We search in
-the first steps, at powers of two, when the optimizer's state grows or is replaced, and when a pair
+the steps of `schedule.py`, when the optimizer's state grows or is replaced, and when a pair
 fails. Between the searches, an optimizer without masters costs no operation on a tensor.
 """
 
@@ -34,11 +34,10 @@ from torch.optim import ASGD, Optimizer
 
 from arignote.replica.probe import sample
 from arignote.replica.views import local, optimized
+from arignote.session import schedule
 from arignote.session.optimizer_steps import parameters_of
 
 # No measurement set these thresholds. `test_masters.py` has the warmups that they must outlast.
-_FIRST_STEPS = 4
-"""We search in so many steps at the beginning, and after something has changed."""
 _PATIENT_STEPS = 64
 """Up to this step, we search in every step while a copy equals weights that have not moved."""
 _VERIFIED_ELEMENTS = 32
@@ -88,7 +87,9 @@ class _Record:
     """What we know of one optimizer."""
 
     steps: int = 0
-    search_until: int = _FIRST_STEPS
+    is_scheduled: bool = False
+    """Whether the schedule has this step."""
+    search_until: int = schedule.FIRST_STEPS
     layout: tuple[int, ...] = ()
     kept: list[_Pair] = field(default_factory=list)
     stepped: list[_Pair] = field(default_factory=list)
@@ -102,10 +103,10 @@ class _Record:
 
     @property
     def is_due(self) -> bool:
-        return self.steps <= self.search_until or self.steps.bit_count() == 1
+        return self.steps <= self.search_until or self.is_scheduled
 
     def search_again(self) -> None:
-        self.search_until = self.steps + _FIRST_STEPS - 1
+        self.search_until = self.steps + schedule.FIRST_STEPS - 1
 
     def accept(self, pairs: Sequence[_Pair], earlier: Mapping[int, Tensor]) -> list[_Pair]:
         """Return the equal pairs in proven places, given `earlier` checksums of the weights."""
@@ -140,9 +141,10 @@ class MasterWeights:
         """The keys are weak, because a script may build an optimizer for each batch."""
 
     def _record(self, optimizer: Optimizer) -> _Record:
-        if optimizer not in self._records:
-            self._records[optimizer] = _Record()
-        return self._records[optimizer]
+        record = self._records.get(optimizer)
+        if record is None:
+            record = self._records[optimizer] = _Record()
+        return record
 
     def is_updated_through_copies(self, optimizer: Optimizer) -> bool:
         """Return whether the script copies the parameters of `optimizer` to the module.
@@ -152,6 +154,7 @@ class MasterWeights:
         """
         record = self._record(optimizer)
         record.steps += 1
+        record.is_scheduled = schedule.is_due(record.steps)
         if record.is_due:
             self._search_stepped(optimizer)
         return bool(record.stepped)
@@ -160,9 +163,11 @@ class MasterWeights:
         """Verify or find the masters that `optimizer` is about to step."""
         record = self._record(optimizer)
         record.steps += 1
+        record.is_scheduled = schedule.is_due(record.steps)
         for other in self._records.values():
             other.rivals.add(optimizer)
-        record.stepped = record.verified(record.stepped)
+        if record.stepped:
+            record.stepped = record.verified(record.stepped)
         if record.is_due:
             self._search_stepped(optimizer)
             record.before_update = _checksums(self._parameters_in(optimizer))
@@ -170,8 +175,10 @@ class MasterWeights:
     def after_update(self, optimizer: Optimizer) -> None:
         """Verify or find the masters that `optimizer` keeps, and copy those that it has stepped."""
         record = self._record(optimizer)
-        self._copy_stepped(record)
-        record.kept = record.verified(record.kept)
+        if record.stepped:
+            self._copy_stepped(record)
+        if record.kept:
+            record.kept = record.verified(record.kept)
         state = vars(optimizer).get("state", ())  # A wrapper may have none of its own.
         layout = (id(state), len(state), len(optimizer.param_groups))
         if layout != record.layout:

@@ -16,8 +16,9 @@ import weakref
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from operator import attrgetter
 from traceback import walk_stack
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import torch
 from torch.optim import Optimizer
@@ -26,18 +27,28 @@ from arignote.base import internals
 from arignote.replica.base import overwrite
 from arignote.replica.views import local, optimized
 
-if TYPE_CHECKING:
-    from arignote.session.session import Session
-
 _WRAPPERS = {"AcceleratedOptimizer", "LightningOptimizer", "_FabricOptimizer"}
 """These only decide whether their `optimizer` makes a step. Others, such as Lookahead, do more."""
+
+
+class Listener(Protocol):
+    """A session, as far as the steps of its optimizers concern it."""
+
+    def begin_step(self, step: Step) -> None:
+        """Prepare the update, and fill in the fields of `step`."""
+
+    def after_update(self, step: Step) -> None:
+        """The optimizer has changed the weights."""
+
+    def end_step(self, step: Step, update: Callable[[], None]) -> None:
+        """Complete the step. `update` does nothing if that has happened."""
 
 
 @dataclass
 class Step:
     """One call of `optimizer.step()`, as one session sees it."""
 
-    session: Session
+    session: Listener
     optimizer: Optimizer
     arguments: tuple[Any, ...] = ()
     options: dict[str, Any] = field(default_factory=dict)
@@ -67,7 +78,7 @@ def unwrapped(optimizer: Any) -> Any:
     return optimizer
 
 
-def listen(optimizer: Optimizer, session: Session) -> OptimizerSteps:
+def listen(optimizer: Optimizer, session: Listener) -> OptimizerSteps:
     """Tell `session` of the optimizer's steps, until `remove` is called on the result."""
     steps = _by_optimizer.get(id(optimizer))
     if steps is None:
@@ -75,6 +86,11 @@ def listen(optimizer: Optimizer, session: Session) -> OptimizerSteps:
         _by_optimizer[id(optimizer)] = steps
     steps.sessions.append(session)
     return steps
+
+
+def listeners_of(optimizer: Optimizer) -> list[Any]:
+    """Return the sessions that `listen` to an optimizer, in the order in which their rules run."""
+    return _by_optimizer[id(optimizer)].sessions
 
 
 @internals.not_compiled
@@ -109,7 +125,7 @@ class OptimizerSteps:
 
     def __init__(self, optimizer: Optimizer) -> None:
         self.optimizer = optimizer
-        self.sessions: list[Session] = []
+        self.sessions: list[Any] = []
         self._is_in_own_step = False
         self._bypass: _Bypass | None = None
         self._undo: list[Callable[[], None]] = []
@@ -125,7 +141,7 @@ class OptimizerSteps:
         """Whether the optimizer is within its update."""
         return self._is_in_own_step or self._bypass is not None
 
-    def remove(self, session: Session) -> None:
+    def remove(self, session: Listener) -> None:
         """Stop telling `session`. After the last one, the optimizer gets its own `step` back."""
         self.sessions.remove(session)
         if self.sessions:
@@ -255,19 +271,18 @@ def no_update() -> None:
 @internals.not_compiled
 def _rule_decides(steps: list[Step]) -> bool:
     """Return whether a rule must decide when the update runs, or whether it does."""
-    return any(step.is_dropped or step.weights_first for step in steps)
+    return any(map(attrgetter("is_dropped"), steps)) or any(map(attrgetter("weights_first"), steps))
 
 
 def _tell_of_update(steps: list[Step]) -> None:
     for step in steps:
-        if step.session.weights is not None and not step.only_follows:
-            step.session.weights.after_update(step.optimizer, runs_rule=step.runs_rule)
-            step.session.entry_point.after_update(step)
+        step.session.after_update(step)
 
 
 @internals.not_compiled
 def _end_after_update(steps: list[Step]) -> None:
-    _tell_of_update(steps)
+    for step in steps:
+        step.session.after_update(step)
     _end(steps, no_update)
 
 
@@ -277,6 +292,9 @@ def _end(steps: list[Step], update: Callable[[], None]) -> None:
         update()
         return
     *others, step = steps
+    if not others and update is no_update:
+        step.session.end_step(step, update)
+        return
     has_updated = False
 
     def update_for_others() -> None:

@@ -5,7 +5,7 @@ An element's change is gone if the update leaves it near its value from before t
 gradient can do that to some elements, but not to nearly all of the change, several times in a row.
 Elements that are zero or at a bound do not count, since pruning and clipping put them back rightly.
 The samples are judged one step later, so no GPU is waited for. After the first exchanges, we look
-only at one exchange after each power of two of the steps.
+only at one exchange after each step of `schedule.py`.
 
 *By structure.* Some optimizers pull the weights toward a tensor of their own slowly or rarely,
 which looks like a gradient. So in the first steps, we look for tensors that are nearly the weights
@@ -27,6 +27,7 @@ from torch.optim import Optimizer
 
 from arignote.base.accelerator import Reading
 from arignote.replica.probe import Probe, Values, sample, values_of
+from arignote.session import schedule
 from arignote.session.masters import MasterWeights
 from arignote.session.optimizer_steps import parameters_of
 
@@ -42,7 +43,6 @@ _REPEATS = 3
 """So many exchanges in a row must be undone."""
 _GONE_SHARE = 0.8
 """An exchange is undone if this share of its squared change is gone."""
-_FIRST_STEPS = 4
 _SIGHTINGS = 2
 """A tensor must be nearly the weights in so many of the first steps."""
 _NEAR = 0.5
@@ -95,6 +95,9 @@ class OverwriteCheck:
         if self._is_done:
             return ""
         self._steps += 1
+        is_resting = schedule.FIRST_STEPS < self._steps < self._next_look
+        if is_resting and not (self._open or self._complete):
+            return ""
         warning = self._by_behavior(optimizers) or self._by_structure(optimizers)
         self._complete = self._open
         self._open = None
@@ -114,6 +117,11 @@ class OverwriteCheck:
         """Note the weights that the rule's step has left, whether it has exchanged or not."""
         if self._open is not None:
             self._open.after = self._probe.read()
+
+    def at_end(self, optimizers: Sequence[Optimizer]) -> str:
+        """Return the warning that the next step would have given, or an empty string."""
+        was_done, self._is_done = self._is_done, True
+        return "" if was_done else self._by_behavior(optimizers)
 
     def _by_behavior(self, optimizers: Sequence[Optimizer]) -> str:
         exchange = self._complete
@@ -157,12 +165,12 @@ class OverwriteCheck:
         periods = 1
         is_suspicious = bool(self._undone) and self._exchanges < 8 * _FIRST_EXCHANGES
         if self._exchanges >= _FIRST_EXCHANGES and not is_suspicious:
-            distance = (1 << step.bit_length()) - step
+            distance = schedule.next_due(step) - step
             periods = -(-distance // self._period)
         self._next_look = step + periods * self._period
 
     def _by_structure(self, optimizers: Sequence[Optimizer]) -> str:
-        if self._steps > _FIRST_STEPS:
+        if self._steps > schedule.FIRST_STEPS:
             return ""
         for optimizer in optimizers:
             # All copies are started before the first is waited for.

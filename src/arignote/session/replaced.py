@@ -122,7 +122,10 @@ class ReplacedWeights:
         """
         driver = self._driver
         replica = self._replica
-        parts = sorted({*self._with_set_rows(self._take_change()), *self._loaded})
+        parts = self._take_change()
+        if self._row_parts:
+            parts = self._with_set_rows(parts)
+        parts = sorted({*parts, *self._loaded})
         self._loaded = []
         replica.collect_parameters()
         may_agree = runs_rule and driver.agrees_before_step
@@ -199,6 +202,8 @@ class ReplacedWeights:
         if early is not None and torch.equal(early.get(), self._after.get()):
             # Nothing had changed when backward began, and any later change is a part of the step.
             self._before = self._after
+            if not (self._edits or self._recent):
+                return []
         else:
             self._before = self._probe.read()
         parts, size = self._judge(self._before)
@@ -325,6 +330,8 @@ class ReplacedWeights:
         if same_workers and "last_sample" in own:
             self._after = Reading(own["last_sample"])
         self._edits = deque((int(step), float(size)) for step, size in own.get("edits", ()))
+        if not self._edits:
+            self._driver.note_edit(0.0)
         changes = own.get("recent_changes", ())
         self._recent = [(float(size), int(left)) for size, left in changes]
 

@@ -15,9 +15,11 @@ that weigh them, need `backward.py` and `averaging.py`.
 from __future__ import annotations
 
 import sys
+import weakref
 from collections.abc import Callable, Iterator, Sequence, Set
 from contextlib import contextmanager
 from functools import partial
+from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
@@ -39,7 +41,7 @@ from arignote.replica.module_replica import ModuleReplica
 from arignote.replica.probe import Probe
 from arignote.rules.base import Rule, StepInput
 from arignote.rules.driver import Driver
-from arignote.session import alone, checks, events, optimizer_steps
+from arignote.session import alone, checks, events, optimizer_steps, schedule
 from arignote.session.attachment import Attachment, keep_alive_by_module, undo_keep_alive
 from arignote.session.averaging import Averaging
 from arignote.session.backward import Backward
@@ -48,7 +50,7 @@ from arignote.session.drift import DriftCheck
 from arignote.session.entry_point import Choices, EntryPoint
 from arignote.session.optimizer_steps import Step, unwrapped
 from arignote.session.process import current_share, process
-from arignote.session.record import Record
+from arignote.session.record import Record, of_process
 from arignote.session.replaced import ReplacedWeights
 from arignote.session.weights import LocalWeights
 
@@ -66,6 +68,7 @@ class Session:
         kept: the ids of the buffers and frozen parameters that do not take worker 0's values.
 
     Attributes:
+        optimizers: those whose steps are followed. The caller may change their order.
         entry_point: it is told of passes and steps; the caller sets it.
         backward: None unless gradients are averaged or weighted.
         averaging: None unless this worker's gradients are exchanged.
@@ -103,6 +106,7 @@ class Session:
             follows_optimizers=choices.names_optimizers,
         )
         self.replica._kept_at_start = kept
+        self.optimizers = self.replica.optimizers
         self.attachment = Attachment(self, self.replica, rule)
         rule.start(self.attachment.replica)
         for warning in rule.warnings:
@@ -110,6 +114,9 @@ class Session:
         self._start_engine(choices, out)
         self._follow_gradients(choices)
         self._follow_weights()
+        # Averaged gradients need their places at once, so `backward.py` looks in every pass.
+        self._checks_layers = self.averaging is None and self.comm.size > 1
+        self.attachment.on_leave.append(partial(_check_at_end, weakref.ref(self)))
         self._synchronize_batch_norm()
         keep_alive_by_module(self)
         self.recorder.start()
@@ -183,11 +190,6 @@ class Session:
         return self.rule.steps
 
     @property
-    def optimizers(self) -> list[Optimizer]:
-        """The optimizers whose steps are followed. The caller may change their order."""
-        return self.replica.optimizers
-
-    @property
     def replaced(self) -> ReplacedWeights | None:
         """What tells the rule of weights that the script replaces, if it needs to know."""
         return None if self.weights is None else self.weights.replaced
@@ -195,7 +197,7 @@ class Session:
     @property
     def is_updating(self) -> bool:
         """Whether one of the optimizers is within its update."""
-        return any(steps.is_running for steps in self._followed)
+        return any(map(attrgetter("is_running"), self._followed))
 
     @property
     def is_closed(self) -> bool:
@@ -236,16 +238,20 @@ class Session:
     def begin_step(self, step: Step) -> None:
         """Prepare the update, and fill in the fields of `step`; it may be collective."""
         rule = self.rule
-        only_follows = self.weights is not None and self.weights.only_follows(step.optimizer)
+        weights = self.weights
+        is_last = step.optimizer is self.optimizers[-1]
+        only_follows = not is_last and weights is not None and weights.only_follows(step.optimizer)
         if only_follows or self.entry_point.ignores(step):
             step.only_follows = True
             return
         if self.backward is not None:
             self.backward.refuse_after_failure()
         self.entry_point.before_step(step)
-        if self.averaging is None and self.comm.size > 1 and self.replica.missing():
-            # A rule that cannot follow new layers raises an error.
-            rule.gradients_moved(self.replica)
+        if self._checks_layers:
+            is_due = self.replica.may_miss_more() or schedule.is_due(self.record.rule_steps + 1)
+            if is_due and self.replica.missing():
+                # A rule that cannot follow new layers raises an error.
+                rule.gradients_moved(self.replica)
         step.runs_rule = step.optimizer is self.optimizers[-1]
         if not (step.samples or rule.exchanges_gradients):
             # Workers that must keep equal weights leave that decision to their rule.
@@ -256,6 +262,12 @@ class Session:
                 step.weights_first = self.replica.trained
         if self.weights is not None:
             self.weights.before_update(step.optimizer, runs_rule=step.runs_rule)
+
+    def after_update(self, step: Step) -> None:
+        """An optimizer has changed the weights."""
+        if self.weights is not None and not step.only_follows:
+            self.weights.after_update(step.optimizer, runs_rule=step.runs_rule)
+            self.entry_point.after_update(step)
 
     def end_step(self, step: Step, update: Callable[[], None]) -> None:
         """Complete the step; it may be collective. `update` does nothing if that has happened."""
@@ -277,10 +289,11 @@ class Session:
             replica.run_update = self.weights.from_current_weights(update)
         if self.events is not None:
             self.events.begin()
-        alone.note_exchange()  # If the run is too short for one, the attachment says so.
+        of_process.has_exchanged = True  # If the run is too short for it, the attachment says so.
         weight = step.samples if step else 1.0
         self.engine.step(replica, StepInput(weight, is_averaged=replica.averaged_in_backward))
         self.record.rule_steps += 1
+        self._is_unchecked = True
         self._after_step(step)
         # The engine has counted the step's weight in place of its samples.
         self.recorder.samples += round(step.samples if step else 0) - round(weight)
@@ -307,7 +320,9 @@ class Session:
         if not self.optimizers:
             return [self]
         last = self.optimizers[-1]
-        sessions = next(steps.sessions for steps in self._followed if steps.optimizer is last)
+        sessions = optimizer_steps.listeners_of(last)
+        if len(sessions) == 1:
+            return [self]
         return [one for one in sessions if one.optimizers[-1] is last]
 
     @staticmethod
@@ -417,4 +432,26 @@ class Session:
                 dense |= {f"{name}.{number}": part for number, part in enumerate(parts)}
             recorded.weights_sha256 = weights_sha256(dense)
 
-    __del__ = _note_weights
+    def check_at_end(self) -> None:
+        """Look once at what the checks have not seen since their last step (`schedule.py`)."""
+        if not vars(self).pop("_is_unchecked", False):
+            return
+        if self.weights is not None:
+            self.weights.at_end()
+        known = set(map(id, self.replica.trained))
+        if self._checks_layers and any(id(one) not in known for one in self.replica.missing()):
+            # The script may have unfrozen them after its training, so this is no error.
+            self.warn(
+                f"layers of {type(self.module).__name__} were added or unfrozen after the start of "
+                f"{self.name}, and none of its optimizers has them: if the script has updated them "
+                "by hand, each worker has trained them alone, so use bsp"
+            )
+
+    def __del__(self) -> None:
+        self._note_weights()
+        self.check_at_end()
+
+
+def _check_at_end(session: weakref.ref[Session]) -> None:
+    if (found := session()) is not None:
+        found.check_at_end()

@@ -13,7 +13,8 @@ They read through `replica/probe.py`, at these moments of a step:
     after_update                  verifies         reads        reads
     after_step       reads        follows          reads
 
-The last two need more elements, so they read only in some steps, and judge one step later.
+The search for masters and `overwrites` need more elements, so they follow `schedule.py`. A sample
+is judged one step later, so that no GPU is waited for.
 """
 
 from __future__ import annotations
@@ -52,9 +53,8 @@ class LocalWeights:
         self._is_step_complete = False
 
     def only_follows(self, optimizer: Optimizer) -> bool:
-        """Return whether the step that `optimizer` begins is of no concern to the rule."""
-        is_last = optimizer is self._replica.optimizers[-1]
-        return self._is_step_complete and not is_last and self._replica.is_follower(optimizer)
+        """Return whether the step of an optimizer that is not the last is of no concern."""
+        return self._is_step_complete and self._replica.is_follower(optimizer)
 
     def before_backward(self) -> None:
         """A backward pass begins."""
@@ -95,11 +95,10 @@ class LocalWeights:
         """The optimizer has changed the weights, or their masters."""
         self.masters.after_update(optimizer)
         if warning := self._decay.after_update(optimizer):
-            logger.warning(warning)
-        if runs_rule and self._has_peers:
-            warning = self._overwrites.after_update(self._replica.optimizers)
-            if warning and self._is_first_worker:
-                logger.warning(warning)
+            self._warn(warning)
+        optimizers = self._replica.optimizers
+        if runs_rule and self._has_peers and (warning := self._overwrites.after_update(optimizers)):
+            self._warn(warning)
 
     def after_step(self, *, ran_rule: bool) -> None:
         """A step has ended, and with `ran_rule` its exchange too."""
@@ -109,3 +108,12 @@ class LocalWeights:
             self._overwrites.after_exchange()
         if self.replaced is not None:
             self.replaced.after_step(ran_rule=ran_rule)
+
+    def at_end(self) -> None:
+        """Judge the samples for which no further step will come."""
+        if warning := self._overwrites.at_end(self._replica.optimizers):
+            self._warn(warning)
+
+    def _warn(self, line: str) -> None:
+        if self._is_first_worker:
+            logger.warning(line)

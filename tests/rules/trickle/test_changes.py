@@ -27,7 +27,7 @@ def on_hosts(work, hosts="abc"):
 
 
 def amount_of(rule):
-    return getattr(rule, "outer", rule)._choice.amount
+    return getattr(rule, "outer", rule)._state.choice.amount
 
 
 class Simulated(threading.local):
@@ -204,7 +204,7 @@ def test_a_checkpoint_near_a_change_has_the_amount_and_the_messages(steps):
         assert amount_of(resumed.rule) == amount_of(run.rule)
         ends = []
         for one in (run, resumed):
-            one.rule._choice.follow = lambda *_: None
+            one.rule._state.choice.follow = lambda *_: None
             ends.append(one.train(6).end())
         return torch.equal(*ends)
 

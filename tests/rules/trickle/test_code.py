@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import numpy as np
 import pytest
 import torch
 
-from arignote.rules.trickle.code import COLUMNS, Code, Slots
+from arignote.rules.trickle.code import COLUMNS, Code, Rows
 from arignote.rules.trickle.coefficients import Coefficients
-from arignote.rules.trickle.origins import Origin
+from arignote.rules.trickle.origins import Origins
 from arignote.rules.trickle.passes.base import Messages, Step, Vector
 from arignote.rules.trickle.passes.fastest import FastestPass
 
@@ -21,8 +22,10 @@ def encoded(values, height, dtype=torch.float32):
     tensors = [values.to(dtype, copy=True)]
     vector = Vector(tensors, {0: range(len(values))}, [range(0)])
     vector.common.zero_()
-    messages = Messages(code, buffer, Slots([], [], 0), [])
-    FastestPass(vector).advance(Step(tensors, [Origin()], [1.0], PLAIN), messages)
+    messages = Messages(code, buffer, Rows([], [], 0), [])
+    chosen = FastestPass(vector)
+    chosen.plan(tensors)
+    chosen.advance(Step(tensors, Origins.of_no_step(1), np.ones(1), PLAIN), messages)
     assert not buffer[0, :8].any()
     decoded = torch.zeros(len(values))
     code.add_(decoded, 0, buffer[0], 1.0)

@@ -18,14 +18,16 @@ from arignote.recorder.phases import Recorder
 from arignote.replica.module_replica import ModuleReplica
 from arignote.replica.torch_replica import plain_vector
 from arignote.rules.trickle import origins
-from arignote.rules.trickle.origins import Origins
+from arignote.rules.trickle.layouts import Layouts
+from arignote.rules.trickle.origins import Finder, Terms
 
 RULE = "trickle:one_in=3,delay=1"
 NESTEROV_ALONE = {"momentum": 0.8, "nesterov": True, "weight_decay": 0.0}
 
 
-def evaluated(origin, weights):
-    first, second = (0 * weights if one is None else one for one in origin[:2])
+def evaluated(weights, terms, first, second, _counter):
+    origin = Terms(*terms.tolist())
+    first, second = (0 * weights if one is None else one for one in (first, second))
     if origin.is_adam:
         return weights + origin.a * first / (second.sqrt() + origin.b)
     return origin.c * weights + origin.a * first + origin.b * second
@@ -57,7 +59,7 @@ def test_the_origin_is_what_weight_decay_alone_makes(kind, options, monkeypatch)
     replica = ModuleReplica(
         module, [optimizer], allocate=plain_vector, gradients=False, weights=True, in_place=True
     )
-    found = Origins(replica)
+    found = Finder(replica)
     tensors = replica._tensors()
     for step in range(4):
         module.weight.grad = torch.randn_like(module.weight)
@@ -65,7 +67,9 @@ def test_the_origin_is_what_weight_decay_alone_makes(kind, options, monkeypatch)
         found.before_step(replica, tensors)
         wanted = [(1 - w) * x for w, x in zip(found.decay_rates, tensors, strict=True)]
         optimizer.step()
-        values = list(map(evaluated, found.after_step(replica, tensors), tensors))
+        values = list(
+            map(evaluated, tensors, *found.after_step(replica, tensors, Layouts(tensors)))
+        )
         torch.testing.assert_close(values, wanted)
     assert bool(found._copies) == (kind is RMSprop)
 

@@ -22,8 +22,8 @@ from arignote.rules.trickle import amount
 from arignote.rules.trickle.amount import Amount, Link
 from arignote.rules.trickle.code import Code
 from arignote.rules.trickle.follower import Follower
+from arignote.rules.trickle.messages import HEADER_BYTES
 from arignote.rules.trickle.slices import Slices
-from arignote.rules.trickle.transport import HEADER_BYTES
 
 RULE = "trickle:one_in=7,delay=3,slices=on"
 ELEMENTS = 30_011
@@ -243,7 +243,7 @@ def test_the_printed_choice_repeats_the_bits(rule, hosts, one_in, is_sliced, mon
 
     def work(comm, text):
         worker = Worker(comm, text).train(9)
-        printed.append(re.match(r"\S+", worker.rule._choice.announcement["message"])[0])
+        printed.append(re.match(r"\S+", worker.rule._state.choice.announcement["message"])[0])
         return worker.resumed(text).train(3).end()
 
     monkeypatch.setattr(amount, "measure", lambda *_: Link(0.0, 1e6))

@@ -19,10 +19,11 @@ from arignote.comm.serial import SerialCommunicator
 from arignote.config.rule_spec import RuleSpec
 from arignote.exchange.exchange import open_exchange
 from arignote.recorder.phases import Recorder
-from arignote.replica.torch_replica import TorchReplica, is_normalizing
+from arignote.replica.groups import is_normalizing
+from arignote.replica.torch_replica import TorchReplica
 from arignote.rules import trickle
-from arignote.rules.trickle import TRIAL_STEPS
 from arignote.rules.trickle.coefficients import Ratios, disagreement_for, sampled_elements
+from arignote.rules.trickle.state import TRIAL_STEPS
 
 
 def quantized(values, levels):
@@ -163,7 +164,7 @@ def test_only_normalizing_optimizers_get_a_stretch(kind):
     def work(comm):
         run = Run(comm, "trickle:one_in=2,delay=1", kind=kind).train(60)
         run.end()
-        return torch.tensor("stretch" in run.rule.recorder.notes and run.rule._ratios.typical)
+        return torch.tensor("stretch" in run.rule.recorder.notes and run.rule._state.ratios.typical)
 
     found = on_workers(work)
     assert not found.any() if kind is torch.optim.SGD else (found > 1.2).all()

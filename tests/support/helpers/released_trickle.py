@@ -16,8 +16,7 @@ from unittest.mock import patch
 
 import torch
 
-from arignote.rules import trickle
-from arignote.rules.trickle import origins, stored_messages, weight_decay, weights
+from arignote.rules.trickle import origins, step, stored_messages, weight_decay, weights
 from arignote.rules.trickle.coefficients import Ratios, coefficients_for, disagreement_for
 from arignote.rules.trickle.passes import tables, with_torch
 
@@ -32,7 +31,7 @@ def formula(version):
         return
     is_first = version == "3-0.3.0"
     patches = [
-        (trickle.Trickle, "_coefficients", lambda *both: _coefficients(*both, is_first)),
+        (step, "coefficients_of", lambda *given, **_: _coefficients(*given, is_first)),
         (weights, "sampled_elements", _sampled_elements),
         (stored_messages, "load", partial(_load, stored_messages.load)),
         (tables, "can_address", lambda *_: False),
@@ -58,37 +57,37 @@ def _sampled_elements(lengths):
 def _load(load, transport, state):
     load(transport, state)
     for gather, messages in zip(transport.in_flight, state["flights"], strict=True):
-        room = transport.samples(gather)
+        room = gather.samples
         stored = messages[: len(room), 4 : 4 + 2 * room.shape[1]]
         room.copy_(stored.contiguous().view(torch.bfloat16))
 
 
-def _coefficients(rule, replica, is_first):
+def _coefficients(rule, state, replica, is_first):
     transport = rule._transport
-    samples = transport.samples(transport.in_flight[0]).float().numpy()
+    samples = transport.in_flight[0].samples.float().numpy()
     whole = Ratios([range(samples.shape[1])])
     whole.note(samples, transport.shares)
     (ratio,) = whole.estimate(transport.shares)
-    stretch = math.sqrt(rule._ratios.typical)
+    stretch = math.sqrt(state.ratios.typical)
     if replica.normalizes_steps:
-        rule._ratios.typical = ratio
+        state.ratios.typical = ratio
         rule.recorder.note("stretch", math.sqrt(ratio))
     disagreement = 1.0 if is_first else disagreement_for(ratio, transport.shares)
     return coefficients_for(rule._weights.amount.one_in, stretch, disagreement)
 
 
 def _change_of(residual, step, common, blocks, _chunk, coefficients):
-    slots = blocks.messages.slots
-    for slot in slots.own:
-        blocks.add_(slot, -1.0, residual)
+    rows = blocks.messages.rows
+    for row in rows.own:
+        blocks.add_(row, -1.0, residual)
     change = (coefficients.stretch[0] - 1) * step - coefficients.residual_decay * residual
     candidates = residual + step + change
     if coefficients.overshoot > 1:
-        for slot in slots.own:
-            blocks.mask_(slot, candidates)
+        for row in rows.own:
+            blocks.mask_(row, candidates)
     blocks.encode(candidates, coefficients.overshoot)
-    if slots.arrived:
-        for slot, share in zip(slots.arrived, blocks.messages.shares, strict=True):
-            blocks.add_(slot, share, common, change)
-        blocks.add_(slots.own[0], -1.0, change)
+    if rows.arrived:
+        for row, share in zip(rows.arrived, blocks.messages.shares, strict=True):
+            blocks.add_(row, share, common, change)
+        blocks.add_(rows.own[0], -1.0, change)
     return change

@@ -20,9 +20,9 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from arignote.base.checksums import checksum_of
-from arignote.rules.trickle import Trickle
 from arignote.rules.trickle.amount import Amount
 from arignote.rules.trickle.choice import Choice
+from arignote.rules.trickle.state import State
 
 STEPS = 30
 LOAD_STEP = 7
@@ -50,9 +50,9 @@ rank, size = dist.get_rank(), dist.get_world_size()
 rounds = []
 
 
-def noting_send(rule, *arguments, send=Trickle._send, **options):
+def noting_send(state, rule, *arguments, send=State.send, **options):
     rounds.append((checksum_of(rule.common_state()), rule._transport.buffer.shape))
-    send(rule, *arguments, **options)
+    send(state, rule, *arguments, **options)
 
 
 def scripted_follow(choice, timing, step):
@@ -178,7 +178,7 @@ def weights_after_probing_passes(radius, *, first_synchronizes):
 
 
 def main(seed, examples):
-    Trickle._send = noting_send
+    State.send = noting_send
     Choice.follow = scripted_follow
     train(RULES[0], compiled, ())
     gc.collect()

@@ -20,9 +20,9 @@ from drawn_steps import drawn_steps
 from triton.backends.compiler import GPUTarget
 from triton.runtime.interpreter import InterpreterBuilder
 
-from arignote.rules.trickle.code import Code, Slots
+from arignote.rules.trickle.code import Code, Rows
 from arignote.rules.trickle.coefficients import Coefficients
-from arignote.rules.trickle.origins import Origin
+from arignote.rules.trickle.origins import Origins, Terms
 from arignote.rules.trickle.passes import kernels, with_triton
 from arignote.rules.trickle.passes.base import Messages, Step, Vector
 from arignote.rules.trickle.passes.check import Example, difference
@@ -55,8 +55,11 @@ def far_offsets():
         weights[start:] = torch.randn(300)
         code = Code(3, [300])
         buffer = torch.zeros(1, code.message_bytes, dtype=torch.uint8)
-        step = Step([weights], [Origin(weights, a=0.1)], [0.9], Coefficients(1.3, 0.2, 1.0))
-        build(vector).advance(step, Messages(code, buffer, Slots([], [], 0), []))
+        origins = Origins(np.array([Terms(a=0.1)]), [weights], [None], [None])
+        step = Step([weights], origins, np.array([0.9]), Coefficients(1.3, 0.2, 1.0))
+        chosen = build(vector)
+        chosen.plan([weights])
+        chosen.advance(step, Messages(code, buffer, Rows([], [], 0), []))
         found.append([weights[start:], vector.common[start:], buffer[0, 8:], vector.samples[:, :9]])
     torch.testing.assert_close(*found)
 

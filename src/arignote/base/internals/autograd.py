@@ -15,7 +15,8 @@ def _core() -> Any:
 
 def is_in_backward() -> bool:
     """Return whether autograd's engine has called this code."""
-    return bool(_core()._current_graph_task_id() >= 0)
+    core: Any = torch._C
+    return bool(core._current_graph_task_id() >= 0)
 
 
 def is_for_chosen_inputs() -> bool:

@@ -171,6 +171,7 @@ class _StandIn:
         if name.startswith("__"):
             raise AttributeError(name)
         if name in NEEDLESS_CALLS:
+            vars(self)[name] = _nothing  # DDP makes several of these calls in every step.
             return _nothing
         return functools.partial(_warn_of_call, name)
 

@@ -45,14 +45,14 @@ all messages in flight are added at once. Many senders compress the mean too (`s
 In a DDP script, a worker may skip a step. There t counts the rounds of `rules/slots.py`, and the
 collectives lie in its meetings. A step without a round counts as a part of e_i.
 
+`step.py` has the step, and this file what surrounds it: the start, the state and the end.
+
 The error feedback follows Stich et al., arXiv 1809.07599, and its decay SparseLoCo (arXiv
 2508.15706). The late mean is that of Overlap-Local-SGD (Wang et al., arXiv 2002.09539).
 """
 
 from __future__ import annotations
 
-import dataclasses
-import math
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -61,39 +61,25 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from pydantic import Field
 
-from arignote.base.accelerator import DeviceClock, is_gpu
 from arignote.base.errors import UserError
 from arignote.base.lazy import torch
 from arignote.base.log import logger
-from arignote.recorder.phases import Clock, HostClock
 from arignote.rules import replaced
 from arignote.rules.base import RuleOptions, StepInput, StepResult
 from arignote.rules.consensus import restored
 from arignote.rules.periodic import Lockstep
 from arignote.rules.slots import Slots
-from arignote.rules.trickle import stored_messages
+from arignote.rules.trickle import loads, skips, step, stored_messages
 from arignote.rules.trickle.amount import Amount
-from arignote.rules.trickle.choice import Choice
 from arignote.rules.trickle.code import MOST_HEIGHT
-from arignote.rules.trickle.coefficients import (
-    Coefficients,
-    Ratios,
-    coefficients_for,
-    disagreement_for,
-    plain_coefficients,
-    stretch_for,
-)
 from arignote.rules.trickle.shared_link import SharedLink
-from arignote.rules.trickle.transport import AllGather, Flags, Transport
+from arignote.rules.trickle.state import State
+from arignote.rules.trickle.transport import Transport
 
 if TYPE_CHECKING:
     from arignote.comm.base import Communicator
     from arignote.config.settings import Settings
     from arignote.replica.base import Replica
-
-TRIAL_STEPS = 3
-_TRIAL = Amount(one_in=127, delay=1)
-_PLAIN = Coefficients(stretch=1.0, residual_decay=0.0, overshoot=1.0)
 
 
 class TrickleOptions(RuleOptions):
@@ -132,7 +118,7 @@ class Trickle(Lockstep):
     _edits_in_place = True
     _distorts_edits = False
     _has_advised = False
-    _has_named_optimizer = False
+    _looks_before_update = False
     _clock = staticmethod(time.perf_counter)
 
     @property
@@ -140,10 +126,6 @@ class Trickle(Lockstep):
         if self.comm.size == 1:
             return super().description
         return "compressed steps"
-
-    @property
-    def _looks_before_update(self) -> bool:
-        return False
 
     def start(self, replica: Replica) -> None:
         """See `Rule.start`.
@@ -163,18 +145,12 @@ class Trickle(Lockstep):
         self._transport.batch_sizes = self._batch_sizes
         self.exchange.announcement = {}
         self._weights = Weights(replica, self._transport)
-        self._step_clock: Clock = HostClock(self._clock)
-        if is_gpu(self._transport.device):
-            self._step_clock = DeviceClock(self._transport.device)
+        given = Amount(self.options.one_in, self.options.delay)
+        self._state = State(self._weights, given, self.options.slices, self._clock)
         self._consensus_weights: Sequence[torch.Tensor] = ()
         """The replica's weights within `consensus`, and empty outside of it."""
         self._is_step_prepared = False
         self._is_finished = False
-        self._met_at: int | None = None
-        """With slots, the rounds before the last meeting."""
-        self._has_restarted = False
-        """Whether a meeting since the last step has let z start anew."""
-        self._begin_trial()
         self._advise_two_levels()
 
     def _advise_two_levels(self) -> None:
@@ -190,23 +166,6 @@ class Trickle(Lockstep):
 
     def exchanged(self, replica: Replica) -> tuple[torch.Tensor, ...]:
         return ()
-
-    def _begin_trial(self) -> None:
-        """Forget the amount, so that the next steps are timed in order to choose it."""
-        given = Amount(self.options.one_in, self.options.delay)
-        self._choice = Choice(
-            given, self.options.slices, self._transport, self._weights.message_bytes
-        )
-        self._ratios = Ratios(self._weights.sampled)
-        self._step_ended = -math.inf
-        self._wait_ended: Any = None
-        self._weights.allocate_messages(_TRIAL)
-
-    def _use_amount(self, chosen: Amount) -> None:
-        self._weights.allocate_messages(
-            chosen, is_timed=self._choice.follows_link, is_sliced=self._choice.is_sliced
-        )
-        self.exchange.announcement = self._choice.announcement
 
     def adopt(self, replica: Replica) -> None:
         self._drop_messages()
@@ -233,194 +192,18 @@ class Trickle(Lockstep):
 
     def step(self, replica: Replica, step_input: StepInput) -> StepResult:
         # In a script this was called before the first optimizer, but our own trainer does not.
-        self._before_optimizers(replica)
+        if not self._is_step_prepared or self._consensus_weights:
+            self._before_optimizers(replica)
         self._is_step_prepared = False
-        return super().step(replica, step_input)
-
-    def _after_update(self, replica: Replica, step_input: StepInput) -> StepResult:
-        transport = self._transport
-        if transport.senders == 1:
-            return self._step_without_messages(replica, step_input)
-        if self._has_restarted:
-            self._has_restarted = False
-            self._weights.forget_step()
-        if self._choice.amount is None:
-            return self._trial_step(replica, step_input)
-        computing = self._wait_ended, self._step_clock.now()
-        flags = self._receive(replica)
-        self._wait_ended = self._step_clock.now()
-        if flags is None:
-            return step_input.alone()
-        is_due = self._is_due
-        stop = flags.stop
-        coefficients = self._coefficients(replica)
-        chosen = self._next_amount
-        if is_due and chosen is None:
-            self._choice.follow(transport.timing(transport.in_flight[0]), self.steps)
-            # With slots, a meeting must come first.
-            chosen = self._next_amount if self._slots is None else None
-        if chosen is None:
-            gather = self._advance(replica, coefficients, is_due=is_due)
+        self.update(replica, step_input)
+        self._samples += step_input.samples
+        if self._transport.senders > 1:
+            result = step.step(self, self._state, replica, step_input)
         else:
-            stop = self._receive_all()
-            gather = self._advance_to(chosen, replica, coefficients)
-        transport.background.run(partial(self._write_timing, gather, *computing))
-        self._send(gather, step_input.stop)
-        return dataclasses.replace(step_input.alone(), stop=stop)
-
-    def _coefficients(self, replica: Replica) -> Coefficients:
-        """Note the samples of the messages that are due, and return s, k and c for this step."""
-        one_in, delay = self._weights.amount
-        if not replica.normalizes_steps:
-            if self._choice.amount is not None:
-                self._name_unknown_optimizer(replica)
-            return plain_coefficients(one_in)
-        transport = self._transport
-        shares = transport.shares
-        if self._is_due:
-            self._ratios.note(transport.samples(transport.in_flight[0]).float().numpy(), shares)
-        stretch = stretch_for(self._ratios.estimate(shares), delay)
-        self.recorder.note("stretch", stretch_for(self._ratios.typical, delay))
-        disagreement = disagreement_for(self._ratios.of_model(shares), shares)
-        return coefficients_for(one_in, stretch, disagreement)
-
-    def _name_unknown_optimizer(self, replica: Replica) -> None:
-        from arignote.rules.trickle.origins import unknown_beside_adam
-
-        if self._has_named_optimizer or self.comm.rank > 0:
-            return
-        if name := unknown_beside_adam(replica):
-            self._has_named_optimizer = True
-            logger.warning(
-                f"trickle does not know the optimizer {name}, so it does not lengthen the steps of "
-                "the others either, and may learn more slowly than DDP: if it only follows the "
-                "weights, give it no lr, and step it last"
-            )
-
-    def _write_timing(self, gather: AllGather, begun: Any, ended: Any) -> None:
-        """Tell the others how long the step has computed; a GPU has ended it by now."""
-        seconds = None
-        if begun is not None:
-            seconds = self._step_clock.seconds(begun, ended, wait=False)
-        self._transport.write_timing(gather, math.inf if seconds is None else seconds)
-
-    def _receive_all(self) -> bool:
-        """Wait for all messages in flight, which ends a backlog; return whether to stop."""
-        transport = self._transport
-        transport.wait_for_all(f"step {self.steps}")
-        self.recorder.end("comm")
-        # A worker with replaced weights says so again in its next message.
-        return any(transport.flags(gather).stop for gather in transport.in_flight)
-
-    def _advance_to(
-        self, chosen: Amount, replica: Replica, coefficients: Coefficients
-    ) -> AllGather:
-        """Do what `_advance` does, but add all messages, and encode the new one as `chosen`."""
-        transport = self._transport
-        # Only the first pass finds a step d. What a pass encodes stays in the residual, unless it
-        # is sent.
-        first = self._advance(replica, coefficients, is_due=bool(transport.in_flight))
-        transport.background.wait()
-        samples = transport.samples(first)[transport.sender].clone()
-        self._change_amount(replica, chosen)
-        gather = self._advance(replica, plain_coefficients(chosen.one_in), is_due=False)
-        transport.background.wait()
-        transport.samples(gather)[transport.sender] = samples
-        return gather
-
-    def _change_amount(self, replica: Replica | None, chosen: Amount) -> None:
-        """Add all messages in flight, which must have arrived, and use `chosen` from now on."""
-        while replica is not None and self._transport.in_flight:
-            self._advance(replica, _PLAIN, is_due=True)
-        self._use_amount(chosen)
-
-    @property
-    def _is_due(self) -> bool:
-        """Whether the next round adds the oldest messages in flight."""
-        return len(self._transport.in_flight) >= self._weights.amount.delay
-
-    @property
-    def _lag(self) -> int:
-        """A round waits for what the peers have sent so many rounds earlier."""
-        delay = self._weights.amount.delay
-        return delay // 2 if self._transport.is_sliced else delay
-
-    def _receive(self, replica: Replica) -> Flags | None:
-        """Wait for the messages that are due; return their flags, or None if no round follows."""
-        slots = self._slots
-        if slots is not None:
-            needed = slots.rounds + 1 - max(self._lag, 1)
-            if self._needs_meeting or not slots.all_have_made(needed, f"step {self.steps}"):
-                return None
-        flags = self._wait_for_due()
-        if flags.has_replaced and slots is not None:
-            return None  # Now all know of it, and ask for a meeting.
-        if flags.has_replaced:
-            self._agree_on_replaced(replica)
-        return flags
-
-    def _wait_for_due(self) -> Flags:
-        transport = self._transport
-        transport.reduce_due(self._weights.amount.delay, f"step {self.steps}")
-        if not self._is_due:
-            return Flags()
-        transport.wait(transport.in_flight[0], f"step {self.steps}")
-        self.recorder.end("comm")
-        return transport.flags(transport.in_flight[0])
-
-    def _send(self, gather: AllGather, stop: bool) -> None:
+            result = loads.step_of_one_sender(self, replica, step_input)
+        replica.publish_parameters()
         self.recorder.end("calc")
-        if self._slots is not None:
-            self._slots.fill()
-        flags = Flags(stop, has_replaced=bool(self._replaced_weights))
-        sent_bytes = self._transport.send(gather, flags, f"step {self.steps}")
-        self.recorder.sent(sent_bytes)
-        self.recorder.exchanges += 1
-        self.recorder.end("comm")
-
-    def _step_without_messages(self, replica: Replica, step_input: StepInput) -> StepResult:
-        """With one sender there is nothing to send, but a host's workers must stop together."""
-        checks = [bool(self._replaced_weights)]
-        own = StepInput(step_input.samples, step_input.loss, step_input.stop, checks=checks)
-        result = self._send_signals(own).wait(f"step {self.steps}")
-        if result.checks[0]:
-            self._agree_on_replaced(replica)
         return result
-
-    def _advance(self, replica: Replica, coefficients: Coefficients, *, is_due: bool) -> AllGather:
-        """Do the arithmetic of a step, and return the all-gather with the new message."""
-        # Until the workers agree on replaced weights, z is still that of the old ones. So these
-        # tensors must keep what the optimizer has made of them.
-        return self._weights.advance(replica, coefficients, self._replaced_weights, is_due=is_due)
-
-    def _trial_step(self, replica: Replica, step_input: StepInput) -> StepResult:
-        """Time a step, without its waits. After enough of them, choose the amount instead."""
-        self._weights.wait_for_devices()
-        compute_seconds = self._clock() - self._step_ended
-        result = step_input.alone()
-        if self._slots is None:
-            result = self._send_signals(step_input).wait(f"step {self.steps}")
-            self.recorder.end("sync")
-        if self._receive(replica) is None:
-            return result
-        if self._is_trial_over:
-            self._use_amount(self._choice.choose(self.comm))
-            self.recorder.end("sync")
-            # All workers already know of a request to stop, from `result`.
-            self._after_update(replica, dataclasses.replace(step_input, stop=False))
-            return result
-        begun = self._clock()
-        coefficients = _PLAIN._replace(stretch=self._coefficients(replica).stretch)
-        gather = self._advance(replica, coefficients, is_due=self._is_due)
-        self._send(gather, stop=False)
-        self._step_ended = self._clock()
-        self._choice.note_trial_step(compute_seconds + self._step_ended - begun)
-        return result
-
-    @property
-    def _is_trial_over(self) -> bool:
-        choice = self._choice
-        return choice.amount is None and choice.trial_steps >= TRIAL_STEPS and choice.can_choose
 
     def _use_slots(self) -> Slots | None:
         if self._transport.senders > 1:
@@ -434,75 +217,22 @@ class Trickle(Lockstep):
 
     @property
     def _wants_meeting(self) -> bool:
-        # Weights that the script has loaded before its first pass should count from the start.
-        if self.steps == 0:
-            return self._met_at is None or bool(self._replaced_weights)
-        return self._is_replacement_due or self._needs_meeting or self._choice.lags_leader
-
-    @property
-    def _is_replacement_due(self) -> bool:
-        return self._is_due and self._transport.has_replaced(self._transport.in_flight[0])
-
-    @property
-    def _next_amount(self) -> Amount | None:
-        """An amount that is chosen, but not in use yet."""
-        return None if self._choice.amount == self._weights.amount else self._choice.amount
-
-    @property
-    def _needs_meeting(self) -> bool:
-        """Whether the next round would have to wait for the same round of the peers."""
-        if self._slots is None or self._met_at == self._slots.rounds:
-            return False
-        return self._is_trial_over or self._next_amount is not None or not self._lag
+        assert self._slots is not None
+        return skips.wants_meeting(self, self._slots, self._state)
 
     def _meet(self, replica: Replica) -> bool:
-        """It adds no message, since the script may still restore the weights that it had saved."""
         assert self._slots is not None
-        transport = self._transport
-        self.recorder.end("calc")
-        transport.wait_for_all(f"step {self.steps + 1}")
-        is_changed = False
-        if self._slots.rounds == 0:
-            is_changed = self._any_has_replaced() and self._agree_on_replaced(replica)
-        elif self._is_replacement_due:
-            transport.clear_flag(transport.in_flight[0], "has_replaced")
-            is_changed = self._agree_on_replaced(replica)
-            self._has_restarted = is_changed
-        was_on_trial = self._choice.amount is None
-        if self._is_trial_over:
-            self._choice.choose(self.comm)
-        self._choice.settle()
-        if was_on_trial and self._choice.amount is not None:
-            self._use_amount(self._choice.amount)
-        elif self._next_amount is not None:
-            self._weights.cut_slices(self._next_amount.one_in)
-        self._met_at = self._slots.rounds
-        self.recorder.end("sync")
-        return is_changed
+        return skips.meet(self, self._slots, self._state, replica)
 
     def _even_out(self, replica: Replica | None) -> None:
-        """Make the rounds that this worker lacks; without `replica`, only their transfers."""
-        if self._slots is None or self._is_finished:
-            return
-        transport = self._transport
-        self._weights.forget_step()
-        for _ in range(self._slots.rounds_behind("the end of the training")):
-            transport.background.wait()
-            if self._next_amount is not None:
-                self._change_amount(replica, self._next_amount)
-            self._wait_for_due()
-            gather = transport.next_gather()
-            if replica is not None:
-                self._advance(replica, _PLAIN, is_due=self._is_due)
-            elif self._is_due:
-                transport.in_flight.popleft()
-            self._send(gather, stop=False)
+        if self._slots is not None and not self._is_finished:
+            skips.even_out(self, self._slots, self._state, replica)
 
     def _synchronize(self) -> None:
         """Wait for the messages in flight, between two steps; collective."""
         what = f"step {self.steps + 1}"
         # The trial steps have an all-reduce, which keeps the workers at the same step.
-        if self._choice.amount is not None and not self._is_finished:
+        if self._state.choice.amount is not None and not self._is_finished:
             self._transport.synchronize(what)
         self._transport.wait_for_all(what)
 
@@ -562,8 +292,8 @@ class Trickle(Lockstep):
         is_consensus = bool(self._consensus_weights)
         return {
             **super().state_dict(),
-            **self._choice.state_dict(),
-            **self._ratios.state_dict(),
+            **self._state.choice.state_dict(),
+            **self._state.ratios.state_dict(),
             **self._weights.state_dict(is_consensus=is_consensus),
             **stored_messages.state_of(self._transport, is_consensus=is_consensus),
         }
@@ -583,27 +313,30 @@ class Trickle(Lockstep):
             )
         super().load_state_dict(state)
         self._weights.load_state_dict(state)
-        self._begin_trial()
-        self._ratios.load_state_dict(state)
-        self._choice.load_state_dict(state)
-        if self._choice.amount is None:
+        self._state.begin_trial()
+        self._state.ratios.load_state_dict(state)
+        self._state.choice.load_state_dict(state)
+        if self._state.choice.amount is None:
             stored_messages.load(self._transport, state)
             return
         stored = Amount(*state["amount"])
         was_sliced = bool(state.get("is_sliced"))
         has_bands = not stored_messages.has_wide_codes(state)
-        if has_bands and (stored, was_sliced) == (self._choice.amount, self._choice.is_sliced):
-            self._use_amount(stored)
+        if has_bands and (stored, was_sliced) == (
+            self._state.choice.amount,
+            self._state.choice.is_sliced,
+        ):
+            self._state.use_amount(self, stored)
             stored_messages.load(self._transport, state)
             return
         # The stored messages have another layout, so their content returns to the residual.
         self._weights.allocate_messages(stored, is_sliced=was_sliced, has_bands=has_bands)
         stored_messages.load(self._transport, state)
         self._drop_messages()
-        self._use_amount(self._choice.amount)
+        self._state.use_amount(self, self._state.choice.amount)
 
     def merge_state_dicts(self, states: Sequence[dict[str, Any]]) -> None:
         """See `Rule.merge_state_dicts`; other workers need another amount, and start from z."""
         self.steps = int(states[0]["steps"])
         self._drop_messages()
-        self._begin_trial()
+        self._state.begin_trial()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable
+from functools import cache
 from typing import NamedTuple
 
 from arignote.base.lazy import torch
@@ -92,9 +93,10 @@ def _time_two_gathers(gathers: Gathers, size: int) -> tuple[float, float]:
     """Start two all-gathers at once, and return the seconds until each has ended; collective."""
     comm = gathers.comm
     buffers = torch.zeros(2, comm.size, size, dtype=torch.uint8, device="cpu")
+    plans = [gathers.plan(buffer) for buffer in buffers]
     comm.synchronize(_WHAT)
     begun = time.perf_counter()
-    started = [gathers.start(gathers.plan(buffer)) for buffer in buffers]
+    started = [gathers.start(plan) for plan in plans]
     ends = []
     for gather in started:
         gathers.wait(gather, _WHAT)
@@ -104,6 +106,7 @@ def _time_two_gathers(gathers: Gathers, size: int) -> tuple[float, float]:
     return first, second
 
 
+@cache
 def harm(amount: Amount) -> float:
     """Return what an amount costs in loss, in units of what half of the elements cost."""
     halvings = math.log2(amount.one_in)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import suppress
 
 from arignote.base import accelerator
 from arignote.base.lazy import torch
@@ -22,15 +21,16 @@ class Background:
         """Run later jobs in a thread that uses this GPU."""
         self._executor = ThreadPoolExecutor(1, "trickle", accelerator.use, (device,))
 
-    def run(self, job: Callable[[], None]) -> None:
-        """Run `job` after all earlier ones."""
+    def run(self, job: Callable[..., None], *arguments: object) -> None:
+        """Call `job` with these arguments, after all earlier jobs."""
         if self._executor is not None:
-            # An executor takes no job in an exit handler, where a script's run ends.
-            with suppress(RuntimeError):
-                self._jobs.append(self._executor.submit(job))
+            try:
+                self._jobs.append(self._executor.submit(job, *arguments))
                 return
-        self.wait()
-        job()
+            except RuntimeError:
+                # An executor takes no job in an exit handler, where a script's run ends.
+                self.wait()
+        job(*arguments)
 
     def wait(self) -> None:
         """Wait for all jobs, and raise the error of one that has failed."""

@@ -43,7 +43,7 @@ _Values: TypeAlias = npt.NDArray[Any]
 _Integers: TypeAlias = npt.NDArray[Any]
 
 
-class Slots(NamedTuple):
+class Rows(NamedTuple):
     """The messages of a step, as rows of the buffer."""
 
     own: list[int]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
@@ -29,9 +30,8 @@ class Coefficients(NamedTuple):
     residual_decay: float
     overshoot: float
 
-    def of(self, tensors: slice, count: int) -> Coefficients:
-        """Return the coefficients for some of `count` tensors, with a stretch for each."""
-        return self._replace(stretch=np.full(count, self.stretch)[tensors])
+
+PLAIN = Coefficients(stretch=1.0, residual_decay=0.0, overshoot=1.0)
 
 
 def coefficients_for(one_in: int, stretch: float | _Doubles, disagreement: float) -> Coefficients:
@@ -58,16 +58,17 @@ def stretch_for(ratios: Any, delay: int) -> Any:
 def disagreement_for(ratio: float, shares: Sequence[float]) -> float:
     """Return a for the r of the whole model: 0 for equal steps, and 1 for pure noise."""
     # With each tensor's own a, 40 steps of distilgpt2 lost more, and a small GPT gained nothing.
-    return (ratio - 1) / (_ratio_of_noise(shares) - 1)
+    return (ratio - 1) / (_ratio_of_noise(*shares) - 1)
 
 
-def _ratio_of_noise(shares: Sequence[float]) -> float:
+@lru_cache(maxsize=8)
+def _ratio_of_noise(*shares: float) -> float:
     return 1 / sum(share**2 for share in shares)
 
 
 def _ratio(mean_squares: Any, squares_of_mean: Any, shares: Sequence[float]) -> Any:
     # Steps that oppose each other count as independent noise, which bounds the stretch.
-    denominators = np.maximum(squares_of_mean, mean_squares / _ratio_of_noise(shares))
+    denominators = np.maximum(squares_of_mean, mean_squares / _ratio_of_noise(*shares))
     return np.maximum(mean_squares / denominators, 1.0)
 
 
@@ -109,9 +110,14 @@ class Ratios:
         weights = np.array(shares)[:, None]
         tensors = self._sums.shape[1]
         with np.errstate(all="ignore"):
-            squares = (weights * values**2).sum(0), (weights * values).sum(0) ** 2
-        sums = np.array([np.bincount(self._tensor_of, one, tensors) for one in squares])
-        self._sums = _SMOOTHING * self._sums + np.where(np.isfinite(sums).all(0), sums, 0)
+            mean_squares = np.add.reduce(weights * values**2)
+            squares_of_mean = np.add.reduce(weights * values) ** 2
+        sums = np.empty_like(self._sums)
+        sums[0] = np.bincount(self._tensor_of, mean_squares, tensors)
+        sums[1] = np.bincount(self._tensor_of, squares_of_mean, tensors)
+        is_finite = np.isfinite(sums)
+        sums[:, ~(is_finite[0] & is_finite[1])] = 0
+        self._sums = _SMOOTHING * self._sums + sums
 
     def estimate(self, shares: Sequence[float]) -> _Doubles:
         """Return r for each tensor."""
@@ -127,7 +133,7 @@ class Ratios:
     def of_model(self, shares: Sequence[float]) -> float:
         """Return r for all tensors together."""
         # A matrix product could round differently on another processor.
-        mean_square, square_of_mean = (math.fsum(row) for row in self._sums * self._strides)
+        mean_square, square_of_mean = map(math.fsum, (self._sums * self._strides).tolist())
         if mean_square <= _FADED:
             return self.typical
         return float(_ratio(mean_square, square_of_mean, shares))

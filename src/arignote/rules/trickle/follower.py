@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from functools import cache
 from statistics import median
 from typing import NamedTuple
 
@@ -121,7 +122,8 @@ class Follower:
     ) -> None:
         self.amount = amount
         self._fixed = fixed
-        self._bytes_for = bytes_for
+        # A decision asks for the size of every amount on the ladder.
+        self._bytes_for = cache(bytes_for)
         self.link = link
         self.baseline = baseline
         self._timings: deque[Timing] = deque(maxlen=WINDOW)

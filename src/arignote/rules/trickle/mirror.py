@@ -10,10 +10,10 @@ from arignote.base.accelerator import Mark, SideStream
 
 
 class Mirror:
-    """Copies slots between the pinned `host` buffer and `device`; the last pass must have ended.
+    """Copies rows between the pinned `host` buffer and `device`; the last pass must have ended.
 
     Args:
-        written: the bytes of a slot that the passes on this device write.
+        written: the bytes of a row that the passes on this device write.
     """
 
     def __init__(self, host: torch.Tensor, device: torch.device, written: Sequence[slice]) -> None:
@@ -28,14 +28,14 @@ class Mirror:
                 start = self._written.pop().start
             self._written.append(slice(start, part.stop))
 
-    def upload(self, slots: Sequence[int]) -> None:
-        """Copy neighboring slots to the device, while that is still busy with the backward pass."""
-        if slots:
-            rows = slice(slots[0], slots[-1] + 1)
-            self._stream.copy_(self.buffer[rows], self._host[rows]).precede()
+    def upload(self, rows: Sequence[int]) -> None:
+        """Copy neighboring rows to the device, while that is still busy with the backward pass."""
+        if rows:
+            part = slice(rows[0], rows[-1] + 1)
+            self._stream.copy_(self.buffer[part], self._host[part]).precede()
 
-    def download(self, slot: int) -> list[Mark]:
-        """Copy a slot to the host when the queued passes have ended; return when it is there."""
+    def download(self, row: int) -> list[Mark]:
+        """Copy a row to the host when the queued passes have ended; return when it is there."""
         self._stream.follow()
-        host = self._host[slot]
-        return [self._stream.copy_(host[part], self.buffer[slot, part]) for part in self._written]
+        host = self._host[row]
+        return [self._stream.copy_(host[part], self.buffer[row, part]) for part in self._written]

@@ -8,127 +8,139 @@ have made of the weights. Torch's Adam, AdamW and SGD leave enough in their stat
 
 Other optimizers need a copy of the weights, which is `first` in the second line. A wrong origin
 loses no work: the difference counts as a change by the script, which is sent but not stretched.
+
+This runs in every step, so it calls no Python function for each tensor. Tensors of the same kind,
+which are usually those of a parameter group, share one `_Recipe`.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
+from itertools import repeat
+from operator import attrgetter
+from types import NoneType
 from typing import Any, NamedTuple
 
+import numpy as np
+import numpy.typing as npt
 import torch
 from torch import Tensor
 from torch.optim import SGD, Adam, AdamW, Optimizer
 
 from arignote.base import accelerator, internals
 from arignote.replica.base import Replica, real
-from arignote.replica.torch_replica import is_normalizing
-from arignote.replica.views import gradient_of, local
+from arignote.replica.groups import Groups
+from arignote.replica.views import local_parts
 from arignote.rules.trickle import weight_decay
+from arignote.rules.trickle.layouts import Layouts, kind_of
 
 _Group = Mapping[str, Any]
+_Column = Sequence[Tensor | None]
+_GRADIENT = "the gradient"
 
 
-class Origin(NamedTuple):
-    """The terms of the formula for one tensor, whose strides they have. The default gives d = 0."""
+class Terms(NamedTuple):
+    """The numbers of the formula for one tensor. The default gives d = 0."""
 
-    first: Tensor | None = None
-    second: Tensor | None = None
     a: float = 0.0
     b: float = 0.0
     c: float = 1.0
+    beta1: float = 0.0
+    beta2: float = 0.0
+    """With these betas, a and b still lack Adam's bias correction."""
     is_adam: bool = False
-    betas: tuple[float, float] = (0.0, 0.0)
-    steps: Tensor | None = None
-    """Adam's counter, if it is on a GPU. Then a and b still lack the bias correction."""
 
-    def corrected(self, steps: float) -> Origin:
-        """Return Adam's origin with the bias correction for so many steps."""
+    def corrected(self, steps: float) -> Terms:
+        """Return Adam's terms with the bias correction for so many steps."""
         # The counter is 0 if a GradScaler has skipped the first step.
         steps = max(steps, 1)
-        root = math.sqrt(1 - self.betas[1] ** steps)
-        a = self.a * root / (1 - self.betas[0] ** steps)
-        return Origin(self.first, self.second, a, self.b * root, is_adam=True)
+        root = math.sqrt(1 - self.beta2**steps)
+        return Terms(self.a * root / (1 - self.beta1**steps), self.b * root, is_adam=True)
 
 
-def all_corrected(origins: Sequence[Origin]) -> Sequence[Origin]:
-    """Complete the origins that still have a counter, with one wait for their GPU."""
-    counters = [origin.steps for origin in origins if origin.steps is not None]
-    if not counters:
-        return origins
-    steps = iter(torch.stack(counters).tolist())
-    return [one if one.steps is None else one.corrected(next(steps)) for one in origins]
+class Origins(NamedTuple):
+    """The origins of some tensors. `firsts` and `seconds` have the strides of those."""
+
+    terms: npt.NDArray[np.float64]
+    """A row of `Terms` for each tensor."""
+    firsts: _Column
+    seconds: _Column
+    counters: _Column
+    """Adam's counters of steps, where they are on a GPU and the terms lack the correction."""
+
+    @classmethod
+    def of_no_step(cls, count: int) -> Origins:
+        """Return those of so many tensors that have not moved."""
+        return cls(np.tile(np.array(Terms()), (count, 1)), *[[None] * count] * 3)
+
+    def part(self, tensors: slice) -> Origins:
+        """Return those of some of the tensors."""
+        terms, firsts, seconds, counters = self
+        return Origins(terms[tensors], firsts[tensors], seconds[tensors], counters[tensors])
+
+    def corrected(self) -> Origins:
+        """Complete the terms that still have a counter, with one wait for their GPU."""
+        if set(map(type, self.counters)) <= {NoneType}:
+            return self
+        counters = {number: one for number, one in enumerate(self.counters) if one is not None}
+        terms = self.terms.copy()
+        for number, steps in zip(counters, torch.stack([*counters.values()]).tolist(), strict=True):
+            terms[number] = Terms(*terms[number].tolist()).corrected(steps)
+        return self._replace(terms=terms, counters=[None] * len(terms))
 
 
-class Origins:
+class _Recipe(NamedTuple):
+    """The terms for a kind of tensors, and the keys of `first` and `second` in their state."""
+
+    terms: Terms = Terms()
+    first: str = ""
+    second: str = ""
+
+
+class Finder:
     """Finds the origins of a replica's tensors, in the order of `replica.shapes`."""
 
     def __init__(self, replica: Replica) -> None:
         self.keeps_copies = False
         """Whether a known optimizer gets copies too, because its state did not explain a step."""
-        self.decay_rates = [0.0 for shapes in replica.shapes for _ in shapes]
+        self.decay_rates = np.zeros(sum(map(len, replica.shapes)))
         """The fraction that weight decay takes from each tensor in the current step."""
         self._copies: dict[int, Tensor] = {}
 
     def before_step(self, replica: Replica, tensors: Sequence[Tensor]) -> None:
         """Note the rates of weight decay, and copy the `tensors` that no state will explain."""
-        optimizers = replica._updating_optimizers()
-        parameters = replica._optimized_tensors()
-        if parameters:
-            self.decay_rates = weight_decay.decay_rates(optimizers, parameters)
+        groups = replica._groups()
+        if groups.parameters:
+            self.decay_rates = weight_decay.decay_rates(groups)
         copied: Sequence[int] = range(len(tensors))
         # Of several optimizers, each may make any number of steps before the rule runs.
-        if len(optimizers) == 1 and _is_known(optimizers[0]) and not self.keeps_copies:
-            known = {id(one) for group in optimizers[0].param_groups for one in group["params"]}
-            copied = [number for number in copied if id(parameters[number]) not in known]
-        self._copies = {number: self._room_for(number, tensors[number]) for number in copied}
-        sources = [tensors[number] for number in copied]
-        internals.for_each("copy_", list(self._copies.values()), sources)
+        if len(groups.optimizers) == 1 and _is_known(groups.optimizers[0]):
+            copied = copied if self.keeps_copies else groups.without_group
+        if not (copied or self._copies):
+            return
+        old = self._copies
+        self._copies = {n: old[n] if n in old else torch.empty_like(tensors[n]) for n in copied}
+        internals.for_each("copy_", list(self._copies.values()), [tensors[n] for n in copied])
 
-    def _room_for(self, number: int, tensor: Tensor) -> Tensor:
-        if number in self._copies:
-            return self._copies[number]
-        return torch.empty_like(tensor)
-
-    def after_step(self, replica: Replica, tensors: Sequence[Tensor]) -> list[Origin]:
+    def after_step(self, replica: Replica, tensors: Sequence[Tensor], layouts: Layouts) -> Origins:
         """Return the origins of `tensors`, provided that the optimizer has not skipped its step."""
-        origins = [Origin()] * len(tensors)
         if len(self._copies) < len(tensors):
-            origins = self._from_state(replica, tensors)
-        for number, copy in self._copies.items():
-            kept = 1 - self.decay_rates[number]
-            origins[number] = Origin(_like(tensors[number], copy), a=kept, c=0.0)
-        return origins
-
-    def _from_state(self, replica: Replica, tensors: Sequence[Tensor]) -> list[Origin]:
-        optimizer = replica._updating_optimizers()[0]
-        groups: dict[int, _Group] = {}
-        for group in optimizer.param_groups:
-            # The rate may be a tensor on a GPU, so it is read only once.
-            plain = {**group, "lr": float(group["lr"])}
-            groups |= dict.fromkeys(map(id, group["params"]), plain)
-        origins = []
-        rows = zip(replica._optimized_tensors(), tensors, self.decay_rates, strict=True)
-        for parameter, weights, decay_rate in rows:
-            settings = groups.get(id(parameter))
-            state = optimizer.state.get(parameter, {})
-            gradient = gradient_of(parameter)
-            if settings is None or gradient is None:
-                origins.append(Origin())
-            elif isinstance(optimizer, SGD):
-                origins.append(_of_sgd(weights, gradient, state, settings, decay_rate))
-            else:
-                origins.append(_of_adam(weights, state, settings))
-        return origins
-
-
-def unknown_beside_adam(replica: Replica) -> str:
-    """Return the name of an unknown optimizer for whose sake Adam's steps get no stretch."""
-    optimizers = replica._updating_optimizers()
-    if not any(map(is_normalizing, optimizers)):
-        return ""
-    unknown = (one for one in optimizers if not (is_normalizing(one) or isinstance(one, SGD)))
-    return next((type(one).__name__ for one in unknown), "")
+            groups = replica._groups()
+            if len(groups.optimizers) > 1:
+                groups = Groups(groups.optimizers[:1], groups.parameters)  # It came meanwhile.
+            terms, firsts, seconds, counters = _from_state(groups, self.decay_rates, layouts)
+        else:
+            terms, firsts, seconds, counters = Origins.of_no_step(len(tensors))
+        if self._copies:
+            firsts, seconds, counters = list(firsts), list(seconds), list(counters)
+            for number, copy in self._copies.items():
+                firsts[number], seconds[number], counters[number] = copy, None, None
+            copied = list(self._copies)
+            terms[copied] = 0
+            terms[copied, 0] = 1 - self.decay_rates[copied]
+        firsts = _laid_out_like(tensors, layouts, firsts)
+        return Origins(terms, firsts, _laid_out_like(tensors, layouts, seconds), counters)
 
 
 def _is_known(optimizer: Optimizer) -> bool:
@@ -136,39 +148,70 @@ def _is_known(optimizer: Optimizer) -> bool:
     return type(optimizer) in (SGD, Adam, AdamW)
 
 
-def _of_adam(weights: Tensor, state: Mapping[str, Any], group: _Group) -> Origin:
-    if "exp_avg" not in state:
-        return Origin()
-    first = _like(weights, state["exp_avg"])
-    second = _like(weights, state["max_exp_avg_sq" if group["amsgrad"] else "exp_avg_sq"])
-    betas = float(group["betas"][0]), float(group["betas"][1])
-    steps = state["step"]
-    origin = Origin(first, second, group["lr"], group["eps"], 1.0, True, betas, steps)
-    if steps.is_cpu or steps.device != weights.device or steps.dtype != torch.float32:
-        return origin.corrected(steps.item())
-    return origin
+def _from_state(groups: Groups, decay_rates: npt.NDArray[Any], layouts: Layouts) -> Origins:
+    (optimizer,) = groups.optimizers
+    is_sgd = isinstance(optimizer, SGD)
+    # Looking a tensor up in the state would call `Tensor.__hash__`, which is written in Python.
+    by_id = dict(zip(map(id, optimizer.state), optimizer.state.values(), strict=True))
+    states = map(by_id.get, map(id, groups.parameters), repeat({}))
+    gradients = local_parts(list(map(attrgetter("grad"), groups.parameters)))
+    recipes = [_Recipe()]
+    numbers: dict[object, int] = {}  # That of the recipe for each kind of tensor.
+    chosen, firsts, seconds, counters = [], [], [], []
+    columns = groups.numbers, states, gradients, decay_rates.tolist(), layouts.devices
+    for group, state, gradient, decay_rate, device in zip(*columns, strict=True):
+        counter = None
+        number = 0
+        has_moved = group < len(groups.groups) and gradient is not None and gradient.numel()
+        if has_moved and is_sgd:
+            has_buffer = state.get("momentum_buffer") is not None
+            kind: object = group, has_buffer, decay_rate, device
+            if not (number := numbers.get(kind, 0)):
+                number = numbers[kind] = len(recipes)
+                recipes.append(_of_sgd(groups.groups[group], has_buffer, decay_rate, device))
+        elif has_moved and "exp_avg" in state:
+            steps = state["step"]
+            # The kernel reads a counter on its GPU, so that the host need not wait for it.
+            if not steps.is_cpu and steps.device == device and steps.dtype == torch.float32:
+                counter, steps = steps, None
+            else:
+                steps = steps.item()
+            if not (number := numbers.get((group, steps), 0)):
+                number = numbers[group, steps] = len(recipes)
+                recipes.append(_of_adam(groups.groups[group], steps))
+        _, first, second = recipes[number]
+        chosen.append(number)
+        firsts.append(gradient if first is _GRADIENT else state.get(first))
+        seconds.append(gradient if second is _GRADIENT else state.get(second))
+        counters.append(counter)
+    terms = np.array(list(map(attrgetter("terms"), recipes)), np.float64)[chosen]
+    return Origins(terms, local_parts(firsts), local_parts(seconds), counters)
 
 
-def _of_sgd(
-    weights: Tensor, gradient: Tensor, state: Mapping[str, Any], group: _Group, decay_rate: float
-) -> Origin:
-    rate = group["lr"]
+def _of_adam(group: _Group, steps: float | None) -> _Recipe:
+    beta1, beta2 = map(float, group["betas"])
+    terms = Terms(float(group["lr"]), group["eps"], 1.0, beta1, beta2, True)
+    if steps is not None:
+        terms = terms.corrected(steps)
+    return _Recipe(terms, "exp_avg", "max_exp_avg_sq" if group["amsgrad"] else "exp_avg_sq")
+
+
+def _of_sgd(group: _Group, has_buffer: bool, decay_rate: float, device: torch.device) -> _Recipe:
+    rate = float(group["lr"])
     momentum = float(group["momentum"])
-    buffer = None
-    if momentum and state.get("momentum_buffer") is not None:
-        buffer = _like(weights, state["momentum_buffer"])
+    buffer = "momentum_buffer" if momentum and has_buffer else ""
     c = 1 - decay_rate
     if momentum and not group["nesterov"]:
-        return Origin(buffer, a=c * rate, c=c)
-    if momentum and _adds_momentum_to_gradient(group, weights.device):
-        return Origin(_like(weights, gradient), a=rate)
+        return _Recipe(Terms(a=c * rate, c=c), buffer)
+    if momentum and _adds_momentum_to_gradient(group, device):
+        return _Recipe(Terms(a=rate), _GRADIENT)
     # The step has the gradient itself, and with it a multiple of the old weights.
     left = 1 - rate * float(group["weight_decay"])
     if not left:
-        return Origin()
+        return _Recipe()
     c /= left
     sign = -1 if group["maximize"] else 1
-    return Origin(buffer, _like(weights, gradient), c * rate * momentum, c * rate * sign, c)
+    return _Recipe(Terms(c * rate * momentum, c * rate * sign, c), buffer, _GRADIENT)
 
 
 def _adds_momentum_to_gradient(group: _Group, device: torch.device) -> bool:
@@ -180,18 +223,19 @@ def _adds_momentum_to_gradient(group: _Group, device: torch.device) -> bool:
     return bool(group["foreach"] or is_default) and not works_on_copy
 
 
+def _laid_out_like(tensors: Sequence[Tensor], layouts: Layouts, column: _Column) -> _Column:
+    """Give `column` the layouts of `tensors`, since a pass reads both at the same offsets."""
+    rows = zip(column, tensors, layouts.kinds, layouts.strides, strict=True)
+    return [
+        one if one is None or (kind_of(one) == kind and one.stride() == strides) else _like(x, one)
+        for one, x, kind, strides in rows
+    ]
+
+
 def _like(weights: Tensor, values: Tensor) -> Tensor:
-    """Return `values` with the layout of `weights`, since a pass reads both at the same offsets."""
-    values = local(values)
     if values.layout != torch.strided:
         values = values.to_dense()
     values = real(values)
-    is_alike = (
-        values.stride() == weights.stride()
-        and values.shape == weights.shape
-        and values.dtype == weights.dtype
-        and values.device == weights.device
-    )
-    if is_alike:
+    if kind_of(values) == kind_of(weights) and values.stride() == weights.stride():
         return values
     return torch.empty_like(weights).copy_(values.detach())

@@ -16,19 +16,21 @@ _TOLERANCE = 0.1
 """The origins may be wrong by this fraction of the step, beyond the rounding of the weights."""
 
 
-def true_step(vector: Vector, samples: _Values, decay_rates: _Values) -> _Values:
-    """Return d for a copy of `vector.samples`, given the rate of weight decay of each tensor."""
-    kept = (1 - decay_rates[vector.probes[0]]).astype(samples.dtype)
-    decayed = torch.from_numpy(samples[OLD] * kept).to(vector.dtype)
-    return (torch.from_numpy(samples[NEW]) - decayed).numpy()
+def judge(vector: Vector, samples: _Values, decay_rates: _Values) -> tuple[_Values, bool]:
+    """Return d, and whether the origins fail to explain it, as when a hook changes the weights.
 
-
-def contradict(vector: Vector, samples: _Values, step: _Values) -> bool:
-    """Return whether the origins do not explain `step`, as when a hook changes the weights."""
-    # A skipped step says nothing, even if it is the first and the optimizer has no state yet.
-    if np.array_equal(samples[NEW], samples[OLD]):
-        return False
+    Args:
+        samples: a copy of `vector.samples`.
+        decay_rates: the rate of weight decay of each tensor.
+    """
+    old, new, origin = samples[OLD], samples[NEW], samples[ORIGIN]
     with np.errstate(all="ignore"):
-        rounding = torch.finfo(vector.dtype).eps * np.abs(samples[NEW])
-        error = np.abs(samples[NEW] - samples[ORIGIN] - step) - 2 * rounding
-        return bool(np.square(np.maximum(error, 0)).sum() > _TOLERANCE**2 * np.square(step).sum())
+        decayed = old * (1 - decay_rates[vector.probes[0]]).astype(samples.dtype)
+        if vector.has_lower_bits:
+            decayed = torch.from_numpy(decayed).to(vector.dtype).float().numpy()
+        step = new - decayed
+        error = np.abs(new - origin - step) - 2 * (vector.precision * np.abs(new))
+        total = np.add.reduce
+        is_wrong = total(np.square(np.maximum(error, 0))) > _TOLERANCE**2 * total(np.square(step))
+    # A skipped step says nothing, even if it is the first and the optimizer has no state yet.
+    return step, bool(is_wrong) and not np.array_equal(new, old)

@@ -67,24 +67,24 @@ class Slices:
         """Let `reduce` move the remainder to a GPU; the rarer methods move it back."""
         self._on_gpu = kernel, device, _stream_of(device)
 
-    def of(self, slot: torch.Tensor, owner: int) -> list[torch.Tensor]:
+    def of(self, row: torch.Tensor, owner: int) -> list[torch.Tensor]:
         """Return views of the bytes that hold the scales and the codes of a sender's slice."""
-        return [part.view(torch.uint8) for part in self._parts(slot, owner)]
+        return [part.view(torch.uint8) for part in self._parts(row, owner)]
 
-    def _parts(self, slots: torch.Tensor, owner: int) -> tuple[torch.Tensor, torch.Tensor]:
+    def _parts(self, rows: torch.Tensor, owner: int) -> tuple[torch.Tensor, torch.Tensor]:
         blocks = self._blocks[owner]
         scales_at, codes_at = self._code.starts[0]
         scales = slice(scales_at + blocks.start, scales_at + blocks.stop)
         codes = slice(codes_at + blocks.start * COLUMNS, codes_at + blocks.stop * COLUMNS)
-        return slots.view(torch.float32)[..., scales], slots.view(self._code.dtype)[..., codes]
+        return rows.view(torch.float32)[..., scales], rows.view(self._code.dtype)[..., codes]
 
-    def reduce(self, slots: torch.Tensor, shares: Sequence[float]) -> None:
-        """Write the own slice of p into the last slot; the others have the senders' messages."""
+    def reduce(self, rows: torch.Tensor, shares: Sequence[float]) -> None:
+        """Write the own slice of p into the last row; the others have the senders' messages."""
         if self._on_gpu is None or not len(self.remainder):
-            self._add_and_encode(slots, shares)
+            self._add_and_encode(rows, shares)
             return
         kernel, device, stream = self._on_gpu
-        scales, codes = self._parts(slots, self._comm.rank)
+        scales, codes = self._parts(rows, self._comm.rank)
         # On the stream that trains, the second hop would have to wait for the backward pass.
         with stream.inside():
             self.remainder = self.remainder.to(device)
@@ -94,19 +94,19 @@ class Slices:
         self.remainder = self.remainder.cpu()
         return self.remainder
 
-    def undo(self, slots: torch.Tensor, shares: Sequence[float]) -> None:
+    def undo(self, rows: torch.Tensor, shares: Sequence[float]) -> None:
         """Take back what `reduce` has done to the remainder, because the messages are dropped."""
-        self._add_and_encode(slots, [*(-share for share in shares), 1.0])
+        self._add_and_encode(rows, [*(-share for share in shares), 1.0])
 
-    def _add_and_encode(self, slots: torch.Tensor, factors: Sequence[float]) -> None:
+    def _add_and_encode(self, rows: torch.Tensor, factors: Sequence[float]) -> None:
         code = self._code
         first_block = self._blocks[self._comm.rank].start
         scales_at, codes_at = code.starts[0]
         _owners_pass(
             self._on_host().numpy(),
             self._bounds,
-            slots.view(torch.float32).numpy(),
-            slots.view(code.dtype).numpy(),
+            rows.view(torch.float32).numpy(),
+            rows.view(code.dtype).numpy(),
             (scales_at + first_block, codes_at + first_block * COLUMNS),
             np.array(factors, np.float32),
             code.shape,
@@ -165,11 +165,11 @@ def _owners_pass(
     factors: Floats,
     shape: Shape,
 ) -> None:
-    """Add each slot that has a factor to the remainder. If one slot is left, move p into it.
+    """Add each row that has a factor to the remainder. If one row is left, move p into it.
 
     Args:
-        scales: the slots as float32, and `codes` the same memory as uint8 or int16.
-        starts: the indexes of the slice's first scale and first code in a slot.
+        scales: the rows as float32, and `codes` the same memory as uint8 or int16.
+        starts: the indexes of the slice's first scale and first code in a row.
     """
     padded = np.zeros(shape.height * COLUMNS, np.float32)
     keys = np.zeros(COLUMNS, np.int32)
@@ -178,8 +178,8 @@ def _owners_pass(
         values = remainder[bounds[block] : bounds[block + 1]]
         scale_at = starts[0] + block
         at = starts[1] + block * COLUMNS
-        for slot, factor in enumerate(factors):
-            _add(values, codes[slot], at, scales[slot, scale_at], factor, shape)
+        for row, factor in enumerate(factors):
+            _add(values, codes[row], at, scales[row, scale_at], factor, shape)
         if len(factors) == len(codes):
             continue
         whole = values

@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from arignote.base.lazy import torch
-from arignote.rules.trickle.transport import HEADER_BYTES, Transport
+from arignote.rules.trickle.messages import HEADER_BYTES
+from arignote.rules.trickle.transport import Transport
 
 _OLD_SAMPLE_BYTES = 1024
 """Up to 0.4.0, the header ended with samples of the whole model, which say little of a tensor."""
@@ -20,9 +21,9 @@ def state_of(transport: Transport, *, is_consensus: bool) -> dict[str, Any]:
     return {
         "remainder": remainder,
         "firsts": transport.firsts,
-        "flights": [transport.encoded(gather).clone() for gather in in_flight],
-        "decay_rates": [transport.decay_rates(gather).clone() for gather in in_flight],
-        "step_samples": [transport.samples(gather).clone() for gather in in_flight],
+        "flights": [gather.encoded.clone() for gather in in_flight],
+        "decay_rates": [gather.decay_rates.clone() for gather in in_flight],
+        "step_samples": [gather.samples.clone() for gather in in_flight],
     }
 
 
@@ -38,15 +39,15 @@ def load(transport: Transport, state: dict[str, Any]) -> None:
     for number, messages in enumerate(state["flights"]):
         gather = transport.next_gather()
         if "step_samples" in state:
-            transport.encoded(gather).copy_(messages)
-            transport.samples(gather).copy_(state["step_samples"][number])
+            gather.encoded.copy_(messages)
+            gather.samples.copy_(state["step_samples"][number])
         else:
             parts = messages[:, :HEADER_BYTES], messages[:, HEADER_BYTES + _OLD_SAMPLE_BYTES :]
-            transport.encoded(gather).copy_(torch.cat(parts, 1))
+            gather.encoded.copy_(torch.cat(parts, 1))
         # The messages of 0.3.0 have the weight decay in their codes, so their rates stay 0.
         if "decay_rates" in state:
-            transport.decay_rates(gather).copy_(state["decay_rates"][number])
+            gather.decay_rates.copy_(state["decay_rates"][number])
         # A request to stop was meant for the run that has saved.
-        transport.clear_flag(gather, "stop")
+        gather.stop[:] = 0
         gather.has_arrived = True
         transport.in_flight.append(gather)

@@ -1,10 +1,4 @@
-"""The all-gathers of `trickle` that are in flight, and the layout of their messages.
-
-A message has a header with control flags, the encoded step (`code.py`), and a tail. That has the
-rate of weight decay of each tensor, and samples of the step (`coefficients.py`). While the amount
-follows the link, the sender's timing travels in front of the header (`follower.py`).
-
-With slices, the encoded steps take two hops (`slices.py`), and their mean has one more slot.
+"""The all-gathers of `trickle` that are in flight; `messages.py` has their layout.
 
 A sender is a worker, or all workers of a host that `bsp` keeps equal. Then only the first of them
 uses the network, and broadcasts what it receives.
@@ -12,11 +6,9 @@ uses the network, and broadcasts what it receives.
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass, field
-from functools import partial
-from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -24,54 +16,22 @@ from arignote.base import accelerator
 from arignote.base.errors import UserError
 from arignote.base.lazy import torch
 from arignote.comm.base import Communicator
-from arignote.comm.gathers import Gather, Gathers
+from arignote.comm.gathers import Gathers, Plan
 from arignote.rules.trickle.background import Background
-from arignote.rules.trickle.code import divide_up
 from arignote.rules.trickle.follower import Timing
+from arignote.rules.trickle.messages import (
+    HEADER_BYTES,
+    TIMING_BYTES,
+    AllGather,
+    Flags,
+    Tail,
+    Transfers,
+)
 from arignote.rules.trickle.shared_link import SharedLink
 from arignote.rules.trickle.slices import MEANS_TAG, Slices
 
-HEADER_BYTES = 4
-"""A byte for each of `Flags`, and one that aligns what follows."""
-TIMING_BYTES = 8
-"""A slot begins with a `Timing` in float32, which is not stored with the message."""
 _POLLS_IN_A_STEP = 20
 """So many polls time a transfer well enough."""
-
-
-class Flags(NamedTuple):
-    """The control flags of one sender, or whether any sender has set them."""
-
-    stop: bool = False
-    has_replaced: bool = False
-    leaving: bool = False
-    """It makes no step now, but validates, saves or ends, and so sends only a header."""
-
-
-class Tail(NamedTuple):
-    """The numbers of the rates, which are float32, and of the samples, which are bfloat16."""
-
-    rates: int = 0
-    samples: int = 0
-
-    @property
-    def size(self) -> int:
-        """The bytes, with those that align the next message."""
-        return 4 * self.rates + 4 * divide_up(self.samples, 2)
-
-
-@dataclass
-class AllGather:
-    """The messages of all senders from one step."""
-
-    first_slot: int
-    """The row of `Transport.buffer` for the first sender. The others follow it."""
-    parts: list[Gather] = field(default_factory=list)
-    """The headers travel apart from the rest, because a sender that leaves sends no more."""
-    is_reduced: bool = False
-    means: Gather | None = None
-    """With slices, the second hop, once it has been started."""
-    has_arrived: bool = False
 
 
 class Transport:
@@ -94,6 +54,8 @@ class Transport:
         self._sender_of = [senders.index(one) for one in self.firsts]
         self.batch_sizes: list[float] = []
         """Those of all workers; empty if they weigh alike."""
+        self._shares: tuple[list[float], list[float]] | None = None
+        """The batch sizes for which the shares were last computed, and those shares."""
         self.sender = senders.index(first)
         self.senders = len(senders)
         self.uses_network = first == comm.rank
@@ -101,7 +63,8 @@ class Transport:
         self.in_flight: deque[AllGather] = deque()
         """The all-gathers that the common weights lack, oldest first. Some may have arrived."""
         self.buffer = torch.zeros(0, 0, dtype=torch.uint8, device="cpu")
-        """A ring buffer with one message in each row, which is called its slot."""
+        """A ring buffer with one message in each row."""
+        self._ring: list[AllGather] = []
         self.device = self.buffer.device
         """Where the messages are computed."""
         self.background = Background()
@@ -110,8 +73,6 @@ class Transport:
         self.slices: Slices | None = None
         """With slices, those of the current code, on the workers that use the network."""
         self.shared_link: SharedLink | None = None
-        self._tail_at = 0
-        self._tail = Tail()
         self._is_timed = False
         self._transfer_seconds = 0.0
         """How long the last message was arriving; 0 if that is unknown, or was already sent."""
@@ -119,9 +80,10 @@ class Transport:
     @property
     def shares(self) -> list[float]:
         """The weight of each sender in a mean: the fraction of the samples that it sends for."""
-        sizes = np.bincount(self._sender_of, self.batch_sizes or None)
-        shares: list[float] = (sizes / sizes.sum()).tolist()
-        return shares
+        if self._shares is None or self._shares[0] != self.batch_sizes:
+            sizes = np.bincount(self._sender_of, self.batch_sizes or None)
+            self._shares = list(self.batch_sizes), (sizes / sizes.sum()).tolist()
+        return self._shares[1]
 
     def use_gpu(self, device: torch.device) -> None:
         """Pin the buffer, and wait for the messages of this GPU in a thread, if MPI allows one."""
@@ -137,143 +99,111 @@ class Transport:
             is_timed: whether the transfers are timed, and the timings are sent.
         """
         self.in_flight.clear()
-        self._tail_at = encoded_bytes
-        self._tail = tail
         # On one host there is no link to follow.
         self._is_timed = is_timed and self._comm.host_count > 1
         self._transfer_seconds = 0.0
-        slot_bytes = TIMING_BYTES + encoded_bytes + tail.size
-        size = steps * self._slots_per_step * slot_bytes
-        memory = accelerator.host_memory(size, torch.uint8, self.device)
-        self.buffer = memory.zero_().view(-1, slot_bytes)
-
-    @property
-    def _slots_per_step(self) -> int:
-        return self.senders + self.is_sliced
+        row_bytes = TIMING_BYTES + encoded_bytes + tail.size
+        rows = self.senders + self.is_sliced
+        memory = accelerator.host_memory(steps * rows * row_bytes, torch.uint8, self.device)
+        self.buffer = memory.zero_().view(-1, row_bytes)
+        self._ring = [
+            AllGather(self.buffer[first : first + rows], first, self.senders, tail)
+            for first in range(0, steps * rows, rows)
+        ]
 
     def next_gather(self) -> AllGather:
-        """Return an all-gather with free slots, which is not started yet."""
-        if not self.in_flight:
-            return AllGather(0)
-        after_newest = self.in_flight[-1].first_slot + self._slots_per_step
-        return AllGather(after_newest % len(self.buffer))
-
-    def slots(self, gather: AllGather) -> torch.Tensor:
-        """Return a view of the rows of `buffer` for all senders."""
-        return self.buffer[gather.first_slot : gather.first_slot + self.senders]
-
-    def _slots_with_mean(self, gather: AllGather) -> torch.Tensor:
-        return self.buffer[gather.first_slot : gather.first_slot + self._slots_per_step]
+        """Return a free place of the ring, for an all-gather that is not started yet."""
+        place = self._ring.index(self.in_flight[-1]) + 1 if self.in_flight else 0
+        gather = self._ring[place % len(self._ring)]
+        gather.reset()
+        return gather
 
     def terms(self, gather: AllGather) -> dict[int, float]:
-        """Return the slots that add up to the mean of the senders, each with its factor."""
+        """Return the rows that add up to the mean of the senders, each with its factor."""
         if self.is_sliced:
-            return {gather.first_slot + self.senders: 1.0}
-        return dict(enumerate(self.shares, gather.first_slot))
-
-    def messages(self, gather: AllGather) -> torch.Tensor:
-        """Return a view of the messages of all senders, without their timings."""
-        return self.slots(gather)[:, TIMING_BYTES:]
-
-    def encoded(self, gather: AllGather) -> torch.Tensor:
-        """Return a view of all slots of a step, without timings and tails."""
-        return self._slots_with_mean(gather)[:, TIMING_BYTES : TIMING_BYTES + self._tail_at]
-
-    def _tails(self, gather: AllGather) -> torch.Tensor:
-        return self.messages(gather)[:, self._tail_at :]
-
-    def decay_rates(self, gather: AllGather) -> torch.Tensor:
-        """Return a view of the rates of weight decay, of shape (senders, tensors)."""
-        return self._tails(gather).view(torch.float32)[:, : self._tail.rates]
-
-    def samples(self, gather: AllGather) -> torch.Tensor:
-        """Return a view of the samples of the step, of shape (senders, samples)."""
-        first = 2 * self._tail.rates
-        return self._tails(gather).view(torch.bfloat16)[:, first : first + self._tail.samples]
-
-    def flags(self, gather: AllGather) -> Flags:
-        """Return the flags that any sender has set in an all-gather that has arrived."""
-        of_senders = self.messages(gather)[:, : len(Flags._fields)]
-        return Flags(*of_senders.bool().any(0).tolist())
-
-    def has_replaced(self, gather: AllGather) -> bool:
-        """Return that flag of any sender; before the all-gather has arrived, only of this one."""
-        flags = self.buffer.numpy()[:, TIMING_BYTES + Flags._fields.index("has_replaced")]
-        of_senders = flags[gather.first_slot : gather.first_slot + self.senders]
-        return bool(of_senders.any() if gather.has_arrived else of_senders[self.sender])
-
-    def clear_flag(self, gather: AllGather, name: str) -> None:
-        """Clear a flag of all senders in an all-gather that has arrived."""
-        self.messages(gather)[:, Flags._fields.index(name)] = 0
-
-    def _timings(self, gather: AllGather) -> torch.Tensor:
-        return self.slots(gather)[:, :TIMING_BYTES].view(torch.float32)
+            return {gather.first_row + self.senders: 1.0}
+        return dict(enumerate(self.shares, gather.first_row))
 
     def timing(self, gather: AllGather) -> Timing | None:
         """Return the longest times in an all-gather that has arrived, if all senders had some."""
-        timings = self._timings(gather).numpy()
-        if not (np.isfinite(timings).all() and timings.min() > 0):
+        steps, transfers = gather.timings.T.tolist()
+        if not (min(steps + transfers) > 0 and math.isfinite(sum(steps + transfers))):
             return None
-        return Timing(*timings.max(0).tolist())
+        return Timing(max(steps), max(transfers))
 
-    def write_timing(self, gather: AllGather, step_seconds: float) -> None:
-        """Put this sender's timing into an all-gather that is not started yet."""
-        if not self._is_timed:
-            return
-        timing = Timing(step_seconds, self._transfer_seconds)
-        if self.shared_link is not None:
-            timing = self.shared_link.pooled(timing)
-        self._timings(gather).numpy()[self.sender] = timing
-        self._transfer_seconds = 0.0
-        self.gathers.poll_every(step_seconds / _POLLS_IN_A_STEP)
+    def send(
+        self, gather: AllGather, flags: Flags, what: str, timer: Callable[[], float] | None = None
+    ) -> int:
+        """Start an all-gather whose own row is written; return the bytes that this worker sends.
 
-    def send(self, gather: AllGather, flags: Flags, what: str) -> int:
-        """Start an all-gather whose own slot is written; return the bytes this worker sends."""
-        messages = self.messages(gather)
-        counts = np.array(flags)
-        if self._host_comm is not None:
-            counts = np.array(self._host_comm.allreduce_scalars(flags, what))
-        messages.numpy()[self.sender, : len(flags)] = counts > 0
+        Args:
+            timer: returns how long the step has computed, once a GPU has ended it.
+        """
+        if self._host_comm is None:
+            gather.flags[self.sender] = flags
+        else:
+            gather.flags[self.sender] = self._host_comm.allreduce_scalars(flags, what) > 0
         self.in_flight.append(gather)
         if not self.uses_network:
             return 0
         # The timeout may have changed since the communicator was split.
         self.gathers.comm.timeout_seconds = self._comm.timeout_seconds
         self.gathers.comm.timeout_name = self._comm.timeout_name
-        first_byte = 0 if self._is_timed else TIMING_BYTES
-        headers = self.slots(gather)[:, first_byte : TIMING_BYTES + HEADER_BYTES]
-        self._start_part(gather, self.gathers.start, headers)
-        sent_bytes = (self.senders - 1) * headers.shape[1]
+        transfers = gather.transfers = gather.transfers or self._plan(gather)
         if flags.leaving:
-            return sent_bytes
-        if self.slices is not None:
-            return sent_bytes + self._scatter(gather, self.slices)
-        bodies = messages[:, HEADER_BYTES:]
-        self._start_part(gather, self.gathers.start, bodies)
-        return sent_bytes + (self.senders - 1) * bodies.shape[1]
+            self.background.run(self._start, gather, [transfers.headers], None)
+            return transfers.header_bytes
+        self.background.run(self._start, gather, [transfers.headers, transfers.bodies], timer)
+        return transfers.header_bytes + transfers.body_bytes
 
-    def _start_part(self, gather: AllGather, start: Callable[..., Gather], *vectors: Any) -> None:
-        self.background.run(lambda: gather.parts.append(start(*vectors, is_timed=self._is_timed)))
+    def _start(
+        self, gather: AllGather, plans: list[Plan], timer: Callable[[], float] | None
+    ) -> None:
+        if self._is_timed and timer is not None:
+            step_seconds = timer()
+            timing = Timing(step_seconds, self._transfer_seconds)
+            if self.shared_link is not None:
+                timing = self.shared_link.pooled(timing)
+            gather.timings[self.sender] = timing
+            self._transfer_seconds = 0.0
+            self.gathers.poll_every(step_seconds / _POLLS_IN_A_STEP)
+        for plan in plans:
+            gather.parts.append(self.gathers.start(plan, is_timed=self._is_timed))
 
-    def _scatter(self, gather: AllGather, slices: Slices) -> int:
-        """Send each slice to its owner; return the bytes that this worker sends in both hops."""
-        slots = self.slots(gather)
-        tails = self._tails(gather)
+    def _plan(self, gather: AllGather) -> Transfers:
+        gathers = self.gathers
+        slices = self.slices
         own = self.sender
+        rows = gather.rows
+        first_byte = 0 if self._is_timed else TIMING_BYTES
+        headers = rows[:, first_byte : TIMING_BYTES + HEADER_BYTES]
+        header_bytes = (self.senders - 1) * headers.shape[1]
+        if slices is None:
+            bodies = rows[:, TIMING_BYTES + HEADER_BYTES :]
+            body_bytes = (self.senders - 1) * bodies.shape[1]
+            return Transfers(
+                gathers.plan(headers), gathers.plan(bodies), None, header_bytes, body_bytes
+            )
+        # Each slice goes to its owner, which sends its mean to all.
         senders = range(self.senders)
-        outgoing = [[*slices.of(slots[own], other), tails[own]] for other in senders]
-        incoming = [[*slices.of(slots[other], own), tails[other]] for other in senders]
-        self._start_part(gather, self.gathers.start_all_to_all, outgoing, incoming)
-        mean = slices.of(slots[own], own)
-        return sum(len(part) for q in senders if q != own for part in outgoing[q] + mean)
+        outgoing = [[*slices.of(rows[own], other), gather.tails[own]] for other in senders]
+        incoming = [[*slices.of(rows[other], own), gather.tails[other]] for other in senders]
+        means = [slices.of(gather.with_mean[-1], owner) for owner in senders]
+        return Transfers(
+            gathers.plan(headers),
+            gathers.plan_all_to_all(outgoing, incoming),
+            gathers.plan_all_to_all([means[own]] * self.senders, means, MEANS_TAG),
+            header_bytes,
+            sum(len(part) for q in senders if q != own for part in outgoing[q] + means[own]),
+        )
 
-    def reduce(self, gather: AllGather, what: str) -> None:
+    def _reduce(self, gather: AllGather, what: str) -> None:
         """Wait for the first hop. With slices, average the own one, and start the second hop."""
         if gather.has_arrived or gather.is_reduced or not self.uses_network:
             return
         headers, *bodies = gather.parts
         self.gathers.wait(headers, what)
-        if self.flags(gather).leaving:
+        if any(gather.leaving.tolist()):
             return  # A sender that leaves sends only its header.
         self.gathers.wait(bodies[0], what)
         self._transfer_seconds = self.gathers.seconds_between(*gather.parts)
@@ -281,24 +211,27 @@ class Transport:
             return
         self._transfer_seconds *= 2  # The second hop has as many bytes.
         gather.is_reduced = True
-        self.background.run(partial(self._send_mean, gather, self.slices, self.shares))
+        self.background.run(self._send_mean, gather, self.slices, self.shares)
 
     def _send_mean(self, gather: AllGather, slices: Slices, shares: list[float]) -> None:
-        slots = self._slots_with_mean(gather)
-        slices.reduce(slots, shares)
-        means = [slices.of(slots[-1], owner) for owner in range(self.senders)]
-        own = [means[self.sender]] * self.senders
-        gather.means = self.gathers.start_all_to_all(own, means, tag=MEANS_TAG)
+        assert gather.transfers is not None and gather.transfers.means is not None
+        slices.reduce(gather.with_mean, shares)
+        gather.means = self.gathers.start(gather.transfers.means)
 
-    def reduce_due(self, delay: int, what: str) -> None:
-        """With slices, begin the second hop of the messages that have had half of their delay."""
+    def wait_for_due(self, delay: int, what: str) -> AllGather | None:
+        """Wait for the all-gather that has been in flight for `delay` steps, if there is one."""
+        in_flight = self.in_flight
+        # With slices, the second hop of a message begins after half of its delay.
         age = (delay + 1) // 2
-        if not self.is_sliced or len(self.in_flight) < age:
-            return
-        for gather in list(self.in_flight)[: len(self.in_flight) - age + 1]:
-            self.reduce(gather, what)
-            if self.flags(gather).leaving:
-                break  # No later message will come, and `wait` raises the error.
+        if self.is_sliced and len(in_flight) >= age:
+            for gather in list(in_flight)[: len(in_flight) - age + 1]:
+                self._reduce(gather, what)
+                if any(gather.leaving.tolist()):
+                    break  # No later message will come, and `wait` raises the error.
+        if len(in_flight) < delay:
+            return None
+        self.wait(in_flight[0], what)
+        return in_flight[0]
 
     def wait(self, gather: AllGather, what: str) -> None:
         """Wait until an all-gather has arrived; collective among the workers of a sender.
@@ -309,8 +242,7 @@ class Transport:
         """
         if gather.has_arrived:
             return
-        messages = self.messages(gather)
-        self.reduce(gather, what)
+        self._reduce(gather, what)
         if gather.is_reduced and gather.means is None:
             self.background.wait()
         if gather.means is not None:
@@ -318,10 +250,10 @@ class Transport:
         if self._host_comm is not None:
             # The worker that uses the network must time out first, since it knows who is missing.
             self._host_comm.timeout_seconds = 2 * self._comm.timeout_seconds
-            self._host_comm.broadcast_(self._slots_with_mean(gather), what)
+            self._host_comm.broadcast_(gather.with_mean, what)
             self._host_comm.timeout_seconds = self._comm.timeout_seconds
         gather.has_arrived = True
-        leaving = messages[:, Flags._fields.index("leaving")].tolist()
+        leaving = gather.leaving.tolist()
         if any(leaving) and not all(leaving):
             self.gathers.abandon()
             gone = sum(leaving[sender] for sender in self._sender_of)
@@ -342,7 +274,7 @@ class Transport:
         self.wait_for_all(what)
         if self.slices is not None:
             for gather in self.in_flight:
-                self.slices.undo(self._slots_with_mean(gather), self.shares)
+                self.slices.undo(gather.with_mean, self.shares)
         self.in_flight.clear()
 
     def deliver(self, what: str) -> None:

@@ -7,35 +7,40 @@ else, the difference counts as a part of its step.
 
 from __future__ import annotations
 
+import functools
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any
 
-from arignote.base.lazy import torch
+import numpy as np
+import numpy.typing as npt
+import torch
+
+from arignote.replica.groups import Groups
 
 _DECOUPLED = re.compile("AdamW|Adafactor|Muon|Lion|SOAP")
 """Optimizers with these names multiply the weights by 1 - lr * weight_decay."""
 
 
-def decay_rates(
-    optimizers: Sequence[torch.optim.Optimizer], parameters: Sequence[torch.Tensor]
-) -> list[float]:
-    """Return the fraction that the next step takes from each of `parameters`."""
-    rates: dict[int, float] = {}
-    for optimizer in optimizers:
-        for group in optimizer.param_groups:
-            rate = rate_of(optimizer, group)
-            for parameter in group["params"]:
-                # Optimizers leave a parameter without a gradient as it is.
-                if parameter.grad is not None:
-                    rates[id(parameter)] = rate
-    return [rates.get(id(tensor), 0.0) for tensor in parameters]
+def decay_rates(groups: Groups) -> npt.NDArray[np.float64]:
+    """Return the fraction that the next step takes from each of the replica's tensors."""
+    rates = np.array([*map(rate_of, groups.owners, groups.groups), 0.0])
+    # Optimizers leave a parameter without a gradient as it is.
+    has_gradient = np.array([one.grad is not None for one in groups.parameters])
+    of_tensors: npt.NDArray[np.float64] = rates[groups.indexes]
+    of_tensors[~has_gradient] = 0
+    return of_tensors
+
+
+@functools.lru_cache(maxsize=32)
+def _is_named(kind: type) -> bool:
+    return any(_DECOUPLED.search(base.__name__) for base in kind.__mro__)
 
 
 def is_decoupled(optimizer: torch.optim.Optimizer, group: Mapping[str, Any]) -> bool:
     """Return whether the decay of a parameter group is known to stay out of the gradient."""
-    is_named = any(_DECOUPLED.search(kind.__name__) for kind in type(optimizer).__mro__)
-    return is_named or bool(group.get("decoupled_weight_decay"))
+    kind: type = type(optimizer)
+    return _is_named(kind) or bool(group.get("decoupled_weight_decay"))
 
 
 def rate_of(optimizer: torch.optim.Optimizer, group: Mapping[str, Any]) -> float:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
-from functools import partial
 from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING, Any
 
@@ -15,20 +14,16 @@ from arignote.rules import replaced
 from arignote.rules.replaced import Part
 from arignote.rules.trickle import samples
 from arignote.rules.trickle.amount import Amount
-from arignote.rules.trickle.code import Code, Slots
+from arignote.rules.trickle.code import Code, Rows
 from arignote.rules.trickle.coefficients import Coefficients, sampled_elements
+from arignote.rules.trickle.layouts import Layouts
+from arignote.rules.trickle.messages import HEADER_BYTES, TIMING_BYTES, AllGather, Tail
 from arignote.rules.trickle.mirror import Mirror
-from arignote.rules.trickle.origins import Origin, Origins
+from arignote.rules.trickle.origins import Finder, Origins
 from arignote.rules.trickle.passes.base import Messages, Step, Vector
 from arignote.rules.trickle.passes.fastest import FastestPass, has_reduce_kernel, reduce_with_triton
 from arignote.rules.trickle.slices import Slices
-from arignote.rules.trickle.transport import (
-    HEADER_BYTES,
-    TIMING_BYTES,
-    AllGather,
-    Tail,
-    Transport,
-)
+from arignote.rules.trickle.transport import Transport
 
 if TYPE_CHECKING:
     from arignote.replica.base import Replica
@@ -55,11 +50,11 @@ class Weights:
     """Encodes a replica's steps into the messages of `transport`, and adds those that arrive."""
 
     def __init__(self, replica: Replica, transport: Transport) -> None:
-        self._transport = transport
+        self.transport = transport
         self._tensors = replaced.parts_of(replica)
         self.segments = segments_of(self._tensors)
         self._lengths = [segment.stop - segment.start for segment in self.segments]
-        self._origins = Origins(replica)
+        self._origins = Finder(replica)
         self._has_step = False
         """Whether the next pass follows the step for which `prepare_step` was called."""
         self._message_bytes: dict[int, int] = {}
@@ -72,10 +67,13 @@ class Weights:
         if transport.senders > 1:
             self._vectors = list(self._build_vectors(replica._tensors()))
         self._passes = [FastestPass(vector) for vector in self._vectors]
+        self._layouts: Layouts | None = None
+        """Those of the tensors for which the passes have planned."""
         self.common = [vector.common for vector in self._vectors]
         """z, in at least float32. A single sender does not need it."""
         self.adopt(replica)
         self._on_gpus = [vector for vector in self._vectors if is_gpu(vector.device)]
+        self._devices = {vector.device for vector in self._vectors} - {transport.buffer.device}
         if self._on_gpus:
             transport.use_gpu(self._on_gpus[0].device)
 
@@ -98,9 +96,9 @@ class Weights:
         for part, values in starts.items():
             part.of(self.common).view(values.shape).copy_(values.detach())
             self._vectors[part.vector].lower_bits[part.start : part.stop] = 0
-            if self._transport.slices is not None:
+            if self.transport.slices is not None:
                 offset = sum(map(len, self.common[: part.vector]))
-                self._transport.slices.part(offset + part.start, offset + part.stop).zero_()
+                self.transport.slices.part(offset + part.start, offset + part.stop).zero_()
         # The weights may have changed since the optimizer's step.
         self.forget_step()
 
@@ -121,23 +119,25 @@ class Weights:
         Args:
             has_bands: see `Code`.
         """
-        self._transport.background.wait()
+        self.transport.background.wait()
         self.amount = sent
+        self.lag = sent.delay // 2 if is_sliced else sent.delay
+        """A round waits for what the peers have sent so many rounds earlier."""
         self._mirrors: dict[torch.device, Mirror] = {}
         self._code = self._code_for(sent.one_in, has_bands=has_bands)
-        self._transport.is_sliced = is_sliced
+        self.transport.is_sliced = is_sliced
         self._cut_slices(self._code)
         encoded_bytes = self._code.message_bytes - TIMING_BYTES
         # A step writes its message while those of `delay` earlier steps are still needed.
         steps = sent.delay + 1
-        self._transport.reserve(steps, encoded_bytes, self._tail, is_timed=is_timed)
+        self.transport.reserve(steps, encoded_bytes, self._tail, is_timed=is_timed)
 
     def cut_slices(self, one_in: int) -> None:
         """Move the remainder to the slices of this code; collective unless it is there already."""
         self._cut_slices(self._code_for(one_in))
 
     def _cut_slices(self, code: Code) -> None:
-        transport = self._transport
+        transport = self.transport
         if not (transport.is_sliced and transport.uses_network):
             transport.slices = None
             return
@@ -159,7 +159,7 @@ class Weights:
             self._message_bytes[one_in] = Code(one_in, self._lengths).message_bytes
         encoded_bytes = self._message_bytes[one_in]
         if is_sliced:
-            encoded_bytes = 2 * encoded_bytes // self._transport.senders
+            encoded_bytes = 2 * encoded_bytes // self.transport.senders
         return HEADER_BYTES + encoded_bytes + self._tail.size
 
     def wait_for_devices(self) -> None:
@@ -167,12 +167,21 @@ class Weights:
         for vector in self._on_gpus:
             Mark(vector.device).wait()
 
+    def _planned(self, replica: Replica) -> tuple[list[torch.Tensor], Layouts]:
+        """Return the replica's tensors, for which the passes plan anew if one has moved."""
+        tensors = replica._tensors()
+        if self._layouts is None or not self._layouts.describe(tensors):
+            self._layouts = Layouts(tensors)
+            for one, members in zip(self._passes, self._members, strict=True):
+                one.plan(tensors[members])
+        return tensors, self._layouts
+
     def prepare_step(self, replica: Replica) -> None:
         """Note what tells the optimizer's coming step from the script's changes."""
         # The last step's message has left by now, unless the host is a whole step ahead of its GPU.
-        self._transport.background.wait()
+        self.transport.background.wait()
         replica.free_copies()
-        tensors = replica._tensors()
+        tensors, _ = self._planned(replica)
         self._origins.before_step(replica, tensors)
         for one, members in zip(self._passes, self._members, strict=True):
             one.sample(tensors[members])
@@ -188,55 +197,64 @@ class Weights:
         Args:
             held: the tensors whose weights must stay as they are.
         """
-        transport = self._transport
+        transport = self.transport
+        count = len(self._tensors)
         if not self._has_step:
             transport.background.wait()
         gather = transport.next_gather()
-        slots = self._slots_for(gather, is_due=is_due)
-        kept = [1.0] * len(self._tensors)
-        shares: list[float] = []
+        own = [earlier.first_row + transport.sender for earlier in transport.in_flight]
+        terms: dict[int, float] = {}
+        mean_rates = np.zeros(count)
         if is_due:
             oldest = transport.in_flight.popleft()
-            shares = list(transport.terms(oldest).values())
-            kept = self._kept_by_decay(oldest)
-        steps = self._steps(replica, kept, coefficients, held)
-        buffers = self._buffers_with(slots.arrived)
-        for one, step, buffer in zip(self._passes, steps, buffers, strict=True):
-            one.advance(step, Messages(self._code, buffer, slots, shares))
-        readings = [Reading(vector.samples) for vector in self._vectors if self._has_step]
-        copies = [mark for mirror in self._mirrors.values() for mark in mirror.download(slots.new)]
-        transport.background.run(partial(self._complete, gather, copies, readings))
+            terms = transport.terms(oldest)
+            # The senders' mean keeps z equal, even if their rates of weight decay differ.
+            for rates, share in zip(oldest.rates.astype(np.float64), transport.shares, strict=True):
+                mean_rates += share * rates
+        rows = Rows(own, list(terms), gather.first_row + transport.sender)
+
+        tensors, layouts = self._planned(replica)
+        if self._has_step:
+            origins = self._origins.after_step(replica, tensors, layouts)
+        else:
+            origins = Origins.of_no_step(count)
+        stretch = np.empty(count)
+        stretch[:] = coefficients.stretch
+        buffers = self._mirrored(rows.arrived) if self._devices else {}
+        readings = []
+        for one, members in zip(self._passes, self._members, strict=True):
+            numbers = []
+            if held:
+                numbers = [n for n, part in enumerate(self._tensors[members]) if part in held]
+            step = Step(
+                tensors[members],
+                origins.part(members),
+                1 - mean_rates[members],
+                Coefficients(stretch[members], *coefficients[1:]),
+                numbers,
+            )
+            buffer = buffers.get(one.vector.device, transport.buffer)
+            one.advance(step, Messages(self._code, buffer, rows, list(terms.values())))
+            if self._has_step:
+                readings.append(Reading(one.vector.samples))
+        copies = []
+        for mirror in self._mirrors.values():
+            copies += mirror.download(rows.new)
+        transport.background.run(self._complete, gather, copies, readings)
         self._has_step = False
         return gather
 
-    def _steps(
-        self,
-        replica: Replica,
-        kept: list[float],
-        coefficients: Coefficients,
-        held: Collection[Part],
-    ) -> Iterator[Step]:
-        """Yield what the optimizer has left of each vector."""
-        tensors = replica._tensors()
-        origins = [Origin()] * len(tensors)
-        if self._has_step:
-            origins = self._origins.after_step(replica, tensors)
-        for members in self._members:
-            numbers = [number for number, part in enumerate(self._tensors[members]) if part in held]
-            own = coefficients.of(members, len(tensors))
-            yield Step(tensors[members], origins[members], kept[members], own, numbers)
-
-    def _buffers_with(self, arrived: Sequence[int]) -> list[torch.Tensor]:
-        """Return the messages on the device of each vector, including these new slots."""
-        host = self._transport.buffer
-        on_device = {host.device: host}
-        for device in {vector.device for vector in self._vectors} - {host.device}:
+    def _mirrored(self, arrived: Sequence[int]) -> dict[torch.device, torch.Tensor]:
+        """Return the messages on each device but the host, including these new rows."""
+        host = self.transport.buffer
+        on_device = {}
+        for device in self._devices:
             # A mirror is built this late so that it has the messages of a checkpoint too.
             if device not in self._mirrors:
                 self._mirrors[device] = Mirror(host, device, self._bytes_written_on(device))
             self._mirrors[device].upload(arrived)
             on_device[device] = self._mirrors[device].buffer
-        return [on_device[vector.device] for vector in self._vectors]
+        return on_device
 
     def _bytes_written_on(self, device: torch.device) -> list[slice]:
         written = []
@@ -249,35 +267,17 @@ class Weights:
         """Wait for the message, add its rates and some elements of d, and check the origins."""
         for copy in copies:
             copy.wait()
-        transport = self._transport
-        rates = np.array(self._origins.decay_rates)
-        transport.decay_rates(gather).numpy()[transport.sender] = rates
-        room = transport.samples(gather)[transport.sender].zero_()
+        sender = self.transport.sender
+        rates = self._origins.decay_rates
+        gather.rates[sender] = rates
         # A pass without a step has no readings.
+        gather.sample_bits[sender] = 0
+        start = 0
         for reading, vector, members in zip(readings, self._vectors, self._members, strict=False):
-            found = reading.get().numpy()
-            step = samples.true_step(vector, found, rates[members])
-            if samples.contradict(vector, found, step):
-                self._origins.keeps_copies = True
-            room[: len(step)] = torch.from_numpy(step)
-            room = room[len(step) :]
-
-    def _slots_for(self, new: AllGather, *, is_due: bool) -> Slots:
-        transport = self._transport
-        own = [gather.first_slot + transport.sender for gather in transport.in_flight]
-        arrived: list[int] = []
-        if is_due:
-            arrived = list(transport.terms(transport.in_flight[0]))
-        return Slots(own, arrived, new.first_slot + transport.sender)
-
-    def _kept_by_decay(self, arrived: AllGather) -> list[float]:
-        """Return 1 - w for z. The senders' mean keeps z equal even if their rates differ."""
-        transport = self._transport
-        of_senders = transport.decay_rates(arrived).numpy().astype(np.float64)
-        means = np.zeros(len(self._tensors))
-        for rates, share in zip(of_senders, transport.shares, strict=True):
-            means += share * rates
-        return [1 - mean for mean in means.tolist()]
+            step, is_unexplained = samples.judge(vector, reading.get().numpy(), rates[members])
+            self._origins.keeps_copies |= is_unexplained
+            gather.samples[sender, start : start + len(step)] = torch.from_numpy(step)
+            start += len(step)
 
     def state_dict(self, *, is_consensus: bool) -> dict[str, Any]:
         """Return this part of the rule's state; the weights of a consensus have no lower bits."""
@@ -302,11 +302,11 @@ class Weights:
 
     def write_consensus(self, weights: Sequence[torch.Tensor]) -> None:
         """Set `weights` to z with all messages in flight, which must have arrived."""
-        transport = self._transport
+        transport = self.transport
         for number, segment in enumerate(self.segments):
             # The sum is formed in the dtype of z, which may be wider than that of the weights.
             values = segment.of(self.common).clone()
             for gather in transport.in_flight:
-                for slot, share in transport.terms(gather).items():
-                    self._code.add_(values, number, transport.buffer[slot], share)
+                for row, share in transport.terms(gather).items():
+                    self._code.add_(values, number, transport.buffer[row], share)
             segment.of(weights).copy_(values)

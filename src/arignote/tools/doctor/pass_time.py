@@ -5,12 +5,13 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
+import numpy as np
 import torch
 
 from arignote.base import accelerator
-from arignote.rules.trickle.code import Code, Slots
+from arignote.rules.trickle.code import Code, Rows
 from arignote.rules.trickle.coefficients import coefficients_for
-from arignote.rules.trickle.origins import _of_adam
+from arignote.rules.trickle.origins import Origins, Terms
 from arignote.rules.trickle.passes.base import Messages, Step, Vector
 from arignote.rules.trickle.passes.fastest import FastestPass, has_kernel
 
@@ -47,10 +48,14 @@ def _pass_after(optimizer: torch.optim.AdamW, count: int) -> Callable[[], None]:
     vector.common.zero_()
     code = Code(_ONE_IN, [count])
     buffer = torch.zeros(4, code.message_bytes, dtype=torch.uint8, device=vector.device)
-    messages = Messages(code, buffer, Slots([0, 2], [0, 1], 3), [0.5, 0.5])
-    origins = [_of_adam(tensor, optimizer.state[tensor], group) for tensor in tensors]
-    step = Step(tensors, origins, [0.999] * _TENSORS, coefficients_for(_ONE_IN, 1.2, 0.5))
+    messages = Messages(code, buffer, Rows([0, 2], [0, 1], 3), [0.5, 0.5])
+    states = [optimizer.state[tensor] for tensor in tensors]
+    moments = ([state[name] for state in states] for name in ("exp_avg", "exp_avg_sq"))
+    terms = np.array([Terms(group["lr"], group["eps"], is_adam=True)] * _TENSORS)
+    origins = Origins(terms, next(moments), next(moments), [None] * _TENSORS)
+    step = Step(tensors, origins, np.full(_TENSORS, 0.999), coefficients_for(_ONE_IN, 1.2, 0.5))
     chosen = FastestPass(vector)
+    chosen.plan(tensors)
     chosen.advance(step, messages)
     # Empty messages would be faster to add than real ones.
     buffer[:3] = buffer[3]

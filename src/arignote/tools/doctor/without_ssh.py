@@ -86,7 +86,7 @@ def examine_together(
         members = wait_for_workers(rendezvous, timeout_seconds)
         members.refuse(agreement.conflicts(members.notes, [CONNECT_VARIABLE]))
         seconds = timeout_seconds + _MEASURE_SECONDS
-        endpoints = forwarding.choose_way(members, seconds, uses_nccl=_has_nccl())
+        endpoints = forwarding.take_way(members, seconds, uses_nccl=_has_nccl())
         _describe(found, members, endpoints)
         problems = forwarding.direct_failures(members, endpoints) if endpoints else []
         found.advice += problems

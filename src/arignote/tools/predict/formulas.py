@@ -35,7 +35,7 @@ from arignote.config.registry import RULES
 from arignote.config.rule_spec import TWO_LEVEL, RuleSpec
 from arignote.exchange.by_link import Choice, bucket_elements, row_bytes
 from arignote.rules.trickle import amount
-from arignote.rules.trickle.transport import HEADER_BYTES
+from arignote.rules.trickle.messages import HEADER_BYTES
 
 # These were fitted to runs on emulated hosts.
 _TCP_COPIES = 8.0

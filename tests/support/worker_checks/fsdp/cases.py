@@ -348,13 +348,13 @@ def one_amount():
     train(model, 4, optimizer)
     assert collectives.progress._own.position.collectives == position.collectives
     rule = process().sessions[-1].rule
-    assert rule._choice.amount == of_worker_0(rule._weights.amount)
+    assert rule._state.choice.amount == of_worker_0(rule._weights.amount)
     assert_said("each host sends")
     # The kernels of Numba and Triton both need this of the shards.
     assert can_address(rule._weights._vectors[0], process().sessions[-1].replica.trained)
     assert RANK == 0 or not [line for line in lines if "trickle" in line]
     if LOCAL_RANK == 0:
-        rule._choice.amount = Amount(5, 3)
+        rule._state.choice.amount = Amount(5, 3)
     else:
         # Only these shards start anew, so their rounds differ from those of the first workers.
         model[0].weight.detach().to_local().fill_(HOST)

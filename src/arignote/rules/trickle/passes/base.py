@@ -25,12 +25,13 @@ from itertools import chain
 from typing import Any, NamedTuple
 
 import numpy as np
+import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from arignote.rules.trickle.code import Code, Slots
+from arignote.rules.trickle.code import Code, Rows
 from arignote.rules.trickle.coefficients import Coefficients
-from arignote.rules.trickle.origins import Origin
+from arignote.rules.trickle.origins import Origins
 
 DECAY_LIMIT = 4.0
 """An element of the residual decays by at most so many times the size of its step."""
@@ -50,6 +51,7 @@ class Vector:
         self, tensors: Sequence[Tensor], segments: dict[int, range], sampled: Sequence[range]
     ) -> None:
         self.dtype = tensors[0].dtype
+        self.precision = torch.finfo(self.dtype).eps
         self.device = tensors[0].device
         self.segments = segments
         self.lengths = [tensor.numel() for tensor in tensors]
@@ -77,8 +79,8 @@ class Messages(NamedTuple):
 
     code: Code
     buffer: Tensor
-    """A matrix of bytes on the device of the weights, with a row for each slot."""
-    slots: Slots
+    """A matrix of bytes on the device of the weights, with a row for each row."""
+    rows: Rows
     shares: Sequence[float]
     """The weight of each message that has arrived."""
 
@@ -87,8 +89,8 @@ class Step(NamedTuple):
     """What an optimizer's step has left. The first three have an item for each tensor."""
 
     tensors: Sequence[Tensor]
-    origins: Sequence[Origin]
-    kept: Sequence[float]
+    origins: Origins
+    kept: npt.NDArray[np.float64]
     """The fraction of z that weight decay leaves."""
     coefficients: Coefficients
     held: Sequence[int] = ()
@@ -100,6 +102,9 @@ class Pass(ABC):
 
     def __init__(self, vector: Vector) -> None:
         self.vector = vector
+
+    def plan(self, tensors: Sequence[Tensor]) -> None:  # noqa: B027
+        """Prepare for these tensors; call it first, and again whenever one of them has moved."""
 
     @abstractmethod
     def sample(self, tensors: Sequence[Tensor]) -> None:

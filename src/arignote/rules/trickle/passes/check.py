@@ -5,15 +5,17 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from itertools import starmap
+from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from arignote.comm.serial import SerialCommunicator
-from arignote.rules.trickle.code import Code, Slots
+from arignote.rules.trickle.code import Code, Rows
 from arignote.rules.trickle.coefficients import Coefficients
-from arignote.rules.trickle.origins import Origin
+from arignote.rules.trickle.origins import Origins, Terms
 from arignote.rules.trickle.passes.base import Messages, Pass, Step, Vector
 from arignote.rules.trickle.passes.with_torch import TorchPass
 from arignote.rules.trickle.slices import Slices
@@ -46,12 +48,18 @@ class Example:
         layout = torch.channels_last if len(shape) == 4 else torch.contiguous_format
         return self._draw(shape).to(self.dtype).contiguous(memory_format=layout).to(device)
 
-    def _origin(self, number: int, weights: Tensor) -> Origin:
+    def _origin(self, number: int, weights: Tensor) -> tuple[Any, ...]:
+        """Return a row of `Origins`."""
         first = self._tensor(weights.shape, weights.device)
         second = self._tensor(weights.shape, weights.device).abs_()
         steps = torch.full((), 3.0, dtype=torch.float32, device=weights.device)
-        adam = Origin(first, second, 0.1, 0.2, is_adam=True, betas=(0.8, 0.9), steps=steps)
-        kinds = adam, Origin(first, second, 0.1, -0.2, 0.9), adam.corrected(5), Origin()
+        adam = Terms(0.1, 0.2, beta1=0.8, beta2=0.9, is_adam=True)
+        kinds = (
+            (adam, first, second, steps),
+            (Terms(0.1, -0.2, 0.9), first, second, None),
+            (adam.corrected(5), first, second, None),
+            (Terms(), None, None, None),
+        )
         return kinds[number % len(kinds)]
 
     def _messages(self, segments: dict[int, range], device: torch.device) -> Messages:
@@ -62,14 +70,15 @@ class Example:
             for number, elements in segments.items():
                 parts = code._parts(message, number, slice(0, len(elements)))
                 code._encode(self._draw([len(elements)]), 1.0, *parts)
-        slots = Slots(list(range(self.delay)), list(range(self.delay, new)), new)
-        return Messages(code, buffer.to(device), slots, self.shares)
+        rows = Rows(list(range(self.delay)), list(range(self.delay, new)), new)
+        return Messages(code, buffer.to(device), rows, self.shares)
 
     def run(self, build: Callable[[Vector], Pass], device: torch.device = _CPU) -> Results:
         """Make the step with the pass that `build` returns; the results are on the CPU."""
         self._random = np.random.default_rng(self.seed)
         tensors = [self._tensor(shape, device) for shape in self.shapes]
-        origins = [self._origin(*numbered) for numbered in enumerate(tensors)]
+        terms, *columns = zip(*starmap(self._origin, enumerate(tensors)), strict=True)
+        origins = Origins(np.array(terms), *columns)
         length = sum(tensor.numel() for tensor in tensors)
         segments = {0: range(length // 9), 1: range(length // 9, length)}
         vector = Vector(tensors, segments, [range(1, one.numel(), 7) for one in tensors])
@@ -77,10 +86,11 @@ class Example:
         vector.lower_bits.copy_(0.1 * self._draw(vector.lower_bits.shape))
         messages = self._messages(segments, device)
         chosen = build(vector)
+        chosen.plan(tensors)
         chosen.sample(tensors)
         if not self.is_skipped:
             tensors[0].neg_()
-        kept = [0.9**number for number in range(len(tensors))]
+        kept = 0.9 ** np.arange(len(tensors), dtype=np.float64)
         chosen.advance(
             Step(tensors, origins, kept, self.coefficients, held=[len(tensors) - 1]), messages
         )
@@ -107,7 +117,7 @@ def _results(vector: Vector, tensors: Sequence[Tensor], messages: Messages) -> R
     if vector.has_lower_bits:
         weights += vector.lower_bits.cpu()
     sent = torch.zeros_like(common)
-    message = messages.buffer[messages.slots.new].cpu()
+    message = messages.buffer[messages.rows.new].cpu()
     for number, elements in vector.segments.items():
         messages.code.add_(sent[elements.start : elements.stop], number, message, 1.0)
     samples = vector.samples.cpu()

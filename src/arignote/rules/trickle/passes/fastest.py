@@ -64,7 +64,7 @@ class FastestPass(Pass):
 
     def __init__(self, vector: Vector) -> None:
         super().__init__(vector)
-        self._general = TorchPass(vector)
+        self._general: Pass = TorchPass(vector)
         self._compiled: Pass | None = None
         if vector.common.is_cpu and not vector.has_lower_bits:
             # Importing Numba is slow.
@@ -74,14 +74,14 @@ class FastestPass(Pass):
         elif accelerator.is_gpu(vector.device) and has_kernel(vector.dtype, vector.device):
             self._compiled = _with_triton(vector)
 
-    def _pass_for(self, tensors: Sequence[Tensor]) -> Pass:
-        # A script may give a parameter other memory at any time.
+    def plan(self, tensors: Sequence[Tensor]) -> None:
+        self._chosen = self._general
         if self._compiled is not None and tables.can_address(self.vector, tensors):
-            return self._compiled
-        return self._general
+            self._chosen = self._compiled
+        self._chosen.plan(tensors)
 
     def sample(self, tensors: Sequence[Tensor]) -> None:
-        self._pass_for(tensors).sample(tensors)
+        self._chosen.sample(tensors)
 
     def advance(self, step: Step, messages: Messages) -> None:
-        self._pass_for(step.tensors).advance(step, messages)
+        self._chosen.advance(step, messages)

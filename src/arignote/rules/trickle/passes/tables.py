@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import cache
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -14,7 +15,6 @@ from arignote.rules.trickle.code import COLUMNS, Code, divide_up
 from arignote.rules.trickle.passes.base import Step, Vector
 
 Table = npt.NDArray[np.int64]
-Numbers = npt.NDArray[np.float64]
 
 WEIGHTS, CHANNELS, PIXELS, IS_HELD, FIRST, SECOND, IS_ADAM, STEPS, ADDRESS_COLUMNS = range(9)
 """The columns of `addresses_of`. A missing tensor has the address 0."""
@@ -60,25 +60,22 @@ def addresses_of_weights(tensors: Sequence[Tensor]) -> Table:
     return table
 
 
-def addresses_of(step: Step) -> Table:
-    """Return a row for each tensor, which is valid as long as `step` is alive."""
-    table = addresses_of_weights(step.tensors)
-    table[list(step.held), IS_HELD] = 1
-    table[:, FIRST] = [_address(origin.first) for origin in step.origins]
-    table[:, SECOND] = [_address(origin.second) for origin in step.origins]
-    table[:, IS_ADAM] = [origin.is_adam for origin in step.origins]
-    table[:, STEPS] = [_address(origin.steps) for origin in step.origins]
+def addresses_of(step: Step, of_weights: Table) -> Table:
+    """Add the origins to a copy of `addresses_of_weights`, which is valid while `step` is alive."""
+    table = of_weights.copy()
+    terms, firsts, seconds, counters = step.origins
+    if step.held:
+        table[list(step.held), IS_HELD] = 1
+    for column, tensors in ((FIRST, firsts), (SECOND, seconds), (STEPS, counters)):
+        table[:, column] = [0 if one is None else one.data_ptr() for one in tensors]
+    table[:, IS_ADAM] = terms[:, -1]
     return table
 
 
-def _address(tensor: Tensor | None) -> int:
-    return 0 if tensor is None else tensor.data_ptr()
-
-
-def numbers_of(step: Step) -> Numbers:
+def numbers_of(step: Step, dtype: npt.DTypeLike) -> npt.NDArray[Any]:
     """Return a row for each tensor, with its stretch and the factors of its origin and of z."""
-    table = np.empty((len(step.tensors), NUMBER_COLUMNS), np.float64)
-    table[:, :KEPT] = [(one.a, one.b, one.c, *one.betas) for one in step.origins]
+    table = np.empty((len(step.tensors), NUMBER_COLUMNS), dtype)
+    table[:, :KEPT] = step.origins.terms[:, :KEPT]
     table[:, KEPT] = step.kept
     table[:, STRETCH] = step.coefficients.stretch
     return table

@@ -13,8 +13,7 @@ from numba.extending import intrinsic
 from torch import Tensor
 
 from arignote.base.jit import Floats, jit
-from arignote.rules.trickle.code import COLUMNS, Shape, _add, _encode_block, _mask
-from arignote.rules.trickle.origins import all_corrected
+from arignote.rules.trickle.code import COLUMNS, Code, Shape, _add, _encode_block, _mask
 from arignote.rules.trickle.passes import tables
 from arignote.rules.trickle.passes.base import (
     DECAY_LIMIT,
@@ -35,17 +34,30 @@ _Values: TypeAlias = npt.NDArray[Any]
 class NumbaPass(Pass):
     """Reads and writes the tensors through their addresses."""
 
+    _views: tuple[Code, Tensor, tuple[Table, Floats, _Values]] | None = None
+    """A code and a buffer, with the segments, and the buffer as scales and as codes."""
+
+    def plan(self, tensors: Sequence[Tensor]) -> None:
+        self._addresses = tables.addresses_of_weights(tensors)
+        self._samples = self.vector.samples.numpy()
+        self._common = self.vector.common.numpy()
+
     def sample(self, tensors: Sequence[Tensor]) -> None:
-        addresses = tables.addresses_of_weights(tensors)
-        _sample(addresses, self.vector.probes, self.vector.samples.numpy()[OLD])
+        _sample(self._addresses, self.vector.probes, self._samples[OLD])
 
     def advance(self, step: Step, messages: Messages) -> None:
         vector = self.vector
-        code, buffer, slots, shares = messages
-        step = step._replace(origins=all_corrected(step.origins))
-        samples = vector.samples.numpy()
-        addresses = tables.addresses_of(step)
-        numbers = tables.numbers_of(step).astype(samples.dtype)
+        code, buffer, rows, shares = messages
+        if self._views is None or self._views[0] is not code or self._views[1] is not buffer:
+            segments = tables.segments_of(vector.segments, code)[0]
+            views = segments, buffer.view(torch.float32).numpy(), buffer.view(code.dtype).numpy()
+            self._views = code, buffer, views
+        segments, scales, codes = self._views[2]
+        if (origins := step.origins.corrected()) is not step.origins:
+            step = step._replace(origins=origins)
+        samples = self._samples
+        addresses = tables.addresses_of(step, self._addresses)
+        numbers = tables.numbers_of(step, samples.dtype)
         _sample(addresses, vector.probes, samples[NEW])
         _sample_origins(addresses, numbers, vector.probes, samples)
         if is_skipped(samples):
@@ -55,13 +67,13 @@ class NumbaPass(Pass):
             addresses,
             numbers,
             vector.bounds,
-            tables.segments_of(vector.segments, code)[0],
-            vector.common.numpy(),
-            buffer.view(torch.float32).numpy(),
-            buffer.view(code.dtype).numpy(),
-            np.array(slots.own, np.int64),
-            np.array(slots.arrived, np.int64),
-            slots.new,
+            segments,
+            self._common,
+            scales,
+            codes,
+            np.array(rows.own, np.int64),
+            np.array(rows.arrived, np.int64),
+            rows.new,
             np.float32(step.coefficients.residual_decay),
             np.float32(step.coefficients.overshoot),
             np.array(shares, np.float32),
@@ -249,8 +261,8 @@ def _one_pass(
                 views = common[piece], change[piece], residual[piece], room
                 _begin_piece(addresses[tensor], numbers[tensor], within, *views)
 
-            for slot in own:
-                _add(residual, codes[slot], at, scales[slot, scale_at], minus_one, shape)
+            for row in own:
+                _add(residual, codes[row], at, scales[row, scale_at], minus_one, shape)
             for tensor in range(first, last + 1):
                 low = max(bounds[tensor] - start, 0)
                 piece = slice(low, min(bounds[tensor + 1] - start, length))
@@ -258,16 +270,16 @@ def _one_pass(
                 _stretch(residual[piece], change[piece], stretch, residual_decay)
             residual[length:] = 0  # The last block may be short.
             if overshoot > 1:
-                for slot in own:
-                    _mask(residual, codes[slot], at, scales[slot, scale_at], shape)
+                for row in own:
+                    _mask(residual, codes[row], at, scales[row, scale_at], shape)
             new_codes = codes[new, at : at + COLUMNS]
             scale = _encode_block(residual, shape, overshoot, keys, picked, new_codes)
             scales[new, scale_at] = scale
 
             # The mean of the messages that have arrived takes the place of this worker's own.
-            for sender, slot in enumerate(arrived):
-                _add(common, codes[slot], at, scales[slot, scale_at], shares[sender], shape)
-                _add(change, codes[slot], at, scales[slot, scale_at], shares[sender], shape)
+            for sender, row in enumerate(arrived):
+                _add(common, codes[row], at, scales[row, scale_at], shares[sender], shape)
+                _add(change, codes[row], at, scales[row, scale_at], shares[sender], shape)
             if len(arrived):
                 _add(change, codes[own[0]], at, scales[own[0], scale_at], minus_one, shape)
 

@@ -18,7 +18,7 @@ from arignote.base import internals
 from arignote.replica.base import overwrite
 from arignote.rules.trickle.code import COLUMNS, Code, divide_up
 from arignote.rules.trickle.coefficients import Coefficients
-from arignote.rules.trickle.origins import all_corrected
+from arignote.rules.trickle.origins import Terms
 from arignote.rules.trickle.passes.base import (
     DECAY_LIMIT,
     NEW,
@@ -168,8 +168,9 @@ class TorchPass(Pass):
         if messages.code is not self._code:
             self._code = messages.code
             self._chunks = [chunk for chunk in self._cut(messages.code) if chunk.length]
-        coefficients = step.coefficients.of(slice(None), len(step.tensors))
-        step = step._replace(origins=all_corrected(step.origins), coefficients=coefficients)
+        stretch = np.full(len(step.tensors), step.coefficients.stretch)
+        coefficients = step.coefficients._replace(stretch=stretch)
+        step = step._replace(origins=step.origins.corrected(), coefficients=coefficients)
         samples = self.vector.samples
         samples[NEW] = self._probes.read(step.tensors, step.tensors[0])
         samples[ORIGIN] = _origin_of(self._probes, samples[NEW], step)
@@ -206,9 +207,9 @@ class TorchPass(Pass):
 
 def _origin_of(chunk: _Chunk, weights: Tensor, step: Step) -> Tensor:
     like = step.tensors[0]
-    origins = [step.origins[piece.tensor] for piece in chunk.pieces]
-    first = chunk.read([origin.first for origin in step.origins], like)
-    second = chunk.read([origin.second for origin in step.origins], like)
+    origins = [Terms(*step.origins.terms[piece.tensor].tolist()) for piece in chunk.pieces]
+    first = chunk.read(step.origins.firsts, like)
+    second = chunk.read(step.origins.seconds, like)
     internals.for_each("mul_", chunk.views(first), [origin.a for origin in origins])
     rows = list(zip(origins, chunk.views(first), chunk.views(second), strict=True))
     for is_adam in {origin.is_adam for origin in origins}:
@@ -233,35 +234,35 @@ class Blocks:
 
     def __init__(self, messages: Messages, scales_at: int, codes_at: int, length: int) -> None:
         self.messages = messages
-        code, buffer, slots, _ = messages
+        code, buffer, rows, _ = messages
         count = length // (code.height * COLUMNS)
         self._scales = buffer.view(torch.float32)[:, scales_at : scales_at + count]
         self._codes = buffer.view(code.dtype)[:, codes_at : codes_at + count * COLUMNS]
-        self._read = sorted({*slots.own, *slots.arrived})
+        self._read = sorted({*rows.own, *rows.arrived})
         if self._read:
-            codes = torch.stack([self._codes[slot] for slot in self._read])
-            scales = torch.stack([self._scales[slot] for slot in self._read])
+            codes = torch.stack([self._codes[row] for row in self._read])
+            scales = torch.stack([self._scales[row] for row in self._read])
             self._places, self._multiples = code.decode(scales, codes.view(-1, count, COLUMNS))
 
-    def add_(self, slot: int, share: float, *targets: Tensor) -> None:
+    def add_(self, row: int, share: float, *targets: Tensor) -> None:
         """Add `share` times a message to each of `targets`."""
-        number = self._read.index(slot)
+        number = self._read.index(row)
         places = self._places[number].view(-1)
-        changes = self._multiples[number] * (self._scales[slot] * share)[:, None]
+        changes = self._multiples[number] * (self._scales[row] * share)[:, None]
         for values in targets:
             # The atomic sums of `index_add_` would flush subnormal numbers to 0 on a GPU.
             values.scatter_(0, places, values.gather(0, places).add_(changes.view(-1)))
 
-    def mask_(self, slot: int, values: Tensor) -> None:
+    def mask_(self, row: int, values: Tensor) -> None:
         """Set the elements to 0 that a message has sent."""
-        number = self._read.index(slot)
+        number = self._read.index(row)
         places = self._places[number].view(-1)
         is_free = self._multiples[number].view(-1) == 0
         values.scatter_(0, places, values.gather(0, places).mul_(is_free))
 
     def encode(self, values: Tensor, overshoot: float) -> None:
         """Write the new message."""
-        new = self.messages.slots.new
+        new = self.messages.rows.new
         codes = self._codes[new].view(-1, COLUMNS)
         self.messages.code._encode(values, overshoot, self._scales[new], codes)
 
@@ -275,9 +276,9 @@ def change_of(
     coefficients: Coefficients,
 ) -> Tensor:
     """Encode a chunk, update its z, and return the change of x; `residual` is origin - z."""
-    slots = blocks.messages.slots
-    for slot in slots.own:
-        blocks.add_(slot, -1.0, residual)
+    rows = blocks.messages.rows
+    for row in rows.own:
+        blocks.add_(row, -1.0, residual)
     extra_stretch = np.asarray(coefficients.stretch, np.float32) - 1
     limit = step.abs().mul_(DECAY_LIMIT)
     decay = (residual * coefficients.residual_decay).clamp_(-limit, limit)
@@ -286,11 +287,11 @@ def change_of(
     del limit, decay  # The encoding needs the memory.
     residual += change
     if coefficients.overshoot > 1:
-        for slot in slots.own:
-            blocks.mask_(slot, residual)
+        for row in rows.own:
+            blocks.mask_(row, residual)
     blocks.encode(residual, coefficients.overshoot)
-    if slots.arrived:
-        for slot, share in zip(slots.arrived, blocks.messages.shares, strict=True):
-            blocks.add_(slot, share, common, change)
-        blocks.add_(slots.own[0], -1.0, change)
+    if rows.arrived:
+        for row, share in zip(rows.arrived, blocks.messages.shares, strict=True):
+            blocks.add_(row, share, common, change)
+        blocks.add_(rows.own[0], -1.0, change)
     return change

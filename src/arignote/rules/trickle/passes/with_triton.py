@@ -33,12 +33,16 @@ class TritonPass(Pass):
         if vector.dtype not in _DTYPES:
             raise NotImplementedError(f"the weights are {vector.dtype}")
         self._dtype = _DTYPES[vector.dtype]
+        self._code: Code | None = None
         self._probes, self._bounds = upload(vector.device, vector.probes, vector.bounds)
 
+    def plan(self, tensors: Sequence[Tensor]) -> None:
+        self._addresses = tables.addresses_of_weights(tensors)
+        (self._on_device,) = upload(self.vector.device, self._addresses)
+
     def sample(self, tensors: Sequence[Tensor]) -> None:
-        (addresses,) = upload(self.vector.device, tables.addresses_of_weights(tensors))
         # Before the step, the kernel reads only the first of these.
-        self._sample(addresses, addresses, addresses, is_after_step=False)
+        self._sample(self._on_device, self._on_device, self._on_device, is_after_step=False)
 
     def _sample(self, *of_step: Tensor, is_after_step: bool) -> None:
         samples = self.vector.samples
@@ -48,37 +52,38 @@ class TritonPass(Pass):
 
     def advance(self, step: Step, messages: Messages) -> None:
         vector = self.vector
-        code, buffer, slots, shares = messages
+        code, buffer, rows, shares = messages
         _, residual_decay, overshoot = step.coefficients
-        segment_rows, blocks = tables.segments_of(vector.segments, code)
-        *of_step, segments, slots_at, factors, shape = upload(
+        if code is not self._code:
+            self._code = code
+            segments, self._blocks = tables.segments_of(vector.segments, code)
+            self._segments, self._shape = upload(vector.device, segments, tables.shape_of(code))
+        *of_step, rows_at, factors = upload(
             vector.device,
-            tables.addresses_of(step),
-            tables.numbers_of(step).astype(np.float32),
+            tables.addresses_of(step, self._addresses),
+            tables.numbers_of(step, np.float32),
             np.zeros(1, np.int32),
-            segment_rows,
-            np.array([*slots.own, *slots.arrived, slots.new], np.int64) * buffer.stride(0),
+            np.array([*rows.own, *rows.arrived, rows.new], np.int64) * buffer.stride(0),
             np.array([overshoot, residual_decay, *shares], np.float32),
-            tables.shape_of(code),
         )
         self._sample(*of_step, is_after_step=True)
         launch(
             kernels.advance,
-            blocks,
+            self._blocks,
             *of_step,
-            segments,
+            self._segments,
             self._bounds,
-            slots_at,
+            rows_at,
             factors,
-            shape,
+            self._shape,
             vector.common,
             vector.lower_bits.view(torch.int16),
             buffer.view(torch.float32),
             buffer.view(code.dtype),
             len(step.tensors),
-            len(segment_rows),
-            len(slots.own),
-            len(slots.arrived),
+            len(vector.segments),
+            len(rows.own),
+            len(rows.arrived),
             self._dtype,
         )
 
@@ -121,14 +126,15 @@ def launch(kernel: Any, programs: int, *arguments: Any) -> None:
 
 def upload(device: torch.device, *arrays: npt.NDArray[Any]) -> list[Tensor]:
     """Return the flattened arrays on `device`, with one copy and without a wait."""
-    sizes = [divide_up(array.nbytes, _ALIGNMENT) * _ALIGNMENT for array in arrays]
+    sizes = [array.nbytes + -array.nbytes % _ALIGNMENT for array in arrays]
     starts = list(accumulate(sizes, initial=0))
     # Torch does not reuse pinned memory before a copy from it has ended.
     pinned = accelerator.host_memory(starts.pop(), torch.uint8, device)
+    memory = pinned.numpy()
     for start, array in zip(starts, arrays, strict=True):
-        np.ndarray(array.shape, array.dtype, pinned.numpy(), start)[:] = array
+        np.ndarray(array.shape, array.dtype, memory, start)[:] = array
     there = pinned.to(device, non_blocking=True)
     return [
-        there[start : start + array.nbytes].view(getattr(torch, array.dtype.name))
+        there[start : start + array.nbytes].view(getattr(torch, array.dtype.type.__name__))
         for start, array in zip(starts, arrays, strict=True)
     ]

@@ -1,0 +1,66 @@
+"""Which parameter group updates each tensor of a replica, found once and not in every step."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+import numpy as np
+from torch import Tensor
+from torch.optim import SGD, Optimizer
+
+_NORMALIZING = re.compile("Ada(?!pt)|Muon|Lion|Lamb|LAMB|RMS|SOAP|Shampoo")
+
+
+def is_normalizing(optimizer: Optimizer) -> bool:
+    """Return whether its class, or a base of that, is known to normalize its steps."""
+    return any(_NORMALIZING.search(kind.__name__) for kind in type(optimizer).__mro__)
+
+
+class Groups:
+    """The parameter groups of the `optimizers` that make a replica's steps.
+
+    Args:
+        parameters: those by which the optimizers know the replica's tensors.
+        listed: all of its optimizers, also those that only wrap or follow the others.
+    """
+
+    def __init__(
+        self,
+        optimizers: Sequence[Optimizer],
+        parameters: Sequence[Tensor],
+        listed: Sequence[Optimizer] = (),
+    ) -> None:
+        self.optimizers = optimizers
+        self.parameters = parameters
+        self.groups = [group for one in optimizers for group in one.param_groups]
+        self.owners = [one for one in optimizers for _ in one.param_groups]
+        """The optimizer of each group."""
+        number_of = {id(p): n for n, group in enumerate(self.groups) for p in group["params"]}
+        self.numbers = [number_of.get(id(one), len(self.groups)) for one in parameters]
+        """The last group that has each tensor; without one, the number after those of all."""
+        self.indexes = np.array(self.numbers, int)
+        self.without_group = [i for i, n in enumerate(self.numbers) if n == len(self.groups)]
+        own = set(map(id, parameters))
+        self.others = [p for group in self.groups for p in group["params"] if id(p) not in own]
+        """What the groups have besides: frozen parameters, or those of other modules."""
+
+        self.normalizes_steps = all(map(is_normalizing, optimizers))
+        unknown = [one for one in optimizers if not (is_normalizing(one) or isinstance(one, SGD))]
+        self.unknown_beside_adam = ""
+        """The name of an optimizer that is neither like Adam nor SGD, if another is like Adam."""
+        if unknown and any(map(is_normalizing, optimizers)):
+            self.unknown_beside_adam = type(unknown[0]).__name__
+        # This list keeps its objects alive, so no others can get their ids.
+        self._contents = self.contents(listed, parameters)
+        self.ids = list(map(id, self._contents))
+
+    def contents(self, listed: Sequence[Optimizer], parameters: Iterable[Tensor]) -> list[Any]:
+        """Return the present optimizers, groups and parameters, whose ids should be `ids`."""
+        contents: list[Any] = list(parameters)
+        for optimizer in dict.fromkeys([*listed, *self.optimizers]):
+            contents.append(optimizer)
+            for group in optimizer.param_groups:
+                contents += group, *group["params"]
+        return contents

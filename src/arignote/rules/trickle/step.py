@@ -1,0 +1,128 @@
+"""The step of `trickle`, for every entry point. The optimizer has just updated the weights.
+
+A steady step takes none of the branches that lead to other files: the trial (`trial.py`), a skipped
+step (`skips.py`), loaded weights (`loads.py`), or another amount (`changes.py`). It builds no table
+and no view, since `Weights` and `Transport` have planned those.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from arignote.base.log import logger
+from arignote.recorder.phases import Clock
+from arignote.rules.base import Rule, StepInput, StepResult
+from arignote.rules.trickle import changes, loads, skips, trial
+from arignote.rules.trickle.coefficients import (
+    PLAIN,
+    Coefficients,
+    coefficients_for,
+    disagreement_for,
+    plain_coefficients,
+    stretch_for,
+)
+from arignote.rules.trickle.state import Phase, State
+
+if TYPE_CHECKING:
+    from arignote.replica.base import Replica
+
+
+def step(rule: Rule, state: State, replica: Replica, step_input: StepInput) -> StepResult:
+    """Add the messages that are due, and send the largest parts of what this worker has unsent."""
+    transport = state.transport
+    weights = state.weights
+    slots = rule._slots
+    what = f"step {rule.steps}"
+    phase = state.phase
+    result = step_input.alone()
+    asks_to_stop = step_input.stop
+    if state.has_restarted:
+        loads.after_restart(state)
+    if phase in (Phase.TRIAL, Phase.CHOOSING):
+        trial_seconds = trial.computing_seconds(state)
+        result = trial.synchronize(rule, step_input)
+        asks_to_stop = False  # All workers know of that from `result`.
+
+    # Wait for the messages that are due. If a peer has skipped their step, this one is sent later.
+    computing = state.wait_ended, state.step_clock.now()
+    has_round = slots is None or skips.allows_round(slots, state, phase, what)
+    due = transport.wait_for_due(weights.amount.delay, what) if has_round else None
+    stops = False
+    if due is not None:
+        rule.recorder.end("comm")
+        stops = any(due.stop.tolist())
+        if any(due.has_replaced.tolist()):
+            has_round = loads.agree_in_step(rule, replica)
+    if phase is not Phase.TRIAL:
+        state.wait_ended = state.step_clock.now()
+    if not has_round:
+        return result
+    if phase is Phase.CHOOSING:
+        trial.choose(rule, state)
+        phase = Phase.STEADY
+    elif phase is Phase.TRIAL:
+        trial_begun = state.clock()
+
+    # Their samples give the coefficients, and their timings may ask for another amount.
+    is_due = len(transport.in_flight) >= weights.amount.delay
+    coefficients = coefficients_of(rule, state, replica, is_due=is_due)
+    if phase is Phase.TRIAL:
+        coefficients = PLAIN._replace(stretch=coefficients.stretch)
+    elif phase is Phase.STEADY and is_due:
+        chosen = state.choice.follow(transport.timing(transport.in_flight[0]), rule.steps)
+        # With slots, a meeting must come first.
+        if chosen is not None and slots is None:
+            phase = state.phase
+
+    # One pass adds them to the weights, and encodes the new message. Until the workers agree on
+    # replaced weights, z is that of the old ones, so those keep what the optimizer made of them.
+    if phase is Phase.CHANGING:
+        stops, gather = changes.advance(rule, state, replica, coefficients)
+    else:
+        gather = weights.advance(replica, coefficients, rule._replaced_weights, is_due=is_due)
+
+    timer = partial(_seconds, state.step_clock, *computing)
+    state.send(rule, gather, stop=asks_to_stop, timer=timer)
+    if phase is Phase.TRIAL:
+        trial.end_step(state, trial_seconds, trial_begun)
+    return dataclasses.replace(result, stop=True) if stops else result
+
+
+def coefficients_of(rule: Rule, state: State, replica: Replica, *, is_due: bool) -> Coefficients:
+    """Note the samples of the messages that are due, and return s, k and c for this step."""
+    one_in, delay = state.weights.amount
+    if not replica.normalizes_steps:
+        if not state.has_named_optimizer and state.choice.amount is not None:
+            _name_unknown_optimizer(rule, state, replica)
+        return plain_coefficients(one_in)
+    ratios = state.ratios
+    shares = state.transport.shares
+    if is_due:
+        # A bfloat16 is the upper half of a float32.
+        bits = state.transport.in_flight[0].sample_bits.astype(np.uint32) << 16
+        ratios.note(bits.view(np.float32), shares)
+    stretch = stretch_for(ratios.estimate(shares), delay)
+    rule.recorder.note("stretch", stretch_for(ratios.typical, delay))
+    return coefficients_for(one_in, stretch, disagreement_for(ratios.of_model(shares), shares))
+
+
+def _name_unknown_optimizer(rule: Rule, state: State, replica: Replica) -> None:
+    name = replica._groups().unknown_beside_adam
+    state.has_named_optimizer = bool(name)
+    if name and rule.comm.rank == 0:
+        logger.warning(
+            f"trickle does not know the optimizer {name}, so it does not lengthen the steps of "
+            "the others either, and may learn more slowly than DDP: if it only follows the "
+            "weights, give it no lr, and step it last"
+        )
+
+
+def _seconds(clock: Clock, begun: Any, ended: Any) -> float:
+    """Return how long a step has computed, or infinity if that is unknown."""
+    seconds = None if begun is None else clock.seconds(begun, ended, wait=False)
+    return math.inf if seconds is None else seconds
