@@ -23,10 +23,10 @@ def test_a_new_test_finds_its_part():
         item(extended.MAIN_USES["arignote train"], "mpi_cli"),
         item("tests/gpu_like/test_new.py::test_a", "tmp_path"),
         *(item(f"tests/config/test_new.py::test_a[{case}]") for case in range(5)),
-        *cases[:3],
+        cases[0],
     ]
     rest = [
-        *cases[3:],
+        *cases[1:],
         item("tests/ddp/test_new.py::test_a", "cli"),
         item("tests/gpu/test_new.py::test_a"),
         item("tests/base/test_new.py::test_a", function=lambda: subprocess.run("true")),

@@ -6,10 +6,10 @@ folder, a file, a test or one of its cases.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterable, Iterator
 
 import pytest
+from hypothesis import is_hypothesis_test
 
 MAIN_USES = {
     "arignote train": "tests/runs/test_train.py::test_main_job[openmpi]",
@@ -18,27 +18,43 @@ MAIN_USES = {
         "tests/ddp/test_trickle.py::test_a_script_under_torchrun_has_the_bits_of_attach"
     ),
     "DDP under qsgd": "tests/qsgd/test_scripts.py::test_fixed_bits_repeat_and_get_one_line",
-    "FSDP": "tests/fsdp/test_cases.py::test_the_start_and_one_drawn_script",
-    "a framework": "tests/runs/test_accelerate.py::test_each_worker_learns_from_the_other",
+    "FSDP": "tests/runs/test_main_uses.py::test_an_fsdp_script_has_the_weights_of_plain_fsdp",
+    "a framework": (
+        "tests/runs/test_main_uses.py::test_under_accelerate_each_worker_learns_from_the_other"
+    ),
 }
 """The only whole runs of `make test`."""
 WHOLE_RUNS = {"cli", "mpi_cli", "gpus", "simulated", "netlab_anywhere", "train", "unpacked"}
 """The fixtures by which a test makes whole runs."""
 COSTLY = (
     *("tests/netlab", "tests/cluster", "tests/gpu", "tests/habits", "tests/data/loading"),
-    # These start processes through functions of their own.
-    *("tests/comm/test_shared_memory.py", "tests/launch/test_supervise.py"),
-    *("tests/repository/test_warm_start.py", "tests/runs/test_spawn.py"),
-    # These interpret Triton, trace models or try hundreds of commands.
-    *("tests/qsgd/test_kernels.py", "tests/tools/inference/test_export.py"),
+    # These start processes through other functions.
+    "tests/comm/test_shared_memory.py",
+    "tests/launch/test_supervise.py",
+    "tests/launch/test_hostcheck.py::test_this_machine_answers_like_a_remote_host",
+    "tests/repository/test_warm_start.py",
+    "tests/runs/test_alone.py",
+    "tests/runs/test_spawn.py",
+    # These compile, interpret Triton or trace models.
+    "tests/qsgd/test_kernels.py",
+    "tests/rules/trickle/test_passes.py::test_the_triton_kernel",
+    "tests/rules/trickle/test_slices.py",
+    "tests/tools/inference/test_export.py",
+    # These make many steps or trials, or parse the whole source.
+    "tests/base/test_internals.py::test_no_other_file_reaches_into_torch_or_python",
     "tests/cli/test_fuzz.py",
+    "tests/exchange/test_overlap.py::test_finish_ends_the_thread",
+    "tests/rules/test_own_rule_in_place.py",
+    "tests/rules/test_shares.py::test_the_workers_settle_at_the_mean_over_the_samples",
+    "tests/launch/test_run_folder.py::test_a_truncated_config_is_refused",
+    "tests/rules/trickle/test_agreed_work.py",
 )
+"""Tests that take seconds, although they make no whole run."""
 TRAINING = (
     *("tests/common", "tests/exchange", "tests/rules", "tests/replica", "tests/models"),
     *("tests/session", "tests/script", "tests/trainer"),
 )
-"""Most cases in these folders train on several threads, so `make test` runs only `FIRST_CASES`."""
-FIRST_CASES = 3
+"""Most cases in these folders train on threads, so `make test` runs only a test's first."""
 
 
 def is_in(item: pytest.Item, paths: Iterable[str]) -> bool:
@@ -52,16 +68,17 @@ def _starts_processes(item: pytest.Function) -> bool:
 
 def among(items: Iterable[pytest.Function]) -> Iterator[pytest.Function]:
     """Yield the extended tests. A slow test is none, because both commands leave it out."""
-    cases: Counter[str] = Counter()
+    seen: set[str] = set()
     for item in items:
         if item.get_closest_marker("slow") or is_in(item, MAIN_USES.values()):
             continue
         test = item.nodeid.partition("[")[0]
-        cases[test] += 1
         if (
             WHOLE_RUNS.intersection(item.fixturenames)
             or _starts_processes(item)
+            or is_hypothesis_test(item.function)
             or is_in(item, COSTLY)
-            or (is_in(item, TRAINING) and cases[test] > FIRST_CASES)
+            or (is_in(item, TRAINING) and test in seen)
         ):
             yield item
+        seen.add(test)
