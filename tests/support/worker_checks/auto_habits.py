@@ -383,7 +383,6 @@ def main(hosts, plan, *modules):
     gc.freeze()
     for name, job in json.loads(Path(plan).read_text()).items():
         os.environ.update(MASTER_PORT=str(free_port()), WORLD_SIZE=str(len(hosts)))
-        os.environ["LOCAL_WORLD_SIZE"] = os.environ["WORLD_SIZE"]
         for rank in range(len(hosts)):
             if not os.fork():
                 faulthandler.dump_traceback_later(150, exit=True)
