@@ -2,12 +2,22 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Sequence
-from operator import attrgetter
+from itertools import compress
+from operator import attrgetter, is_, methodcaller
+from typing import Any
 
+import torch
 from torch import Tensor
 
-kind_of = attrgetter("layout", "dtype", "device", "shape")
+from arignote.replica.base import real
+
+_kind_of = attrgetter("layout", "dtype", "device", "shape")
+_size_of = attrgetter("dtype", "nbytes")
+_address_of = methodcaller("data_ptr")
+_target = weakref.ref.__call__
+Column = Sequence[Tensor | None]
 
 
 class Layouts:
@@ -15,14 +25,56 @@ class Layouts:
 
     def __init__(self, tensors: Sequence[Tensor]) -> None:
         self._addresses = list(map(Tensor.data_ptr, tensors))
-        self.kinds = list(map(kind_of, tensors))
-        self.strides = list(map(Tensor.stride, tensors))
+        self._sizes = list(map(_size_of, tensors))
+        self._kinds = list(map(_kind_of, tensors))
+        self._strides = list(map(Tensor.stride, tensors))
         self.devices = [tensor.device for tensor in tensors]
+        self._fitting: dict[str, tuple[list[int], list[Any], list[int]]] = {}
+        """For a column's name, the ids, weak references and addresses that have last fitted."""
 
-    def describe(self, tensors: Sequence[Tensor]) -> bool:
-        """Return whether nothing has moved. An address alone may have gone to a smaller tensor."""
-        return (
-            list(map(Tensor.data_ptr, tensors)) == self._addresses
-            and list(map(kind_of, tensors)) == self.kinds
-            and list(map(Tensor.stride, tensors)) == self.strides
+    def describe(self, tensors: Sequence[Tensor], *, by_address: bool = False) -> bool:
+        """Return whether nothing has moved.
+
+        Args:
+            by_address: no code has run that could give a freed address to another kind of tensor.
+        """
+        if list(map(Tensor.data_ptr, tensors)) != self._addresses:
+            return False
+        return by_address or (
+            list(map(_size_of, tensors)) == self._sizes
+            and list(map(Tensor.stride, tensors)) == self._strides
         )
+
+    def fit(self, tensors: Sequence[Tensor], column: Column, name: str = "") -> Column:
+        """Give `column` the layouts of `tensors`, since a pass reads both at the same offsets.
+
+        Args:
+            name: the next step will probably bring the same tensors under this name.
+        """
+        places = [0 if one is None else id(one) for one in column]
+        present = list(compress(column, places))
+        if name in self._fitting:
+            known_places, known, addresses = self._fitting.pop(name)
+            # Another tensor may have got the id of a dead one.
+            is_same = places == known_places and all(map(is_, present, map(_target, known)))
+            if is_same and list(map(_address_of, present)) == addresses:
+                self._fitting[name] = places, known, addresses
+                return column
+        rows = zip(column, tensors, self._kinds, self._strides, strict=True)
+        fitted = [
+            one if one is None or (_kind_of(one) == kind and one.stride() == at) else _like(x, one)
+            for one, x, kind, at in rows
+        ]
+        if name and all(map(is_, fitted, column)):
+            known = list(map(weakref.ref, present))
+            self._fitting[name] = places, known, list(map(_address_of, present))
+        return fitted
+
+
+def _like(weights: Tensor, values: Tensor) -> Tensor:
+    if values.layout != torch.strided:
+        values = values.to_dense()
+    values = real(values)
+    if _kind_of(values) == _kind_of(weights) and values.stride() == weights.stride():
+        return values
+    return torch.empty_like(weights).copy_(values.detach())

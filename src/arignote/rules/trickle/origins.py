@@ -29,14 +29,13 @@ from torch import Tensor
 from torch.optim import SGD, Adam, AdamW, Optimizer
 
 from arignote.base import accelerator, internals
-from arignote.replica.base import Replica, real
+from arignote.replica.base import Replica
 from arignote.replica.groups import Groups
 from arignote.replica.views import local_parts
 from arignote.rules.trickle import weight_decay
-from arignote.rules.trickle.layouts import Layouts, kind_of
+from arignote.rules.trickle.layouts import Column, Layouts
 
 _Group = Mapping[str, Any]
-_Column = Sequence[Tensor | None]
 _GRADIENT = "the gradient"
 
 
@@ -64,9 +63,9 @@ class Origins(NamedTuple):
 
     terms: npt.NDArray[np.float64]
     """A row of `Terms` for each tensor."""
-    firsts: _Column
-    seconds: _Column
-    counters: _Column
+    firsts: Column
+    seconds: Column
+    counters: Column
     """Adam's counters of steps, where they are on a GPU and the terms lack the correction."""
 
     @classmethod
@@ -107,6 +106,8 @@ class Finder:
         self.decay_rates = np.zeros(sum(map(len, replica.shapes)))
         """The fraction that weight decay takes from each tensor in the current step."""
         self._copies: dict[int, Tensor] = {}
+        self.is_from_state = False
+        """Whether only an optimizer of torch makes the current step, which moves no tensor."""
 
     def before_step(self, replica: Replica, tensors: Sequence[Tensor]) -> None:
         """Note the rates of weight decay, and copy the `tensors` that no state will explain."""
@@ -117,6 +118,7 @@ class Finder:
         # Of several optimizers, each may make any number of steps before the rule runs.
         if len(groups.optimizers) == 1 and _is_known(groups.optimizers[0]):
             copied = copied if self.keeps_copies else groups.without_group
+        self.is_from_state = not copied
         if not (copied or self._copies):
             return
         old = self._copies
@@ -125,10 +127,12 @@ class Finder:
 
     def after_step(self, replica: Replica, tensors: Sequence[Tensor], layouts: Layouts) -> Origins:
         """Return the origins of `tensors`, provided that the optimizer has not skipped its step."""
+        has_gradients = False
         if len(self._copies) < len(tensors):
             groups = replica._groups()
             if len(groups.optimizers) > 1:
                 groups = Groups(groups.optimizers[:1], groups.parameters)  # It came meanwhile.
+            has_gradients = isinstance(groups.optimizers[0], SGD)
             terms, firsts, seconds, counters = _from_state(groups, self.decay_rates, layouts)
         else:
             terms, firsts, seconds, counters = Origins.of_no_step(len(tensors))
@@ -139,8 +143,10 @@ class Finder:
             copied = list(self._copies)
             terms[copied] = 0
             terms[copied, 0] = 1 - self.decay_rates[copied]
-        firsts = _laid_out_like(tensors, layouts, firsts)
-        return Origins(terms, firsts, _laid_out_like(tensors, layouts, seconds), counters)
+        # Gradients are new in each step, and `swap_tensors` would refuse one with a weak reference.
+        names = ("", "") if has_gradients else ("firsts", "seconds")
+        firsts = layouts.fit(tensors, firsts, names[0])
+        return Origins(terms, firsts, layouts.fit(tensors, seconds, names[1]), counters)
 
 
 def _is_known(optimizer: Optimizer) -> bool:
@@ -221,21 +227,3 @@ def _adds_momentum_to_gradient(group: _Group, device: torch.device) -> bool:
     is_default = group["foreach"] is None and group["fused"] is None
     works_on_copy = group["weight_decay"] or group["maximize"]
     return bool(group["foreach"] or is_default) and not works_on_copy
-
-
-def _laid_out_like(tensors: Sequence[Tensor], layouts: Layouts, column: _Column) -> _Column:
-    """Give `column` the layouts of `tensors`, since a pass reads both at the same offsets."""
-    rows = zip(column, tensors, layouts.kinds, layouts.strides, strict=True)
-    return [
-        one if one is None or (kind_of(one) == kind and one.stride() == strides) else _like(x, one)
-        for one, x, kind, strides in rows
-    ]
-
-
-def _like(weights: Tensor, values: Tensor) -> Tensor:
-    if values.layout != torch.strided:
-        values = values.to_dense()
-    values = real(values)
-    if kind_of(values) == kind_of(weights) and values.stride() == weights.stride():
-        return values
-    return torch.empty_like(weights).copy_(values.detach())
