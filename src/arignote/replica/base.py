@@ -132,8 +132,12 @@ class Replica(ABC):
             tensors += [part.view(shape) for part, shape in zip(parts, shapes, strict=True)]
         return tensors
 
-    def _groups(self) -> Groups:
-        """Return the parameter groups that update `_tensors`, if torch's optimizers do that."""
+    def _groups(self, *, is_in_step: bool = False) -> Groups:
+        """Return the parameter groups that update `_tensors`, if torch's optimizers do that.
+
+        Args:
+            is_in_step: they were asked for earlier in this step, so only an optimizer may be new.
+        """
         return _NO_GROUPS
 
     def free_copies(self) -> None:
@@ -142,7 +146,7 @@ class Replica(ABC):
     @property
     def normalizes_steps(self) -> bool:
         """Whether the optimizer divides by the size of the gradient, as Adam does, unlike SGD."""
-        groups = self._groups()
+        groups = self._groups(is_in_step=True)
         return groups is not _NO_GROUPS and groups.normalizes_steps
 
     def update(self) -> None:

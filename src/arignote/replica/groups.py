@@ -34,6 +34,7 @@ class Groups:
     ) -> None:
         self.optimizers = optimizers
         self.parameters = parameters
+        self.listed = list(listed)
         self.groups = [group for one in optimizers for group in one.param_groups]
         self.owners = [one for one in optimizers for _ in one.param_groups]
         """The optimizer of each group."""

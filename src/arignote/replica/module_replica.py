@@ -126,8 +126,10 @@ class ModuleReplica(BaseModuleReplica):
         if self._is_in_place and self.flat_weights is not None:
             self.flat_weights.free()
 
-    def _groups(self) -> Groups:
+    def _groups(self, *, is_in_step: bool = False) -> Groups:
         known = self._known_groups
+        if is_in_step and known is not None and known.listed == self.optimizers:
+            return known
         parameters = views.all_optimized(self._in_order) if self._has_views else self._in_order
         if known is None or list(map(id, known.contents(self.optimizers, parameters))) != known.ids:
             leading = (one for one in self.optimizers if not self.is_follower(one))

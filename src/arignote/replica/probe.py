@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from functools import cached_property
+from typing import Any
 
 import numpy as np
 import torch
@@ -15,6 +16,7 @@ from arignote.base.checksums import checksum_of
 from arignote.replica.base import real
 
 Values = NDArray[np.float64]
+_INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 def every(tensor: Tensor, stride: int) -> Tensor:
@@ -42,6 +44,16 @@ def values_of(reading: Reading) -> Values:
     return reading.get().double().nan_to_num(0, 0, 0).numpy()
 
 
+def _arrays_of(views: Sequence[Tensor]) -> list[NDArray[Any]]:
+    """Return views on the CPU as integers of NumPy, which joins many of them faster."""
+    kinds = {(type(view), view.is_cpu, view.dtype) for view in views}
+    integers = _INTEGERS.get(views[0].element_size()) if views else None
+    if integers is None or kinds != {(Tensor, True, views[0].dtype)}:
+        return []
+    # After `Tensor.numpy`, nobody could resize the storage any more.
+    return [np.from_dlpack(view.view(integers)) for view in views]
+
+
 class Probe:
     """Reads the same elements of `tensors` again and again.
 
@@ -63,6 +75,8 @@ class Probe:
         self._keeps_views = keeps_views
         self._addresses: list[int] = []
         self._views: list[Tensor] = []
+        self._arrays: list[NDArray[Any]] = []
+        """The same views, if NumPy can join them."""
         self._has_one_device = False
 
     def parts(self) -> list[Tensor]:
@@ -76,6 +90,7 @@ class Probe:
             are_views = [view.data_ptr() for view in self._views] == addresses
             # A copy does not follow the weights. Without addresses, the next call makes a new one.
             self._addresses = addresses if are_views else []
+            self._arrays = _arrays_of(self._views) if are_views else []
         return self._views
 
     @cached_property
@@ -93,6 +108,8 @@ class Probe:
     def read(self) -> Reading:
         """Begin to copy the elements to the host; no GPU is waited for."""
         parts = self.parts()
+        if self._arrays:
+            return Reading(torch.from_numpy(np.concatenate(self._arrays)).view(parts[0].dtype))
         return Reading(torch.cat(parts) if self._has_one_device else self.join(parts))
 
     def checksum(self) -> int:

@@ -252,9 +252,14 @@ class TorchReplica(BaseModuleReplica):
     def learning_rate(self) -> float:
         return float(self.optimizer.param_groups[0]["lr"])
 
-    def _groups(self) -> Groups:
+    def _groups(self, *, is_in_step: bool = False) -> Groups:
         known = self._known_groups
-        if known is None or list(map(id, known.contents((), known.parameters))) != known.ids:
+        if is_in_step and known is not None and known.optimizers[0] is self.optimizer:
+            return known
+        if (
+            known is None
+            or list(map(id, known.contents([self.optimizer], known.parameters))) != known.ids
+        ):
             parameters = [tensor for group in by_dtype(self.trained) for tensor in group]
             known = self._known_groups = Groups([self.optimizer], parameters)
         return known

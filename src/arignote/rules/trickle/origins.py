@@ -129,7 +129,7 @@ class Finder:
         """Return the origins of `tensors`, provided that the optimizer has not skipped its step."""
         has_gradients = False
         if len(self._copies) < len(tensors):
-            groups = replica._groups()
+            groups = replica._groups(is_in_step=True)
             if len(groups.optimizers) > 1:
                 groups = Groups(groups.optimizers[:1], groups.parameters)  # It came meanwhile.
             has_gradients = isinstance(groups.optimizers[0], SGD)
@@ -160,7 +160,11 @@ def _from_state(groups: Groups, decay_rates: npt.NDArray[Any], layouts: Layouts)
     # Looking a tensor up in the state would call `Tensor.__hash__`, which is written in Python.
     by_id = dict(zip(map(id, optimizer.state), optimizer.state.values(), strict=True))
     states = map(by_id.get, map(id, groups.parameters), repeat({}))
-    gradients = local_parts(list(map(attrgetter("grad"), groups.parameters)))
+    wholes = list(map(attrgetter("grad"), groups.parameters))
+    gradients = local_parts(wholes)
+    if gradients is not wholes:
+        gradients = [None if one is None or not one.numel() else one for one in gradients]
+    on_cpu = torch.device("cpu")
     recipes = [_Recipe()]
     numbers: dict[object, int] = {}  # That of the recipe for each kind of tensor.
     chosen, firsts, seconds, counters = [], [], [], []
@@ -168,7 +172,7 @@ def _from_state(groups: Groups, decay_rates: npt.NDArray[Any], layouts: Layouts)
     for group, state, gradient, decay_rate, device in zip(*columns, strict=True):
         counter = None
         number = 0
-        has_moved = group < len(groups.groups) and gradient is not None and gradient.numel()
+        has_moved = group < len(groups.groups) and gradient is not None
         if has_moved and is_sgd:
             has_buffer = state.get("momentum_buffer") is not None
             kind: object = group, has_buffer, decay_rate, device
@@ -178,7 +182,7 @@ def _from_state(groups: Groups, decay_rates: npt.NDArray[Any], layouts: Layouts)
         elif has_moved and "exp_avg" in state:
             steps = state["step"]
             # The kernel reads a counter on its GPU, so that the host need not wait for it.
-            if not steps.is_cpu and steps.device == device and steps.dtype == torch.float32:
+            if device != on_cpu and steps.device == device and steps.dtype == torch.float32:
                 counter, steps = steps, None
             else:
                 steps = steps.item()

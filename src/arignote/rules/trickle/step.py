@@ -112,7 +112,7 @@ def coefficients_of(rule: Rule, state: State, replica: Replica, *, is_due: bool)
 
 
 def _name_unknown_optimizer(rule: Rule, state: State, replica: Replica) -> None:
-    name = replica._groups().unknown_beside_adam
+    name = replica._groups(is_in_step=True).unknown_beside_adam
     state.has_named_optimizer = bool(name)
     if name and rule.comm.rank == 0:
         logger.warning(
