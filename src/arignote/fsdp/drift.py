@@ -84,7 +84,7 @@ class _Watched:
     may it refer to a parameter weakly: torch then refuses to swap it, as `Module.to` does.
     """
 
-    def __init__(self, owners: Sequence[Optimizer | Shard] = ()) -> None:
+    def __init__(self, owners: Sequence[Optimizer | Shard]) -> None:
         self._owners = [weakref.ref(owner) for owner in owners]
         self._optimizers: list[Optimizer] = []
         advice = Advice(
@@ -145,7 +145,6 @@ class Comparison:
 
     def __init__(self) -> None:
         self._peers = hosts.grid().peers.split(0)
-        self._position = _Watched().drift
         self._report = DriftReport()
         self.has_mended = False
         self._watched = weakref.WeakKeyDictionary[Optimizer | Shard, _Watched]()
@@ -176,9 +175,9 @@ class Comparison:
         if self._sent is None:
             self._peers.timeout_seconds = hosts.grid().everyone.timeout_seconds
             # `all_equal` needs an integer below 2**20.
-            units = self._units % (1 << 20)
+            steps, units = self._steps % (1 << 20), self._units % (1 << 20)
             send = self._peers.iallreduce_scalars
-            position = send([units, units**2, *self._position.numbers(self._steps, 0)])
+            position = send([steps, steps**2, units, units**2])
             fingerprints = {one: send(one.drift.numbers(0, 0)) for one in self._updated}
             self._sent = _Sent(position, fingerprints)
             self._updated.clear()
@@ -200,10 +199,15 @@ class Comparison:
 
     def _check(self, sent: _Sent) -> None:
         # After unlike steps, the hosts may have sent unlike numbers of fingerprints.
-        units, squares, *position = sent.position.wait(_WHAT)
-        if not all_equal(units, squares, self._peers.size):
+        steps, steps_squared, units, units_squared = sent.position.wait(_WHAT)
+        if not all_equal(steps, steps_squared, self._peers.size):
+            stop(
+                f"the workers have drifted apart: this host has made {self._steps:,} optimizer "
+                "steps, but another has not; decide to skip a step from a value that all workers "
+                "share, such as an all_reduce of the loss"
+            )
+        if not all_equal(units, units_squared, self._peers.size):
             stop("a parameter had a gradient on only some hosts: use the same layers on all")
-        self._position.check(position, self._peers)
         for watched, request in sent.fingerprints.items():
             watched.check(request.wait(_WHAT).tolist(), self._peers)
             self.has_mended |= watched.drift.has_mended

@@ -229,7 +229,7 @@ def skipped_on_one_host():
     backward(model)
     if HOST:
         optimizer.step()
-    with pytest.raises(UserError, match="one of them has skipped"):
+    with pytest.raises(UserError, match="optimizer steps, but another has not"):
         backward(model)
 
 
