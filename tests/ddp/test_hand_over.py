@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 import torch
 from drawn_scripts import AXES, Script, is_right_under_ddp
+from pretended_hosts import run_on_hosts
 from torch_launch import run_launcher
 
 TESTS = Path(__file__).parents[1]
@@ -163,7 +164,8 @@ def drawn_scripts():
         elif "average_on_worker_0" in missing:
             missing.remove("average_on_worker_0")
             scripts.append([axis[name == "average"] for name, axis in AXES.items()])
-    scripts += [[*scripts[0][:-1], masters] for masters in AXES["precision"][1:]]
+    others = [habit for habit in scripts[1] if habit != "float32"]
+    scripts += [[*others, masters] for masters in AXES["precision"][1:]]
     return [Script("", habits, False, steps=74, seed=seed) for seed, habits in enumerate(scripts)]
 
 
@@ -195,6 +197,24 @@ def test_a_framework_hands_over_saves_and_resumes(cli, framework, module, how, w
     for first, resumed in zip(*(one.results for one in ended.values()), strict=True):
         assert (first["steps"], resumed["steps"]) == (40, 20)
         assert resumed["at_first"] < 0.1 < first["at_first"]
+
+
+@pytest.mark.slow
+@pytest.mark.simulated_gpu
+@pytest.mark.parametrize(("hosts", "way"), [("ab", "direct"), ("aab", "one-port")])
+def test_on_simulated_gpus(cli, hosts, way):
+    program = TESTS / "gpu/programs/qsgd.py"
+    (cli.folder / "slow.py").write_text(
+        "import auto_habits, runpy\n"
+        "auto_habits.pretend_link(0.9)\n"
+        f"runpy.run_path({str(program)!r}, run_name='__main__')\n"
+    )
+    folders = TESTS / "gpu/simulated", program.parent, HABITS.parent, TESTS / "support/helpers"
+    path = ":".join([*map(str, folders), cli.environment["PYTHONPATH"]])
+    variables = {"ARIGNOTE_RULE": "auto", "ARIGNOTE_CONNECT": way, "PYTHONPATH": path}
+    first, *_ = run_on_hosts(cli, hosts, "slow.py", 12, **variables)
+    found = json.loads(first.stdout.partition("RESULT")[2])
+    assert "auto hands" in first.stderr and not found["identical"] and found["distance"] < 1
 
 
 TOKENS = """

@@ -122,7 +122,7 @@ def _hook_of_auto(wrapper: Wrapper, route: Route) -> CommHook:
         trial = auto.trial_for(wrapper.name, parameters, wrappers.LiveWrapper(wrapper))
     elif route.rank == 0:
         auto.say_stay(wrapper.name, "it has only a part of the workers")
-    hook = Hook(wrapper, route, None, trial and trial.after_pass)
+    hook = Hook(wrapper, route, None, trial.after_pass if trial else None)
 
     def average(bucket: Any) -> Any:
         wrappers.trained.add(wrapper.ddp)
