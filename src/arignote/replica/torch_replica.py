@@ -256,10 +256,8 @@ class TorchReplica(BaseModuleReplica):
         known = self._known_groups
         if is_in_step and known is not None and known.optimizers[0] is self.optimizer:
             return known
-        if (
-            known is None
-            or list(map(id, known.contents([self.optimizer], known.parameters))) != known.ids
-        ):
+        contents = known.contents([self.optimizer], known.parameters) if known else []
+        if known is None or list(map(id, contents)) != known.ids:
             parameters = [tensor for group in by_dtype(self.trained) for tensor in group]
             known = self._known_groups = Groups([self.optimizer], parameters)
         return known
