@@ -43,3 +43,22 @@ def test_the_time_between_two_messages_leaves_out_when_their_sender_began(wait_u
         gathers.wait(gather, "a test")
     gathers.close()
     assert gathers.seconds_between(header, body) == pytest.approx(3, abs=0.01)
+
+
+def test_one_thread_polls_for_the_whole_run_and_ends_with_it(wait_until):
+    def work(comm):
+        gathers = Gathers(comm, 10)
+        plan = gathers.plan(torch.zeros(2, 10, dtype=torch.uint8))
+        threads = set()
+        for _ in range(5):
+            gather = gathers.start(plan)
+            wait_until(lambda one=gather: not one.requests, 20, "a poll ends it")
+            gathers.wait(gather, "a test")
+            wait_until(lambda: gathers._is_idle, 20, "the thread rests")
+            threads.add(gathers._thread)
+        (thread,) = threads
+        assert thread.is_alive()
+        gathers.close()
+        assert not thread.is_alive()
+
+    run_threads(thread_comms(2, hosts="ab"), work)

@@ -30,3 +30,14 @@ def test_it_follows_changes_in_place_and_new_memory(keeps_views, columns):
     assert probe.checksum() != checksum
     weights.zero_()
     assert probe.checksum() == checksum
+
+
+@pytest.mark.parametrize("dtypes", [[torch.float32] * 2, [torch.bfloat16] * 2, [torch.half, float]])
+def test_kept_views_follow_the_weights_and_leave_their_storage_resizable(dtypes):
+    tensors = [torch.randn(200).to(dtype) for dtype in dtypes]
+    probe = Probe(tensors, keeps_views=True)
+    first = probe.read().get()
+    tensors[1].neg_()
+    second = probe.read().get()
+    assert torch.equal(second, Probe(tensors).read().get()) and not torch.equal(first, second)
+    assert all(tensor.untyped_storage().resizable() for tensor in tensors)

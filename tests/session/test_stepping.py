@@ -9,6 +9,8 @@ import torch
 from attached_run import Run, on_workers
 from thread_communicator import run_threads, thread_comms
 
+from arignote.rules.local_sgd import LocalSGD
+
 
 class Halved(torch.optim.SGD):
     def step(self, closure=None):
@@ -82,3 +84,19 @@ def test_a_run_that_is_shorter_than_the_period(rule, steps, warns, caplog):
         thread_comms(2), lambda c: Run(c, rule).train(steps).replica._session.attachment.close(c)
     )
     assert caplog.text.count("once in 4 steps, but the training had only 3") == warns
+
+
+def test_a_rule_may_learn_only_at_its_start_that_it_needs_the_old_weights(monkeypatch):
+    """So does easgd, whose momentum would otherwise see no step."""
+
+    def update(rule, replica, step_input):
+        before = replica.parameters[0].clone()
+        rule.local_step(replica, step_input)
+        assert not torch.equal(before, replica.parameters[0])
+
+    has_started = property(lambda rule: "has_started" in vars(rule))
+    start = LocalSGD.start
+    monkeypatch.setattr(LocalSGD, "start", lambda r, x: (start(r, x), vars(r).update(has_started=1)))
+    monkeypatch.setattr(LocalSGD, "_looks_before_update", has_started)
+    monkeypatch.setattr(LocalSGD, "update", update)
+    on_workers(lambda comm: Run(comm, "local-sgd:period=2").train(2).end(), 2)

@@ -29,8 +29,11 @@ class PassStart:
     def __getattr__(self, name: str) -> None:
         if name != "begun":
             raise AttributeError(name)
-        if (on_start := self._on_start()) is not None:
-            on_start()
+        try:
+            if (on_start := self._on_start()) is not None:
+                on_start()
+        except AttributeError as error:
+            raise RuntimeError(error) from error  # `getattr` would swallow it.
 
     def end(self) -> bool:
         """Wait for the next pass; return whether one had begun."""

@@ -26,6 +26,8 @@ from arignote.replica.torch_replica import (
     refuse_shared_memory,
 )
 
+_bytes_of = attrgetter("nbytes")
+
 
 def layout_of(module: nn.Module) -> list[list[Any]]:
     """Return [name, shape, dtype] of each trained parameter. All workers must have the same."""
@@ -182,8 +184,8 @@ class ModuleReplica(BaseModuleReplica):
         no optimizer has is not noticed.
         """
         groups = self._groups()
-        addresses = list(map(torch.Tensor.data_ptr, self.trained))
-        seen = groups, list(map(attrgetter("requires_grad"), groups.others)), addresses
+        places = [*map(torch.Tensor.data_ptr, self.trained), *map(_bytes_of, self.trained)]
+        seen = groups, list(map(attrgetter("requires_grad"), groups.others)), places
         has_changed = seen != self._seen
         self._seen = seen
         return has_changed

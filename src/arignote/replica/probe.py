@@ -93,6 +93,10 @@ class Probe:
             self._arrays = _arrays_of(self._views) if are_views else []
         return self._views
 
+    def drop_views(self) -> None:
+        """Keep no memory alive until the next reading."""
+        self._addresses, self._views, self._arrays = [], [], []
+
     @cached_property
     def lengths(self) -> list[int]:
         """The number of elements that a reading has of each tensor."""

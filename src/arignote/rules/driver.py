@@ -36,12 +36,15 @@ class Driver:
         self.edits_in_place = rule._edits_in_place
         self.follows_script = rule._follows_script
         self.restarts_alone = rule._restarts_alone
-        self.looks_before_update = rule._looks_before_update
-        """Whether a step may use the weights before the optimizer updates them."""
 
     @property
     def _across_hosts(self) -> Rule:
         return self._rule.outer if isinstance(self._rule, TwoLevel) else self._rule
+
+    @property
+    def looks_before_update(self) -> bool:
+        """Whether a step may use the weights before the optimizer updates them."""
+        return self._rule._looks_before_update
 
     @property
     def distorts_edits(self) -> bool:

@@ -94,6 +94,10 @@ class DecayCheck:
         trained = [[one for one in group["params"] if one.requires_grad] for group in groups]
         ids = (*map(len, trained), *map(id, chain(*trained)))
         if ids not in self._decayed:
+            # The script may never return to its earlier parameters, and may move them away.
+            for _, earlier in self._decayed.values():
+                if earlier is not None:
+                    earlier.probe.drop_views()
             if len(self._decayed) >= _MOST_OPTIMIZERS:
                 self._decayed.clear()
             self._decayed[ids] = trained, self._plan(type(optimizer).__name__, trained)
@@ -137,6 +141,8 @@ class DecayCheck:
             key = decayed.key
             tally = self._tallies[key]
             tally.after_update(decayed, groups)
+            if tally.steps == _REPORT_STEPS[-1]:
+                decayed.probe.drop_views()
             if tally.steps in _REPORT_STEPS:
                 bits = np.packbits(tally.flags()).tobytes()
                 if self._comm.rank > 0:

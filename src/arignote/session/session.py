@@ -250,7 +250,8 @@ class Session:
         if self._checks_layers:
             is_due = self.replica.may_miss_more() or schedule.is_due(self.record.rule_steps + 1)
             if is_due and self.replica.missing():
-                # A rule that cannot follow new layers raises an error.
+                # A rule that cannot follow new layers raises an error, and the end need not warn.
+                self._is_unchecked = False
                 rule.gradients_moved(self.replica)
         step.runs_rule = step.optimizer is self.optimizers[-1]
         if not (step.samples or rule.exchanges_gradients):
@@ -379,6 +380,8 @@ class Session:
 
     def close_with_consensus(self, *, keeps_buffers: bool = False) -> None:
         """Close, and leave the weights and buffers of `consensus` in the module; collective."""
+        # Our advice for unfrozen layers is to start another session, which comes here.
+        self._checks_layers = False
         agreed = []
         buffers = {}
         with self.consensus():
@@ -438,7 +441,8 @@ class Session:
             return
         if self.weights is not None:
             self.weights.at_end()
-        known = set(map(id, self.replica.trained))
+        # A step has refused those that an optimizer had then.
+        known = set(map(id, (*self.replica.trained, *self.replica.optimized())))
         if self._checks_layers and any(id(one) not in known for one in self.replica.missing()):
             # The script may have unfrozen them after its training, so this is no error.
             self.warn(

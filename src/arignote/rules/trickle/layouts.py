@@ -32,16 +32,11 @@ class Layouts:
         self._fitting: dict[str, tuple[list[int], list[Any], list[int]]] = {}
         """For a column's name, the ids, weak references and addresses that have last fitted."""
 
-    def describe(self, tensors: Sequence[Tensor], *, by_address: bool = False) -> bool:
-        """Return whether nothing has moved.
-
-        Args:
-            by_address: no code has run that could give a freed address to another kind of tensor.
-        """
-        if list(map(Tensor.data_ptr, tensors)) != self._addresses:
-            return False
-        return by_address or (
-            list(map(_size_of, tensors)) == self._sizes
+    def describe(self, tensors: Sequence[Tensor]) -> bool:
+        """Return whether nothing has moved. An address alone may have gone to a smaller tensor."""
+        return (
+            list(map(Tensor.data_ptr, tensors)) == self._addresses
+            and list(map(_size_of, tensors)) == self._sizes
             and list(map(Tensor.stride, tensors)) == self._strides
         )
 

@@ -106,8 +106,6 @@ class Finder:
         self.decay_rates = np.zeros(sum(map(len, replica.shapes)))
         """The fraction that weight decay takes from each tensor in the current step."""
         self._copies: dict[int, Tensor] = {}
-        self.is_from_state = False
-        """Whether only an optimizer of torch makes the current step, which moves no tensor."""
 
     def before_step(self, replica: Replica, tensors: Sequence[Tensor]) -> None:
         """Note the rates of weight decay, and copy the `tensors` that no state will explain."""
@@ -118,7 +116,6 @@ class Finder:
         # Of several optimizers, each may make any number of steps before the rule runs.
         if len(groups.optimizers) == 1 and _is_known(groups.optimizers[0]):
             copied = copied if self.keeps_copies else groups.without_group
-        self.is_from_state = not copied
         if not (copied or self._copies):
             return
         old = self._copies

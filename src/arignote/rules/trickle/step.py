@@ -1,8 +1,8 @@
 """The step of `trickle`, for every entry point. The optimizer has just updated the weights.
 
 A steady step takes none of the branches that lead to other files: the trial (`trial.py`), a skipped
-step (`skips.py`), loaded weights (`loads.py`), or another amount (`changes.py`). It builds no table
-and no view, since `Weights` and `Transport` have planned those.
+step (`skips.py`), loaded weights (`loads.py`), or another amount (`changes.py`). `Weights` and
+`Transport` have planned its tables and views, so it only fills in the optimizer's part.
 """
 
 from __future__ import annotations

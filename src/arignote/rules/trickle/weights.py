@@ -167,12 +167,10 @@ class Weights:
         for vector in self._on_gpus:
             Mark(vector.device).wait()
 
-    def _planned(
-        self, replica: Replica, *, by_address: bool = False
-    ) -> tuple[list[torch.Tensor], Layouts]:
+    def _planned(self, replica: Replica) -> tuple[list[torch.Tensor], Layouts]:
         """Return the replica's tensors, for which the passes plan anew if one has moved."""
         tensors = replica._tensors()
-        if self._layouts is None or not self._layouts.describe(tensors, by_address=by_address):
+        if self._layouts is None or not self._layouts.describe(tensors):
             self._layouts = Layouts(tensors)
             for one, members in zip(self._passes, self._members, strict=True):
                 one.plan(tensors[members])
@@ -215,8 +213,7 @@ class Weights:
                 mean_rates += share * rates
         rows = Rows(own, list(terms), gather.first_row + transport.sender)
 
-        by_address = self._has_step and self._origins.is_from_state
-        tensors, layouts = self._planned(replica, by_address=by_address)
+        tensors, layouts = self._planned(replica)
         if self._has_step:
             origins = self._origins.after_step(replica, tensors, layouts)
         else:

@@ -79,7 +79,7 @@ class Messages(NamedTuple):
 
     code: Code
     buffer: Tensor
-    """A matrix of bytes on the device of the weights, with a row for each row."""
+    """A matrix of bytes on the device of the weights, with a row for each message."""
     rows: Rows
     shares: Sequence[float]
     """The weight of each message that has arrived."""
