@@ -96,7 +96,9 @@ def test_a_rule_may_learn_only_at_its_start_that_it_needs_the_old_weights(monkey
 
     has_started = property(lambda rule: "has_started" in vars(rule))
     start = LocalSGD.start
-    monkeypatch.setattr(LocalSGD, "start", lambda r, x: (start(r, x), vars(r).update(has_started=1)))
+    monkeypatch.setattr(
+        LocalSGD, "start", lambda r, x: (start(r, x), vars(r).update(has_started=1))
+    )
     monkeypatch.setattr(LocalSGD, "_looks_before_update", has_started)
     monkeypatch.setattr(LocalSGD, "update", update)
     on_workers(lambda comm: Run(comm, "local-sgd:period=2").train(2).end(), 2)

@@ -38,6 +38,7 @@ from arignote.ddp.refusals import equal_weights_rule, refuse
 from arignote.replica.base import real
 from arignote.replica.probe import sample
 from arignote.replica.views import gradient_of
+from arignote.session import schedule
 
 if TYPE_CHECKING:
     from arignote.comm.base import Communicator
@@ -45,9 +46,6 @@ if TYPE_CHECKING:
 
 # No measurement set these numbers. tests/ddp/user_scripts/communicating.py has scripts on both
 # sides of them.
-_FIRST_LOOKS = 4
-"""We look at the first steps with collectives, since optimizers may take turns, and then at each
-power of two. The very first one shows only afterward that it had any."""
 _QUIET_STEPS = 16
 """After so many steps without a collective, we stop preparing for a look."""
 _TOLERANCE = 1e-3
@@ -345,7 +343,8 @@ class DividedUpdates:
 
 
 def _is_due(step: int) -> bool:
-    return step > 1 and (step <= _FIRST_LOOKS or step.bit_count() == 1)
+    """Only steps with collectives count. The first one shows only afterward that it had any."""
+    return step > 1 and schedule.is_due(step)
 
 
 def _nonzero(tensor: Tensor) -> int:
