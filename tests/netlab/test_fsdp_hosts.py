@@ -79,3 +79,16 @@ def test_four_bits_are_a_seventh_of_hybrid_shardings_bytes(netlab):
     hybrid, ours = (under_torchrun(netlab, "1gbit", rule, "train.py") for rule in rules)
     assert float(hybrid.out) / float(ours.out) >= 7, (hybrid.out, ours.out)
     assert "in 4 bits: 2.1 MB instead of 16 MB" in ours.err and "drift" not in ours.err
+
+
+def test_qsgd_over_mpi(netlab):
+    run = sys.executable, "-m", "arignote", "run", "--hosts=h0:1,h1:1", "--rule=qsgd"
+    names = "like_one_process", "sent_during_backward", "drift"
+    netlab("2", "1gbit", "--", *run, str(CASES.with_name("rounded.py")), *names, timeout=220)
+
+
+def test_auto_notices_a_slow_link_by_itself(netlab):
+    (netlab.folder / "train.py").write_text(BYTES.replace("assert torch.equal(own, first)", ""))
+    said = under_torchrun(netlab, "20mbit", "ARIGNOTE_RULE=auto", "train.py").err
+    assert "auto hands FSDP(Sequential) over to bsp/trickle" in said
+    assert "trickle takes over the exchange of FSDP" in said
