@@ -28,7 +28,7 @@ from torch.distributed.algorithms.join import Join
 from torch.nn.parallel import DistributedDataParallel as DDP  # noqa: N817
 
 from arignote.ddp import with_qsgd
-from arignote.qsgd import hook
+from arignote.qsgd import sums
 
 dist.init_process_group("gloo", timeout=timedelta(seconds=100))
 RANK, SIZE = dist.get_rank(), dist.get_world_size()
@@ -85,7 +85,7 @@ def plain():
 
 @habit
 def pieces_of_a_bucket():
-    with mock.patch.object(hook, "_PIECE_ELEMENTS", 1000):
+    with mock.patch.object(sums, "_PIECE_ELEMENTS", 1000):
         return train(DDP(Net()))
 
 
