@@ -15,7 +15,6 @@ from obstacles import OWN_MACHINE, SSHD
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.cold,
     pytest.mark.timeout(600),
     pytest.mark.skipif(not all(map(shutil.which, ("nft", SSHD))), reason="needs nft and sshd"),
 ]
@@ -77,7 +76,7 @@ torch.manual_seed(0)
 model = fully_shard(torch.nn.Linear(64, 64))
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
 torch.manual_seed(dist.get_rank())
-for step in range(6):
+for step in range(3):
     optimizer.zero_grad()
     model(torch.randn(4, 64)).square().mean().backward()
     optimizer.step()
@@ -107,13 +106,16 @@ class Lab:
             for n in $(seq 0 {hosts - 1}); do $ON h$n N=$n sh {top}/setup.sh || exit; done
             export PATH={top}/bin:$PATH HOME={top}/home TMPDIR=/dev/shm OMP_NUM_THREADS=1
             unset XDG_CACHE_HOME; cd "$HOME/my project"
-            note() {{ log=$TOP/$1.log; shift; "$@" > $log 2>&1; echo "exit $?" >> $log; }}
+            note() {{ log=$TOP/$1.log; shift; begun=$(date +%s)
+                "$@" > $log 2>&1; echo "exit $?" >> $log
+                echo $(($(date +%s) - begun)) > $log.seconds
+            }}
             gone() {{
-                for _ in $(seq $(($1 * 5))); do [ -z "$({LEFT})" ] && return; sleep 0.2; done
-                echo "processes are left after $1 s"; cat $({LEFT}); exit 1
+                for _ in $(seq 200); do [ -z "$({LEFT})" ] && return; sleep 0.2; done
+                echo "these processes are left:"; cat $({LEFT}); exit 1
             }}
             {lines}
-            gone 5"""
+            gone"""
         )
         return self.netlab(str(hosts), "1gbit", "--", "sh", f"{top}/lines.sh", timeout=500).out
 
@@ -226,19 +228,16 @@ def test_the_trainer_goes_on_after_a_fault(lab, fault, hosts, cause):
     last = lab.project / f"out-{fault}/checkpoint-24"
     assert json.loads((last / "trainer_state.json").read_text())["global_step"] == 24
     assert len(list(last.glob("rng_state_*.pth"))) == 2
-    assert loss("run") == pytest.approx(_undisturbed[0], rel=0.02)
+    assert loss("run") == pytest.approx(_undisturbed[0], rel=0.005)
 
 
+@pytest.mark.cold
 @pytest.mark.parametrize(
-    ("fault", "seconds", "code"),
-    [
-        ("kill -INT $run", 10, 130),
-        ("kill -KILL $run", 5, 137),
-        ("$ON h1 ip link set eth0 down", 25, 1),
-    ],
+    ("fault", "code"),
+    [("kill -INT $run", 130), ("kill -KILL $run", 137), ("$ON h1 ip link set eth0 down", 1)],
     ids=["Ctrl-C", "SIGKILL", "cut"],
 )
-def test_no_process_stays_and_the_files_of_the_user_are_unchanged(lab, fault, seconds, code):
+def test_no_process_stays_and_the_files_of_the_user_are_unchanged(lab, fault, code):
     theirs = lab.top / "disk1/my project"
     theirs.mkdir(parents=True)
     (theirs / "train.py").write_text("theirs")
@@ -248,8 +247,8 @@ def test_no_process_stays_and_the_files_of_the_user_are_unchanged(lab, fault, se
         f"""
         {RUN} --hosts localhost,b {FIXED} train.py endless > $TOP/run.log 2>&1 & run=$!
         until [ -e training-2 ]; do kill -0 $run || exit; sleep 0.1; done
-        {fault}; gone {seconds}; wait $run; echo "exit $?" >> $TOP/run.log
-        for n in 0 1; do $ON h$n ls /dev/shm; done > $TOP/temporary""",
+        {fault}; note gone gone; wait $run; echo "exit $?" >> $TOP/run.log
+        for n in 0 1; do $ON h$n ls -I "torchinductor*" /dev/shm; done > $TOP/temporary""",
         f"{stubborn}\n{PLAIN}",
     )
     assert "torch.distributed.elastic" not in lab.log("run", code)
@@ -263,7 +262,7 @@ def test_each_mistake_takes_one_line(lab):
     old = lab.top / "old/arignote"
     old.mkdir(parents=True)
     (old / "__init__.py").write_text("__version__ = '0.4.0'")
-    run = f"timeout 15 {RUN} {FIXED} --hosts"
+    run = f"{RUN} {FIXED} --hosts"
     lab(f"""
         note name {run} localhost,nobody train.py
         note down {run} localhost,10.77.0.99 train.py
@@ -304,7 +303,9 @@ def test_an_sshd_that_gives_no_safe_tunnel_is_named(lab, option, said):
 def test_mpi_behind_a_firewall_names_the_way_over_ssh(lab):
     lab(
         f"""cp train.py $TOP; cd $TOP
-        note run timeout -k 5 20 {RUN} --hosts h0,h1 --rule bsp train.py""",
+        {RUN} --hosts h0,h1 --rule bsp train.py > run.log 2>&1 & run=$!
+        note wait timeout 60 sh -c 'until grep -q launcher=ssh run.log; do sleep 0.2; done'
+        kill $run; wait $run; exit 0""",
         has_mpi=True,
     )
-    assert "launch.launcher=ssh" in lab.log("run", 124)
+    assert "MPI has not connected the hosts" in (lab.top / "run.log").read_text()

@@ -36,7 +36,7 @@ _AFTER_FAILURE_HERE_SECONDS = 0.2
 _AFTER_END_SECONDS = 30.0
 _LOOK_SECONDS = 0.5
 _TERMINATE_SECONDS = 1.5
-_CONNECT_SECONDS = 12.0
+_CONNECT_SECONDS = 10.0
 _STARTED = "started"
 """File: `ranks.py` has begun a script's worker 0, in a run with other hosts."""
 _LATE, _ASKED, _ASKED_AGAIN = "not all workers have joined", "asked to stop", "asked again"
