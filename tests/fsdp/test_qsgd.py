@@ -46,8 +46,9 @@ def test_habits_mean_what_they_mean_under_plain_fsdp(cli):
     assert "drift apart" not in said
 
 
-def test_drawn_scripts(cli):
-    run(cli, "aabb", "drawn.py", "0 5 qsgd")
+@pytest.mark.parametrize(("hosts", "scripts"), [("ab", 5), ("aabb", 3)])
+def test_drawn_scripts(cli, hosts, scripts):
+    run(cli, hosts, "drawn.py", f"0 {scripts} qsgd")
 
 
 @pytest.mark.parametrize("rule", ["qsgd", "auto"])
