@@ -82,7 +82,7 @@ def use(device: torch.device) -> None:
 
 def using(device: torch.device) -> AbstractContextManager[object]:
     """Return a context in which `device` is the default accelerator of this thread."""
-    return torch.cuda.device(device) if is_gpu(device) else nullcontext()
+    return torch.cuda.device(device) if device.type == ACCELERATOR else nullcontext()
 
 
 def make_deterministic() -> None:
@@ -224,7 +224,7 @@ class Mark:
     def __init__(self, device: torch.device) -> None:
         self._device = device
         self._event: Any = None
-        if is_gpu(device):
+        if device.type == ACCELERATOR:
             self._event = torch.cuda.Event()  # type: ignore[no-untyped-call]
             self._event.record(torch.cuda.current_stream(device))
 
@@ -291,7 +291,10 @@ class SideStream:
 
     def copy_(self, target: torch.Tensor, source: torch.Tensor) -> Mark:
         """Copy asynchronously on this stream, and return the point at which the copy is done."""
-        with self.inside():
+        if self._stream is None:
+            target.copy_(source, non_blocking=True)
+            return Mark(self._device)
+        with torch.cuda.device(self._device), torch.cuda.stream(self._stream):
             target.copy_(source, non_blocking=True)
             return Mark(self._device)
 

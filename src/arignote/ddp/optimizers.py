@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import weakref
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Protocol
 
 import torch
@@ -54,7 +55,7 @@ def watch() -> None:
 
 def open_steps() -> list[Wrapped]:
     """Return the `Steps` of the wrappers that train, in the order of `reducers`."""
-    return [steps for reducer in reducers if (steps := reducer.steps) is not None]
+    return list(filter(None, map(attrgetter("steps"), reducers)))
 
 
 def _offer(optimizer: Optimizer) -> None:

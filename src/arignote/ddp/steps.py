@@ -181,7 +181,7 @@ class Steps(EntryPoint):
         if self._weighted is None or not self._weighted.knows_samples:
             # The rows are only reported. In the mean, all workers have weighed alike.
             step.samples = self._rows or step.samples
-            step.all_samples = self._rows * self.session.comm.size
+            step.all_samples = self._rows * len(self.session.comm.peers)
         self._rows = 0
         if record.passes and not of_process.is_taken_over:
             unused.note_training()

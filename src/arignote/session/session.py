@@ -286,7 +286,8 @@ class Session:
         replica = self.replica
         replica.collect_parameters()
         replica.run_update = update
-        if self.weights is not None and self.driver.looks_before_update:
+        looks_first = self.driver.looks_before_update if step is None else step.weights_first
+        if self.weights is not None and looks_first:
             replica.run_update = self.weights.from_current_weights(update)
         if self.events is not None:
             self.events.begin()

@@ -17,6 +17,7 @@ from torch import nn
 
 import arignote
 from arignote.ddp import journal
+from arignote.engine import unlike_workers
 from arignote.session import overwrites
 
 SOURCE = str(Path(arignote.__file__).parent)
@@ -29,7 +30,9 @@ OPTIMIZERS = {
     "coupled decay": lambda trained: torch.optim.Adam(trained, weight_decay=0.1, fused=True),
     "unknown": lambda trained: torch.optim.RMSprop(trained, foreach=True),
 }
-journal._SECONDS_APART = math.inf  # A slow machine must not add notes.
+# Neither a slow machine nor a fast one must add calls.
+journal._SECONDS_APART = math.inf
+unlike_workers._LEAST_SECONDS = 0
 
 
 class Model(nn.Module):

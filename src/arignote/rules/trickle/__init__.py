@@ -202,7 +202,6 @@ class Trickle(Lockstep):
         else:
             result = loads.step_of_one_sender(self, replica, step_input)
         replica.publish_parameters()
-        self.recorder.end("calc")
         return result
 
     def _use_slots(self) -> Slots | None:

@@ -56,4 +56,5 @@ def step_of_one_sender(rule: Rule, replica: Replica, step_input: StepInput) -> S
     result = rule._send_signals(own).wait(f"step {rule.steps}")
     if result.checks[0]:
         rule._agree_on_replaced(replica)
+    rule.recorder.end("calc")
     return result

@@ -49,7 +49,8 @@ def step(rule: Rule, state: State, replica: Replica, step_input: StepInput) -> S
         asks_to_stop = False  # All workers know of that from `result`.
 
     # Wait for the messages that are due. If a peer has skipped their step, this one is sent later.
-    computing = state.wait_ended, state.step_clock.now()
+    is_timed = transport.is_timed or phase is Phase.CHOOSING
+    computing = state.wait_ended, state.step_clock.now() if is_timed else None
     has_round = slots is None or skips.allows_round(slots, state, phase, what)
     due = transport.wait_for_due(weights.amount.delay, what) if has_round else None
     stops = False
@@ -58,7 +59,7 @@ def step(rule: Rule, state: State, replica: Replica, step_input: StepInput) -> S
         stops = any(due.stop.tolist())
         if any(due.has_replaced.tolist()):
             has_round = loads.agree_in_step(rule, replica)
-    if phase is not Phase.TRIAL:
+    if is_timed:
         state.wait_ended = state.step_clock.now()
     if not has_round:
         return result
@@ -124,5 +125,5 @@ def _name_unknown_optimizer(rule: Rule, state: State, replica: Replica) -> None:
 
 def _seconds(clock: Clock, begun: Any, ended: Any) -> float:
     """Return how long a step has computed, or infinity if that is unknown."""
-    seconds = None if begun is None else clock.seconds(begun, ended, wait=False)
+    seconds = None if begun is None or ended is None else clock.seconds(begun, ended, wait=False)
     return math.inf if seconds is None else seconds

@@ -73,7 +73,7 @@ class Transport:
         self.slices: Slices | None = None
         """With slices, those of the current code, on the workers that use the network."""
         self.shared_link: SharedLink | None = None
-        self._is_timed = False
+        self.is_timed = False
         self._transfer_seconds = 0.0
         """How long the last message was arriving; 0 if that is unknown, or was already sent."""
 
@@ -100,7 +100,7 @@ class Transport:
         """
         self.in_flight.clear()
         # On one host there is no link to follow.
-        self._is_timed = is_timed and self._comm.host_count > 1
+        self.is_timed = is_timed and self._comm.host_count > 1
         self._transfer_seconds = 0.0
         row_bytes = TIMING_BYTES + encoded_bytes + tail.size
         rows = self.senders + self.is_sliced
@@ -159,7 +159,7 @@ class Transport:
     def _start(
         self, gather: AllGather, plans: list[Plan], timer: Callable[[], float] | None
     ) -> None:
-        if self._is_timed and timer is not None:
+        if self.is_timed and timer is not None:
             step_seconds = timer()
             timing = Timing(step_seconds, self._transfer_seconds)
             if self.shared_link is not None:
@@ -168,14 +168,14 @@ class Transport:
             self._transfer_seconds = 0.0
             self.gathers.poll_every(step_seconds / _POLLS_IN_A_STEP)
         for plan in plans:
-            gather.parts.append(self.gathers.start(plan, is_timed=self._is_timed))
+            gather.parts.append(self.gathers.start(plan, is_timed=self.is_timed))
 
     def _plan(self, gather: AllGather) -> Transfers:
         gathers = self.gathers
         slices = self.slices
         own = self.sender
         rows = gather.rows
-        first_byte = 0 if self._is_timed else TIMING_BYTES
+        first_byte = 0 if self.is_timed else TIMING_BYTES
         headers = rows[:, first_byte : TIMING_BYTES + HEADER_BYTES]
         header_bytes = (self.senders - 1) * headers.shape[1]
         if slices is None:

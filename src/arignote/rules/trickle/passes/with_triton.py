@@ -34,6 +34,7 @@ class TritonPass(Pass):
             raise NotImplementedError(f"the weights are {vector.dtype}")
         self._dtype = _DTYPES[vector.dtype]
         self._code: Code | None = None
+        self._sampling_programs = divide_up(vector.samples.shape[1], kernels.PROBES.value)
         self._probes, self._bounds = upload(vector.device, vector.probes, vector.bounds)
 
     def plan(self, tensors: Sequence[Tensor]) -> None:
@@ -48,7 +49,7 @@ class TritonPass(Pass):
         samples = self.vector.samples
         count = samples.shape[1]
         arguments = *of_step, self._probes, samples, count, self._dtype, is_after_step
-        launch(kernels.sample, divide_up(count, kernels.PROBES.value), *arguments)
+        launch(kernels.sample, self._sampling_programs, *arguments)
 
     def advance(self, step: Step, messages: Messages) -> None:
         vector = self.vector
