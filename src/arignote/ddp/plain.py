@@ -4,7 +4,7 @@ This is a list of what is allowed. In a plain step,
 
 - a synchronizing backward pass is followed by one step of each of the model's optimizers,
 - these are of the classes below, have only the model's parameters, and are called directly,
-- nothing else changes the weights, and
+- nothing changes the weights between their steps, and
 - the script's collectives are small, carry no weight or gradient, and lie outside of the update.
 
 An *obstacle* is a clause that says what is not so, and follows the word "because".
@@ -62,7 +62,9 @@ class Watch:
         for one in parameters:
             if size := dense_values(one).numel():
                 self._by_size.setdefault(size, []).append(one)
-        self._obstacle = ""
+        # This comes first, because a subclass may lack the operations that take a sample.
+        is_ordinary = all(map(_is_ordinary, parameters))
+        self._obstacle = "" if is_ordinary else "it trains a complex parameter or a tensor subclass"
         self.steps = 0
         self._stepped: WeakSet[Optimizer] = WeakSet()
         self._calls = 0
@@ -89,6 +91,8 @@ class Watch:
         """A synchronizing backward pass begins."""
         if self._calls:
             self.steps += 1
+            if self._calls < self._most_calls:
+                self._obstacle = self._obstacle or "an optimizer does not take part in every step"
             self._most_calls = max(self._most_calls, self._calls)
             self._bytes.append(0)
         self._calls = 0
@@ -151,8 +155,7 @@ class Watch:
         parts = [sample(one, _SAMPLED) for one in tensors if one.numel()]
         if not parts:
             return torch.zeros(0, device="cpu")
-        # Complex weights are an obstacle of their own, and must only get that far.
-        joined = torch.cat([part.real.to(parts[0].device) for part in parts])
+        joined = torch.cat([part.to(parts[0].device) for part in parts])
         return joined.cpu().double().nan_to_num(0, 0, 0)
 
     def _own_optimizers(self) -> list[Optimizer]:
@@ -183,10 +186,8 @@ class Watch:
                 yield f"its optimizer {type(optimizer).__name__} does not take part in every step"
         parts = [dense_values(one) for one in self._parameters]
         for one in self._parameters:
-            is_dense = one.grad is None or one.grad.layout == torch.strided
-            is_ordinary = type(one) is nn.Parameter or is_sharded(one)
-            if not (is_dense and is_ordinary and one.is_floating_point()):
-                yield "it trains a sparse or complex parameter, or a tensor subclass"
+            if one.grad is not None and one.grad.layout != torch.strided:
+                yield "it has sparse gradients"
         addresses = [one.data_ptr() for one in parts if one.numel()]
         if len(set(addresses)) < len(addresses):
             yield "two of its parameters share their memory"
@@ -204,6 +205,11 @@ class Watch:
 
 def _ids_in(optimizer: Optimizer) -> set[int]:
     return {id(one) for group in optimizer.param_groups for one in group["params"]}
+
+
+def _is_ordinary(parameter: Tensor) -> bool:
+    is_plain = type(parameter) is nn.Parameter or is_sharded(parameter)
+    return is_plain and parameter.is_floating_point()
 
 
 def _is_known(optimizer: object) -> bool:
