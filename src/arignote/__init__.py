@@ -2,7 +2,7 @@
 
 It runs unchanged scripts for DistributedDataParallel (DDP), the Hugging Face Trainer, Accelerate
 and Lightning. Such a script does not import this package. Start it with
-`arignote run --rule trickle train.py`, or set `ARIGNOTE_RULE=trickle` and keep torchrun.
+`arignote run --rule auto train.py`, or set `ARIGNOTE_RULE=auto` and keep torchrun.
 
 There are two more entry points. `attach` makes a plain training loop parallel, and
 `arignote train` supplies the loop for a `Model`.

@@ -42,8 +42,8 @@ def arignote(context: click.Context) -> None:
     under MPI or torchrun:
 
     \b
-        arignote run --hosts a:1,b:1 --rule trickle train.py
-        ARIGNOTE_RULE=trickle torchrun ... train.py
+        arignote run --hosts a:1,b:1 --rule auto train.py
+        ARIGNOTE_RULE=auto torchrun ... train.py
 
     `run` also starts a plain PyTorch loop that calls arignote.attach. If you have only a model,
     `train` supplies the loop.
