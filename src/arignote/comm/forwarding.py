@@ -170,7 +170,7 @@ def forward_gloo(members: Members, way: Way, *, reports: bool) -> None:
             return peer[1]
         # gloo dials from the higher address to the lower one. So the forwarder listens in the
         # place of a lower peer, and dials in the place of a higher one.
-        gloo_dials = ip_address(listener[0]) > ip_address(peer[0])
+        gloo_dials = ip_address(listener[0]).packed > ip_address(peer[0]).packed
         try:
             if gloo_dials:
                 local = socket.create_server((peer[0], 0))
