@@ -34,10 +34,11 @@ dist.destroy_process_group()
 LINES = """
 ON=$(command -v ssh); TOP=$PWD
 for n in 0 1; do $ON h$n "cd $TOP; N=$n sh -e setup.sh"; done
-export PATH=$TOP/bin:$PATH HOME=$TOP/home OMP_NUM_THREADS=1; unset XDG_CACHE_HOME
+export PATH=$TOP/bin:$PATH HOME=$TOP/home OMP_NUM_THREADS=1
+unset XDG_CACHE_HOME PYTHONDONTWRITEBYTECODE
 mkdir home/project; cp train.py home/project; cd home/project
 ours="{python} -m arignote run --hosts localhost,b"
-touch empty.py; $ours --set launch.launcher=ssh empty.py
+$ours --rule qsgd train.py warm-up 0
 ssh -N -R 29500:localhost:29500 b &
 by_hand="env ARIGNOTE_RULE=qsgd ARIGNOTE_CONNECT=tunnel OMP_NUM_THREADS=1 {python}
     -m torch.distributed.run --nnodes=2 --master-addr=localhost"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from functools import cache
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 
@@ -11,6 +12,7 @@ import arignote
 NOT_INSTALLED = "not installed"
 
 
+@cache
 def version_of(package: str) -> str:
     """Return the version of an installed package, or else `NOT_INSTALLED`."""
     try:
@@ -19,6 +21,7 @@ def version_of(package: str) -> str:
         return NOT_INSTALLED
 
 
+@cache
 def code_hash() -> str:
     """Return the first digits of the SHA-256 of Arignote's Python files."""
     folder, digest = Path(arignote.__file__).parent, hashlib.sha256()

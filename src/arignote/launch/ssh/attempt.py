@@ -10,6 +10,7 @@ import time
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from dataclasses import asdict
 
 from arignote.base import control
 from arignote.base.failure import FAILURE_FILE, Report
@@ -123,7 +124,7 @@ class Attempt:
             offered=moved(self._job.offered(), root, paths[link.name]) if link.is_remote else {},
             variables=variables,
             restarts=restarts,
-            terminal=self._terminal._asdict(),
+            terminal=asdict(self._terminal),
         )
         return [name for name in lacking if name not in variables]
 

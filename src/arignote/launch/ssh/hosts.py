@@ -11,6 +11,7 @@ from typing import TypeVar
 
 from arignote.base.errors import ArignoteError, UserError
 from arignote.config.settings import Launch
+from arignote.launch.software import code_hash, version_of
 from arignote.launch.ssh.checks import ask_and_check
 from arignote.launch.ssh.link import Event, Events, Link, LostHostError
 from arignote.launch.ssh.screen import Screen
@@ -57,6 +58,8 @@ class Hosts:
         Raises:
             UserError: the last of the problems; the others have been printed.
         """
+        # The checks need these, which take less time than a login.
+        threading.Thread(target=lambda: (code_hash(), version_of("torch")), daemon=True).start()
         answers = self.each(lambda link: self._open(link, counts_gpus=link.name in counted))
         if problems := list(dict.fromkeys(filter(None, answers.values()))):
             for line in problems[:-1]:

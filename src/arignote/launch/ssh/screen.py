@@ -9,7 +9,6 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from typing import NamedTuple
 
 _HOLD_SECONDS = 3.0
 """Other workers' errors wait so long, since they may turn out to repeat or to follow a failure."""
@@ -21,7 +20,8 @@ _MOST_BYTES, _MOST_LINES = 1 << 16, 2000
 _ERASE = b"\r\x1b[K"
 
 
-class Terminal(NamedTuple):
+@dataclass(frozen=True)
+class Terminal:
     """What the launcher's standard streams are."""
 
     descriptors: list[int]

@@ -21,8 +21,8 @@ from arignote.launch.ssh.hosts import Hosts
 from arignote.launch.ssh.link import Link, LostHostError
 from arignote.launch.ssh.login import destination, ssh_command, ssh_environment
 
-_DIRECT_SECONDS = 0.6
-"""Two round trips must fit. A firewall drops the packets, so every tunnel costs this time."""
+_DIRECT_SECONDS = 0.5
+"""Two round trips must fit. A firewall drops the packets, and then the trial takes this time."""
 _ASKED_SECONDS = 5.0
 """The same, if the user wants no tunnel."""
 _TRIAL_SECONDS, _TUNNEL_SECONDS = 3.0, 30.0
@@ -121,10 +121,15 @@ class Way:
         known = (one for link in links for one in link.facts.addresses + link.facts.ssh_addresses)
         if self.mode == AUTO and (not others or is_public(known)):
             self.mode = TUNNEL
-        if self.mode != TUNNEL and not self._go_directly(first, others, ports[first.name]):
-            self.mode = TUNNEL
-        if self.mode == TUNNEL:
+        first.call("listen", word=self._word, everywhere=self.mode != TUNNEL)
+        if self.mode in (AUTO, TUNNEL):
+            # ssh logs in while the direct way is tried.
             self._open_tunnels(first, others, ports)
+        if self.mode != TUNNEL and self._go_directly(first, others, ports[first.name]):
+            self.close()
+        else:
+            self.mode = TUNNEL
+            self._hosts.each(self._try_tunnel, [link.name for link in others])
         first.call("stop_listening")
 
     def close(self) -> None:
@@ -134,7 +139,6 @@ class Way:
         self._between.close()
 
     def _go_directly(self, first: Link, others: list[Link], port: int) -> bool:
-        first.call("listen", word=self._word, everywhere=True)
         addresses = addresses_to_try([first, *others])
         seconds = _DIRECT_SECONDS if self.mode == AUTO else _ASKED_SECONDS
         trial = {"addresses": addresses, "port": port, "word": self._word, "seconds": seconds}
@@ -154,7 +158,6 @@ class Way:
         return True
 
     def _open_tunnels(self, first: Link, others: list[Link], ports: dict[str, int]) -> None:
-        first.call("listen", word=self._word, everywhere=False)
         here = ports[first.name]
         if first.is_remote and others:
             # The hosts may not reach each other, so their tunnels meet on the launcher's host.
@@ -167,7 +170,6 @@ class Way:
             else:
                 ports[link.name] = here
         self.masters = {name: Master(LOOPBACK, port) for name, port in ports.items()}
-        self._hosts.each(self._try_tunnel, [link.name for link in others])
 
     def _try_tunnel(self, link: Link) -> None:
         port = self.masters[link.name].port

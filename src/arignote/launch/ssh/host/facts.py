@@ -6,7 +6,8 @@ import os
 import shutil
 import subprocess
 import sys
-from typing import Any, NamedTuple
+from dataclasses import asdict, dataclass
+from typing import Any
 
 from arignote.base.network import interface_addresses
 from arignote.base.topology import count_gpus
@@ -16,11 +17,12 @@ _ASK_TORCH = "import torch; print(torch.accelerator.device_count())"
 _TORCH_SECONDS = 120
 
 
-class Facts(NamedTuple):
+@dataclass(frozen=True)
+class Facts:
     """The facts of one host."""
 
     code: str
-    """A hash of Arignote's source."""
+    """A hash of Arignote's source. This and `torch` are empty for the launcher's host."""
     torch: str
     gpus: int
     """It is 0 if they were not counted."""
@@ -34,14 +36,15 @@ class Facts(NamedTuple):
 def collect(*, counts_gpus: bool, is_remote: bool) -> dict[str, Any]:
     """Return the fields of `Facts` for this host."""
     connection = os.environ.get("SSH_CONNECTION", "").split() if is_remote else []
-    return Facts(
-        code=code_hash(),
-        torch=version_of("torch"),
+    facts = Facts(
+        code=code_hash() if is_remote else "",
+        torch=version_of("torch") if is_remote else "",
         gpus=_count_gpus() if counts_gpus else 0,
         addresses=[one for its in interface_addresses().values() for one in its],
         ssh_addresses=[one.partition("%")[0] for one in connection[::2]],
         programs=[name for name in ("rsync", "tar") if shutil.which(name)],
-    )._asdict()
+    )
+    return asdict(facts)
 
 
 def _count_gpus() -> int:

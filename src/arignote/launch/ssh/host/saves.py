@@ -6,14 +6,9 @@ may be saving in the same working folder.
 
 from __future__ import annotations
 
-import functools
 import os
-import sys
-from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from traceback import walk_stack
-from typing import Any
 
 from arignote.base import control
 
@@ -22,30 +17,15 @@ SAVES = "saves"
 
 
 def note_saves() -> None:
-    """Watch `os.makedirs` if an agent has started this worker."""
+    """Begin to note them if an agent has started this worker."""
     folder = control.folder()
-    if folder is not None and (folder / SAVES).is_dir():
-        from arignote.base.internals.patches import Patch
+    if folder is None or not (folder / SAVES).is_dir():
+        return
+    from arignote.base.internals.trainer import patch_of_new_checkpoints
 
-        Patch(lambda: os, "makedirs", functools.partial(_noting, folder / SAVES)).hold()
+    def note(path: Path) -> None:
+        with suppress(OSError):
+            link = folder / SAVES / f"{os.getpid()}-{hash(path)}"
+            link.symlink_to(path.parent.resolve() / path.name)
 
-
-def _noting(saves: Path, original: Callable[..., None]) -> Callable[..., None]:
-    @functools.wraps(original)
-    def makedirs(name: Any, *arguments: Any, **options: Any) -> None:
-        path = Path(os.fsdecode(name))
-        if path.name.startswith("checkpoint-") and _is_trainer_saving():
-            with suppress(OSError):
-                link = saves / f"{os.getpid()}-{hash(path)}"
-                link.symlink_to(path.parent.resolve() / path.name)
-        original(name, *arguments, **options)
-
-    return makedirs
-
-
-def _is_trainer_saving() -> bool:
-    return any(
-        frame.f_code.co_name == "_save_checkpoint"
-        and frame.f_globals.get("__name__") == "transformers.trainer"
-        for frame, _ in walk_stack(sys._getframe())
-    )
+    patch_of_new_checkpoints(note).hold()
