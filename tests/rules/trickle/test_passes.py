@@ -122,6 +122,6 @@ def test_the_counts_for_gpt2():
     command = [sys.executable, TESTS.parent / "benchmarks" / "gpu_counts.py"]
     found = json.loads(subprocess.check_output(command, env=variables))
     assert (
-        found["124 M, Triton"] == found["1.5 B, Triton"] == {"launches and copies": 8, "waits": 1}
+        found["124 M, Triton"] == found["1.5 B, Triton"] == {"launches and copies": 7, "waits": 1}
     )
     assert found["bytes for a weight, torch.float32"] == 24
