@@ -37,16 +37,16 @@ def test_caches_stay_behind_silently_and_secrets_by_name(tmp_path):
     silent = [".git/HEAD", "a/__pycache__/a.pyc", "any/pyvenv.cfg", "conda/conda-meta/history"]
     secret = [".env", ".env.local", "a/id_ed25519", "server.pem"]
     make(tmp_path, dict.fromkeys([*silent, *secret, "env/maze.py", "a/keys.py"], ""))
-    make(tmp_path, {"lambda": "-----BEGIN OPENSSH PRIVATE KEY-----"}).joinpath("lambda").chmod(
-        0o600
-    )
+    head = "-----BEGIN PRIVATE KEY-----"
+    keys = {"lambda": f"{head}\n{'A' * 64}", "a.json": f'{{"key": "{head}\\n{"A" * 64}"}}'}
+    make(tmp_path, keys | {"a/keys.py": f"text.startswith('{head}')"})
     (tmp_path / "a/far").symlink_to("../..")
     (tmp_path / "a/near").symlink_to(f"../../{tmp_path.name}/env")
     os.mkfifo(tmp_path / "pipe")
-    listing = dict(walk(tmp_path, left_out := []))
+    listing = dict(walk(tmp_path, left_out := {}))
     assert sorted(listing) == ["a", "a/keys.py", "a/near", "env", "env/maze.py"]
     assert listing["a/near"].target == "../env"
-    assert sorted(left_out) == sorted([*secret, "lambda", "a/far"])
+    assert sorted(left_out) == sorted([*secret, *keys, "a/far"])
 
 
 @pytest.mark.parametrize("word", ["{}", "{}/a b", "--out={}/new", "a.py,{}", '{{"a": "{}/x"}}'])
@@ -66,7 +66,7 @@ def test_a_home_folder_and_a_large_one_are_refused(tmp_path, monkeypatch):
             check_folder(root, [], "b")
     make(tmp_path, {"data": "x" * 2000})
     with pytest.raises(UserError, match=r"more than 1e-06 GB.*copy_gb=0"):
-        list_within(tmp_path, 1e-6, "b", [])
+        list_within(tmp_path, 1e-6, "b", {})
 
 
 def test_the_first_disk_wins():
@@ -94,7 +94,7 @@ def test_an_edit_of_the_user_is_never_lost(tmp_path, edit, here):
     make(root, mine if edit.startswith("after") else {})
     folders = [root if index == here else theirs for index in range(2)]
     arrived = [Arrived(one.name, d.written, one) for one, d in zip(folders, disks, strict=True)]
-    apply(merge(disks, here), arrived, here, base, Aside(root / "aside"))
+    apply(merge(disks, here), arrived, here, base, Aside(root / "aside"), may_be_torn=False)
     found = texts(root)
     assert sorted(found.values()) == [*mine.values(), *["theirs"] * 3]
     assert found["untouched"] == "theirs"
@@ -126,7 +126,7 @@ def test_a_mirror_never_deletes_or_writes_through_a_link(tmp_path, mirror, then,
     shutil.rmtree("link"), shutil.rmtree(source / "link")
     Path("link").symlink_to(outside)
     if has_come_back:
-        mirror.settle(mirror.changes()["written"])
+        mirror.settle(mirror.changes()["written"], [])
     send(mirror, make(source, then))
     assert texts(outside) == {"file": "sacred"} and texts(Path.cwd()) == then
 
@@ -157,11 +157,40 @@ def test_a_checkpoint_is_half_written_until_it_has_its_state(tmp_path):
     checkpoint(tmp_path, 1, state="")  # Another run is writing this one.
     whole = checkpoint(tmp_path, 9)
     only_model, cut = checkpoint(tmp_path, 8, ranks=()), checkpoint(tmp_path, 10, state="{")
-    assert list(half_written([whole, only_model, cut, tmp_path / "checkpoint-2"], 2)) == [cut]
+    assert list(half_written([whole, only_model, cut, tmp_path / "checkpoint-2"], 2, 0)) == [cut]
 
 
 def test_without_a_random_state_it_only_gives_way_to_a_whole_one(tmp_path):
     last = make(checkpoint(tmp_path, 10, ranks=[0]), {"rng_state_1.pth": "PK"})
-    assert list(half_written([last], 2)) == [last / "rng_state_1.pth"]
+    assert list(half_written([last], 2, 0)) == [last / "rng_state_1.pth"]
     checkpoint(tmp_path, 9)
-    assert list(half_written([last], 2)) == [last]
+    assert list(half_written([last], 2, 0)) == [last]
+
+
+def test_the_state_of_an_earlier_save_does_not_make_new_weights_whole(tmp_path):
+    folder = make(checkpoint(tmp_path, 10), {"model.safetensors": "torn"})
+    os.utime(state := folder / "trainer_state.json", (1, 1))
+    assert list(half_written([folder], 2, state.stat().st_ctime + 1)) == [folder]
+    # Here a callback has added the weights.
+    assert not list(half_written([folder], 2, state.stat().st_ctime - 1))
+
+
+def test_a_folder_that_cannot_be_read_is_not_deleted(tmp_path, mirror, monkeypatch):
+    send(mirror, make(tmp_path / "source", {"closed/a": ""}))
+    listdir = os.listdir
+
+    def refusing(path):
+        if Path(path).name == "closed":
+            raise PermissionError
+        return listdir(path)
+
+    monkeypatch.setattr(os, "listdir", refusing)
+    assert mirror.changes()["deleted"] == []
+
+
+def test_a_file_that_has_lost_is_sent_even_with_the_size_and_time_of_the_winner(tmp_path, mirror):
+    send(mirror, source := make(tmp_path / "source", {"a": ""}))
+    for root, text in ((source, "first"), (Path.cwd(), "other")):
+        os.utime(make(root, {"log": text}) / "log", (1, 1))
+    mirror.settle(mirror.changes()["written"], ["log"])
+    assert send(mirror, source)["files"] == ["log"]

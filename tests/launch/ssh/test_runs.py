@@ -36,7 +36,10 @@ if sys.argv[1:]:
     out, err = site.run(script, arguments=arguments)
     there = sorted([ODD, "edited", "inside", "stale", "train.py"])
     assert out == f"[worker 1 on me@b] {there} {arguments} edited\n"
-    assert re.search(r"leaves out .*: \.env, outside\n", err) and "sending 4 files" in err
+    assert (
+        "leaves out .env (looks secret), outside (leads outside); if" in err
+        and "sending 4 files" in err
+    )
     assert site.files() == {
         **dict.fromkeys((ODD, "stale", ".env"), "mine"),
         **dict.fromkeys(("edited", "inside"), "the user's"),
@@ -95,6 +98,65 @@ time.sleep(100)
         (site.homes / "b.").rename(site.homes / "b")
         said += run.communicate(timeout=100)[1]
     assert run.returncode == 0 and "the ssh connection to me@b has broken" in said, said
+
+
+def test_a_failed_run_takes_no_file_and_no_link_from_the_user(site):
+    (site.project / "model.pt").write_text("good")
+    (site.project / "data").symlink_to(site.homes)
+    script = "rank or (write('model.pt', 'to'), os.mkdir('data'), sys.exit(3))"
+    _, err = site.run(script, hosts="me@b,localhost", code=3)
+    assert site.files() == {"model.pt": "to", "aside/localhost/model.pt": "good"}
+    assert (site.project / "data").is_symlink() and "has overwritten model.pt" in err
+
+
+def test_a_file_that_does_not_arrive_is_kept_on_its_host(site):
+    (site.bin / "rsync").unlink(missing_ok=True)
+    tar = (site.bin / "tar").resolve()
+    (site.bin / "tar").unlink()
+    (site.bin / "tar").write_text(f'#!/bin/sh\nexec {tar} --exclude=closed "$@"')
+    (site.bin / "tar").chmod(0o755)
+    script = "rank and sys.argv[1:] and (write('closed'), write('open'))"
+    assert "has not come back" in site.run(script, arguments=["write"], code=1)[1]
+    assert "has not brought back 1 file" in site.run(script)[1]
+
+
+SAVE = """
+import psutil, zipfile
+def save(step, state):
+    (folder := Path(f"checkpoint-{step}")).mkdir(exist_ok=True)
+    Path(os.environ["ARIGNOTE_CONTROL"], f"saves/{step}").symlink_to(folder.resolve())
+    zipfile.ZipFile(folder / f"rng_state_{rank}.pth", "w").close()
+    write(folder / "trainer_state.json", state)
+agent = psutil.Process().parents()[2]
+"""
+
+
+def test_a_checkpoint_is_known_as_begun_even_if_the_news_was_lost(site):
+    script = """
+if start:
+    sys.exit(Path("checkpoint-2").exists())
+if rank == 0:
+    agent.suspend(), save(2, "{"), agent.kill()
+time.sleep(100)
+"""
+    with site.start(SAVE + script, "--restarts=1", hosts="me@b,localhost") as run:
+        _, err = run.communicate(timeout=100)
+    assert run.returncode == 0 and "checkpoint-2 half written" in err, err
+
+
+def test_a_checkpoint_stays_if_a_lost_host_has_its_other_part(site):
+    (earlier := site.project / "checkpoint-1").mkdir()
+    (earlier / "trainer_state.json").write_text("{}")
+    script = "save(2, '{}'), meet('saved'), rank and agent.terminate(), time.sleep(100)"
+    _, err = site.run(SAVE + script, code=1)
+    assert "half written" not in err and (site.project / "checkpoint-2").exists()
+
+
+def test_a_folder_that_cannot_be_written_is_refused(site):
+    with (site.project.parent / "modules/sitecustomize.py").open("a") as file:
+        file.write("import tempfile\ntempfile.NamedTemporaryFile = lambda **_: open('/', 'w')")
+    _, err = site.run("", code=2)
+    assert re.fullmatch("arignote: error: .* cannot take the files .*copy_gb=0\n", err)
 
 
 def test_a_failure_is_shown_once_with_its_host_and_code(site):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import select
 import signal
 import time
@@ -32,6 +33,10 @@ _SETTLE_SECONDS = 1.0
 """After a failure, the other hosts get so long to tell of an earlier one."""
 _EFFECT_SECONDS = 3.0
 """The same, if we have only heard an effect."""
+_REPORTED_GRACES = 5
+"""After its report, a worker may finish an upload for so many times `launch.grace_seconds`."""
+_NO_NAME = re.compile(rb"\[W[^\n]*\[c10d\] The hostname of the client socket cannot be [^\n]*\n")
+"""torch looks up the name of ::ffff:127.0.0.1 only for its log, and warns if DNS has none."""
 
 
 class Attempt:
@@ -82,7 +87,7 @@ class Attempt:
         """Take note of what a host has told."""
         host, name, fields = event
         if name == "printed":
-            data = fields["text"].encode("latin-1")
+            data = _NO_NAME.sub(b"", fields["text"].encode("latin-1"))
             if fields["rank"] and fields["descriptor"] == 2:
                 # So the same traceback has the same text on all hosts.
                 data = data.replace(
@@ -130,7 +135,7 @@ class Attempt:
 
     def _watch(self, way: Way, asked: list[int]) -> None:
         """Return when the workers have ended, or must be ended."""
-        failed_at = asked_at = None
+        failed_at = asked_at = reported_at = None
         while len(self._codes) < self._workers:
             self._hosts.poll(_LOOK_SECONDS)
             now = time.monotonic()
@@ -139,6 +144,10 @@ class Attempt:
                 # As under MPI, any other request than Ctrl-C asks the script to save.
                 number = signal.SIGINT if asked[0] == signal.SIGINT else signal.SIGUSR1
                 self._screen.holds_errors = True
+                if number != signal.SIGINT:
+                    self._screen.say(
+                        f"the run ends, because it got {signal.Signals(asked[0]).name}"
+                    )
                 if not any(self._hosts.tell_all("signal", number=number)):
                     return
             if asked_at is not None:
@@ -150,6 +159,11 @@ class Attempt:
                 continue
             self._follow_terminal()
             self._failures += [one for one in self._breaks(way) if one not in self._failures]
+            if any(one.how is How.REPORTED for one in self._failures):
+                # A thread or NCCL may keep that worker from ever ending.
+                reported_at = reported_at or now
+                if now - reported_at > _REPORTED_GRACES * self._job.settings.grace_seconds:
+                    return
             if any(one.how not in (How.CALLED_EXIT, How.REPORTED) for one in self._failures):
                 failed_at, self._screen.holds_errors = failed_at or now, True
                 is_effect = is_only_effect(self._failures)

@@ -79,7 +79,7 @@ class Run:
                 f"own checkpoint (restart {restarts} of {most})"
             )
             way = self._recover()
-        is_whole = self._collect_at_end()
+        is_whole = self._collect_at_end(has_succeeded=attempt.has_succeeded)
         if self._asked:
             if cause and cause.report and self._asked[0] != signal.SIGINT and not cause.may_pass:
                 # It may be the reason why nothing was saved.
@@ -163,11 +163,11 @@ class Run:
             try:
                 self._hosts.reconnect()
             except ArignoteError as error:
-                self._collect_at_end()
+                self._collect_at_end(has_succeeded=False)
                 raise failed(str(error)) from None
             try:
                 self._folders.enter()
-                self._collect()
+                self._collect(has_succeeded=False)
                 self._folders.send(is_first=False)
                 return self._open_way()
             except LostHostError as error:
@@ -175,14 +175,15 @@ class Run:
                     raise
                 self._screen.say(str(error))
 
-    def _collect(self) -> None:
-        self._folders.bring_back()
-        self._folders.move_half_written(sum(host.slots for host in self._placed))
+    def _collect(self, *, has_succeeded: bool) -> None:
+        self._folders.bring_back(may_be_torn=not has_succeeded)
+        if not has_succeeded:
+            self._folders.move_half_written(sum(host.slots for host in self._placed))
 
-    def _collect_at_end(self) -> bool:
+    def _collect_at_end(self, *, has_succeeded: bool) -> bool:
         """Return whether the files of all hosts have come back."""
         with suppress(LostHostError):
-            self._collect()
+            self._collect(has_succeeded=has_succeeded)
         return not self._folders.unreturned
 
     def _on_event(self, event: Event) -> None:

@@ -127,6 +127,7 @@ class Screen:
         counts: list[int] = []
         done, shown_at, is_terminal = 0, self._clock(), 2 in self._terminal.descriptors
         whole = f"{size / 1e6:,.1f} MB" if size >= 1e5 else f"{size / 1e3:.1f} kB"
+        whole = whole if size >= 1e3 else f"{size} B"
         self.say(f"{title} ({whole})")
 
         def show() -> None:

@@ -116,7 +116,10 @@ class Way:
     def open(self) -> None:
         """Find a way that works; afterward `mode` is the workers' ARIGNOTE_CONNECT."""
         first, *others = links = self._hosts.links
-        ports = self._hosts.each(lambda link: link.call("reserve_port", port=self._port))
+        # After a cut link, another host's sshd still holds the port of the old tunnel.
+        ports = self._hosts.each(
+            lambda link: link.call("reserve_port", port=self._port if link is first else 0)
+        )
         # A cloud's machine only knows its private address, but ssh comes from a public one.
         known = (one for link in links for one in link.facts.addresses + link.facts.ssh_addresses)
         if self.mode == AUTO and (not others or is_public(known)):

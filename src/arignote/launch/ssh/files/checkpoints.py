@@ -13,15 +13,17 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 
 
-def half_written(begun: Collection[Path], workers: int) -> Iterator[Path]:
+def half_written(begun: Collection[Path], workers: int, since: float) -> Iterator[Path]:
     """Yield what must go, so that `get_last_checkpoint` finds a checkpoint that loads.
 
     Args:
-        begun: the checkpoints that the Trainer has begun to write in this run.
+        begun: the checkpoints that the Trainer has begun to write since the workers' start.
+        workers: how many random states a whole one has here; 0 if some may be on other disks.
+        since: the time of that start.
     """
     for folder in sorted(one for one in begun if one.is_dir() and _step(one) is not None):
         is_worse = not _has_random_states(folder, workers) and _can_be_spared(folder, workers)
-        if is_worse or not _has_state(folder):
+        if is_worse or not _has_state(folder) or _has_old_state(folder, since):
             yield folder
         else:
             # The Trainer can do without a random state, but not load a part of one.
@@ -39,6 +41,16 @@ def _has_state(folder: Path) -> bool:
     except (OSError, ValueError):
         return False
     return True
+
+
+def _has_old_state(folder: Path, since: float) -> bool:
+    """Return whether the Trainer was overwriting an earlier checkpoint of the same step."""
+    state = (folder / "trainer_state.json").stat()
+    weights = [*folder.glob("*.safetensors"), *folder.glob("*.bin"), *folder.glob("optimizer.pt")]
+    # Either sign alone may deceive: callbacks add weights later, and a file server has its clock.
+    return state.st_ctime < since and any(
+        one.lstat().st_mtime_ns > state.st_mtime_ns for one in weights
+    )
 
 
 def _random_states(folder: Path) -> list[Path]:

@@ -10,7 +10,7 @@ import tempfile
 import time
 import uuid
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path, PurePosixPath
 from typing import Any
@@ -19,7 +19,15 @@ from arignote.base.errors import UserError, quantity
 from arignote.launch.hostcheck import shorten
 from arignote.launch.ssh.files import checkpoints, refusals, returning
 from arignote.launch.ssh.files.aside import Aside
-from arignote.launch.ssh.files.listing import OURS, Listing, Type, changed, listing_in, walk
+from arignote.launch.ssh.files.listing import (
+    OURS,
+    Listing,
+    Type,
+    changed,
+    is_gone,
+    listing_in,
+    walk,
+)
 from arignote.launch.ssh.files.merge import Changes, Plan, merge
 from arignote.launch.ssh.files.transfer import carry
 from arignote.launch.ssh.hosts import Hosts
@@ -50,23 +58,31 @@ class Folders:
         """The user's folder as the mirrors have got it."""
         self._removed_at: dict[str, dict[str, float]] = defaultdict(dict)
         self._saves: set[Path] = set()
+        self._begun_at = 0.0
 
     def choose(self, words: Sequence[str]) -> None:
         """Find the hosts that need a mirror; raise a UserError if they cannot have one."""
         with ExitStack() as stack:
             # A folder with the same path may be another one, even if it has the same files.
-            token = ""
-            with suppress(OSError):
+            token = problem = ""
+            try:
                 if any(link.is_remote for link in self._hosts.links):
                     file = tempfile.NamedTemporaryFile(dir=self.root, prefix=f"{OURS}-")  # noqa: SIM115
                     token = stack.enter_context(file).name
+            except OSError as error:
+                problem = str(error.strerror)
             sees = self._hosts.each(lambda one: not one.is_remote or one.call("exists", path=token))
         self._sharing = [name for name in sees if sees[name]]
         others = [name for name in sees if not sees[name]]
         if others and not self._most_gb:
             self._screen.say(f"no files are copied to or from {shorten(others)}, as you have asked")
+        elif problem:
+            raise UserError(
+                f"{self.root} cannot take the files that come back from {others[0]} ({problem}): "
+                f"run in a folder that you can write to; {refusals.NO_COPY}"
+            )
         elif others:
-            self.mirrored, left_out = others, list[str]()
+            self.mirrored, left_out = others, dict[str, str]()
             refusals.check_folder(self.root, words, others[0])
             self._base = refusals.list_within(self.root, self._most_gb, others[0], left_out)
             self._screen.remark(
@@ -75,9 +91,10 @@ class Folders:
             )
             if left_out:
                 self._screen.remark(
-                    "the copy leaves out what looks secret, leads outside or cannot be read: "
-                    + ", ".join(left_out[:20])
-                    + (f" and {len(left_out) - 20:,} more" if left_out[20:] else "")
+                    "the copy leaves out "
+                    + ", ".join(f"{path} ({left_out[path]})" for path in list(left_out)[:20])
+                    + (f" and {len(left_out) - 20:,} more" if len(left_out) > 20 else "")
+                    + "; if the script needs one, let it read a path outside this folder"
                 )
 
     def enter(self) -> None:
@@ -89,7 +106,7 @@ class Folders:
         if not self.mirrored:
             return
         if not is_first:
-            self._base = dict(walk(self.root, []))
+            self._base = dict(walk(self.root, {}))
         answers = self._hosts.each(
             lambda link: link.call("prepare_mirror", wanted=self._base), self.mirrored
         )
@@ -107,6 +124,8 @@ class Folders:
         """The workers start. What has been deleted so far was our own doing."""
         self._hosts.poll()
         self._removed_at.clear()
+        self._saves.clear()
+        self._begun_at = time.time()
         self.unreturned = set(self.mirrored)
 
     def note(self, host: str, event: str, fields: Mapping[str, Any]) -> None:
@@ -119,39 +138,60 @@ class Folders:
         elif not self._hosts.by_name[host].is_remote:
             self._saves.add(path)
 
-    def bring_back(self) -> None:
+    def bring_back(self, *, may_be_torn: bool) -> None:
         """Bring what the run has written on the hosts that still answer into the user's folder."""
         links = self._hosts.by_name
         names = [n for n in self.mirrored if links[n].is_open and self._entered.get(n) is links[n]]
         answers = self._hosts.each(lambda link: link.call("changes"), names)
+        for name, answer in answers.items():
+            for path in answer["saves"]:
+                self.note(name, "saving", {"path": path})
+        incomplete: set[str] = set()
         if any(answer["written"] or answer["deleted"] for answer in answers.values()):
-            self._merge(answers)
-        self.unreturned -= set(names)
+            incomplete = self._merge(answers, may_be_torn=may_be_torn)
+        self.unreturned -= set(names) - incomplete
 
-    def _merge(self, answers: Mapping[str, Any]) -> None:
+    def _merge(self, answers: Mapping[str, Any], *, may_be_torn: bool) -> set[str]:
+        """Return the hosts of which a file has not arrived."""
         names = list(answers)
         disks, here = self._disks(answers)
         plan = merge(list(disks.values()), list(disks).index(here))
         with self._incoming(names) as incoming:
-            self._fetch(plan, disks, incoming)
+            missing = self._fetch(plan, disks, incoming)
             arrived = [
                 returning.Arrived(_as_name(name), one.written, incoming.get(name, self.root))
                 for name, one in disks.items()
             ]
             aside = Aside(self.root / OURS / "aside")
-            done = returning.apply(plan, arrived, list(disks).index(here), self._base, aside)
-        self._hosts.each(lambda one: one.call("settle", written=disks[one.name].written), names)
+            done = returning.apply(
+                plan, arrived, list(disks).index(here), self._base, aside, may_be_torn=may_be_torn
+            )
+
+        def settle(link: Link) -> None:
+            written, lacking = disks[link.name].written, missing.get(link.name, set())
+            have = {path: entry for path, entry in written.items() if path not in lacking}
+            link.call("settle", written=have, contested=done.conflicts)
+
+        self._hosts.each(settle, names)
         for paths, what in (
             (done.conflicts, "two hosts, or a host and you, have written"),
             (done.deleted, "another host has deleted"),
+            (done.replaced, "the workers have ended early, and another host has overwritten"),
         ):
             if paths:
                 place = aside.folder.relative_to(self.root)
                 self._screen.say(f"{what} {shorten(paths)}; what had to give way is in {place}")
+        return {name for name in missing if missing[name]}
 
     def move_half_written(self, workers: int) -> None:
         """Move the checkpoints that the Trainer has not finished out of the script's sight."""
-        for path in list(checkpoints.half_written(self._saves, workers)):
+        elsewhere = self._hosts.by_name.keys() - self._sharing
+        returned = set(self.mirrored) - self.unreturned
+        found: list[Path] = []
+        for save in sorted(self._saves):
+            lacks_parts = elsewhere - returned if save.is_relative_to(self.root) else elsewhere
+            found += checkpoints.half_written([save], 0 if lacks_parts else workers, self._begun_at)
+        for path in found:
             top = self.root if path.is_relative_to(self.root) else path.parent
             kept = Aside(top / OURS / "aside").keep(path, str(path.relative_to(top)))
             self._screen.say(
@@ -194,13 +234,15 @@ class Folders:
         )
         self._hosts.poll()
 
-        def removals(names: Sequence[str], present: set[str]) -> dict[str, float]:
+        def removals(names: Sequence[str], is_there: Callable[[str], bool]) -> dict[str, float]:
             times = ((p, at - clocks[n]) for n in names for p, at in self._removed_at[n].items())
-            return {path: at for path, at in times if path not in present}
+            return {path: at for path, at in times if not is_there(path)}
 
-        now = dict(walk(self.root))
+        # What the copy has left out is not in `_base`, but it is no work of the run.
+        now = dict(walk(self.root, {}))
         sharing = [name for name in self._sharing if name in clocks]
-        own = Changes(changed(now, self._base), (), removals(sharing, set(now)))
+        removed = removals(sharing, lambda path: not is_gone(self.root / path))
+        own = Changes(changed(now, self._base), (), removed)
         # If no worker uses the user's folder, its changes are the user's, and win.
         here = self._sharing[0] if self._sharing else "this host"
         disks = {} if self._sharing else {here: own}
@@ -210,7 +252,7 @@ class Folders:
             elif answer := answers.get(name):
                 if not all(map(_is_inside, [*answer["written"], *answer["deleted"]])):
                     raise UserError(f"{name} names files outside its folder: check that host")
-                removed = removals([name], set(answer["present"]))
+                removed = removals([name], set(answer["present"]).__contains__)
                 written = listing_in(answer["written"])
                 disks[name] = Changes(written, answer["deleted"], removed, clocks[name])
         return disks, here
@@ -231,7 +273,10 @@ class Folders:
             with suppress(OSError):
                 (self.root / OURS).rmdir()
 
-    def _fetch(self, plan: Plan, disks: Mapping[str, Changes], incoming: dict[str, Path]) -> None:
+    def _fetch(
+        self, plan: Plan, disks: Mapping[str, Changes], incoming: dict[str, Path]
+    ) -> dict[str, set[str]]:
+        """Return each host's files that have not arrived: tar skips those that it cannot read."""
         names, files = list(disks), defaultdict(list)
         for path, index in sorted([*plan.winners.items(), *plan.losers]):
             if (name := names[index]) not in incoming:
@@ -245,6 +290,7 @@ class Folders:
             else:
                 target.mkdir()
         self._carry("fetching", files, {name: disks[name].written for name in files}, incoming)
+        return {n: {path for path in files[n] if is_gone(incoming[n] / path)} for n in files}
 
     def _carry(
         self,

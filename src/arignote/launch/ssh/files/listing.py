@@ -22,7 +22,10 @@ _SECRET = re.compile(
     r"\.env(\..*|rc)?|.*\.(env|pem|key|p12|pfx|ppk)|id_(rsa|dsa|ecdsa|ed25519).*|kaggle\.json"
     r"|\.(ssh|aws|gnupg|kube|netrc|pypirc|git-credentials)"
 )
-_KEY = re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY")
+_KEY = re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY.{0,200}?[A-Za-z0-9+/]{40}", re.DOTALL)
+"""Without the Base64 text, it may be a program that reads keys."""
+_DATA = (".jpg", ".jpeg", ".png", ".webp", ".wav", ".flac", ".mp3", ".npy", ".npz", ".pt")
+"""A data set has too many such files to read at each start."""
 _MOST_KEY_BYTES = 16384
 
 
@@ -79,6 +82,15 @@ def entry_at(root: Path, path: str) -> Entry | None:
     return None
 
 
+def is_gone(path: Path) -> bool:
+    """Return whether a path does not exist. That we may not look does not count."""
+    try:
+        path.lstat()
+    except OSError as error:
+        return isinstance(error, FileNotFoundError | NotADirectoryError)
+    return False
+
+
 def _target(root: Path, link: Path) -> str:
     """Return a link's target, in a form that holds on other hosts if it lies in the folder."""
     target = str(link.readlink())
@@ -96,19 +108,19 @@ def is_cache(path: Path) -> bool:
     return path.name in _CACHES or any(map(os.path.lexists, marks))
 
 
-def walk(root: Path, left_out: list[str] | None = None) -> Iterator[tuple[str, Entry]]:
+def walk(root: Path, left_out: dict[str, str] | None = None) -> Iterator[tuple[str, Entry]]:
     """Yield all entries but caches, each folder before its contents. No link is followed.
 
     Args:
         root: a path without links.
-        left_out: if it is given, it gets secrets, links that lead outside and unreadable files.
+        left_out: if it is given, it gets the paths that must not travel, each with the reason.
     """
     folders = [""]
     while folders:
         folder = folders.pop()
         try:
             names = sorted(os.listdir(root / folder))  # noqa: PTH208
-        except FileNotFoundError:
+        except (FileNotFoundError, NotADirectoryError, PermissionError):
             continue
         for name in names:
             path = folder + name
@@ -117,24 +129,23 @@ def walk(root: Path, left_out: list[str] | None = None) -> Iterator[tuple[str, E
                 continue
             if entry.type != Type.FILE and is_cache(root / path):
                 continue
-            if left_out is not None and _stays_here(root, path, entry):
-                left_out.append(path)
+            if left_out is not None and (why := _why_it_stays(root, path, entry)):
+                left_out[path] = why
                 continue
             yield path, entry
             if entry.type == Type.FOLDER:
                 folders.append(f"{path}/")
 
 
-def _stays_here(root: Path, path: str, entry: Entry) -> bool:
+def _why_it_stays(root: Path, path: str, entry: Entry) -> str:
     whole, name = f"{root}/{path}", path.rpartition("/")[2]
     if _SECRET.fullmatch(name):
-        return True
+        return "looks secret"
     if entry.type == Type.LINK:
-        return not Path(os.path.realpath(whole)).is_relative_to(root)
+        return "" if Path(os.path.realpath(whole)).is_relative_to(root) else "leads outside"
     if not os.access(whole, os.R_OK):
-        return True
-    # A key may have any name, but ssh only accepts one that nobody else can read.
-    if 0 < entry.size <= _MOST_KEY_BYTES and not entry.mode & 0o077:
+        return "cannot be read"
+    if 0 < entry.size <= _MOST_KEY_BYTES and not name.lower().endswith(_DATA):
         with suppress(OSError):
-            return _KEY.match(Path(whole).read_bytes()) is not None
-    return False
+            return "has a private key" if _KEY.search(Path(whole).read_bytes()) else ""
+    return ""

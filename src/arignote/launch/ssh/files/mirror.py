@@ -3,10 +3,11 @@
     ~/.cache/arignote/mirrors/NAME-1/
         lock            the agent of a run holds it
         record.json     what the launcher has of each path
+        saves/          the checkpoints that the Trainer has begun; see `host/saves.py`
         work/FOLDER/    the mirror
         aside/TIME/     what an earlier run wrote, and did not bring back
 
-It only deletes and writes below `work/`, and never through a link.
+It only deletes below `work/` and `saves/`, and never through a link.
 """
 
 from __future__ import annotations
@@ -25,7 +26,16 @@ from typing import Any
 from arignote.base.errors import UserError
 from arignote.launch.ssh.channel import SILENT_SECONDS
 from arignote.launch.ssh.files.aside import Aside
-from arignote.launch.ssh.files.listing import Listing, Type, changed, entry_at, listing_in, walk
+from arignote.launch.ssh.files.listing import (
+    Entry,
+    Listing,
+    Type,
+    changed,
+    entry_at,
+    is_gone,
+    listing_in,
+    walk,
+)
 
 _LOCK_SECONDS = 3 * SILENT_SECONDS
 _RECORD = "record.json"
@@ -44,6 +54,8 @@ class Mirror:
         self._pending: list[str] = []
         """The paths that a transfer may have left in any state."""
         self._wanted: Listing = {}
+        self.saves: Path | None = None
+        """It outlasts the agent, whose events a broken connection loses."""
 
     def open(self, name: str, folder: str, run: str, number: int | None) -> tuple[int, str]:
         """Lock a mirror and enter it; return its number and its path.
@@ -66,6 +78,8 @@ class Mirror:
         if self._work.exists():
             self._load()
         self._work.mkdir(parents=True, exist_ok=True)
+        self.saves = self._root / "saves"
+        self.saves.mkdir(exist_ok=True)
         os.chdir(self._work)
         return number, str(self._work)
 
@@ -75,6 +89,8 @@ class Mirror:
         Returns those files, and how many were kept aside and where.
         """
         self._wanted = listing_in(wanted)
+        for link in (self._root / "saves").iterdir():
+            link.unlink()
         now, aside = dict(walk(self._work)), Aside(self._root / "aside")
         written = self._written(now)
         kept = [path for path, entry in written.items() if entry.type != Type.FOLDER]
@@ -122,17 +138,26 @@ class Mirror:
     def changes(self) -> dict[str, Any]:
         """Return what this run has written and deleted here since `commit`, and what exists."""
         if self._last_run != self._run:
-            return {"written": {}, "deleted": [], "present": []}
+            return {"written": {}, "deleted": [], "present": [], "saves": []}
         now = dict(walk(self._work))
         # A folder that the run has marked as a cache is only missing from the listing.
         missing = self._ours.keys() - now.keys() - set(self._pending)
-        deleted = [path for path in missing if not os.path.lexists(self._work / path)]
-        return {"written": self._written(now), "deleted": deleted, "present": list(now)}
+        deleted = [path for path in missing if is_gone(self._work / path)]
+        saves = [str(link.readlink()) for link in (self._root / "saves").iterdir()]
+        written = self._written(now)
+        return {"written": written, "deleted": deleted, "present": list(now), "saves": saves}
 
-    def settle(self, written: dict[str, Any]) -> None:
-        """Note that the launcher has dealt with these changes, so that nothing is kept aside."""
+    def settle(self, written: dict[str, Any], contested: list[str]) -> None:
+        """Note that the launcher has dealt with these changes, so that nothing is kept aside.
+
+        Args:
+            contested: it may have another version of these, even with the same size and time.
+        """
         self._ours |= listing_in(written)
         self._theirs |= listing_in(written)
+        self._theirs |= {
+            path: Entry(Type.FILE, 0, size=-1) for path in contested if path in written
+        }
         self._save()
 
     def _written(self, now: Listing) -> Listing:

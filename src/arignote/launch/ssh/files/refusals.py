@@ -40,7 +40,7 @@ def _points_into(word: str, root: Path) -> bool:
     return False
 
 
-def list_within(root: Path, most_gb: float, host: str, left_out: list[str]) -> Listing:
+def list_within(root: Path, most_gb: float, host: str, left_out: dict[str, str]) -> Listing:
     """Return the listing of the user's folder; raise a UserError as soon as it is too large."""
     listing, size, most_files = {}, 0, max(1.0, most_gb) * _FILES_PER_GB
     for path, entry in walk(root, left_out):

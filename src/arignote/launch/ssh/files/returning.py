@@ -29,16 +29,27 @@ class Returned(NamedTuple):
     placed: list[str]
     conflicts: list[str]
     deleted: list[str]
+    replaced: list[str]
 
 
-def apply(plan: Plan, disks: Sequence[Arrived], here: int, base: Listing, aside: Aside) -> Returned:
+def apply(
+    plan: Plan,
+    disks: Sequence[Arrived],
+    here: int,
+    base: Listing,
+    aside: Aside,
+    *,
+    may_be_torn: bool,
+) -> Returned:
     """Carry out a plan. The only files that we replace are those that are still as in `base`.
 
     Args:
         base: the working folder as the hosts have got it.
+        may_be_torn: whether a worker may have been ended while it wrote. Then the files that we
+            replace are kept aside too.
     """
     root = disks[here].folder
-    done = Returned([], [], [])
+    done = Returned([], [], [], [])
     times = _times_of_folders(plan, disks)
 
     def keep_aside(path: str, disk: Arrived) -> None:
@@ -67,8 +78,7 @@ def apply(plan: Plan, disks: Sequence[Arrived], here: int, base: Listing, aside:
             if is_reachable and not os.path.lexists(target):
                 target.mkdir(parents=True)
             continue
-        if is_reachable and _is_equal(source, target):
-            continue
+        is_equal = is_reachable and _is_equal(source, target)
         # The user may have saved the file since we have listed the folder.
         is_free = not os.path.lexists(target) or (
             path in base and base[path].type != Type.FOLDER
@@ -76,11 +86,14 @@ def apply(plan: Plan, disks: Sequence[Arrived], here: int, base: Listing, aside:
         )  # fmt: skip
         if is_reachable and is_free and plan.winners[path] == index:
             target.parent.mkdir(parents=True, exist_ok=True)
-            if target.is_symlink():
+            if may_be_torn and not is_equal and os.path.lexists(target):
+                keep_aside(path, disks[here])
+                done.replaced.append(path)
+            elif target.is_symlink():
                 target.unlink()
             shutil.move(source, target)
             done.placed.append(path)
-        else:
+        elif not is_equal:
             keep_aside(path, disks[index])
             done.conflicts.append(path)
     for path, time_ns in times.items():

@@ -29,7 +29,7 @@ class Agent:
         self._channel = channel
         self._requests: queue.SimpleQueue[bytes] = queue.SimpleQueue()
         self._mirror, self._port = Mirror(), ports.Port()
-        self._transfer, self._torchrun = FarEnd(channel), Torchrun(channel)
+        self._transfer, self._torchrun = FarEnd(channel), Torchrun(channel, self._mirror)
         self._handlers: dict[str, Callable[..., Any]] = {
             "facts": facts.collect,
             "exists": lambda path: os.path.lexists(path),

@@ -15,6 +15,7 @@ from pathlib import Path
 
 from arignote.base import control
 from arignote.launch.ssh.channel import Channel
+from arignote.launch.ssh.files.mirror import Mirror
 from arignote.launch.ssh.host import keeper
 from arignote.launch.ssh.host.environment import with_offered
 from arignote.launch.ssh.host.family import end_descendants
@@ -30,8 +31,8 @@ _LOOK_SECONDS = 0.05
 class Torchrun:
     """One start of the workers at a time, with a control folder as under MPI's launchers."""
 
-    def __init__(self, channel: Channel) -> None:
-        self._channel = channel
+    def __init__(self, channel: Channel, mirror: Mirror) -> None:
+        self._channel, self._mirror = channel, mirror
         self._folder: Path | None = None
         self._streams: Streams | None = None
         self._watcher: threading.Thread | None = None
@@ -61,7 +62,10 @@ class Torchrun:
             folder = self._folder = Path(tempfile.mkdtemp(prefix="arignote-", dir="/tmp"))
         job = words, {"TORCHELASTIC_RESTART_COUNT": str(restarts)}
         (folder / keeper.JOB).write_text(json.dumps(job))
-        (folder / SAVES).mkdir()
+        if self._mirror.saves is None:
+            (folder / SAVES).mkdir()
+        else:
+            (folder / SAVES).symlink_to(self._mirror.saves)
         self._streams = Streams(folder, ranks, terminal)
         environment, lacking = with_offered(control.without_variables(os.environ), offered)
         environment |= variables | {control.CONTROL_VARIABLE: str(folder), "PWD": str(Path.cwd())}
