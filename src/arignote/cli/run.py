@@ -71,6 +71,12 @@ def run(script: str, arguments: tuple[str, ...], dry_run: bool, module: bool, **
         folder = folder if dry_run else claim_folder(folder)
     if folder is not None:
         variables[OUT_VARIABLE] = str(folder.resolve())
+    if not (settings.hosts or settings.hostfile) and any(
+        word.partition("=")[0] == "--hosts" for word in arguments
+    ):
+        click.echo(
+            f"arignote: --hosts goes to the script; our options go before {script}", err=True
+        )
     words = ["-m", script, *arguments] if module else [script, *arguments]
     if uses_ssh(settings, variables.get(RULE_VARIABLE)):
         job = _job(settings, words, variables, given)

@@ -22,6 +22,7 @@ if command:
     print("Welcome", end="", flush=True)
     os.chdir(home)
     kept = {name: os.environ[name] for name in ("PATH", "PYTHONPATH", "TMPDIR", "HOMES")}
+    kept["TORCH_DEVICE_BACKEND_AUTOLOAD"] = "0"
     os.execve("/bin/sh", ["sh", "-c", *command], {**kept, "HOME": home})
 def copy(source, target):
     target.sendall(source.recv(4096))
@@ -41,13 +42,17 @@ if os.path.exists(os.path.expanduser("~/own-disk")):
     os.path.lexists = lambda path: "/.arignote-" not in str(path) and real(path)
 """
 """Such a host does not see the file by which the launcher finds a shared folder."""
+TORCH = """
+import os
+IMPORTED_IN = os.getcwd()
+"""
 TORCHRUN = """
-import os, subprocess, sys
+import os, subprocess, sys, torch
 given = dict(one[2:].split("=", 1) for one in sys.argv[1:] if one.startswith("--") and "=" in one)
 folder = os.environ["ARIGNOTE_CONTROL"]
 ranks = {name.split("-")[1] for name in os.listdir(folder) if name.startswith("stream-")}
 command = sys.argv[sys.argv.index("--no-python") + 1:]
-place = {"MASTER_PORT": given["master-port"]}
+place = {"MASTER_PORT": given["master-port"], "IMPORTED_IN": torch.IMPORTED_IN}
 for one in [subprocess.Popen(command, env={**os.environ, **place, "RANK": r}) for r in ranks]:
     one.wait()
 """
@@ -74,7 +79,7 @@ class Site:
         files = {
             "bin/ssh": f"#!{sys.executable} -SI\n{SSH}",
             "modules/sitecustomize.py": OWN_DISK,
-            "modules/torch/__init__.py": "",
+            "modules/torch/__init__.py": TORCH,
             "modules/torch/version.py": "__version__ = '2'\ncuda = None\nhip = None",
             "modules/torch/distributed/run.py": TORCHRUN,
             "homes/b/own-disk": "",
@@ -95,6 +100,7 @@ class Site:
             "HOMES": str(self.homes),
             "HOME": str(self.homes / "shared"),
             "TMPDIR": str(self.temporary),
+            "TORCH_DEVICE_BACKEND_AUTOLOAD": "0",
             # So nothing listens outside loopback.
             "ARIGNOTE_CONNECT": "tunnel",
         }

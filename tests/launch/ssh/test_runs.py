@@ -5,6 +5,7 @@ import json
 import os
 import re
 import signal
+import socket
 import struct
 import termios
 import time
@@ -197,7 +198,8 @@ except KeyboardInterrupt:
     with site.start(script, "--set=launch.grace_seconds=2") as run:
         assert run.stdout.readline() == "ready\n"
         run.send_signal(number)
-        run.communicate(timeout=100)
+        _, err = run.communicate(timeout=100)
+    assert code or "the run was stopped by SIGINT" in err
     while site.processes():
         time.sleep(0.1)
     assert run.returncode == code and not list(site.temporary.iterdir())
@@ -249,6 +251,41 @@ def test_other_hosts_get_no_secret_and_no_path_that_they_lack(site):
     assert (got["WANDB_MODE"], got["MINE"]) == ("offline", "x")
     assert got["WANDB_DIR"] == f"{site.mirror()}/logs"
     assert "looks secret: HF_TOKEN" in err and "me@b lacks the path in HF_HOME" in err
+
+
+@pytest.mark.parametrize("is_early", [True, False])
+def test_torch_is_imported_early_unless_its_search_path_needs_the_mirror(site, is_early):
+    (site.project / "libraries").mkdir()
+    site.environment |= {} if is_early else {"LD_LIBRARY_PATH": f"{site.project}/libraries"}
+    out, _ = site.run("rank and print(os.environ['IMPORTED_IN'])")
+    assert out == f"[worker 1 on me@b] {site.homes / 'b' if is_early else site.mirror()}\n"
+
+
+def test_a_worker_that_hangs_after_its_report_is_ended(site):
+    report = {"rank": 1, "host": "", "exit_code": 5, "message": "the cause", "expected": True}
+    script = f"""
+if rank:
+    write(os.environ["ARIGNOTE_CONTROL"] + "/new", {json.dumps(report)!r})
+    os.chdir(os.environ["ARIGNOTE_CONTROL"]), os.rename("new", "failure.json")
+time.sleep(1000)
+"""
+    assert "the cause" in site.run(script, "--set=launch.grace_seconds=0.1", code=5)[1]
+
+
+def test_what_a_new_user_may_miss_is_said_and_noise_is_not(site):
+    (site.project.parent / "corpus").touch()
+    noise = "[W1 socket.cpp:207] [c10d] The hostname of the client socket cannot be retrieved.\n"
+    script = f"""
+os.write(2, {noise.encode()!r})
+rank and print(os.environ["MASTER_PORT"])
+"""
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    out, err = site.run(script, f"--master-port={port}", arguments=["--data=../corpus"])
+    assert "'../corpus' lies outside this folder, and is missing on me@b" in err
+    assert "c10d" not in err
+    # An old tunnel may still hold the asked port there.
+    assert int(out.split()[-1]) != port
 
 
 def test_each_problem_gets_a_line(site):

@@ -144,10 +144,6 @@ class Attempt:
                 # As under MPI, any other request than Ctrl-C asks the script to save.
                 number = signal.SIGINT if asked[0] == signal.SIGINT else signal.SIGUSR1
                 self._screen.holds_errors = True
-                if number != signal.SIGINT:
-                    self._screen.say(
-                        f"the run ends, because it got {signal.Signals(asked[0]).name}"
-                    )
                 if not any(self._hosts.tell_all("signal", number=number)):
                     return
             if asked_at is not None:

@@ -52,15 +52,24 @@ class Hosts:
         """The names of the hosts whose agents are alive."""
         return [name for name, link in self.by_name.items() if link.is_open]
 
-    def connect(self, counted: Collection[str]) -> None:
+    def connect(self, counted: Collection[str], then: Callable[[Link], None]) -> None:
         """Start and check all agents; those of the hosts in `counted` count their GPUs.
+
+        Args:
+            then: is called for each host as soon as it has passed.
 
         Raises:
             UserError: the last of the problems; the others have been printed.
         """
         # The checks need these, which take less time than a login.
         threading.Thread(target=lambda: (code_hash(), version_of("torch")), daemon=True).start()
-        answers = self.each(lambda link: self._open(link, counts_gpus=link.name in counted))
+
+        def open_one(link: Link) -> str:
+            if not (problem := self._open(link, counts_gpus=link.name in counted)):
+                then(link)
+            return problem
+
+        answers = self.each(open_one)
         if problems := list(dict.fromkeys(filter(None, answers.values()))):
             for line in problems[:-1]:
                 self._screen.say(f"error: {line}")

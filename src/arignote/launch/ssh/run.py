@@ -5,21 +5,24 @@ from __future__ import annotations
 import os
 import signal
 from contextlib import closing, suppress
+from operator import methodcaller
 from pathlib import Path
 
 from arignote.base import control
 from arignote.base.errors import ArignoteError, UserError
 from arignote.comm import connect_mode
 from arignote.launch.ending import WorkerError, failed
+from arignote.launch.hostcheck import shorten
 from arignote.launch.hosts import Host
 from arignote.launch.script import check_rule_had_effect
 from arignote.launch.ssh.attempt import Attempt
 from arignote.launch.ssh.cause import Failure
 from arignote.launch.ssh.channel import SILENT_SECONDS
 from arignote.launch.ssh.files.folders import Folders
+from arignote.launch.ssh.files.refusals import paths_outside
 from arignote.launch.ssh.hosts import Hosts, StoppedError
 from arignote.launch.ssh.job import Job
-from arignote.launch.ssh.link import Event, LostHostError
+from arignote.launch.ssh.link import Event, Link, LostHostError
 from arignote.launch.ssh.screen import Screen
 from arignote.launch.ssh.way import Way
 from arignote.launch.supervise import stop_signals
@@ -98,6 +101,8 @@ class Run:
     def close(self) -> None:
         """End all agents, and say where files have stayed."""
         self._hosts.close()
+        if self._asked:
+            self._screen.say(f"the run was stopped by {signal.Signals(self._asked[0]).name}")
         for name in sorted(self._folders.unreturned):
             self._screen.say(
                 f"what the run has written on {name} has not come back: it is in "
@@ -106,7 +111,7 @@ class Run:
 
     def _prepare(self) -> None:
         hosts, job = self._hosts, self._job
-        hosts.connect(job.counted)
+        hosts.connect(job.counted, self._warm_up)
         self._placed = job.place({link.name: link.facts.gpus for link in hosts.links})
         for name in hosts.by_name.keys() - {host.name for host in self._placed}:
             hosts.by_name.pop(name).close()
@@ -122,6 +127,24 @@ class Run:
                 raise UserError(
                     f"{missing[0]} has no script {job.words[0]!r}: only the current folder is "
                     f"copied, so run the command in {Path(job.words[0]).resolve().parent}"
+                )
+        self._name_missing_paths()
+
+    def _warm_up(self, link: Link) -> None:
+        link.call(
+            "warm_up",
+            offered=self._job.offered() if link.is_remote else {},
+            variables=self._job.required(1, is_remote=link.is_remote),
+        )
+
+    def _name_missing_paths(self) -> None:
+        """It is no error, because worker 0 may be the only one that needs such a path."""
+        for path in paths_outside(self._folders.root, self._job.words[1:]):
+            found = self._hosts.each(methodcaller("call", "exists", path=path))
+            if missing := [name for name in found if not found[name]]:
+                self._screen.remark(
+                    f"the argument {path!r} lies outside this folder, and is missing on "
+                    f"{shorten(missing)}: if the script reads it there, move it into this folder"
                 )
 
     def _open_way(self) -> Way:

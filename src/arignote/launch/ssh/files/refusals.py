@@ -40,6 +40,13 @@ def _points_into(word: str, root: Path) -> bool:
     return False
 
 
+def paths_outside(root: Path, arguments: Sequence[str]) -> list[str]:
+    """Return the arguments, also the values in `a=b`, that name an existing path outside."""
+    paths = dict.fromkeys(one for word in arguments for one in (word, word.partition("=")[2]))
+    found = filter(os.path.exists, paths)
+    return [one for one in found if not Path(os.path.realpath(one)).is_relative_to(root)]
+
+
 def list_within(root: Path, most_gb: float, host: str, left_out: dict[str, str]) -> Listing:
     """Return the listing of the user's folder; raise a UserError as soon as it is too large."""
     listing, size, most_files = {}, 0, max(1.0, most_gb) * _FILES_PER_GB

@@ -48,6 +48,7 @@ class Agent:
             "stop_listening": self._port.stop_listening,
             "dial": ports.dial,
             "is_exposed": ports.is_exposed,
+            "warm_up": self._torchrun.warm_up,
             "start": self._torchrun.start,
             "signal": self._torchrun.signal,
             "resize": self._torchrun.resize,

@@ -6,7 +6,6 @@ import json
 import os
 import shutil
 import signal
-import subprocess
 import sys
 import tempfile
 import threading
@@ -20,11 +19,11 @@ from arignote.launch.ssh.host import keeper
 from arignote.launch.ssh.host.environment import with_offered
 from arignote.launch.ssh.host.family import end_descendants
 from arignote.launch.ssh.host.saves import SAVES
+from arignote.launch.ssh.host.standby import Standby
 from arignote.launch.ssh.host.streams import Streams
 
 TORCHRUN_ENDED = "torchrun_"
 """The name of a mark that ends with torchrun's exit code."""
-_LOG = "torchrun.log"
 _LOOK_SECONDS = 0.05
 
 
@@ -37,6 +36,12 @@ class Torchrun:
         self._streams: Streams | None = None
         self._watcher: threading.Thread | None = None
         self._is_over = threading.Event()
+        self._standby: Standby | None = None
+
+    def warm_up(self, offered: dict[str, str], variables: dict[str, str]) -> None:
+        """Begin to import torch for `start`, which will probably get such variables."""
+        environment, _ = with_offered(control.without_variables(os.environ), offered)
+        self._standby = Standby(environment | variables)
 
     def start(
         self,
@@ -69,19 +74,15 @@ class Torchrun:
         self._streams = Streams(folder, ranks, terminal)
         environment, lacking = with_offered(control.without_variables(os.environ), offered)
         environment |= variables | {control.CONTROL_VARIABLE: str(folder), "PWD": str(Path.cwd())}
-        command = [sys.executable, "-m", "torch.distributed.run", *options]
-        command += [f"--log-dir={folder}/logs", "--no-python", sys.executable, "-SI"]
-        with (folder / _LOG).open("wb") as log:
-            process = subprocess.Popen(
-                [*command, keeper.__file__],
-                env=environment,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,
-                preexec_fn=control.die_with_parent,
-            )
+        standby, self._standby = self._standby, None
+        if standby is not None and not standby.suits(environment):
+            standby.dismiss()
+            standby = None
+        standby = standby or Standby(environment)
+        worker = [sys.executable, "-SI", keeper.__file__]
+        standby.go([*options, f"--log-dir={folder}/logs", "--no-python", *worker], environment)
         self._is_over.clear()
-        arguments = process, folder, self._streams
+        arguments = standby, folder, self._streams
         self._watcher = threading.Thread(target=self._watch, args=arguments, daemon=True)
         self._watcher.start()
         return lacking
@@ -121,15 +122,15 @@ class Torchrun:
         if (folder := self._folder) is not None:
             shutil.rmtree(folder, ignore_errors=True)
 
-    def _watch(self, process: subprocess.Popen[bytes], folder: Path, streams: Streams) -> None:
+    def _watch(self, standby: Standby, folder: Path, streams: Streams) -> None:
         told: set[Path] = set()
         is_last = has_ended = False
-        with suppress(OSError), (folder / _LOG).open("rb") as log:
+        with suppress(OSError), standby.log as log:
             while not is_last:
                 is_last = self._is_over.is_set()
                 streams.wait(0 if is_last else _LOOK_SECONDS)
                 # We look first and tell last, so that a worker's last words precede its end.
-                code = process.poll()
+                code = standby.process.poll()
                 marks = {*folder.iterdir(), *(folder / SAVES).iterdir()} - told
                 for rank, descriptor, data in streams.read():
                     text = data.decode("latin-1")

@@ -1,0 +1,85 @@
+"""A torchrun that imports torch while the launcher still copies files and finds the way.
+
+It then reads its folder, its variables and its arguments from stdin. Until then, it opens no port
+and starts no worker.
+"""
+
+from __future__ import annotations
+
+import importlib
+import json
+import os
+import runpy
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from importlib.metadata import entry_points
+from pathlib import Path
+from typing import IO, cast
+
+from arignote.base.control import die_with_parent
+
+_AUTOLOAD = "TORCH_DEVICE_BACKEND_AUTOLOAD"
+_READ_EARLY = ("LD_", "PYTHON", "TORCH_")
+"""The beginnings of the variables that the loader, Python and `import torch` read."""
+# The current folder may have a file called json.py.
+_PROGRAM = f"import sys; sys.path[:] = filter(None, sys.path); from {__name__} import main; main()"
+
+
+class Standby:
+    """The agent's end. Only the main thread may create one."""
+
+    def __init__(self, environment: Mapping[str, str]) -> None:
+        self._early = _read_early(environment)
+        with os.fdopen(os.memfd_create("log"), "wb") as log:
+            self.log = Path(f"/proc/self/fd/{log.fileno()}").open("rb")  # noqa: SIM115
+            """What the process prints; this file has a position of its own."""
+            self.process = subprocess.Popen(
+                [sys.executable, "-c", _PROGRAM],
+                env={**environment, _AUTOLOAD: "0"},
+                stdin=subprocess.PIPE,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+                preexec_fn=die_with_parent,
+            )
+
+    def suits(self, environment: Mapping[str, str]) -> bool:
+        """Return whether a new process with these variables would import the same."""
+        return self.process.poll() is None and _read_early(environment) == self._early
+
+    def go(self, arguments: Sequence[str], environment: Mapping[str, str]) -> None:
+        """Let it become torchrun in the current folder."""
+        # If it has ended, its exit code and its log say why.
+        with suppress(BrokenPipeError), cast("IO[bytes]", self.process.stdin) as pipe:
+            pipe.write(json.dumps([str(Path.cwd()), environment, arguments]).encode())
+
+    def dismiss(self) -> None:
+        """End it unused."""
+        self.process.kill()
+        self.process.communicate()
+        self.log.close()
+
+
+def _read_early(environment: Mapping[str, str]) -> dict[str, object]:
+    """Relative paths among them depend on the current folder."""
+    return {
+        name: [*map(os.path.abspath, value.split(os.pathsep))] if name.endswith("PATH") else value
+        for name, value in environment.items()
+        if name.startswith(_READ_EARLY)
+    }
+
+
+def main() -> None:
+    """Import torch, wait for the agent, and run torchrun."""
+    importlib.import_module("torch")
+    folder, environment, sys.argv[1:] = json.load(sys.stdin)
+    os.chdir(folder)
+    os.environ.clear()
+    os.environ.update(environment)
+    # This is the last act of `import torch`. It has waited, because our own backend reads the way.
+    if os.environ.get(_AUTOLOAD, "1") == "1":
+        for backend in entry_points(group="torch.backends"):
+            backend.load()()
+    runpy.run_module("torch.distributed.run", run_name="__main__", alter_sys=True)
