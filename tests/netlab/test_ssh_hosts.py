@@ -47,7 +47,7 @@ class Trainer(transformers.Trainer):
             os.kill(os.getpid(), signal.SIGKILL)
         if fault in ("cut", "reboot") and now[1:] == (14, True):
             open("/dev/shm/now", "w").close()
-            time.sleep(3)
+            time.sleep(3 if fault == "cut" else 100)
         return super().training_step(*arguments, **options)
     def _save_optimizer_and_scheduler(self, folder):
         if (fault, self.state.global_step, is_first_start, rank) == ("save", 18, True, 0):
