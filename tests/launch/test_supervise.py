@@ -189,7 +189,10 @@ def gone(pid):
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1])
-def test_a_stop_leaves_nothing_behind(screen, send, tmp_path, number, monkeypatch):
+def test_a_stop_leaves_nothing_behind(screen, send, tmp_path, number, monkeypatch, request):
+    if signal.getsignal(number) == signal.SIG_IGN:  # The tests may run under nohup.
+        signal.signal(number, signal.SIG_DFL)
+        request.addfinalizer(lambda: signal.signal(number, signal.SIG_IGN))
     monkeypatch.setattr("arignote.launch.supervise._TERMINATE_SECONDS", 0.2)
     # Workers that have not joined get no time to save.
     screen.joined = False

@@ -68,6 +68,7 @@ class Recorder:
 
     def __init__(self, clock: Clock | None = None) -> None:
         self._clock: Clock = clock or HostClock()
+        self._is_on_host = clock is None
         self._last = self._clock.now()
         self._pieces: deque[tuple[str, Any, Any]] = deque()
         """(phase, begin, end) of intervals that are not yet added to `_seconds`."""
@@ -89,7 +90,7 @@ class Recorder:
     def end(self, phase: str) -> None:
         """Add the time since the last `start` or `end` to `phase`."""
         since, self._last = self._last, self._clock.now()
-        if isinstance(self._clock, HostClock):
+        if self._is_on_host:
             self._seconds[phase] += self._last - since
             return
         self._pieces.append((phase, since, self._last))
