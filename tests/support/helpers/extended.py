@@ -48,6 +48,12 @@ COSTLY = (
     "tests/rules/test_shares.py::test_the_workers_settle_at_the_mean_over_the_samples",
     "tests/launch/test_run_folder.py::test_a_truncated_config_is_refused",
     "tests/rules/trickle/test_agreed_work.py",
+    *("tests/rules/test_gosgd.py", "tests/rules/test_sgp.py", "tests/rules/test_two_level.py"),
+    *("tests/rules/trickle/test_changes.py", "tests/rules/trickle/test_memory.py"),
+    "tests/rules/trickle/test_trickle.py",
+    "tests/runs/test_documents.py",
+    "tests/surface/test_surface.py",
+    "tests/tools/views/test_plots.py",
 )
 """Tests that take seconds, although they make no whole run."""
 TRAINING = (
