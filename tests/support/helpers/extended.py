@@ -1,4 +1,4 @@
-"""Which tests `make test` leaves to `make test-rest`, so that it ends in five minutes on two cores.
+"""Which tests `make test` leaves to `make test-rest`, so that it ends soon on two cores.
 
 They get the mark `extended` from here, so a new test needs none. A path in these lists names a
 folder, a file, a test or one of its cases.
