@@ -12,6 +12,7 @@ from arignote.cli import main
 from arignote.config.settings import Launch
 from arignote.launch.hosts import Host, parse_host
 from arignote.launch.ssh import job, login, way
+from arignote.launch.ssh.attempt import _error_in
 from arignote.launch.ssh.cause import Failure, How, first_cause
 from arignote.launch.ssh.checks import ask_and_check
 from arignote.launch.ssh.host.facts import collect
@@ -142,6 +143,16 @@ ABORTED, CALLED = Failure("a", How.ENDED, -signal.SIGABRT, 1), Failure("b", How.
 )
 def test_the_first_cause(failures, cause, may_pass):
     assert first_cause(failures) == cause and cause.may_pass == may_pass
+
+
+def test_a_killed_keeper_is_read_from_the_report_of_torchrun():
+    from torch.distributed.elastic.multiprocessing.errors import ChildFailedError, ProcessFailure
+
+    first, later = (ProcessFailure(rank, 1, code, "none") for rank, code in enumerate((-9, -15)))
+    later.timestamp += 1
+    report = ChildFailedError("keeper.py", {0: first, 1: later})
+    assert _error_in(str(report)) == "the parent of a worker was killed by signal 9"
+    assert _error_in("the end\n======\n") == "the end"
 
 
 def test_other_workers_neither_split_a_line_of_worker_0_nor_repeat_it(capsys):

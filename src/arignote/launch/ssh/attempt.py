@@ -212,6 +212,9 @@ class Attempt:
 
 def _error_in(log: str) -> str:
     """Return the line of torchrun's output that says most about its end."""
-    lines = [line.strip() for line in log.splitlines() if line.strip()]
+    # Its report about killed keepers has the first of them last.
+    if signals := re.findall(r"exitcode +: -(\d+)", log):
+        return f"the parent of a worker was killed by signal {signals[-1]}"
+    lines = [line.strip() for line in log.splitlines() if any(map(str.isalnum, line))]
     telling = [one for one in lines if "error: " in one.lower() or "Exception: " in one]
     return (telling or lines or [""])[-1].removeprefix("arignote: error: ")
