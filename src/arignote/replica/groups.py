@@ -64,9 +64,10 @@ class Groups:
         self.ids = list(map(id, self._contents))
 
     def noise_left(self) -> npt.NDArray[np.float64]:
-        """Return for each tensor the part of its gradient's variance that Adam's momentum leaves.
+        """Return 1 - beta_1 for each tensor of Adam, and 1 for those of other optimizers.
 
-        It is 1 for other optimizers. Muon and Lion normalize what their momentum has left.
+        That is the part of the gradient's variance that the momentum leaves, times 1 + beta_1.
+        Muon and Lion normalize what their momentum has left.
         """
         left = np.ones(len(self.groups) + 1)
         for number, group in enumerate(self.groups):

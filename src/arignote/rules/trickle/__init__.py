@@ -18,7 +18,7 @@ With means over the workers j, the rule then computes
     D    the steps that a message is in flight (`amount.py`)          options.delay
     r    mean_j |d_j|^2 / |mean_j d_j|^2: 1 if the n steps are equal, and at most n
     g    that ratio before Adam's momentum: (m + n (r - 1)) / (m + r - 1), m = (1 - b)^(1/U) (n - r)
-    U    D with two workers, and infinite with more
+    U    D with two senders, and infinite with more
     b    Adam's beta_1; 0 for other optimizers, so that g = r
     s    the stretch: g^min(1/2, 8 / D^2)
     k    the residual decay: 0.4 / sqrt(G) * max(0, 1 - 15 / (G U)) * min(1, 2 a)^2
