@@ -50,7 +50,7 @@ COPY = "copy"
 """Both hosts train, each for itself."""
 DDP, FP16, POWERSGD = OF_TORCH = "ddp", "fp16", "powersgd"
 QSGD, TRICKLE, AUTO = RULES = "qsgd", "trickle", "auto"
-SPARSE = tuple(f"trickle:one_in={one_in},delay=2" for one_in in (127, 508, 2032))
+SPARSE = tuple(f"trickle:one_in={one_in},delay=2" for one_in in (127, 508))
 """These show the limit of `trickle`. With fixed options, its result does not depend on the link."""
 IN_TURNS = "turns"
 """The method of a run of the curve, which has all of `CURVE_METHODS`."""

@@ -27,7 +27,7 @@ _OF_BEST = 0.95
 _ON_SLOW_LINKS = 1.8
 _LOSS_MARGIN = 0.5
 _WHOLE_OVER_ONE = 1.6
-_WHOLE_OF_CEILING = 0.95
+_WHOLE_OF_DDP = 0.95
 _LEAST_STEP_SECONDS = 0.2
 _MOST_PASS_SHARE = 0.03
 _LEAST_WHOLE_SECONDS = 300
@@ -129,7 +129,7 @@ def whole(results: Results) -> str:
     rows = []
     for title, method, ratio in (
         ("one machine", ONE, LOOPBACK),
-        ("DDP on loopback, the ceiling", DDP, LOOPBACK),
+        ("DDP on loopback", DDP, LOOPBACK),
         (_title(AUTO, NEAR), AUTO, NEAR),
         (_title(AUTO, FAR), AUTO, FAR),
         ("one machine, half the batch, twice the steps", plan.HALF, LOOPBACK),
@@ -141,7 +141,7 @@ def whole(results: Results) -> str:
         for other in ONE, DDP:
             times += ["" if method == other else _spread(whole_over(results, method, ratio, other))]
         rows.append([title, *times, _spread([one["loss"] for one in runs], ".3f")])
-    speeds = "speed over one machine's", "over the ceiling's"
+    speeds = "speed over one machine's", "over DDP's"
     return _table(["method", "seconds", "of them to the first step's end", *speeds, "loss"], rows)
 
 
@@ -185,7 +185,7 @@ def _loss_goals(results: Results) -> Iterator[Row]:
 def _whole_goals(results: Results) -> Iterator[Row]:
     for what, other, least in (
         ("one machine", ONE, _WHOLE_OVER_ONE),
-        ("the ceiling", DDP, _WHOLE_OF_CEILING),
+        ("DDP on loopback", DDP, _WHOLE_OF_DDP),
     ):
         if speeds := whole_over(results, AUTO, FAR, other):
             count = len(beside_ddp(results, GPT, AUTO, FAR) if other == DDP else speeds)
@@ -241,21 +241,21 @@ def headline(results: Results) -> str:
     if not links:
         return ""
     over_one = median(median(link.over(AUTO)) for link in links)
-    over_ddp = min(median(link.over(AUTO, DDP)) for link in links)
+    over_ddp = int(min(min(link.over(AUTO, DDP)) for link in links))
     text = (
         f"**If the link needs {_ratio(links[0].ratio)} to {_ratio(links[-1].ratio)} steps for the "
         f"gradients, two hosts train a small GPT {over_one:.1f} times as fast as one "
-        f"machine, and at least {over_ddp:.0f} times as fast as DDP.**"
+        f"machine, and at least {over_ddp} times as fast as DDP.**"
     )
     speeds = whole_over(results, AUTO, FAR, ONE)
+    harms = [beside_ddp(results, GPT, AUTO, ratio) for ratio in (FAR, plan.FARTHEST)]
     # A single whole run can be off by a third.
-    if len(speeds) < len(plan.SEEDS):
+    if min(map(len, [speeds, *harms])) < len(plan.SEEDS):
         return text
-    harm, side = mean(beside_ddp(results, GPT, AUTO, FAR)), ("below", "above")
     return (
-        f"{text}\nOn the fastest of these links, the loss ends {abs(harm):.1f} % {side[harm > 0]} "
-        f"DDP's, and a whole run with its start is {median(speeds):.1f} times as fast as on one "
-        "idle machine."
+        f"{text}\nIts loss beside DDP's is {mean(harms[0]):+.1f} % on the fastest of these links, "
+        f"and {mean(harms[1]):+.1f} % on the slowest.\nOn the fastest, a whole run with its start "
+        f"is {median(speeds):.1f} times as fast as on one idle machine."
     )
 
 
