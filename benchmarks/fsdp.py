@@ -1,14 +1,14 @@
-"""Compare `trickle` under FSDP with plain FSDP, hybrid sharding, and `trickle` under DDP.
+"""Compare our rules under FSDP with plain FSDP, hybrid sharding, and `trickle` under DDP.
 
     python benchmarks/fsdp.py bytes TEXT    # bytes, memory and loss on 2 x 2 workers
     python benchmarks/fsdp.py time TEXT     # the step on 2 x 1 workers; it needs an idle machine
 
 TEXT is Tiny Shakespeare. It needs root (`scripts/netlab`) and transformers.
 
-`trickle` makes 100 steps at 100 Mbit/s, and chooses its amount. The bytes of the other two do not
-depend on the link, so they make three steps on a fast one. Their loss is that of one process with
-the same global batch. Bytes are those of the first host's interface after the first step, and the
-memory is worker 0's largest resident size during the steps.
+`trickle` makes 100 steps at 100 Mbit/s, and chooses its amount. The bytes of the others do not
+depend on the link, so they make three steps. The loss of the exact methods is that of one process
+with the same global batch. Bytes are those of the first host's interface after the first step, and
+the memory is worker 0's largest resident size during the steps.
 """
 
 from __future__ import annotations
@@ -73,14 +73,17 @@ def main() -> None:
 def echo_bytes(text: str) -> None:
     """Print the bytes, the memory and the loss."""
     sides = {"plain FSDP": run(text, "fsdp", 3, 2), "hybrid sharding": run(text, "hybrid", 3, 2)}
-    sides["`trickle`"] = run(text, "fsdp", 100, 2, "trickle")
     exact = run(text, "alone", 100)["loss"]
+    for found in sides.values():
+        found["loss"] = exact
+    sides["`qsgd:bits=4`"] = run(text, "fsdp", 3, 2, "qsgd:bits=4")
+    sides["`trickle`"] = run(text, "fsdp", 100, 2, "trickle")
     link = f"calculated s at {MBIT} Mbit/s"
     echo_headings("method", "MB sent in a step", link, "peak memory, MB", "loss")
     for name, found in sides.items():
         sent = per_step(found["bytes"]) / 1e6
         cells = f"{sent:,.1f}", f"{8 * sent / MBIT:.1f}", f"{found['peak'] / 1e6:,.0f}"
-        echo_row(name, *cells, f"{found.get('loss', exact):.3f}")
+        echo_row(name, *cells, f"{found['loss']:.3f}" if "loss" in found else "not measured")
 
 
 @main.command("time")

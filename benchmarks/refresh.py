@@ -1,7 +1,7 @@
 """Measure tables of the pages in docs/benchmarks again, and rewrite them in place.
 
     python benchmarks/refresh.py                      # lists the tables
-    python benchmarks/refresh.py own-loop exchange    # measures these two
+    python benchmarks/refresh.py straggler exchange   # measures these two
 
 A table stands between two markers, below the commands that produce it. This script runs those
 commands in the root of the repository, and replaces everything between them and `<!-- end -->`.
