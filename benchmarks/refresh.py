@@ -18,18 +18,14 @@ from __future__ import annotations
 
 import json
 import os
-import platform
 import re
 import shlex
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from importlib.metadata import version
 from pathlib import Path
 from typing import Any
-
-import mpi4py
 
 from arignote import __version__
 from arignote.base.topology import processor_name
@@ -130,16 +126,8 @@ def cell(row: dict[str, Any], peer: str, unit: str | None) -> str:
 
 
 def machine() -> str:
-    """A sentence about the hardware and the software."""
-    mpi4py.rc.initialize = False
-    from mpi4py import MPI
-
-    vendor, release = MPI.get_vendor()
-    return (
-        f"Arignote {__version__} measured this on {os.cpu_count()} cores ({processor_name()}), "
-        f"with Python {platform.python_version()}, PyTorch {version('torch')} and "
-        f"{vendor} {'.'.join(map(str, release))}."
-    )
+    """A sentence about the hardware; the README of the pages names the software."""
+    return f"Arignote {__version__} measured this on {os.cpu_count()} cores ({processor_name()})."
 
 
 def refresh(name: str, folder: Path = PAGES) -> None:
