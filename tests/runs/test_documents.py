@@ -288,7 +288,8 @@ def test_commands_in_the_benchmark_pages_pass_their_checks(
         np.save(f"arrays/x_{split}.npy", np.zeros((8, 32, 32, 3), np.uint8))
         np.save(f"arrays/y_{split}.npy", np.arange(8) % 2)
     tables, lines = refresh.find_tables(), [x for p in BENCHMARK_PAGES for x in command_lines(p)]
-    assert len(lines) > len(tables) > 3
+    assert tables.keys() == {*SHORTENED, "prediction-theano-mpi"}
+    assert len(lines) > 8
     for words in map(shlex.split, lines):
         assert words[0] == "$"
         assert not words[1].startswith("scripts/") or (ROOT / words[1]).exists()
