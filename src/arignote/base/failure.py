@@ -28,6 +28,7 @@ from arignote.base.errors import (
     LostWorkerError,
     UserError,
 )
+from arignote.base.log import on_own_line
 
 FAILURE_FILE = "failure.json"
 ERROR_PREFIX = "arignote: error: "
@@ -106,7 +107,7 @@ def write_report(report: Report) -> None:
     """Write `report` to the control folder, or to stderr if there is none."""
     folder = control.folder()
     if folder is None:
-        sys.stderr.write(report.text() + "\n")
+        sys.stderr.write(on_own_line(report.text() + "\n"))
         sys.stderr.flush()
         control.mark(control.LOST if report.may_pass else control.FAILED)
         return
@@ -120,7 +121,7 @@ def write_report(report: Report) -> None:
         return
     except OSError:
         # The disk is full, or the launcher is gone.
-        sys.stderr.write(report.text() + "\n")
+        sys.stderr.write(on_own_line(report.text() + "\n"))
     finally:
         own.unlink(missing_ok=True)
 

@@ -14,9 +14,21 @@ ONCE = {"once": True}
 def set_up(rank: int, *, verbose: bool = False, loader: bool = False) -> None:
     """Send this process's warnings to stderr, and with `verbose` also its info messages."""
     handler = logging.StreamHandler(sys.stderr)
-    handler.setFormatter(logging.Formatter(f"arignote: worker {rank}: %(message)s"))
+    handler.setFormatter(_Formatter(f"arignote: worker {rank}: %(message)s"))
     if rank or loader:
         handler.addFilter(lambda record: not hasattr(record, "once"))
     logger.addHandler(handler)
     logger.setLevel(logging.INFO if verbose else logging.WARNING)
     logger.propagate = False
+
+
+def on_own_line(text: str) -> str:
+    """Return `text`, after a line break if it would otherwise continue a tqdm bar of the script."""
+    # `tqdm.write` would take a lock and draw on other streams, so it could hang or raise.
+    bars = getattr(getattr(sys.modules.get("tqdm"), "tqdm", None), "_instances", None)
+    return f"\n{text}" if bars else text
+
+
+class _Formatter(logging.Formatter):
+    def format(self, record: logging.LogRecord) -> str:
+        return on_own_line(super().format(record))

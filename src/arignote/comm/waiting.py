@@ -7,6 +7,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from arignote.base.log import on_own_line
 from arignote.base.network import is_loopback_name
 
 NOTICE_SECONDS = 15.0
@@ -18,7 +19,7 @@ WAITING_FOR_ROUND = (
 
 def say(line: str) -> None:
     """Print a line. The logger is only set up once the process has joined the run."""
-    sys.stderr.write(f"arignote: {line}\n")
+    sys.stderr.write(on_own_line(f"arignote: {line}\n"))
     sys.stderr.flush()
 
 

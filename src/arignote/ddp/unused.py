@@ -6,13 +6,13 @@ A script that wraps its model and only evaluates it is fine.
 from __future__ import annotations
 
 import os
-import sys
 from typing import TYPE_CHECKING
 
 from torch import nn
 from torch.nn.parameter import is_lazy
 
 from arignote.base import control
+from arignote.comm.waiting import say
 from arignote.ddp.refusals import equal_weights_rule, has_our_launcher, refuse, rule_option
 from arignote.session.record import Verdict, of_process, verdict
 
@@ -67,8 +67,7 @@ def _warn() -> None:
     if rank is None:
         rank = int(os.environ.get("RANK") or control.own_rank())
     if rank <= 0:
-        line = f"{rule_option()} has had no effect so far: the script {cause}"
-        sys.stderr.write(f"arignote: {line}\n")
+        say(f"{rule_option()} has had no effect so far: the script {cause}")
 
 
 def look_for_unseen_updates(session: Session) -> None:
@@ -103,8 +102,8 @@ def mention_rules(module: nn.Module) -> None:
     trained = (p for p in module.parameters() if p.requires_grad and not is_lazy(p))
     megabytes = sum(p.numel() * p.element_size() for p in trained) / 1e6
     if megabytes >= 1 and os.environ.get("LOCAL_WORLD_SIZE") != workers:
-        sys.stderr.write(
-            f"arignote: DDP averages {megabytes:,.0f} MB of gradients between the hosts in each "
+        say(
+            f"DDP averages {megabytes:,.0f} MB of gradients between the hosts in each "
             f"step, which takes {megabytes * 8:,.0f} ms or more at 1 Gbit/s; with `--rule auto`, "
-            "the run sends fewer bytes if it waits for the link\n"
+            "the run sends fewer bytes if it waits for the link"
         )

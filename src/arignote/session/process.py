@@ -195,7 +195,7 @@ class Process:
             line = failure.likely_cause
         if line:
             sys.stdout.flush()
-            sys.stderr.write(f"arignote: worker {self._rank}: {line}\n")
+            sys.stderr.write(log.on_own_line(f"arignote: worker {self._rank}: {line}\n"))
 
     def _leave_as_child(self) -> None:
         """End a worker that multiprocessing has started, which calls no `sys.excepthook`."""
@@ -230,7 +230,7 @@ class Process:
         if not isinstance(error, ArignoteError):
             original(kind, error, trace)
             return
-        sys.stderr.write(f"{failure.describe(error, 0).text()}\n")
+        sys.stderr.write(log.on_own_line(f"{failure.describe(error, 0).text()}\n"))
         raise SystemExit(error.exit_code)
 
     def _exit(self, status: Any = None, /) -> NoReturn:
