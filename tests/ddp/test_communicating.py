@@ -104,7 +104,7 @@ def test_under_fsdp_only_a_division_between_hosts_is_refused(cli):
     (cli.folder / "train.py").write_text(SHARDED)
     run_on_hosts(cli, "aabb", "train.py", ARIGNOTE_RULE=TRICKLE)
     ended = run_on_hosts(cli, "aabb", "train.py", "world", code=2, ARIGNOTE_RULE=TRICKLE)
-    assert re.search("Owners does with broadcast .*ARIGNOTE_RULE=bsp", ended[0].stderr)
+    assert re.search("Owners does with broadcast .*ARIGNOTE_RULE=qsgd", ended[0].stderr)
 
 
 COMPILED = """

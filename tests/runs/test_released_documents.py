@@ -55,6 +55,8 @@ PLACEHOLDERS = {
     r"\b(DIR|SRC)\b": "photos",
     r"--data \.\.\.": "--data synthetic:3x32x32,10",
     r"/shared/": "shared/",
+    # With a rule, the pages mean a script for DDP by this name, and otherwise an own loop.
+    r"(--rule \S+) train\.py": r"\1 examples/ddp_digits.py",
     r" &$| [|>] .*": "",
 }
 SHORTER = {
