@@ -94,9 +94,16 @@ def test_three_hosts_whose_ranks_alternate(cli):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("hosts", "further"), [("aabb", "periodic"), ("ab", "ddp")])
-def test_drawn_scripts(cli, hosts, further):
-    arguments = SEED, EXAMPLES, "bsp", "equal", "disjoint", further
+@pytest.mark.parametrize(
+    ("hosts", "names"),
+    [
+        # Four workers need too long for all checks in one command.
+        *(("aabb", name) for name in ("bsp", "equal", "disjoint", "periodic")),
+        ("ab", "bsp equal disjoint ddp"),
+    ],
+)
+def test_drawn_scripts(cli, hosts, names):
+    arguments = SEED, EXAMPLES, *names.split()
     run_on_hosts(cli, hosts, CASES.with_name("drawn.py"), *arguments, ARIGNOTE_RULE="bsp")
 
 

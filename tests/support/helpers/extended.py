@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 import pytest
-from hypothesis import is_hypothesis_test
 
 MAIN_USES = {
     "arignote train": "tests/runs/test_train.py::test_main_job[openmpi]",
@@ -82,7 +81,7 @@ def among(items: Iterable[pytest.Function]) -> Iterator[pytest.Function]:
         if (
             WHOLE_RUNS.intersection(item.fixturenames)
             or _starts_processes(item)
-            or is_hypothesis_test(item.function)
+            or hasattr(item.function, "hypothesis")
             or is_in(item, COSTLY)
             or (is_in(item, TRAINING) and test in seen)
         ):
