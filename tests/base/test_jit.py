@@ -7,6 +7,7 @@ import subprocess
 import sys
 from typing import Any
 
+import numba
 import numpy as np
 import pytest
 
@@ -86,6 +87,34 @@ def test_the_cache_serves_no_old_loop_after_a_change_in_another_file(tmp_path, m
         path.write_text(path.read_text().replace(old, new))
         assert result_and_hits() == (wanted, 0)
     assert result_and_hits() == (22222, 1)
+
+
+def first(vector):
+    return vector[0]
+
+
+def test_a_file_with_the_loop_of_other_types_is_a_miss(tmp_path, monkeypatch):
+    monkeypatch.setattr(numba.config, "CACHE_DIR", str(tmp_path))
+
+    def results_and_hits():
+        loop = jit(first)
+        results = [loop(np.full(2, 1.5, dtype)) for dtype in (np.float32, np.float64)]
+        return results, len(loop._compiled.stats.cache_hits)
+
+    assert results_and_hits() == ([1.5, 1.5], 0)
+    # Two workers that compile at once can both choose the same number for their files.
+    single, double = sorted(tmp_path.rglob("*.nbc"))
+    single.write_bytes(double.read_bytes())
+    assert results_and_hits() == ([1.5, 1.5], 1)
+    assert results_and_hits() == ([1.5, 1.5], 2)
+
+
+def test_two_versions_of_numba_keep_their_own_files(tmp_path, monkeypatch):
+    monkeypatch.setattr(numba.config, "CACHE_DIR", str(tmp_path))
+    for version, hits in (("0.1", 0), ("0.2", 0), ("0.1", 1), ("0.2", 1)):
+        monkeypatch.setattr(numba, "__version__", version)
+        loop = jit(first)
+        assert loop(np.ones(1)) == 1 and len(loop._compiled.stats.cache_hits) == hits
 
 
 CACHED = """

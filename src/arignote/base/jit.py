@@ -18,7 +18,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from arignote.base.internals.numba_cache import load_without_compiler
+from arignote.base.internals.numba_cache import check_entries, load_without_compiler
 
 Floats = npt.NDArray[np.float32]
 
@@ -49,6 +49,7 @@ class Loop:
             compiled = numba.njit(cache=True, **self._options)(self._function)
         except RuntimeError:
             return numba.njit(**self._options)(self._function)
+        check_entries(compiled)
         # A user's loop may need more of Numba than ours do.
         if self._function.__module__.startswith("arignote."):
             load_without_compiler(compiled)
@@ -56,7 +57,10 @@ class Loop:
 
     @property
     def _fingerprint(self) -> str:
-        text = "\n".join(_describe(self, (), set()))
+        import numba
+
+        # Two versions of Numba would overwrite each other's files, which they cannot read.
+        text = "\n".join([numba.__version__, *_describe(self, (), set())])
         return hashlib.sha256(text.encode()).hexdigest()[:16]
 
     @property

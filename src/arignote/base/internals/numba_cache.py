@@ -1,4 +1,4 @@
-"""Load compiled loops from Numba's cache without starting its compiler.
+"""Load compiled loops from Numba's cache: only the right ones, and without its compiler.
 
 Before Numba looks into its cache, it imports all that it can compile, and with that much of SciPy.
 That takes longer than the import of Numba itself. A cached loop needs only Numba's allocator, and
@@ -11,6 +11,24 @@ import sys
 from contextlib import suppress
 from importlib import import_module
 from typing import Any
+
+
+def check_entries(dispatcher: Any) -> None:
+    """Store its key in each cached loop, and treat a loop with another key as a miss.
+
+    The key has the types of the arguments and the processor. Numba's index maps it to a numbered
+    file, and has no lock. So workers that compile at once can leave another key's loop there.
+    """
+    with suppress(AttributeError):
+        files = dispatcher._cache._cache_file
+        save, load = files.save, files.load
+
+        def load_if_right(key: Any) -> Any:
+            stored_key, loop = load(key) or (None, None)
+            return loop if stored_key == key else None
+
+        files.save = lambda key, loop: save(key, (key, loop))
+        files.load = load_if_right
 
 
 def load_without_compiler(dispatcher: Any) -> None:
