@@ -28,10 +28,15 @@ def test_the_start_and_one_drawn_script(cli):
 
 
 @pytest.mark.slow
-def test_single_habits(cli):
-    names = """summed own_hook step_in_backward late_all_reduce unfrozen teacher
-    ignored finalized_by_hand own_mesh checkpoints reloaded masters skipped
-    scattered_in_every_step one_amount scaled scattered_update compiled refused"""
+@pytest.mark.parametrize(
+    "names",
+    [
+        "summed own_hook step_in_backward late_all_reduce unfrozen teacher",
+        "ignored finalized_by_hand own_mesh checkpoints reloaded masters skipped",
+        "scattered_in_every_step one_amount scaled scattered_update compiled refused",
+    ],
+)
+def test_single_habits(cli, names):
     run_on_hosts(cli, "aabb", CASES, *names.split(), ARIGNOTE_RULE="bsp")
 
 

@@ -46,6 +46,7 @@ dist.destroy_process_group()
 
 def under_torchrun(netlab, rate, variables="", script=""):
     launcher = f"{sys.executable} -m torch.distributed.run --nnodes 2 --nproc-per-node 2"
+    variables += f" PYTHONPATH={netlab.environment['PYTHONPATH']}"
     host = f"cd {netlab.folder}; env ARIGNOTE_RULE=bsp {variables} {launcher} --master-addr h0"
     script = script or f"{CASES} {' '.join(NAMES)}"
     both = f"ssh h1 '{host} --node-rank 1 {script}' & {host} --node-rank 0 {script}; wait $!"

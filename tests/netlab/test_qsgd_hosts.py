@@ -42,6 +42,7 @@ dist.destroy_process_group()
 def under_torchrun(netlab, hosts, per_host, rate, variables, steps, script=SCRIPT):
     (netlab.folder / "train.py").write_text(script)
     torchrun = f"{shlex.quote(sys.executable)} -m torch.distributed.run --master-addr=h0"
+    variables += f" PYTHONPATH={netlab.environment['PYTHONPATH']}"
     command = f"cd {netlab.folder}; {variables} OMP_NUM_THREADS=1 {torchrun} --nnodes={hosts}"
     command += f" --nproc-per-node={per_host} --node-rank={{}} train.py {steps}"
     others = [f"ssh h{n} {shlex.quote(command.format(n))} &" for n in range(1, hosts)]

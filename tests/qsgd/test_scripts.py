@@ -119,7 +119,8 @@ def script(cli):
 
 def test_fixed_bits_repeat_and_get_one_line(cli, script):
     runs = [run(cli, "ab", script, "", ARIGNOTE_RULE="qsgd:bits=8") for _ in range(2)]
-    assert len({one.stdout for ended in runs for one in ended}) == 1
+    # The gloo of torch 2.8 prints lines of its own first.
+    assert len({float(one.stdout.splitlines()[-1]) for ended in runs for one in ended}) == 1
     first, second = runs[0]
     sizes = "0.021 MB instead of 0.08 MB from each of 2 hosts in a step, and \\d+% of a step waits"
     assert re.fullmatch(f"arignote: .*DDP.Linear. in 8 bits: {sizes}.*\n", first.stderr)
