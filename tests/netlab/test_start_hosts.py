@@ -144,7 +144,7 @@ def test_doctor_measures_and_prints_the_variables(netlab):
     assert [len(host["gflops"]) for host in found["hosts"].values()] == [1, 4]
     (link,) = found["links"]
     assert 0 < link["there_mbit"] < 30
-    assert re.search("on h1: export ARIGNOTE_RULE=bsp/trickle .*GLOO_SOCKET_IFNAME=eth0\n", text)
+    assert re.search("on h1: export ARIGNOTE_RULE=auto .*GLOO_SOCKET_IFNAME=eth0\n", text)
     assert text.endswith("nothing is wrong\nexit 0\n")
 
 
