@@ -452,9 +452,13 @@ class Session:
                 "by hand, each worker has trained them alone, so use bsp"
             )
 
-    def __del__(self) -> None:
-        self._note_weights()
-        self.check_at_end()
+    @internals.not_compiled
+    def __del__(self, _is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        # When Python ends, `leave` has done this if it was needed, and our globals may be gone.
+        if not _is_finalizing():
+            with internals.untraced():
+                self._note_weights()
+                self.check_at_end()
 
 
 def _check_at_end(session: weakref.ref[Session]) -> None:

@@ -20,7 +20,7 @@ from arignote.base.internals.autograd import (
     unprofiled,
     will_run,
 )
-from arignote.base.internals.compiler import COMPILER_MODULE, not_compiled
+from arignote.base.internals.compiler import COMPILER_MODULE, not_compiled, untraced
 from arignote.base.internals.optimizers import (
     has_step_hooks,
     mark_as_stepped,
@@ -108,6 +108,7 @@ __all__ = [
     "tree_map_only",
     "tree_unflatten",
     "unprofiled",
+    "untraced",
     "users_of",
     "will_run",
     "works",

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from types import FunctionType
 from typing import Any, TypeVar
 
-from arignote.base.internals.assumptions import assumption, works
-from arignote.base.lazy import torch
+from arignote.base.internals.assumptions import assumption, holds, small_parameter, works
+from arignote.base.lazy import LazyModule, torch
 
 T = TypeVar("T")
 
 COMPILER_MODULE = "torch._dynamo"
+_dispatch = LazyModule("torch.utils._python_dispatch")
 
 
 def not_compiled(target: T) -> T:
@@ -43,3 +46,50 @@ def _skip(function: Any) -> Any:
 def _frames_can_be_skipped() -> bool:
     # Only the compiler itself could show that it obeys.
     return bool(_skip(lambda: True)())
+
+
+def untraced() -> AbstractContextManager[None]:
+    """Compute with real tensors, even if this thread is in the middle of a trace.
+
+    A finalizer needs this, because the garbage collector may call it during `torch.export`,
+    `torch.jit.trace` or `torch.func.grad`.
+    """
+    with torch._C.DisableTorchFunction():  # A trace would record that `holds` enables gradients.
+        suspends = holds(_is_tracing) and works("suspended traces")
+    # Outside a trace, a script's own modes stay, because its tensors may need them.
+    return _outside_traces() if suspends else nullcontext()
+
+
+def _is_tracing() -> bool:
+    core: Any = torch._C
+    keys = ("PreDispatch", "Tracer", "FuncTorchDynamicLayerFrontMode")
+    modes = map(core._get_dispatch_mode, core._TorchDispatchModeKey.__members__.values())
+    return (
+        any(map(core._dispatch_tls_is_dispatch_key_included, keys))
+        or core._meta_in_tls_dispatch_include()
+        or any(mode is not None for mode in modes)
+    )
+
+
+@contextmanager
+def _outside_traces() -> Iterator[None]:
+    core: Any = torch._C
+    keys = core.DispatchKey
+    with core.DisableTorchFunction(), ExitStack() as stack:
+        is_before_dispatch = core._dispatch_tls_is_dispatch_key_included(keys.PreDispatch)
+        # Only then, because torch imports a part of its compiler to leave the modes.
+        if is_before_dispatch or core._len_torch_dispatch_stack():
+            stack.enter_context(_dispatch._disable_current_modes())
+        # Transforms and the kernels of fake tensors add their keys to those of every operation.
+        usual = core.DispatchKeySet(keys.BackendSelect).add(keys.ADInplaceOrView)
+        excluded = core._dispatch_tls_local_exclude_set()
+        stack.enter_context(core._ForceDispatchKeyGuard(usual, excluded))
+        stack.callback(core._set_tracing_state, core._get_tracing_state())
+        core._set_tracing_state(None)
+        yield
+
+
+@assumption("suspended traces")
+def _traces_can_be_suspended() -> bool:
+    with _outside_traces():
+        return bool(small_parameter().detach().numpy().all())
