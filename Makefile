@@ -61,7 +61,7 @@ collect: setup
 
 # Whole runs often wait for their workers, so three at a time keep two cores busy.
 test: JOBS ?= 2
-pytest test-rest: JOBS ?= 3
+pytest test-rest test-all: JOBS ?= 3
 WHICH := -m "not slow and not extended"
 HOSTS := tests/netlab tests/cluster
 
@@ -77,9 +77,10 @@ test-rest: setup
 
 # Everything, before a release: also the tests that take long.
 test-all: $(ALL)
-	@$(MAKE) $(BESIDE) types pytest WHICH="$(addprefix --ignore=,$(HOSTS))"
-	@# Emulated links keep their rates only on a quiet machine.
+	@$(MAKE) --no-print-directory lint
+	@# Emulated links keep their rates only on a quiet machine. These tests fail most easily, so they go first.
 	$(PYTEST) $(HOSTS)
+	$(PYTEST) -n $(JOBS) $(addprefix --ignore=,$(HOSTS))
 
 $(ALL): $(DOCS)
 	@$(BIN)/python $(UV) $(PINNED) --editable '.[dev-all]'
