@@ -64,6 +64,7 @@ test: JOBS ?= 2
 pytest test-rest test-all: JOBS ?= 3
 WHICH := -m "not slow and not extended"
 HOSTS := tests/netlab tests/cluster
+QUIET := $(patsubst %,tests/netlab/test_%.py,changing_link_hosts netlab signals slow_link_hosts) tests/cluster
 
 pytest: style imports collect
 	$(PYTEST) -n $(JOBS) $(WHICH)
@@ -78,8 +79,9 @@ test-rest: setup
 # Everything, before a release: also the tests that take long.
 test-all: $(ALL)
 	@$(MAKE) --no-print-directory lint
-	@# Emulated links keep their rates only on a quiet machine. These tests fail most easily, so they go first.
-	$(PYTEST) $(HOSTS)
+	@# Tests of a link's rate need a quiet machine, and the others on emulated hosts bear one neighbor.
+	$(PYTEST) $(QUIET)
+	$(PYTEST) -n 2 --dist loadfile tests/netlab $(addprefix --ignore=,$(QUIET))
 	$(PYTEST) -n $(JOBS) $(addprefix --ignore=,$(HOSTS))
 
 $(ALL): $(DOCS)

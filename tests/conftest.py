@@ -81,8 +81,10 @@ class ByFile(LoadScopeScheduling):
         return next(groups, nodeid.partition("::")[0])
 
 
-def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> ByFile:
-    """What shares the tests out under `pytest -n`."""
+def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> ByFile | None:
+    """What shares the tests out under `pytest -n`, unless `--dist` names another way."""
+    if config.getoption("dist") != "load":
+        return None
     # xdist would leave the files with few tests for the end, and those take longest.
     config.option.loadscopereorder = False
     return ByFile(config, log)
