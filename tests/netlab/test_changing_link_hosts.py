@@ -13,7 +13,9 @@ from torch_launch import TORCHRUN
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
 SCRIPT = str(Path(__file__).parents[1] / "support/worker_checks/changing_link.py")
-PHASES = ("30:10:0.15", "30:1:0.15", "50:10:0.15")
+# Ten times the rate is too little: a shorter delay uses up a part of it, and the sizes have steps,
+# so the right message may be less than four times as large.
+PHASES = ("30:20:0.15", "30:1:0.15", "50:20:0.15")
 LINE = re.compile(r"trickle:one_in=\d+,delay=\d+ \((?:from step (\d+))?.* sends ([\d.]+) kB")
 
 
@@ -34,7 +36,7 @@ def over_gloo(netlab):
 
 @pytest.mark.parametrize("command", [over_mpi, over_gloo])
 def test_the_messages_shrink_with_the_link_and_grow_again(netlab, command):
-    ended = netlab("2", "10mbit", "--", *command(netlab), timeout=380)
+    ended = netlab("2", "20mbit", "--", *command(netlab), timeout=380)
     sizes = {int(step or 0): float(size) for step, size in LINE.findall(ended.err)}
 
     def size_at(step):
