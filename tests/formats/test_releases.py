@@ -25,13 +25,13 @@ from arignote.tools.views.history import read_histories
 
 ALL = [(version, name) for version in (1, 2) for name in stored.cases(version) if name != "pair"]
 # Other tests resume today's format all the time, so only the heavy checks repeat these cases.
-OF_FORMAT_3 = (3, "3-0.2.0", "3-0.3.0", "3-0.4.0", "3-0.5.0")
+OF_FORMAT_3 = (3, "3-0.2.0", "3-0.3.0", "3-0.4.0", "3-0.5.0", "3-0.6.0")
 ALL += [pytest.param(v, n, marks=pytest.mark.slow) for v in OF_FORMAT_3 for n in stored.cases(3)]
 ALL += [(v, n) for v in OF_FORMAT_3[1:] for n in ("logical", "sparseloco", "best-accuracy")]
 TRICKLE = ("trickle", "two-level-trickle", "trickle-adamw", "trickle-three")
 ALL += [(v, n) for v in OF_FORMAT_3[2:] for n in TRICKLE]
 ALL += [(v, n) for v in OF_FORMAT_3[3:] for n in ("trickle-slices", "shares", "trickle-shares")]
-ALL += [("3-0.5.0", "trickle-bands")]
+ALL += [(v, "trickle-bands") for v in OF_FORMAT_3[4:]]
 VERSIONS = pytest.mark.parametrize(
     "version", [1, 2, *(pytest.param(v, marks=pytest.mark.slow) for v in OF_FORMAT_3)]
 )
@@ -117,6 +117,8 @@ def expected(name, version):
         ("3-0.4.0", "muon-bottleneck", [(8, 16), (3, 8)]),
         ("3-0.5.0", "muon-regression", [(8, 16), (4, 8)]),
         ("3-0.5.0", "muon-bottleneck", [(8, 16), (3, 8)]),
+        ("3-0.6.0", "muon-regression", [(8, 16), (4, 8)]),
+        ("3-0.6.0", "muon-bottleneck", [(8, 16), (3, 8)]),
     ],
 )
 def test_a_stored_run_keeps_its_division_between_muon_and_adamw(release, version, name, matrices):

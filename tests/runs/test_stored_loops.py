@@ -15,7 +15,8 @@ with released_trickle.formula({version!r}):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("version", "loops"), [("3-0.2.0", 4), ("3-0.3.0", 5), ("3-0.4.0", 5), ("3-0.5.0", 5)]
+    ("version", "loops"),
+    [("3-0.2.0", 4), ("3-0.3.0", 5), ("3-0.4.0", 5), ("3-0.5.0", 5), ("3-0.6.0", 5)],
 )
 def test_an_own_loop_resumes_to_the_weights_of_the_release(cli, version, loops):
     stored.unpack(version, cli.folder)

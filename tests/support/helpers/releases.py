@@ -14,6 +14,7 @@ COMMITS = {
     "3-0.3.0": "a5c4da92",
     "3-0.4.0": "317d2b65",
     "3-0.5.0": "1371dbc2",
+    "3-0.6.0": "7ac0bf30",
 }
 """By what follows `format-` in the archive's name. 3 is format 3 as it was before its release."""
 NEWEST = list(COMMITS)[-1]
@@ -59,6 +60,7 @@ ADDED["3-0.4.0"] = ADDED["3-0.3.0"] | {
 ADDED["3-0.5.0"] = ADDED["3-0.4.0"] | {
     "trickle-bands": {"run.rule": "trickle:one_in=200,delay=2", **_ADAMW},
 }
+ADDED["3-0.6.0"] = ADDED["3-0.5.0"]
 
 
 def cases(release: int | str) -> dict[str, dict[str, Any]]:
