@@ -41,6 +41,8 @@ def environment_of(cli, **variables):
         "GLOO_SOCKET_IFNAME": "lo",
         "OMP_NUM_THREADS": "1",
         "TMPDIR": str(cli.folder),
+        # With a test's own PYTHONPATH, Lightning finds mpi4py, and Open MPI leaves a file.
+        "OMPI_MCA_btl_sm_backing_directory": str(cli.folder),
         **variables,
     }
 
