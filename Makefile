@@ -79,7 +79,7 @@ test-rest: setup
 # Everything, before a release: also the tests that take long.
 test-all: $(ALL)
 	@$(MAKE) --no-print-directory lint
-	@# Tests of a link's rate need a quiet machine, and the others on emulated hosts bear one neighbor.
+	@# Tests of a link's rate need a quiet machine, and the others on emulated hosts can run two at a time.
 	$(PYTEST) $(QUIET)
 	$(PYTEST) -n 2 --dist loadfile tests/netlab $(addprefix --ignore=,$(QUIET))
 	$(PYTEST) -n $(JOBS) $(addprefix --ignore=,$(HOSTS))
