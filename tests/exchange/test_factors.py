@@ -350,8 +350,10 @@ def test_an_attached_module_can_be_copied_pickled_and_scripted() -> None:
             other(inputs).sum().backward()
             assert other[0].weight.grad is not None
             assert net[0].weight.grad is None
-            torch.jit.save(torch.jit.script(other), stored := io.BytesIO())
-            assert torch.equal(torch.jit.load(io.BytesIO(stored.getvalue()))(inputs), net(inputs))
+            if hasattr(torch.jit, "script"):  # torch 2.16 has no TorchScript.
+                torch.jit.save(torch.jit.script(other), stored := io.BytesIO())
+                loaded = torch.jit.load(io.BytesIO(stored.getvalue()))
+                assert torch.equal(loaded(inputs), net(inputs))
         net(inputs).sum().backward()
         return finish(replica)
 

@@ -46,6 +46,8 @@ def differentiated(module, x):
 
 
 def by_torchscript(module, x):
+    if not hasattr(torch.jit, "trace"):
+        pytest.skip("this torch has no TorchScript")
     graph = torch.jit.trace(module, x, check_trace=False).graph
     assert [node.kind() for node in graph.nodes()] == ["aten::sin"]
 

@@ -36,6 +36,17 @@ InterpreterBuilder.create_minnumf = lambda builder, a, b: builder.binary_op(a, b
 InterpreterBuilder.create_maxnumf = lambda builder, a, b: builder.binary_op(a, b, np.fmax)
 
 
+def splat(builder, layout, scalar, usual=InterpreterBuilder.create_splat):
+    """The interpreter gives a comparison its operands' type, which Triton 3.9 refuses as a mask."""
+    repeated = usual(builder, layout, scalar)
+    if scalar.data.dtype == bool:
+        repeated.data = repeated.data.astype(bool)
+    return repeated
+
+
+InterpreterBuilder.create_splat = splat
+
+
 def agrees(count="9"):
     for example in drawn_steps(int(count), DTYPES):
         fault = difference(example.run(TritonPass), example.run(FastestPass))
