@@ -2,20 +2,29 @@
 
 from __future__ import annotations
 
+import threading
+
 import torch
 from thread_communicator import run_threads, thread_comms
 from torch import nn
 from torch.nn.utils import parameters_to_vector
 
+from arignote.base import internals
 from arignote.config.rule_spec import rule_spec
 from arignote.exchange.exchange import open_exchange
 from arignote.recorder.phases import Recorder
 from arignote.script.replica import CHOICES, AttachedReplica
 from arignote.session.session import Session
 
+_CHECKING = threading.Lock()
+
 
 def attach_to(module, optimizers, rule, name, out=None, loops=None):
     """Do what `attach` does, for a rule that is built already."""
+    # Workers that are threads must not each make this check: it would take over the callbacks of
+    # one that trains already.
+    with _CHECKING:
+        internals.works("its reentrant checkpoints")
     return AttachedReplica(Session(module, optimizers, rule, name, CHOICES, out, loops), optimizers)
 
 
