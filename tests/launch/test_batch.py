@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import subprocess
 from pathlib import Path
 
@@ -37,10 +38,16 @@ class Job:
         self.environment = {"PATH": f"{program.parent}:/usr/bin:/bin", "SLURM_JOB_ID": "7"}
         (folder / "run" / "checkpoints" / "step-00000001").mkdir(parents=True)
 
-    def __call__(self, trainer, number=""):
-        """(exit code, what scontrol was asked, stderr); the script is sent signal `number`."""
+    def __call__(self, trainer, number="", *, before=":", after=":"):
+        """(exit code, what scontrol was asked, stderr); the script is sent signal `number`.
+
+        The commands `before` and `after` run directly around the start of the trainer.
+        """
         command = ["sh", "-c", trainer]
         text = script(command, Path("run"), {}, save_before_seconds=60)
+        start = f"\n{shlex.join(command)} &\n"
+        assert start in text
+        text = text.replace(start, f"\n{before}{start}{after}\n")
         process = subprocess.Popen(
             ["bash"],
             cwd=self.folder,
@@ -93,3 +100,20 @@ def test_a_run_that_saved_nothing_is_not_requeued(job):
 
 def test_sigterm_is_forwarded_to_the_run(job):
     assert job(f"trap 'sleep 0.2; exit 143' TERM; {WAIT}", "TERM") == (143, "", "")
+
+
+@pytest.mark.parametrize(
+    ("name", "code", "expected"),
+    [("USR1", 138, (0, "requeue 7\n", "")), ("TERM", 143, (143, "", ""))],
+)
+def test_a_signal_directly_after_the_start_reaches_the_run(job, name, code, expected):
+    save = f"trap 'mkdir run/checkpoints/step-00000002; exit {code}' {name}; : > ready"
+    send = f"until [ -e ready ]; do sleep 0.01; done; kill -{name} $$"
+    assert job(f"{save}; {WAIT}", after=send) == expected
+    assert (job.folder / "run" / "checkpoints" / "step-00000002").exists()
+
+
+@pytest.mark.parametrize(("name", "code"), [("USR1", 138), ("TERM", 143)])
+def test_a_signal_directly_before_the_start_ends_the_job(job, name, code):
+    assert job(": > started", before=f"kill -{name} $$") == (code, "", "")
+    assert not (job.folder / "started").exists()

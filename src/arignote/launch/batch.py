@@ -22,14 +22,14 @@ _SCRIPT = """\
 {enter}run={run}
 saved() {{ ls -- "$run/checkpoints" 2>/dev/null | sort | tail -n 1; }}
 before=$(saved)
+# The traps come first, so that no signal ends this script and leaves the run behind.
+trap '[ "$!" ] || exit 138; again=yes; kill -USR1 $! 2>/dev/null' USR1
+trap '[ "$!" ] || exit 143; again=yes; kill -TERM $! 2>/dev/null' TERM
 {command} &
-trainer=$!
-trap 'again=yes; kill -USR1 $trainer 2>/dev/null' USR1
-trap 'again=yes; kill -TERM $trainer 2>/dev/null' TERM
 again=yes
 while [ "$again" ]; do  # a signal interrupts wait
   again=
-  wait $trainer
+  wait $!
   code=$?
 done
 if [ $code -eq 138 ]; then  # stopped by USR1
