@@ -228,7 +228,8 @@ class Trial:
         if pays:
             self._follow(votes)
         elif pays is not None:
-            self._stay(f"with 4 bits only {timing.link_share:.0%} of a step waits for the link")
+            waiting = f"only {timing.link_share:.0%} of a step waits for the link"
+            self._stay(f"{waiting} in a trial with 4 bits")
             self._mention_unlike_weights(votes)
 
     def _follow(self, votes: list[_Vote]) -> None:
