@@ -27,12 +27,15 @@ def the_error(ended):
         ("hook", "the communication hook fp16_compress_hook"),
         ("join", "uses join()"),
         ("subgroup", "DDP over a part of the workers"),
-        ("spawn", "workers that the script spawns"),
+        # The children must be those of the worker, and not of a pool of the tests.
+        pytest.param("spawn", "workers that the script spawns", marks=pytest.mark.cold),
+        pytest.param("spawn-late", "workers that the script spawns", marks=pytest.mark.cold),
     ],
 )
 def test_what_cannot_work_stops_before_the_first_step(cli, trouble, words):
     assert words in the_error(cli(*RUN, SCRIPT, trouble, code=2))
     assert not (cli.folder / "stepped").exists()
+    assert not (cli.folder / "interrupted").exists()
 
 
 def test_attach_is_refused(cli):

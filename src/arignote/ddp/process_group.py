@@ -10,9 +10,8 @@ import inspect
 import itertools
 import multiprocessing
 import os
-import signal
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from datetime import timedelta
 from typing import Any
 
@@ -148,10 +147,25 @@ def _refuse_spawned_worker() -> None:
     if os.environ.get("ARIGNOTE_STARTED") != str(parent.pid):
         raise error
     failure.write_report(failure.describe(error, 0))
-    # The parent is a worker of our launcher. It would answer its child's end with a traceback.
-    os.kill(int(os.environ["ARIGNOTE_STARTED"]), signal.SIGKILL)
-    # The parent's death sends SIGINT, which would interrupt an exit handler with a traceback.
-    os._exit(error.exit_code)
+    try:
+        _kill_with_children(int(os.environ["ARIGNOTE_STARTED"]))
+    finally:
+        os._exit(error.exit_code)
+
+
+def _kill_with_children(pid: int) -> None:
+    """Kill the parent and its other children, so that none answers an end with a traceback."""
+    import psutil
+
+    parent = psutil.Process(pid)
+    # It must not see a child end. And its own end must come last, because it sends them SIGINT.
+    parent.suspend()
+    for child in parent.children():
+        with suppress(psutil.Error):
+            # The tracker ignores SIGINT, and must stay to remove the script's semaphores.
+            if child.pid != os.getpid() and "resource_tracker" not in "".join(child.cmdline()):
+                child.kill()
+    parent.kill()
 
 
 def _refuse_different_variables(workers: Any) -> None:

@@ -4,6 +4,7 @@ import contextlib
 import os
 import signal
 import sys
+import time
 from pathlib import Path
 
 import torch
@@ -51,8 +52,28 @@ def train(_=None):
     dist.destroy_process_group()
 
 
+def train_or_linger(index):
+    """The second child is still busy when the first is refused, and notes an interrupt."""
+    busy = Path("busy")
+    if index == 0:
+        while not busy.exists():
+            time.sleep(0.01)
+        train()
+    # The MPI launcher's SIGTERM would often hide the interrupt.
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    try:
+        busy.touch()
+        time.sleep(60)
+    finally:
+        Path("interrupted").touch()
+
+
 if __name__ == "__main__":
     if trouble == "spawn":
         torch.multiprocessing.spawn(train, nprocs=2)
+    elif trouble == "spawn-late":
+        # One worker's children are enough, and the MPI launcher ends the other worker.
+        time.sleep(60 * int(os.environ["RANK"]))
+        torch.multiprocessing.spawn(train_or_linger, nprocs=2)
     else:
         train()
