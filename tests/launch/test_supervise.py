@@ -208,6 +208,45 @@ def test_a_stop_leaves_nothing_behind(screen, send, tmp_path, number, monkeypatc
     assert signal.getsignal(number) == handler
 
 
+# The supervisor sees the child's child before its exec, and twice after it.
+LATE_SERVER = """
+import os, pathlib, sys, time
+folder = pathlib.Path(sys.argv[1])
+def wait_for(path):
+    while not path.exists():
+        time.sleep(0.01)
+if len(sys.argv) == 2 and os.fork():
+    wait_for(folder / "server")
+    sys.exit()
+seen = folder / str(os.getpid())
+wait_for(seen)
+if len(sys.argv) == 2:
+    os.closerange(0, 3)
+    os.execv(sys.executable, [*sys.orig_argv, "arignote.launch.forkserver.server"])
+for _ in range(2):
+    seen.unlink()
+    wait_for(seen)
+(folder / "pid").write_text(seen.name)
+(folder / "pid").rename(folder / "server")
+time.sleep(60)
+"""
+
+
+def test_a_fork_server_outlives_the_workers_even_if_it_was_seen_before_its_exec(
+    screen, tmp_path, monkeypatch
+):
+    def note(_, pids):
+        for pid in pids:
+            (tmp_path / str(pid)).touch()
+
+    monkeypatch.setattr("arignote.launch.supervise.Leftovers.note", note)
+    monkeypatch.setattr("arignote.launch.supervise._LOOK_SECONDS", 0.0)
+    assert run(screen, LATE_SERVER, tmp_path).exit_code == 0
+    server = int((tmp_path / "server").read_text())
+    assert not gone(server)
+    os.kill(server, signal.SIGKILL)
+
+
 def test_killed_workers_may_take_long_to_end(screen, send, tmp_path, monkeypatch):
     # As with much memory on a GPU, they stay for ten seconds of the supervisor's clock.
     killed_at, ended, now = {}, set(), [0.0]

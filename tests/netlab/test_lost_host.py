@@ -98,11 +98,11 @@ def run_script(netlab, out, hosts, kill="", death="SIGKILL", code=0):
 )
 def test_a_script_goes_on_from_the_memory_of_its_hosts(netlab, hosts, death):
     run_script(netlab, "undisturbed", hosts)
-    (first, second), _ = run_script(netlab, "run", hosts, "30", death)
+    (first, second), said = run_script(netlab, "run", hosts, "30", death)
     assert 0 == first < second
     summaries = [(netlab.folder / run / "summary.json") for run in ("run", "undisturbed")]
     assert len({json.loads(one.read_text())["weights_sha256"] for one in summaries}) == 1
-    assert (netlab.folder / "saved").exists() == (death in ("host", "link"))
+    assert (netlab.folder / "saved").exists() == (death in ("host", "link")), said
     if death == "host":
         assert "saved in saved after a failure" in run_script(netlab, "again", "h1:1,h2:1")[1]
 

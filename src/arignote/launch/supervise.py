@@ -303,11 +303,12 @@ class Supervisor:
             for child in psutil.Process(process.pid).children(recursive=True):
                 with suppress(psutil.Error):  # this child has ended
                     # Fork servers end by themselves, unless there are workers to replace.
-                    if child.pid not in self._family:
-                        if FORK_SERVER in child.cmdline():
-                            forked.append(child.pid)
-                        else:
-                            self._family[child.pid] = child
+                    if FORK_SERVER in child.cmdline():
+                        forked.append(child.pid)
+                        # Before its exec, it had the command line of the worker that started it.
+                        self._family.pop(child.pid, None)
+                    else:
+                        self._family.setdefault(child.pid, child)
                     # Only after its daemon, if it has one, has connected and started a worker.
                     if self._open_to_all and not child.name().startswith("hydra"):
                         self._open_to_all = False
