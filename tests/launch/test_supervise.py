@@ -208,27 +208,28 @@ def test_a_stop_leaves_nothing_behind(screen, send, tmp_path, number, monkeypatc
     assert signal.getsignal(number) == handler
 
 
-# The supervisor sees the child's child before its exec, and twice after it.
+# The supervisor finds this server only before its exec, because its parent ends first.
 LATE_SERVER = """
 import os, pathlib, sys, time
 folder = pathlib.Path(sys.argv[1])
-def wait_for(path):
-    while not path.exists():
+def wait_for(name):
+    while not (folder / name).exists():
         time.sleep(0.01)
-if len(sys.argv) == 2 and os.fork():
-    wait_for(folder / "server")
-    sys.exit()
-seen = folder / str(os.getpid())
-wait_for(seen)
-if len(sys.argv) == 2:
+if len(sys.argv) == 3:
+    (folder / "pid").write_text(str(os.getpid()))
+    (folder / "pid").rename(folder / "server")
+    time.sleep(60)
+elif os.fork():
+    wait_for("server")
+else:
+    parent = os.getpid()
+    if server := os.fork():
+        wait_for(str(server))
+        sys.exit()
+    while os.getppid() == parent:
+        time.sleep(0.01)
     os.closerange(0, 3)
     os.execv(sys.executable, [*sys.orig_argv, "arignote.launch.forkserver.server"])
-for _ in range(2):
-    seen.unlink()
-    wait_for(seen)
-(folder / "pid").write_text(seen.name)
-(folder / "pid").rename(folder / "server")
-time.sleep(60)
 """
 
 

@@ -124,7 +124,10 @@ class Supervisor:
         self._must_leave = must_leave
         self._asked: list[int] = [] if asked is None else asked
         self._output = Output(launched.flavor, screen)
-        self._family: dict[int, psutil.Process] = {}
+        self._forked: dict[int, psutil.Process] = {}
+        """The workers of this host's fork server, and their descendants."""
+        self._started: dict[int, psutil.Process] = {}
+        """The descendants of the MPI launcher."""
         self._has_forked = False
         is_script_on_hosts = control.RELAY_VARIABLE in launched.environment
         self._could_use_ssh = is_script_on_hosts and find_allocation() is None
@@ -289,31 +292,24 @@ class Supervisor:
 
     def _note_family(self, process: subprocess.Popen[bytes]) -> None:
         """Remember all descendants, since some outlive their parent."""
-        forked: list[int] = []
         with suppress(psutil.Error):
             if self._fork_server is not None:
                 server = psutil.Process(self._fork_server)
                 servers = server.children()
                 workers = [child for one in servers for child in one.children(recursive=True)]
-                self._family |= {child.pid: child for child in workers}
+                self._forked |= {child.pid: child for child in workers}
                 # If it was killed before it had workers, a stub has started another. A stub that
                 # cannot use it becomes the worker itself.
                 self._has_forked |= bool(workers)
                 self._workers_left = bool(workers) or not (self._has_forked and _is_alive(server))
             for child in psutil.Process(process.pid).children(recursive=True):
+                self._started[child.pid] = child
                 with suppress(psutil.Error):  # this child has ended
-                    # Fork servers end by themselves, unless there are workers to replace.
-                    if FORK_SERVER in child.cmdline():
-                        forked.append(child.pid)
-                        # Before its exec, it had the command line of the worker that started it.
-                        self._family.pop(child.pid, None)
-                    else:
-                        self._family.setdefault(child.pid, child)
                     # Only after its daemon, if it has one, has connected and started a worker.
                     if self._open_to_all and not child.name().startswith("hydra"):
                         self._open_to_all = False
                         move_to_loopback(process.pid)
-        self._leftovers.note([*self._family, *forked])
+        self._leftovers.note([*self._forked, *self._started])
 
     def _end_all(self, process: subprocess.Popen[bytes]) -> None:
         """End what is left: first through mpirun if it reaches other hosts, then one by one."""
@@ -323,7 +319,10 @@ class Supervisor:
             with suppress(subprocess.TimeoutExpired):
                 process.wait(_TERMINATE_SECONDS)
         killed = []
-        for child in self._family.values():
+        # Fork servers end by themselves, unless there are workers to replace. They are told apart
+        # only now, because before its exec a server has the command line of its parent.
+        others = [child for child in self._started.values() if not _is_fork_server(child)]
+        for child in (*self._forked.values(), *others):
             with suppress(psutil.Error):
                 child.kill()
                 killed.append(child)
@@ -384,6 +383,12 @@ def _control_folder() -> tempfile.TemporaryDirectory[str]:
     # TMPDIR shows another owner, as on NFS with root_squash.
     folder.cleanup()
     return tempfile.TemporaryDirectory(prefix="arignote-", dir="/tmp")
+
+
+def _is_fork_server(process: psutil.Process) -> bool:
+    with suppress(psutil.Error):
+        return FORK_SERVER in process.cmdline()
+    return False
 
 
 def _is_alive(process: psutil.Process) -> bool:
