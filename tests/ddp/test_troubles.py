@@ -30,6 +30,7 @@ def the_error(ended):
         # The children must be those of the worker, and not of a pool of the tests.
         pytest.param("spawn", "workers that the script spawns", marks=pytest.mark.cold),
         pytest.param("spawn-late", "workers that the script spawns", marks=pytest.mark.cold),
+        pytest.param("forkserver-late", "workers that the script spawns", marks=pytest.mark.cold),
     ],
 )
 def test_what_cannot_work_stops_before_the_first_step(cli, trouble, words):

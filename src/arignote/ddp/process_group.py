@@ -160,12 +160,16 @@ def _kill_with_children(pid: int) -> None:
     parent = psutil.Process(pid)
     # It must not see a child end. And its own end must come last, because it sends them SIGINT.
     parent.suspend()
-    for child in parent.children():
-        with suppress(psutil.Error):
-            # The tracker ignores SIGINT, and must stay to remove the script's semaphores.
-            if child.pid != os.getpid() and "resource_tracker" not in "".join(child.cmdline()):
-                child.kill()
-    parent.kill()
+    # With the start method `forkserver`, the end of that server would interrupt this process.
+    spared = os.getpid(), os.getppid()
+    try:
+        for child in parent.children(recursive=True):
+            with suppress(psutil.Error):
+                # The tracker ignores SIGINT, and must stay to remove the script's semaphores.
+                if child.pid not in spared and "resource_tracker" not in "".join(child.cmdline()):
+                    child.kill()
+    finally:
+        parent.kill()
 
 
 def _refuse_different_variables(workers: Any) -> None:

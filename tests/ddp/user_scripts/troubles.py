@@ -71,9 +71,10 @@ def train_or_linger(index):
 if __name__ == "__main__":
     if trouble == "spawn":
         torch.multiprocessing.spawn(train, nprocs=2)
-    elif trouble == "spawn-late":
+    elif trouble.endswith("-late"):
         # One worker's children are enough, and the MPI launcher ends the other worker.
         time.sleep(60 * int(os.environ["RANK"]))
-        torch.multiprocessing.spawn(train_or_linger, nprocs=2)
+        method = trouble.removesuffix("-late")
+        torch.multiprocessing.start_processes(train_or_linger, nprocs=2, start_method=method)
     else:
         train()
