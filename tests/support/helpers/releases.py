@@ -14,7 +14,7 @@ COMMITS = {
     "3-0.3.0": "a5c4da92",
     "3-0.4.0": "317d2b65",
     "3-0.5.0": "1371dbc2",
-    "3-0.6.0": "948983f9",
+    "3-0.6.0": "7facc08c",
 }
 """By what follows `format-` in the archive's name. 3 is format 3 as it was before its release."""
 NEWEST = list(COMMITS)[-1]
