@@ -86,7 +86,7 @@ def main(rules, starts, link, beside, warm):
     for rule in rules or ("auto", "trickle"):
         methods[rule] = f"ARIGNOTE_RULE={rule}"
         # The release 0.5.0 has neither qsgd nor auto.
-        if beside and (rule not in ("qsgd", "auto") or Path(beside, "arignote/qsgd").exists()):
+        if beside and (rule not in ("qsgd", "auto") or any(Path(beside).glob("arignote/**/qsgd"))):
             methods[f"{rule}, beside"] = f"{methods[rule]} PYTHONPATH={beside}"
     for variables in () if warm else methods.values():
         measure(link, variables)

@@ -24,7 +24,7 @@ KNOW_THE_WORD = {
     "base/topology.py",  # the name in torch's version.py
     "base/internals/tensors.py",  # private names of torch
     "launch/variables.py",  # the settings of the driver that other hosts get
-    "ddp/accelerate.py",  # the name in torch's version.py
+    "unchanged/ddp/accelerate.py",  # the name in torch's version.py
     "compat/torch_backend/__init__.py",  # runs inside `import torch`, so it imports nothing else
 }
 TERM = "cuda_aware"

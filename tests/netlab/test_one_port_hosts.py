@@ -22,7 +22,7 @@ pytestmark = [
 slow = pytest.mark.slow
 needs_sshd = pytest.mark.skipif(shutil.which(SSHD) is None, reason="sshd is not installed")
 
-SCRIPTS = Path(__file__).parents[1] / "ddp/user_scripts"
+SCRIPTS = Path(__file__).parents[1] / "unchanged/ddp/user_scripts"
 SCRIPT = shlex.quote(str(SCRIPTS / "far_apart.py"))
 PYTHON = shlex.quote(sys.executable)
 TORCHRUN = f"{PYTHON} -m torch.distributed.run"

@@ -22,7 +22,7 @@ pytestmark = [
 PYTHON = shlex.quote(sys.executable)
 RUN = f"{PYTHON} -m arignote run"
 FIXED = "--rule qsgd:bits=4"
-PLAIN = (Path(__file__).parents[1] / "ddp/user_scripts/far_apart.py").read_text()
+PLAIN = (Path(__file__).parents[1] / "unchanged/ddp/user_scripts/far_apart.py").read_text()
 TRAINER = """
 import json, os, signal, sys, time, torch, transformers
 from transformers.trainer_utils import get_last_checkpoint
@@ -83,7 +83,7 @@ for step in range(3):
 open(f"digest{dist.get_rank()}", "w").write(str(model.weight.full_tensor().sum().item()))
 dist.destroy_process_group()
 """
-LEFT = "grep -lsE 'arignote.launch.ss[h]|keeper.p[y]|train.p[y]|comm.rela[y]|BatchMod[e]' /proc/[0-9]*/cmdline"  # noqa: E501
+LEFT = "grep -lsE 'arignote.ss[h]|keeper.p[y]|train.p[y]|comm.rela[y]|BatchMod[e]' /proc/[0-9]*/cmdline"  # noqa: E501
 
 
 class Lab:

@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(800)]
 
 TESTS = Path(__file__).parents[1]
 LOOP = str(TESTS / "support/worker_checks/launched.py")
-GPT = str(TESTS / "ddp/user_scripts/gpt.py")
+GPT = str(TESTS / "unchanged/ddp/user_scripts/gpt.py")
 
 
 def torchrun(netlab, name, *arguments, workers=(1, 1), **variables):

@@ -12,7 +12,7 @@ from torch.nn.parallel import distributed
 
 from arignote.base.internals import ddp
 
-PACKAGE = Path(__file__).parents[2] / "src/arignote/ddp"
+PACKAGE = Path(__file__).parents[2] / "src/arignote/unchanged/ddp"
 DOCUMENTED = {"_exit", "_replace", "_fields", "_asdict"}
 """Python documents these, of `os` and of named tuples."""
 

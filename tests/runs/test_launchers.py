@@ -16,7 +16,7 @@ from unchanged_runs import DRIVER, FRAMEWORKS, PLAIN, RULES, check_against_torch
 
 TESTS = Path(__file__).parents[1]
 LOOP = TESTS / "support/worker_checks/launched.py"
-SCRIPTS = TESTS / "ddp/user_scripts"
+SCRIPTS = TESTS / "unchanged/ddp/user_scripts"
 TAKEN_OVER = "takes over the exchange of DDP"
 WORKER_1 = r"worker 1 \(host \S+, pid \d+\)"
 

@@ -288,7 +288,7 @@ def only_check(folder: Path, monkeypatch, line: str) -> None:
     monkeypatch.setattr(without_ssh, "examine_together", meet)
     monkeypatch.setattr(self_test, "try_training", stop)
     monkeypatch.setattr(script, "prepare_script", stop)
-    monkeypatch.setattr("arignote.launch.ssh.run.run_over_ssh", meet)
+    monkeypatch.setattr("arignote.ssh.run.run_over_ssh", meet)
     monkeypatch.setattr(train, "train", lambda settings, *_, **__: reached.append(settings))
     monkeypatch.setattr(resize, "ask", lambda _, launch, **__: reached.append(launch))
     if re.search("--devices cuda|my_transforms", line) and "--hosts" not in line:

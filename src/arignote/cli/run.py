@@ -23,7 +23,7 @@ from arignote.cli.train import new_run_folder
 
 if TYPE_CHECKING:
     from arignote.config.settings import Launch, Settings
-    from arignote.launch.ssh.job import Job
+    from arignote.ssh.job import Job
 
 
 @click.command(
@@ -54,9 +54,9 @@ def run(script: str, arguments: tuple[str, ...], dry_run: bool, module: bool, **
     from arignote.launch.run_folder import claim_folder
     from arignote.launch.script import prepare_script, run_recorded, run_script
     from arignote.launch.script_rule import check_shares, rule_variables
-    from arignote.launch.ssh.job import uses_ssh
     from arignote.launch.variables import about_secrets
     from arignote.recorder.events import OUT_VARIABLE
+    from arignote.ssh.job import uses_ssh
 
     resolved = _settings(given)
     settings, log = resolved.launch, resolved.recorder.log
@@ -84,7 +84,7 @@ def run(script: str, arguments: tuple[str, ...], dry_run: bool, module: bool, **
             click.echo(job.shell())
             return 0
         from arignote.launch.script import record
-        from arignote.launch.ssh.run import run_over_ssh
+        from arignote.ssh.run import run_over_ssh
 
         if folder is None:
             return run_over_ssh(job, [])
@@ -116,7 +116,7 @@ def _job(
     """Return the job for a run over ssh."""
     from arignote.launch.hosts import merge_hosts, parse_host
     from arignote.launch.placement import named_hosts
-    from arignote.launch.ssh.job import Job, needs_mpi
+    from arignote.ssh.job import Job, needs_mpi
 
     if given["spares"]:
         raise needs_mpi("--spares")

@@ -13,7 +13,7 @@ from arignote.config.rule_spec import RuleSpec
 from arignote.config.settings import Launch
 from arignote.config.shares import Shares
 from arignote.launch.placement import devices_here, place
-from arignote.qsgd.options import checked_options
+from arignote.unchanged.qsgd.options import checked_options
 
 _AUTOLOAD = "TORCH_DEVICE_BACKEND_AUTOLOAD"
 """Unless it is 1, `import torch` does not call our entry point."""

@@ -16,8 +16,8 @@ from torch.distributed.fsdp._fully_shard import _fsdp_collectives as fsdp
 
 import arignote
 from arignote.base.internals.fsdp import running_reduction
-from arignote.fsdp import hosts
-from arignote.fsdp.link import Link
+from arignote.unchanged.fsdp import hosts
+from arignote.unchanged.fsdp.link import Link
 from common import difference, report, simulation
 
 RANK, BITS = int(os.environ["RANK"]), int(sys.argv[1])

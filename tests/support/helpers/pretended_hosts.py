@@ -24,7 +24,7 @@ def _fork_workers(size):
     """Import FSDP only once, which takes longer than a short test; return only in a worker."""
     import torch.distributed.checkpoint.state_dict  # noqa: F401
 
-    import arignote.fsdp.sharding  # noqa: F401
+    import arignote.unchanged.fsdp.sharding  # noqa: F401
 
     import_module("torch._dynamo").reset()  # This replaces the stand-in of tests/support/lean.
     gc.freeze()

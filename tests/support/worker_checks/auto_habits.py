@@ -35,8 +35,8 @@ FEATURES, OUTPUTS, STEPS, LATER = 24, 4, 60, 12
 
 def pretend_link(share):
     """From now on, qsgd finds that a step takes a second, of which `share` waits for the link."""
-    from arignote.qsgd.choice import Timing
-    from arignote.qsgd.timer import Timer
+    from arignote.unchanged.qsgd.choice import Timing
+    from arignote.unchanged.qsgd.timer import Timer
 
     agree = Timer.agree
 
@@ -326,7 +326,7 @@ class SkipsAlone(Plain):
     """The last worker skips the step in which the hand-over is due."""
 
     def train(self):
-        from arignote.ddp import auto
+        from arignote.unchanged.ddp import auto
 
         auto._LATE_SECONDS = 0.0  # That leaves the second which a step seems to take.
         super().train()
@@ -492,8 +492,8 @@ def train(name, job):
 
 def main(hosts, plan, *modules):
     from arignote.comm import rendezvous
-    from arignote.ddp import auto, reducer  # noqa: F401
-    from arignote.qsgd.fastest import code_for
+    from arignote.unchanged.ddp import auto, reducer  # noqa: F401
+    from arignote.unchanged.qsgd.fastest import code_for
 
     # The compiler's import and Numba's start take longer than a job.
     import_module("torch._dynamo").reset()

@@ -23,7 +23,7 @@ from torch.optim.optimizer import (
     register_optimizer_step_pre_hook,
 )
 
-SCRIPTS = Path(__file__).parents[2] / "ddp/user_scripts"
+SCRIPTS = Path(__file__).parents[2] / "unchanged/ddp/user_scripts"
 PERIOD = 3
 JOBS = {
     "gpt": "gpt.py",

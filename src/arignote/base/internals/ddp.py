@@ -1,4 +1,4 @@
-"""What a rule changes in DistributedDataParallel and torch.distributed; see `arignote.ddp`.
+"""What a rule changes in DistributedDataParallel and torch.distributed; see `unchanged/ddp`.
 
 DDP keeps its constructor and its forward pass. It only gets another reducer, the object that would
 average its gradients.

@@ -1,4 +1,4 @@
-"""What a rule changes in FSDP2, DTensor and torch.distributed.checkpoint; see `arignote.fsdp`.
+"""What a rule changes in FSDP2, DTensor and torch.distributed.checkpoint; see `unchanged/fsdp`.
 
 These packages take long to import, so each is patched when the script imports it.
 """

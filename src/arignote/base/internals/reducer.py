@@ -1,4 +1,4 @@
-"""Give torch's own reducer a communication hook, unless the script has one; see `arignote.qsgd`.
+"""Give torch's own reducer a communication hook, unless the script has one; see `unchanged/qsgd`.
 
 A reducer takes one hook, and Accelerate, Lightning and DDP itself register theirs after the
 constructor. So ours comes at the first forward pass. It is given to the reducer and not to the

@@ -18,7 +18,7 @@ def register() -> None:
 
     watch_if_launched()
     if "ARIGNOTE_CONTROL" in os.environ:
-        from arignote.launch.ssh.host.saves import note_saves
+        from arignote.ssh.host.saves import note_saves
 
         note_saves()
     dist: Any = torch.distributed
@@ -29,8 +29,8 @@ def register() -> None:
         dist.register_rendezvous_handler("mpi", _rendezvous)
         names = ("RULE", "EXCHANGE", "STARTED", "SHARES", "CONNECT")
         if any(os.environ.get(f"ARIGNOTE_{name}") for name in names):
-            from arignote import ddp, fsdp
-            from arignote.ddp import process_group
+            from arignote.unchanged import ddp, fsdp
+            from arignote.unchanged.ddp import process_group
 
             ddp.install()
             process_group.install()

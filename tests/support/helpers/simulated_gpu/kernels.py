@@ -35,10 +35,10 @@ def _as_on_host(value):
 def install():
     if os.environ.get("TRITON_INTERPRET") != "1":
         sys.modules["arignote.rules.trickle.passes.with_triton"] = None
-        sys.modules["arignote.qsgd.with_triton"] = None
+        sys.modules["arignote.unchanged.qsgd.with_triton"] = None
         return
     sys.path.append(str(Path(sys.prefix, "triton")))
-    from arignote.qsgd import with_triton as of_qsgd
     from arignote.rules.trickle.passes import with_triton as of_trickle
+    from arignote.unchanged.qsgd import with_triton as of_qsgd
 
     of_qsgd.launch = of_trickle.launch = _launch

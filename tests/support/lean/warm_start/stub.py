@@ -18,7 +18,9 @@ NAMESPACES = ("net", "uts", "ipc", "pid", "mnt")
 
 _MODULES = r"torch\.|arignote\.(trainer|launch\.forkserver\.server|tools\.(bench|doctor))"
 """These import torch. Our launcher does not, so it keeps its terminal and its process group."""
-_LEADS_TO_TORCH = r"torch|import arignote|arignote\.(?!base|cli|launch)|runpy|composed|spawn_main"
+_LEADS_TO_TORCH = (
+    r"torch|import arignote|arignote\.(?!base|cli|launch|ssh)|runpy|composed|spawn_main"
+)
 """Words in a program that make a fork worthwhile. A wrong guess only costs time."""
 _READ_AT_IMPORT = (
     r"PYTHON(?!PATH)|LANG$|LC_|TZ$|LD_|MALLOC_|GLIBC_|G?OMP_|MKL_|OPENBLAS_|NPY_|NUMBA_|ATEN_"

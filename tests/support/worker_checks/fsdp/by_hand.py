@@ -35,8 +35,8 @@ from torch.distributed.tensor import (
 )
 
 from arignote.base.errors import UserError
-from arignote.ddp.refusals import sharding
-from arignote.fsdp import hosts
+from arignote.unchanged.ddp.refusals import sharding
+from arignote.unchanged.fsdp import hosts
 
 
 def _of_all(value):
@@ -49,7 +49,7 @@ def use_by_others():
     """It must be the first case."""
     weight = build("bsp")[0].weight
     if RANK:
-        with patch("arignote.fsdp.answers._LINE_SECONDS", 0.1):
+        with patch("arignote.unchanged.fsdp.answers._LINE_SECONDS", 0.1):
             weight.to_local()
     assert sum("hosts has all shards" in line for some in _of_all(lines) for line in some) == 1
 
@@ -119,7 +119,7 @@ def few_rows():
         cut = distribute_tensor(expected[name], mesh, [Shard(0)], src_data_rank=None).to_local()
         layout = {"shape": one.shape, "stride": one.stride()}
         if RANK == 0:
-            with patch("arignote.fsdp.wrapping._ANSWER_SECONDS", 0.1):
+            with patch("arignote.unchanged.fsdp.wrapping._ANSWER_SECONDS", 0.1):
                 assert DTensor.from_local(cut, mesh, [Shard(0)], **layout).device_mesh == mesh
         for wrapped in (
             DTensor.from_local(own, mesh, [Shard(0)], **layout),

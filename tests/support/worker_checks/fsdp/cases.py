@@ -40,11 +40,11 @@ from torch.distributed.fsdp import register_fsdp_forward_method
 from torch.distributed.tensor import Shard, distribute_tensor
 
 from arignote.base.errors import UserError
-from arignote.ddp import collectives
-from arignote.ddp.refusals import sharding
 from arignote.rules.trickle.amount import Amount
 from arignote.rules.trickle.passes.tables import can_address
 from arignote.session.process import process
+from arignote.unchanged.ddp import collectives
+from arignote.unchanged.ddp.refusals import sharding
 
 
 def start():

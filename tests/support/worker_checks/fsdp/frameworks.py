@@ -129,7 +129,7 @@ def main(folder, *names):
     from accelerate.state import AcceleratorState
 
     if os.environ.get("ARIGNOTE_RULE") == "auto":
-        from arignote.qsgd import choice, timer
+        from arignote.unchanged.qsgd import choice, timer
 
         timer.Timer.agree = lambda *_, **__: choice.Timing(0.9, 1.0)  # The link seems slow.
     torch.distributed.init_process_group("gloo")

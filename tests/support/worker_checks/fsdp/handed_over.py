@@ -11,10 +11,10 @@ from sides import HOST, RANK, of_worker_0
 
 from arignote.base import control
 from arignote.base.internals.fsdp import local_tensor
-from arignote.ddp import auto, collectives
-from arignote.fsdp import with_qsgd
-from arignote.qsgd.choice import Timing
-from arignote.qsgd.timer import Timer
+from arignote.unchanged.ddp import auto, collectives
+from arignote.unchanged.fsdp import with_qsgd
+from arignote.unchanged.qsgd.choice import Timing
+from arignote.unchanged.qsgd.timer import Timer
 
 
 @contextmanager

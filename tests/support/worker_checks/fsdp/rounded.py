@@ -23,9 +23,9 @@ from torch.distributed.fsdp import MixedPrecisionPolicy
 
 from arignote.base.errors import UserError
 from arignote.base.internals.fsdp import local_tensor
-from arignote.fsdp.model import unit_of
-from arignote.qsgd.choice import Timing
-from arignote.qsgd.route import Route
+from arignote.unchanged.fsdp.model import unit_of
+from arignote.unchanged.qsgd.choice import Timing
+from arignote.unchanged.qsgd.route import Route
 
 EXACT, FOUR = "qsgd:bits=32", "qsgd:bits=4"
 

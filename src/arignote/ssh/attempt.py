@@ -1,0 +1,220 @@
+"""One start of the workers on all hosts, from torchrun's start to the end of the last process."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import select
+import signal
+import time
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import asdict
+
+from arignote.base import control
+from arignote.base.failure import FAILURE_FILE, Report
+from arignote.launch.hosts import Host
+from arignote.recorder.events import OUT_VARIABLE
+from arignote.ssh.cause import Failure, How, first_cause, is_only_effect
+from arignote.ssh.channel import Kind
+from arignote.ssh.files.folders import Folders
+from arignote.ssh.host.keeper import ENDED
+from arignote.ssh.host.torchrun import TORCHRUN_ENDED
+from arignote.ssh.hosts import Hosts
+from arignote.ssh.job import Job, moved, torchrun_options
+from arignote.ssh.link import Event, Link, LostHostError
+from arignote.ssh.screen import Screen, Terminal
+from arignote.ssh.way import Way
+
+_LOOK_SECONDS = 0.05
+_SETTLE_SECONDS = 1.0
+"""After a failure, the other hosts get so long to tell of an earlier one."""
+_EFFECT_SECONDS = 3.0
+"""The same, if we have only heard an effect."""
+_REPORTED_GRACES = 5
+"""After its report, a worker may finish an upload for so many times `launch.grace_seconds`."""
+_NO_NAME = re.compile(rb"\[W[^\n]*\[c10d\] The hostname of the client socket cannot be [^\n]*\n")
+"""torch looks up the name of ::ffff:127.0.0.1 only for its log, and warns if DNS has none."""
+
+
+class Attempt:
+    """It learns from `on_event` what happens.
+
+    Attributes:
+        cause: why the workers have ended early; None if they have not.
+        marks: the names of the files that workers have left in their control folders.
+    """
+
+    def __init__(
+        self, job: Job, placed: Sequence[Host], hosts: Hosts, folders: Folders, screen: Screen
+    ) -> None:
+        self._job, self._placed, self._hosts = job, placed, hosts
+        self._folders, self._screen = folders, screen
+        self._workers = sum(host.slots for host in placed)
+        self._terminal = Terminal.find()
+        self._reads_keyboard = 0 in self._terminal.descriptors
+        self._failures: list[Failure] = []
+        self._codes: dict[int, int] = {}
+        self._logs: dict[str, str] = defaultdict(str)
+        self.cause: Failure | None = None
+        self.marks: set[str] = set()
+
+    @property
+    def has_succeeded(self) -> bool:
+        """Whether all workers have ended with the code 0."""
+        return len(self._codes) == self._workers and not any(self._codes.values())
+
+    def run(self, way: Way, restarts: int, asked: list[int]) -> None:
+        """Start the workers, and return when no process is left on the hosts that answer."""
+        with suppress(LostHostError):  # `_watch` finds that host.
+            lacking = self._hosts.each(lambda link: self._start(link, way, restarts))
+            for name, variables in lacking.items():
+                if variables and not restarts:
+                    self._screen.say(f"{name} lacks the path in {', '.join(variables)}: not set")
+        self._watch(way, asked)
+        if self._failures and not self.has_succeeded:
+            self.cause = first_cause(self._failures)
+        self._hosts.obeyed = len(asked)
+        # A script's helpers, such as an upload of its curves, may finish.
+        patience = self._job.settings.grace_seconds if self.has_succeeded else 0
+        self._hosts.tell_all("stop", patience_seconds=patience)
+        self._hosts.poll()
+        self._screen.finish(lambda host, rank: self._shows_errors_of(host, rank, bool(asked)))
+
+    def on_event(self, event: Event) -> None:
+        """Take note of what a host has told."""
+        host, name, fields = event
+        if name == "printed":
+            data = _NO_NAME.sub(b"", fields["text"].encode("latin-1"))
+            if fields["rank"] and fields["descriptor"] == 2:
+                # So the same traceback has the same text on all hosts.
+                data = data.replace(
+                    os.fsencode(self._folders.paths[host]), bytes(self._folders.root)
+                )
+            self._screen.printed(host, fields["rank"], fields["descriptor"], data)
+        elif name == "logged":
+            self._logs[host] = (self._logs[host] + fields["text"])[-10_000:]
+            for line in fields["text"].splitlines():
+                if line.startswith("arignote: waiting"):
+                    self._screen.say(f"{host} is still waiting for the other hosts' torchrun")
+        elif name == "mark":
+            self.marks.add(fields["mark"])
+            self._failures += self._failure_in(host, fields["mark"], fields.get("text", ""))
+
+    def _start(self, link: Link, way: Way, restarts: int) -> list[str]:
+        index = [host.name for host in self._placed].index(link.name)
+        first, count = sum(host.slots for host in self._placed[:index]), self._placed[index].slots
+        root, paths = str(self._folders.root), self._folders.paths
+        required = self._job.required(count, is_remote=link.is_remote)
+        variables = moved(required, root, paths[link.name]) | {control.CONNECT_VARIABLE: way.mode}
+        if OUT_VARIABLE in required:
+            # Only worker 0 uses it, and the workers would remark on a difference.
+            variables[OUT_VARIABLE] = moved(required, root, paths[self._placed[0].name])[
+                OUT_VARIABLE
+            ]
+        address, port = way.masters[link.name]
+        options = torchrun_options(
+            self._placed, index, f"[{address}]" if ":" in address else address, port
+        )
+        lacking: list[str] = link.call(
+            "start",
+            options=[
+                *options,
+                f"--rdzv-conf=timeout={self._job.settings.start_timeout_seconds:.0f}",
+            ],
+            words=self._job.words,
+            ranks=list(range(first, first + count)),
+            offered=moved(self._job.offered(), root, paths[link.name]) if link.is_remote else {},
+            variables=variables,
+            restarts=restarts,
+            terminal=asdict(self._terminal),
+        )
+        return [name for name in lacking if name not in variables]
+
+    def _watch(self, way: Way, asked: list[int]) -> None:
+        """Return when the workers have ended, or must be ended."""
+        failed_at = asked_at = reported_at = None
+        while len(self._codes) < self._workers:
+            self._hosts.poll(_LOOK_SECONDS)
+            now = time.monotonic()
+            if asked and asked_at is None:
+                asked_at, self._hosts.obeyed = now, len(asked)
+                # As under MPI, any other request than Ctrl-C asks the script to save.
+                number = signal.SIGINT if asked[0] == signal.SIGINT else signal.SIGUSR1
+                self._screen.holds_errors = True
+                if not any(self._hosts.tell_all("signal", number=number)):
+                    return
+            if asked_at is not None:
+                if (
+                    len(asked) > self._hosts.obeyed
+                    or now - asked_at > self._job.settings.grace_seconds
+                ):
+                    return
+                continue
+            self._follow_terminal()
+            self._failures += [one for one in self._breaks(way) if one not in self._failures]
+            if any(one.how is How.REPORTED for one in self._failures):
+                # A thread or NCCL may keep that worker from ever ending.
+                reported_at = reported_at or now
+                if now - reported_at > _REPORTED_GRACES * self._job.settings.grace_seconds:
+                    return
+            if any(one.how not in (How.CALLED_EXIT, How.REPORTED) for one in self._failures):
+                failed_at, self._screen.holds_errors = failed_at or now, True
+                is_effect = is_only_effect(self._failures)
+                if now - failed_at > (_EFFECT_SECONDS if is_effect else _SETTLE_SECONDS):
+                    return
+
+    def _breaks(self, way: Way) -> Iterator[Failure]:
+        for link in self._hosts.links:
+            if not link.is_open:
+                yield Failure(link.name, How.BROKE, why=link.why_closed)
+        for host in (tunnel.host for tunnel in way.tunnels if tunnel.has_broken):
+            yield Failure(host, How.BROKE, why=f"the ssh tunnel to {host} has broken")
+
+    def _follow_terminal(self) -> None:
+        """Pass a new size of the window and typed text on to worker 0."""
+        if not self._terminal.descriptors:
+            return
+        if (terminal := Terminal.find()).size != self._terminal.size:
+            self._terminal = terminal
+            self._hosts.tell_all("resize", size=terminal.size)
+        with suppress(OSError):
+            # A read would stop a job in the background.
+            is_ours = self._reads_keyboard and os.tcgetpgrp(0) == os.getpgrp()
+            if is_ours and select.select([0], [], [], 0)[0]:
+                typed = os.read(0, select.PIPE_BUF)
+                self._reads_keyboard = bool(typed)
+                self._hosts.links[0].channel.send(Kind.KEYBOARD, typed)
+
+    def _failure_in(self, host: str, mark: str, text: str) -> list[Failure]:
+        if mark.startswith(ENDED):
+            rank, code = map(int, mark.removeprefix(ENDED).split("_"))
+            self._codes[rank] = code
+            return [Failure(host, How.ENDED, code, rank)] if code else []
+        if mark.startswith(control.STATUS):
+            return [Failure(host, How.CALLED_EXIT, int(mark.removeprefix(control.STATUS)))]
+        if mark == FAILURE_FILE:
+            report = Report(**json.loads(text) | {"host": host})
+            return [Failure(host, How.REPORTED, report.exit_code, report.rank, report)]
+        if mark.startswith(TORCHRUN_ENDED):
+            code = int(mark.removeprefix(TORCHRUN_ENDED))
+            return [Failure(host, How.TORCHRUN_ENDED, code, why=_error_in(self._logs[host]))]
+        return []
+
+    def _shows_errors_of(self, host: str, rank: int, was_asked: bool) -> bool:
+        if self.cause is None:
+            return self.has_succeeded or not was_asked
+        is_culprit = host == self.cause.host and self.cause.rank in (rank, None)
+        return is_culprit and self.cause.how is not How.BROKE and not was_asked
+
+
+def _error_in(log: str) -> str:
+    """Return the line of torchrun's output that says most about its end."""
+    # Its report about killed keepers has the first of them last.
+    if signals := re.findall(r"exitcode +: -(\d+)", log):
+        return f"the parent of a worker was killed by signal {signals[-1]}"
+    lines = [line.strip() for line in log.splitlines() if any(map(str.isalnum, line))]
+    telling = [one for one in lines if "error: " in one.lower() or "Exception: " in one]
+    return (telling or lines or [""])[-1].removeprefix("arignote: error: ")

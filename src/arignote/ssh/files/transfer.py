@@ -1,0 +1,193 @@
+"""Carry files to or from an agent, with a program at each end of the channel."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import IO, TYPE_CHECKING, cast
+
+from arignote.base.errors import UserError
+from arignote.ssh.channel import CHUNK_BYTES, Channel, Kind, write_all
+from arignote.ssh.files import rsh
+
+if TYPE_CHECKING:
+    from arignote.ssh.link import Link
+
+_RSYNC = ["rsync", "--perms", "--times", "--ignore-times", "--from0", "--ignore-missing-args"]
+# Only the POSIX format has the fractions of a second.
+_PACK = ["tar", "-c", "-f-", "--format=posix", "--hard-dereference", "--ignore-failed-read"]
+_PACK += ["--no-recursion", "--null", "-T-"]
+_UNPACK = ["tar", "-x", "-f-", "-p", "--no-same-owner", "--warning=no-timestamp"]
+_HARMLESS = {"rsync": (0, 24), "tar": (0, 1)}
+"""The exit codes for success, and for a file that has vanished or changed meanwhile."""
+_START_SECONDS = _END_SECONDS = 60.0
+
+
+class FarEnd:
+    """The agent's program, in the current folder."""
+
+    def __init__(self, channel: Channel) -> None:
+        self._channel = channel
+        self._input: IO[bytes] | None = None
+        self._wait: Callable[[], str] = str
+
+    def begin(self, command: list[str]) -> None:
+        """Start the program."""
+        process, errors = _start(command, Path.cwd(), subprocess.PIPE, subprocess.PIPE)
+        self._input, output = process.stdin, cast("IO[bytes]", process.stdout)
+
+        def wait() -> str:
+            with output:
+                _send_all(output, lambda data: self._channel.send(Kind.TRANSFER, data))
+            return _problem(process, errors)
+
+        self._wait = wait
+
+    def end(self) -> str:
+        """Send what the program prints until it ends; return what went wrong, if anything."""
+        return self._wait()
+
+    def receive(self, data: bytes) -> None:
+        """Give the program a frame."""
+        if self._input is not None:
+            _deliver(self._input, data)
+
+
+def carry(
+    link: Link,
+    program: str,
+    paths: Sequence[str],
+    folder: Path,
+    count: Callable[[int], None],
+    *,
+    basis: Path | None = None,
+) -> None:
+    """Send these files of `folder` to the host, or fetch them into it if there is a `basis`.
+
+    Args:
+        count: is called with the number of bytes that have travelled.
+        basis: a folder whose files may be like those to fetch.
+
+    Raises:
+        UserError: one of the two programs has failed.
+    """
+    with ExitStack() as stack:
+        names = stack.enter_context(open(os.memfd_create("names"), "w+b", 0))  # noqa: PTH123
+        # rsync would take a name that begins with # for a comment.
+        write_all(names, b"".join(b"./" + os.fsencode(path) + b"\0" for path in paths))
+        names.seek(0)
+        if program == "rsync":
+            near, errors, far, source, target = _start_rsync(names, folder, basis)
+        elif basis is None:
+            near, errors = _start(_PACK, folder, names, subprocess.PIPE)
+            far, source, target = _UNPACK, cast("IO[bytes]", near.stdout), names
+        else:
+            near, errors = _start(_UNPACK, folder, subprocess.PIPE, subprocess.DEVNULL)
+            far, source, target = _PACK, names, cast("IO[bytes]", near.stdin)
+        stack.enter_context(errors)
+        stack.callback(near.wait)
+        stack.callback(near.kill)
+
+        def receive(data: bytes) -> None:
+            count(len(data))
+            _deliver(target, data)
+
+        def send(data: bytes) -> None:
+            link.send_transfer(data)
+            count(len(data))
+
+        link.on_transfer = receive
+        link.call("begin_transfer", command=far)
+        sender = threading.Thread(target=_send_all, args=(source, send), daemon=True)
+        sender.start()
+        problem = link.call("end_transfer")
+        if problem and near.args == _PACK:
+            near.kill()
+        problem = problem or _problem(near, errors)
+        sender.join(_END_SECONDS)
+        source.close()
+    if problem:
+        raise UserError(
+            f"the files cannot be copied {'from' if basis else 'to'} {link.name} ({problem}): "
+            "check the room on both disks with df, and start again"
+        )
+
+
+def _start_rsync(
+    names: IO[bytes], folder: Path, basis: Path | None
+) -> tuple[subprocess.Popen[bytes], IO[bytes], list[str], IO[bytes], IO[bytes]]:
+    """Return the process, its errors, the command for the far end, and the pipes from and to it."""
+    ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    with ours, theirs:
+        words = [sys.executable, "-SI", rsh.__file__, str(theirs.fileno())]
+        # rsync has its own rule for quotes.
+        shell = " ".join("'" + word.replace("'", "''") + "'" for word in words)
+        # The mirror has its folders already, and must not get their permissions.
+        ends = [f"--copy-dest={basis}", "h:.", "."] if basis else ["--no-implied-dirs", ".", "h:."]
+        command = [*_RSYNC, "--files-from=-", "-e", shell, *ends]
+        process, errors = _start(command, folder, names, subprocess.DEVNULL, theirs.fileno())
+        theirs.close()
+        ours.settimeout(_START_SECONDS)
+        text, files, *_ = socket.recv_fds(ours, CHUNK_BYTES, 2)
+    if not text:
+        raise UserError(f"rsync does not start ({_problem(process, errors)}): upgrade it to 3.1")
+    for file in files:
+        os.set_blocking(file, True)
+    source, target = os.fdopen(files[0], "rb", 0), os.fdopen(files[1], "wb", 0)
+    return process, errors, json.loads(text), source, target
+
+
+def _start(
+    command: list[str], folder: Path, stdin: IO[bytes] | int, stdout: int, *passed: int
+) -> tuple[subprocess.Popen[bytes], IO[bytes]]:
+    # A full disk must not swallow the message about it.
+    errors = open(os.memfd_create("errors"), "w+b")  # noqa: PTH123, SIM115
+    process = subprocess.Popen(
+        command,
+        bufsize=0,
+        cwd=folder,
+        env={name: value for name, value in os.environ.items() if name != "TAR_OPTIONS"},
+        stdin=stdin,
+        stdout=stdout,
+        stderr=errors,
+        pass_fds=passed,
+        start_new_session=True,
+    )
+    return process, errors
+
+
+def _problem(process: subprocess.Popen[bytes], errors: IO[bytes]) -> str:
+    """Wait for a program's end; return its first complaint if it has failed."""
+    with errors:
+        try:
+            code = process.wait(_END_SECONDS)
+        except subprocess.TimeoutExpired:
+            process.kill()
+            code = process.wait()
+        errors.seek(0)
+        said = errors.readline().decode(errors="replace").strip()
+    program = cast("list[str]", process.args)[0]
+    return "" if code in _HARMLESS[program] else said or f"{program} ended with code {code}"
+
+
+def _send_all(source: IO[bytes], send: Callable[[bytes], None]) -> None:
+    with suppress(OSError, ValueError):
+        while data := source.read(CHUNK_BYTES):
+            send(data)
+    send(b"")
+
+
+def _deliver(target: IO[bytes], data: bytes) -> None:
+    # If the program has ended, its exit code says why.
+    with suppress(OSError, ValueError):
+        if data:
+            write_all(target, data)
+        else:
+            target.close()

@@ -1,0 +1,101 @@
+"""The pipes and terminals through which the workers of a host print, and worker 0 reads."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import select
+import struct
+import termios
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from arignote.ssh.channel import CHUNK_BYTES
+from arignote.ssh.host.keeper import stream_file
+
+_MOST_READS = 32
+"""That empties a terminal, which gives 4 KiB at a time."""
+
+
+class Streams:
+    """Files in the control folder that the keepers open.
+
+    Args:
+        terminal: the fields of `screen.Terminal`, which worker 0's streams imitate.
+    """
+
+    def __init__(self, folder: Path, ranks: list[int], terminal: dict[str, list[int]]) -> None:
+        self._readers: dict[int, tuple[int, int]] = {}
+        """The rank and the descriptor of the worker that writes to each."""
+        self._terminals: list[int] = []
+        self._keyboard: list[int] = []
+        for rank in ranks:
+            paths = [folder / stream_file(rank, descriptor) for descriptor in range(3)]
+            terminals = terminal["descriptors"] if rank == 0 else []
+            if 0 in terminals:
+                self._keyboard.append(_pipe(paths[0]))
+            else:
+                paths[0].symlink_to(os.devnull)
+            for descriptor in (1, 2):
+                if rank == 0 and descriptor in terminal["merged"]:
+                    # One stream keeps a progress bar and the lines around it in their order.
+                    paths[descriptor].symlink_to(paths[1])
+                else:
+                    make = self._terminal if descriptor in terminals else _pipe
+                    self._readers[make(paths[descriptor])] = rank, descriptor
+        self.resize(terminal["size"])
+
+    def wait(self, seconds: float) -> None:
+        """Return when a worker has printed something, or after this time."""
+        waiting = select.poll()
+        for reader in self._readers:
+            waiting.register(reader, select.POLLIN)
+        waiting.poll(1000 * seconds)
+
+    def read(self) -> Iterator[tuple[int, int, bytes]]:
+        """Yield what has been printed, each with the rank and the descriptor."""
+        for reader, (rank, descriptor) in self._readers.items():
+            data = b""
+            with suppress(OSError):
+                for _ in range(_MOST_READS):
+                    data += os.read(reader, CHUNK_BYTES)
+            if data:
+                yield rank, descriptor, data
+
+    def type(self, data: bytes) -> None:
+        """Give worker 0 what the user has typed; nothing ends its input."""
+        for keyboard in self._keyboard:
+            with suppress(OSError):
+                os.write(keyboard, data)
+        while self._keyboard and not data:
+            os.close(self._keyboard.pop())
+
+    def resize(self, size: list[int]) -> None:
+        """Give the terminals these columns and lines."""
+        for terminal in self._terminals:
+            fcntl.ioctl(terminal, termios.TIOCSWINSZ, struct.pack("4H", size[1], size[0], 0, 0))
+
+    def close(self) -> None:
+        """Close all files."""
+        self.type(b"")
+        for file in [*self._readers, *self._terminals]:
+            os.close(file)
+        self._readers, self._terminals = {}, []
+
+    def _terminal(self, path: Path) -> int:
+        ours, theirs = os.openpty()
+        modes = termios.tcgetattr(theirs)
+        # The user's terminal adds the carriage returns.
+        modes[1] &= ~termios.OPOST
+        termios.tcsetattr(theirs, termios.TCSANOW, modes)
+        os.set_blocking(ours, False)
+        path.symlink_to(os.ttyname(theirs))
+        self._terminals.append(theirs)
+        return ours
+
+
+def _pipe(path: Path) -> int:
+    os.mkfifo(path)
+    # Since we hold both ends, no `open` blocks, and no read finds the end.
+    return os.open(path, os.O_RDWR | os.O_NONBLOCK)

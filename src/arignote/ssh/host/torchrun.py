@@ -1,0 +1,160 @@
+"""Run torchrun on this host, and tell the launcher what its workers print and how they end."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import signal
+import sys
+import tempfile
+import threading
+from contextlib import suppress
+from pathlib import Path
+
+from arignote.base import control
+from arignote.ssh.channel import Channel
+from arignote.ssh.files.mirror import Mirror
+from arignote.ssh.host import keeper
+from arignote.ssh.host.environment import with_offered
+from arignote.ssh.host.family import end_descendants
+from arignote.ssh.host.saves import SAVES
+from arignote.ssh.host.standby import Standby
+from arignote.ssh.host.streams import Streams
+
+TORCHRUN_ENDED = "torchrun_"
+"""The name of a mark that ends with torchrun's exit code."""
+_LOOK_SECONDS = 0.05
+
+
+class Torchrun:
+    """One start of the workers at a time, with a control folder as under MPI's launchers."""
+
+    def __init__(self, channel: Channel, mirror: Mirror) -> None:
+        self._channel, self._mirror = channel, mirror
+        self._folder: Path | None = None
+        self._streams: Streams | None = None
+        self._watcher: threading.Thread | None = None
+        self._is_over = threading.Event()
+        self._standby: Standby | None = None
+
+    def warm_up(self, offered: dict[str, str], variables: dict[str, str]) -> None:
+        """Begin to import torch for `start`, which will probably get such variables."""
+        environment, _ = with_offered(control.without_variables(os.environ), offered)
+        self._standby = Standby(environment | variables)
+
+    def start(
+        self,
+        options: list[str],
+        words: list[str],
+        ranks: list[int],
+        offered: dict[str, str],
+        variables: dict[str, str],
+        restarts: int,
+        terminal: dict[str, list[int]],
+    ) -> list[str]:
+        """Start torchrun in the current folder; return the variables that name a missing path.
+
+        Args:
+            offered: the launcher's variables, which only count if this host has their paths.
+            variables: these always count.
+            restarts: how many starts have come before.
+        """
+        folder = self._folder = Path(tempfile.mkdtemp(prefix="arignote-"))
+        if not control.is_own_folder(folder):
+            # TMPDIR shows another owner, as on NFS with root_squash.
+            folder.rmdir()
+            folder = self._folder = Path(tempfile.mkdtemp(prefix="arignote-", dir="/tmp"))
+        job = words, {"TORCHELASTIC_RESTART_COUNT": str(restarts)}
+        (folder / keeper.JOB).write_text(json.dumps(job))
+        if self._mirror.saves is None:
+            (folder / SAVES).mkdir()
+        else:
+            (folder / SAVES).symlink_to(self._mirror.saves)
+        self._streams = Streams(folder, ranks, terminal)
+        environment, lacking = with_offered(control.without_variables(os.environ), offered)
+        environment |= variables | {control.CONTROL_VARIABLE: str(folder), "PWD": str(Path.cwd())}
+        standby, self._standby = self._standby, None
+        if standby is not None and not standby.suits(environment):
+            standby.dismiss()
+            standby = None
+        standby = standby or Standby(environment)
+        worker = [sys.executable, "-SI", keeper.__file__]
+        standby.go([*options, f"--log-dir={folder}/logs", "--no-python", *worker], environment)
+        self._is_over.clear()
+        arguments = standby, folder, self._streams
+        self._watcher = threading.Thread(target=self._watch, args=arguments, daemon=True)
+        self._watcher.start()
+        return lacking
+
+    def signal(self, number: int) -> int:
+        """Send the workers a signal; return how many have got it."""
+        marks = list(self._folder.glob(f"{keeper.PROCESS}*")) if self._folder else []
+        for mark in marks:
+            # A terminal's Ctrl-C also reaches a worker's children.
+            send = os.killpg if number == signal.SIGINT else os.kill
+            with suppress(OSError):
+                send(int(mark.name.removeprefix(keeper.PROCESS)), number)
+        return len(marks)
+
+    def type(self, data: bytes) -> None:
+        """See `Streams.type`."""
+        if self._streams is not None:
+            self._streams.type(data)
+
+    def resize(self, size: list[int]) -> None:
+        """See `Streams.resize`."""
+        if self._streams is not None:
+            self._streams.resize(size)
+
+    def stop(self, patience_seconds: float) -> None:
+        """End all processes after this time, and send what the workers have printed last."""
+        end_descendants(patience_seconds)
+        self._is_over.set()
+        if self._watcher is not None:
+            self._watcher.join()
+        if self._streams is not None:
+            self._streams.close()
+        self.remove_folder()
+
+    def remove_folder(self) -> None:
+        """Remove the control folder."""
+        if (folder := self._folder) is not None:
+            shutil.rmtree(folder, ignore_errors=True)
+
+    def _watch(self, standby: Standby, folder: Path, streams: Streams) -> None:
+        told: set[Path] = set()
+        is_last = has_ended = False
+        with suppress(OSError), standby.log as log:
+            while not is_last:
+                is_last = self._is_over.is_set()
+                streams.wait(0 if is_last else _LOOK_SECONDS)
+                # We look first and tell last, so that a worker's last words precede its end.
+                code = standby.process.poll()
+                marks = {*folder.iterdir(), *(folder / SAVES).iterdir()} - told
+                for rank, descriptor, data in streams.read():
+                    text = data.decode("latin-1")
+                    self._channel.tell("printed", rank=rank, descriptor=descriptor, text=text)
+                if data := log.read():
+                    self._channel.tell("logged", text=data.decode(errors="replace"))
+                told |= marks
+                for mark in sorted(marks, key=_time_of):
+                    self._tell_of(mark)
+                if code and not has_ended:
+                    has_ended = True
+                    self._channel.tell("mark", mark=f"{TORCHRUN_ENDED}{code}")
+
+    def _tell_of(self, mark: Path) -> None:
+        if mark.parent.name == SAVES:
+            self._channel.tell("saving", path=str(mark.readlink()))
+        elif mark.name == "failure.json":  # `base/failure.py` would import pydantic.
+            self._channel.tell("mark", mark=mark.name, text=mark.read_text())
+        else:
+            self._channel.tell("mark", mark=mark.name)
+
+
+def _time_of(mark: Path) -> tuple[int, bool]:
+    """Files of the same tick of the kernel's clock have one time. A worker's end comes last."""
+    with suppress(OSError):
+        return mark.lstat().st_mtime_ns, mark.name.startswith(keeper.ENDED)
+    return 0, False

@@ -1,0 +1,162 @@
+"""All hosts of a run: connect to them, ask them at once, and wait for one that is lost."""
+
+from __future__ import annotations
+
+import queue
+import threading
+import time
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+from typing import TypeVar
+
+from arignote.base.errors import ArignoteError, UserError
+from arignote.config.settings import Launch
+from arignote.launch.software import code_hash, version_of
+from arignote.ssh.checks import ask_and_check
+from arignote.ssh.link import Event, Events, Link, LostHostError
+from arignote.ssh.screen import Screen
+
+T = TypeVar("T")
+_LOOK_SECONDS = 0.05
+_RETRY_SECONDS = 2.0
+
+
+class StoppedError(Exception):
+    """A signal has asked the launcher to stop while it waited."""
+
+
+class Hosts:
+    """The links, the first host's first. Only the main thread calls these methods.
+
+    Args:
+        asked: gets the signals that ask the run to stop.
+    """
+
+    def __init__(
+        self, names: Sequence[str], settings: Launch, screen: Screen, asked: list[int]
+    ) -> None:
+        self._settings, self._screen, self._asked = settings, screen, asked
+        self.events: Events = queue.SimpleQueue()
+        self.by_name = {name: Link(name, self.events) for name in names}
+        self.on_event: Callable[[Event], None] = lambda _: None
+        self.obeyed = 0
+        """How many of the signals have been dealt with."""
+
+    @property
+    def links(self) -> list[Link]:
+        """All links."""
+        return list(self.by_name.values())
+
+    @property
+    def answering(self) -> list[str]:
+        """The names of the hosts whose agents are alive."""
+        return [name for name, link in self.by_name.items() if link.is_open]
+
+    def connect(self, counted: Collection[str], then: Callable[[Link], None]) -> None:
+        """Start and check all agents; those of the hosts in `counted` count their GPUs.
+
+        Args:
+            then: is called for each host as soon as it has passed.
+
+        Raises:
+            UserError: the last of the problems; the others have been printed.
+        """
+        # The checks need these, which take less time than a login.
+        threading.Thread(target=lambda: (code_hash(), version_of("torch")), daemon=True).start()
+
+        def open_one(link: Link) -> str:
+            if not (problem := self._open(link, counts_gpus=link.name in counted)):
+                then(link)
+            return problem
+
+        answers = self.each(open_one)
+        if problems := list(dict.fromkeys(filter(None, answers.values()))):
+            for line in problems[:-1]:
+                self._screen.say(f"error: {line}")
+            raise UserError(problems[-1])
+
+    def reconnect(self) -> None:
+        """Give each lost host a new agent; raise an ArignoteError if one does not come back."""
+        seconds = self._settings.start_timeout_seconds
+        deadline = time.monotonic() + seconds
+        lost = [name for name in self.by_name if name not in self.answering]
+        if lost:
+            self._screen.say(f"waiting up to {seconds:g} s for {', '.join(lost)}")
+        while lost:
+            self.each(Link.close, lost)
+            self.by_name |= {name: Link(name, self.events) for name in lost}
+            # After a reboot, Python's disk may come later than sshd, so any problem may pass.
+            problems = {name: line for name, line in self.each(self._open, lost).items() if line}
+            if (lost := list(problems)) and time.monotonic() > deadline:
+                raise ArignoteError(
+                    f"{lost[0]} has not come back within {seconds:g} s "
+                    f"(launch.start_timeout_seconds): {problems[lost[0]]}"
+                )
+            self.each(lambda _: time.sleep(_RETRY_SECONDS), lost)
+
+    def each(
+        self, function: Callable[[Link], T], names: Collection[str] | None = None
+    ) -> dict[str, T]:
+        """Call `function` for these hosts or for all at once, and handle the events meanwhile.
+
+        Raises:
+            StoppedError: a signal has come. Only `close` may follow, since answers are under way.
+        """
+        names = [name for name in self.by_name if names is None or name in names]
+        results: dict[str, T] = {}
+        errors: list[Exception] = []
+
+        def call(name: str) -> None:
+            try:
+                results[name] = function(self.by_name[name])
+            except Exception as error:
+                errors.append(error)
+
+        threads = [threading.Thread(target=call, args=[name], daemon=True) for name in names]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            while thread.is_alive():
+                thread.join(_LOOK_SECONDS)
+                self.poll()
+                if len(self._asked) > self.obeyed:
+                    raise StoppedError
+        if errors:
+            raise errors[0]
+        return {name: results[name] for name in names}
+
+    def tell_all(self, request: str, **fields: object) -> list[object]:
+        """Return the answers of the hosts that still answer."""
+
+        def call(link: Link) -> object:
+            with suppress(LostHostError):
+                return link.call(request, **fields)
+            return None
+
+        return list(self.each(call, self.answering).values())
+
+    def poll(self, seconds: float = 0.0) -> None:
+        """Handle the events that have come, after waiting so long for the first."""
+        with suppress(queue.Empty):
+            self.on_event(self.events.get(timeout=seconds))
+            for _ in range(self.events.qsize()):
+                self.on_event(self.events.get_nowait())
+        self._screen.refresh()
+
+    def _open(self, link: Link, *, counts_gpus: bool = False) -> str:
+        """Start and check an agent; return the problem, if there is one."""
+        try:
+            link.open(self._settings.python)
+            ask_and_check(link, self._settings, counts_gpus=counts_gpus)
+        except ArignoteError as error:
+            link.close()
+            return str(error)
+        return ""
+
+    def close(self) -> None:
+        """End all agents."""
+        threads = [threading.Thread(target=link.close, daemon=True) for link in self.links]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()

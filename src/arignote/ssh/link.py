@@ -1,0 +1,192 @@
+"""The launcher's connection to the agent of one host."""
+
+from __future__ import annotations
+
+import os
+import queue
+import select
+import shlex
+import signal
+import subprocess
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from typing import IO, Any, NamedTuple, cast
+
+from arignote.base.errors import ArignoteError, UserError
+from arignote.launch.hosts import is_here
+from arignote.ssh import login
+from arignote.ssh.channel import SILENT_SECONDS, Channel, Kind, message_in, write_all
+from arignote.ssh.host.facts import Facts
+
+_LOGIN_SECONDS = 60.0
+_ANSWER_SECONDS = 600.0
+"""How long an agent may live without answering or moving a byte, as if its disk hangs."""
+_CLOSE_SECONDS = 3.0
+_MOST_EVENTS = 1000
+"""If the terminal is slow, the workers wait for it, as they would on one machine."""
+
+
+class LostHostError(ArignoteError):
+    """A host cannot be reached, but may be later."""
+
+    exit_code = 1
+
+
+class Event(NamedTuple):
+    """What an agent has said without being asked."""
+
+    host: str
+    name: str
+    fields: dict[str, Any]
+
+
+Events = queue.SimpleQueue[Event]
+
+
+class Link:
+    """An agent. `open` must come before anything else, and `close` may come at any time."""
+
+    channel: Channel
+    facts: Facts
+
+    def __init__(self, name: str, events: Events) -> None:
+        self.name, self._events = name, events
+        self.is_remote = True
+        self.version = self.python = ""
+        """Those of the agent; they are empty if the host has no Python with Arignote."""
+        self.is_open = False
+        self.said: deque[str] = deque(maxlen=50)
+        """The last lines on the stderr of ssh and of the agent."""
+        self.on_transfer: Callable[[bytes], None] = lambda _: None
+        self._answers: queue.SimpleQueue[dict[str, Any]] = queue.SimpleQueue()
+        self._process: subprocess.Popen[bytes] | None = None
+        self._active_at = 0.0
+        self.why_closed = f"the connection to {name} is closed"
+
+    def open(self, python: str) -> None:
+        """Log in and start the agent; `python` is the setting. Raises a LostHostError."""
+        # Another account on this machine needs ssh too.
+        self.is_remote = "@" in self.name or not is_here(self.name)
+        command = login.ssh_command(self.name, "-oClearAllForwardings=yes")
+        try:
+            process = self._process = subprocess.Popen(
+                [*command, "exec sh"] if self.is_remote else ["/bin/sh"],
+                bufsize=0,
+                env=login.ssh_environment() if self.is_remote else None,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.PIPE,
+                # It gets neither the terminal's Ctrl-C nor a terminal to ask questions on.
+                start_new_session=True,
+            )
+        except FileNotFoundError:
+            raise UserError("there is no ssh here: run `sudo apt install openssh-client`") from None
+        target, source = cast("IO[bytes]", process.stdin), cast("IO[bytes]", process.stdout)
+        self._listener = threading.Thread(target=self._listen, args=[process.stderr], daemon=True)
+        self._listener.start()
+        with suppress(OSError):
+            write_all(target, login.start_script(python, is_remote=self.is_remote))
+        self.version, _, self.python = self._greeting(source).partition(" ")
+        self.channel = Channel(source, target)
+        self.is_open = True
+        threading.Thread(target=self._read, args=[source], daemon=True).start()
+
+    def call(self, request: str, **fields: Any) -> Any:
+        """Return the agent's answer. Only one thread at a time may call this.
+
+        Raises:
+            UserError: the agent cannot do it.
+            LostHostError: the connection has ended.
+        """
+        self._active_at = time.monotonic()
+        self.channel.tell(request, **fields)
+        while self.is_open or not self._answers.empty():
+            with suppress(queue.Empty):
+                answer = self._answers.get(timeout=0.1)
+                if "error" in answer:
+                    raise UserError(f"{self.name}: {_with_advice(answer['error'])}")
+                return answer["value"]
+            if time.monotonic() - self._active_at > _ANSWER_SECONDS:
+                self.close()
+                raise LostHostError(
+                    f"{self.name} has not answered for {_ANSWER_SECONDS:g} s: check its disks"
+                )
+        raise LostHostError(self.why_closed)
+
+    def send_transfer(self, data: bytes) -> None:
+        """Send bytes of rsync or tar."""
+        self.channel.send(Kind.TRANSFER, data)
+        self._active_at = time.monotonic()
+
+    def close(self) -> None:
+        """End the agent, which first ends its processes."""
+        if (process := self._process) is None:
+            return
+        if self.is_open:
+            self.channel.close()
+            with suppress(subprocess.TimeoutExpired):
+                process.wait(_CLOSE_SECONDS)
+        if process.poll() is None:
+            # The group also has the ssh to a jump host.
+            with suppress(OSError):
+                os.killpg(process.pid, signal.SIGTERM)
+            with suppress(subprocess.TimeoutExpired):
+                process.wait(_CLOSE_SECONDS)
+            process.kill()
+            process.wait()
+        cast("IO[bytes]", process.stdin).close()
+
+    def _greeting(self, source: IO[bytes]) -> str:
+        deadline, line = time.monotonic() + _LOGIN_SECONDS, b""
+        waiting = select.poll()
+        waiting.register(source, select.POLLIN)
+        while not (line.startswith(login.GREETING.encode()) and line.endswith(b"\n")):
+            if not waiting.poll(1000 * max(0.0, deadline - time.monotonic())):
+                raise LostHostError(
+                    f"{self.name} did not answer within {_LOGIN_SECONDS:g} s: see whether "
+                    f"`ssh {shlex.quote(login.destination(self.name))} true` ends"
+                )
+            # Frames follow the greeting, so we must not read past it.
+            if not (byte := source.read(1)):
+                source.close()
+                self._listener.join(1.0)
+                raise LostHostError(login.why_no_login(self.name, list(self.said)))
+            line = byte if line.endswith(b"\n") else line + byte
+        return os.fsdecode(line).removeprefix(login.GREETING).strip()
+
+    def _listen(self, errors: IO[bytes]) -> None:
+        with errors:
+            for line in errors:
+                if text := line.decode(errors="replace").strip():
+                    self.said.append(text)
+
+    def _read(self, source: IO[bytes]) -> None:
+        with source:
+            for kind, data in self.channel.frames():
+                if kind is Kind.TRANSFER:
+                    self._active_at = time.monotonic()
+                    self.on_transfer(data)
+                    continue
+                name, fields = message_in(data)
+                if name == "answer":
+                    self._answers.put(fields)
+                    continue
+                while self._events.qsize() > _MOST_EVENTS:
+                    time.sleep(0.01)
+                self._events.put(Event(self.name, name, fields))
+        if self.channel.fell_silent:
+            self.why_closed = f"{self.name} has been silent for {SILENT_SECONDS:g} s"
+        elif self.is_remote:
+            self.why_closed = f"the ssh connection to {self.name} has broken"
+        else:
+            self.why_closed = f"our process on {self.name} was killed"
+        self.is_open = False
+
+
+def _with_advice(error: str) -> str:
+    if "No space left" in error or "quota exceeded" in error or "No usable temporary" in error:
+        return f"its disk is full ({error}): make room; `df -h ~/.cache /tmp` there shows where"
+    return error

@@ -1,0 +1,97 @@
+"""The ssh command that starts an agent, and what to tell the user if it fails."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+from arignote.ssh.channel import SILENT_SECONDS
+
+GREETING = "arignote-agent:"
+"""It begins the line with the version and the Python. All before it is a login script's text."""
+_OPTIONS = (
+    *("-T", "-x", "-oBatchMode=yes", "-oConnectTimeout=10", "-oRemoteCommand=none"),
+    # We use a shared connection that exists, but start none, which would outlive the run.
+    "-oControlMaster=no",
+    *("-oServerAliveInterval=5", f"-oServerAliveCountMax={SILENT_SECONDS / 5 + 1:.0f}"),
+)
+# The home folder, where ssh starts, may have a clone called arignote or a file called json.py.
+_IMPORT = "import sys; sys.path[:] = filter(None, sys.path); from arignote import __version__"
+_AGENT = (
+    f"{_IMPORT}; print('\\n{GREETING}', __version__, sys.executable, flush=True); "
+    "from arignote.ssh.host.agent import main; main()"
+)
+_ON_PATH = (
+    "python3",
+    "python",
+    # The first line of our command names its Python, as after pipx.
+    """ "$(sed -n '1s/^#!//p' "$(command -v arignote)" 2>/dev/null)" """,
+    # conda and others only extend the PATH of a shell that the user would see.
+    """ "$(timeout 5 "$SHELL" -lic 'command -v python3' </dev/null 2>/dev/null | tail -n 1)" """,
+)
+
+
+def ssh_command(host: str, *options: str) -> list[str]:
+    """Return the command that logs in to `host`, and never asks a question."""
+    return ["ssh", *_OPTIONS, *options, destination(host)]
+
+
+def destination(host: str) -> str:
+    """Return a host's name as ssh takes it, which has no brackets around an IPv6 address."""
+    return host if host.startswith("ssh://") else host.replace("[", "").replace("]", "")
+
+
+def ssh_environment() -> dict[str, str]:
+    """Return ssh's variables. The ssh for a jump host does not get our options, and would ask."""
+    return {**os.environ, "SSH_ASKPASS_REQUIRE": "never"}
+
+
+def start_script(named: str, *, is_remote: bool) -> bytes:
+    """Return what `sh` reads to become the agent. So the user's own shell has nothing to parse.
+
+    Args:
+        named: the setting `launch.python`.
+    """
+    pythons: Sequence[str] = [shlex.quote(sys.executable)]
+    if not is_remote:
+        return os.fsencode(f"exec {pythons[0]} -c {shlex.quote(_AGENT)}\n")
+    pythons = [_quoted(one) for one in named.split(":")] if named else [*pythons, *_ON_PATH]
+    lines = [
+        f'try() {{ "$1" -c {shlex.quote(_IMPORT)} </dev/null >/dev/null 2>&1 &&',
+        f'exec "$1" -c {shlex.quote(_AGENT)}; }}',
+        *(f"try {python}" for python in pythons),
+        f"echo; echo {GREETING}; exit",
+    ]
+    # Arignote itself may only be found through this variable.
+    folders = os.environ.get("PYTHONPATH", "").split(os.pathsep)
+    if found := [one for one in folders if one and Path(one, "arignote").is_dir()]:
+        lines.insert(0, f'export PYTHONPATH="${{PYTHONPATH:+$PYTHONPATH:}}"{_quoted(found[0])}')
+    # The braces make sh read all of it before the agent reads from the same pipe.
+    return os.fsencode("\n".join(["{", *lines, "}\n"]))
+
+
+def _quoted(path: str) -> str:
+    return f"~/{shlex.quote(path[2:])}" if path.startswith("~/") else shlex.quote(path)
+
+
+def why_no_login(host: str, said: Sequence[str]) -> str:
+    """Return the line for a login that has failed; `said` has the lines of ssh's stderr."""
+    name = shlex.quote(destination(host))
+    for words, advice in (
+        ("Could not resolve hostname", "check the name, or give it a HostName in ~/.ssh/config"),
+        ("IDENTIFICATION HAS CHANGED", f"run `ssh {name}`, which says how to replace the key"),
+        ("Host key verification failed", f"run `ssh {name}` once, and accept the host's key"),
+        (
+            "Permission denied",
+            f"ssh must not ask for a password, so run `ssh-copy-id {name}`, or `ssh-add` if your "
+            "key has a passphrase",
+        ),
+    ):
+        for line in said:
+            if words in line:
+                return f"ssh cannot log in to {host} ({line.strip('@ .')}): {advice}"
+    reasons = [line for line in said if line.startswith("ssh:")] or said or ["it has ended"]
+    return f"ssh cannot log in to {host} ({reasons[-1].strip()}): see why with `ssh -v {name} true`"

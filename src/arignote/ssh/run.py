@@ -1,0 +1,238 @@
+"""A whole run over ssh: check the hosts, start the workers, restart them, and bring files back."""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from contextlib import closing, suppress
+from operator import methodcaller
+from pathlib import Path
+
+from arignote.base import control
+from arignote.base.errors import ArignoteError, UserError
+from arignote.comm import connect_mode
+from arignote.launch.ending import WorkerError, failed
+from arignote.launch.hostcheck import shorten
+from arignote.launch.hosts import Host
+from arignote.launch.script import check_rule_had_effect
+from arignote.launch.supervise import stop_signals
+from arignote.launch.variables import about_secrets, secrets_left
+from arignote.recorder.events import OUT_VARIABLE, append_event
+from arignote.ssh.attempt import Attempt
+from arignote.ssh.cause import Failure
+from arignote.ssh.channel import SILENT_SECONDS
+from arignote.ssh.files.folders import Folders
+from arignote.ssh.files.refusals import paths_outside
+from arignote.ssh.hosts import Hosts, StoppedError
+from arignote.ssh.job import Job
+from arignote.ssh.link import Event, Link, LostHostError
+from arignote.ssh.screen import Screen
+from arignote.ssh.way import Way
+
+_MOST_TRIES = 3
+"""How often a host may be lost again during one recovery."""
+
+
+def run_over_ssh(job: Job, asked: list[int]) -> int:
+    """Run a job, and return the exit code.
+
+    Args:
+        asked: gets the signals that ask the run to stop.
+
+    Raises:
+        ArignoteError: the run cannot start, or has failed.
+    """
+    with stop_signals(asked), closing(Run(job, asked)) as run:
+        try:
+            return run.run()
+        except StoppedError:
+            return 128 + asked[0]
+
+
+class Run:
+    """The state that outlasts a restart."""
+
+    def __init__(self, job: Job, asked: list[int]) -> None:
+        self._job, self._asked = job, asked
+        self._mode = connect_mode.mode()
+        self._screen = Screen()
+        self._hosts = Hosts([host.name for host in job.hosts], job.settings, self._screen, asked)
+        self._hosts.on_event = self._on_event
+        self._folders = Folders(self._hosts, self._screen, job.settings.copy_gb)
+        self._placed: tuple[Host, ...] = ()
+        self._attempt: Attempt | None = None
+        self._marks: set[str] = set()
+
+    def run(self) -> int:
+        """Return the exit code."""
+        try:
+            self._prepare()
+            way = self._open_way()
+        except LostHostError as error:
+            raise UserError(str(error)) from None
+        restarts, most = 0, self._job.settings.restarts or 0
+        while True:
+            with closing(way):
+                attempt = self._run_workers(way, restarts)
+            cause = attempt.cause
+            if cause is None or not cause.may_pass or self._asked or restarts == most:
+                break
+            restarts += 1
+            self._screen.say(
+                f"{cause.line()}; the script starts again from its first line, and must load its "
+                f"own checkpoint (restart {restarts} of {most})"
+            )
+            way = self._recover(cause)
+        is_whole = self._collect_at_end(has_succeeded=attempt.has_succeeded)
+        if self._asked:
+            if cause and cause.report and self._asked[0] != signal.SIGINT and not cause.may_pass:
+                # It may be the reason why nothing was saved.
+                self._screen.say(cause.line())
+            # 0: the script has noticed the request, and has stopped by itself.
+            return 0 if attempt.has_succeeded and is_whole else 128 + self._asked[0]
+        if cause is not None:
+            raise self._error_for(cause)
+        check_rule_had_effect(
+            self._job.variables,
+            has_trained=control.TAKEN_OVER in self._marks,
+            has_divided=control.DIVIDED in self._marks,
+        )
+        return 0 if is_whole else 1
+
+    def close(self) -> None:
+        """End all agents, and say where files have stayed."""
+        self._hosts.close()
+        if self._asked:
+            self._screen.say(f"the run was stopped by {signal.Signals(self._asked[0]).name}")
+        for name in sorted(self._folders.unreturned):
+            self._screen.say(
+                f"what the run has written on {name} has not come back: it is in "
+                f"{name}:{self._folders.paths[name]}, and the next run keeps it aside"
+            )
+
+    def _prepare(self) -> None:
+        hosts, job = self._hosts, self._job
+        hosts.connect(job.counted, self._warm_up)
+        self._placed = job.place({link.name: link.facts.gpus for link in hosts.links})
+        for name in hosts.by_name.keys() - {host.name for host in self._placed}:
+            hosts.by_name.pop(name).close()
+        left = secrets_left(os.environ, job.settings.environment)
+        if left and any(link.is_remote for link in hosts.links):
+            self._screen.remark(about_secrets(left, job.settings.environment))
+        self._folders.choose(job.words)
+        self._folders.enter()
+        self._folders.send(is_first=True)
+        if job.words[0] != "-m":
+            found = hosts.each(lambda link: link.call("exists", path=job.words[0]))
+            if missing := [name for name in found if not found[name]]:
+                raise UserError(
+                    f"{missing[0]} has no script {job.words[0]!r}: only the current folder is "
+                    f"copied, so run the command in {Path(job.words[0]).resolve().parent}"
+                )
+        self._name_missing_paths()
+
+    def _warm_up(self, link: Link) -> None:
+        link.call(
+            "warm_up",
+            offered=self._job.offered() if link.is_remote else {},
+            variables=self._job.required(1, is_remote=link.is_remote),
+        )
+
+    def _name_missing_paths(self) -> None:
+        """It is no error, because worker 0 may be the only one that needs such a path."""
+        for path in paths_outside(self._folders.root, self._job.words[1:]):
+            found = self._hosts.each(methodcaller("call", "exists", path=path))
+            if missing := [name for name in found if not found[name]]:
+                self._screen.remark(
+                    f"the argument {path!r} lies outside this folder, and is missing on "
+                    f"{shorten(missing)}: if the script reads it there, move it into this folder"
+                )
+
+    def _open_way(self) -> Way:
+        way = Way(self._hosts, self._mode, self._job.port)
+        try:
+            way.open()
+        except BaseException:
+            way.close()
+            raise
+        return way
+
+    def _run_workers(self, way: Way, restarts: int) -> Attempt:
+        self._screen.flush_remarks()
+        first = self._placed[0].name
+        counts = ", ".join(f"{host.slots} on {host.name}" for host in self._placed)
+        if way.mode != connect_mode.TUNNEL:
+            self._screen.say(
+                f"workers: {counts}; they connect directly, so port {way.masters[first].port} of "
+                f"{first} is open, and whoever reaches it can run code as you; "
+                f"{control.CONNECT_VARIABLE}={connect_mode.TUNNEL} avoids that"
+            )
+        elif way.tunnels and not restarts:
+            detour = " that passes this host" if len(way.tunnels) == len(self._placed) else ""
+            self._screen.say(f"workers: {counts}; they connect through an ssh tunnel{detour}")
+        self._folders.begin()
+        attempt = Attempt(self._job, self._placed, self._hosts, self._folders, self._screen)
+        self._attempt = attempt
+        try:
+            attempt.run(way, restarts, self._asked)
+        finally:
+            self._attempt = None
+        self._marks |= attempt.marks
+        return attempt
+
+    def _recover(self, cause: Failure) -> Way:
+        """Bring all hosts and their folders to one state, and return the way for a new start."""
+        tries_left = _MOST_TRIES
+        restart = {"reason": cause.line(), "ended_at": time.time()}
+        unrecorded = self._job.variables.get(OUT_VARIABLE)
+        while True:
+            try:
+                self._hosts.reconnect()
+            except ArignoteError as error:
+                self._collect_at_end(has_succeeded=False)
+                raise failed(str(error)) from None
+            try:
+                self._folders.enter()
+                self._collect(has_succeeded=False)
+                if unrecorded:
+                    # Only now are worker 0's events here, if it runs on another host.
+                    append_event(Path(unrecorded), "restart", **restart)
+                    unrecorded = None
+                self._folders.send(is_first=False)
+                return self._open_way()
+            except LostHostError as error:
+                if not (tries_left := tries_left - 1):
+                    raise
+                self._screen.say(str(error))
+
+    def _collect(self, *, has_succeeded: bool) -> None:
+        self._folders.bring_back(may_be_torn=not has_succeeded)
+        if not has_succeeded:
+            self._folders.move_half_written(sum(host.slots for host in self._placed))
+
+    def _collect_at_end(self, *, has_succeeded: bool) -> bool:
+        """Return whether the files of all hosts have come back."""
+        with suppress(LostHostError):
+            self._collect(has_succeeded=has_succeeded)
+        return not self._folders.unreturned
+
+    def _on_event(self, event: Event) -> None:
+        if event.name in ("removed", "saving"):
+            self._folders.note(*event)
+        elif self._attempt is not None:
+            self._attempt.on_event(event)
+
+    def _error_for(self, cause: Failure) -> ArignoteError:
+        error: ArignoteError
+        if cause.report is not None and not cause.report.expected:
+            error = WorkerError(cause.report.text())
+        else:
+            line = cause.line()
+            if len(self._hosts.answering) < len(self._placed):
+                line += f"; its processes end by themselves within {SILENT_SECONDS + 5:g} s"
+            if cause.may_pass and not self._job.settings.restarts:
+                line += "; --restarts N starts the script again"
+            error = ArignoteError(line)
+        error.exit_code = cause.exit_code
+        return error

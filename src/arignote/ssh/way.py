@@ -1,0 +1,195 @@
+"""How the hosts reach the first one's master port: directly, or through tunnels that we open."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import subprocess
+import time
+import uuid
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from ipaddress import ip_address
+from typing import IO, NamedTuple, cast
+
+from arignote.base.control import CONNECT_VARIABLE, die_with_parent
+from arignote.base.errors import UserError
+from arignote.comm.connect_mode import AUTO, TUNNEL
+from arignote.ssh.host.ports import LOOPBACK, Port
+from arignote.ssh.hosts import Hosts
+from arignote.ssh.link import Link, LostHostError
+from arignote.ssh.login import destination, ssh_command, ssh_environment
+
+_DIRECT_SECONDS = 0.5
+"""Two round trips must fit. A firewall drops the packets, and then the trial takes this time."""
+_ASKED_SECONDS = 5.0
+"""The same, if the user wants no tunnel."""
+_TRIAL_SECONDS, _TUNNEL_SECONDS = 3.0, 30.0
+
+
+class Master(NamedTuple):
+    """Where one host's torchrun finds the store."""
+
+    address: str
+    port: int
+
+
+def is_public(addresses: Iterable[str]) -> bool:
+    """Return whether the internet may reach one of these addresses."""
+    return any(ip_address(one).is_global for one in addresses)
+
+
+def addresses_to_try(links: Sequence[Link]) -> list[str]:
+    """Return the first host's addresses, and those under which ssh has seen it."""
+    first = links[0]
+    if first.is_remote:
+        seen = first.facts.ssh_addresses[1:]
+    else:
+        seen = [address for link in links for address in link.facts.ssh_addresses[:1]]
+    found = map(ip_address, dict.fromkeys([*seen, *first.facts.addresses]))
+    usable = [one for one in found if not (one.is_loopback or one.is_link_local)]
+    return [str(one) for one in usable]
+
+
+class Tunnel:
+    """An ssh that forwards one port. Only the main thread may create one."""
+
+    def __init__(self, host: str, option: str, port: int, to_port: int) -> None:
+        self.host, self._port = host, port
+        self._forward = f"{option}{LOOPBACK}:{port}:{LOOPBACK}:{to_port}"
+        self._errors = os.fdopen(os.memfd_create("errors"), "w+b")
+        # The user's own forwardings for this host may fail, so a trial checks ours instead.
+        options = "-N", "-oExitOnForwardFailure=no", "-oForkAfterAuthentication=no"
+        self._process = subprocess.Popen(
+            ssh_command(host, "-oIgnoreUnknown=ForkAfterAuthentication", *options, self._forward),
+            env=ssh_environment(),
+            stdin=subprocess.PIPE,
+            stdout=subprocess.DEVNULL,
+            stderr=self._errors,
+            start_new_session=True,
+            preexec_fn=die_with_parent,
+        )
+
+    @property
+    def has_broken(self) -> bool:
+        """Whether ssh has failed. If a shared connection forwards the port, it may exit with 0."""
+        return bool(self._process.poll())
+
+    def refusal(self) -> str:
+        """Return the line in which ssh says that it cannot forward the port; empty if none."""
+        said = os.pread(self._errors.fileno(), 1 << 16, 0).decode(errors="replace").strip()
+        if self.has_broken:
+            return said.rpartition("\n")[2].strip() or "ssh has ended"
+        found = re.search(rf".*(prohibited|failed for listen port {self._port})[^\r\n]*", said)
+        return found[0] if found else ""
+
+    def close(self) -> None:
+        """End the forwarding, also that by a shared connection."""
+        self._process.kill()
+        self._process.wait()
+        cast("IO[bytes]", self._process.stdin).close()
+        self._errors.close()
+        with suppress(subprocess.TimeoutExpired):
+            command = ssh_command(self.host, "-Ocancel", self._forward)
+            quiet = subprocess.DEVNULL
+            subprocess.run(command, stdin=quiet, stdout=quiet, stderr=quiet, timeout=3, check=False)
+
+
+class Way:
+    """The way of one start of the workers.
+
+    Args:
+        asked: the user's value of ARIGNOTE_CONNECT.
+        port: the user's master port; 0 for free ones.
+    """
+
+    def __init__(self, hosts: Hosts, asked: str, port: int) -> None:
+        self._hosts, self._port = hosts, port
+        self.mode = asked
+        self.masters: dict[str, Master] = {}
+        self.tunnels: list[Tunnel] = []
+        self._word = uuid.uuid4().hex
+        self._between = Port()
+        """The launcher's port for a first host that is remote."""
+
+    def open(self) -> None:
+        """Find a way that works; afterward `mode` is the workers' ARIGNOTE_CONNECT."""
+        first, *others = links = self._hosts.links
+        # After a cut link, another host's sshd still holds the port of the old tunnel.
+        ports = self._hosts.each(
+            lambda link: link.call("reserve_port", port=self._port if link is first else 0)
+        )
+        # A cloud's machine only knows its private address, but ssh comes from a public one.
+        known = (one for link in links for one in link.facts.addresses + link.facts.ssh_addresses)
+        if self.mode == AUTO and (not others or is_public(known)):
+            self.mode = TUNNEL
+        first.call("listen", word=self._word, everywhere=self.mode != TUNNEL)
+        if self.mode in (AUTO, TUNNEL):
+            # ssh logs in while the direct way is tried.
+            self._open_tunnels(first, others, ports)
+        if self.mode != TUNNEL and self._go_directly(first, others, ports[first.name]):
+            self.close()
+        else:
+            self.mode = TUNNEL
+            self._hosts.each(self._try_tunnel, [link.name for link in others])
+        first.call("stop_listening")
+
+    def close(self) -> None:
+        """End the tunnels."""
+        while self.tunnels:
+            self.tunnels.pop().close()
+        self._between.close()
+
+    def _go_directly(self, first: Link, others: list[Link], port: int) -> bool:
+        addresses = addresses_to_try([first, *others])
+        seconds = _DIRECT_SECONDS if self.mode == AUTO else _ASKED_SECONDS
+        trial = {"addresses": addresses, "port": port, "word": self._word, "seconds": seconds}
+        found = self._hosts.each(lambda one: one.call("dial", **trial), [n.name for n in others])
+        if missing := [name for name, address in found.items() if address is None]:
+            if self.mode == AUTO:
+                return False
+            raise UserError(
+                f"{missing[0]} does not reach port {port} of {first.name}, as "
+                f"{CONNECT_VARIABLE}={self.mode} needs: unset it, or admit a port and name it "
+                "with --master-port"
+            )
+        # Behind NAT, the first host does not have the address under which the others reach it.
+        own = [one for one in [*found.values(), *addresses] if one in first.facts.addresses]
+        found[first.name] = own[0] if own else LOOPBACK
+        self.masters = {name: Master(address, port) for name, address in found.items()}
+        return True
+
+    def _open_tunnels(self, first: Link, others: list[Link], ports: dict[str, int]) -> None:
+        here = ports[first.name]
+        if first.is_remote and others:
+            # The hosts may not reach each other, so their tunnels meet on the launcher's host.
+            own = [ports[link.name] for link in others if not link.is_remote]
+            here = own[0] if own else self._between.reserve(0)
+            self.tunnels.append(Tunnel(first.name, "-L", here, ports[first.name]))
+        for link in others:
+            if link.is_remote:
+                self.tunnels.append(Tunnel(link.name, "-R", ports[link.name], here))
+            else:
+                ports[link.name] = here
+        self.masters = {name: Master(LOOPBACK, port) for name, port in ports.items()}
+
+    def _try_tunnel(self, link: Link) -> None:
+        port = self.masters[link.name].port
+        trial = {"addresses": [LOOPBACK], "port": port, "word": self._word}
+        used = [one for one in self.tunnels if one.host in (link.name, self._hosts.links[0].name)]
+        deadline = time.monotonic() + _TUNNEL_SECONDS
+        while not link.call("dial", **trial, seconds=_TRIAL_SECONDS):
+            refused = [one for one in used if one.refusal()]
+            if refused or time.monotonic() > deadline:
+                tunnel = (refused or used)[-1]
+                raise LostHostError(
+                    f"ssh cannot open a tunnel to {tunnel.host} "
+                    f"({tunnel.refusal() or 'nothing answers'}): its sshd needs AllowTcpForwarding "
+                    f"yes, which `ssh {shlex.quote(destination(tunnel.host))} sudo sshd -T` shows"
+                )
+        if link.call("is_exposed", port=port):
+            raise UserError(
+                f"the sshd of {link.name} has GatewayPorts yes, and so opens our tunnel to "
+                "everybody: set it to clientspecified, or name that host first in --hosts"
+            )

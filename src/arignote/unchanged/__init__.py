@@ -1,0 +1,1 @@
+"""Unchanged DDP and FSDP scripts."""

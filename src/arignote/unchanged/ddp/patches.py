@@ -1,0 +1,42 @@
+"""The patches that the rules with a session need. `auto` makes some only when it hands over."""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import Any
+
+from arignote.base.internals import ddp as internals
+from arignote.unchanged.ddp import collectives, optimizers
+from arignote.unchanged.ddp.refusals import refuse
+
+
+@cache
+def watch_collectives() -> None:
+    """See the script's collectives, but not those that it has already imported by name."""
+    for patch in internals.patches_of_collectives(collectives.call):
+        patch.hold()
+
+
+@cache
+def watch_script() -> None:
+    """See its collectives, its optimizers and their steps."""
+    optimizers.watch()
+    watch_collectives()
+
+
+def replace_reducers() -> None:
+    """Give our reducer to each wrapper that is built from now on."""
+    if internals.can_replace_reducer():
+        for patch in internals.patches_of_ddp(_new_reducer, _after_backward, refuse):
+            patch.hold()
+
+
+def _new_reducer(ddp: Any) -> Any:
+    from arignote.unchanged.ddp.reducer import Reducer
+
+    return Reducer(ddp)
+
+
+def _after_backward() -> None:
+    for steps in optimizers.open_steps():
+        steps.after_backward()

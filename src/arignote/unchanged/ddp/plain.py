@@ -1,0 +1,238 @@
+"""Watch a script's first steps, to see whether they are plain enough for `trickle`.
+
+This is a list of what is allowed. In a plain step,
+
+- a synchronizing backward pass is followed by one step of each of the model's optimizers,
+- these are of the classes below, have only the model's parameters, and are called directly,
+- nothing but their updates changes the weights, not even a step hook or a closure, and
+- the script's collectives are small, carry no weight or gradient, and lie outside of the update.
+
+An *obstacle* is a clause that says what is not so, and follows the word "because".
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections.abc import Iterator, Sequence
+from statistics import median_low
+from traceback import walk_stack
+from weakref import WeakSet
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from arignote.base import internals
+from arignote.base.internals.ddp import ISEND, Collective
+from arignote.replica.probe import sample
+from arignote.session.optimizer_steps import unwrapped
+from arignote.unchanged.ddp import collectives, optimizers
+from arignote.unchanged.ddp.payloads import dense_values, payload_of
+from arignote.unchanged.ddp.refusals import is_sharded
+
+_WITH_ANY_DECAY = ("SGD", "AdamW", "Adafactor", "Muon")
+_KNOWN = (*_WITH_ANY_DECAY, "Adam", "Adamax", "NAdam", "RAdam", "Adagrad", "Adadelta", "RMSprop")
+"""The others may add their weight decay to the gradient; see `session/coupled_decay.py`."""
+_PACKAGES = ("torch.optim", "transformers.optimization")
+_STEPS = 2
+"""We must have seen so many whole steps, of which the first may also set things up."""
+_SMALL_PART = 1 / 8
+"""Collectives with this part of the gradients' bytes load the link as much as 4 bits do."""
+_SMALL_BYTES = 1000
+_SAMPLED = 8
+"""So many elements of each parameter show whether the script changes it."""
+
+
+class Watch:
+    """Follows the steps of one model, up to the first obstacle.
+
+    Args:
+        parameters: the trained ones, as the optimizers have them.
+
+    Attributes:
+        ids: those of the parameters.
+        steps: the number of passes after which optimizers have stepped, without the last pass.
+    """
+
+    def __init__(self, parameters: Sequence[Tensor]) -> None:
+        self._parameters = parameters
+        self.ids = set(map(id, parameters))
+        self._by_size: dict[int, list[Tensor]] = {}
+        for one in parameters:
+            if size := dense_values(one).numel():
+                self._by_size.setdefault(size, []).append(one)
+        # This comes first, because a subclass may lack the operations that take a sample.
+        is_ordinary = all(map(_is_ordinary, parameters))
+        self._obstacle = "" if is_ordinary else "it trains a complex parameter or a tensor subclass"
+        self.steps = 0
+        self._stepped: WeakSet[Optimizer] = WeakSet()
+        self._calls = 0
+        """These two describe the optimizers' steps since the last pass."""
+        self._most_calls = 0
+        self._updating: tuple[int, str] | None = None
+        """The thread and the name of an optimizer that is within its update."""
+        self._weights: Tensor | None = None
+        """A sample from the end of the last update."""
+        self._bytes = [0]
+        """Those of the script's collectives, for each step."""
+
+    @property
+    def has_seen_enough(self) -> bool:
+        """Whether we know with which optimizer a step ends."""
+        return self.steps >= _STEPS
+
+    @property
+    def is_step_complete(self) -> bool:
+        """Whether as many optimizers have stepped since the last pass as ever."""
+        return self._calls == self._most_calls
+
+    def on_pass(self) -> None:
+        """A synchronizing backward pass begins."""
+        if self._calls:
+            self.steps += 1
+            if self._calls < self._most_calls:
+                self._obstacle = self._obstacle or "an optimizer does not take part in every step"
+            self._most_calls = max(self._most_calls, self._calls)
+            self._bytes.append(0)
+        self._calls = 0
+        self._stepped.clear()
+
+    def before_step(self, optimizer: Optimizer, *, has_closure: bool) -> None:
+        """Any optimizer of the process begins a step."""
+        # A closure has the forward pass and the framework's logging.
+        if not has_closure:
+            self._updating = threading.get_ident(), type(optimizer).__name__
+
+    def before_update(self, optimizer: Optimizer) -> None:
+        """If that optimizer `is_known`: its earlier hooks and its closure have run."""
+        self.before_step(optimizer, has_closure=False)
+        if self._obstacle or self._weights is None or torch.equal(self._weights, self.weights()):
+            return
+        self._obstacle = (
+            "the script changes the weights between the optimizer's steps, or in a step hook or a "
+            "closure"
+        )
+
+    def after_update(self) -> None:
+        """It has changed the weights, and no later hook has run yet."""
+        if not self._obstacle:
+            self._weights = self.weights()
+
+    def after_step(self, optimizer: Optimizer) -> None:
+        """The step has ended."""
+        self._updating = None
+        self._obstacle = self._obstacle or next(self._obstacles_of_step(optimizer), "")
+        # One worker alone may train something else, and must not wait for a vote there.
+        self._calls += not self.ids.isdisjoint(_ids_in(optimizer))
+        self._stepped.add(optimizer)
+
+    def on_collective(self, collective: Collective) -> None:
+        """The script or its framework calls a collective."""
+        # Torch builds the other single transfers from `isend`.
+        if self._obstacle or (collective.is_among_some and collective.name != ISEND):
+            return
+        payload = payload_of(collective, torch.distributed.get_world_size())
+        if self._updating is not None and self._updating[0] == threading.get_ident():
+            place = collectives.place_of(collective.name)
+            self._obstacle = f"the step of {self._updating[1]} calls {place}"
+        elif payload is not None:
+            self._bytes[-1] += payload.size_bytes
+            if any(map(self._is_weight_or_gradient, (*payload.given, *payload.written))):
+                place = collectives.place_of(collective.name)
+                self._obstacle = f"the script sends weights or gradients itself, with {place}"
+
+    def _is_weight_or_gradient(self, tensor: Tensor) -> bool:
+        """Parts and copies only count by their size. This must not slow the timed steps down."""
+        alike = self._by_size.get(tensor.numel(), ())
+        own = (one for parameter in alike for one in (parameter, parameter.grad) if one is not None)
+        return any(dense_values(one).data_ptr() == tensor.data_ptr() for one in own)
+
+    def obstacle(self) -> str:
+        """Return the first obstacle so far, or an empty text."""
+        if not (self._obstacle or self.steps or self.own_optimizers()):
+            return "no torch.optim.Optimizer has its parameters"
+        return self._obstacle
+
+    def last_obstacle(self) -> str:
+        """Also look at what only counts when a step `is_step_complete`."""
+        return self.obstacle() or next(self._obstacles_at_end(), "")
+
+    def weights(self) -> Tensor:
+        """Return a sample of the weights; it waits for their devices."""
+        tensors = (dense_values(one).detach() for one in self._parameters)
+        parts = [sample(one, _SAMPLED) for one in tensors if one.numel()]
+        if not parts:
+            return torch.zeros(0, device="cpu")
+        joined = torch.cat([part.to(parts[0].device) for part in parts])
+        return joined.cpu().double().nan_to_num(0, 0, 0)
+
+    def own_optimizers(self) -> list[Optimizer]:
+        """Return those that have some of the parameters."""
+        return [one for one in list(optimizers.created) if not self.ids.isdisjoint(_ids_in(one))]
+
+    def _obstacles_of_step(self, optimizer: Optimizer) -> Iterator[str]:
+        for one in (optimizer, *_calling_optimizers()):
+            if not is_known(one):
+                kind = type(one)
+                yield f"it does not know the optimizer {kind.__name__} of {kind.__module__}"
+        name = type(optimizer).__name__
+        if internals.is_in_backward():
+            yield f"{name} steps within the backward pass"
+        if optimizer in self._stepped:
+            yield f"{name} also steps without a synchronizing backward pass"
+        for group in optimizer.param_groups:
+            if any(one.requires_grad and id(one) not in self.ids for one in group["params"]):
+                yield f"{name} also updates other tensors, such as masters or a second model"
+            is_decoupled = name in _WITH_ANY_DECAY or group.get("decoupled_weight_decay")
+            if group.get("weight_decay") and not is_decoupled:
+                yield f"the weight_decay of {name}, unlike AdamW's, can erase other workers' steps"
+            if group.get("capturable"):
+                yield f"a CUDA graph may replay the steps of {name}, which is capturable"
+
+    def _obstacles_at_end(self) -> Iterator[str]:
+        for optimizer in self.own_optimizers():
+            if optimizer not in self._stepped:
+                yield f"its optimizer {type(optimizer).__name__} does not take part in every step"
+        parts = [dense_values(one) for one in self._parameters]
+        for one in self._parameters:
+            if one.grad is not None and one.grad.layout != torch.strided:
+                yield "it has sparse gradients"
+        addresses = [one.data_ptr() for one in parts if one.numel()]
+        if len(set(addresses)) < len(addresses):
+            yield "two of its parameters share their memory"
+        # The median ignores an evaluation.
+        carried = median_low(self._bytes)
+        gradients = sum(one.numel() * one.element_size() for one in self._parameters)
+        if carried > max(_SMALL_PART * gradients, _SMALL_BYTES):
+            yield f"the script's own collectives carry {carried:,} bytes in a step"
+
+    def learning_rate(self) -> float:
+        """Return the sum of the rates of the optimizers that have just stepped."""
+        groups = (group for one in self._stepped for group in one.param_groups)
+        return math.fsum(float(group.get("lr") or 0) for group in groups)
+
+
+def _ids_in(optimizer: Optimizer) -> set[int]:
+    return {id(one) for group in optimizer.param_groups for one in group["params"]}
+
+
+def _is_ordinary(parameter: Tensor) -> bool:
+    is_plain = type(parameter) is nn.Parameter or is_sharded(parameter)
+    return is_plain and parameter.is_floating_point()
+
+
+def is_known(optimizer: object) -> bool:
+    """Return whether we know its step; a subclass may make another one."""
+    kind = type(optimizer)
+    return kind.__name__ in _KNOWN and kind.__module__.startswith(_PACKAGES)
+
+
+def _calling_optimizers() -> Iterator[object]:
+    """Yield those that call the running step. A Lookahead or a SAM may have no hooks of its own."""
+    for frame, _ in walk_stack(None):
+        code = frame.f_code
+        if "step" in code.co_name and code.co_varnames[:1] == ("self",):
+            caller = unwrapped(frame.f_locals.get("self"))
+            if hasattr(caller, "param_groups"):
+                yield caller

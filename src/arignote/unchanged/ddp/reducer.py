@@ -1,0 +1,150 @@
+"""Our reducer, which starts a session for a DDP module and tells it of the script's passes.
+
+The session has DDP's meanings: the forward pass decides whether the next backward pass
+synchronizes, all workers weigh alike unless they have shares, buffers follow worker 0, and
+optimizers are found instead of named.
+"""
+
+from __future__ import annotations
+
+import weakref
+from typing import Any
+
+from arignote.base import control
+from arignote.base.internals import ddp as internals_ddp
+from arignote.config.rule_spec import RuleSpec, rule_spec
+from arignote.replica.buffers import buffers_of
+from arignote.replica.gradients.products import nodes_of
+from arignote.session.process import process
+from arignote.session.record import of_process
+from arignote.session.session import Session
+from arignote.unchanged.ddp import optimizers, refusals, start, unlike_buffers, workers
+from arignote.unchanged.ddp.buffers import broadcast_at_start
+from arignote.unchanged.ddp.steps import Steps
+
+
+class Reducer:
+    """Stands in for the reducer of `ddp`, which holds it; see `internals_ddp.Reducer`."""
+
+    def __init__(self, ddp: Any) -> None:
+        self._ddp = weakref.ref(ddp)
+        self._steps: Steps | None = None
+        optimizers.reducers[self] = None
+        if start.exchanges_weights(_rule()):
+            # That broadcast would make the workers wait for each other in every step. A copy of a
+            # wrapper comes here too, and one worker may evaluate it alone.
+            internals_ddp.stop_broadcasting_buffers(ddp)
+
+    def wrapped(self, syncs_buffers: bool) -> None:
+        """See `internals_ddp.Reducer.wrapped`."""
+        ddp: Any = self._ddp()
+        refusals.check_wrapper(ddp, process().groups.workers.size)
+        of_process.has_wrapper = True
+        # The start of a rule gives all workers worker 0's tensors, which DDP does only if asked.
+        ignored = ddp.parameters_to_ignore
+        kept = {id(one) for name, one in ddp.module.named_parameters() if name in ignored}
+        self._begin(ddp, kept, syncs_buffers=syncs_buffers)
+
+    def take_over(self) -> None:
+        """Go on where torch's reducer has stopped, between two steps; collective."""
+        ddp: Any = self._ddp()
+        # Only DDP's constructor sends frozen weights, but its next pass would send the buffers.
+        kept = {id(one) for one in ddp.module.parameters() if not one.requires_grad}
+        self._begin(ddp, kept, syncs_buffers=internals_ddp.broadcasts_buffers(ddp))
+
+    def _begin(self, ddp: Any, kept: set[int], *, syncs_buffers: bool) -> None:
+        ignored = ddp.parameters_to_ignore
+        common_buffers = []
+        for name, buffer in buffers_of(ddp.module).items():
+            if syncs_buffers and name not in ignored:
+                common_buffers.append(buffer)
+            else:
+                kept.add(id(buffer))
+        session = _start(ddp, kept)
+        # The rule has left out the buffers that are not persistent.
+        broadcast_at_start(common_buffers, session.comm)
+        self._follow(ddp, session)
+
+    def _follow(self, ddp: Any, session: Session) -> None:
+        self._steps = Steps(session)
+        if not session.rule.exchanges_gradients:
+            internals_ddp.stop_splitting_graphs(ddp)
+        if session.rule.exchanges_weights:
+            internals_ddp.stop_broadcasting_buffers(ddp)
+            if internals_ddp.broadcasts_buffers(ddp):
+                self._steps.broadcast_buffers(ddp.parameters_to_ignore)
+        elif internals_ddp.broadcasts_buffers(ddp):
+            unlike_buffers.take_over(ddp)
+        for optimizer in list(optimizers.created):
+            self._steps.optimizers.offer(optimizer)
+        session.warn(_description(session))
+
+    @property
+    def steps(self) -> Steps | None:
+        """What follows the module's training; None unless this wrapper has an open session."""
+        steps = self._steps
+        return None if steps is None or steps.session.attachment.is_closed else steps
+
+    def before_forward(self, inputs: Any) -> None:
+        """See `internals_ddp.Reducer.before_forward`."""
+        if (steps := self.steps) is not None:
+            steps.before_forward(inputs)
+
+    def expect_backward(self) -> None:
+        """See `internals_ddp.Reducer.expect_backward`."""
+        if (steps := self.steps) is not None:
+            steps.expect_backward()
+            return
+        # The wrapper is a copy, or its module was wrapped again in the meantime. A start is
+        # collective, and one worker may only evaluate it, so we wait for a backward pass.
+        ddp: Any = self._ddp()
+        if any(parameter.requires_grad for parameter in ddp.parameters()):
+            internals_ddp.awaiting_backward[self] = None
+
+    def refuse_join(self) -> None:
+        """See `internals_ddp.Reducer.refuse_join`."""
+        refusals.refuse_without_reducer("join()")
+
+    def before_backward(self, roots: Any) -> None:
+        """See `internals_ddp.Reducer.before_backward`."""
+        ddp: Any = self._ddp()
+        if ddp is None:
+            return
+        own = {id(parameter) for parameter in ddp.parameters()}
+        if not any(id(getattr(node, "variable", None)) in own for node in nodes_of(roots)):
+            return
+        del internals_ddp.awaiting_backward[self]
+        self._follow(ddp, _start(ddp))
+        self.expect_backward()
+
+
+def _rule() -> RuleSpec:
+    return rule_spec(control.running_rule() or "bsp")
+
+
+def _start(ddp: Any, kept: set[int] | None = None) -> Session:
+    call = "DistributedDataParallel"
+    workers.before_wrapper(call, ddp.process_group, ddp.device)
+    return start.session_for(ddp.module, call, _rule(), kept=kept)
+
+
+def _description(session: Session) -> str:
+    rule = session.rule
+    size = session.comm.size
+    parameters = sum(parameter.numel() for parameter in session.replica.trained)
+    text = (
+        f"{session.name} takes over the exchange of DDP({type(session.module).__name__}): "
+        f"{parameters:,} parameters, {size} worker{'s' * (size > 1)}, {rule.description}"
+    )
+    if size == 1:
+        return text
+    if rule.options.steps_apart > 1:
+        text += (
+            "; a worker validates and saves its own weights, which lack the others' work since the "
+            f"last round (one in {rule.options.steps_apart:,.0f} steps)"
+        )
+    elif rule.weights_are_local:
+        text += "; a worker validates and saves its own weights, which lack the others' last steps"
+    if rule.weights_are_local and session.replica.has_synchronized_layers:
+        text += "; SyncBatchNorm makes the workers wait for each other in every layer and step"
+    return text

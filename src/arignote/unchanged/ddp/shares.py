@@ -1,0 +1,76 @@
+"""With shares, weigh the gradients and the steps of one DDP module by this worker's samples."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from arignote.base.errors import UserError
+from arignote.session.session import Session
+from arignote.session.shares import Division, Weighting
+from arignote.unchanged.ddp import trainer
+from arignote.unchanged.ddp.loaders import Batch, loaders_for
+
+
+class WeightedSteps:
+    """Follows the batches of a session's passes."""
+
+    def __init__(self, session: Session, division: Division) -> None:
+        self._module = session.module
+        self.weighting = Weighting(division, session.rule)
+        loaders = loaders_for(division)
+        self._loaders = loaders
+        self._found: Batch | UserError | None = None
+        """What the last forward pass has worked on. It is an error only if that pass trains."""
+        self._refused_at = -1
+        self._full: tuple[int, ...] = ()
+        self._samples = 0.0
+        self._all_samples = 0.0
+        """Those of the backward passes since the rule's last step."""
+        self.knows_samples = True
+        """False for the batches of a script's own sampler, each of which weighs as one sample."""
+        holder = loaders.hold()
+        loaders.add_module(session.module)
+        session.attachment.on_close.append(lambda _: holder.remove())
+        trainer.weigh_tokens(lambda inputs: loaders.batch_for(inputs).info.share or 1.0)
+
+    def before_forward(self, inputs: Any) -> None:
+        """A forward pass with gradients begins."""
+        loaders = self._loaders
+        if self._refused_at == loaders.batches:
+            # One backward pass may follow this forward pass and the refused one.
+            return
+        try:
+            self._found = loaders.batch_for(inputs)
+        except UserError as error:
+            self._found = error
+            if self._module.training:
+                self._refused_at = loaders.batches
+        else:
+            loaders.loop.batch = self._found.info
+
+    def on_pass(self) -> None:
+        """A backward pass begins.
+
+        Raises:
+            UserError: its batch is not one that we have divided.
+        """
+        batch = self._found or self._loaders.batch_for(())
+        if isinstance(batch, UserError):
+            raise batch
+        self.weighting.note_training(batch.epoch, batch.shapes)
+        self._loaders.note_training(self._module, batch)
+        if not self._samples:
+            # If this worker skips the step, its rule runs without `take_samples`.
+            self.weighting.tell_rule(batch.epoch.full)
+        self._full = batch.epoch.full
+        self.knows_samples = not batch.epoch.own_sampler
+        self._samples += batch.info.samples
+        self._all_samples += sum(batch.info.counts)
+
+    def take_samples(self) -> tuple[float, float]:
+        """Return the samples of the step in which the rule runs now: this worker's, and all."""
+        self.weighting.tell_rule(self._full)
+        samples = self._samples, self._all_samples
+        self._samples = 0.0
+        self._all_samples = 0.0
+        return samples

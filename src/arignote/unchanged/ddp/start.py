@@ -1,0 +1,49 @@
+"""Start the session of an unchanged script, with the rule and the exchange of its variables."""
+
+from __future__ import annotations
+
+import os
+from typing import Any
+
+from torch import nn
+
+from arignote.base import control
+from arignote.config.exchange_spec import exchange_spec
+from arignote.config.rule_spec import RuleSpec
+from arignote.session.entry_point import Advice, Choices
+from arignote.session.session import Session
+from arignote.session.start import start_session
+from arignote.unchanged.ddp import process_group
+from arignote.unchanged.ddp.refusals import refuse, rule_option
+
+
+def exchanges_weights(rule: RuleSpec) -> bool:
+    """Return that attribute of a rule that is not built yet; bsp decides by its options."""
+    return rule.type.exchanges_weights is not False and rule.options.carries != "gradients"
+
+
+def session_for(module: nn.Module, call: str, rule: RuleSpec, **options: Any) -> Session:
+    """Start a session for the script's `call`; the `options` are those of `start_session`."""
+    exchange = exchange_spec(os.environ.get(control.EXCHANGE_VARIABLE) or "auto")
+    if rule.options.asynchronous:
+        refuse(f"its own loader with the asynchronous rule {rule.name}")
+    plain = (
+        "FSDP has no copies that could differ"
+        if "peers" in options
+        else "DDP lets that pass in silence"
+    )
+    # The rule auto is advised wherever it is allowed, which it is not beside shares.
+    advised = "{}" if os.environ.get(control.SHARES_VARIABLE) else control.AUTO_RULE
+    advice = Advice(
+        start=call,
+        rule_option=rule_option(advised),
+        mean_of_loss="an all_reduce of the loss",
+        sharding="a DistributedSampler",
+        rank="rank",
+        without_drift_check=f"without {rule_option()}, {plain}",
+    )
+    choices = Choices(
+        advice, weighs_gradients=False, averages_buffers=False, names_optimizers=False
+    )
+    seconds = process_group.timeout.total_seconds()
+    return start_session(module, (), rule, exchange, choices, timeout_seconds=seconds, **options)

@@ -1,0 +1,57 @@
+"""Under `bsp`, broadcast the buffers that DDP's forward pass cannot.
+
+DDP copies raw bytes. That is wrong if the workers keep a buffer in different dtypes, and a tensor
+subclass may have no bytes of its own.
+"""
+
+from __future__ import annotations
+
+import weakref
+from typing import Any
+
+from arignote.base import internals
+from arignote.base.internals.ddp import stop_broadcasting_buffers
+from arignote.replica.buffers import buffers_of
+from arignote.replica.constants import local_checksum
+from arignote.session.process import process
+from arignote.unchanged.ddp.buffers import broadcast_at_start
+
+_WHAT = "the broadcast of buffers"
+_checksums: weakref.WeakKeyDictionary[Any, dict[str, int]] = weakref.WeakKeyDictionary()
+"""Those of each wrapper's buffers after their last broadcast, by name."""
+
+
+def take_over(ddp: Any) -> None:
+    """Let DDP ignore such buffers, and broadcast them whenever they have changed; collective."""
+    found = buffers_of(ddp.module).items()
+    buffers = {name: one for name, one in found if name not in ddp.parameters_to_ignore}
+    own = {name: str(one.dtype) for name, one in buffers.items() if not internals.is_wrapper(one)}
+    by_worker = process().groups.workers.allgather_object(own, _WHAT)
+    names = []
+    for name in buffers:
+        dtypes = {theirs[name] for theirs in by_worker if name in theirs}
+        if len(dtypes) != 1:
+            names.append(name)
+    if not names:
+        return
+    _checksums[ddp] = dict.fromkeys(names, 0)
+    # DDP may know a shared buffer by another of its names.
+    taken = {id(buffers[name]) for name in names}
+    ddp.parameters_to_ignore |= {n for n, one in ddp.module.named_buffers() if id(one) in taken}
+    if len(names) == len(buffers):
+        # DDP's broadcast fails if nothing is left for it.
+        stop_broadcasting_buffers(ddp)
+    ddp.register_forward_pre_hook(_before_forward)
+
+
+@internals.not_compiled
+def _before_forward(ddp: Any, inputs: object) -> None:
+    if ddp not in _checksums or not ddp.require_forward_param_sync:
+        return
+    checksums = _checksums[ddp]
+    buffers = {name: one for name, one in buffers_of(ddp.module).items() if name in checksums}
+    has_changed = any(local_checksum(one) != checksums[name] for name, one in buffers.items())
+    comm = process().groups.workers
+    if comm.allreduce_scalars([has_changed], _WHAT)[0]:
+        broadcast_at_start(list(buffers.values()), comm)
+        checksums.update({name: local_checksum(one) for name, one in buffers.items()})

@@ -1,0 +1,73 @@
+"""Whether `trickle` can take over the live DDP wrappers of a process, and how it does so."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+from weakref import WeakSet
+
+import torch.distributed as dist
+from torch import Tensor
+
+from arignote.base.internals import reducer
+from arignote.base.internals.reducer import Wrapper
+from arignote.unchanged.ddp import optimizers, patches, refusals
+from arignote.unchanged.ddp.optimizer_order import parameter_ids
+
+trained: WeakSet[Any] = WeakSet()
+"""The wrappers whose gradients qsgd has averaged."""
+
+
+class LiveWrapper:
+    """See `auto.Model`."""
+
+    def __init__(self, wrapper: Wrapper) -> None:
+        self._wrapper = wrapper
+
+    def obstacle(self) -> str:
+        """See `auto.Model.obstacle`."""
+        ddp = self._wrapper.ddp
+        # A session would leave out the layers that are frozen just now, as in a GAN's turns.
+        if not reducer.has_same_parameters(ddp):
+            return "the script freezes, unfreezes or replaces layers"
+        # A worker that has run out of batches would not come to the vote after a step.
+        return "the script uses join()" if reducer.has_joined(ddp) else ""
+
+    def has_spare_buckets(self) -> bool:
+        """See `auto.Model.has_spare_buckets`."""
+        return not self._wrapper.ddp.gradient_as_bucket_view
+
+    def hand_over(self, rule: str) -> None:
+        """See `auto.Model.hand_over`."""
+        self._wrapper.ddp.reducer.ours.take_over()
+
+
+def obstacle_beside(parameters: Sequence[Tensor]) -> str:
+    """Return an obstacle in any wrapper. Beside that of `parameters`, none may be trained."""
+    own = set(map(id, parameters))
+    optimized = set().union(*map(parameter_ids, list(optimizers.created)))
+    others = 0
+    for ddp in reducer.live_wrappers():
+        if obstacle := _obstacle_of(ddp):
+            return obstacle
+        ids = set(map(id, ddp.parameters()))
+        if ids & own:
+            others += 1
+        elif ddp in trained or ids & optimized:
+            return "the script trains several wrappers"
+    return "several wrappers have its parameters" if others > 1 else ""
+
+
+def replace_reducers() -> None:
+    """Give our reducer to all wrappers. Each is then like a copy, which has no session yet."""
+    reducer.remove_patches()
+    patches.replace_reducers()
+    for ddp in reducer.live_wrappers():
+        reducer.build_reducer_anew(ddp)
+
+
+def _obstacle_of(ddp: Any) -> str:
+    feature = reducer.feature_of_reducer(ddp)
+    if not feature and (found := refusals.obstacle_of_wrapper(ddp, dist.get_world_size())):
+        feature = found.feature
+    return f"the script uses {feature}" if feature else ""

@@ -1,0 +1,223 @@
+"""Under bsp and qsgd, shards that drift apart between the hosts take the first host's values.
+
+Plain FSDP has one copy of each weight, so a script may change it with a worker's own random
+numbers, as stochastic rounding does. Unlike under DDP, that is no fault of the script.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+import weakref
+import zlib
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from arignote.base.internals.fsdp import local_tensors
+from arignote.comm.base import Communicator, ScalarsRequest
+from arignote.exchange.buffer_mean import all_equal
+from arignote.rules.first_values import broadcast_differing_
+from arignote.session.drift import DriftCheck
+from arignote.session.entry_point import Advice
+from arignote.unchanged.ddp.refusals import rule_option, stop
+from arignote.unchanged.fsdp import hosts
+from arignote.unchanged.fsdp.shards import Shard
+
+_PATIENCE = 8
+"""A small drift is mended once in so many steps, which adds an eighth to one direction's bytes."""
+_STRICTER = 32
+"""Then the weights may differ by a 16th of their precision, and otherwise by twice that precision.
+`stochastic_rounding` in tests/unchanged/fsdp bounds the drift that these two numbers leave."""
+_STALE = 16
+"""After so many passes without an optimizer's step, the script may update its weights itself."""
+_WHAT = "the comparison of the hosts' shards"
+
+
+class ShardDrift(DriftCheck):
+    """Mends the weights instead of ending the run. Other steps or settings are still errors."""
+
+    def __init__(self, replaced: DriftCheck) -> None:
+        vars(self).update(vars(replaced))
+        self._mended_at = -math.inf
+
+    @property
+    def has_mended(self) -> bool:
+        """Whether this worker's shards have drifted from those of a peer."""
+        return math.isfinite(self._mended_at)
+
+    def _tolerance(self, rounding: float) -> float:
+        is_due = self._step - self._mended_at >= _PATIENCE
+        return super()._tolerance(rounding / _STRICTER if is_due else rounding)
+
+    def _compare_weights(self, comm: Communicator, why: str = "") -> None:
+        weights = [one.data for one in self._parameters]
+        if broadcast_differing_(weights, comm, "the broadcast of shards that have drifted apart"):
+            self._mended_at = self._step
+
+
+class DriftReport:
+    """Says once that a shard of any worker was mended."""
+
+    def __init__(self) -> None:
+        self._is_known = False
+        """Whether all workers of this host know of a drift."""
+
+    def after_pass(self, *, has_mended: bool) -> None:
+        """Tell it of this worker's shards; collective within the first host."""
+        grid = hosts.grid()
+        if self._is_known or grid.peers.rank > 0:
+            return
+        if grid.host.allreduce_scalars([has_mended], _WHAT)[0]:
+            self._is_known = True
+            _mention_drift()
+
+
+class _Watched:
+    """The shards that one optimizer updates, or those of a model without one.
+
+    It holds neither between its calls, since the script may drop them to free their memory. Nor
+    may it refer to a parameter weakly: torch then refuses to swap it, as `Module.to` does.
+    """
+
+    def __init__(self, owners: Sequence[Optimizer | Shard]) -> None:
+        self._owners = [weakref.ref(owner) for owner in owners]
+        self._optimizers: list[Optimizer] = []
+        advice = Advice(
+            start="fully_shard",
+            rule_option=rule_option("{}"),
+            mean_of_loss="an all_reduce of the loss",
+            sharding="a DistributedSampler",
+            rank="rank",
+            without_drift_check=f"without {rule_option()}, FSDP has no copies that could differ",
+        )
+        self.drift = ShardDrift(DriftCheck(nn.Module(), self._optimizers, advice))
+        self._updates = 0
+
+    def take(self) -> None:
+        """Take the fingerprints after an update."""
+        self._updates += 1
+        with self._held() as shards:
+            self.drift.take(shards, self._updates)
+
+    def check(self, sums: Sequence[float], peers: Communicator) -> None:
+        """See `DriftCheck.check`."""
+        with self._held():
+            self.drift.check(sums, peers)
+
+    @contextmanager
+    def _held(self) -> Iterator[list[Tensor]]:
+        owners = [one for reference in self._owners if (one := reference()) is not None]
+        parts = local_tensors([one for owner in owners for one in _trained_by(owner)])
+        # A worker may have only empty shards.
+        shards = list(filter(Tensor.numel, parts)) or [torch.zeros(1, device="cpu")]
+        self._optimizers[:] = [one for one in owners if isinstance(one, Optimizer)]
+        self.drift.follow(shards)
+        try:
+            yield shards
+        finally:
+            self.drift.follow(())
+            self._optimizers.clear()
+
+
+def _trained_by(owner: Optimizer | Shard) -> list[Tensor]:
+    if isinstance(owner, Shard):
+        parameters = [owner.parameter()]
+    else:
+        parameters = [one for group in owner.param_groups for one in group["params"]]
+    return [one for one in parameters if one.requires_grad and hosts.is_ours(one)]
+
+
+class _Sent(NamedTuple):
+    position: ScalarsRequest
+    fingerprints: dict[_Watched, ScalarsRequest]
+
+
+class Comparison:
+    """Compares the hosts without a session, for qsgd.
+
+    The numbers start with the first unit of a pass, so they have arrived when its gradients have.
+    """
+
+    def __init__(self) -> None:
+        self._peers = hosts.grid().peers.split(0)
+        self._report = DriftReport()
+        self.has_mended = False
+        self._watched = weakref.WeakKeyDictionary[Optimizer | Shard, _Watched]()
+        self._updated: dict[_Watched, None] = {}
+        """Those with fingerprints that are not sent yet."""
+        self._sent: _Sent | None = None
+        self._steps = 0
+        self._passes_since_step = 0
+        self._units = 0
+        """A checksum of the gradients that have crossed the link."""
+
+    def after_step(self, optimizer: Optimizer) -> None:
+        """Any optimizer of the process has made a step."""
+        if _trained_by(optimizer):
+            self._steps += 1
+            self._passes_since_step = 0
+            self._take([optimizer])
+
+    def _take(self, owners: Sequence[Optimizer | Shard]) -> None:
+        watched = self._watched.get(owners[0])
+        if watched is None:
+            watched = self._watched[owners[0]] = _Watched(owners)
+        watched.take()
+        self._updated[watched] = None
+
+    def note_unit(self, names: object) -> None:
+        """The gradients with these `names` are about to cross the link."""
+        if self._sent is None:
+            self._peers.timeout_seconds = hosts.grid().everyone.timeout_seconds
+            # `all_equal` needs an integer below 2**20.
+            steps, units = self._steps % (1 << 20), self._units % (1 << 20)
+            send = self._peers.iallreduce_scalars
+            position = send([steps, steps**2, units, units**2])
+            fingerprints = {one: send(one.drift.numbers(0, 0)) for one in self._updated}
+            self._sent = _Sent(position, fingerprints)
+            self._updated.clear()
+        self._units = zlib.crc32(repr(names).encode(), self._units)
+
+    def end_pass(self, shards: Sequence[Shard]) -> None:
+        """Mend the shards that have drifted apart; collective.
+
+        Raises:
+            UserError: the hosts have made different steps, or have different settings.
+        """
+        sent, self._sent = self._sent, None
+        if sent is not None:
+            self._check(sent)
+        self._report.after_pass(has_mended=self.has_mended)
+        self._passes_since_step += 1
+        if self._passes_since_step > _STALE:
+            self._take(shards)
+
+    def _check(self, sent: _Sent) -> None:
+        # After unlike steps, the hosts may have sent unlike numbers of fingerprints.
+        steps, steps_squared, units, units_squared = sent.position.wait(_WHAT)
+        if not all_equal(steps, steps_squared, self._peers.size):
+            stop(
+                f"the workers have drifted apart: this host has made {self._steps:,} optimizer "
+                "steps, but another has not; decide to skip a step from a value that all workers "
+                "share, such as an all_reduce of the loss"
+            )
+        if not all_equal(units, units_squared, self._peers.size):
+            stop("a parameter had a gradient on only some hosts: use the same layers on all")
+        for watched, request in sent.fingerprints.items():
+            watched.check(request.wait(_WHAT).tolist(), self._peers)
+            self.has_mended |= watched.drift.has_mended
+
+
+@functools.cache
+def _mention_drift() -> None:
+    hosts.say(
+        "the hosts' shards drift apart, so they take the first host's whenever they do, which "
+        "sends weights over the link: the script changes weights or gradients with a worker's own "
+        "values or random numbers, as stochastic rounding does; to save that, seed those alike on "
+        "all hosts"
+    )

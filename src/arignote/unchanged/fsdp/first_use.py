@@ -1,0 +1,50 @@
+"""Let all hosts begin with the same weights, when a sharded model is first used."""
+
+from __future__ import annotations
+
+import functools
+import zlib
+
+from arignote.unchanged.ddp.refusals import stop
+from arignote.unchanged.fsdp import hosts
+from arignote.unchanged.fsdp.loads import loads
+from arignote.unchanged.fsdp.model import Model
+from arignote.unchanged.fsdp.traffic import traffic
+
+
+def agree(model: Model) -> None:
+    """Give all hosts the first one's shards, frozen ones too; only the first call is collective."""
+    if model.is_agreed:
+        return
+    model.is_agreed = True
+    model.loads_seen = loads.common
+    hosts.before_collective("the first use of a sharded model")
+    parameters = [shard.parameter() for shard in model.shards]
+    layout = zlib.crc32(repr([one.shape for one in parameters]).encode())
+    if len(set(hosts.grid().peers.allgather_object(layout, "the comparison of the models"))) > 1:
+        stop(
+            f"the parameters of {model.name} differ in shape or order: build it alike on all hosts"
+        )
+    differed = traffic.take_first_host(parameters, "the broadcast of the initial weights")
+    is_loaded = loads.common or loads.has_state_dict
+    if differed or (not is_loaded and any(shard.was_meta for shard in model.shards)):
+        _mention_random_weights()
+    if differed:
+        _mention_copies()
+
+
+@functools.cache
+def _mention_copies() -> None:
+    hosts.say(
+        "if the script has already copied its weights, as for an EMA or for master weights, those "
+        "copies still differ between the hosts: seed all hosts alike while it builds the model"
+    )
+
+
+@functools.cache
+def _mention_random_weights() -> None:
+    hosts.say(
+        "all hosts start from the first one's weights; those that are drawn on shards, or from "
+        "each worker's own seed, differ from plain FSDP's as with another seed: to compare the "
+        "two, load the same weights"
+    )

@@ -1,0 +1,156 @@
+"""The workers as a grid: FSDP runs within a host, and the rule among the peers."""
+
+from __future__ import annotations
+
+import functools
+import logging
+import uuid
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.tensor import Replicate
+
+from arignote.base.internals.dtensor import mesh_of
+from arignote.base.log import logger
+from arignote.comm.base import Communicator
+from arignote.comm.rendezvous import dist
+from arignote.session.process import at_line, process
+from arignote.unchanged.ddp import collectives, process_group, workers
+
+meshes: dict[tuple[Any, ...], DeviceMesh] = {}
+"""Those of this host, which `fully_shard` has got in place of the script's."""
+kept: dict[DeviceMesh, int] = {}
+"""The script's meshes on which its parameters stay, with the dimension that lies within a host."""
+substitutes: dict[DeviceMesh, DeviceMesh] = {}
+"""Its other meshes, with those of this host on which their parameters are instead."""
+_groups: dict[tuple[Any, ...], Any] = {}
+
+
+def ranks_by_host() -> list[list[int]]:
+    """Return the ranks of each host, beginning with that of worker 0."""
+    found: dict[str, list[int]] = {}
+    for peer in process().groups.workers.peers:
+        found.setdefault(peer.host, []).append(peer.rank)
+    return list(found.values())
+
+
+@functools.cache
+def lies_within_hosts(mesh: DeviceMesh, dimension: int) -> bool:
+    """Return whether each row of `mesh` along this dimension has the workers of one host."""
+    # The script may be building its model on the meta device.
+    with torch.device("cpu"):
+        rows = mesh.mesh.movedim(dimension, -1).reshape(-1, mesh.size(dimension)).tolist()
+    return sorted(rows) == sorted(ranks_by_host())
+
+
+class Grid:
+    """This worker's communicators; building it is collective."""
+
+    def __init__(self, everyone: Communicator) -> None:
+        self.everyone = everyone
+        self.host = everyone.split(everyone.neighbors[0])
+        self.peers = everyone.split(everyone.local_rank)
+        self.token = everyone.allgather_object(uuid.uuid4().hex, "fully_shard")[0]
+        """It sets our keys apart from those that a store has kept from before a restart."""
+        if self.host.rank > 0:
+            logger.addFilter(_is_not_from_rule)
+
+
+@functools.cache
+def grid() -> Grid:
+    """Return the `Grid`, which exists once `mesh_for` has been called."""
+    return Grid(process().groups.workers)
+
+
+def _is_not_from_rule(record: logging.LogRecord) -> bool:
+    """Each group of peers has a first worker, and all of those would say the same."""
+    folders = Path(record.pathname).parts[len(Path(__file__).parents[2].parts) :]
+    return {"engine", "rules", "session"}.isdisjoint(folders[:1])
+
+
+def say(line: str) -> None:
+    """Print a line on worker 0."""
+    if process().groups.workers.rank == 0:
+        logger.warning(line)
+
+
+def before_collective(name: str) -> str:
+    """Announce that all workers are about to wait for their peers; return the place."""
+    place = at_line(name)
+    if collectives.progress is not None:
+        collectives.progress.before_collective(place)
+    return place
+
+
+def mesh_for(given: DeviceMesh, dimension: int, *, is_kept: bool) -> DeviceMesh:
+    """Return the mesh of this host, named like the sharding dimension of `given`; collective.
+
+    Args:
+        is_kept: whether that dimension has this host's workers.
+    """
+    # A script may destroy its process group, and create another one.
+    kind = dist.group.WORLD, given.device_type
+    # The script may be building its model on the meta device.
+    with torch.device("cpu"):
+        _begin(*kind)
+        if is_kept:
+            kept[given] = dimension
+        elif kind not in _groups:
+            _groups[kind] = _group_of_host(dist.get_backend(given.get_group(dimension)))
+        own = _mesh_of(given.get_group(dimension) if is_kept else _groups[kind], given, dimension)
+    if not is_kept:
+        substitutes[given] = own
+    return own
+
+
+def host_mesh_of(mesh: DeviceMesh) -> DeviceMesh:
+    """Return the mesh on which FSDP runs for one that is `kept`."""
+    return _mesh_of(mesh.get_group(kept[mesh]), mesh, kept[mesh])
+
+
+def _mesh_of(group: Any, given: DeviceMesh, dimension: int) -> DeviceMesh:
+    names = given.mesh_dim_names and (given.mesh_dim_names[dimension],)
+    key = group, given.device_type, names
+    if key not in meshes:
+        collectives.groups_of_fsdp.add(group)
+        meshes[key] = DeviceMesh.from_group(group, given.device_type, mesh_dim_names=names)
+    return meshes[key]
+
+
+@functools.cache
+def _begin(world: Any, device_type: str) -> None:
+    workers.before_wrapper("fully_shard", world, torch.empty(0, device=device_type).device)
+    grid()
+
+
+def _group_of_host(backend: str) -> Any:
+    return _new_groups(ranks_by_host(), backend)[grid().peers.rank]
+
+
+def group_of_peers(backend: str) -> Any:
+    """Create a group of the workers that hold each shard, and return this one's; collective."""
+    group = _new_groups(list(zip(*ranks_by_host(), strict=True)), backend)[grid().host.rank]
+    collectives.groups_of_fsdp.add(group)
+    return group
+
+
+def _new_groups(members: Sequence[Sequence[int]], backend: str) -> list[Any]:
+    options: dict[str, Any] = {"timeout": process_group.timeout}
+    if dist.get_backend() == "gloo" and "nccl" in backend:
+        # Torch has given the script's mesh a faster backend than the default one.
+        options["backend"] = backend
+    return [dist.new_group(list(ranks), **options) for ranks in members]
+
+
+def placements_on(mesh: DeviceMesh, placement: Any) -> list[Any]:
+    """Return the placements on a mesh that is `kept`, for this one within the host."""
+    return [placement if number == kept[mesh] else Replicate() for number in range(mesh.ndim)]
+
+
+def is_ours(tensor: Any) -> bool:
+    """Return whether `tensor` is a DTensor on a mesh of this host, or on one that is `kept`."""
+    mesh = mesh_of(tensor)
+    return mesh in kept or mesh in meshes.values()

@@ -1,0 +1,112 @@
+"""Let every way to load weights or an optimizer's state give all hosts the same."""
+
+from __future__ import annotations
+
+import functools
+import time
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from torch import Tensor, nn
+
+from arignote.base import internals
+from arignote.base.internals.ddp import Collective
+from arignote.base.internals.dtensor import relabel
+from arignote.session.record import of_process
+from arignote.unchanged.ddp import collectives, optimizers
+from arignote.unchanged.ddp.refusals import is_sharded
+from arignote.unchanged.fsdp import hosts
+from arignote.unchanged.fsdp.loads import loads
+from arignote.unchanged.fsdp.resharding import placements_for, resharded
+from arignote.unchanged.fsdp.steps import hosts_differ
+from arignote.unchanged.fsdp.traffic import traffic
+
+_HABITUAL = 3
+"""A script that scatters weights in so many steps in a row does not load. This is an estimate."""
+
+
+def follow(modules: Sequence[nn.Module]) -> None:
+    """See the loads of these sharded modules, also if the script loads layer by layer."""
+    collectives.around_all = _around_collective
+    layers: list[Any] = [layer for module in modules for layer in module.modules()]
+    for layer in layers:
+        own = layer.named_parameters(recurse=False, remove_duplicate=False)
+        meshes = {name: one.device_mesh for name, one in own if hosts.is_ours(one)}
+        if meshes:
+            layer.register_load_state_dict_pre_hook(functools.partial(_before_load, meshes))
+
+
+def load(original: Any, *arguments: Any, **options: Any) -> Any:
+    """Replace `torch.distributed.checkpoint.load`, which writes into the shards."""
+    group = options.get("process_group")
+    if hosts.meshes and not options.get("no_dist"):
+        loads.common += group is None or group.size() == hosts.grid().everyone.size
+    return original(*arguments, **options)
+
+
+def distribute_tensor(
+    original: Any, tensor: Tensor, device_mesh: Any = None, placements: Any = None, **options: Any
+) -> Any:
+    """Replace torch's function, whose source would reach only its own host."""
+    placements = placements_for(device_mesh, placements)
+    has_source = options.get("src_data_rank", 0) is not None and not is_sharded(tensor)
+    if has_source and _is_like_parameter(device_mesh, placements, options):
+        # Torch would send it over the link even if all hosts have it, or must keep their own.
+        within = [placements[hosts.kept[device_mesh]]]
+        result = original(tensor, hosts.host_mesh_of(device_mesh), within, **options)
+        relabel(result, device_mesh, hosts.placements_on(device_mesh, result.placements[0]))
+    else:
+        result = original(tensor, device_mesh, placements, **options)
+        has_source = has_source and result.device_mesh in hosts.meshes.values()
+    if not has_source or _is_within_own_step():
+        return result
+    loads.common += 1
+    hosts.before_collective("distribute_tensor")
+    if traffic.take_first_host([result], "distribute_tensor") and hosts_differ():
+        loads.scattered_at.add(of_process.steps)
+        if all(of_process.steps - back in loads.scattered_at for back in range(_HABITUAL)):
+            _mention_scatters(str(collectives.place_of("distribute_tensor")))
+    return result
+
+
+def _is_like_parameter(mesh: Any, placements: Any, options: dict[str, Any]) -> bool:
+    """Return whether it goes from worker 0 to a mesh that is `kept`, alike for all hosts."""
+    if mesh not in hosts.kept or placements is None or options.get("src_data_rank", 0):
+        return False
+    within = placements[hosts.kept[mesh]] if len(placements) == mesh.ndim else None
+    return list(placements) == hosts.placements_on(mesh, within)
+
+
+def _is_within_own_step() -> bool:
+    """Optimizers such as Muon scatter their updates, which each host must keep."""
+    is_updating = any(steps.session.is_updating for steps in optimizers.open_steps())
+    return (is_updating or internals.is_in_backward()) and hosts_differ()
+
+
+@functools.cache
+def _mention_scatters(place: str) -> None:
+    hosts.say(
+        f"{place} sends the first host's values over the link in every step, and the other hosts "
+        "lose theirs: pass src_data_rank=None, or use the rule bsp"
+    )
+
+
+def _around_collective(collective: Collective, run: Callable[[], Any]) -> Any:
+    tensor = collective.tensor
+    begun = time.perf_counter()
+    returned = run()
+    if tensor is not None and collective.name in ("broadcast", "scatter"):
+        loads.has_broadcast = True
+        pieces = hosts.grid().everyone.size if collective.name == "scatter" else 1
+        traffic.note(pieces * tensor.nbytes, begun)
+    return returned
+
+
+def _before_load(
+    meshes: dict[str, Any], _: nn.Module, state: dict[str, Any], prefix: str, *__: Any
+) -> None:
+    loads.has_state_dict = True
+    loads.common += loads.has_broadcast
+    for name, mesh in meshes.items():
+        if prefix + name in state:
+            state[prefix + name] = resharded(state[prefix + name], mesh)

@@ -1,0 +1,139 @@
+"""Tell a script once that its shards are those of a host, when it first looks at one itself.
+
+Whatever a script does with shards by hand, it must begin with a DTensor's local part or its mesh.
+So we watch only those, and do not try to find out what it computes.
+"""
+
+from __future__ import annotations
+
+import ast
+import functools
+import linecache
+import sys
+import sysconfig
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+from arignote.base.internals import dtensor
+from arignote.unchanged.ddp import collectives
+from arignote.unchanged.fsdp import answers, hosts, saving
+
+_MESH = "device_mesh"
+_NAMES = (_MESH, "to_local", dtensor.LOCAL_TENSOR, "item", "__float__")
+"""The last two give this worker's term of a norm or a sum, unless the script reduces it first."""
+_KNOWN_RIGHT = (
+    "accelerate.",
+    "arignote.",
+    "copy.",
+    "copyreg.",
+    "lightning.",
+    "peft.tuners.tuners_utils.",
+    "peft.utils.",
+    "torch.",
+    "transformers.",
+)
+"""These packages take all that they need from the DTensor itself."""
+_FIRST_STEPS = 8
+"""A library that handles shards in each step shows that within so many. This is an estimate."""
+
+
+class OwnUse:
+    """Watches the DTensors on meshes that have replaced the script's."""
+
+    def __init__(self) -> None:
+        self.has_happened = False
+        self._names: tuple[str, ...] = _NAMES
+        self._steps = 0
+        self._ignored: set[Any] = {None}
+        self._undo: Callable[[], None] | None = None
+
+    def watch(self) -> None:
+        """Begin, unless there is nothing more to say."""
+        if self._undo is None and not self.has_happened:
+            self._undo = dtensor.watch_reads(self._names, self._ignored, self._see)
+
+    def note_step(self) -> None:
+        """Stop watching the private name, which torch reads about 20 times per tensor and step."""
+        self._steps += 1
+        if self._steps != _FIRST_STEPS or self._undo is None or _is_named(dtensor.LOCAL_TENSOR):
+            return
+        self._undo()
+        self._undo = None
+        self._names = tuple(name for name in _NAMES if name != dtensor.LOCAL_TENSOR)
+        self.watch()
+
+    def _see(self, tensor: Any, name: str, frame: FrameType) -> None:
+        module = frame.f_globals["__name__"]
+        if f"{module}.".startswith(_KNOWN_RIGHT) and not dtensor.is_traced(name, frame):
+            self._ignored.add(module)
+            return
+        if not _is_own_use(tensor, name, frame):
+            return
+        undo, self._undo = self._undo, None
+        if undo is not None:
+            undo()
+            self.has_happened = True
+            saving.install()
+            answers.say("own use", _line(name))
+
+
+def _is_named(name: str) -> bool:
+    """Return whether a file of the script has `name`, apart from installed packages."""
+    installed = tuple(map(sysconfig.get_path, ("stdlib", "purelib", "platlib")))
+    for path, module in list(sys.modules.items()):
+        file = str(getattr(module, "__dict__", {}).get("__file__"))
+        is_own = not (file.startswith(installed) or f"{path}.".startswith(_KNOWN_RIGHT))
+        with suppress(OSError):
+            if is_own and file.endswith(".py") and name.encode() in Path(file).read_bytes():
+                return True
+    return False
+
+
+def _is_own_use(tensor: Any, name: str, frame: FrameType) -> bool:
+    if dtensor.mesh_of(tensor) not in hosts.substitutes.values():
+        return False
+    file = frame.f_code.co_filename
+    # Torch's C++ code reads these two as well, on behalf of whichever line calls an operation.
+    text = linecache.getline(file, frame.f_lineno) or frame.f_code.co_names
+    if name in (_MESH, dtensor.LOCAL_TENSOR) and name not in text:
+        return False
+    if name == _MESH:
+        return frame.f_lineno not in _lines_that_only_load(file)
+    return not all(placement.is_replicate() for placement in tensor.placements)
+
+
+@functools.cache
+def _lines_that_only_load(file: str) -> set[int]:
+    """Return the lines that only hand a mesh to `distribute_tensor`, which we have made right."""
+    try:
+        nodes = list(ast.walk(ast.parse("".join(linecache.getlines(file)))))
+    except (SyntaxError, ValueError):
+        return set()
+    handed = {
+        argument
+        for node in nodes
+        if isinstance(node, ast.Call) and ast.unparse(node.func).endswith("distribute_tensor")
+        for argument in (*node.args, *(keyword.value for keyword in node.keywords))
+    }
+    reads = {node for node in nodes if isinstance(node, ast.Attribute) and node.attr == _MESH}
+    lines = [{node.end_lineno or 0 for node in some} for some in (reads & handed, reads - handed)]
+    return lines[0] - lines[1]
+
+
+def _line(name: str) -> str:
+    grid = hosts.grid()
+    place = collectives.place_of("float" if name == "__float__" else name)
+    used = "a parameter's mesh" if name == _MESH else "a worker's own shard"
+    return (
+        f"{place} uses {used}, but here each of the {grid.peers.size} hosts has all shards, so a "
+        "norm, sum or gather over all workers counts each once for each host, and a parameter's "
+        "mesh has only this host's workers: use full_tensor(), or else parameter.device_mesh in "
+        "from_local, its get_group() in collectives and its get_local_rank() as the rank, but your "
+        "own mesh for data and losses; if the script does so already, all is right"
+    )
+
+
+own_use = OwnUse()

@@ -1,0 +1,63 @@
+"""Why a call of `fully_shard` cannot be taken over.
+
+Such a call stays torch's own, since its module may be frozen, as the teacher of a DDP module is.
+The script stops only when an optimizer gets those parameters (`ddp/refusals.py`).
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import nn
+
+from arignote.base.control import SHARES_VARIABLE
+from arignote.base.internals import works
+from arignote.base.internals.fsdp import root_of
+from arignote.unchanged.ddp.refusals import ONLY_FSDP, OTHER_SHARDING, Obstacle, sharding
+from arignote.unchanged.fsdp.hosts import ranks_by_host
+from arignote.unchanged.fsdp.meshes import Layout
+
+_CONTEXT = Obstacle("context parallelism", ONLY_FSDP)
+_CONTEXT_DIMENSION = re.compile("cp|sp|(context|sequence)(_parallel)?")
+"""FSDP spans such a dimension of a mesh too, so only its name tells what it is for."""
+
+
+def obstacle_to(modules: Sequence[nn.Module], layout: Layout) -> Obstacle | None:
+    """Return what keeps these modules from being sharded within hosts, if anything does."""
+    hosts = ranks_by_host()
+    counts = [len(ranks) for ranks in hosts]
+    if not works("FSDP2") or (layout.named is not None and not works("dp_mesh_dims")):
+        advice = "upgrade Arignote, or use an older torch"
+        return Obstacle(f"the FSDP of torch {torch.__version__}", advice)
+    if os.environ.get(SHARES_VARIABLE):
+        return Obstacle("FSDP with shares", f"leave out --shares and {SHARES_VARIABLE}")
+    if len(set(counts)) > 1:
+        feature = f"FSDP on hosts with {' and '.join(map(str, counts))} workers"
+        return Obstacle(feature, "start the same number of workers on each host")
+    if any(list(peers) != sorted(peers) for peers in zip(*hosts, strict=True)):
+        # The lowest rank of all peers must be on the same host, since its shard is saved.
+        return Obstacle("FSDP on hosts with mixed ranks", "give each host consecutive ranks")
+    root = root_of(layout.mesh)
+    dimensions = zip(root.mesh_dim_names or (), root.shape, strict=False)
+    if any(size > 1 and _CONTEXT_DIMENSION.fullmatch(name) for name, size in dimensions):
+        return _CONTEXT
+    if layout.workers != sum(counts):
+        feature = f"FSDP over {layout.workers} of {sum(counts)} workers"
+        return Obstacle(f"{feature}, as with tensor, pipeline or expert parallelism", ONLY_FSDP)
+    parameters = (one for module in modules for one in module.parameters())
+    others = (one for one in parameters if not layout.is_replicated(one))
+    if (layout.mesh.ndim > 2 and layout.named is None) or any(map(sharding.is_foreign, others)):
+        return sharding.obstacle or OTHER_SHARDING
+    return None
+
+
+def context_parallel(original: Any, mesh: Any, *arguments: Any, **options: Any) -> Any:
+    """Replace torch's function, so that the first step of a sharded model is refused."""
+    if mesh.size() > 1:
+        sharding.obstacle = _CONTEXT
+        sharding.meshes.clear()
+    return original(mesh, *arguments, **options)

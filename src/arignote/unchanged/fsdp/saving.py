@@ -1,0 +1,122 @@
+"""Stop a script that would save weights which it has joined from the shards of all workers.
+
+Such a tensor has each row once for each host. We look at what is saved, so it does not matter how
+the script has built it. Only a script that handles shards itself is checked (`own_use.py`).
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import torch
+
+from arignote.base.internals import fsdp as internals
+from arignote.unchanged.ddp import collectives
+from arignote.unchanged.ddp.refusals import stop
+from arignote.unchanged.fsdp import hosts
+from arignote.unchanged.fsdp.model import models
+from arignote.unchanged.fsdp.shards import Shard
+
+Shape = tuple[int, ...]
+
+
+@functools.cache
+def install() -> None:
+    """Patch torch and safetensors for good."""
+    internals.replace_everywhere("torch", "save", _save)
+    internals.replace_everywhere("safetensors.torch", "save_file", _save)
+    internals.before_checkpoint(functools.partial(check, call="the checkpoint"))
+
+
+def _save(original: Any, *arguments: Any, **options: Any) -> Any:
+    saved = arguments[0] if arguments else options
+    # One tensor has no name, and torch's checkpoints make such a call for each of theirs.
+    if not isinstance(saved, torch.Tensor):
+        check(saved, original.__name__)
+    return original(*arguments, **options)
+
+
+def check(saved: Any, call: str) -> None:
+    """Raise a UserError if `saved` has a parameter, or a state of one, in a joined shape."""
+    found = list(_shapes_in(saved, ".", set()))
+    if not found:
+        return
+    shards = [shard for model in models for shard in model.shards if shard.is_on_substitute()]
+    joined = {shard: _joined_shapes(shard) for shard in shards}
+    suspects = set().union(*joined.values())
+    others: list[tuple[str, str]] = []
+    for path, shape in found:
+        named = [one for one in shards if f".{one.name}." in path] if shape in suspects else []
+        if not any(shape in _right_shapes(one) for one in named):
+            for shard in (one for one in named if shape in joined[one]):
+                before, _, after = path.rpartition(f".{shard.name}.")
+                if (before, after) not in others:
+                    if not _is_other_model(dict(found), before, after, shards):
+                        _refuse(call, shard, shape)
+                    others.append((before, after))
+    # Without names, one shape could be a coincidence, but not those of a whole model.
+    right = set().union(*map(_right_shapes, shards))
+    unexplained = {shape for _, shape in found} - right
+    for model in list(models):
+        trained = (one for one in model.shards if one in joined and one.parameter().requires_grad)
+        telling = [one for one in trained if joined[one] - right]
+        if len(telling) > 1 and all(joined[one] & unexplained for one in telling):
+            _refuse(call, telling[0], min(joined[telling[0]] & unexplained))
+
+
+def _is_other_model(found: dict[str, Shape], before: str, after: str, shards: list[Shard]) -> bool:
+    """Return whether these keys belong to a wider model with the same names, such as a teacher.
+
+    It shows by a tensor that differs from its namesakes along a dimension that no join changes.
+    """
+    fits: dict[str, bool] = {}
+    for shard in shards:
+        parameter: Any = shard.parameter()
+        shape = found.get(f"{before}.{shard.name}.{after}", ())
+        if len(shape) == parameter.ndim:
+            differing = {axis for axis, size in enumerate(shape) if size != parameter.shape[axis]}
+            is_alike = differing <= {parameter.placements[-1].dim}
+            fits[shard.name] = is_alike or fits.get(shard.name, False)
+    return not all(fits.values())
+
+
+def _shapes_in(value: Any, path: str, seen: set[int]) -> Iterator[tuple[str, Shape]]:
+    """Yield the shape of each tensor, after its keys, which have a dot on both sides."""
+    if isinstance(value, torch.Tensor):
+        if not value.is_nested:
+            yield path, tuple(value.shape)
+    elif isinstance(value, Mapping | list | tuple) and id(value) not in seen:
+        seen.add(id(value))
+        pairs = value.items() if isinstance(value, Mapping) else enumerate(value)
+        for key, one in pairs:
+            yield from _shapes_in(one, f"{path}{key}.", seen)
+
+
+def _right_shapes(shard: Shard) -> set[Shape]:
+    parameter = shard.parameter()
+    return {tuple(parameter.shape), tuple(internals.local_tensor(parameter).shape)}
+
+
+def _joined_shapes(shard: Shard) -> set[Shape]:
+    """Return what the shards of all workers, or along the script's mesh, would add up to."""
+    grid = hosts.grid()
+    parameter: Any = shard.parameter()
+    shape = tuple(parameter.shape)
+    dimension = parameter.placements[-1].dim
+    padded = -(-shape[dimension] // grid.host.size)
+    counts = {grid.everyone.size, *(one.size(one.ndim - 1) for one in hosts.substitutes)}
+    lengths = {shape[dimension] * grid.peers.size}
+    lengths |= {padded * count for count in counts - {grid.host.size}}
+    shapes = {(*shape[:dimension], length, *shape[dimension + 1 :]) for length in lengths}
+    return shapes - _right_shapes(shard)
+
+
+def _refuse(call: str, shard: Shard, shape: Shape) -> None:
+    stop(
+        f"{collectives.place_of(call)} would store {shard.name} with the shape {shape} instead of "
+        f"{tuple(shard.parameter().shape)}, because the script has joined the shards of several "
+        "hosts, each of which has all: use full_tensor(), or use parameter.device_mesh in "
+        "from_local and its get_group() in a gather"
+    )

@@ -1,0 +1,127 @@
+"""Our `fully_shard`. The script keeps its own mesh, from which its sampler may take the ranks."""
+
+from __future__ import annotations
+
+import functools
+from typing import Any
+
+import torch
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+
+from arignote.base.internals import fsdp as internals
+from arignote.base.internals.dtensor import mesh_of
+from arignote.comm.rendezvous import dist
+from arignote.session.record import of_process
+from arignote.unchanged.ddp import patches, trainer
+from arignote.unchanged.ddp.refusals import rule_option, sharding
+from arignote.unchanged.fsdp import (
+    generation,
+    hosts,
+    loading,
+    model,
+    resharding,
+    steps,
+    training,
+    with_qsgd,
+    wrapping,
+)
+from arignote.unchanged.fsdp.meshes import Layout, shard_on_host
+from arignote.unchanged.fsdp.own_use import own_use
+from arignote.unchanged.fsdp.refusals import obstacle_to
+
+
+def fully_shard(original: Any, module: Any, *, mesh: Any = None, **options: Any) -> Any:
+    """Shard a module, or a list of them, within this host; the first call is collective."""
+    patches.watch_script()  # qsgd needs none of that for DDP.
+    if mesh is None:
+        if not dist.is_initialized():
+            dist.init_process_group()
+        mesh = _default_mesh(dist.group.WORLD)
+    modules = [module] if isinstance(module, nn.Module) else list(module)
+    layout = Layout(mesh, options.get("dp_mesh_dims"))
+    if obstacle := obstacle_to(modules, layout):
+        sharding.obstacle = obstacle
+        return original(module, mesh=mesh, **options)
+    of_process.has_wrapper = True
+    if len(hosts.ranks_by_host()) == 1:
+        _leave_to_torch()
+        returned = original(module, mesh=mesh, **options)
+        # With `dp_mesh_dims`, torch may join some of the mesh's dimensions.
+        parameters = (one for some in modules for one in some.parameters())
+        sharding.meshes.update({mesh, *map(mesh_of, parameters)} - {None})
+        return returned
+    is_kept = layout.shards_within_hosts()
+    own = hosts.mesh_for(mesh, layout.dimension, is_kept=is_kept)
+    sharding.meshes.add(mesh if is_kept else own)
+    _patch_torch()
+    qsgd = with_qsgd.rule_for(mesh, layout.dimension)
+    _say_cost(own.size(), layout.shards)
+    if type(options.get("reshard_after_forward")) is int:
+        # For a number, each host would create other process groups, and hang.
+        options["reshard_after_forward"] = options["reshard_after_forward"] > 1
+    returned = shard_on_host(functools.partial(original, module), modules, layout, own, options)
+    unit = model.add(modules, qsgd, is_hybrid=layout.is_hybrid)
+    if not is_kept:
+        own_use.watch()
+        wrapping.follow(shard.parameter() for shard in unit.shards)
+    # NCCL's average over a single worker may lose gradients in torch 2.8 (pytorch#144045).
+    if (own.device_type == "cpu" and _average_is_sum(dist.group.WORLD)) or own.size() == 1:
+        for one in filter(model.unit_of, modules):
+            one.set_force_sum_reduction_for_comms(True)  # type: ignore[operator]
+    loading.follow(modules)
+    if steps.hosts_differ():
+        # The Trainer counts the tokens of its first step before any forward pass.
+        trainer.count_tokens_alone()
+        sharding.hosts_differ = True
+    return returned
+
+
+@functools.lru_cache(maxsize=1)
+def _default_mesh(world: Any) -> Any:
+    """Return the mesh that torch would build, which also chooses this worker's GPU."""
+    return init_device_mesh(internals.default_device_type(), (world.size(),))
+
+
+@functools.lru_cache(maxsize=1)
+def _average_is_sum(world: Any) -> bool:
+    """Return whether a reduce-scatter forgets to divide, as gloo's in torch 2.8; collective."""
+    ones = torch.ones(world.size(), dtype=torch.float32, device="cpu")
+    mean = ones[:1].clone()
+    reduce_scatter = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
+    reduce_scatter(mean, ones, op=dist.ReduceOp.AVG)
+    is_sum = round(mean.item()) > 1
+    if is_sum:
+        hosts.say(
+            f"over the gloo of torch {torch.__version__}, plain FSDP sums the gradients by "
+            "mistake; here they are averaged, so upgrade torch before you compare the two"
+        )
+    return is_sum
+
+
+@functools.cache
+def _leave_to_torch() -> None:
+    hosts.say(f"on one host, this is plain FSDP: {rule_option()} only acts between hosts")
+
+
+@functools.cache
+def _patch_torch() -> None:
+    generation.install()
+    model.install()
+    resharding.install()
+    training.install()
+    wrapping.install()
+
+
+@functools.cache
+def _say_cost(shards: int, asked: int) -> None:
+    """This must come before the shards are allocated, which may fail."""
+    part = f"1/{shards}" if shards > 1 else "all"
+    memory = "as much memory as"
+    if asked != shards:
+        memory = f"{asked / shards:.3g} times as much memory as"
+    hosts.say(
+        f"FSDP shards within each host, so the model must fit on one host: a worker holds "
+        f"{part} of the weights, gradients and optimizer state, which takes {memory} without "
+        f"{rule_option()}, and the rule adds at least one copy of the trained part"
+    )

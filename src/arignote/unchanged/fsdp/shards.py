@@ -1,0 +1,116 @@
+"""This worker's shards as plain parameters, which is all that a session sees of the model."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from arignote.base.internals import is_wrapper
+from arignote.base.internals.dtensor import mesh_of
+from arignote.base.internals.fsdp import local_tensor, local_tensors, sharded_parameter
+from arignote.replica import views
+from arignote.unchanged.ddp.refusals import refuse
+from arignote.unchanged.fsdp import hosts
+
+
+class Shard:
+    """This worker's part of one parameter.
+
+    Attributes:
+        holder: FSDP's object for it.
+        parameter: returns the DTensor, also while the module holds the gathered parameter.
+        number, name: its place among the parameters of its model.
+        view: None until a session has it.
+        is_new: whether it has a gradient that bsp is yet to average.
+        wire_dtype: see `gradients.wire_dtype`.
+        has_mean: whether bsp has averaged its gradient since the last step.
+        earlier: that mean, while FSDP reduces a further gradient.
+    """
+
+    def __init__(self, holder: Any) -> None:
+        self.holder = holder
+        self.parameter: Callable[[], Tensor] = functools.partial(sharded_parameter, holder)
+        self.number = 0
+        self.name = "a parameter"
+        self.was_meta = self.parameter().is_meta
+        self.view: nn.Parameter | None = None
+        self.is_new = False
+        self.wire_dtype: torch.dtype | None = None
+        self.has_mean = False
+        self.earlier: Tensor | None = None
+
+    def current_view(self) -> nn.Parameter:
+        """Return the view, after following a shard that FSDP has padded, pinned or loaded."""
+        parameter = self.parameter()
+        values = local_tensor(parameter)
+        if self.view is None:
+            self.refuse_subclass()
+            # An empty shard keeps this element, so that no worker is left without a session.
+            self.view = nn.Parameter(values.new_zeros(1))
+        if values.numel() and self.view.data_ptr() != values.data_ptr():
+            self.view.data = values.detach()
+        if views.optimized(self.view) is not parameter:
+            views.bind(self.view, parameter)
+        return self.view
+
+    def refuse_subclass(self) -> None:
+        """Stop the run unless its values are a plain tensor."""
+        values = local_tensor(self.parameter())
+        if is_wrapper(values):
+            feature = f"FSDP with trained weights of the class {type(values).__name__}"
+            refuse(feature, "keep them as plain tensors, as without float8 all-gathers")
+
+    def is_on_substitute(self) -> bool:
+        """Return whether its mesh is not the script's."""
+        return mesh_of(self.parameter()) in hosts.substitutes.values()
+
+    def set_earlier_aside(self) -> None:
+        """Keep FSDP from adding to the mean of earlier passes, which the link would round."""
+        parameter = self.parameter()
+        if self.has_mean and self.wire_dtype not in (None, parameter.dtype):
+            self.earlier, parameter.grad = parameter.grad, None
+
+    def add_earlier(self) -> None:
+        """Undo `set_earlier_aside`, and add the new gradient."""
+        if self.earlier is None:
+            return
+        parameter = self.parameter()
+        if parameter.grad is not None:
+            local_tensor(self.earlier).add_(local_tensor(parameter.grad))
+        parameter.grad, self.earlier = self.earlier, None
+
+
+class Places:
+    """Tells whether any of some shards has moved, without a call in Python for each."""
+
+    def __init__(self, shards: Sequence[Shard]) -> None:
+        self._holders = [shard.holder for shard in shards]
+        self._parameters: list[Tensor] = []
+        """They are kept, so that no other object gets one of their ids."""
+        self._places: list[int] = []
+
+    def have_changed(self) -> bool:
+        """Return whether a parameter has been replaced or has moved since the last call."""
+        parameters = list(map(sharded_parameter, self._holders))
+        places = [*map(id, parameters), *map(Tensor.data_ptr, local_tensors(parameters))]
+        before = self._places
+        self._parameters = parameters
+        self._places = places
+        return places != before
+
+
+class ShardedModel(nn.Module):
+    """Has the views of `shards` as its parameters, under the names that the script knows."""
+
+    def __init__(self, shards: Sequence[Shard]) -> None:
+        super().__init__()
+        self._named = [(shard.name, shard.current_view()) for shard in shards]
+        for number, (_, view) in enumerate(self._named):
+            self.register_parameter(str(number), view)
+
+    def named_parameters(self, *_: Any, **__: Any) -> Iterator[tuple[str, nn.Parameter]]:
+        return iter(self._named)

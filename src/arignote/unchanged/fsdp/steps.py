@@ -1,0 +1,217 @@
+"""A session among peers, and the backward passes and steps of its shards."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+
+from arignote.base import accelerator, control, internals
+from arignote.base.internals.fsdp import is_creating_state
+from arignote.comm.link_rate import find_link_rate
+from arignote.config.rule_spec import RuleSpec
+from arignote.replica import views
+from arignote.rules import bsp
+from arignote.rules.driver import uses_route
+from arignote.session.averaging import Averaging
+from arignote.session.backward import Backward
+from arignote.session.optimizer_steps import Step
+from arignote.unchanged.ddp import optimizers, start
+from arignote.unchanged.ddp.steps import Steps
+from arignote.unchanged.fsdp import hosts
+from arignote.unchanged.fsdp.drift import DriftReport, ShardDrift
+from arignote.unchanged.fsdp.gradients import NewGradients, stop_for_uneven_gradient
+from arignote.unchanged.fsdp.shards import Places, Shard, ShardedModel
+
+
+def _rule() -> RuleSpec:
+    return _between_hosts(control.running_rule() or "bsp")
+
+
+@functools.cache
+def _between_hosts(text: str) -> RuleSpec:
+    rule = RuleSpec(text)
+    if rule.name == "bsp":
+        # No layer multiplies by a shard, so there are no sufficient factors to look for. And a
+        # thread for the overlap would get nothing to do, but would keep NCCL from FSDP in backward.
+        options = rule.options.model_dump(exclude_defaults=True)
+        options |= {"factors": "off", "overlap": "off"}
+        return RuleSpec("bsp:" + ",".join(f"{key}={value}" for key, value in options.items()))
+    # FSDP itself is the rule within a host.
+    return getattr(rule.options, "outer", rule)
+
+
+def hosts_differ() -> bool:
+    """Return whether each host steps with its own gradient."""
+    return not control.is_qsgd(control.running_rule()) and start.exchanges_weights(_rule())
+
+
+class ShardedSteps(Steps):
+    """Starts a session for `shards`; all workers must build it together."""
+
+    def __init__(self, shards: Sequence[Shard], loads: int) -> None:
+        grid = hosts.grid()
+        hosts.before_collective("the start of the rule")
+        # If all groups of peers measured at once, each would see only a part of the link.
+        grid.peers.link_rate = find_link_rate(grid.everyone)
+        peers = grid.peers.split(0)
+        model = ShardedModel(shards)
+        if uses_route(_rule()) and any(accelerator.is_gpu(p.device) for p in model.parameters()):
+            # After a backward pass, torch's cache may hold the memory that NCCL needs to start.
+            accelerator.free_cached_memory()
+        session = start.session_for(model, "fully_shard", _rule(), peers=peers)
+        super().__init__(session)
+        self.shards = shards
+        self._places = Places(shards)
+        self._has_read = False
+        """Whether the session has seen the weights with which the running pass began."""
+        self._loads = loads
+        self._link = session.driver.share_link(grid.host)
+        session.engine.speed_watch = None  # It would advise shares.
+        # Only the peers of worker 0 record events, but all workers must end in the same way.
+        can_leave = grid.host.allgather_object(session.attachment.can_leave_alone, "the start")
+        session.attachment.needs_all = not all(can_leave)
+        optimizers.reducers[self] = None
+        for optimizer in list(optimizers.created):
+            self.optimizers.offer(optimizer)
+        self._selects = False
+        self._drift: ShardDrift | None = None
+        self._drift_report = DriftReport()
+        self._first_bytes: int | None = None
+        """The bytes that were sent before the first step, until that ends."""
+        if session.averaging is not None:
+            self._prepare_means(session.averaging)
+
+    def _prepare_means(self, averaging: Averaging) -> None:
+        session = self.session
+        exchange = session.rule.exchange
+        new = NewGradients(self.shards, session.replica.gradients, exchange)
+        self._selects = bsp.select(session.rule, new)
+        if averaging.drift is not None:
+            self._drift = averaging.drift = ShardDrift(averaging.drift)
+        # A step may have several passes, so its bytes are known only when it ends.
+        exchange.announcement = {}
+        self._first_bytes = session.recorder.wire_bytes
+
+    @property
+    def steps(self) -> Steps | None:
+        """See `ddp.reducer.Reducer.steps`."""
+        return None if self.session.is_closed else self
+
+    def follow_shards(self) -> None:
+        """Let the session see the memory that the shards have now."""
+        if self._places.have_changed():
+            for shard in self.shards:
+                shard.current_view()
+
+    def after_loads(self, loads: int) -> None:
+        """All workers have loaded together so many times; collective if that number has grown."""
+        replaced = self.session.replaced
+        # Within a closure, the step has judged the weights already.
+        if loads != self._loads and replaced is not None and not self.session.is_updating:
+            self.follow_shards()
+            hosts.before_collective("the first pass after a load")
+            replaced.after_common_load()
+        self._loads = loads
+
+    def before_forward(self, inputs: Any) -> None:
+        self._has_read = False
+        super().before_forward(inputs)
+
+    def before_backward(self) -> None:
+        """Let the session read the weights, ahead of the work that this pass queues on the GPU.
+
+        The step waits for that reading, and would otherwise wait for the whole pass.
+        """
+        if self._has_read:
+            return
+        self._has_read = True
+        self.follow_shards()
+        if self.session.weights is not None:
+            self.session.weights.before_backward()
+
+    def note_pass(self) -> None:
+        """A backward pass has reduced gradients within the host."""
+        self.before_backward()  # We may not have seen it begin, as before the session started.
+        self._has_read = False
+        self.expect_backward()
+        self.on_pass()
+
+    def average(self) -> None:
+        """Replace the gradients by their means over the peers, if the rule does so; collective."""
+        backward = self.session.backward
+        if backward is None:
+            return
+        if self._selects:
+            backward.average_by_hand(in_step=False)
+        elif any(shard.is_new for shard in self.shards):
+            self._average_all(backward)
+        for shard in self.shards:
+            shard.add_earlier()
+            shard.has_mean |= shard.is_new and self._selects
+            shard.is_new = False
+            assert shard.view is not None
+            shard.view.grad = None
+        if self._drift is not None:
+            self._drift_report.after_pass(has_mended=self._drift.has_mended)
+        if not self.session.optimizers:
+            self._announce_bytes()
+
+    def _announce_bytes(self) -> None:
+        if self._first_bytes is not None:
+            exchange = self.session.rule.exchange
+            exchange.traffic = 0, self.session.recorder.wire_bytes - self._first_bytes
+            exchange.announcement = self._first_bytes = None
+
+    def _average_all(self, backward: Backward) -> None:
+        for shard in self.shards:
+            shard.add_earlier()
+        trained = self.session.replica.trained
+        gradients = [views.gradient_of(view) for view in trained]
+        for view, gradient in zip(trained, gradients, strict=True):
+            if gradient is not None:
+                view.grad = gradient.to(view.dtype)
+            elif views.optimized(view).grad is not None:
+                view.grad = torch.zeros_like(view)  # The shard is empty.
+        backward.average_by_hand(in_step=False)
+        for view, gradient in zip(trained, gradients, strict=True):
+            mean = view.grad
+            if mean is None:
+                continue
+            if gradient is not None:
+                gradient.copy_(mean)
+            elif views.optimized(view).grad is None:
+                stop_for_uneven_gradient(next(one for one in self.shards if one.view is view))
+
+    def after_backward(self) -> None:
+        if self._link is not None and self.has_new_pass:
+            self._link.end_pass(super().after_backward)
+        else:
+            super().after_backward()
+
+    def ignores(self, step: Step) -> bool:
+        # Only bsp allows a step within backward, and has averaged its gradient by then.
+        return internals.is_in_backward() or is_creating_state(step.optimizer)
+
+    def before_step(self, step: Step) -> None:
+        self.follow_shards()
+        super().before_step(step)
+
+    def before_rule(self, step: Step) -> None:
+        super().before_rule(step)
+        self._announce_bytes()
+
+    def after_step(self, step: Step) -> None:
+        super().after_step(step)
+        step.all_samples *= hosts.grid().host.size
+        if step.runs_rule and self._selects:
+            for shard in self.shards:
+                shard.has_mean = False
+
+    def after_rule(self) -> None:
+        super().after_rule()
+        if self._progress is not None and self._slots is None and self.number >= 0:
+            # A host that has skipped this step waits to hear of it, and FSDP's waits tell nothing.
+            self._progress.tell_steps()

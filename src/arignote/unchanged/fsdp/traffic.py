@@ -1,0 +1,60 @@
+"""Say what it has cost to send weights over the link, and how the script can avoid that."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Sequence
+
+from torch import Tensor
+
+from arignote.base.internals import plain_parts
+from arignote.exchange.base import size_text
+from arignote.rules.first_values import broadcast_differing_
+from arignote.unchanged.fsdp import hosts
+
+_LEAST_PART = 0.5
+"""So much of a model counts as a load of it. No measurement set this."""
+
+
+class Traffic:
+    """What the first host has sent to the others since the last forward pass."""
+
+    def __init__(self) -> None:
+        self._bytes = 0
+        self._seconds = 0.0
+        self._has_reported = False
+
+    def note(self, size: int, begun: float) -> None:
+        """Count a transfer of so many bytes, which began at this `time.perf_counter`."""
+        self._bytes += size
+        self._seconds += time.perf_counter() - begun
+
+    def take_first_host(self, tensors: Sequence[Tensor], what: str) -> bool:
+        """Copy the first host's shards where they differ, and return if any did; collective."""
+        grid = hosts.grid()
+        begun = time.perf_counter()
+        parts = [part for tensor in tensors for part in plain_parts(tensor) if part.numel()]
+        sent = broadcast_differing_(parts, grid.peers, what)
+        self.note(sent * grid.host.size, begun)
+        return sent > 0
+
+    def report(self, parameters: Iterable[Tensor]) -> None:
+        """A forward pass of a model with these parameters begins, so a load has ended."""
+        if self._bytes and not self._has_reported:
+            size = sum(one.numel() * one.element_size() for one in parameters)
+            self._has_reported = self._bytes >= _LEAST_PART * size
+            if self._has_reported:
+                hosts.say(
+                    f"the first host has broadcast about {size_text(self._bytes)} of weights over "
+                    f"the link, which took {self._seconds:,.1f} s here: to avoid that, let every "
+                    "host load them from its own disk (a sharded checkpoint, or a full one without "
+                    "broadcast_from_rank0 and cpu_ram_efficient_loading), or seed all hosts alike"
+                )
+
+    def forget(self) -> None:
+        """Begin to count anew."""
+        self._bytes = 0
+        self._seconds = 0.0
+
+
+traffic = Traffic()

@@ -1,0 +1,240 @@
+"""See the script's passes and steps, and give the shards that it trains a session.
+
+Scripts load and freeze weights after `fully_shard`, and some sharded models are never trained. So a
+session starts only at the end of a backward pass, or in a step whose closure will make that pass.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import nn
+from torch.distributed.fsdp import FSDPModule
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from arignote.base import internals
+from arignote.base.internals import fsdp as internals_fsdp
+from arignote.session.record import of_process
+from arignote.unchanged.ddp import optimizers, unused
+from arignote.unchanged.ddp.refusals import equal_weights_rule, is_sharded, refuse, rule_option
+from arignote.unchanged.fsdp import first_use, hosts, with_qsgd
+from arignote.unchanged.fsdp.loads import loads
+from arignote.unchanged.fsdp.model import Model, models, unit_of
+from arignote.unchanged.fsdp.own_use import own_use
+from arignote.unchanged.fsdp.steps import ShardedSteps, hosts_differ
+from arignote.unchanged.fsdp.traffic import traffic
+
+
+def install() -> None:
+    """Patch torch for good."""
+    internals_fsdp.before_outermost_forward(_before_forward)
+    internals_fsdp.replace_method(FSDPModule, "unshard", _unshard)
+    internals_fsdp.after_reductions(_after_reductions)
+    internals.patch_of_backward(_backward).hold()
+    register_optimizer_step_pre_hook(_before_step)
+
+
+def _unshard(original: Any, module: nn.Module, *arguments: Any, **options: Any) -> Any:
+    if unit := unit_of(module):
+        first_use.agree(unit.model)
+    return original(module, *arguments, **options)
+
+
+@internals.not_compiled
+def _before_forward(module: nn.Module, inputs: Any) -> None:
+    unit = unit_of(module)
+    if unit is None or internals.is_in_backward():
+        return
+    model = unit.model
+    _complete_loads(model)
+    if not torch.is_grad_enabled():
+        return
+    for steps in _steps_of([model]):
+        unit.state.before_backward(functools.partial(_before_backward, model))
+        steps.session.module.training = module.training
+        # Without a sharded root, each layer is a model, and the samples must count only once.
+        steps.before_forward(inputs if steps.shards[0] in model.shards else ())
+
+
+def _complete_loads(model: Model) -> None:
+    """A forward pass begins; collective at first, and if all workers have loaded together."""
+    loads.has_broadcast = False
+    first_use.agree(model)
+    if not model.has_run or model.loads_seen != loads.common:
+        traffic.report(shard.parameter() for shard in model.shards)
+    traffic.forget()
+    model.has_run = True
+    model.loads_seen = loads.common
+    for steps in model.steps if torch.is_grad_enabled() else ():
+        steps.after_loads(loads.common)
+
+
+@internals.not_compiled
+def _before_backward(model: Model) -> None:
+    for steps in _steps_of([model]):
+        steps.before_backward()
+
+
+def _backward(original: Any, *arguments: Any, **options: Any) -> None:
+    # Reentrant checkpoints run passes within the script's.
+    if internals.is_in_backward():
+        original(*arguments, **options)
+        return
+    rules = list(with_qsgd.rules.values())
+    for qsgd in rules:
+        qsgd.sees_end = True
+    try:
+        original(*arguments, **options)
+    except BaseException:
+        # The script may go on, as after a lack of memory.
+        for shard in (shard for model in models for shard in model.shards):
+            shard.add_earlier()
+        for qsgd in rules:
+            qsgd.link.abandon()
+        raise
+    finally:
+        for qsgd in rules:
+            qsgd.sees_end = False
+    _end_pass([model for model in models if model.is_due()])
+
+
+def _after_reductions(root: nn.Module) -> None:
+    unit = unit_of(root)
+    if unit is None or internals.is_in_backward():
+        return
+    if unit.model.is_due(is_finalized=True):
+        _end_pass([unit.model])
+
+
+def _end_pass(reached: Sequence[Model]) -> None:
+    """Tell the sessions of the gradients that FSDP has reduced; collective."""
+    if not reached:
+        return
+    for model in reached:
+        model.reduced.clear()
+    if with_qsgd.is_running():
+        for qsgd in with_qsgd.rules.values():
+            qsgd.end_pass(_name_of(reached), [one for model in reached for one in model.shards])
+        return
+    # The first start tries torch with backward passes of its own, which must find nothing due.
+    _start(reached)
+    for steps in _steps_of(reached):
+        steps.note_pass()
+    for steps in _steps_of(reached):
+        steps.average()
+    for one in optimizers.open_steps():
+        one.after_backward()
+
+
+def _steps_of(some: Sequence[Model]) -> list[ShardedSteps]:
+    found = dict.fromkeys(steps for model in some for steps in model.steps)
+    return [steps for steps in found if not steps.session.is_closed]
+
+
+@internals.not_compiled
+def _before_step(optimizer: Optimizer, *_: object) -> None:
+    if torch.compiler.is_compiling() or internals_fsdp.is_creating_state(optimizer):
+        return
+    own_use.note_step()
+    if internals.is_in_backward():
+        if hosts_differ() and any(map(hosts.is_ours, optimizer.param_groups[0]["params"])):
+            refuse("FSDP with optimizer steps within backward", f"use {equal_weights_rule()}")
+        unused.note_training()
+        return
+    # The script may have announced a further pass, and has not made it.
+    unfinished = [model for model in models if model.reduced]
+    _end_pass(_updated_by(optimizer, unfinished))
+    if not with_qsgd.is_running():
+        _start(_updated_by(optimizer, [model for model in models if model.without_session()]))
+    if not (of_process.is_taken_over or of_process.has_warned or optimizers.open_steps()):
+        _look_for_late_adapters(optimizer)
+
+
+def _look_for_late_adapters(optimizer: Optimizer) -> None:
+    """Say so if all that is trained was added to a model after its sharding."""
+    own = {id(one) for group in optimizer.param_groups for one in group["params"]}
+    layers = (model.module() for model in models if model.has_run and not model.without_session())
+    if any(
+        id(one) in own and not is_sharded(one)
+        for m in layers
+        if m is not None
+        for one in m.parameters()
+    ):
+        # The general line would send the user to a DDP wrapper, which this script does not have.
+        of_process.has_warned = True
+        hosts.say(
+            f"{rule_option()} has no effect, because fully_shard manages none of the trained "
+            "parameters, so the Trainer averages each by itself over the link, and other scripts "
+            "may not average them at all: add adapters before the model is sharded; with "
+            "transformers, leave out distributed_config, and give the Trainer fsdp=True"
+        )
+
+
+def _updated_by(optimizer: Optimizer, some: Sequence[Model]) -> list[Model]:
+    if not some:
+        return []
+    own = {id(one) for group in optimizer.param_groups for one in group["params"]}
+    return [model for model in some if any(id(one.parameter()) in own for one in model.shards)]
+
+
+def _start(some: Sequence[Model]) -> None:
+    """Give their trained shards a session; models with the same optimizer share one."""
+    waiting = [model for model in some if model.without_session()]
+    while waiting:
+        together = {waiting[0]}
+        for optimizer in list(optimizers.created):
+            updated = _updated_by(optimizer, waiting)
+            if together.intersection(updated):
+                together.update(updated)
+        _start_together([model for model in waiting if model in together])
+        waiting = [model for model in waiting if model not in together]
+
+
+def _start_together(some: Sequence[Model]) -> None:
+    for model in some:
+        first_use.agree(model)
+    shards = [shard for model in some for shard in model.without_session()]
+    steps = ShardedSteps(shards, some[0].loads_seen)
+    for model in some:
+        model.steps.append(steps)
+    hosts.say(_description(some, steps))
+    sessions = [one.session for one in optimizers.open_steps()]
+    exchanged = {id(one) for session in sessions for one in session.replica.trained}
+    for optimizer in steps.session.optimizers:
+        plain = (
+            p for group in optimizer.param_groups for p in group["params"] if not is_sharded(p)
+        )
+        if any(one.requires_grad and id(one) not in exchanged for one in plain):
+            _mention_unsharded()
+
+
+def _name_of(some: Sequence[Model]) -> str:
+    return f"FSDP({', '.join(dict.fromkeys(model.name for model in some))})"
+
+
+def _description(some: Sequence[Model], steps: ShardedSteps) -> str:
+    grid = hosts.grid()
+    session = steps.session
+    parameters = sum(shard.parameter().numel() for shard in steps.shards)
+    text = (
+        f"{session.name} takes over the exchange of {_name_of(some)} between {grid.peers.size} "
+        f"hosts of {grid.host.size} worker{'s' * (grid.host.size > 1)}: {parameters:,} parameters, "
+        f"{session.rule.description}"
+    )
+    if narrow := next(filter(None, (shard.wire_dtype for shard in steps.shards)), None):
+        text += f", but gradients travel as {str(narrow).removeprefix('torch.')}, as in FSDP"
+    if session.rule.weights_are_local:
+        text += "; a host validates its own weights, and checkpoints have those of the first host"
+    return text
+
+
+@functools.cache
+def _mention_unsharded() -> None:
+    hosts.say(
+        "the optimizer also has parameters that fully_shard does not manage, so neither FSDP nor "
+        "the rule exchanges them: shard them too, unless the script averages their gradients"
+    )

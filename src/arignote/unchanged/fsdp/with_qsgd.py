@@ -1,0 +1,138 @@
+"""qsgd and auto under FSDP. There is no session, unless auto hands over to `trickle`.
+
+a unit is reduced    its gradients start over the link            link.py
+the pass has ended   they are added, and the hosts are compared   link.py, drift.py
+                     the workers choose the bits, or auto votes   ddp/auto.py
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Sequence
+from typing import Any
+from weakref import WeakSet
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+from arignote.base import control, internals
+from arignote.base.internals.fsdp import Reduction, has_gradient_hooks
+from arignote.comm.rendezvous import dist
+from arignote.unchanged.ddp import auto, collectives, trainer, unused
+from arignote.unchanged.ddp.refusals import sharding
+from arignote.unchanged.ddp.with_qsgd import given_bits
+from arignote.unchanged.fsdp import hosts
+from arignote.unchanged.fsdp.drift import Comparison
+from arignote.unchanged.fsdp.link import Link
+from arignote.unchanged.fsdp.shards import Shard
+
+rules: dict[tuple[Any, ...], Qsgd] = {}
+"""A script has one, unless it shards on several kinds of devices, or in several default groups."""
+
+
+def is_running() -> bool:
+    """Return whether the rule is qsgd, or an auto that has not handed over."""
+    return control.is_qsgd(control.running_rule())
+
+
+def rule_for(mesh: Any, dimension: int) -> Qsgd | None:
+    """Return what averages the units of the script's `mesh`, if qsgd does; collective."""
+    if not is_running():
+        return None
+    key = dist.group.WORLD, mesh.device_type, control.running_rule()
+    if key not in rules:
+        bits = given_bits()
+        # The script may be building its model on the meta device.
+        with torch.device("cpu"):
+            group = hosts.group_of_peers(dist.get_backend(mesh.get_group(dimension)))
+            rules[key] = Qsgd(Link(group, torch.empty(0, device=mesh.device_type).device, bits))
+    return rules[key]
+
+
+class Qsgd:
+    """All sharded models share the link, so they get the same bits, and one decision of auto.
+
+    Attributes:
+        sees_end: whether the running pass is one after which `end_pass` follows at once.
+        has_script_hook: whether the script has given any unit an all-reduce hook.
+    """
+
+    def __init__(self, link: Link) -> None:
+        self.link = link
+        self.sees_end = False
+        self.has_script_hook = False
+        self._comparison = _comparison()
+        self._trial: auto.Trial | None = None
+        self._has_begun = False
+        self._shards: WeakSet[Shard] = WeakSet()
+        """Until auto has decided, those of all models that passes have reached."""
+        self._first: set[int] = set()
+        """The ids of the parameters that were trained in the first pass."""
+
+    def average(self, gradients: Tensor, names: object, later: Reduction | None) -> None:
+        """See `Link.average`; `names` tells these gradients from other ones of the same size."""
+        self._comparison.note_unit(names)
+        self.link.average(gradients, later if self.sees_end else None)
+
+    def end_pass(self, name: str, shards: Sequence[Shard]) -> None:
+        """A backward pass has reached the models with these shards; collective."""
+        if not self.link.has_sent:
+            return
+        if collectives.progress is not None:
+            collectives.progress.on_pass(-1)
+        self.link.finish()
+        self._comparison.end_pass(shards)
+        if not self._has_begun:
+            self._begin(name, shards)
+        if self._trial is not None:
+            self._shards.update(shards)
+            if not self._trial.after_pass(self.link.timer):
+                self._trial = None
+        if self._trial is None:
+            self.link.choose_bits()
+        self.link.report(name)
+
+    def _begin(self, name: str, shards: Sequence[Shard]) -> None:
+        self._has_begun = True
+        unused.note_training()
+        trained = [shard for shard in shards if shard.parameter().requires_grad]
+        for shard in trained:
+            shard.refuse_subclass()
+        parameters = [shard.parameter() for shard in trained]
+        self._first = set(map(id, parameters))
+        self._trial = auto.trial_for(name, parameters, self)
+
+    def obstacle(self) -> str:
+        """See `auto.Model.obstacle`."""
+        parameters = [shard.parameter() for shard in self._shards]
+        if {id(one) for one in parameters if one.requires_grad} != self._first:
+            return "the script trains several models, or freezes, unfreezes or replaces layers"
+        if self._comparison.has_mended:
+            return "the hosts' shards drift apart"
+        if any(map(has_gradient_hooks, parameters)) or self.has_script_hook:
+            return "the script has hooks that expect the mean of all workers' gradients"
+        return ""
+
+    def has_spare_buckets(self) -> bool:
+        """See `auto.Model.has_spare_buckets`."""
+        return False
+
+    def hand_over(self, rule: str) -> None:
+        """The next backward pass starts a session, as the first one does under that rule."""
+        self._trial = None
+        trainer.count_tokens_alone()
+        sharding.hosts_differ = True
+
+
+@functools.cache
+def _comparison() -> Comparison:
+    register_optimizer_step_post_hook(_after_step)
+    return Comparison()
+
+
+@internals.not_compiled
+def _after_step(optimizer: Optimizer, *_: object) -> None:
+    if not torch.compiler.is_compiling() and is_running():
+        _comparison().after_step(optimizer)

@@ -1,0 +1,152 @@
+"""Let `DTensor.from_local` on the script's mesh make the right tensor from a host's shards.
+
+A script may also wrap pieces that it has cut for its own mesh, or a batch. So a piece moves to the
+host's mesh only if the shape of the whole is known, and fits nothing else. If that leaves a wrong
+tensor, `saving.py` keeps it out of checkpoints.
+"""
+
+from __future__ import annotations
+
+import sys
+import zlib
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from arignote.base.internals.fsdp import replace_from_local
+from arignote.unchanged.ddp import collectives
+from arignote.unchanged.ddp.refusals import stop
+from arignote.unchanged.fsdp import answers, hosts
+from arignote.unchanged.fsdp.own_use import own_use
+from arignote.unchanged.fsdp.resharding import placements_for
+
+_ANSWER_SECONDS = 30.0
+"""So long a worker waits for one that can tell the layout from its piece. This is an estimate."""
+
+_shapes: set[tuple[int, ...]] = set()
+"""Those of the parameters."""
+_owners: dict[int, tuple[Any, set[tuple[int, ...]]]] = {}
+"""By its id, a placement that FSDP has made, and the shapes of the parameters that have it."""
+_compared: set[str] = set()
+
+
+def follow(parameters: Iterable[Any]) -> None:
+    """Recognize the shards of these parameters from now on."""
+    for parameter in parameters:
+        placement = parameter.placements[-1]
+        _shapes.add(tuple(parameter.shape))
+        _owners.setdefault(id(placement), (placement, set()))[1].add(tuple(parameter.shape))
+
+
+def install() -> None:
+    """Patch torch for good."""
+    replace_from_local(_from_local)
+
+
+def _from_local(
+    original: Any,
+    local_tensor: Tensor,
+    device_mesh: Any = None,
+    placements: Any = None,
+    **options: Any,
+) -> Any:
+    if device_mesh is None or placements is None:
+        return original(local_tensor, device_mesh, placements, **options)
+    placements = list(placements)
+    if len(placements) != device_mesh.ndim:
+        placements = placements_for(device_mesh, placements)
+        if options.get("grad_placements"):
+            options["grad_placements"] = placements_for(device_mesh, options["grad_placements"])
+    if torch.compiler.is_compiling() or not _shapes:
+        return original(local_tensor, device_mesh, placements, **options)
+    # Torch's own calls are right, and some of them are in backward or in another thread.
+    is_own = not str(sys._getframe(2).f_globals.get("__name__")).startswith("torch.")
+    if is_own and _is_shard_of_host(local_tensor, device_mesh, placements, options):
+        device_mesh = hosts.substitutes.get(device_mesh) or list(hosts.substitutes.values())[-1]
+        placements = [one for one in placements if one.is_shard()]
+        if options.get("grad_placements"):
+            options["grad_placements"] = options["grad_placements"][-1:]
+    return original(local_tensor, device_mesh, placements, **options)
+
+
+def _is_shard_of_host(
+    piece: Tensor, mesh: Any, placements: Sequence[Any], options: dict[str, Any]
+) -> bool:
+    """All workers get the same answer, or one of them stops the run."""
+    grid = hosts.grid()
+    shape = options.get("shape")
+    along = [number for number, one in enumerate(placements) if not one.is_replicate()]
+    if mesh in hosts.kept or mesh.size() != grid.everyone.size or len(along) != 1:
+        return False
+    placement = placements[along[0]]
+    if not (placement.is_shard() and -piece.ndim <= placement.dim < piece.ndim):
+        return False
+    dimension: int = placement.dim % piece.ndim
+    length = piece.shape[dimension]
+    parts = mesh.size(along[0])
+    whole = (*piece.shape[:dimension], length * grid.host.size, *piece.shape[dimension + 1 :])
+    if parts == grid.host.size:
+        # The pieces have the same sizes on both meshes, but may lie on other workers.
+        whole = tuple(shape or whole)
+        is_suspect = own_use.has_happened and whole in _shapes and not options.get("run_check")
+        if is_suspect and not hosts.lies_within_hosts(mesh, along[0]):
+            _compare_replicas(piece, whole, mesh.get_local_rank(along[0]))
+        return False
+    if not shape:
+        # The script has taken the placements from the parameter whose shard this looks like.
+        return whole in _owners.get(id(placement), (None, ()))[1]
+    on_host = _lengths(shape[dimension], grid.host.size)
+    on_mesh = _lengths(shape[dimension], parts)
+    if set(on_host).isdisjoint(on_mesh):
+        return length == on_host[grid.host.rank]
+    if tuple(shape) not in _shapes:
+        return False
+    # With so few rows, some workers have equally long pieces in both layouts.
+    return _agree_on_layout(
+        (tuple(shape), dimension, parts, id(placement) in _owners),
+        fits_host=length == on_host[grid.host.rank],
+        fits_mesh=length == on_mesh[mesh.get_local_rank(along[0])],
+    )
+
+
+def _agree_on_layout(kind: Any, *, fits_host: bool, fits_mesh: bool) -> bool:
+    """Return whether the pieces of this kind that this line wraps are the host's shards."""
+    question = f"{collectives.place_of('from_local')} {kind}"
+    if fits_host == fits_mesh:
+        seconds = _ANSWER_SECONDS if own_use.has_happened else 0.0
+        return answers.first(question, "mesh", after_seconds=seconds) == "host"
+    answer = "host" if fits_host else "mesh"
+    if answers.first(question, answer) != answer:
+        _refuse()
+    return fits_host
+
+
+def _compare_replicas(piece: Tensor, shape: tuple[int, ...], position: int) -> None:
+    """Workers of a host with one position in the mesh have equal pieces, but other shards."""
+    host = hosts.grid().peers.rank
+    question = f"{collectives.place_of('from_local')} {shape} {host} {position}"
+    if question in _compared or piece.is_meta or not piece.numel():
+        return
+    values = piece.detach().flatten()
+    # Zeros or ones are right in both layouts, and tell nothing of this line's later pieces.
+    if (values != values[0]).any():
+        _compared.add(question)
+        answer = str(zlib.crc32(values.contiguous().view(torch.uint8).cpu().numpy().data))
+        if answers.first(question, answer) != answer:
+            _refuse()
+
+
+def _lengths(total: int, parts: int) -> list[int]:
+    """Return those of the pieces of `torch.chunk`, with the empty ones."""
+    longest = -(-total // parts)
+    return [max(0, min(longest, total - number * longest)) for number in range(parts)]
+
+
+def _refuse() -> None:
+    stop(
+        f"{collectives.place_of('from_local')} gets a piece of a parameter's shape, and it is not "
+        "clear for which mesh that was cut, since here the shards lie within each host: give it "
+        "parameter.device_mesh for a parameter's shard, or else use distribute_tensor"
+    )

@@ -1,0 +1,58 @@
+"""The choice between the three implementations of the code."""
+
+from __future__ import annotations
+
+from functools import cache
+
+import torch
+
+from arignote.base import accelerator
+from arignote.base.log import logger
+from arignote.unchanged.qsgd.code import BLOCK, DTYPES, Code, Exact, Rounded
+from arignote.unchanged.qsgd.with_numba import NumbaCode
+
+
+@cache
+def code_for(bits: int, dtype: torch.dtype, device: torch.device) -> Code:
+    """Return the fastest code for such gradients."""
+    if bits == 32 or dtype not in DTYPES:
+        return Exact(dtype)
+    if device.type == "cpu":
+        return NumbaCode(bits)
+    if accelerator.is_gpu(device) and has_kernels(device):
+        from arignote.unchanged.qsgd.with_triton import TritonCode
+
+        return TritonCode(bits)
+    return Rounded(bits)
+
+
+@cache
+def has_kernels(device: torch.device) -> bool:
+    """Return whether the Triton kernels give the reference's bits on a GPU; if not, say so."""
+    try:
+        from arignote.unchanged.qsgd.with_triton import TritonCode
+
+        if all(_agree(TritonCode(bits), Rounded(bits), device) for bits in (4, 8)):
+            return True
+        fault = "their results are wrong"
+    except Exception as error:
+        # Triton may be missing, lack a C compiler, or not know this GPU.
+        last_line = str(error).strip().rpartition("\n")[2]
+        fault = f"{type(error).__name__}: {last_line}"
+    logger.warning(
+        f"qsgd cannot use its Triton kernels on {device} ({fault}), so it uses torch's "
+        "operations, which are slower"
+    )
+    return False
+
+
+def _agree(kernels: Code, reference: Code, device: torch.device) -> bool:
+    rows = 20
+    values = torch.arange(rows * BLOCK - 5, dtype=torch.float32, device=device).tan()
+    results = []
+    for code in (kernels, reference):
+        messages = torch.stack([code.encode(values, rows, seed) for seed in (1, 2)])
+        total = torch.zeros_like(values)
+        code.decode(messages, total)
+        results.append((messages, total))
+    return all(map(torch.equal, *results))

@@ -1,0 +1,91 @@
+"""The communication hook: DDP calls it with each bucket of gradients, while backward goes on."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.futures import Future
+
+from arignote.base import internals
+from arignote.base.internals.reducer import Wrapper
+from arignote.unchanged.qsgd.choice import Choice
+from arignote.unchanged.qsgd.report import Report
+from arignote.unchanged.qsgd.route import Route
+from arignote.unchanged.qsgd.sums import Sums
+from arignote.unchanged.qsgd.timer import Timer
+
+
+@internals.not_compiled
+class Hook:
+    """Averages the gradients of one wrapper.
+
+    Args:
+        bits: 4, 8 or 32; None lets them follow the wait.
+        holds_survey: it gets the timer after each pass, and returns whether 4 bits must stay.
+    """
+
+    def __init__(
+        self,
+        wrapper: Wrapper,
+        route: Route,
+        bits: int | None,
+        holds_survey: Callable[[Timer], bool] | None = None,
+    ) -> None:
+        self._holds_survey = holds_survey
+        self._wrapper = wrapper
+        self._route = route
+        least = partial(dist.all_reduce, op=dist.ReduceOp.MIN, group=route.group)
+        self._timer = Timer(least, wrapper.device)
+        self._sums = Sums(route, self._timer)
+        self._report = Report(wrapper.name, route)
+        self.choice = Choice(bits)
+        # These describe the running pass.
+        self._last_index = -1
+        self._workers = 0
+        self._pending: list[tuple[Future[Tensor], Tensor]] = []
+
+    def average(self, bucket: Any) -> Future[Tensor]:
+        """Start to replace the bucket's gradients by their mean over the workers."""
+        if bucket.index() <= self._last_index:
+            self._begin_next_pass()
+        self._last_index = bucket.index()
+        if not self._pending:
+            self._workers = self._count_workers()
+
+        gradients = bucket.buffer().detach()
+        self._report.note(gradients)
+        future: Future[Tensor] = Future()
+        self._pending.append((future, gradients))
+        with self._timer.waiting():
+            gradients.mul_(1 / self._workers)
+            self._sums.begin(gradients, self.choice.bits)
+            # If DDP skips the buckets without gradients, any bucket may be the last one.
+            if bucket.is_last() or self._wrapper.skips_buckets:
+                self._sums.finish()
+                while self._pending:
+                    waiting, mean = self._pending.pop()
+                    waiting.set_result(mean)
+        return future
+
+    def _begin_next_pass(self) -> None:
+        """Rarely, the workers compare their timings, and may choose other bits; collective."""
+        self._timer.end_pass()
+        is_held = self._holds_survey is not None and self._holds_survey(self._timer)
+        if not is_held and self._timer.passes >= self.choice.passes:
+            self.choice.observe(self._timer.agree())
+        self._report.end_pass(self.choice)
+
+    def _count_workers(self) -> int:
+        """Return the number by which DDP would divide the sum; collective."""
+        if not self._wrapper.divides_by_active_workers:
+            return int(self._route.group.size())
+        # Under `join()`, a worker that has run out of batches calls the hook without a pass.
+        is_active = internals.is_in_backward()
+        count = torch.full((1,), is_active, dtype=torch.int32, device=self._wrapper.device)
+        dist.all_reduce(count, group=self._route.group)
+        return int(count)

@@ -1,0 +1,61 @@
+"""The line that gives the bits, the bytes and the wait."""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+
+from arignote.base import control
+from arignote.comm.waiting import say
+from arignote.unchanged.qsgd.choice import Choice
+from arignote.unchanged.qsgd.code import BLOCK
+from arignote.unchanged.qsgd.fastest import code_for
+from arignote.unchanged.qsgd.route import Route
+
+_LONG_WAIT = 1 / 3
+"""From this share of a step on, the line says what would help."""
+
+
+class Report:
+    """Lets the first worker of the group print a line whenever other bits have been chosen."""
+
+    def __init__(self, name: str, route: Route) -> None:
+        self._name = name
+        self._route = route
+        self._shown_bits = 0
+        self._buckets: list[tuple[int, torch.dtype, torch.device]] = []
+
+    def note(self, bucket: Tensor) -> None:
+        """Count a bucket of the running pass, unless it is sparse."""
+        if not bucket.is_sparse:
+            self._buckets.append((bucket.numel(), bucket.dtype, bucket.device))
+
+    def end_pass(self, choice: Choice) -> None:
+        """Print the line if it is due."""
+        if choice.settled and choice.bits != self._shown_bits and self._route.rank == 0:
+            self._shown_bits = choice.bits
+            say(self._line(choice.bits, choice.settled.share))
+        self._buckets.clear()
+
+    def _line(self, bits: int, share: float) -> str:
+        sent = f"as they are: {self._size(32)}"
+        if bits < 32:
+            sent = f"in {bits} bits: {self._size(bits)} instead of {self._size(32)}"
+        line = (
+            f"qsgd sends the gradients of {self._name} {sent} from each of "
+            f"{self._route.hosts} hosts in a step, and {share:.0%} of a step waits for them"
+        )
+        # Under auto, a line of its own has said why qsgd goes on.
+        if share >= _LONG_WAIT and not control.is_auto(control.running_rule()):
+            line += "; the rule auto hides that where it pays, but lets the workers' weights differ"
+        return line
+
+    def _size(self, bits: int) -> str:
+        """Return what a host sends with so many bits, without padding."""
+        message = sum(
+            elements / BLOCK * code_for(bits, dtype, device).row_bytes
+            for elements, dtype, device in self._buckets
+        )
+        hosts = self._route.hosts
+        megabytes = message * 2 * (hosts - 1) / hosts / 1e6
+        return f"{megabytes:,.0f} MB" if megabytes >= 10 else f"{megabytes:.2g} MB"

@@ -1,0 +1,48 @@
+"""Sum gradients over the workers in so many bits, be they DDP's buckets or FSDP's units."""
+
+from __future__ import annotations
+
+import torch
+import xxhash
+from torch import Tensor
+
+from arignote.unchanged.qsgd.code import Exact
+from arignote.unchanged.qsgd.fastest import code_for
+from arignote.unchanged.qsgd.pipeline import Pipeline
+from arignote.unchanged.qsgd.route import Route
+from arignote.unchanged.qsgd.timer import Timer
+
+_PIECE_ELEMENTS = 1 << 23
+"""A bucket or a unit may be the whole model. Pieces bound the memory that coding it takes."""
+
+
+class Sums:
+    """The sums on one route. All its workers must make the same calls, within `timer.waiting`."""
+
+    def __init__(self, route: Route, timer: Timer) -> None:
+        self._route = route
+        self._timer = timer
+        self._pipeline = Pipeline(route)
+        self._roundings = 0
+
+    def begin(self, gradients: Tensor, bits: int) -> None:
+        """Start to replace `gradients` by their sum."""
+        route, device = self._route, gradients.device
+        code = code_for(bits, gradients.dtype, device)
+        # Unless the hosts have groups, nothing is faster than the backend's own all-reduce.
+        is_plain = isinstance(code, Exact) and route.host_group is None
+        if is_plain or gradients.is_sparse or not gradients.numel():
+            self._pipeline.begin(route.all_reduce_(gradients), device)
+            return
+        timed = self._timer.timed(code)
+        for piece in torch.split(gradients, _PIECE_ELEMENTS):
+            self._pipeline.begin(route.sum_(piece, timed, self._next_seed), device)
+
+    def finish(self) -> None:
+        """End all sums, and let the current stream follow them."""
+        self._pipeline.finish()
+
+    def _next_seed(self) -> int:
+        """Return a new seed for each message of each worker, so that the errors cancel."""
+        self._roundings += 1
+        return xxhash.xxh32_intdigest(self._roundings.to_bytes(8, "little"), self._route.rank) >> 1

@@ -1,0 +1,111 @@
+"""Time how long the exchange holds up each backward pass."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from statistics import median_low
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from arignote.base import accelerator
+from arignote.recorder.phases import Clock, HostClock
+from arignote.unchanged.qsgd.choice import STEADY_PASSES, Timing
+from arignote.unchanged.qsgd.code import Code
+
+_Spans = list[tuple[Any, Any]]
+"""Pairs of a clock's readings."""
+
+
+class _Pass(NamedTuple):
+    begun: Any
+    """The end of the pass before it."""
+    waits: _Spans
+    codings: _Spans
+
+
+class Timer:
+    """On a GPU it records events, and only `agree` waits for them.
+
+    Args:
+        least: replaces a tensor on `device` by its minimum over the workers; collective.
+    """
+
+    def __init__(self, least: Callable[[Tensor], object], device: torch.device) -> None:
+        self._least = least
+        self._device = device
+        self._clock: Clock = HostClock()
+        if accelerator.is_gpu(device):
+            self._clock = accelerator.DeviceClock(device)
+        self._last_end: Any = None
+        self._waits: _Spans = []
+        self._codings: _Spans = []
+        self._passes: deque[_Pass] = deque(maxlen=STEADY_PASSES)
+
+    @property
+    def passes(self) -> int:
+        """The number of passes that have been timed since `agree`."""
+        return len(self._passes)
+
+    @contextmanager
+    def waiting(self) -> Iterator[None]:
+        """The block holds up the pass."""
+        begun = self._clock.now()
+        yield
+        self._waits.append((begun, self._clock.now()))
+
+    @contextmanager
+    def coding(self) -> Iterator[None]:
+        """The block lies within `waiting`, but computes."""
+        begun = self._clock.now()
+        yield
+        self._codings.append((begun, self._clock.now()))
+
+    def timed(self, code: Code) -> Code:
+        """Return `code` for use within `waiting`. A GPU codes on another stream, and quickly."""
+        return code if accelerator.is_gpu(self._device) else _TimedCode(code, self)
+
+    def end_pass(self) -> None:
+        """Close a pass. The first does not count: it compiles, and DDP has only one bucket."""
+        if self._last_end is not None:
+            self._passes.append(_Pass(self._last_end, self._waits, self._codings))
+        self._last_end = self._waits[-1][1]
+        self._waits = []
+        self._codings = []
+
+    def agree(self, *, keeps_passes: bool = False) -> Timing:
+        """Return the timing of those passes, which is the same on all workers; collective."""
+        rows = []
+        for begun, waits, codings in self._passes:
+            wait = self._seconds(waits)
+            step = self._seconds([(begun, waits[-1][1])])
+            rows.append([wait, step, max(wait - self._seconds(codings), 0.0)])
+        if not keeps_passes:
+            self._passes.clear()
+        seconds = torch.tensor(rows, dtype=torch.float32, device=self._device)
+        # The others wait for the slowest worker of a pass, but it waits only for the link.
+        self._least(seconds)
+        # The median ignores a pass that follows an evaluation or a checkpoint.
+        wait, step, link = map(median_low, zip(*seconds.tolist(), strict=True))
+        return Timing(wait, step, coding=wait - link)
+
+    def _seconds(self, spans: _Spans) -> float:
+        return sum(self._clock.seconds(*span, wait=True) or 0.0 for span in spans)
+
+
+class _TimedCode:
+    def __init__(self, code: Code, timer: Timer) -> None:
+        self._code = code
+        self._timer = timer
+        self.row_bytes = code.row_bytes
+
+    def encode(self, values: Tensor, rows: int, seed: int) -> Tensor:
+        with self._timer.coding():
+            return self._code.encode(values, rows, seed)
+
+    def decode(self, messages: Tensor, out: Tensor) -> None:
+        with self._timer.coding():
+            self._code.decode(messages, out)

@@ -1,0 +1,64 @@
+"""When auto finds that trickle pays, on a clock of the test's own."""
+
+import pytest
+import torch
+
+from arignote.recorder.phases import HostClock
+from arignote.unchanged.qsgd import timer as timers
+from arignote.unchanged.qsgd.choice import Timing
+from arignote.unchanged.qsgd.decision import FIRST_LOOK, trickle_pays
+
+
+@pytest.fixture
+def timing_of(monkeypatch):
+    """Return a function that times passes, each given as (computing, coding, link) in seconds."""
+    now = [0.0]
+    monkeypatch.setattr(timers, "HostClock", lambda: HostClock(lambda: now[0]))
+
+    class SlowCode:
+        row_bytes = 1
+
+        def encode(self, seconds, rows, seed):
+            now[0] += seconds
+
+    def timing_of(*passes):
+        timer = timers.Timer(lambda _: None, torch.device("cpu"))
+        for computing, coding, link in passes:
+            now[0] += computing
+            with timer.waiting():
+                timer.timed(SlowCode()).encode(coding, 1, 0)
+                now[0] += link
+            timer.end_pass()
+        return timer.agree()
+
+    return timing_of
+
+
+@pytest.mark.parametrize(
+    ("hosts", "link", "pays"),
+    [(2, 0.08, False), (2, 0.12, True), (4, 0.12, False), (4, 0.25, True), (8, 0.25, False)],
+)
+def test_more_hosts_need_a_longer_wait(hosts, link, pays):
+    assert trickle_pays(Timing(link, 1 + link), hosts) is pays
+
+
+def test_coding_on_a_cpu_is_no_wait_for_the_link(timing_of):
+    assert trickle_pays(timing_of(*[(1, 2, 0.1)] * 5), 2) is False
+    assert trickle_pays(timing_of(*[(1, 0.1, 2)] * 5), 2) is True
+
+
+def test_slow_first_steps_and_an_evaluation_do_not_hide_the_wait(timing_of):
+    usual = 1, 0, 0.25
+    timing = timing_of((90, 9, 0.25), (30, 0, 0.25), usual, (50, 0, 0.25), usual)
+    assert timing == Timing(0.25, 1.25) and trickle_pays(timing, 2)
+
+
+def test_a_connection_that_starts_slowly_is_no_slow_link(timing_of):
+    first = [(1, 0, 9), (1, 0, 5), (1, 0, 0.01)]
+    assert trickle_pays(timing_of(*first), 2, FIRST_LOOK) is None
+    assert trickle_pays(timing_of(*first, *first[-1:] * 2), 2) is False
+
+
+@pytest.mark.parametrize(("link", "pays"), [(0.0, None), (0.3, None), (0.7, True), (13, True)])
+def test_only_a_far_longer_wait_decides_at_the_first_look(link, pays):
+    assert trickle_pays(Timing(link, 1 + link), 2, FIRST_LOOK) is pays

@@ -1,0 +1,172 @@
+"""Unchanged DDP scripts under qsgd, on workers that take themselves to be on several hosts."""
+
+import re
+from pathlib import Path
+
+import pytest
+import torch
+from pretended_hosts import run_on_hosts
+from torch_launch import TORCHRUN, free_port, run_launcher
+from unchanged_runs import DRIVER, FRAMEWORKS, names
+
+TESTS = Path(__file__).parents[2]
+HABITS = TESTS / "support/worker_checks/qsgd_habits.py"
+MORE_HOSTS = "aa", "aab", "abc", "abab", "abcc"
+HOSTS = ["ab", *(pytest.param(one, marks=pytest.mark.slow) for one in MORE_HOSTS)]
+USUAL_LINES = (
+    "qsgd sends the gradients of|qsgd leaves DDP.* as plain DDP|.* connect through the master port"
+)
+
+
+def run(cli, hosts, *arguments, **variables):
+    path = f"{TESTS / 'support/helpers'}:{cli.environment['PYTHONPATH']}"
+    variables = {"ARIGNOTE_RULE": "qsgd", "PYTHONPATH": path} | variables
+    return run_on_hosts(cli, hosts, *arguments, **variables)
+
+
+def unusual_lines(ended):
+    lines = [line for one in ended for line in one.stderr.splitlines() if "arignote" in line]
+    return [line for line in lines if not re.match(f"arignote: ({USUAL_LINES})", line)]
+
+
+@pytest.mark.parametrize("hosts", ["ab", *MORE_HOSTS])
+@pytest.mark.slow
+def test_drawn_scripts_keep_their_meaning(cli, hosts):
+    ended = run(cli, hosts, HABITS, 6, "plain")
+    assert ended[0].stdout.count("checking drawn") == 6 and unusual_lines(ended) == []
+
+
+@pytest.mark.parametrize("hosts", HOSTS)
+def test_habits_keep_their_meaning(cli, hosts):
+    ended = run(cli, hosts, HABITS, 0)
+    assert ended[0].stdout.count("checking") >= 20
+    assert unusual_lines(ended) == []
+    assert "because it has another communication hook" in ended[0].stderr
+    assert ("because all its workers are on one host" in ended[0].stderr) == (hosts == "aa")
+
+
+@pytest.mark.slow
+def test_habits_through_a_tunnel(cli):
+    ended = run(cli, "aab", HABITS, 1, ARIGNOTE_CONNECT="tunnel")
+    assert unusual_lines(ended) == []
+
+
+@pytest.mark.slow
+@pytest.mark.cold
+def test_a_compiled_wrapper(cli):
+    assert unusual_lines(run(cli, "ab", HABITS, 0, "compiled")) == []
+
+
+def run_jobs(cli, jobs, **variables):
+    options = "--nproc-per-node=2", "--master-addr=127.0.0.1", f"--master-port={free_port()}"
+    hosts = TESTS / "support/helpers/pretended_hosts.py", "ab"
+    variables["PYTHONPATH"] = str(TESTS / "support/helpers")
+    return run_launcher(cli, *TORCHRUN, *options, *hosts, DRIVER, *jobs, **variables)
+
+
+@pytest.mark.slow
+def test_frameworks_learn_from_both_workers_and_keep_them_identical(cli):
+    jobs = names(["qsgd:bits=4"], [f"{one}-disjoint" for one in FRAMEWORKS[::2]])
+    ended = run_jobs(cli, jobs, ARIGNOTE_RULE="qsgd")
+    assert ended.stderr.count(" in 4 bits: ") == len(jobs) and unusual_lines([ended]) == []
+    for job in jobs:
+        first, second = (torch.load(cli.folder / job / f"unexplained-{n}.pt") for n in range(2))
+        assert first == second < 0.05, job
+
+
+@pytest.mark.slow
+def test_with_32_bits_frameworks_save_and_resume_with_the_bits_of_ddp(cli):
+    jobs = (*FRAMEWORKS, "gpt", "gpt-resumed", "images", "gan")
+    run_jobs(cli, names(["qsgd:bits=32"], jobs), ARIGNOTE_RULE="qsgd")
+    # Without a rule, the jobs of bsp are plain DDP.
+    run_jobs(cli, names(["bsp"], jobs), ACCELERATE_USE_CPU="true")
+    for job in jobs:
+        paths = (cli.folder / top / job / "weights.pt" for top in ("qsgd:bits=32", "bsp"))
+        torch.testing.assert_close(*map(torch.load, paths), rtol=0, atol=0)
+
+
+SCRIPT = """
+import sys, time, torch, torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+how = sys.argv[1]
+dist.init_process_group("gloo")
+torch.manual_seed(0)
+model = torch.nn.Linear(200, 100)
+if how == "python reducer":
+    torch._dynamo.config.optimize_ddp = "python_reducer"
+if how == "attach":
+    import arignote
+    arignote.attach(model, torch.optim.SGD(model.parameters()), rule="qsgd")
+elif how != "no wrapper":
+    model = DistributedDataParallel(model)
+optimizer = torch.optim.SGD(model.parameters(), 0.01)
+for step in range(15):
+    optimizer.zero_grad()
+    loss = model(torch.full((2, 200), dist.get_rank() + 0.5).cumsum(1).sin()).square().mean()
+    time.sleep(0.4 * (how == "slow worker" and dist.get_rank() == 1))
+    loss.backward()
+    optimizer.step()
+print(next(model.parameters()).detach().double().sum().item())
+dist.destroy_process_group()
+"""
+
+
+@pytest.fixture
+def script(cli):
+    (cli.folder / "train.py").write_text(SCRIPT)
+    return "train.py"
+
+
+def test_fixed_bits_repeat_and_get_one_line(cli, script):
+    runs = [run(cli, "ab", script, "", ARIGNOTE_RULE="qsgd:bits=8") for _ in range(2)]
+    # The gloo of torch 2.8 prints lines of its own first.
+    assert len({float(one.stdout.splitlines()[-1]) for ended in runs for one in ended}) == 1
+    first, second = runs[0]
+    sizes = "0.021 MB instead of 0.08 MB from each of 2 hosts in a step, and \\d+% of a step waits"
+    assert re.fullmatch(f"arignote: .*DDP.Linear. in 8 bits: {sizes}.*\n", first.stderr)
+    assert second.stderr == ""
+
+
+@pytest.mark.slow
+def test_a_slow_worker_is_no_reason_for_fewer_bits(cli, script):
+    first, _ = run(cli, "ab", script, "slow worker")
+    assert "as they are" in first.stderr and "the rule auto" not in first.stderr
+
+
+@pytest.mark.parametrize(
+    ("how", "words"),
+    [
+        pytest.param("python reducer", "as plain DDP, because .* Python", marks=pytest.mark.slow),
+        ("no wrapper", "has had no effect so far: the script has wrapped no module"),
+    ],
+)
+def test_a_line_says_if_the_hook_does_not_run(cli, script, how, words):
+    first, _ = run(cli, "ab", script, how)
+    assert re.search(words, first.stderr)
+
+
+@pytest.mark.parametrize(
+    ("how", "variables", "words"),
+    [
+        ("", {"ARIGNOTE_SHARES": "1,2"}, "the shares are 1,2: .* bsp or trickle"),
+        ("", {"ARIGNOTE_RULE": "qsgd:bits=2"}, "bits.*'32', '8' or '4'"),
+        ("attach", {"ARIGNOTE_RULE": ""}, "qsgd only serves a script with .* use the rule bsp"),
+    ],
+)
+def test_what_it_cannot_serve_gets_one_line(cli, script, how, variables, words):
+    for ended in run(cli, "ab", script, how, code=2, **variables):
+        assert re.fullmatch(f"arignote: error: .*{words}.*\n", ended.stderr)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "words"),
+    [
+        ("train digits-cnn --rule qsgd", "for arignote train and attach, use the rule bsp"),
+        ("run -n 2 --rule bsp/qsgd train.py", "qsgd cannot be the rule across hosts"),
+        ("run -n 2 --rule qsdg train.py", "did you mean 'qsgd'"),
+        ("run -n 2 --rule qsgd --shares 1,2 train.py", "the shares are 1,2"),
+        ("run -n 2 --rule qsgd --exchange ring train.py", "the exchange is ring"),
+    ],
+)
+def test_the_launcher_refuses_before_it_starts_workers(cli, script, arguments, words):
+    assert re.fullmatch(f"arignote: error: .*{words}.*\n", cli(*arguments.split(), code=2).err)
