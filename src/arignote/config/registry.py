@@ -42,8 +42,8 @@ HOOKS = Registry(
     "DDP hook",
     """
     name  target                    summary
-    auto  qsgd.options:AutoOptions  a rule only for DDP and FSDP scripts: qsgd, and trickle if the steps still wait long for the link
-    qsgd  qsgd.options:QsgdOptions  a rule only for DDP and FSDP scripts, which keeps their meaning: the gradients cross the link in 8 or 4 bits
+    auto  unchanged.qsgd.options:AutoOptions  a rule only for DDP and FSDP scripts: qsgd, and trickle if the steps still wait long for the link
+    qsgd  unchanged.qsgd.options:QsgdOptions  a rule only for DDP and FSDP scripts, which keeps their meaning: the gradients cross the link in 8 or 4 bits
     """,
 )
 """Rules that begin with the reducer of torch. Their class is that of their options."""
