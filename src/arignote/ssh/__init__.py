@@ -1,9 +1,13 @@
-"""`arignote run` over ssh: start torchrun on each host, and bring the working folder along.
+"""The launcher of `arignote run --hosts localhost,b --rule auto train.py`, which uses ssh.
 
     launcher --- ssh's stdin and stdout ---> agent ---> torchrun ---> keeper ---> worker
     (run.py)        (channel.py)                       (host/)
 
-The launcher has one agent on each host, also on its own. An agent ends everything that it has
-started when its channel closes or falls silent, so no process outlives the run. Files travel
-through that channel too (`files/`). Only the workers' tunnel is another connection (`way.py`).
+1. `hosts.py` logs in, and starts one agent on each host, also on the launcher's own.
+2. `files/` copies the working folder through the agents' channels.
+3. `way.py` finds out whether the workers connect directly, and otherwise opens ssh tunnels.
+4. `attempt.py` starts torchrun on each host. In the workers, `arignote.unchanged` takes over.
+5. After a failure, `cause.py` finds the first cause, and `run.py` may start the workers again.
+
+An agent ends everything that it has started when its channel closes or falls silent.
 """

@@ -1,5 +1,8 @@
 """The entry point for scripts that use DistributedDataParallel (DDP) and never name Arignote.
 
+Under the README's command, a script passes through `process_group.py` and `with_qsgd.py`. `auto.py`
+watches its first steps with `plain.py`, and `wrappers.py` replaces the reducers at a hand-over.
+
 `import torch` calls `install`. With ARIGNOTE_RULE or ARIGNOTE_EXCHANGE, it patches these places:
 
     init_process_group      joins the run                                 process_group.py

@@ -2,6 +2,7 @@
 
 Worker i of each host holds the same shard. These workers are *peers*, and have a session on plain
 views of their shards. All else is as for a DDP script, so this folder builds on `ddp/`.
+Under the README's command, a script passes through `sharding.py`, `training.py` and `with_qsgd.py`.
 
     fully_shard             gets the mesh of the host                     sharding.py, meshes.py
     a forward pass          the first one takes the first host's shards   training.py, first_use.py
