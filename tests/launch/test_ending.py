@@ -6,11 +6,11 @@ import signal
 
 import pytest
 
-from arignote.base.errors import ArignoteError
+from arignote.base.errors import ArignoteError, WorkerError
 from arignote.base.failure import Report
 from arignote.config.load import NEXT_CONFIG_FILE
 from arignote.config.settings import Launch
-from arignote.launch.ending import WorkerError, conclude, reason
+from arignote.launch.ending import conclude, reason
 from arignote.launch.flavors.base import Death
 from arignote.launch.supervise import Outcome
 from arignote.recorder.events import EventFile

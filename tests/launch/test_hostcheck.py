@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from arignote.base.errors import ArignoteError, UserError
+from arignote.base.errors import ArignoteError, UserError, shorten
 from arignote.config.settings import Launch
 from arignote.launch import hostcheck
 from arignote.launch.ending import reason
@@ -19,7 +19,6 @@ from arignote.launch.hostcheck import (
     differences,
     remote_python,
     shortages,
-    shorten,
 )
 from arignote.launch.hosts import Allocation, Host
 from arignote.launch.recovery import without_lost_hosts

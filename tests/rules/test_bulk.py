@@ -15,7 +15,7 @@ from torch import nn
 
 from arignote.base.checksums import checksum_of
 from arignote.base.errors import LostWorkerError
-from arignote.base.log import logger
+from arignote.base.log import session_logger
 from arignote.config.registry import RULES
 from arignote.config.rule_spec import RuleSpec
 from arignote.exchange.exchange import open_exchange
@@ -46,7 +46,7 @@ class Link:
         self._rates = rates
         self._own = threading.local()
         monkeypatch.setattr(bulk, "monotonic", lambda: getattr(self._own, "seconds", 0.0))
-        monkeypatch.setattr(logger, "warning", self.lines.append)
+        monkeypatch.setattr(session_logger, "warning", self.lines.append)
         for comm in self.comms:
             for name in ("broadcast_", "allreduce_"):
                 setattr(comm, name, self._timed(comm, getattr(comm, name)))

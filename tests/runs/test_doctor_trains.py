@@ -5,9 +5,8 @@ import sys
 import pytest
 from made_run import write_run
 
-from arignote.base.errors import ArignoteError, UserError
+from arignote.base.errors import ArignoteError, UserError, failed
 from arignote.config.settings import Launch
-from arignote.launch.ending import failed
 from arignote.tools.doctor import self_test, whole_runs
 from arignote.tools.doctor.report_file import write_report
 from arignote.tools.doctor.self_test import Trial

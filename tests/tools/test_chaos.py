@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
+from arignote.base.errors import failed
 from arignote.engine.faults import KINDS, POINTS, TWO, VARIABLE
-from arignote.launch.ending import failed
 from arignote.tools.chaos import chaos, make_plan, miscount
 
 REFERENCE: Any = SimpleNamespace(workers=3, steps=100)

@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 from made_run import BEGIN, SECONDS, events, write_run
 
+from arignote.base.errors import failed
 from arignote.cli import main
 from arignote.cli.compare import _check
 from arignote.config.load import to_toml
-from arignote.launch.ending import failed
 from arignote.recorder.summary import Summary, read_summary
 
 

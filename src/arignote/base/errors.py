@@ -7,6 +7,7 @@
     ├── CheckpointError              a checkpoint that cannot be used: exit code 2
     ├── RunFolderError               a run can no longer write into its folder: exit code 1
     ├── LoaderError                  a loader did not deliver a batch: exit code 1
+    ├── WorkerError                  an uncaught exception in a worker: exit code 1
     └── LostWorkerError              a worker did not respond in time: exit code 1
 
     ForeignError                     an exception from other people's code in another process
@@ -18,7 +19,7 @@ from __future__ import annotations
 
 import difflib
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 
 class ArignoteError(RuntimeError):
@@ -64,6 +65,12 @@ class LoaderError(ArignoteError):
     exit_code = 1
 
 
+class WorkerError(ArignoteError):
+    """An uncaught exception in a worker; the message contains its traceback."""
+
+    exit_code = 1
+
+
 class ForeignError(Exception):
     """Code that is not ours raised in another process; the text is its traceback there."""
 
@@ -96,3 +103,16 @@ def unknown(kind: str, got: str, known: Iterable[str], meant: str = "") -> str:
     hint = f"did you mean {(meant or near[0])!r}? " if meant or near else ""
     choices = f"known: {', '.join(names)}" if names else "there are none"
     return f"unknown {kind} {got!r}: {hint}{choices}"
+
+
+def shorten(names: Sequence[str]) -> str:
+    """Return names for a message, such as `h1, h2, h3 and 4 more`."""
+    more = f" and {len(names) - 3} more" if len(names) > 4 else ""
+    return ", ".join(names[:3] if more else names) + more
+
+
+def failed(message: str) -> ArignoteError:
+    """Return an error of the run, not of the user, with exit code 1."""
+    error = ArignoteError(message)
+    error.exit_code = 1
+    return error

@@ -7,6 +7,8 @@ import sys
 
 logger = logging.getLogger("arignote")
 logger.addHandler(logging.NullHandler())
+session_logger = logging.LoggerAdapter(logger, {"of_session": True})
+"""The logger for a session, its engine and its rule. Under FSDP, each shard has such a session."""
 ONCE = {"once": True}
 """The `extra` of a message that is the same in all processes, so that only worker 0 prints it."""
 

@@ -218,7 +218,7 @@ def json_report(
     name: str, settings: Settings, launched: Launched, given: dict[str, Any]
 ) -> dict[str, Any]:
     """Run the workers of a benchmark, and return the JSON that the first one prints."""
-    from arignote.launch.ending import failed
+    from arignote.base.errors import failed
     from arignote.launch.script import run_script
 
     load, report = round(os.getloadavg()[0], 2), None

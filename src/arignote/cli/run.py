@@ -114,8 +114,7 @@ def _job(
     settings: Launch, words: list[str], variables: dict[str, str], given: dict[str, Any]
 ) -> Job:
     """Return the job for a run over ssh."""
-    from arignote.launch.hosts import merge_hosts, parse_host
-    from arignote.launch.placement import named_hosts
+    from arignote.launch.hosts import merge_hosts, named_hosts, parse_host
     from arignote.ssh.job import Job, needs_mpi
 
     if given["spares"]:

@@ -18,7 +18,7 @@ import torch
 
 from arignote.base.accelerator import DeviceClock, is_gpu
 from arignote.base.checksums import checksum_of
-from arignote.base.log import logger
+from arignote.base.log import session_logger
 from arignote.comm.process_groups import ProcessGroups
 from arignote.config.exchange_spec import ExchangeSpec
 from arignote.config.rule_spec import RuleSpec
@@ -179,7 +179,7 @@ class Engine:
         if announcement:
             self.events.event("traffic", **announcement)
             if self.prints and self.rule.comm.rank == 0:
-                logger.warning(announcement["message"])
+                session_logger.warning(announcement["message"])
 
     def _watch_link(self, replica: Replica) -> None:
         """After an exchange of all workers, say once if they mostly wait for it; collective."""
@@ -190,7 +190,7 @@ class Engine:
     def _warn(self, line: str) -> None:
         """Print and record `line` unless it is empty; a script may have no file of events."""
         if line and self.rule.comm.rank == 0:
-            logger.warning(line)
+            session_logger.warning(line)
             self.events.event("warning", message=line)
 
     def consensus(self, replica: Replica) -> AbstractContextManager[None]:

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from arignote.base.errors import RunFolderError
-from arignote.base.log import logger
+from arignote.base.log import session_logger
 from arignote.config.load import CONFIG_FILE, NEXT_CONFIG_FILE
 from arignote.formats.events import metric_field
 from arignote.recorder.events import EventFile
@@ -59,7 +59,7 @@ class EventLog:
     def warn(self, message: str) -> None:
         """Log a warning and write it as an event, which may fail if the disk is full."""
         if self._file is not None:
-            logger.warning(message)
+            session_logger.warning(message)
             self._file.write("warning", message=message)
 
     def begin(self, consumed: float, since: float | None = None, /, **values: Any) -> None:

@@ -25,7 +25,7 @@ from arignote.base.errors import CheckpointError
 from arignote.base.files import memory_file
 from arignote.base.internals import tree_leaves
 from arignote.base.limits import free_memory_bytes
-from arignote.base.log import logger
+from arignote.base.log import session_logger
 from arignote.engine.checkpoints import (
     COMMON,
     WEIGHTS,
@@ -308,7 +308,7 @@ class MemoryStore:
         }
         problem = store.save_files(number, files, workers=workers)
         if problem and self._comm.rank == 0:
-            logger.warning(
+            session_logger.warning(
                 f"the state in memory is lost, because the hosts that are left cannot save it in "
                 f"{store.folder} ({problem}): it must be writable on all hosts, and needs room"
             )

@@ -28,9 +28,10 @@ from arignote.launch.flavors.mpich import MPICH, RENAMED_MPICH, IntelMPI
 from arignote.launch.flavors.openmpi import OpenMPI
 from arignote.launch.flavors.slurm import Slurm, usable_pmi, wanted_pmi
 from arignote.launch.hosts import is_here, refuse_inside_srun
+from arignote.launch.mpirun import find_mpirun
 from arignote.launch.placement import Placement, devices_here, place
 from arignote.launch.slurm_gpus import for_daemons
-from arignote.launch.variables import for_other_hosts, secrets_left
+from arignote.launch.variables import asked_variables, for_other_hosts, secrets_left
 
 NO_MPI = (
     "no MPI found (no mpirun or mpiexec beside this Python or on PATH): "
@@ -174,14 +175,6 @@ def forwarded_environment(
     return for_other_hosts(environment, {*asked, *worker_environment(placement)})
 
 
-def asked_variables(settings: Launch, environment: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables of `launch.environment`; raise a UserError if one is not set."""
-    for name in settings.environment:
-        if name not in environment:
-            raise UserError(f"launch.environment: {name!r} is not set here, so it cannot be passed")
-    return {name: environment[name] for name in settings.environment}
-
-
 @dataclass(frozen=True)
 class Found:
     """A launcher on this machine."""
@@ -245,22 +238,6 @@ def _srun(mpirun: str | None, *, alone: bool, asked: bool) -> Found | None:
             raise
         return None
     return Found(srun, Slurm(pmi), f"Slurm ({pmi})", _library(mpirun, flavor) if mpirun else "")
-
-
-def find_mpirun(settings: Launch) -> str | None:
-    """Return MPI's launcher; None if there is none."""
-    named = settings.mpirun or os.environ.get("ARIGNOTE_MPIRUN", "")
-    if named:
-        found = shutil.which(named)
-        if found is None:
-            raise UserError(f"launch.mpirun={named!r} is not a program here: give its full path")
-        return found
-    beside = Path(sys.prefix) / "bin"
-    for name in ("mpirun", "mpiexec"):
-        found = shutil.which(name, path=str(beside)) or shutil.which(name)
-        if found is not None:
-            return found
-    return None
 
 
 def _version(program: str) -> str:

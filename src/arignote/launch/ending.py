@@ -7,12 +7,13 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from arignote.base.errors import ArignoteError
+from arignote.base.errors import ArignoteError, WorkerError, failed
 from arignote.base.files import for_shell
 from arignote.config.settings import Launch
 from arignote.launch.flavors.base import Death
 from arignote.launch.hostcheck import silent_hosts
 from arignote.launch.run_folder import has_begun, newest_step
+from arignote.launch.signals import killed_by
 from arignote.launch.supervise import Outcome
 from arignote.recorder.events import stream_events
 from arignote.recorder.summary import Summary, read_summary
@@ -110,19 +111,6 @@ def raise_report(outcome: Outcome) -> None:
     raise error
 
 
-class WorkerError(ArignoteError):
-    """An uncaught exception in a worker; the message contains its traceback."""
-
-    exit_code = 1
-
-
-def failed(message: str) -> ArignoteError:
-    """An error of the run, not of the user, with exit code 1."""
-    error = ArignoteError(message)
-    error.exit_code = 1
-    return error
-
-
 def who(death: Death, run_folder: Path | None, workers: int) -> str:
     """`worker 1 (host a, pid 7) was killed by SIGKILL`, as far as it is known.
 
@@ -133,10 +121,8 @@ def who(death: Death, run_folder: Path | None, workers: int) -> str:
         how = "was killed, or its host or network failed: the connections to it broke"
     elif not death.signal:
         how = "exited during the run without an error (does its code call os._exit?)"
-    elif death.signal == signal.SIGBUS:
-        how = "was killed by SIGBUS, as when /dev/shm is full: see `df /dev/shm` on its host"
     else:
-        how = f"was killed by {signal.Signals(death.signal).name}"
+        how = killed_by(death.signal)
     if death.launcher:
         return f"the launcher of the workers {how}"
     peers = [peer for peer in _peers(run_folder) if _may_be(death, peer)]

@@ -27,14 +27,14 @@ from pydantic import BaseModel, ConfigDict, ValidationError
 
 import arignote
 from arignote.base.devices import same_for_all
-from arignote.base.errors import UserError
+from arignote.base.errors import UserError, shorten
 from arignote.base.limits import free_memory_bytes
 from arignote.base.topology import count_cores, describe_topology, has_gpu, nvidia_gpus
 from arignote.config.settings import Launch
 from arignote.launch.command import prepare
-from arignote.launch.hosts import find_allocation, is_here
+from arignote.launch.hosts import find_allocation, is_here, named_hosts
 from arignote.launch.network_check import interface_to
-from arignote.launch.placement import WORKER_GIB, named_hosts
+from arignote.launch.placement import WORKER_GIB
 from arignote.launch.software import code_hash, version_of
 
 _PACKAGES = ("torch", "numpy", "mpi4py", "numba", "pydantic", "psutil", "safetensors")
@@ -256,12 +256,6 @@ def shortages(hosts: Mapping[str, HostFacts], slots: Mapping[str, int]) -> Itera
             yield f"{host}: less than 1 GiB is free in /dev/shm: enlarge it (docker: --shm-size=8g)"
         if (facts.gpus or facts.has_gpu) and facts.gpu_problem:
             yield f"{host}: torch cannot use its GPUs: {facts.gpu_problem}"
-
-
-def shorten(names: Sequence[str]) -> str:
-    """`h1, h2, h3 and 4 more`."""
-    more = f" and {len(names) - 3} more" if len(names) > 4 else ""
-    return ", ".join(names[:3] if more else names) + more
 
 
 def check_hosts(settings: Launch, environment: Mapping[str, str]) -> None:

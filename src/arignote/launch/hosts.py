@@ -15,6 +15,7 @@ from arignote.base.devices import ACCELERATOR, VISIBLE, count_visible, count_wor
 from arignote.base.errors import UserError, quantity
 from arignote.base.files import read_text
 from arignote.config.load import section_of
+from arignote.config.settings import Launch
 from arignote.launch.hostfile import Host as Host
 from arignote.launch.hostfile import merge_hosts as merge_hosts
 from arignote.launch.hostfile import parse_host as parse_host
@@ -296,3 +297,15 @@ def is_here(host: str) -> bool:
     except (OSError, UnicodeError):  # UnicodeError: it is too long for a name
         return False
     return True
+
+
+def named_hosts(settings: Launch) -> list[Host]:
+    """The hosts that the user has named.
+
+    Raises:
+        UserError: one of them, or the hostfile, cannot be read.
+    """
+    hosts = merge_hosts(parse_host(host) for host in settings.hosts)
+    if settings.hostfile and not hosts:
+        return read_hostfile(Path(settings.hostfile))
+    return hosts

@@ -29,6 +29,7 @@ from arignote.launch.hosts import (
     find_allocation,
     is_here,
     merge_hosts,
+    named_hosts,
     parse_host,
     read_hostfile,
 )
@@ -159,18 +160,6 @@ def _hosts_in(launch: Mapping[str, Any]) -> list[Host]:
     except ValidationError:
         return []
     return named_hosts(settings)
-
-
-def named_hosts(settings: Launch) -> list[Host]:
-    """The hosts that the user has named.
-
-    Raises:
-        UserError: one of them, or the hostfile, cannot be read.
-    """
-    hosts = merge_hosts(parse_host(host) for host in settings.hosts)
-    if settings.hostfile and not hosts:
-        return read_hostfile(Path(settings.hostfile))
-    return hosts
 
 
 def devices_here(settings: Launch) -> list[str]:

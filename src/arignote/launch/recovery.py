@@ -16,17 +16,18 @@ from contextlib import closing
 from pathlib import Path
 
 from arignote.base.control import RUN_VARIABLE
-from arignote.base.errors import ArignoteError, UserError
+from arignote.base.errors import ArignoteError, UserError, failed
 from arignote.base.fork_server import SHARED_SERVER, end_server, start_server
 from arignote.config.settings import Launch
 from arignote.launch.command import Launched
-from arignote.launch.ending import failed, reason
+from arignote.launch.ending import reason
 from arignote.launch.flavors.slurm import start_beside
 from arignote.launch.forkserver.step import READY
 from arignote.launch.forkserver.stub import REPLACEABLE
 from arignote.launch.hostcheck import silent_hosts
+from arignote.launch.hosts import named_hosts
 from arignote.launch.output import Screen
-from arignote.launch.placement import STUB, named_hosts
+from arignote.launch.placement import STUB
 from arignote.launch.supervise import Outcome, Supervisor
 from arignote.recorder.events import append_event
 

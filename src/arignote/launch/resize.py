@@ -23,11 +23,11 @@ from typing import Any, Literal, TypeVar
 from pydantic import BaseModel, ConfigDict, ValidationError
 
 from arignote.base.control import RESIZE_REQUEST
-from arignote.base.errors import UserError, quantity
+from arignote.base.errors import UserError, failed, quantity
 from arignote.base.files import for_shell, open_regular, read_bytes
 from arignote.config.load import resolve
 from arignote.config.settings import Launch, Settings
-from arignote.launch.ending import failed, reason
+from arignote.launch.ending import reason
 from arignote.launch.run_folder import PROGRAM_SETTINGS, has_launcher
 from arignote.launch.supervise import Outcome
 from arignote.recorder.display import Display

@@ -14,22 +14,22 @@ from typing import Any
 from arignote.base.control import (
     RELAY_VARIABLE,
     RESTARTED_VARIABLE,
-    RULE_VARIABLE,
     RUN_VARIABLE,
     SHARES_VARIABLE,
 )
-from arignote.base.errors import UserError
+from arignote.base.errors import UserError, failed
 from arignote.config.load import CONFIG_FILE
 from arignote.config.settings import Launch, Settings
 from arignote.config.shares import as_likely_cause
 from arignote.launch import ranks
 from arignote.launch.command import Launched, prepare
-from arignote.launch.ending import failed, raise_report, who
+from arignote.launch.ending import raise_report, who
 from arignote.launch.forkserver.stub import REPLACEABLE, SCRIPT
 from arignote.launch.hostcheck import check_hosts
 from arignote.launch.hosts import is_here
 from arignote.launch.placement import STUB, Placement, place
 from arignote.launch.recovery import Recovery
+from arignote.launch.rule_effect import check_rule_had_effect
 from arignote.launch.run_folder import only_launcher
 from arignote.launch.supervise import Outcome
 from arignote.recorder.events import EVENTS_FILE, EventTail, append_event
@@ -231,18 +231,3 @@ def run_script(
             launched.environment, has_trained=has_trained, has_divided=outcome.divided
         )
     return outcome.exit_code
-
-
-def check_rule_had_effect(
-    variables: Mapping[str, str], *, has_trained: bool, has_divided: bool
-) -> None:
-    """Raise a UserError if a script has ended well, but its rule has trained nothing."""
-    if not (rule := variables.get(RULE_VARIABLE)) or has_trained:
-        return
-    if has_divided:
-        shares = as_likely_cause(f"--shares {variables.get(SHARES_VARIABLE, '')}")
-        raise UserError(f"no DistributedDataParallel module has trained; {shares}")
-    raise UserError(
-        f"--rule {rule} had no effect, because no DistributedDataParallel module has trained: "
-        "let the script wrap its model in DDP, or leave out --rule"
-    )

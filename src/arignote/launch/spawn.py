@@ -30,10 +30,9 @@ from typing import IO, Any, TypeVar, cast
 import cloudpickle
 
 from arignote.base import control
-from arignote.base.errors import ArignoteError, ForeignError, UserError
+from arignote.base.errors import ArignoteError, ForeignError, UserError, WorkerError, failed
 from arignote.config.load import resolve
 from arignote.launch.command import prepare
-from arignote.launch.ending import WorkerError, failed
 from arignote.launch.placement import place
 from arignote.launch.script import run_script, with_ranks
 from arignote.launch.spawned import CALL, ERROR, RESULT, STREAMS, StateOfOneProcess, one_line, work

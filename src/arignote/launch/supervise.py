@@ -10,8 +10,8 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from collections.abc import Callable
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
@@ -29,6 +29,7 @@ from arignote.launch.hosts import find_allocation
 from arignote.launch.leftovers import Leftovers
 from arignote.launch.loopback import move_to_loopback
 from arignote.launch.output import Output, Screen
+from arignote.launch.signals import stop_signals
 
 _POLL_SECONDS = 0.05
 _AFTER_FAILURE_SECONDS = 3.0
@@ -71,22 +72,6 @@ class Outcome:
     """Whether all workers had joined; then the run's events name them."""
     ended_at: float = 0.0
     """When the first process was seen to have ended, in seconds since 1970."""
-
-
-@contextmanager
-def stop_signals(asked: list[int]) -> Iterator[None]:
-    """Append signals that ask this process to stop to `asked`, instead of ending it."""
-    numbers: tuple[int, ...] = ()
-    if threading.current_thread() is threading.main_thread():
-        numbers = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1)
-        # nohup lets a command outlive its terminal by ignoring this one.
-        numbers += () if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN else (signal.SIGHUP,)
-    handlers = {n: signal.signal(n, lambda number, _: asked.append(number)) for n in numbers}
-    try:
-        yield
-    finally:
-        for number, handler in handlers.items():
-            signal.signal(number, handler)
 
 
 class Supervisor:

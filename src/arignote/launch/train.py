@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 
 from arignote.base.devices import ACCELERATOR
-from arignote.base.errors import UserError
+from arignote.base.errors import UserError, failed
 from arignote.base.failure import Report
 from arignote.base.files import user_path
 from arignote.base.fork_server import LAUNCHER_VARIABLE
@@ -23,7 +23,7 @@ from arignote.config.registry import DATA, MODELS
 from arignote.config.settings import Settings
 from arignote.config.shares import Shares
 from arignote.launch.command import Launched, prepare
-from arignote.launch.ending import conclude, failed, reason
+from arignote.launch.ending import conclude, reason
 from arignote.launch.forkserver.stub import REPLACEABLE
 from arignote.launch.hostcheck import check_hosts, with_first_host_at
 from arignote.launch.hosts import is_here
@@ -39,7 +39,8 @@ from arignote.launch.run_folder import (
     restored_unless_begun,
 )
 from arignote.launch.script_rule import check_shares
-from arignote.launch.supervise import Outcome, stop_signals
+from arignote.launch.signals import stop_signals
+from arignote.launch.supervise import Outcome
 from arignote.recorder.display import Display
 from arignote.recorder.events import EventTail
 from arignote.recorder.loggers import logged, require_package

@@ -7,6 +7,9 @@ import re
 import shlex
 from collections.abc import Collection, Mapping
 
+from arignote.base.errors import UserError
+from arignote.config.settings import Launch
+
 _NAMES = (
     *("PATH", "LD_LIBRARY_PATH", "PYTHONPATH", "VIRTUAL_ENV", "CONDA_PREFIX"),
     *("HF_HOME", "TORCH_HOME", "XDG_CACHE_HOME", "TMPDIR", "MASTER_ADDR", "MASTER_PORT"),
@@ -74,3 +77,11 @@ def about_secrets(left: Collection[str], asked: Collection[str]) -> str:
         f"other hosts do not get what looks secret: {', '.join(left)}; to send it, add "
         f"--set {setting}"
     )
+
+
+def asked_variables(settings: Launch, environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables of `launch.environment`; raise a UserError if one is not set."""
+    for name in settings.environment:
+        if name not in environment:
+            raise UserError(f"launch.environment: {name!r} is not set here, so it cannot be passed")
+    return {name: environment[name] for name in settings.environment}

@@ -13,7 +13,7 @@ from time import monotonic
 from typing import TYPE_CHECKING, NamedTuple
 
 from arignote.base.lazy import torch
-from arignote.base.log import logger
+from arignote.base.log import session_logger
 
 if TYPE_CHECKING:
     from arignote.comm.base import Communicator
@@ -177,7 +177,7 @@ class _Progress:
         size = f"{self._total_bytes / 1e6:,.1f} MB"
         if sent_bytes == self._total_bytes:
             if self._reported is not None:
-                logger.warning(f"{self._what}: sent {size} in {_duration(seconds)}")
+                session_logger.warning(f"{self._what}: sent {size} in {_duration(seconds)}")
             return
         expected = seconds * self._total_bytes / sent_bytes
         if self._reported is None:
@@ -187,7 +187,7 @@ class _Progress:
             is_due = seconds - self._reported >= _REPORT_EVERY_SECONDS
         if is_due:
             self._reported = seconds
-            logger.warning(
+            session_logger.warning(
                 f"{self._what}: sent {sent_bytes / 1e6:,.1f} of {size}, "
                 f"about {_duration(expected - seconds)} left"
             )

@@ -41,7 +41,7 @@ from pydantic import Field
 
 from arignote.base.errors import UserError
 from arignote.base.jit import jit, jit_measure
-from arignote.base.log import logger
+from arignote.base.log import session_logger
 from arignote.config.spec import Fraction, Period, Probability
 from arignote.rules.base import RuleOptions, StepInput, StepResult
 from arignote.rules.consensus import restored
@@ -230,7 +230,7 @@ class EASGD(ParameterServerRule):
         (loaded,) = self.comm.allreduce_scalars([self._has_restarted], "the parameter server")
         self._has_restarted = False
         if 0 < loaded < self.comm.size and self.comm.rank == 0:
-            logger.warning(
+            session_logger.warning(
                 f"only {loaded:.0f} of {self.comm.size} workers have loaded or replaced weights, "
                 "and easgd has mixed them with the old weights of the others: load on all workers"
             )

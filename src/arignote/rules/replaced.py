@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 import numpy as np
 
 from arignote.base.lazy import torch
-from arignote.base.log import logger
+from arignote.base.log import session_logger
 from arignote.rules import bulk
 
 if TYPE_CHECKING:
@@ -148,7 +148,7 @@ def share(
     if lacking:
         _hand_on(lacking, starts, replica, comm)
         if comm.rank == 0:
-            logger.warning(
+            session_logger.warning(
                 "only some workers have loaded or replaced weights, so the others take the trained "
                 "parameters from them: to replace frozen ones and buffers too, load on all workers"
             )

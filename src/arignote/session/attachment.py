@@ -17,7 +17,7 @@ import torch
 from torch import nn
 
 from arignote.base import internals
-from arignote.base.log import logger
+from arignote.base.log import session_logger
 from arignote.comm.base import Communicator
 from arignote.engine.few_rounds import too_few_rounds
 from arignote.replica.base import Replica
@@ -102,9 +102,9 @@ def _check_length(rule: Rule) -> None:
         total, exchanged = comm.allreduce_scalars(own, "the end of its loop")
         run = Record(steps=total / comm.size, has_exchanged=exchanged > 0)
     if comm.rank == 0 and (warning := too_few_rounds(rule.options, rule.steps)):
-        logger.warning(warning)
+        session_logger.warning(warning)
     if comm.rank == 0 and verdict(run) == "no exchange":
-        logger.warning(
+        session_logger.warning(
             f"the workers exchange once in {period:,.0f} steps, but the training had "
             f"only {run.steps:,.0f}, so each has trained on its own: use a shorter period"
         )

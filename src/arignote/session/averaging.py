@@ -15,7 +15,7 @@ from arignote.base import internals
 from arignote.base.accelerator import Reading
 from arignote.base.checksums import checksum_of
 from arignote.base.errors import UserError
-from arignote.base.log import logger
+from arignote.base.log import session_logger
 from arignote.engine.engine import Engine
 from arignote.exchange.buffer_mean import all_equal
 from arignote.replica.gradients.weighted import padding_warning
@@ -205,7 +205,7 @@ class Averaging:
     def _warn(self, text: str) -> None:
         if text not in self._warnings and self._rule.comm.rank == 0:
             self._warnings.add(text)
-            logger.warning(text)
+            session_logger.warning(text)
 
     def follow_layout(self, *, after_backward: bool) -> None:
         """Lay out the parameters that are trained now; collective.

@@ -6,7 +6,7 @@ We cannot see in which ways a script relies on its batch size, only what comes o
 from __future__ import annotations
 
 from arignote.base import control, failure
-from arignote.base.log import logger
+from arignote.base.log import session_logger
 from arignote.config.shares import as_likely_cause
 
 Counts = tuple[int, ...]
@@ -70,7 +70,7 @@ class ChangedBatches:
         """Say once what perhaps only this worker can see."""
         if line not in self._warnings:
             self._warnings.add(line)
-            logger.warning(line)
+            session_logger.warning(line)
 
 
 current: ChangedBatches | None = None

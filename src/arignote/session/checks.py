@@ -11,7 +11,7 @@ from torch import nn
 from arignote.base.checksums import checksum_of
 from arignote.base.errors import UserError
 from arignote.base.internals import plain_parts
-from arignote.base.log import logger
+from arignote.base.log import session_logger
 from arignote.comm.base import Communicator
 from arignote.replica.buffers import buffers_of
 from arignote.replica.module_replica import fingerprint, layout_of
@@ -109,7 +109,7 @@ def share_random_buffers(module: nn.Module, comm: Communicator) -> None:
     parts = [part for name in differing for part in plain_parts(local[name])]
     broadcast_differing_(parts, comm, what)
     if comm.rank == 0:
-        logger.warning(
+        session_logger.warning(
             f"the workers built different weights, so all take worker 0's, and its buffer "
             f"{differing[0]} too, although that is not persistent"
         )

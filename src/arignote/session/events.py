@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-from arignote.base.log import logger
+from arignote.base.log import session_logger
 from arignote.comm.notes import Notes, Topic
 from arignote.engine.engine import Engine
 from arignote.recorder.events import read_events
@@ -57,7 +57,7 @@ class LoopEvents:
         if self._comm.rank == 0:
             events = read_events(self._folder)
         if events and not steps and events[-1]["event"] != "restart":
-            logger.warning(
+            session_logger.warning(
                 f"this run starts at step 0, so it replaces the curves in {self._folder}"
             )
         # A resumed run takes its epoch and its samples from the last event of its step.

@@ -23,7 +23,7 @@ from torch import nn
 
 from arignote.base.accelerator import Reading
 from arignote.base.checksums import checksum_of
-from arignote.base.log import logger
+from arignote.base.log import session_logger
 from arignote.replica.base import by_dtype, real
 from arignote.replica.module_replica import ModuleReplica
 from arignote.replica.probe import Probe, flat_view, sample, values_of
@@ -227,7 +227,7 @@ class ReplacedWeights:
         if size and parts:
             self._overwrites += 1
             if self._overwrites == _HABITUAL and rule.comm.rank == 0 and rule.comm.size > 1:
-                logger.warning(_OVERWRITES)
+                session_logger.warning(_OVERWRITES)
 
     def _judge(self, now: Reading) -> tuple[list[Part], float]:
         """Return the parts that are replaced `now`, and the size of a change to remember."""

@@ -28,7 +28,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from arignote.base import internals
-from arignote.base.log import logger
+from arignote.base.log import session_logger
 from arignote.config.shares import shares_option
 from arignote.engine.batch_norm import sum_with, synchronized_class
 from arignote.engine.checkpoints import weights_sha256
@@ -207,7 +207,7 @@ class Session:
     def warn(self, line: str) -> None:
         """Print a line that all workers have, once."""
         if self.comm.rank == 0:
-            logger.warning(line)
+            session_logger.warning(line)
 
     def checksum(self) -> int:
         """Return a number that changes with an update of the weights; it waits for their device."""

@@ -11,18 +11,19 @@ import weakref
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from traceback import walk_stack
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 
 from arignote.base.control import SHARES_VARIABLE
 from arignote.base.errors import UserError
-from arignote.base.log import logger
+from arignote.base.log import session_logger
 from arignote.comm.base import Communicator
 from arignote.config.shares import Shares, shares_option
-from arignote.rules.base import Rule
-from arignote.rules.driver import Driver
 from arignote.session import changed_batches
+
+if TYPE_CHECKING:
+    from arignote.rules.base import Rule
 
 Stack = tuple[tuple[str, int], ...]
 WHOLE_BATCHES = "pass each batch of the loader to the model whole"
@@ -153,7 +154,7 @@ class Division:
         """Say once what all workers see."""
         if self._rank == 0 and line not in self._said:
             self._said.add(line)
-            logger.warning(line)
+            session_logger.warning(line)
 
     def refusal(self, what: str, advice: str) -> UserError:
         """Return the error for a script that does `what`."""
@@ -246,4 +247,7 @@ class Weighting:
 
     def tell_rule(self, counts: tuple[float, ...]) -> None:
         """Let the workers weigh in this ratio from the rule's next step on."""
+        # Workers under qsgd import this file, and need no rule.
+        from arignote.rules.driver import Driver
+
         Driver(self._rule).weigh_by(counts)

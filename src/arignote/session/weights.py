@@ -23,7 +23,7 @@ from collections.abc import Callable
 
 from torch.optim import Optimizer
 
-from arignote.base.log import logger
+from arignote.base.log import session_logger
 from arignote.replica.module_replica import ModuleReplica
 from arignote.rules.base import Rule
 from arignote.rules.driver import Driver
@@ -116,4 +116,4 @@ class LocalWeights:
 
     def _warn(self, line: str) -> None:
         if self._is_first_worker:
-            logger.warning(line)
+            session_logger.warning(line)

@@ -11,8 +11,7 @@ from dataclasses import dataclass, replace
 from enum import Enum, auto
 
 from arignote.base.failure import Report
-from arignote.launch.ending import who
-from arignote.launch.flavors.base import Death
+from arignote.launch.signals import killed_by
 
 
 class How(Enum):
@@ -64,9 +63,7 @@ class Failure:
         name = f"{'torchrun' if self.how is How.TORCHRUN_ENDED else name} on {self.host}"
         if self.code > 0:
             return f"{name} has ended with the exit code {self.code}{self.why and f': {self.why}'}"
-        if -self.code not in set(signal.Signals):
-            return f"{name} was killed by signal {-self.code}"
-        return name + who(Death(-self.code), None, 0).removeprefix("a worker")
+        return f"{name} {killed_by(-self.code)}"
 
 
 def first_cause(failures: Sequence[Failure]) -> Failure:

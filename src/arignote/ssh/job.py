@@ -13,11 +13,10 @@ from arignote.base.devices import CPU, DEVICES_VARIABLE, same_for_all
 from arignote.base.errors import UserError
 from arignote.comm.link_rate import LINK_VARIABLE
 from arignote.config.settings import Launch
-from arignote.launch.command import asked_variables, find_mpirun
-from arignote.launch.hosts import Host, find_allocation, refuse_inside_srun
-from arignote.launch.placement import named_hosts
+from arignote.launch.hosts import Host, find_allocation, named_hosts, refuse_inside_srun
+from arignote.launch.mpirun import find_mpirun
 from arignote.launch.slots import distribute, fill
-from arignote.launch.variables import for_other_hosts
+from arignote.launch.variables import asked_variables, for_other_hosts
 
 _MOST_PER_HOST = 128
 _ALSO_FORWARDED = ("OMP_NUM_THREADS", "MKL_NUM_THREADS", "TERM", "COLORTERM", "NO_COLOR")

@@ -10,13 +10,11 @@ from operator import methodcaller
 from pathlib import Path
 
 from arignote.base import control
-from arignote.base.errors import ArignoteError, UserError
+from arignote.base.errors import ArignoteError, UserError, WorkerError, failed, shorten
 from arignote.comm import connect_mode
-from arignote.launch.ending import WorkerError, failed
-from arignote.launch.hostcheck import shorten
 from arignote.launch.hosts import Host
-from arignote.launch.script import check_rule_had_effect
-from arignote.launch.supervise import stop_signals
+from arignote.launch.rule_effect import check_rule_had_effect
+from arignote.launch.signals import stop_signals
 from arignote.launch.variables import about_secrets, secrets_left
 from arignote.recorder.events import OUT_VARIABLE, append_event
 from arignote.ssh.attempt import Attempt

@@ -13,7 +13,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from arignote.base.errors import ArignoteError, UserError
+from arignote.base.errors import ArignoteError, UserError, failed
 from arignote.config.rule_spec import RuleSpec
 from arignote.engine.faults import (
     KINDS,
@@ -29,7 +29,6 @@ from arignote.engine.faults import (
     happened,
     write_plan,
 )
-from arignote.launch.ending import failed
 from arignote.recorder.events import read_events
 from arignote.recorder.summary import Summary
 from arignote.tools.series import one_fork_server, train

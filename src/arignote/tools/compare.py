@@ -10,11 +10,10 @@ from itertools import count, product
 from pathlib import Path
 from statistics import mean, median
 
-from arignote.base.errors import ArignoteError, UserError
+from arignote.base.errors import ArignoteError, UserError, failed
 from arignote.config.exchange_spec import AUTO
 from arignote.config.load import CONFIG_FILE, read_config
 from arignote.config.settings import Settings
-from arignote.launch.ending import failed
 from arignote.launch.placement import place
 from arignote.launch.slots import fill
 from arignote.recorder.phases import PHASES

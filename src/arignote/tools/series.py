@@ -14,12 +14,11 @@ from tempfile import TemporaryDirectory, TemporaryFile
 from typing import IO
 
 from arignote.base.control import die_with_parent
-from arignote.base.errors import UserError
+from arignote.base.errors import UserError, failed
 from arignote.base.fork_server import SHARED_SERVER, end_server, start_server
 from arignote.config.settings import Launch
 from arignote.launch.command import prepare
-from arignote.launch.ending import failed
-from arignote.launch.supervise import stop_signals
+from arignote.launch.signals import stop_signals
 from arignote.recorder.summary import Summary, read_summary
 
 _POLL_SECONDS = 0.1

@@ -68,7 +68,7 @@ from pydantic import Field
 
 from arignote.base.errors import UserError
 from arignote.base.lazy import torch
-from arignote.base.log import logger
+from arignote.base.log import session_logger
 from arignote.rules import replaced
 from arignote.rules.base import RuleOptions, StepInput, StepResult
 from arignote.rules.consensus import restored
@@ -164,7 +164,7 @@ class Trickle(Lockstep):
         shares_link = 1 < comm.host_count < self._transport.senders
         if shares_link and comm.rank == 0 and not self._has_advised:
             self._has_advised = True
-            logger.warning(
+            session_logger.warning(
                 f"with trickle, each of the {comm.size} workers on {comm.host_count} hosts sends "
                 "its own messages over the link: use bsp/trickle, which sends one for each host"
             )

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from arignote.base.log import logger
+from arignote.base.log import session_logger
 from arignote.recorder.phases import Clock
 from arignote.rules.base import Rule, StepInput, StepResult
 from arignote.rules.trickle import changes, loads, skips, trial
@@ -124,7 +124,7 @@ def _name_unknown_optimizer(rule: Rule, state: State, replica: Replica) -> None:
     name = replica._groups(is_in_step=True).unknown_beside_adam
     state.has_named_optimizer = bool(name)
     if name and rule.comm.rank == 0:
-        logger.warning(
+        session_logger.warning(
             f"trickle does not know the optimizer {name}, so it does not lengthen the steps of "
             "the others either, and may learn more slowly than DDP: if it only follows the "
             "weights, give it no lr, and step it last"

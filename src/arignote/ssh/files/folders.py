@@ -15,8 +15,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path, PurePosixPath
 from typing import Any
 
-from arignote.base.errors import UserError, quantity
-from arignote.launch.hostcheck import shorten
+from arignote.base.errors import UserError, quantity, shorten
 from arignote.ssh.files import checkpoints, refusals, returning
 from arignote.ssh.files.aside import Aside
 from arignote.ssh.files.listing import (

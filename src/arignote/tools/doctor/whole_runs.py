@@ -14,10 +14,10 @@ from typing import Any
 import numpy as np
 from safetensors.numpy import load_file
 
+from arignote.base.errors import failed
 from arignote.config.load import nest, resolve
 from arignote.config.settings import Launch
 from arignote.engine import faults
-from arignote.launch.ending import failed
 from arignote.launch.script import prepare_script, run_script
 from arignote.launch.script_rule import rule_variables
 from arignote.launch.train import train

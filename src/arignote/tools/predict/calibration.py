@@ -10,11 +10,10 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from arignote.base.errors import UserError
+from arignote.base.errors import UserError, failed
 from arignote.base.topology import processor_name
 from arignote.config.load import read_config
 from arignote.config.settings import Settings
-from arignote.launch.ending import failed
 from arignote.launch.script import prepare_bench, run_script
 from arignote.tools.predict.formulas import CodecCosts, Costs, Gradient, Link, expected_maximum
 from arignote.tools.views.history import read_histories, refuse_damage

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import functools
-import logging
 import uuid
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -56,19 +54,14 @@ class Grid:
         self.token = everyone.allgather_object(uuid.uuid4().hex, "fully_shard")[0]
         """It sets our keys apart from those that a store has kept from before a restart."""
         if self.host.rank > 0:
-            logger.addFilter(_is_not_from_rule)
+            # Each group of peers has a first worker, and all of those would say the same.
+            logger.addFilter(lambda record: not hasattr(record, "of_session"))
 
 
 @functools.cache
 def grid() -> Grid:
     """Return the `Grid`, which exists once `mesh_for` has been called."""
     return Grid(process().groups.workers)
-
-
-def _is_not_from_rule(record: logging.LogRecord) -> bool:
-    """Each group of peers has a first worker, and all of those would say the same."""
-    folders = Path(record.pathname).parts[len(Path(__file__).parents[2].parts) :]
-    return {"engine", "rules", "session"}.isdisjoint(folders[:1])
 
 
 def say(line: str) -> None:

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from arignote.base import accelerator
-from arignote.base.log import logger
+from arignote.base.log import session_logger
 from arignote.rules.trickle.passes import check, tables
 from arignote.rules.trickle.passes.base import Messages, Pass, Step, Vector
 from arignote.rules.trickle.passes.with_torch import TorchPass
@@ -53,7 +53,7 @@ def _is_right(find_fault: Callable[[], str], device: torch.device, instead: str)
         last_line = str(error).strip().rpartition("\n")[2]
         fault = f"{type(error).__name__}: {last_line}"
     if fault:
-        logger.warning(
+        session_logger.warning(
             f"trickle cannot use its Triton kernel on {device} ({fault}), so it uses {instead}"
         )
     return not fault

@@ -1,0 +1,27 @@
+"""Find MPI's launcher on this host."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+from pathlib import Path
+
+from arignote.base.errors import UserError
+from arignote.config.settings import Launch
+
+
+def find_mpirun(settings: Launch) -> str | None:
+    """Return MPI's launcher; None if there is none."""
+    named = settings.mpirun or os.environ.get("ARIGNOTE_MPIRUN", "")
+    if named:
+        found = shutil.which(named)
+        if found is None:
+            raise UserError(f"launch.mpirun={named!r} is not a program here: give its full path")
+        return found
+    beside = Path(sys.prefix) / "bin"
+    for name in ("mpirun", "mpiexec"):
+        found = shutil.which(name, path=str(beside)) or shutil.which(name)
+        if found is not None:
+            return found
+    return None

@@ -1,0 +1,24 @@
+"""The check, after a script has ended, that its rule has trained something."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from arignote.base.control import RULE_VARIABLE, SHARES_VARIABLE
+from arignote.base.errors import UserError
+from arignote.config.shares import as_likely_cause
+
+
+def check_rule_had_effect(
+    variables: Mapping[str, str], *, has_trained: bool, has_divided: bool
+) -> None:
+    """Raise a UserError if a script has ended well, but its rule has trained nothing."""
+    if not (rule := variables.get(RULE_VARIABLE)) or has_trained:
+        return
+    if has_divided:
+        shares = as_likely_cause(f"--shares {variables.get(SHARES_VARIABLE, '')}")
+        raise UserError(f"no DistributedDataParallel module has trained; {shares}")
+    raise UserError(
+        f"--rule {rule} had no effect, because no DistributedDataParallel module has trained: "
+        "let the script wrap its model in DDP, or leave out --rule"
+    )

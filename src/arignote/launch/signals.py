@@ -1,0 +1,33 @@
+"""The signals that ask a launcher to stop, and those that kill a worker."""
+
+from __future__ import annotations
+
+import signal
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+
+@contextmanager
+def stop_signals(asked: list[int]) -> Iterator[None]:
+    """Append signals that ask this process to stop to `asked`, instead of ending it."""
+    numbers: tuple[int, ...] = ()
+    if threading.current_thread() is threading.main_thread():
+        numbers = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1)
+        # nohup lets a command outlive its terminal by ignoring this one.
+        numbers += () if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN else (signal.SIGHUP,)
+    handlers = {n: signal.signal(n, lambda number, _: asked.append(number)) for n in numbers}
+    try:
+        yield
+    finally:
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
+
+
+def killed_by(number: int) -> str:
+    """Return the end of a sentence about a process that this signal has killed."""
+    if number == signal.SIGBUS:
+        return "was killed by SIGBUS, as when /dev/shm is full: see `df /dev/shm` on its host"
+    if number not in set(signal.Signals):
+        return f"was killed by signal {number}"
+    return f"was killed by {signal.Signals(number).name}"
