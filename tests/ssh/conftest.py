@@ -18,7 +18,7 @@ host, *command = sys.argv[1 + len(options):]
 home = os.path.join(os.environ["HOMES"], host.partition("@")[2])
 if "-Ocancel" in options or not os.path.isdir(home):
     sys.exit(f"ssh: Could not resolve hostname {host}: Name or service not known")
-if command:
+if command and not options[-1].startswith(("-L", "-R")):
     print("Welcome", end="", flush=True)
     os.chdir(home)
     kept = {name: os.environ[name] for name in ("PATH", "PYTHONPATH", "TMPDIR", "HOMES")}

@@ -17,6 +17,12 @@ DIRECT = "direct"
 _MODES = (AUTO, ONE_PORT, TUNNEL, DIRECT)
 OR_ONE_PORT = f", or start a launcher of torch with {CONNECT_VARIABLE}={ONE_PORT} on all hosts"
 """The end of an advice about NCCL between hosts, which a forwarded run does not need."""
+IDLE_COMMAND = "exec cat"
+"""What a tunnel's ssh runs on the other host, where it waits for the end of its input.
+
+Before OpenSSH 10.1, sshd only turns Nagle's algorithm off when a command starts. So with `ssh -N`,
+many small messages wait 40 ms for an acknowledgment.
+"""
 
 
 def mode() -> str:

@@ -158,17 +158,10 @@ class Run:
 
     def _run_workers(self, way: Way, restarts: int) -> Attempt:
         self._screen.flush_remarks()
-        first = self._placed[0].name
         counts = ", ".join(f"{host.slots} on {host.name}" for host in self._placed)
-        if way.mode != connect_mode.TUNNEL:
-            self._screen.say(
-                f"workers: {counts}; they connect directly, so port {way.masters[first].port} of "
-                f"{first} is open, and whoever reaches it can run code as you; "
-                f"{control.CONNECT_VARIABLE}={connect_mode.TUNNEL} avoids that"
-            )
-        elif way.tunnels and not restarts:
-            detour = " that passes this host" if len(way.tunnels) == len(self._placed) else ""
-            self._screen.say(f"workers: {counts}; they connect through an ssh tunnel{detour}")
+        # A restart opens another port, which the user must know, but a tunnel is no news.
+        if (how := way.describe()) and not (restarts and way.tunnels):
+            self._screen.say(f"workers: {counts}; they connect {how}")
         self._folders.begin()
         attempt = Attempt(self._job, self._placed, self._hosts, self._folders, self._screen)
         self._attempt = attempt

@@ -15,16 +15,20 @@ from typing import IO, NamedTuple, cast
 
 from arignote.base.control import CONNECT_VARIABLE, die_with_parent
 from arignote.base.errors import UserError
-from arignote.comm.connect_mode import AUTO, TUNNEL
+from arignote.base.files import memory_file
+from arignote.comm.connect_mode import AUTO, DIRECT, IDLE_COMMAND, TUNNEL
 from arignote.ssh.host.ports import LOOPBACK, Port
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.link import Link, LostHostError
 from arignote.ssh.login import destination, ssh_command, ssh_environment
 
 _DIRECT_SECONDS = 0.5
-"""Two round trips must fit. A firewall drops the packets, and then the trial takes this time."""
+"""How long the hosts try to connect directly, which takes two round trips.
+
+Behind a firewall that drops packets, every start takes this much longer.
+"""
 _ASKED_SECONDS = 5.0
-"""The same, if the user wants no tunnel."""
+"""How long the hosts try to connect directly if the user has ruled out a tunnel."""
 _TRIAL_SECONDS, _TUNNEL_SECONDS = 3.0, 30.0
 
 
@@ -40,6 +44,22 @@ def is_public(addresses: Iterable[str]) -> bool:
     return any(ip_address(one).is_global for one in addresses)
 
 
+def why_no_open_port(links: Sequence[Link]) -> str:
+    """Return which public address speaks against an open master port; empty if there is none."""
+    owners = [(f"{link.name} has", link.facts.addresses) for link in links]
+    # A cloud's machine only knows its private address, but ssh comes from a public one.
+    owners += [(f"ssh to {link.name} uses", link.facts.ssh_addresses) for link in links]
+    for owner, addresses in owners:
+        for address in addresses:
+            if is_public([address]):
+                return (
+                    f"{owner} the public address {address}, so the internet might reach an open "
+                    f"port; if your router or firewall prevents that, {CONNECT_VARIABLE}={DIRECT} "
+                    "avoids the tunnel"
+                )
+    return ""
+
+
 def addresses_to_try(links: Sequence[Link]) -> list[str]:
     """Return the first host's addresses, and those under which ssh has seen it."""
     first = links[0]
@@ -53,16 +73,21 @@ def addresses_to_try(links: Sequence[Link]) -> list[str]:
 
 
 class Tunnel:
-    """An ssh that forwards one port. Only the main thread may create one."""
+    """An ssh process that forwards one port.
+
+    Only the main thread may create a tunnel, because ssh dies with the thread that started it.
+    """
 
     def __init__(self, host: str, option: str, port: int, to_port: int) -> None:
         self.host, self._port = host, port
         self._forward = f"{option}{LOOPBACK}:{port}:{LOOPBACK}:{to_port}"
-        self._errors = os.fdopen(os.memfd_create("errors"), "w+b")
+        self._errors = os.fdopen(memory_file("errors"), "w+b")
         # The user's own forwardings for this host may fail, so a trial checks ours instead.
-        options = "-N", "-oExitOnForwardFailure=no", "-oForkAfterAuthentication=no"
+        options = "-oExitOnForwardFailure=no", "-oForkAfterAuthentication=no", self._forward
         self._process = subprocess.Popen(
-            ssh_command(host, "-oIgnoreUnknown=ForkAfterAuthentication", *options, self._forward),
+            # ssh before 8.7 lacks ForkAfterAuthentication. Only the first IgnoreUnknown counts, so
+            # ours must also cover the user's, such as a Mac's UseKeychain.
+            [*ssh_command(host, "-oIgnoreUnknown=*", *options), IDLE_COMMAND],
             env=ssh_environment(),
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
@@ -73,7 +98,10 @@ class Tunnel:
 
     @property
     def has_broken(self) -> bool:
-        """Whether ssh has failed. If a shared connection forwards the port, it may exit with 0."""
+        """Whether ssh has failed.
+
+        An exit code of 0 is no failure, because a shared connection may still forward the port.
+        """
         return bool(self._process.poll())
 
     def refusal(self) -> str:
@@ -85,7 +113,7 @@ class Tunnel:
         return found[0] if found else ""
 
     def close(self) -> None:
-        """End the forwarding, also that by a shared connection."""
+        """End ssh, and cancel the forwarding in case a shared connection has taken it over."""
         self._process.kill()
         self._process.wait()
         cast("IO[bytes]", self._process.stdin).close()
@@ -97,7 +125,7 @@ class Tunnel:
 
 
 class Way:
-    """The way of one start of the workers.
+    """How the workers reach the master port. Each start or restart of the workers has its own way.
 
     Args:
         asked: the user's value of ARIGNOTE_CONNECT.
@@ -109,9 +137,11 @@ class Way:
         self.mode = asked
         self.masters: dict[str, Master] = {}
         self.tunnels: list[Tunnel] = []
+        self.reason = ""
+        """Why we chose the tunnel, and how to avoid it; empty if the choice was not ours."""
         self._word = uuid.uuid4().hex
         self._between = Port()
-        """The launcher's port for a first host that is remote."""
+        """The port on the launcher's host where the tunnels meet if the first host is remote."""
 
     def open(self) -> None:
         """Find a way that works; afterward `mode` is the workers' ARIGNOTE_CONNECT."""
@@ -120,9 +150,9 @@ class Way:
         ports = self._hosts.each(
             lambda link: link.call("reserve_port", port=self._port if link is first else 0)
         )
-        # A cloud's machine only knows its private address, but ssh comes from a public one.
-        known = (one for link in links for one in link.facts.addresses + link.facts.ssh_addresses)
-        if self.mode == AUTO and (not others or is_public(known)):
+        if self.mode == AUTO and others:
+            self.reason = why_no_open_port(links)
+        if self.mode == AUTO and (self.reason or not others):
             self.mode = TUNNEL
         first.call("listen", word=self._word, everywhere=self.mode != TUNNEL)
         if self.mode in (AUTO, TUNNEL):
@@ -134,6 +164,20 @@ class Way:
             self.mode = TUNNEL
             self._hosts.each(self._try_tunnel, [link.name for link in others])
         first.call("stop_listening")
+
+    def describe(self) -> str:
+        """Return the words that follow "they connect"; empty if no traffic leaves the host."""
+        links = self._hosts.links
+        if self.mode != TUNNEL:
+            first = links[0].name
+            return (
+                f"directly, so port {self.masters[first].port} of {first} is open, and whoever "
+                f"reaches it can run code as you; {CONNECT_VARIABLE}={TUNNEL} avoids that"
+            )
+        if not self.tunnels:
+            return ""
+        detour = " that passes this host" if len(self.tunnels) == len(links) else ""
+        return f"through an ssh tunnel{detour}" + (self.reason and f", because {self.reason}")
 
     def close(self) -> None:
         """End the tunnels."""
@@ -148,6 +192,10 @@ class Way:
         found = self._hosts.each(lambda one: one.call("dial", **trial), [n.name for n in others])
         if missing := [name for name, address in found.items() if address is None]:
             if self.mode == AUTO:
+                self.reason = (
+                    f"a firewall or NAT keeps {missing[0]} from port {port} of {first.name}; to "
+                    "avoid the tunnel, admit a port and name it with --master-port"
+                )
                 return False
             raise UserError(
                 f"{missing[0]} does not reach port {port} of {first.name}, as "
