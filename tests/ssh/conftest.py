@@ -54,7 +54,7 @@ ranks = {name.split("-")[1] for name in os.listdir(folder) if name.startswith("s
 command = sys.argv[sys.argv.index("--no-python") + 1:]
 place = {"MASTER_PORT": given["master-port"], "IMPORTED_IN": torch.IMPORTED_IN}
 for one in [subprocess.Popen(command, env={**os.environ, **place, "RANK": r}) for r in ranks]:
-    one.wait()
+    one.wait() and sys.exit(1)
 """
 PRELUDE = """\
 import os, shutil, signal, sys, time
@@ -127,6 +127,11 @@ class Site:
         assert "Welcome" not in out + err
         assert not self.processes() and not list(self.temporary.iterdir())
         return out, err
+
+    def customize(self, code):
+        """Run `code` at the start of every Python on every host."""
+        with (self.project.parent / "modules/sitecustomize.py").open("a") as file:
+            file.write(f"{code}\n")
 
     def processes(self):
         found = []

@@ -174,8 +174,7 @@ def test_a_checkpoint_stays_if_a_lost_host_has_its_other_part(site):
 
 
 def test_a_folder_that_cannot_be_written_is_refused(site):
-    with (site.project.parent / "modules/sitecustomize.py").open("a") as file:
-        file.write("import tempfile\ntempfile.NamedTemporaryFile = lambda **_: open('/', 'w')")
+    site.customize("import tempfile\ntempfile.NamedTemporaryFile = lambda **_: open('/', 'w')")
     _, err = site.run("", code=2)
     assert re.fullmatch("arignote: error: .* cannot take the files .*copy_gb=0\n", err)
 
@@ -220,7 +219,10 @@ except KeyboardInterrupt:
         run.send_signal(number)
         _, err = run.communicate(timeout=100)
     assert code or "the run was stopped by SIGINT" in err
-    while site.processes():
+    # The manual promises this deadline.
+    deadline = time.monotonic() + 25
+    while left := site.processes():
+        assert time.monotonic() < deadline, left
         time.sleep(0.1)
     assert run.returncode == code and not list(site.temporary.iterdir())
     assert site.files() == ({} if code else {"saved 0": "", "saved 1": ""})
@@ -312,7 +314,8 @@ def test_each_problem_gets_a_line(site):
     _, err = site.run("", "--set=launch.python=~/none", hosts="localhost,me@x,me@b", code=2)
     assert re.fullmatch(
         "arignote: error: ssh cannot log in to me@x .*: check the name.*\n"
-        "arignote: error: me@b has no Python with Arignote at ~/none: .*pip install.*\n",
+        "arignote: error: me@b has no Python with Arignote at ~/none: "
+        ".*launch.python=.*pip install.*\n",
         err,
     )
 

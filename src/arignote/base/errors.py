@@ -75,13 +75,14 @@ class ForeignError(Exception):
     """Code that is not ours raised in another process; the text is its traceback there."""
 
 
-def require_linux() -> None:
-    """Raise a UserError on any other operating system."""
+def require_linux(advice: str = "") -> None:
+    """Raise a UserError on any other operating system; `advice` replaces the usual one."""
     system: str = sys.platform
     if system != "linux":
         name = {"darwin": "macOS", "win32": "Windows"}.get(system, system)
         way = "WSL 2" if system == "win32" else "a container or a virtual machine"
-        raise UserError(f"Arignote needs Linux, and this is {name}: run it in {way}")
+        advice = advice or f"log in to your first Linux host and run it there, or use {way}"
+        raise UserError(f"Arignote needs Linux, and this is {name}: {advice}")
 
 
 def quantity(number: int, noun: str) -> str:

@@ -22,7 +22,7 @@ def memory_file(name: str) -> int:
         OSError: the system refuses it.
     """
     if hasattr(os, "memfd_create"):
-        return os.memfd_create(name)
+        return os.memfd_create(name)  # noqa: TID251
     close_on_exec = 1
     file = ctypes.CDLL(None, use_errno=True).memfd_create(name.encode(), close_on_exec)
     if file < 0:

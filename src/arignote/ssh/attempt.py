@@ -19,7 +19,9 @@ from arignote.launch.hosts import Host
 from arignote.recorder.events import OUT_VARIABLE
 from arignote.ssh.cause import Failure, How, first_cause, is_only_effect
 from arignote.ssh.channel import Kind
+from arignote.ssh.crashes import crashes_in
 from arignote.ssh.files.folders import Folders
+from arignote.ssh.host.environment import INTERFACE_VARIABLES
 from arignote.ssh.host.keeper import ENDED
 from arignote.ssh.host.torchrun import TORCHRUN_ENDED
 from arignote.ssh.hosts import Hosts
@@ -30,9 +32,9 @@ from arignote.ssh.way import Way
 
 _LOOK_SECONDS = 0.05
 _SETTLE_SECONDS = 1.0
-"""After a failure, the other hosts get so long to tell of an earlier one."""
+"""After a failure, we wait this long for the other hosts to report an earlier one."""
 _EFFECT_SECONDS = 3.0
-"""The same, if we have only heard an effect."""
+"""We wait this long instead if the workers have only reported that a peer is gone."""
 _REPORTED_GRACES = 5
 """After its report, a worker may finish an upload for so many times `launch.grace_seconds`."""
 _NO_NAME = re.compile(rb"\[W[^\n]*\[c10d\] The hostname of the client socket cannot be [^\n]*\n")
@@ -40,7 +42,7 @@ _NO_NAME = re.compile(rb"\[W[^\n]*\[c10d\] The hostname of the client socket can
 
 
 class Attempt:
-    """It learns from `on_event` what happens.
+    """One start of the workers. The caller passes the agents' events to `on_event`.
 
     Attributes:
         cause: why the workers have ended early; None if they have not.
@@ -71,8 +73,9 @@ class Attempt:
         with suppress(LostHostError):  # `_watch` finds that host.
             lacking = self._hosts.each(lambda link: self._start(link, way, restarts))
             for name, variables in lacking.items():
-                if variables and not restarts:
-                    self._screen.say(f"{name} lacks the path in {', '.join(variables)}: not set")
+                for variable in variables if not restarts else ():
+                    what = "interface" if variable in INTERFACE_VARIABLES else "path"
+                    self._screen.say(f"{name} lacks the {what} in {variable}, which is left out")
         self._watch(way, asked)
         if self._failures and not self.has_succeeded:
             self.cause = first_cause(self._failures)
@@ -82,9 +85,11 @@ class Attempt:
         self._hosts.tell_all("stop", patience_seconds=patience)
         self._hosts.poll()
         self._screen.finish(lambda host, rank: self._shows_errors_of(host, rank, bool(asked)))
+        for host, log in self._logs.items():
+            self._screen.show_crashes(host, crashes_in(log).values())
 
     def on_event(self, event: Event) -> None:
-        """Take note of what a host has told."""
+        """Show or record an event that an agent has sent."""
         host, name, fields = event
         if name == "printed":
             data = _NO_NAME.sub(b"", fields["text"].encode("latin-1"))
@@ -95,7 +100,7 @@ class Attempt:
                 )
             self._screen.printed(host, fields["rank"], fields["descriptor"], data)
         elif name == "logged":
-            self._logs[host] = (self._logs[host] + fields["text"])[-10_000:]
+            self._logs[host] = (self._logs[host] + fields["text"])[-100_000:]
             for line in fields["text"].splitlines():
                 if line.startswith("arignote: waiting"):
                     self._screen.say(f"{host} is still waiting for the other hosts' torchrun")

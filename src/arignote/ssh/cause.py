@@ -1,4 +1,4 @@
-"""The first cause of a run's end: a pure function of what the hosts have told, in its order.
+"""The first cause of a run's end: a pure function of the hosts' failures, in their order.
 
 One failure makes all other workers fail, so most of what we hear is only its effect.
 """
@@ -15,7 +15,7 @@ from arignote.launch.signals import killed_by
 
 
 class How(Enum):
-    """What has happened."""
+    """The kinds of failure."""
 
     BROKE = auto()
     """The connection to a host has ended."""
@@ -30,30 +30,30 @@ class How(Enum):
 
 @dataclass(frozen=True)
 class Failure:
-    """One thing that has gone wrong."""
+    """One failure on one host, which may be the cause or only an effect."""
 
     host: str
     how: How
     code: int = 1
-    """The exit code; a signal is negative."""
+    """The process's exit code, or the negative number of the signal that has killed it."""
     rank: int | None = None
     report: Report | None = None
     why: str = ""
 
     @property
     def may_pass(self) -> bool:
-        """Whether a restart can help. It would only repeat an error of the script."""
+        """Whether a restart can help. After an error of the script, it cannot."""
         if self.report is not None:
             return self.report.may_pass
         return self.how in (How.BROKE, How.TORCHRUN_ENDED) or self.code < 0
 
     @property
     def exit_code(self) -> int:
-        """That of the launcher: the script's own, or else 1."""
+        """The launcher's exit code, which is the script's own, or else 1."""
         return self.code if self.code > 0 and self.how is not How.TORCHRUN_ENDED else 1
 
     def line(self) -> str:
-        """Return it in one line."""
+        """Describe the failure in one line."""
         if self.report is not None:
             last = self.report.message.rstrip().rpartition("\n")[2]
             return f"{last} (worker {self.rank} on {self.host})"
@@ -67,7 +67,7 @@ class Failure:
 
 
 def first_cause(failures: Sequence[Failure]) -> Failure:
-    """Return the failure that explains the others; there must be one."""
+    """Return the failure that explains the others; `failures` must not be empty."""
     ranked = [(_weight(one, failures[:index]), index) for index, one in enumerate(failures)]
     cause = failures[min(ranked)[1]]
     if cause.how in (How.CALLED_EXIT, How.ENDED) and cause.code > 0:
@@ -87,7 +87,7 @@ def is_only_effect(failures: Sequence[Failure]) -> bool:
 
 
 def _weight(failure: Failure, earlier: Sequence[Failure]) -> int:
-    """Return 0 for what no other failure brings about, and more for what one may."""
+    """Return 0 for a failure that no other one can cause, and more for a likelier effect."""
     if failure.how is How.BROKE:
         return 0
     # gloo and NCCL abort when a peer is gone.
@@ -99,5 +99,8 @@ def _weight(failure: Failure, earlier: Sequence[Failure]) -> int:
 
 
 def _is_told(end: Failure, failures: Sequence[Failure]) -> bool:
-    """A host only keeps the first report of its workers, which stands for the later ones."""
+    """Return whether a report explains a worker's end.
+
+    A host only keeps the first report of its workers, which stands for the later ones.
+    """
     return any(one.host == end.host and one.how is How.REPORTED for one in failures)

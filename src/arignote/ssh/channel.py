@@ -14,7 +14,7 @@ from enum import IntEnum
 from typing import IO, Any
 
 SILENT_SECONDS = 20.0
-"""After so long without a byte, each side takes the other for lost."""
+"""After this time without a byte, each side assumes that the other is lost."""
 CHUNK_BYTES = 1 << 16
 _BEAT_SECONDS = 1.0
 _HEADER = struct.Struct("!BI")
@@ -33,7 +33,10 @@ class Kind(IntEnum):
 
 
 class Channel:
-    """One end. It sends heartbeats until it is closed. Both files must be unbuffered."""
+    """One end of a channel, which sends heartbeats until it is closed.
+
+    Both files must be unbuffered.
+    """
 
     def __init__(self, source: IO[bytes], target: IO[bytes]) -> None:
         self._source, self._target = source, target
@@ -42,12 +45,12 @@ class Channel:
         threading.Thread(target=self._beat, daemon=True).start()
 
     def send(self, kind: Kind, data: bytes = b"") -> None:
-        """Send a frame. If the other side is gone, `frames` ends and so says it."""
+        """Send a frame. A lost peer raises no error here, but makes `frames` end."""
         with self._lock, suppress(OSError, ValueError):
             write_all(self._target, _HEADER.pack(kind, len(data)) + data)
 
     def tell(self, name: str, /, **fields: Any) -> None:
-        """Send a message."""
+        """Send a request, an answer or an event, with fields that JSON can hold."""
         self.send(Kind.MESSAGE, zlib.compress(json.dumps([name, fields]).encode(), 1))
 
     def frames(self) -> Iterator[tuple[Kind, bytes]]:
@@ -86,7 +89,7 @@ class Channel:
 
 
 def message_in(data: bytes) -> tuple[str, dict[str, Any]]:
-    """Return the arguments of `Channel.tell`."""
+    """Decode a message into the name and the fields that `Channel.tell` was given."""
     name, fields = json.loads(zlib.decompress(data))
     return name, fields
 

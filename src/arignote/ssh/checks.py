@@ -9,20 +9,21 @@ from arignote.base.errors import UserError
 from arignote.config.settings import Launch
 from arignote.launch.software import NOT_INSTALLED, code_hash, version_of
 from arignote.ssh.host.facts import Facts
-from arignote.ssh.link import Link, LostHostError
+from arignote.ssh.link import CrashError, Link
 from arignote.ssh.login import destination
 
 _ANOTHER_PYTHON = "or name another Python with --set launch.python=PATH"
 
 
 def ask_and_check(link: Link, settings: Launch, *, counts_gpus: bool) -> None:
-    """Give an open link its facts; raise a UserError if the host's software does not suit."""
+    """Set `link.facts`; raise a UserError if the host's software differs from ours."""
     name, version = link.name, arignote.__version__
     if not link.version:
         tried = settings.python or "this host's path or on its PATH"
         raise UserError(
-            f"{name} has no Python with Arignote at {tried}: run `python3 -m pip install .` there "
-            f"in a clone of version {version}, {_ANOTHER_PYTHON}"
+            f"{name} has no Python with Arignote at {tried}: if an environment there has it, as "
+            "one of conda, name its Python with --set launch.python=PATH; otherwise activate your "
+            f"script's environment there, and run `pip install .` in a clone of version {version}"
         )
     pip = f"{shlex.quote(link.python)} -m pip install"
     install = f"run `{pip} .` there in a copy of this host's clone, {_ANOTHER_PYTHON}"
@@ -30,11 +31,12 @@ def ask_and_check(link: Link, settings: Launch, *, counts_gpus: bool) -> None:
         raise UserError(f"{name} has Arignote {link.version}, and this host {version}: {install}")
     try:
         link.facts = Facts(**link.call("facts", counts_gpus=counts_gpus, is_remote=link.is_remote))
-    except LostHostError:
-        link.close()
-        if not any(line.startswith("Traceback") for line in list(link.said)):
+    except CrashError:
+        error = [*link.crashes][-1]
+        if not error.startswith(("ImportError", "ModuleNotFoundError")):
             raise
-        raise UserError(f"Arignote does not start on {name} ({link.said[-1]}): {install}") from None
+        advice = install if link.is_remote else f"run `{pip} .` in a clone"
+        raise UserError(f"Arignote does not start on {name} ({error}): {advice}") from None
     if not (link.is_remote and settings.check_hosts):
         return
     if link.facts.code != code_hash():

@@ -26,10 +26,10 @@ class StoppedError(Exception):
 
 
 class Hosts:
-    """The links, the first host's first. Only the main thread calls these methods.
+    """The links to all hosts, in the user's order. Only the main thread calls these methods.
 
     Args:
-        asked: gets the signals that ask the run to stop.
+        asked: the list to which the handlers append each signal that asks the run to stop.
     """
 
     def __init__(
@@ -40,11 +40,11 @@ class Hosts:
         self.by_name = {name: Link(name, self.events) for name in names}
         self.on_event: Callable[[Event], None] = lambda _: None
         self.obeyed = 0
-        """How many of the signals have been dealt with."""
+        """How many of the signals in `asked` have been dealt with."""
 
     @property
     def links(self) -> list[Link]:
-        """All links."""
+        """The links to all hosts, whether open or not."""
         return list(self.by_name.values())
 
     @property
@@ -53,15 +53,15 @@ class Hosts:
         return [name for name, link in self.by_name.items() if link.is_open]
 
     def connect(self, counted: Collection[str], then: Callable[[Link], None]) -> None:
-        """Start and check all agents; those of the hosts in `counted` count their GPUs.
+        """Start and check all agents; the hosts in `counted` also count their GPUs.
 
         Args:
-            then: is called for each host as soon as it has passed.
+            then: a function to call for each host as soon as it has passed the checks.
 
         Raises:
-            UserError: the last of the problems; the others have been printed.
+            UserError: a host cannot be used. If several cannot, the other errors are printed.
         """
-        # The checks need these, which take less time than a login.
+        # Both values are cached, so computing them during the login saves the checks that time.
         threading.Thread(target=lambda: (code_hash(), version_of("torch")), daemon=True).start()
 
         def open_one(link: Link) -> str:
@@ -136,12 +136,17 @@ class Hosts:
         return list(self.each(call, self.answering).values())
 
     def poll(self, seconds: float = 0.0) -> None:
-        """Handle the events that have come, after waiting so long for the first."""
+        """Wait up to `seconds` for an event, and handle all events that have come."""
         with suppress(queue.Empty):
             self.on_event(self.events.get(timeout=seconds))
             for _ in range(self.events.qsize()):
                 self.on_event(self.events.get_nowait())
+        self._show_crashes()
         self._screen.refresh()
+
+    def _show_crashes(self) -> None:
+        for link in self.links:
+            self._screen.show_crashes(link.name, link.crashes.values())
 
     def _open(self, link: Link, *, counts_gpus: bool = False) -> str:
         """Start and check an agent; return the problem, if there is one."""
@@ -160,3 +165,4 @@ class Hosts:
             thread.start()
         for thread in threads:
             thread.join()
+        self._show_crashes()

@@ -1,4 +1,4 @@
-"""What `arignote run` starts over ssh, and when it takes that way."""
+"""What `arignote run` starts over ssh, and when it uses ssh instead of MPI."""
 
 from __future__ import annotations
 
@@ -38,9 +38,9 @@ class Job:
 
     Args:
         words: the script and its arguments.
-        variables: are set for the workers on all hosts.
+        variables: the variables that the workers on all hosts get.
         uncounted: the hosts for which the user has given no number of workers.
-        port: the master port; 0 for free ones.
+        port: the master port, or 0 to take a free one.
     """
 
     settings: Launch
@@ -83,7 +83,7 @@ class Job:
                 )
 
     def place(self, gpus: Mapping[str, int]) -> tuple[Host, ...]:
-        """Return the hosts that get workers, with their numbers; `gpus` has those counted."""
+        """Return the hosts that get workers, and how many; `gpus` has the counted hosts' GPUs."""
         hosts = [Host(one.name, gpus.get(one.name) or one.slots) for one in self.hosts]
         slots = sum(host.slots for host in hosts)
         workers = self.settings.workers if self.has_total else slots
@@ -97,7 +97,7 @@ class Job:
         return fill(hosts, workers)
 
     def offered(self) -> dict[str, str]:
-        """Return the variables of this host that other hosts get if they have their paths."""
+        """Return the variables that other hosts get if they have the paths and interfaces named."""
         environment = {**control.without_variables(os.environ), **self.variables}
         return for_other_hosts(environment, _ALSO_FORWARDED)
 
@@ -132,7 +132,7 @@ class Job:
 
 
 def needs_mpi(option: str) -> UserError:
-    """Return the error for an option that the way over ssh does not have."""
+    """Return the error for an option that only MPI's launchers support."""
     return UserError(
         f"{option} needs MPI, but this run would go over ssh: leave it out, or add "
         "--set launch.launcher=mpirun"

@@ -19,20 +19,26 @@ from arignote.base.errors import ArignoteError, UserError
 from arignote.launch.hosts import is_here
 from arignote.ssh import login
 from arignote.ssh.channel import SILENT_SECONDS, Channel, Kind, message_in, write_all
+from arignote.ssh.crashes import crashes_in
 from arignote.ssh.host.facts import Facts
 
 _LOGIN_SECONDS = 60.0
 _ANSWER_SECONDS = 600.0
-"""How long an agent may live without answering or moving a byte, as if its disk hangs."""
+"""How long a living agent may neither answer nor move a byte, as when its disk hangs."""
 _CLOSE_SECONDS = 3.0
+_MOST_LINES = 1000
 _MOST_EVENTS = 1000
-"""If the terminal is slow, the workers wait for it, as they would on one machine."""
+"""With more unhandled events, we stop reading. So workers wait for a slow terminal, as usual."""
 
 
 class LostHostError(ArignoteError):
     """A host cannot be reached, but may be later."""
 
     exit_code = 1
+
+
+class CrashError(LostHostError):
+    """An agent has ended with a traceback."""
 
 
 class Event(NamedTuple):
@@ -47,7 +53,7 @@ Events = queue.SimpleQueue[Event]
 
 
 class Link:
-    """An agent. `open` must come before anything else, and `close` may come at any time."""
+    """The connection to one agent. Call `open` first; `close` may be called at any time."""
 
     channel: Channel
     facts: Facts
@@ -56,10 +62,14 @@ class Link:
         self.name, self._events = name, events
         self.is_remote = True
         self.version = self.python = ""
-        """Those of the agent; they are empty if the host has no Python with Arignote."""
+        """The agent's version of Arignote and its Python; empty if the host has no Arignote."""
         self.is_open = False
         self.said: deque[str] = deque(maxlen=50)
-        """The last lines on the stderr of ssh and of the agent."""
+        """The last lines that ssh and the login scripts have printed to stderr."""
+        self._log: deque[str] = deque(maxlen=_MOST_LINES)
+        """The last lines on stderr since the agent has started."""
+        self.crashes: dict[str, str] = {}
+        """The agent's tracebacks, as `crashes_in` returns them, once the link has closed."""
         self.on_transfer: Callable[[bytes], None] = lambda _: None
         self._answers: queue.SimpleQueue[dict[str, Any]] = queue.SimpleQueue()
         self._process: subprocess.Popen[bytes] | None = None
@@ -67,7 +77,11 @@ class Link:
         self.why_closed = f"the connection to {name} is closed"
 
     def open(self, python: str) -> None:
-        """Log in and start the agent; `python` is the setting. Raises a LostHostError."""
+        """Log in and start the agent; `python` is the setting `launch.python`.
+
+        Raises:
+            LostHostError: the login has failed.
+        """
         # Another account on this machine needs ssh too.
         self.is_remote = "@" in self.name or not is_here(self.name)
         command = login.ssh_command(self.name, "-oClearAllForwardings=yes")
@@ -79,7 +93,7 @@ class Link:
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.PIPE,
-                # It gets neither the terminal's Ctrl-C nor a terminal to ask questions on.
+                # ssh gets neither the terminal's Ctrl-C nor a terminal to ask questions on.
                 start_new_session=True,
             )
         except FileNotFoundError:
@@ -95,10 +109,10 @@ class Link:
         threading.Thread(target=self._read, args=[source], daemon=True).start()
 
     def call(self, request: str, **fields: Any) -> Any:
-        """Return the agent's answer. Only one thread at a time may call this.
+        """Send a request, and return the answer. Only one thread at a time may call this.
 
         Raises:
-            UserError: the agent cannot do it.
+            UserError: the agent cannot fulfill the request.
             LostHostError: the connection has ended.
         """
         self._active_at = time.monotonic()
@@ -114,7 +128,7 @@ class Link:
                 raise LostHostError(
                     f"{self.name} has not answered for {_ANSWER_SECONDS:g} s: check its disks"
                 )
-        raise LostHostError(self.why_closed)
+        raise (CrashError if self.crashes else LostHostError)(self.why_closed)
 
     def send_transfer(self, data: bytes) -> None:
         """Send bytes of rsync or tar."""
@@ -141,6 +155,7 @@ class Link:
 
     def _greeting(self, source: IO[bytes]) -> str:
         deadline, line = time.monotonic() + _LOGIN_SECONDS, b""
+        printed: deque[int] = deque(maxlen=4096)
         waiting = select.poll()
         waiting.register(source, select.POLLIN)
         while not (line.startswith(login.GREETING.encode()) and line.endswith(b"\n")):
@@ -153,15 +168,23 @@ class Link:
             if not (byte := source.read(1)):
                 source.close()
                 self._listener.join(1.0)
-                raise LostHostError(login.why_no_login(self.name, list(self.said)))
+                text = bytes(printed).decode(errors="replace")
+                raise LostHostError(login.why_no_login(self.name, list(self.said), text))
+            printed += byte
             line = byte if line.endswith(b"\n") else line + byte
         return os.fsdecode(line).removeprefix(login.GREETING).strip()
 
     def _listen(self, errors: IO[bytes]) -> None:
+        has_started = False
         with errors:
             for line in errors:
-                if text := line.decode(errors="replace").strip():
-                    self.said.append(text)
+                text = line.decode(errors="replace").rstrip()
+                if text == login.GREETING:
+                    has_started = True
+                elif has_started:
+                    self._log.append(text)
+                elif text:
+                    self.said.append(text.strip())
 
     def _read(self, source: IO[bytes]) -> None:
         with source:
@@ -177,7 +200,13 @@ class Link:
                 while self._events.qsize() > _MOST_EVENTS:
                     time.sleep(0.01)
                 self._events.put(Event(self.name, name, fields))
-        if self.channel.fell_silent:
+        if not self.channel.fell_silent:
+            # The traceback travels on stderr, and may arrive after the end of stdout.
+            self._listener.join(1.0)
+        self.crashes = crashes_in("\n".join(self._log.copy()))
+        if self.crashes:
+            self.why_closed = f"our process on {self.name} has crashed ({[*self.crashes][-1]})"
+        elif self.channel.fell_silent:
             self.why_closed = f"{self.name} has been silent for {SILENT_SECONDS:g} s"
         elif self.is_remote:
             self.why_closed = f"the ssh connection to {self.name} has broken"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shlex
 import sys
 from collections.abc import Sequence
@@ -11,7 +12,10 @@ from pathlib import Path
 from arignote.ssh.channel import SILENT_SECONDS
 
 GREETING = "arignote-agent:"
-"""It begins the line with the version and the Python. All before it is a login script's text."""
+"""The prefix of an agent's first line, which on stdout also has its version and its Python.
+
+On both stdout and stderr, whatever precedes that line comes from ssh or from a login script.
+"""
 _OPTIONS = (
     *("-T", "-x", "-oBatchMode=yes", "-oConnectTimeout=10", "-oRemoteCommand=none"),
     # We use a shared connection that exists, but start none, which would outlive the run.
@@ -22,6 +26,7 @@ _OPTIONS = (
 _IMPORT = "import sys; sys.path[:] = filter(None, sys.path); from arignote import __version__"
 _AGENT = (
     f"{_IMPORT}; print('\\n{GREETING}', __version__, sys.executable, flush=True); "
+    f"print('\\n{GREETING}', file=sys.stderr, flush=True); "
     "from arignote.ssh.host.agent import main; main()"
 )
 _ON_PATH = (
@@ -45,12 +50,14 @@ def destination(host: str) -> str:
 
 
 def ssh_environment() -> dict[str, str]:
-    """Return ssh's variables. The ssh for a jump host does not get our options, and would ask."""
+    """Return ssh's variables, which also keep the ssh to a jump host from asking questions."""
     return {**os.environ, "SSH_ASKPASS_REQUIRE": "never"}
 
 
 def start_script(named: str, *, is_remote: bool) -> bytes:
-    """Return what `sh` reads to become the agent. So the user's own shell has nothing to parse.
+    """Return the script that makes `sh` find a Python and become the agent.
+
+    The script goes to stdin, so the user's own shell has nothing to parse.
 
     Args:
         named: the setting `launch.python`.
@@ -77,21 +84,32 @@ def _quoted(path: str) -> str:
     return f"~/{shlex.quote(path[2:])}" if path.startswith("~/") else shlex.quote(path)
 
 
-def why_no_login(host: str, said: Sequence[str]) -> str:
-    """Return the line for a login that has failed; `said` has the lines of ssh's stderr."""
+def why_no_login(host: str, said: Sequence[str], printed: str = "") -> str:
+    """Return the error for a login that has failed.
+
+    Args:
+        said: the lines of ssh's stderr.
+        printed: the text on ssh's stdout.
+    """
     name = shlex.quote(destination(host))
-    for words, advice in (
+    if re.search(r"\bssh\.runpod\.io\b|doesn't support PTY", "\n".join([host, printed, *said])):
+        return (
+            f"{host} is a proxy that only offers a terminal, and runs no commands: on RunPod, "
+            "expose TCP port 22, and name the pod as ssh://root@ADDRESS:PORT"
+        )
+    for pattern, advice in (
         ("Could not resolve hostname", "check the name, or give it a HostName in ~/.ssh/config"),
         ("IDENTIFICATION HAS CHANGED", f"run `ssh {name}`, which says how to replace the key"),
         ("Host key verification failed", f"run `ssh {name}` once, and accept the host's key"),
         (
-            "Permission denied",
+            # A firewall or a shell may deny permission too. Only a refused login lists the methods.
+            r"Permission denied \([\w@.,-]*\)",
             f"ssh must not ask for a password, so run `ssh-copy-id {name}`, or `ssh-add` if your "
             "key has a passphrase",
         ),
     ):
         for line in said:
-            if words in line:
+            if re.search(pattern, line):
                 return f"ssh cannot log in to {host} ({line.strip('@ .')}): {advice}"
     reasons = [line for line in said if line.startswith("ssh:")] or said or ["it has ended"]
     return f"ssh cannot log in to {host} ({reasons[-1].strip()}): see why with `ssh -v {name} true`"

@@ -24,7 +24,7 @@ from arignote.ssh.files.folders import Folders
 from arignote.ssh.files.refusals import paths_outside
 from arignote.ssh.hosts import Hosts, StoppedError
 from arignote.ssh.job import Job
-from arignote.ssh.link import Event, Link, LostHostError
+from arignote.ssh.link import CrashError, Event, Link, LostHostError
 from arignote.ssh.screen import Screen
 from arignote.ssh.way import Way
 
@@ -36,7 +36,7 @@ def run_over_ssh(job: Job, asked: list[int]) -> int:
     """Run a job, and return the exit code.
 
     Args:
-        asked: gets the signals that ask the run to stop.
+        asked: a list to which we append each signal that asks the run to stop.
 
     Raises:
         ArignoteError: the run cannot start, or has failed.
@@ -49,7 +49,7 @@ def run_over_ssh(job: Job, asked: list[int]) -> int:
 
 
 class Run:
-    """The state that outlasts a restart."""
+    """One run over ssh, with the state that outlasts a restart."""
 
     def __init__(self, job: Job, asked: list[int]) -> None:
         self._job, self._asked = job, asked
@@ -63,10 +63,12 @@ class Run:
         self._marks: set[str] = set()
 
     def run(self) -> int:
-        """Return the exit code."""
+        """Prepare the hosts, run the workers until no restart is due, and return the exit code."""
         try:
             self._prepare()
             way = self._open_way()
+        except CrashError:
+            raise
         except LostHostError as error:
             raise UserError(str(error)) from None
         restarts, most = 0, self._job.settings.restarts or 0
@@ -85,7 +87,7 @@ class Run:
         is_whole = self._collect_at_end(has_succeeded=attempt.has_succeeded)
         if self._asked:
             if cause and cause.report and self._asked[0] != signal.SIGINT and not cause.may_pass:
-                # It may be the reason why nothing was saved.
+                # This error may be the reason why nothing was saved.
                 self._screen.say(cause.line())
             # 0: the script has noticed the request, and has stopped by itself.
             return 0 if attempt.has_succeeded and is_whole else 128 + self._asked[0]
@@ -138,7 +140,10 @@ class Run:
         )
 
     def _name_missing_paths(self) -> None:
-        """It is no error, because worker 0 may be the only one that needs such a path."""
+        """Remark on each argument of the script that names a path that a host lacks.
+
+        That is no error, because worker 0 may be the only one that needs the path.
+        """
         for path in paths_outside(self._folders.root, self._job.words[1:]):
             found = self._hosts.each(methodcaller("call", "exists", path=path))
             if missing := [name for name in found if not found[name]]:

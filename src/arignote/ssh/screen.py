@@ -1,4 +1,4 @@
-"""One terminal for all workers. Worker 0 prints as it is, and the others' lines name them."""
+"""One terminal for all workers. Worker 0's output is unchanged; other lines name their worker."""
 
 from __future__ import annotations
 
@@ -6,33 +6,34 @@ import os
 import sys
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 
 _HOLD_SECONDS = 3.0
 """Other workers' errors wait so long, since they may turn out to repeat or to follow a failure."""
 _LINE_SECONDS = 0.3
-"""An unfinished line of worker 0 that is older is a progress bar or a question."""
+"""If a line of worker 0 stays unfinished for longer, it is a progress bar or a question."""
 _PROGRESS_SECONDS = {True: 0.2, False: 10.0}
-"""By whether a terminal shows it."""
+"""The time between two reports of a transfer's progress, on a terminal (True) and in a file."""
 _MOST_BYTES, _MOST_LINES = 1 << 16, 2000
 _ERASE = b"\r\x1b[K"
 
 
 @dataclass(frozen=True)
 class Terminal:
-    """What the launcher's standard streams are."""
+    """Which of the launcher's standard streams are terminals, and how large the window is."""
 
     descriptors: list[int]
-    """Those that are terminals."""
+    """The descriptors that are terminals."""
     merged: list[int]
-    """It has stderr if that leads where stdout does."""
+    """This list is `[2]` if stderr leads to the same file as stdout, and otherwise empty."""
     size: list[int]
+    """The window's columns and lines."""
 
     @classmethod
     def find(cls) -> Terminal:
-        """Return the present state."""
+        """Examine the standard streams as they are now."""
         descriptors = [number for number in range(3) if os.isatty(number)]
         size, merged = [0, 0], []
         with suppress(OSError, IndexError):
@@ -44,7 +45,7 @@ class Terminal:
 
 @dataclass
 class _Source:
-    """A stream of another worker than worker 0."""
+    """The output that we hold back from one stream of a worker other than worker 0."""
 
     rest: bytes = b""
     lines: list[bytes] = field(default_factory=list)
@@ -52,7 +53,7 @@ class _Source:
 
 
 class Screen:
-    """Only the main thread calls these methods."""
+    """The launcher's stdout and stderr. Only the main thread calls these methods."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
@@ -64,19 +65,27 @@ class Screen:
         self._shown: dict[bytes, None] = {}
         """The latest lines, without the names of their workers."""
         self._remarks: list[str] = []
+        self._crashes: set[str] = set()
         self._show_progress: Callable[[], None] = lambda: None
         self.holds_errors = False
 
     def say(self, line: str) -> None:
-        """Print a line of ours."""
+        """Print a line that begins with `arignote:`."""
         self._insert(2, [f"arignote: {line}".encode(errors="replace")])
 
+    def show_crashes(self, host: str, tracebacks: Iterable[str]) -> None:
+        """Print the tracebacks of our own processes on a host, unless they have been printed."""
+        for text in tracebacks:
+            if text not in self._crashes:
+                self._crashes.add(text)
+                self.say(f"our process on {host} has failed:\n{text}")
+
     def remark(self, line: str) -> None:
-        """Print a line with `flush_remarks`, so that a run that cannot start has only its error."""
+        """Keep a line for `flush_remarks`, so that a run that cannot start shows only its error."""
         self._remarks.append(line)
 
     def flush_remarks(self) -> None:
-        """Print the remarks."""
+        """Print the lines that `remark` has kept."""
         while self._remarks:
             self.say(self._remarks.pop(0))
 
@@ -99,7 +108,7 @@ class Screen:
         source.lines += map(_last_state, lines)
 
     def refresh(self) -> None:
-        """Show what has waited long enough."""
+        """Show the held lines that have waited long enough, and a transfer's progress."""
         now = self._clock()
         self._show_progress()
         if any(self._open.values()) and now - self._open_since < _LINE_SECONDS:
@@ -110,7 +119,11 @@ class Screen:
                 self._release(key)
 
     def finish(self, shows_errors_of: Callable[[str, int], bool]) -> None:
-        """The workers have ended: show what is left, but only these hosts' and ranks' errors."""
+        """Show the output that is left after the workers have ended.
+
+        Args:
+            shows_errors_of: whether to show the stderr of the worker with this host and rank.
+        """
         self._end_lines()
         for key, source in self._sources.items():
             source.lines += filter(None, [_last_state(source.rest)])

@@ -89,7 +89,7 @@ main(["train", "digits-cnn"])
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
     assert done.returncode == 2
     assert done.stderr.startswith(f"arignote: error: Arignote needs Linux, and this is {name}: ")
-    assert done.stderr.count("\n") == 1
+    assert done.stderr.count("\n") == 1 and "log in to your first Linux host" in done.stderr
 
 
 def test_a_long_history_keeps_its_sums_and_its_spikes(monkeypatch):

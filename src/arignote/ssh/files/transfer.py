@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, cast
 
 from arignote.base.errors import UserError
+from arignote.base.files import memory_file
 from arignote.ssh.channel import CHUNK_BYTES, Channel, Kind, write_all
 from arignote.ssh.files import rsh
 
@@ -79,7 +80,7 @@ def carry(
         UserError: one of the two programs has failed.
     """
     with ExitStack() as stack:
-        names = stack.enter_context(open(os.memfd_create("names"), "w+b", 0))  # noqa: PTH123
+        names = stack.enter_context(open(memory_file("names"), "w+b", 0))  # noqa: PTH123
         # rsync would take a name that begins with # for a comment.
         write_all(names, b"".join(b"./" + os.fsencode(path) + b"\0" for path in paths))
         names.seek(0)
@@ -148,7 +149,7 @@ def _start(
     command: list[str], folder: Path, stdin: IO[bytes] | int, stdout: int, *passed: int
 ) -> tuple[subprocess.Popen[bytes], IO[bytes]]:
     # A full disk must not swallow the message about it.
-    errors = open(os.memfd_create("errors"), "w+b")  # noqa: PTH123, SIM115
+    errors = open(memory_file("errors"), "w+b")  # noqa: PTH123, SIM115
     process = subprocess.Popen(
         command,
         bufsize=0,

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import faulthandler
 import os
 import queue
 import signal
 import threading
 import time
+import traceback
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, NoReturn
 
-from arignote.base.errors import UserError
+from arignote.base.errors import UserError, require_linux
 from arignote.ssh.channel import Channel, Kind, message_in
 from arignote.ssh.files.mirror import Mirror
 from arignote.ssh.files.removals import watch_removals
@@ -23,7 +25,7 @@ from arignote.ssh.host.torchrun import Torchrun
 
 
 class Agent:
-    """Serves requests one after the other, in the main thread."""
+    """The agent serves the launcher's requests one after the other, in the main thread."""
 
     def __init__(self, channel: Channel) -> None:
         self._channel = channel
@@ -57,6 +59,8 @@ class Agent:
 
     def serve(self) -> NoReturn:
         """Answer requests until the launcher is gone."""
+        # Without one of its threads, the agent would keep the launcher waiting forever.
+        threading.excepthook = lambda failed: self._crash(failed.exc_value)
         threading.Thread(target=self._read, daemon=True).start()
         try:
             while True:
@@ -65,43 +69,64 @@ class Agent:
                     self._channel.tell("answer", value=self._handlers[name](**fields))
                 except (OSError, UserError) as error:
                     self._channel.tell("answer", error=str(error))
+        except Exception as error:
+            self._crash(error)
         finally:
             self._clean_up()
 
     def _read(self) -> NoReturn:
         # The main thread may be blocked, as by a dead connection, so this one ends the process.
-        try:
-            for kind, data in self._channel.frames():
-                if kind is Kind.TRANSFER:
-                    self._transfer.receive(data)
-                elif kind is Kind.KEYBOARD:
-                    self._torchrun.type(data)
-                else:
-                    self._requests.put(data)
-        finally:
-            with suppress(Exception):
-                self._clean_up()
-            os._exit(0)
+        for kind, data in self._channel.frames():
+            if kind is Kind.TRANSFER:
+                self._transfer.receive(data)
+            elif kind is Kind.KEYBOARD:
+                self._torchrun.type(data)
+            else:
+                self._requests.put(data)
+        self._exit(0)
+
+    def _crash(self, error: BaseException | None) -> NoReturn:
+        """Print the traceback, which the launcher shows, and end the agent."""
+        with suppress(OSError):
+            os.write(2, "".join(traceback.format_exception(error)).encode(errors="replace"))
+        self._exit(1)
+
+    def _exit(self, code: int) -> NoReturn:
+        with suppress(Exception):
+            self._clean_up()
+        os._exit(code)
 
     def _watch_removals(self) -> None:
         watch_removals(Path.cwd(), lambda paths: self._channel.tell("removed", paths=paths))
 
     def _clean_up(self) -> None:
+        # The launcher must not take the processes that we now kill for the cause of the end.
+        self._channel.close()
         end_descendants()
         self._torchrun.remove_folder()
 
 
 def main() -> NoReturn:
-    """Serve the launcher that has stdin and stdout."""
+    """Serve the launcher at the other end of stdin and stdout."""
     source, target = os.fdopen(os.dup(0), "rb", 0), os.fdopen(os.dup(1), "wb", 0)
     # Nothing else may read from the channel or print into it.
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     os.dup2(2, 1)
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, _leave)
+    faulthandler.enable()
+    channel = Channel(source, target)
+    try:
+        require_linux("leave it out of --hosts")
+    except UserError as error:
+        for _ in channel.frames():
+            channel.tell("answer", error=str(error))
+        raise SystemExit(error.exit_code) from None
     adopt_orphans()
-    Agent(Channel(source, target)).serve()
+    Agent(channel).serve()
 
 
 def _leave(number: int, _: object) -> NoReturn:
+    # The launcher sends SIGTERM when the channel has closed, which must not end the clean-up.
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
     raise SystemExit(128 + number)

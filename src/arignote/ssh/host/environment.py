@@ -7,16 +7,22 @@ import sys
 from collections.abc import Mapping
 from pathlib import Path
 
+from arignote.base.network import interface_addresses
+
+INTERFACE_VARIABLES = ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME")
 _SEARCH_PATHS = ("PATH", "LD_LIBRARY_PATH", "PYTHONPATH")
 _ENVIRONMENTS = ("VIRTUAL_ENV", "CONDA_PREFIX")
+_CACHES = ("_HOME", "_CACHE", "_CACHE_DIR")
+"""A variable with such an ending names a folder that its library creates when it is missing."""
 
 
 def with_offered(
     own: Mapping[str, str], offered: Mapping[str, str]
 ) -> tuple[dict[str, str], list[str]]:
-    """Return this host's variables with the launcher's, except for paths that this host lacks.
+    """Add the launcher's variables to this host's, unless they name what this host lacks.
 
-    The second result has the names of the variables that were left out and are worth a line.
+    Returns:
+        The variables, and the names of those that were left out and that the user should hear of.
     """
     environment, lacking = dict(own), []
     for name, value in offered.items():
@@ -25,17 +31,46 @@ def with_offered(
             theirs = own[name].split(os.pathsep) if own.get(name) else []
             folders = [*first, *value.split(os.pathsep), *theirs]
             environment[name] = os.pathsep.join(dict.fromkeys(filter(_exists, folders)))
-        elif not value.startswith("/") or _exists(value) or _is_in_working_folder(value):
+        elif name in INTERFACE_VARIABLES and name in own:
+            # Desktops name their cards by slot, so a host knows its own interface best.
+            continue
+        elif _suits_this_host(name, value) or (name not in own and _is_new_cache(name, value)):
             environment[name] = value
         elif name not in _ENVIRONMENTS:
             lacking.append(name)
     return environment, lacking
 
 
+def _suits_this_host(name: str, value: str) -> bool:
+    if name in INTERFACE_VARIABLES:
+        return not value or _has_interfaces(name, value)
+    return not value.startswith("/") or _exists(value) or Path(value).is_relative_to(Path.cwd())
+
+
+def _has_interfaces(name: str, value: str) -> bool:
+    """Return whether gloo or NCCL would find an interface with this value of its variable."""
+    present = [interface for interface, addresses in interface_addresses().items() if addresses]
+    if name == "GLOO_SOCKET_IFNAME":
+        return all(interface in present for interface in value.split(","))
+    # NCCL takes a list of prefixes. After `=` they are whole names, and `^` excludes them.
+    if value.startswith("^"):
+        return True
+    wanted = tuple(one.partition(":")[0] for one in value.removeprefix("=").split(",") if one)
+    return any(one in wanted if value[0] == "=" else one.startswith(wanted) for one in present)
+
+
+def _is_new_cache(name: str, value: str) -> bool:
+    """Return whether the variable names a cache that can be created below an existing folder.
+
+    A container's large disk is such a folder, as in HF_HOME=/workspace/.cache/huggingface.
+    """
+    if not name.endswith(_CACHES):
+        return False
+    parents = [str(parent) for parent in Path(value).parents][:-1]
+    nearest = next(filter(_exists, parents), None)
+    return nearest is not None and os.access(nearest, os.W_OK | os.X_OK)
+
+
 def _exists(path: str) -> bool:
-    # Unlike `Path.exists`, it raises no error for another user's home.
+    # Unlike `Path.exists`, this raises no error for another user's home.
     return os.access(path or os.curdir, os.F_OK)
-
-
-def _is_in_working_folder(path: str) -> bool:
-    return Path(path).is_relative_to(Path.cwd())

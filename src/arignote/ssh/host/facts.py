@@ -19,18 +19,20 @@ _TORCH_SECONDS = 120
 
 @dataclass(frozen=True)
 class Facts:
-    """The facts of one host."""
+    """What an agent reports about its host's software, GPUs and addresses."""
 
     code: str
-    """A hash of Arignote's source. This and `torch` are empty for the launcher's host."""
+    """A hash of Arignote's source. It is empty on the launcher's own host."""
     torch: str
+    """The version of torch. It is empty on the launcher's own host."""
     gpus: int
-    """It is 0 if they were not counted."""
+    """The number of GPUs, or 0 if the launcher has not asked for it."""
     addresses: list[str]
+    """The IP addresses of all interfaces."""
     ssh_addresses: list[str]
-    """Those of the client and of the server in the ssh connection that leads here."""
+    """The addresses of the client and of the server in the ssh connection to this host."""
     programs: list[str]
-    """Those that can carry files, the best first."""
+    """The installed programs that can carry files, the best first."""
 
 
 def collect(*, counts_gpus: bool, is_remote: bool) -> dict[str, Any]:

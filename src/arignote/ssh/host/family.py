@@ -11,7 +11,7 @@ import psutil
 
 _PR_SET_CHILD_SUBREAPER = 36
 _DYING_SECONDS = 10.0
-"""A process in a driver's call may not even end by SIGKILL."""
+"""How long we wait for killed processes. One that hangs in a driver may never end."""
 _LOOK_SECONDS = 0.02
 
 

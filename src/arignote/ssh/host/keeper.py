@@ -15,11 +15,11 @@ import sys
 from contextlib import suppress
 
 JOB = "job.json"
-"""File in the control folder: the script's words, and the variables that torchrun must not set."""
+"""This file in the control folder has the script's words, and variables that override torchrun."""
 PROCESS = "process-"
-"""File: a worker runs; the name ends with its process id."""
+"""A file with this prefix exists while a worker runs. The worker's process id follows."""
 ENDED = "ended_"
-"""File: a worker has ended; the name ends with its rank and its code, as in `1_-9`."""
+"""A file with this prefix says that a worker has ended, with its rank and code: `ended_1_-9`."""
 _PR_SET_PDEATHSIG = 1
 
 
@@ -59,7 +59,7 @@ def main() -> None:
         _become_worker(folder, rank)
     code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
     _mark(f"{folder}/{ENDED}{rank}_{code}")
-    # Another process may get its id.
+    # Another process may get the worker's id.
     with suppress(FileNotFoundError):
         os.unlink(f"{folder}/{PROCESS}{pid}")  # noqa: PTH108
 

@@ -1,7 +1,7 @@
 """In a worker: tell the agent each checkpoint that the Hugging Face Trainer begins to write.
 
-Its files cannot show that. Other scripts also name their folders `checkpoint-N`, and another run
-may be saving in the same working folder.
+The files alone cannot show which checkpoints are this run's. Other scripts also name their folders
+`checkpoint-N`, and another run may be saving in the same working folder.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ from pathlib import Path
 from arignote.base import control
 
 SAVES = "saves"
-"""A folder in the control folder, with a link to each checkpoint."""
+"""This folder in the control folder has a link to each checkpoint that a worker has begun."""
 
 
 def note_saves() -> None:
-    """Begin to note them if an agent has started this worker."""
+    """Begin to note the Trainer's checkpoints, if an agent has started this worker."""
     folder = control.folder()
     if folder is None or not (folder / SAVES).is_dir():
         return

@@ -1,7 +1,7 @@
 """A torchrun that imports torch while the launcher still copies files and finds the way.
 
-It then reads its folder, its variables and its arguments from stdin. Until then, it opens no port
-and starts no worker.
+The standby then reads its folder, its variables and its arguments from stdin. Until then, it opens
+no port and starts no worker.
 """
 
 from __future__ import annotations
@@ -19,22 +19,26 @@ from pathlib import Path
 from typing import IO, cast
 
 from arignote.base.control import die_with_parent
+from arignote.base.files import memory_file
 
 _AUTOLOAD = "TORCH_DEVICE_BACKEND_AUTOLOAD"
 _READ_EARLY = ("LD_", "PYTHON", "TORCH_")
-"""The beginnings of the variables that the loader, Python and `import torch` read."""
+"""The prefixes of the variables that the loader, Python and `import torch` read."""
 # The current folder may have a file called json.py.
 _PROGRAM = f"import sys; sys.path[:] = filter(None, sys.path); from {__name__} import main; main()"
 
 
 class Standby:
-    """The agent's end. Only the main thread may create one."""
+    """The agent's handle on a standby process.
+
+    Only the main thread may create one, because the process dies with the thread that started it.
+    """
 
     def __init__(self, environment: Mapping[str, str]) -> None:
         self._early = _read_early(environment)
-        with os.fdopen(os.memfd_create("log"), "wb") as log:
+        with os.fdopen(memory_file("log"), "wb") as log:
             self.log = Path(f"/proc/self/fd/{log.fileno()}").open("rb")  # noqa: SIM115
-            """What the process prints; this file has a position of its own."""
+            """The output of the process. Reading it does not move the position of the writer."""
             self.process = subprocess.Popen(
                 [sys.executable, "-c", _PROGRAM],
                 env={**environment, _AUTOLOAD: "0"},
@@ -46,24 +50,24 @@ class Standby:
             )
 
     def suits(self, environment: Mapping[str, str]) -> bool:
-        """Return whether a new process with these variables would import the same."""
+        """Return whether a new process with these variables would import the same modules."""
         return self.process.poll() is None and _read_early(environment) == self._early
 
     def go(self, arguments: Sequence[str], environment: Mapping[str, str]) -> None:
-        """Let it become torchrun in the current folder."""
-        # If it has ended, its exit code and its log say why.
+        """Let the process become torchrun in the current folder."""
+        # If the process has ended, its exit code and its log say why.
         with suppress(BrokenPipeError), cast("IO[bytes]", self.process.stdin) as pipe:
             pipe.write(json.dumps([str(Path.cwd()), environment, arguments]).encode())
 
     def dismiss(self) -> None:
-        """End it unused."""
+        """End a process that has not become torchrun."""
         self.process.kill()
         self.process.communicate()
         self.log.close()
 
 
 def _read_early(environment: Mapping[str, str]) -> dict[str, object]:
-    """Relative paths among them depend on the current folder."""
+    """Return the variables that act before `go`, with their relative paths made absolute."""
     return {
         name: [*map(os.path.abspath, value.split(os.pathsep))] if name.endswith("PATH") else value
         for name, value in environment.items()
@@ -78,7 +82,8 @@ def main() -> None:
     os.chdir(folder)
     os.environ.clear()
     os.environ.update(environment)
-    # This is the last act of `import torch`. It has waited, because our own backend reads the way.
+    # `import torch` normally ends by loading the backends. We have put that off, because our own
+    # backend reads from the variables whether the workers use a tunnel.
     if os.environ.get(_AUTOLOAD, "1") == "1":
         for backend in entry_points(group="torch.backends"):
             backend.load()()

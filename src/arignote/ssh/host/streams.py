@@ -15,11 +15,11 @@ from arignote.ssh.channel import CHUNK_BYTES
 from arignote.ssh.host.keeper import stream_file
 
 _MOST_READS = 32
-"""That empties a terminal, which gives 4 KiB at a time."""
+"""This many reads empty a terminal, which gives 4 KiB at a time."""
 
 
 class Streams:
-    """Files in the control folder that the keepers open.
+    """The workers' standard streams, as files in the control folder that the keepers open.
 
     Args:
         terminal: the fields of `screen.Terminal`, which worker 0's streams imitate.
@@ -27,7 +27,7 @@ class Streams:
 
     def __init__(self, folder: Path, ranks: list[int], terminal: dict[str, list[int]]) -> None:
         self._readers: dict[int, tuple[int, int]] = {}
-        """The rank and the descriptor of the worker that writes to each."""
+        """For each file that we read, the rank of the worker and the descriptor that it writes."""
         self._terminals: list[int] = []
         self._keyboard: list[int] = []
         for rank in ranks:
@@ -64,7 +64,7 @@ class Streams:
                 yield rank, descriptor, data
 
     def type(self, data: bytes) -> None:
-        """Give worker 0 what the user has typed; nothing ends its input."""
+        """Give worker 0 what the user has typed; empty `data` ends its input."""
         for keyboard in self._keyboard:
             with suppress(OSError):
                 os.write(keyboard, data)
@@ -77,7 +77,7 @@ class Streams:
             fcntl.ioctl(terminal, termios.TIOCSWINSZ, struct.pack("4H", size[1], size[0], 0, 0))
 
     def close(self) -> None:
-        """Close all files."""
+        """Close all pipes and terminals."""
         self.type(b"")
         for file in [*self._readers, *self._terminals]:
             os.close(file)

@@ -23,12 +23,16 @@ from arignote.ssh.host.standby import Standby
 from arignote.ssh.host.streams import Streams
 
 TORCHRUN_ENDED = "torchrun_"
-"""The name of a mark that ends with torchrun's exit code."""
+"""The prefix of the mark that reports torchrun's end; the exit code follows it."""
 _LOOK_SECONDS = 0.05
 
 
 class Torchrun:
-    """One start of the workers at a time, with a control folder as under MPI's launchers."""
+    """This host's torchrun, of which one runs at a time.
+
+    As under MPI's launchers, the workers report by creating files in a control folder. We call
+    these files marks, and pass their names on to the launcher.
+    """
 
     def __init__(self, channel: Channel, mirror: Mirror) -> None:
         self._channel, self._mirror = channel, mirror
@@ -39,7 +43,7 @@ class Torchrun:
         self._standby: Standby | None = None
 
     def warm_up(self, offered: dict[str, str], variables: dict[str, str]) -> None:
-        """Begin to import torch for `start`, which will probably get such variables."""
+        """Begin to import torch, with the variables that `start` will probably get."""
         environment, _ = with_offered(control.without_variables(os.environ), offered)
         self._standby = Standby(environment | variables)
 
@@ -53,11 +57,11 @@ class Torchrun:
         restarts: int,
         terminal: dict[str, list[int]],
     ) -> list[str]:
-        """Start torchrun in the current folder; return the variables that name a missing path.
+        """Start torchrun in the current folder; return the offered variables that were left out.
 
         Args:
-            offered: the launcher's variables, which only count if this host has their paths.
-            variables: these always count.
+            offered: the launcher's variables, which are only set if this host has what they name.
+            variables: the variables that are set in any case.
             restarts: how many starts have come before.
         """
         folder = self._folder = Path(tempfile.mkdtemp(prefix="arignote-"))
@@ -98,12 +102,12 @@ class Torchrun:
         return len(marks)
 
     def type(self, data: bytes) -> None:
-        """See `Streams.type`."""
+        """Give worker 0 what the user has typed."""
         if self._streams is not None:
             self._streams.type(data)
 
     def resize(self, size: list[int]) -> None:
-        """See `Streams.resize`."""
+        """Give worker 0's terminal these columns and lines."""
         if self._streams is not None:
             self._streams.resize(size)
 
@@ -119,19 +123,32 @@ class Torchrun:
 
     def remove_folder(self) -> None:
         """Remove the control folder."""
+        self._is_over.set()
         if (folder := self._folder) is not None:
             shutil.rmtree(folder, ignore_errors=True)
 
     def _watch(self, standby: Standby, folder: Path, streams: Streams) -> None:
+        try:
+            self._pass_on(standby, folder, streams)
+        except OSError:
+            # An agent that ends removes the control folder without waiting for this thread.
+            if not self._is_over.is_set():
+                raise
+
+    def _pass_on(self, standby: Standby, folder: Path, streams: Streams) -> None:
+        """Send the launcher the workers' output, torchrun's log and the marks, until `stop`."""
         told: set[Path] = set()
         is_last = has_ended = False
-        with suppress(OSError), standby.log as log:
+        with standby.log as log:
             while not is_last:
                 is_last = self._is_over.is_set()
                 streams.wait(0 if is_last else _LOOK_SECONDS)
                 # We look first and tell last, so that a worker's last words precede its end.
                 code = standby.process.poll()
-                marks = {*folder.iterdir(), *(folder / SAVES).iterdir()} - told
+                marks = set(folder.iterdir()) - told
+                # The user may delete the mirror, into which this link leads.
+                with suppress(FileNotFoundError):
+                    marks |= set((folder / SAVES).iterdir()) - told
                 for rank, descriptor, data in streams.read():
                     text = data.decode("latin-1")
                     self._channel.tell("printed", rank=rank, descriptor=descriptor, text=text)
@@ -154,7 +171,7 @@ class Torchrun:
 
 
 def _time_of(mark: Path) -> tuple[int, bool]:
-    """Files of the same tick of the kernel's clock have one time. A worker's end comes last."""
+    """Return a mark's sort key. Within one tick of the kernel's clock, a worker's end is last."""
     with suppress(OSError):
         return mark.lstat().st_mtime_ns, mark.name.startswith(keeper.ENDED)
     return 0, False
