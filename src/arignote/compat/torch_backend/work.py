@@ -5,8 +5,9 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, TimeoutError
+from contextlib import nullcontext
 from datetime import timedelta
-from functools import partial
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -14,6 +15,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from arignote.base import accelerator
+from arignote.base.accelerator import Mark, SideStream
 from arignote.base.errors import LostWorkerError, UserError
 from arignote.base.internals import not_compiled
 from arignote.base.internals.backend import below_autograd
@@ -149,10 +151,14 @@ class Transfer(Completed):
     _source_rank = source_rank
 
 
-def _run_on_device(job: Callable[[], None], device: torch.device) -> None:
-    """Run `job` until its results are complete, since another stream may read them."""
-    with accelerator.using(device):
+def _run_on_device(
+    job: Callable[[], None], device: torch.device, stream: SideStream | None, inputs_ready: Mark
+) -> None:
+    """Run `job` after `inputs_ready`, on `stream` or else on this thread's current stream."""
+    with accelerator.using(device), stream.inside() if stream else nullcontext():
+        inputs_ready.precede()
         job()
+        # The results must be complete, since any other stream may read them.
         accelerator.wait_for_stream(device)
 
 
@@ -171,6 +177,7 @@ class WorkQueue:
         self._comm = comm
         self.seconds = seconds
         self._thread: JobThread | None = None
+        self._stream_of = cache(SideStream)
         self._submit_lock, self._run_lock = threading.Lock(), threading.Lock()
         self._earlier_error = ""
         """The error of an earlier operation, after which the members' messages no longer match."""
@@ -185,8 +192,10 @@ class WorkQueue:
             options: torch's options, such as `AllreduceOptions`.
         """
         if (device := next((one.device for one in result if not one.is_cpu), None)) is not None:
-            accelerator.wait_for_stream(device)
-            job = partial(_run_on_device, job, device)
+            # On the default stream, the job's copies would queue behind the backward pass. But a
+            # sparse result gets new memory, which a side stream could reuse while it is being read.
+            stream = None if any(one.is_sparse for one in result) else self._stream_of(device)
+            job = partial(_run_on_device, job, device, stream, Mark(device))
         seconds, waits = self.seconds, False
         if options is not None:
             given = options.timeout.total_seconds()
