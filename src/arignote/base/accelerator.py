@@ -134,6 +134,11 @@ def pci_address(device: torch.device) -> str:
 def memory_bytes(index: int) -> tuple[int, int]:
     """Return the free and the total memory of the accelerator with this index."""
     free, total = torch.cuda.mem_get_info(index)
+    if getattr(torch.cuda.get_device_properties(index), "is_integrated", False):
+        import psutil
+
+        # Such a GPU shares the host's memory, and the driver counts the page cache as used.
+        free = min(psutil.virtual_memory().available, total)
     return free, total
 
 
@@ -160,6 +165,14 @@ def computes_bf16(device: torch.device) -> bool:
 def wait_for_stream(device: torch.device) -> None:
     """Wait for all work on this thread's current stream of `device`."""
     torch.cuda.current_stream(device).synchronize()
+
+
+def is_capturing(device: torch.device) -> bool:
+    """Return whether this thread's current stream of `device` is recording a CUDA graph."""
+    if not is_gpu(device):
+        return False
+    with using(device):
+        return torch.cuda.is_current_stream_capturing()
 
 
 def keep_for_current_stream(tensor: torch.Tensor) -> None:

@@ -70,3 +70,14 @@ def test_the_cache_counts_as_free_beyond_the_peak_of_a_step(monkeypatch):
     monkeypatch.setattr(torch, "get_device_module", lambda _: allocator)
     monkeypatch.setattr(accelerator, "memory_bytes", lambda _: (30, 1000))
     assert room.spare_bytes(torch.device("cuda", 0)) == 230
+
+
+@pytest.mark.parametrize(("is_integrated", "spare"), [(0, 230), (1, 700)])
+def test_the_page_cache_counts_as_free_on_an_integrated_gpu(monkeypatch, is_integrated, spare):
+    allocator = SimpleNamespace(memory_reserved=lambda _: 900, max_memory_allocated=lambda _: 700)
+    properties = SimpleNamespace(is_integrated=is_integrated)
+    monkeypatch.setattr(torch, "get_device_module", lambda _: allocator)
+    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda _: (30, 2000))
+    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: properties)
+    monkeypatch.setattr("psutil.virtual_memory", lambda: SimpleNamespace(available=500))
+    assert room.spare_bytes(torch.device("cuda", 0)) == spare

@@ -27,13 +27,13 @@ SCALE_BYTES = 2
 DTYPES = (torch.float32, torch.bfloat16, torch.float16)
 """Gradients of other dtypes travel as they are."""
 
-# These are the bits of bfloat16 numbers.
+# The three scales below are given as the bits of bfloat16 numbers.
 LEAST_SCALE = 17 << 7
-"""With 2^-110, no level is a denormal number, which some workers may flush to zero."""
+"""The least scale is 2^-110, so that no level is denormal: some workers may flush those to zero."""
 LARGEST_SCALE = 0x7F7F
 NAN_SCALE = 0x7FC0
 INFINITY = 0x7F800000
-"""The bits of a float32. Those of magnitudes sort like them: finite < infinity < NaN."""
+"""Infinity as the bits of a float32. As integers, magnitudes sort as finite < infinity < NaN."""
 MIXERS = (0x61C88647, 0x7FEB352D, 0x2C1B3C6D)
 """The odd factors of the hash. They are below 2^31, so that they fit a signed integer."""
 
@@ -42,23 +42,31 @@ class Code(Protocol):
     """Turns a vector into one row for each block, and sums such messages."""
 
     row_bytes: int
+    dtype: torch.dtype
+    """The dtype of a message."""
 
-    def encode(self, values: Tensor, rows: int, seed: int) -> Tensor:
-        """Return `rows` rows for `values`, which are padded with zeros; `seed` has 31 bits."""
+    def encode(self, values: Tensor, rows: int, seed: int, out: Tensor | None = None) -> Tensor:
+        """Return the message for `values`, which are padded with zeros to `rows` blocks.
+
+        Args:
+            seed: a number of 31 bits, from which the rounding follows.
+            out: where to write the message; by default, into a new tensor.
+        """
 
     def decode(self, messages: Tensor, out: Tensor) -> None:
         """Sum the `messages` in at least float32, and write the start of that sum to `out`."""
 
 
 class Exact:
-    """Leaves the values as they are, in the dtype of their gradients."""
+    """The code for 32 bits, which sends the values unrounded, in the dtype of the gradients."""
 
     def __init__(self, dtype: torch.dtype) -> None:
-        self._dtype = dtype
+        self.dtype = dtype
         self.row_bytes = BLOCK * dtype.itemsize
 
-    def encode(self, values: Tensor, rows: int, seed: int) -> Tensor:
-        return blocks_of(values.to(self._dtype), rows)
+    def encode(self, values: Tensor, rows: int, seed: int, out: Tensor | None = None) -> Tensor:
+        message = blocks_of(values.to(self.dtype), rows)
+        return message if out is None else out.copy_(message)
 
     def decode(self, messages: Tensor, out: Tensor) -> None:
         wide = torch.promote_types(out.dtype, torch.float32)
@@ -66,14 +74,16 @@ class Exact:
 
 
 class Rounded:
-    """Rounds to `bits` bits on any device."""
+    """The reference code for 8 or 4 bits, which runs on any device."""
+
+    dtype = torch.uint8
 
     def __init__(self, bits: int) -> None:
         self.bits = bits
         self.highest = (1 << bits - 1) - 1
         self.row_bytes = SCALE_BYTES + BLOCK * bits // 8
 
-    def encode(self, values: Tensor, rows: int, seed: int) -> Tensor:
+    def encode(self, values: Tensor, rows: int, seed: int, out: Tensor | None = None) -> Tensor:
         h = self.highest
         blocks = blocks_of(values.float(), rows)
         largest = (blocks.view(torch.int32) & 0x7FFFFFFF).amax(1, keepdim=True)
@@ -90,7 +100,15 @@ class Rounded:
         if self.bits == 4:
             digits = digits[:, : BLOCK // 2] | digits[:, BLOCK // 2 :] << 4
         scale = scale.masked_fill(~is_finite, NAN_SCALE)
-        return torch.cat([scale & 255, scale >> 8, digits], 1).to(torch.uint8)
+        return self._message(rows, values, out).copy_(
+            torch.cat([scale & 255, scale >> 8, digits], 1)
+        )
+
+    def _message(self, rows: int, values: Tensor, out: Tensor | None) -> Tensor:
+        """Return `out`, or else an empty message on the device of `values`."""
+        if out is not None:
+            return out
+        return torch.empty((rows, self.row_bytes), dtype=self.dtype, device=values.device)
 
     def decode(self, messages: Tensor, out: Tensor) -> None:
         h = self.highest
@@ -120,7 +138,7 @@ def _as_float(scale: Tensor) -> Tensor:
 def _noise(largest: Tensor, seed: int) -> Tensor:
     """Return a number from [0, 1) for each element of the blocks.
 
-    It also depends on the block's values, because a CUDA graph replays one seed in every step.
+    The numbers also depend on the block's values, because a CUDA graph replays one seed forever.
     """
     position = torch.arange(len(largest) * BLOCK, dtype=torch.int32, device=largest.device)
     bits = (position.view(-1, BLOCK) + (largest ^ seed)) * MIXERS[0]

@@ -5,6 +5,8 @@ Why these collectives cannot race or deadlock:
 - All of them start within DDP's call of the hook, and none in a callback or a thread of ours. Their
   order follows from the sizes of the buckets alone, and never from what has arrived. So they lie
   between SyncBatchNorm's, the script's and DDP's own just as DDP's all-reduces would.
+- A sum whose message has arrived is decoded early, which frees its memory, but only if it needs no
+  further collective. So the workers need not agree on that, and the pass never waits for it.
 - The last call of the hook ends all sums. A worker under `join()` makes the same calls without a
   backward pass, and DDP's all-reduce of the unused parameters follows on both.
 - With NCCL between the hosts, they all use the wrapper's own communicator, so there is no second
@@ -16,48 +18,76 @@ from __future__ import annotations
 
 from collections import deque
 from functools import cache
+from typing import Any, NamedTuple
 
 import torch
 
+from arignote.base import accelerator
 from arignote.base.accelerator import SideStream
-from arignote.unchanged.qsgd.route import Route, Sum
+from arignote.unchanged.qsgd.route import Pause, Route, Sum
 
 _LAG = 2
 """A sum sends its second message when so many later ones have begun. With gloo it must wait for
 its first message then, which has usually arrived, and the link has the later ones to carry."""
 
 
+class _Paused(NamedTuple):
+    """A sum that has started a message over the link, and the work of that message."""
+
+    sum: Sum
+    stream: SideStream
+    pause: Pause
+    work: Any
+
+
 class Pipeline:
-    """The sums that have begun. On a GPU, waits only hold up a stream of their own."""
+    """Advances the sums that have begun. On a GPU, their waits hold up only a side stream."""
 
     def __init__(self, route: Route) -> None:
         self._has_host_group = route.host_group is not None
         self._stream_of = cache(SideStream)
-        self._sending: deque[tuple[Sum, SideStream]] = deque()
-        """These will send another message over the link."""
-        self._arriving: deque[tuple[Sum, SideStream]] = deque()
+        self._used_streams: set[SideStream] = set()
+        self._sending: deque[_Paused] = deque()
+        """The sums that will send another message over the link."""
+        self._arriving: deque[_Paused] = deque()
+        """The sums whose last message over the link has started."""
 
     def begin(self, one: Sum, device: torch.device) -> None:
         """Start a sum of values that the work on the current stream computes."""
         stream = self._stream_of(device)
+        self._used_streams.add(stream)
         stream.follow()
         self._advance(one, stream)
         if self._has_host_group:
             stream.join()
         if len(self._sending) > _LAG:
-            self._advance(*self._sending.popleft())
+            self._resume_first(self._sending)
+        # Decoding comes last, so that the link has its next message meanwhile. While a CUDA graph
+        # is being captured, nothing arrives, and to ask for it would be an error.
+        if not accelerator.is_capturing(device):
+            while self._arriving and _can_end_early(self._arriving[0]):
+                self._resume_first(self._arriving)
 
     def finish(self) -> None:
         """End all sums, and let the current stream follow them."""
-        while self._sending:
-            self._advance(*self._sending.popleft())
-        while self._arriving:
-            one, stream = self._arriving.popleft()
-            self._advance(one, stream)
-            stream.join()
+        for queue in (self._sending, self._arriving):
+            while queue:
+                self._resume_first(queue)
+        while self._used_streams:
+            self._used_streams.pop().join()
+
+    def _resume_first(self, queue: deque[_Paused]) -> None:
+        paused = queue.popleft()
+        self._advance(paused.sum, paused.stream)
 
     def _advance(self, one: Sum, stream: SideStream) -> None:
+        """Run a sum up to its next pause, or to its end."""
         with stream.inside():
-            sends_again = next(one, None)
-        if sends_again is not None:
-            (self._sending if sends_again else self._arriving).append((one, stream))
+            pause, work = next(one, (None, None))
+        if pause is not None:
+            queue = self._sending if pause is Pause.WILL_SEND_AGAIN else self._arriving
+            queue.append(_Paused(one, stream, pause, work))
+
+
+def _can_end_early(paused: _Paused) -> bool:
+    return paused.pause is Pause.WILL_END_ALONE and bool(paused.work.is_completed())

@@ -9,12 +9,13 @@ carries lane i over the link. With one worker on each host, only the middle stag
     within a host       all-gather: each worker has all messages, and decodes them
 
 Each stage is an all-to-all in which a worker sends nothing to most others. So it needs no group of
-its own, and serves any group of the script.
+its own, and serves any group of the script. Between the hosts, a worker sends nothing to itself.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
+from enum import Enum, auto
 from typing import Any
 
 import torch
@@ -23,13 +24,27 @@ from torch import Tensor
 
 from arignote.unchanged.qsgd.code import BLOCK, Code, Exact
 
-Sum = Iterator[bool]
-"""A sum on its way. It pauses when a message has started over the link, and yields whether it will
-send another one there."""
+
+class Pause(Enum):
+    """What a sum will do after the message that it has just started over the link."""
+
+    WILL_SEND_AGAIN = auto()
+    """The sum will send a second message over the link."""
+    WILL_GATHER = auto()
+    """The sum will end with a collective within the host."""
+    WILL_END_ALONE = auto()
+    """The sum needs no further collective, so each worker may end it at a time of its own."""
+
+
+Sum = Iterator[tuple[Pause, Any]]
+"""A sum in progress. Whenever it has started a message over the link, it yields what it will do
+next, and torch's `Work` for that message."""
+_Stages = Generator[tuple[Pause, Any], None, Tensor]
+"""A part of a `Sum`, which returns the messages that have arrived."""
 
 
 class Route:
-    """This worker's partners.
+    """Knows with whom this worker exchanges messages in each stage, and runs the stages.
 
     Args:
         hosts: the host of each member of `group`.
@@ -48,53 +63,99 @@ class Route:
         lane = neighbors.index(self.rank)
         self._carries = lane < self._lanes
         self._peers = sorted(ranks[lane] for ranks in by_host.values()) if self._carries else []
+        """The workers that carry this worker's lane, one on each host, including this one."""
+        self._others = [rank for rank in self._peers if rank != self.rank]
+        self._place = self._peers.index(self.rank) if self._carries else 0
         self._neighbors = neighbors if host_group is None else list(range(len(neighbors)))
 
     def all_reduce_(self, values: Tensor) -> Sum:
-        """Sum `values` of any kind as DDP does."""
+        """Sum `values` without rounding them, with one all-reduce as DDP does."""
         work: Any = dist.all_reduce(values, group=self.group, async_op=True)
-        yield False
+        yield Pause.WILL_END_ALONE, work
         work.wait()
 
     def sum_(self, values: Tensor, code: Code, seed: Callable[[], int]) -> Sum:
         """Replace the vector `values` by its sum, which has the same bits on all workers."""
         parts = self.hosts if self.hosts > 2 else 1
-        part_rows = -(-len(values) // (BLOCK * self._lanes * parts))
-        lane_rows = part_rows * parts
-
-        lane = self._sum_within_host(values, lane_rows) if self._has_neighbors else values
-        message = code.encode(lane, lane_rows, seed())
-        del lane
-        if parts > 1:
-            arrived = self._between_hosts(message.view(parts, part_rows, -1))
-            yield True
-            message = code.encode(_decoded(code, arrived()), part_rows, seed())
-        arrived = self._between_hosts(message.expand(self.hosts, -1, -1))
-        yield False
-        # Two hosts get two summands of the whole lane. More hosts get the parts of its sum.
-        messages = arrived().view(-1, self.hosts // parts, lane_rows, message.shape[1])
+        rows = parts * -(-len(values) // (BLOCK * self._lanes * parts))
+        between_hosts = self._sum_in_parts if self.hosts > 2 else self._swap
+        # The result has the dimensions [lane, summand, row, byte].
+        messages = yield from between_hosts(values, rows, code, seed)
         if self._has_neighbors:
             messages = self._gather_within_host(messages)
-        for summands, out in zip(messages, torch.split(values, lane_rows * BLOCK), strict=False):
+        for summands, out in zip(messages, torch.split(values, rows * BLOCK), strict=False):
             code.decode(summands, out)
 
-    def _sum_within_host(self, values: Tensor, lane_rows: int) -> Tensor:
+    def _swap(self, values: Tensor, rows: int, code: Code, seed: Callable[[], int]) -> _Stages:
+        """Swap the rounded lane with the other host, and return the two summands."""
+        # Both messages lie where `decode` reads them, in the order of the ranks, so none is copied.
+        shape = 2, rows, code.row_bytes // code.dtype.itemsize
+        pair = torch.empty(shape, dtype=code.dtype, device=values.device)
+        own, theirs = pair[self._place], pair[1 - self._place]
+        code.encode(self._own_lane(values, rows), rows, seed(), own)
+        count = len(self._others)
+        work = self._start_between_hosts(own[None][:count], theirs[None][:count])
+        yield self._last_pause, work
+        work.wait()
+        return pair[None, : len(self._peers)].view(-1, *shape)
+
+    def _sum_in_parts(
+        self, values: Tensor, rows: int, code: Code, seed: Callable[[], int]
+    ) -> _Stages:
+        """Let each host sum one part of the lane, and return the rounded sum as one summand."""
+        part_rows = rows // self.hosts
+        message = code.encode(self._own_lane(values, rows), rows, seed())
+        width = message.shape[1]
+        # Reduce-scatter: each host gets its part of every host's message.
+        stage = self._scatter(message.view(self.hosts, part_rows, width), Pause.WILL_SEND_AGAIN)
+        del message
+        summands = yield from stage
+        # All-gather: each host rounds the sum of its part again, and sends it to all others.
+        message = code.encode(_decoded(code, summands), part_rows, seed())
+        stage = self._scatter(message.expand(self.hosts, -1, -1), self._last_pause)
+        del message, summands
+        return (yield from stage).view(-1, 1, rows, width)
+
+    def _scatter(self, parts: Tensor, pause: Pause) -> _Stages:
+        """Send one of `parts` to each peer, and return one part from each, ordered by rank."""
+        place = self._place
+        parts = parts[: len(self._peers)]
+        own = parts[place : place + 1].clone()
+        leaving = torch.cat([parts[:place], parts[place + 1 :]])
+        del parts
+        arriving = torch.empty_like(leaving)
+        work = self._start_between_hosts(leaving, arriving)
+        yield pause, work
+        work.wait()
+        return torch.cat([arriving[:place], own, arriving[place:]])
+
+    @property
+    def _last_pause(self) -> Pause:
+        return Pause.WILL_GATHER if self._has_neighbors else Pause.WILL_END_ALONE
+
+    def _own_lane(self, values: Tensor, lane_rows: int) -> Tensor:
+        """Return this host's unrounded sum of the lane that this worker carries."""
+        if not self._has_neighbors:
+            return values
         exact = Exact(values.dtype)
         lanes = exact.encode(values, self._lanes * lane_rows, 0).view(self._lanes, lane_rows, -1)
         senders = self._neighbors if self._carries else []
         return _decoded(exact, self._within_host(lanes, self._neighbors[: self._lanes], senders))
 
     def _gather_within_host(self, lane: Tensor) -> Tensor:
+        """Give the messages of this worker's lane to its host, and return those of all lanes."""
         receivers = self._neighbors if self._carries else []
         copies = lane.expand(len(receivers), *lane.shape[1:])
         return self._within_host(copies, receivers, self._neighbors[: self._lanes])
 
     def _within_host(self, parts: Tensor, receivers: list[int], senders: list[int]) -> Tensor:
         group = self.group if self.host_group is None else self.host_group
-        return _all_to_all(group, parts, receivers, senders)()
+        arriving = parts.new_empty((len(senders), *parts.shape[1:]))
+        _start_all_to_all(group, parts.contiguous(), arriving, receivers, senders).wait()
+        return arriving
 
-    def _between_hosts(self, parts: Tensor) -> Callable[[], Tensor]:
-        return _all_to_all(self.group, parts[: len(self._peers)], self._peers, self._peers)
+    def _start_between_hosts(self, leaving: Tensor, arriving: Tensor) -> Any:
+        return _start_all_to_all(self.group, leaving, arriving, self._others, self._others)
 
 
 def _decoded(code: Code, messages: Tensor) -> Tensor:
@@ -105,20 +166,13 @@ def _decoded(code: Code, messages: Tensor) -> Tensor:
     return total
 
 
-def _all_to_all(
-    group: Any, parts: Tensor, receivers: list[int], senders: list[int]
-) -> Callable[[], Tensor]:
-    """Start to send one part to each receiver; return what waits for one from each sender."""
-    arriving = parts.new_empty((len(senders), *parts.shape[1:]))
-    size = parts.shape[1:].numel()
+def _start_all_to_all(
+    group: Any, leaving: Tensor, arriving: Tensor, receivers: list[int], senders: list[int]
+) -> Any:
+    """Start to send one part to each receiver and to get one from each sender; return the work."""
+    size = leaving.shape[1:].numel()
     sent = [size * (rank in receivers) for rank in range(group.size())]
     received = [size * (rank in senders) for rank in range(group.size())]
-    work: Any = dist.all_to_all_single(
-        arriving.view(-1), parts.contiguous().view(-1), received, sent, group, async_op=True
+    return dist.all_to_all_single(
+        arriving.view(-1), leaving.view(-1), received, sent, group, async_op=True
     )
-
-    def wait() -> Tensor:
-        work.wait()
-        return arriving
-
-    return wait

@@ -101,10 +101,11 @@ class _TimedCode:
         self._code = code
         self._timer = timer
         self.row_bytes = code.row_bytes
+        self.dtype = code.dtype
 
-    def encode(self, values: Tensor, rows: int, seed: int) -> Tensor:
+    def encode(self, values: Tensor, rows: int, seed: int, out: Tensor | None = None) -> Tensor:
         with self._timer.coding():
-            return self._code.encode(values, rows, seed)
+            return self._code.encode(values, rows, seed, out)
 
     def decode(self, messages: Tensor, out: Tensor) -> None:
         with self._timer.coding():

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 import numpy as np
-import torch
 from torch import Tensor
 
 from arignote.base.jit import Floats, jit, magnitude
@@ -28,10 +27,10 @@ _u32: Any = np.uint32
 
 
 class NumbaCode(Rounded):
-    """Rounds tensors on the CPU."""
+    """The code for tensors on the CPU, in loops that Numba compiles."""
 
-    def encode(self, values: Tensor, rows: int, seed: int) -> Tensor:
-        message = torch.empty((rows, self.row_bytes), dtype=torch.uint8, device="cpu")
+    def encode(self, values: Tensor, rows: int, seed: int, out: Tensor | None = None) -> Tensor:
+        message = self._message(rows, values, out)
         _encode(values.float().numpy(), seed, self.highest, message.numpy())
         return message
 

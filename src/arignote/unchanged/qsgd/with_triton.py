@@ -5,7 +5,6 @@ from __future__ import annotations
 
 from typing import Any
 
-import torch
 import triton
 import triton.language as tl
 from torch import Tensor
@@ -16,7 +15,7 @@ from arignote.unchanged.qsgd import code
 OPTIONS = {"enable_fp_fusion": False}
 """A fused multiply-add would give a sum other bits than it has on a CPU."""
 _ROWS = tl.constexpr(16)
-"""The blocks of one program."""
+"""The number of blocks that one Triton program codes."""
 _BLOCK = tl.constexpr(code.BLOCK)
 _HALF = tl.constexpr(code.BLOCK // 2)
 _SCALE_BYTES = tl.constexpr(code.SCALE_BYTES)
@@ -28,10 +27,13 @@ _MIXER_0, _MIXER_1, _MIXER_2 = map(tl.constexpr, code.MIXERS)
 
 
 class TritonCode(code.Rounded):
-    """Queues its work on the current stream. The kernels only know float32, and torch converts."""
+    """The code for tensors on a GPU, whose kernels it queues on the current stream.
 
-    def encode(self, values: Tensor, rows: int, seed: int) -> Tensor:
-        message = torch.empty((rows, self.row_bytes), dtype=torch.uint8, device=values.device)
+    The kernels only know float32, so torch converts gradients of other dtypes.
+    """
+
+    def encode(self, values: Tensor, rows: int, seed: int, out: Tensor | None = None) -> Tensor:
+        message = self._message(rows, values, out)
         arguments = values.float(), message, len(values), rows, seed, self.highest, self.row_bytes
         with accelerator.using(values.device):
             launch(encode, triton.cdiv(rows, _ROWS.value), *arguments)
@@ -55,7 +57,8 @@ def launch(kernel: Any, programs: int, *arguments: Any) -> None:
 # Triton would otherwise compile again for numbers that are 1 or multiples of 16.
 @triton.jit(do_not_specialize=["count", "rows", "seed"])
 def encode(values, message, count, rows, seed, h: tl.constexpr, row_bytes: tl.constexpr):
-    """Each half of a block is a tile of its own, because with 4 bits the halves share bytes."""
+    """Round `values` into `message`, as `Rounded.encode` does."""
+    # Each half of a block is a tile of its own, because with 4 bits the halves share bytes.
     row = tl.program_id(0) * _ROWS + tl.arange(0, _ROWS)[:, None]
     column = tl.arange(0, _HALF)[None, :]
     position = row * _BLOCK + column

@@ -55,6 +55,9 @@ class Work(dist.Work):
         current_stream(self._end.stream.index).wait_event(self._end)
         return True
 
+    def is_completed(self):
+        return self._end.query()
+
     def get_future(self):
         """A real one orders the streams later, when its value is taken."""
         self.wait()

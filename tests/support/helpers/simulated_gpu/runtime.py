@@ -73,6 +73,7 @@ cuda = SimpleNamespace(
     get_rng_state=_random_state,
     set_rng_state=_set_random_state,
     current_stream=streams.current_stream,
+    is_current_stream_capturing=lambda: False,
     stream=streams.on_stream,
     Stream=streams.Stream,
     Event=streams.Event,
