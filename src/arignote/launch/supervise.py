@@ -21,6 +21,7 @@ import psutil
 from arignote.base import control, failure
 from arignote.base.errors import UserError
 from arignote.base.fork_server import DYING_SECONDS, FORK_SERVER
+from arignote.base.trackers import TRACKER_SECONDS, is_tracker
 from arignote.config.settings import Launch
 from arignote.launch.cause import RunEnd, WorkerEnd, find_cause
 from arignote.launch.command import Launched
@@ -303,18 +304,22 @@ class Supervisor:
             process.terminate()
             with suppress(subprocess.TimeoutExpired):
                 process.wait(_TERMINATE_SECONDS)
-        killed = []
         # Fork servers end by themselves, unless there are workers to replace. They are told apart
         # only now, because before its exec a server has the command line of its parent.
         others = [child for child in self._started.values() if not _is_fork_server(child)]
-        for child in (*self._forked.values(), *others):
-            with suppress(psutil.Error):
-                child.kill()
-                killed.append(child)
+        family = [*self._forked.values(), *others]
+        trackers = list(filter(is_tracker, family))
+        killed = _kill([child for child in family if child not in trackers])
         process.kill()
         process.wait()
-        deadline, signals = time.monotonic() + DYING_SECONDS, len(self._asked)
-        while any(map(_is_alive, killed)) and time.monotonic() < deadline:
+        self._wait_for(killed, DYING_SECONDS)
+        self._wait_for(trackers, TRACKER_SECONDS)
+        _kill(trackers)
+
+    def _wait_for(self, processes: list[psutil.Process], seconds: float) -> None:
+        """Return when these processes have ended, after `seconds`, or at a further signal."""
+        deadline, signals = time.monotonic() + seconds, len(self._asked)
+        while any(map(_is_alive, processes)) and time.monotonic() < deadline:
             if len(self._asked) > signals:
                 break
             time.sleep(0.005)
@@ -368,6 +373,16 @@ def _control_folder() -> tempfile.TemporaryDirectory[str]:
     # TMPDIR shows another owner, as on NFS with root_squash.
     folder.cleanup()
     return tempfile.TemporaryDirectory(prefix="arignote-", dir="/tmp")
+
+
+def _kill(processes: list[psutil.Process]) -> list[psutil.Process]:
+    """Kill these processes, and return those that have got the signal."""
+    killed = []
+    for process in processes:
+        with suppress(psutil.Error):
+            process.kill()
+            killed.append(process)
+    return killed
 
 
 def _is_fork_server(process: psutil.Process) -> bool:

@@ -129,3 +129,17 @@ def patch_of_immediate_exit(before: Callable[[], None]) -> Patch:
         return exit_now
 
     return Patch(lambda: os, "_exit", wrap)
+
+
+def patch_of_spawned_commands(change: Callable[[str], str]) -> Patch:
+    """Return the patch that applies `change` to each word of a command of `multiprocessing`."""
+    from multiprocessing import util
+
+    def wrap(original: Callable[..., int]) -> Callable[..., int]:
+        def spawn(path: Any, args: Any, passfds: Any) -> int:
+            words = [change(word) if isinstance(word, str) else word for word in args]
+            return original(path, words, passfds)
+
+        return spawn
+
+    return Patch(lambda: util, "spawnv_passfds", wrap)

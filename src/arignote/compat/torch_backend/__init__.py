@@ -18,8 +18,10 @@ def register() -> None:
 
     watch_if_launched()
     if "ARIGNOTE_CONTROL" in os.environ:
+        from arignote.base.trackers import detach_trackers
         from arignote.ssh.host.saves import note_saves
 
+        detach_trackers()
         note_saves()
     dist: Any = torch.distributed
     if dist.is_available():

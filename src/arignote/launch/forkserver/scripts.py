@@ -19,6 +19,7 @@ import numpy as np
 import torch
 
 from arignote.base.fork_server import FILES_VARIABLE
+from arignote.base.trackers import detach_trackers
 from arignote.engine.memory import held_files
 from arignote.session.children import STARTED
 
@@ -40,6 +41,8 @@ def run_script(words: list[str], *, warm: bool) -> NoReturn:
             os.set_inheritable(file, True)
         os.environ[FILES_VARIABLE] = json.dumps(held_files())
         os.execv(sys.executable, [sys.executable, *words])
+    # The server has imported torch before it knew of a run, so torch's import has not done this.
+    detach_trackers()
     # Workers that set no seed must not all draw the server's numbers.
     torch.seed()
     np.random.seed()

@@ -9,6 +9,8 @@ from contextlib import suppress
 
 import psutil
 
+from arignote.base.trackers import TRACKER_SECONDS, is_tracker
+
 _PR_SET_CHILD_SUBREAPER = 36
 _DYING_SECONDS = 10.0
 """How long we wait for killed processes. One that hangs in a driver may never end."""
@@ -30,6 +32,7 @@ def end_descendants(patience_seconds: float = 0.0) -> None:
         if not (left := psutil.Process().children(recursive=True)):
             return
         for process in left if time.monotonic() >= kill_at else ():
-            with suppress(psutil.Error):
-                process.kill()
+            if time.monotonic() > kill_at + TRACKER_SECONDS or not is_tracker(process):
+                with suppress(psutil.Error):
+                    process.kill()
         time.sleep(_LOOK_SECONDS)

@@ -157,6 +157,8 @@ def _kill_with_children(pid: int) -> None:
     """Kill the parent and its other children, so that none answers an end with a traceback."""
     import psutil
 
+    from arignote.base.trackers import is_tracker
+
     parent = psutil.Process(pid)
     # It must not see a child end. And its own end must come last, because it sends them SIGINT.
     parent.suspend()
@@ -165,8 +167,7 @@ def _kill_with_children(pid: int) -> None:
     try:
         for child in parent.children(recursive=True):
             with suppress(psutil.Error):
-                # The tracker ignores SIGINT, and must stay to remove the script's semaphores.
-                if child.pid not in spared and "resource_tracker" not in "".join(child.cmdline()):
+                if child.pid not in spared and not is_tracker(child):
                     child.kill()
     finally:
         parent.kill()

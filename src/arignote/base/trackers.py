@@ -1,0 +1,45 @@
+"""Let the processes that clean up shared memory outlive a killed script.
+
+The semaphores and shared memory of `multiprocessing` are files in /dev/shm. If a script is killed,
+its resource tracker removes them as soon as the script's last process has ended. So neither our
+launchers nor MPI's must kill the tracker with the rest.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    import psutil
+
+TRACKER_SECONDS = 6.0
+"""How long a tracker may outlive the killed processes. A loader notices an end within 5 s."""
+_TRACKER = "resource_tracker import main"
+"""This is part of the command of Python's tracker, and of joblib's."""
+_PROLOGUE = (
+    "import os, warnings; os.setsid(); "
+    # That warning would follow the line that names the cause of the run's end.
+    "warnings.filterwarnings('ignore', 'resource_tracker: There appear to be'); "
+)
+
+
+def is_tracker(process: psutil.Process) -> bool:
+    """Return whether `process` is a resource tracker, or torch's own for shared tensors."""
+    import psutil
+
+    with suppress(psutil.Error):
+        words = process.cmdline()
+        return any(_TRACKER in word or word.endswith("/torch_shm_manager") for word in words)
+    return False
+
+
+def detach_trackers() -> None:
+    """In a worker: let a tracker leave the worker's process group, which MPI's launchers kill."""
+    from arignote.base.internals.patches import patch_of_spawned_commands
+
+    def change(word: str) -> str:
+        is_plain = word.startswith(f"from multiprocessing.{_TRACKER}")
+        return _PROLOGUE + word if is_plain else word
+
+    patch_of_spawned_commands(change).hold()
