@@ -23,6 +23,9 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
+      - run: sudo apt-get update && sudo apt-get install -y openssh-server iproute2 nftables rsync
       # It creates the environment, with the versions in constraints.txt and both MPIs.
       - run: make test
       - run: make test-rest
+      # Only root can emulate hosts, so the two steps above have skipped the README's command.
+      - run: sudo TESTS_NEED_HOSTS=1 .venv/bin/python -m pytest -m "not slow" tests/netlab/test_readme_command.py

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import subprocess
 import sys
 from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
+from obstacles import SSHD
+from ssh_lab import Lab
 
 SCRIPT = Path(__file__).parents[2] / "scripts" / "netlab"
 TESTS = Path(__file__).parents[1]
@@ -84,5 +87,18 @@ def refusal(tmp_path_factory: pytest.TempPathFactory) -> str:
 def netlab(netlab_anywhere: Netlab, refusal: str) -> Netlab:
     """netlab; skips the test if this machine does not permit it."""
     if refusal:
-        pytest.skip(refusal)
+        _cannot_run(refusal)
     return netlab_anywhere
+
+
+@pytest.fixture
+def lab(netlab: Netlab) -> Lab:
+    """Hosts with a real sshd; skips the test if this machine cannot have them."""
+    if missing := [one for one in ("nft", "/usr/bin/ssh", SSHD) if not shutil.which(one)]:
+        _cannot_run(f"needs {', '.join(missing)}")
+    return Lab(netlab)
+
+
+def _cannot_run(reason: str) -> None:
+    """Skip the test, unless CI has found that this machine can emulate hosts."""
+    (pytest.fail if os.environ.get("TESTS_NEED_HOSTS") else pytest.skip)(reason)

@@ -84,6 +84,7 @@ def test_four_bits_are_a_seventh_of_hybrid_shardings_bytes(netlab):
 
 def test_qsgd_over_mpi(netlab):
     run = sys.executable, "-m", "arignote", "run", "--hosts=h0:1,h1:1", "--rule=qsgd"
+    run += ("--set=launch.launcher=mpirun",)
     names = "like_one_process", "sent_during_backward", "drift"
     netlab("2", "1gbit", "--", *run, str(CASES.with_name("rounded.py")), *names, timeout=220)
 

@@ -44,7 +44,7 @@ def test_a_python_without_memfd_create_runs(site, program):
     [
         ("at the warm-up", "localhost"),
         ("in the thread that watches", "localhost"),
-        *(pytest.param(when, "me@b", marks=pytest.mark.extended) for when in CRASHES),
+        *((when, "me@b") for when in CRASHES),
     ],
 )
 def test_our_own_crash_shows_its_traceback(site, when, host):
@@ -57,7 +57,6 @@ def test_our_own_crash_shows_its_traceback(site, when, host):
     assert re.match(f"arignote: error: .* on {host} .*our bug", err.splitlines()[-1]), err
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("function", ["fork", "setpgid"])
 def test_a_crash_of_the_keeper_shows_its_traceback(site, function):
     torchrun = site.project.parent / "modules/torch/distributed/run.py"
@@ -70,7 +69,6 @@ def test_a_crash_of_the_keeper_shows_its_traceback(site, function):
     assert re.search(f"Traceback.*keeper.py.*no attribute '{function}'", err, re.DOTALL), err
 
 
-@pytest.mark.extended
 def test_a_segmentation_fault_of_the_agent_shows_where_it_was(site):
     code = "import ctypes, resource; resource.setrlimit(resource.RLIMIT_CORE, (0, 0))"
     code += "; os.mkfifo = lambda _: ctypes.string_at(0)"
@@ -86,7 +84,6 @@ def test_the_errors_of_torchrun_itself_are_no_crashes():
     assert crashes_in(f"a warning\n{ours}\n{theirs}\n") == {"KeyError: 1": ours}
 
 
-@pytest.mark.extended
 def test_a_traceback_of_a_login_script_is_not_ours(site):
     noise = "Traceback (most recent call last):\n  File conda\nKeyError: 1"
     ssh = site.bin / "ssh"

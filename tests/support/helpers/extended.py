@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator
 import pytest
 
 MAIN_USES = {
+    "the README's command": "tests/netlab/test_readme_command.py::test_it_trains[directly]",
     "arignote train": "tests/runs/test_train.py::test_main_job[openmpi]",
     "recovery": "tests/runs/test_snapshots.py::test_it_is_killed_within_two_epochs[2-accumulates]",
     "attach, and DDP under trickle": (
@@ -25,7 +26,7 @@ MAIN_USES = {
     ),
 }
 """The only whole runs of `make test`."""
-WHOLE_RUNS = {"cli", "mpi_cli", "gpus", "simulated", "netlab_anywhere", "train", "unpacked"}
+WHOLE_RUNS = {"cli", "mpi_cli", "gpus", "simulated", "netlab_anywhere", "site", "train", "unpacked"}
 """The fixtures by which a test makes whole runs."""
 COSTLY = (
     *("tests/netlab", "tests/cluster", "tests/gpu", "tests/habits", "tests/data/loading"),

@@ -62,7 +62,7 @@ mount -t tmpfs tmpfs /run; mkdir /run/sshd
 nft 'table inet wall {{ chain in {{ type filter hook input priority 0
     tcp dport 22 accept; iifname eth0 tcp flags & (syn | ack) == syn drop; }}; }}'
 {SSHD} -f /dev/null -h $PWD/key -o AuthorizedKeysFile=$PWD/key.pub -o StrictModes=no \\
-    -o "SetEnv HOME=$PWD/home TMPDIR=/dev/shm" -o PidFile=$PWD/sshd$N $SSHD_OPTIONS
+    $SSHD_OPTIONS -o "SetEnv HOME=$PWD/home TMPDIR=/dev/shm" -o PidFile=$PWD/sshd$N
 until ss -Hltn | grep -q :22; do sleep 0.1; done
 """
 """Each host has a real sshd, a firewall that only admits port 22, and its `diskN` as `home`.

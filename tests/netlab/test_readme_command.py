@@ -1,0 +1,123 @@
+"""The README's command trains through a real sshd and a real torchrun, with several Pythons."""
+
+import json
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+import sysconfig
+from pathlib import Path
+
+import pytest
+
+pytestmark = [pytest.mark.cold, pytest.mark.timeout(600)]
+
+COMMAND = "run --hosts localhost,b --rule auto"
+SCRIPT = """
+import getpass, json, os, signal, sys, time, torch, torch.distributed as dist
+
+dist.init_process_group("gloo")
+rank = dist.get_rank()
+torch.manual_seed(0)
+model = torch.nn.Linear(64, 2, bias=False)
+first = 0
+if os.path.exists("checkpoint.pt"):
+    first, state = torch.load("checkpoint.pt")
+    model.load_state_dict(state)
+ddp = torch.nn.parallel.DistributedDataParallel(model)
+optimizer = torch.optim.SGD(ddp.parameters(), 0.2)
+torch.manual_seed(rank)
+for step in range(first, 40):
+    # Each worker only has data for its half of the weights, and must learn the rest from the other.
+    inputs = torch.randn(64, 64) * (torch.arange(64) % 2 == rank)
+    optimizer.zero_grad()
+    time.sleep(0.05)
+    (ddp(inputs) - inputs.sum(1, keepdim=True)).square().mean().backward()
+    optimizer.step()
+    if step == 20 and "dies" in sys.argv:
+        if rank == 0:
+            torch.save((step + 1, model.state_dict()), "checkpoint.pt")
+        dist.barrier()
+        if rank == 1:
+            os.kill(os.getpid(), signal.SIGKILL)
+facts = dict(user=getpass.getuser(), folder=os.getcwd(), python=sys.prefix, first=first)
+with open(f"result-{rank}.json", "w") as file:
+    json.dump({**facts, "weights": model.weight.flatten().tolist()}, file)
+dist.destroy_process_group()
+"""
+NO_FIREWALL = "for n in 0 1; do $ON h$n nft flush ruleset; done"
+GUEST = """
+mkdir $TOP/guest; { echo "guest:*:0:0::$TOP/guest:/bin/sh"; cat /etc/passwd; } > $TOP/passwd
+$ON h1 mount --bind $TOP/passwd /etc/passwd; printf 'Host b\\nUser guest\\n' >> $TOP/ssh_config
+"""
+"""On b, the account has another name and home. It keeps root's id, to read this Python's files."""
+OWN_HOME = "-oSetEnv=TMPDIR=/dev/shm"
+"""This option of sshd replaces the one by which all hosts have the same home."""
+
+
+def arignote(python=sys.executable):
+    return f"{shlex.quote(str(python))} -m arignote"
+
+
+def results(lab):
+    """Return what both workers have written, after checking that they have trained together."""
+    here, there = (json.loads((lab.project / f"result-{n}.json").read_text()) for n in range(2))
+    assert here["weights"] + there["weights"] == pytest.approx([1] * 256, abs=0.4)
+    # On a busy machine, auto may hand over to trickle, under which the weights differ.
+    assert here["weights"] == there["weights"] or "over to trickle" in lab.log("run")
+    return here, there
+
+
+def test_this_is_the_command_of_the_readme():
+    assert f"arignote {COMMAND} " in (Path(__file__).parents[2] / "README.md").read_text()
+
+
+@pytest.mark.parametrize("way", ["directly", "through an ssh tunnel"])
+def test_it_trains(lab, way):
+    firewall = NO_FIREWALL if way == "directly" else ""
+    lab(f"{GUEST}{firewall}\nnote run {arignote()} {COMMAND} train.py", SCRIPT, sshd=OWN_HOME)
+    assert f"they connect {way}" in lab.log("run") and "Traceback" not in lab.log("run")
+    here, there = results(lab)
+    assert there["user"] == "guest" != here["user"]
+    assert there["folder"].startswith(f"{lab.top}/guest/.cache/arignote/mirrors/")
+
+
+@pytest.fixture(scope="module", params=["conda-forge", "Debian"])
+def python(request, tmp_path_factory):
+    """Another build of this version of Python, which finds our packages through a .pth file."""
+    prefix, version = tmp_path_factory.mktemp("python") / "env", sysconfig.get_python_version()
+    command = {
+        "conda-forge": [
+            *("micromamba", "create", "--yes", "--quiet", "--override-channels"),
+            *("--channel=conda-forge", f"python={version}", "--prefix"),
+        ],
+        "Debian": [f"/usr/bin/python{version}", "-m", "venv", "--without-pip"],
+    }[request.param]
+    if not shutil.which(command[0]):
+        pytest.skip(f"needs {command[0]}")
+    subprocess.run([*command, str(prefix)], check=True)
+    ours = f"import site; site.addsitedir({sysconfig.get_path('purelib')!r})\n"
+    (prefix / f"lib/python{version}/site-packages/ours.pth").write_text(ours)
+    yield prefix / "bin/python"
+    shutil.rmtree(prefix)
+
+
+@pytest.mark.slow
+def test_another_python_trains(lab, python):
+    lab(f"{NO_FIREWALL}\nnote run {arignote(python)} {COMMAND} train.py", SCRIPT)
+    assert "they connect directly" in lab.log("run") and "Warning" not in lab.log("run")
+    assert {one["python"] for one in results(lab)} == {str(python.parents[1])}
+
+
+@pytest.mark.slow
+def test_another_python_restarts_through_the_tunnel(lab, python):
+    lab(f"note run {arignote(python)} {COMMAND} --restarts 1 train.py dies", SCRIPT)
+    assert re.search("tunnel.*worker 1 on b was killed by SIGKILL", lab.log("run"), re.DOTALL)
+    assert {(one["python"], one["first"]) for one in results(lab)} == {(str(python.parents[1]), 21)}
+
+
+@pytest.mark.slow
+def test_another_python_passes_the_doctor(lab, python):
+    lab(f"note doctor {arignote(python)} doctor --hosts localhost,b --train")
+    assert "Traceback" not in lab.log("doctor") and "trickle" in lab.log("doctor")
