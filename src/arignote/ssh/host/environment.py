@@ -12,7 +12,7 @@ from arignote.base.network import interface_addresses
 INTERFACE_VARIABLES = ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME")
 _SEARCH_PATHS = ("PATH", "LD_LIBRARY_PATH", "PYTHONPATH")
 _ENVIRONMENTS = ("VIRTUAL_ENV", "CONDA_PREFIX")
-_CACHES = ("_HOME", "_CACHE", "_CACHE_DIR")
+_CACHES = ("HOME", "CACHE", "CACHE_DIR")
 """A variable with such an ending names a folder that its library creates when it is missing."""
 
 
