@@ -174,3 +174,57 @@ def test_what_forwarding_must_mend(monkeypatch, second, blocked, expected):
     assert first == other
     assert len(first) == bool(expected)
     assert expected in "".join(first)
+
+
+HOME = ["eth0", "wlan0", "tailscale0"]
+
+
+@pytest.mark.parametrize(
+    ("given", "expected", "said"),
+    [
+        ({}, "eth0", "because NCCL might prefer wlan0 or tailscale0, whose speed is unknown"),
+        ({"names": [*HOME, "eth1"]}, "eth0,eth1", "might prefer"),
+        ({"names": ["eth0", "eth0x"]}, "=eth0", "might prefer eth0x"),
+        ({"names": [*HOME, "eth1"], "blocked": "eth1"}, "eth0", "cannot reach"),
+        ({"blocked": "wlan0"}, "eth0", "might prefer"),
+        ({"names": ["eth0", "eth1", "docker0"]}, "", ""),
+        ({"routed": "tailscale0"}, "", ""),
+        ({"NCCL_SOCKET_IFNAME": "wlan0,eth0"}, "", ""),
+        ({"NCCL_NET_PLUGIN": "ofi"}, "", ""),
+        ({"card": True}, "", ""),
+    ],
+)
+def test_nccl_keeps_to_the_cable(host, monkeypatch, given, expected, said):
+    """Both hosts are alike, and only eth0 and eth1 know their speed."""
+    addresses = {name: ["127.0.0.1"] for name in given.get("names", HOME)}
+    variables, lines = {}, []
+
+    def dial(offer):
+        return "refused" * (offer["endpoint"]["interface"] == given.get("blocked"))
+
+    monkeypatch.setattr(network, "interface_addresses", lambda: addresses)
+    monkeypatch.setattr(network, "interfaces_with_speed", lambda: {"eth0", "eth1"})
+    monkeypatch.setattr(nccl_setup, "_working_interface", lambda _: given.get("routed", "eth0"))
+    monkeypatch.setattr(nccl_setup, "_takes_card", lambda: given.get("card", False))
+    monkeypatch.setattr(nccl_setup, "_setting", lambda name: given.get(name, ""))
+    monkeypatch.setattr(nccl_setup, "_trials", {})
+    monkeypatch.setattr(nccl_setup, "os", SimpleNamespace(environ=variables))
+    monkeypatch.setattr(nccl_setup.waiting, "say", lines.append)
+    monkeypatch.setattr(ports, "_dial", dial)
+
+    def work(comm):
+        return nccl_setup.choose_interface(comm, "the test", uses_nccl=True)
+
+    assert run_threads(thread_comms(2, hosts="ab"), work) == [[], []]
+    assert variables.get("NCCL_SOCKET_IFNAME", "") == expected
+    assert [said in line for line in lines] == [True, True] * bool(expected)
+
+
+def test_which_interfaces_know_their_speed(monkeypatch, tmp_path):
+    speeds = {"eth0": 1000, "wlan0": 0, "tun0": 10000}
+    states = {name: SimpleNamespace(speed=speed) for name, speed in speeds.items()}
+    (tmp_path / "tun0").mkdir()
+    (tmp_path / "tun0/tun_flags").touch()
+    monkeypatch.setattr("psutil.net_if_stats", lambda: states)
+    monkeypatch.setattr(network, "_INTERFACES", tmp_path)
+    assert network.interfaces_with_speed() == {"eth0"}

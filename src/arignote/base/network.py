@@ -5,6 +5,9 @@ from __future__ import annotations
 import socket
 from contextlib import suppress
 from ipaddress import ip_address
+from pathlib import Path
+
+_INTERFACES = Path("/sys/class/net")
 
 
 def interface_addresses() -> dict[str, list[str]]:
@@ -24,6 +27,18 @@ def idle_interfaces() -> set[str]:
 
     try:
         return {name for name, state in psutil.net_if_stats().items() if not state.isup}
+    except OSError:
+        return set()
+
+
+def interfaces_with_speed() -> set[str]:
+    """Return the interfaces that know their speed, as Ethernet does, but not Wi-Fi or a VPN."""
+    import psutil
+
+    try:
+        stated = [name for name, state in psutil.net_if_stats().items() if state.speed > 0]
+        # The kernel makes up a speed for the TUN and TAP devices that many VPNs use.
+        return {name for name in stated if not (_INTERFACES / name / "tun_flags").exists()}
     except OSError:
         return set()
 

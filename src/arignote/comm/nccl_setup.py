@@ -59,8 +59,15 @@ class Setup:
         return self.certain + self.likely
 
 
+class _Choice(NamedTuple):
+    """This worker's new value of NCCL_SOCKET_IFNAME, which is empty if NCCL's own choice stays."""
+
+    value: str = ""
+    reason: str = ""
+
+
 class _Workers(NamedTuple):
-    """Those who examine together, before or after they have a communicator."""
+    """The workers that examine NCCL together, before or after they have a communicator."""
 
     rank: int
     peers: Sequence[Peer]
@@ -94,7 +101,7 @@ def failures_between_hosts(members: Members, *, uses_nccl: bool) -> list[str]:
 
 
 def choose_interface(comm: Communicator, what: str, *, uses_nccl: bool) -> list[str]:
-    """Give NCCL the routed interface where its own choice does not work; collective.
+    """Give NCCL the routed interface where its own choice fails or is slow; collective.
 
     NCCL reads the variable only once, so this must come before its first communicator.
 
@@ -105,12 +112,11 @@ def choose_interface(comm: Communicator, what: str, *, uses_nccl: bool) -> list[
         return []
     workers = _connected(comm, what)
     better, setup = _best_choice(workers, uses_nccl)
-    if better:
-        os.environ[INTERFACE_VARIABLE] = better
+    if better.value:
+        os.environ[INTERFACE_VARIABLE] = better.value
         if comm.local_rank == 0:
             waiting.say(
-                f"{workers.host} gets {INTERFACE_VARIABLE}={better}, because the other hosts "
-                "cannot reach an interface that NCCL would choose"
+                f"{workers.host} gets {INTERFACE_VARIABLE}={better.value}, because {better.reason}"
             )
     return setup.problems
 
@@ -124,30 +130,57 @@ def advice_for_wait(comm: Communicator) -> str:
     return advice
 
 
-def _best_choice(workers: _Workers, uses_nccl: bool) -> tuple[str, Setup]:
-    """Return this worker's new value of the variable, if any, and what is found with it."""
+def _best_choice(workers: _Workers, uses_nccl: bool) -> tuple[_Choice, Setup]:
+    """Return this worker's choice of interfaces, and what the workers find with their choices."""
     users = workers.gather("nccl/users", uses_nccl and bool(accelerator.nccl_version()))
     if not any(users):
-        return "", Setup()
+        return _Choice(), Setup()
     if not all(users):
         user, other = (workers.peers[users.index(one)] for one in (True, False))
         line = (
             f"worker {user.rank} on {user.host} would use NCCL, but worker {other.rank} on "
             f'{other.host} would not: use the backend "gloo"{OR_ONE_PORT}'
         )
-        return "", Setup(certain=[line])
-    setup = _examine(workers)
+        return _Choice(), Setup(certain=[line])
+    better = _without_unknown_speeds(workers)
+    setup = _examine(workers, better.value)
     if not setup.better_interfaces:
-        return "", setup
-    better = ""
+        return better, setup
     if workers.host in setup.better_interfaces and not _setting(INTERFACE_VARIABLE):
-        own = own_endpoints(workers.host, workers.routed)
+        own = own_endpoints(workers.host, workers.routed, better.value)
         # One of NCCL's own that works may be faster than the routed interface.
         names = [one.interface for one in own if one not in setup.unreachable]
-        better = ",".join(names or [setup.better_interfaces[workers.host]])
-        if any(_matches(one.interface, better) for one in setup.unreachable.intersection(own)):
-            better = f"={better}"  # eth1 would also mean eth10.
-    return better, _examine(workers, better)
+        better = _Choice(
+            _pattern_for(names or [setup.better_interfaces[workers.host]]),
+            "the other hosts cannot reach an interface that NCCL would choose",
+        )
+    return better, _examine(workers, better.value)
+
+
+def _without_unknown_speeds(workers: _Workers) -> _Choice:
+    """Leave out Wi-Fi and VPNs if a cable leads to the other hosts.
+
+    NCCL takes the fastest interface, and counts an unknown speed as 10 Gbit/s
+    (`ncclNetSocketGetSpeed`). So it would prefer them to a cable of 1 or 2.5 Gbit/s.
+    """
+    if _setting(INTERFACE_VARIABLE) or _names_plugin():
+        return _Choice()
+    names = [one.interface for one in own_endpoints(workers.host, workers.routed)]
+    with_speed = network.interfaces_with_speed()
+    known = [name for name in names if name in with_speed]
+    unknown = [name for name in names if name not in with_speed]
+    if workers.routed not in known or not unknown:
+        return _Choice()
+    reason = f"NCCL might prefer {' or '.join(unknown)}, whose speed is unknown"
+    return _Choice(_pattern_for(known), reason)
+
+
+def _pattern_for(names: Sequence[str]) -> str:
+    """Return a value of NCCL_SOCKET_IFNAME that means only these interfaces."""
+    pattern = ",".join(names)
+    # Without the sign, eth1 would also mean eth10.
+    means_more = any(_matches(name, pattern) and name not in names for name, _ in _addresses())
+    return f"={pattern}" if means_more else pattern
 
 
 def _examine(workers: _Workers, named: str = "") -> Setup:
