@@ -6,6 +6,7 @@ Then the members exchange bytes. All methods block, and run below autograd (`wor
 
 from __future__ import annotations
 
+import struct
 import zlib
 from collections.abc import Mapping, Sequence
 from functools import lru_cache, partial
@@ -28,6 +29,10 @@ from arignote.compat.torch_backend.reduction import (
     combine,
     divide_,
 )
+
+_NOTE = struct.Struct("<II")
+"""What the members send before a collective: the checksum of the call, and a number to add up."""
+_MODULUS = 1 << 32
 
 
 class Collectives:
@@ -54,10 +59,16 @@ class Collectives:
             LostWorkerError: a member did not arrive in time.
             UserError: the calls differ. All members raise it.
         """
+        self._match_and_add(call, 0)
+
+    def _match_and_add(self, call: tuple[Any, ...], number: int) -> int:
+        """Compare the calls as `match` does; return the members' sum of `number`, modulo 2**32."""
         if self._comm is None:
-            return
+            return number % _MODULUS
         checksum = _checksum(call)
-        if self._comm.gather_bytes(checksum, call[0]) != checksum * self._size:
+        said = self._comm.gather_bytes(_NOTE.pack(checksum, number % _MODULUS), call[0])
+        checksums, numbers = zip(*_NOTE.iter_unpack(said), strict=True)
+        if checksums.count(checksum) < self._size:
             calls = self._comm.allgather_object(_describe(call), "the comparison of calls")
             if self._shared is not None:
                 self._shared.restart()
@@ -66,6 +77,7 @@ class Collectives:
                 for peer, text in zip(self._comm.peers, calls, strict=True)
             )
             raise UserError(f"the workers made different calls: {differences}")
+        return int(sum(numbers)) % _MODULUS
 
     def all_reduce(self, tensor: Tensor, operation: int) -> None:
         """Reduce a tensor over all members, in place."""
@@ -152,7 +164,16 @@ class Collectives:
         Raises:
             UserError: a member sends another size than its receiver expects. All raise it.
         """
-        self.match("all_to_all", outputs[0].dtype)
+        # Each message's checksum counts for its sender and against its receiver. So the sizes
+        # need no round of messages of their own, unless one of them is wrong.
+        sent = sum(_checksum((self._rank, q, one.numel())) for q, one in enumerate(inputs))
+        expected = sum(_checksum((q, self._rank, one.numel())) for q, one in enumerate(outputs))
+        if self._match_and_add(("all_to_all", outputs[0].dtype), sent - expected):
+            self._name_wrong_size(outputs, inputs)
+        self._exchange(dict(enumerate(inputs)), dict(enumerate(outputs)), "all_to_all")
+
+    def _name_wrong_size(self, outputs: Sequence[Tensor], inputs: Sequence[Tensor]) -> None:
+        """Raise a UserError for the first message of an all-to-all that has another size."""
         mine = np.array([[one.numel() for one in tensors] for tensors in (inputs, outputs)])
         sizes = self._comm.gather_rows(mine, "all_to_all") if self._comm else mine[None]
         for source, to in np.argwhere(sizes[:, 0] != sizes[:, 1].T):
@@ -161,7 +182,6 @@ class Collectives:
                 f"all_to_all: {names[source]} sends {sizes[source, 0, to]} elements to "
                 f"{names[to]}, which expects {sizes[to, 1, source]}"
             )
-        self._exchange(dict(enumerate(inputs)), dict(enumerate(outputs)), "all_to_all")
 
     def _reduce_parts(self, parts: Sequence[Tensor], operation: int, out: Tensor) -> None:
         """Reduce the members' `parts[rank]` into `out`."""
@@ -229,8 +249,8 @@ def _share_memory(a: Tensor, b: Tensor) -> bool:
 
 
 @lru_cache(maxsize=4096)
-def _checksum(call: tuple[Any, ...]) -> bytes:
-    return zlib.crc32(repr(call).encode()).to_bytes(8, "little")
+def _checksum(call: tuple[Any, ...]) -> int:
+    return zlib.crc32(repr(call).encode())
 
 
 def _describe(call: tuple[Any, ...]) -> str:
