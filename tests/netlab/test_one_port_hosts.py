@@ -341,5 +341,5 @@ def test_a_host_without_arignote_is_named(netlab):
 def test_doctor_prints_what_to_set(netlab, prefix, setup, mode):
     for out in on_hosts(netlab, f"{prefix} {DOCTOR}", setup):
         assert re.findall("on h.: export .*ARIGNOTE_CONNECT=(.*)", out) == [mode, mode]
-        assert ("ssh -N -L 29500:localhost:29500 h0" in out) == (mode == "tunnel")
+        assert ("ssh -ntt -L 29500:localhost:29500 h0" in out) == (mode == "tunnel")
         assert "link h0 - h1" in out

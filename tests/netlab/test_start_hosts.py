@@ -176,7 +176,7 @@ def test_doctor_names_the_host_with_the_firewall(netlab):
 def test_doctor_names_a_blocked_master_port(netlab):
     for out in on_hosts(netlab, f"{DOCTOR} --timeout=5", setup=firewall(29500)):
         assert re.search(
-            "advice: .* port 29500 of h0.*ssh -N -L 29500:localhost:29500 h0.*\nexit 1", out
+            "advice: .* port 29500 of h0.*ssh -ntt -L 29500:localhost:29500 h0.*\nexit 1", out
         )
 
 

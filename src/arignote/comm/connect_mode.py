@@ -17,12 +17,6 @@ DIRECT = "direct"
 _MODES = (AUTO, ONE_PORT, TUNNEL, DIRECT)
 OR_ONE_PORT = f", or start a launcher of torch with {CONNECT_VARIABLE}={ONE_PORT} on all hosts"
 """The end of an advice about NCCL between hosts, which a forwarded run does not need."""
-IDLE_COMMAND = "exec cat"
-"""What a tunnel's ssh runs on the other host, where it waits for the end of its input.
-
-Before OpenSSH 10.1, sshd only turns Nagle's algorithm off when a command starts. So with `ssh -N`,
-many small messages wait 40 ms for an acknowledgment.
-"""
 
 
 def mode() -> str:
@@ -39,9 +33,15 @@ def is_forwarding_asked() -> bool:
 
 
 def tunnel_command(host: str, port: int, its_port: int) -> str:
-    """Return the command that leads `port` to a port of `host`."""
+    """Return the command that leads `port` to a port of `host`.
+
+    Before OpenSSH 10.1, sshd only turns Nagle's algorithm off when a command starts. So with
+    `ssh -N`, many small messages would wait 40 ms for an acknowledgment. `-n` lets ssh run in the
+    background, and the terminal of `-tt` ends `sleep` together with ssh.
+    """
     # Without the option, ssh keeps a dead tunnel open for hours if it is idle.
-    return f"ssh -N -L {port}:localhost:{its_port} {host} -o ServerAliveInterval=30"
+    forward = f"-L {port}:localhost:{its_port} {host} -o ServerAliveInterval=30"
+    return f"ssh -ntt {forward} sleep infinity"
 
 
 def tunnel_recipe(host: str, port: int) -> str:

@@ -16,7 +16,7 @@ from typing import IO, NamedTuple, cast
 from arignote.base.control import CONNECT_VARIABLE, die_with_parent
 from arignote.base.errors import UserError
 from arignote.base.files import memory_file
-from arignote.comm.connect_mode import AUTO, DIRECT, IDLE_COMMAND, TUNNEL
+from arignote.comm.connect_mode import AUTO, DIRECT, TUNNEL
 from arignote.ssh.host.ports import LOOPBACK, Port
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.link import Link, LostHostError
@@ -30,6 +30,12 @@ Behind a firewall that drops packets, every start takes this much longer.
 _ASKED_SECONDS = 5.0
 """How long the hosts try to connect directly if the user has ruled out a tunnel."""
 _TRIAL_SECONDS, _TUNNEL_SECONDS = 3.0, 30.0
+_IDLE_COMMAND = "exec cat"
+"""What a tunnel's ssh runs on the other host. It ends with ssh, which closes its input.
+
+Before OpenSSH 10.1, sshd only turns Nagle's algorithm off when a command starts. So with `ssh -N`,
+many small messages would wait 40 ms for an acknowledgment.
+"""
 
 
 class Master(NamedTuple):
@@ -72,6 +78,26 @@ def addresses_to_try(links: Sequence[Link]) -> list[str]:
     return [str(one) for one in usable]
 
 
+def options_for_speed(host: str) -> list[str]:
+    """Return the options with which ssh spends the least processor time on the workers' bytes.
+
+    AES-GCM takes about half the time of ssh's first choice, ChaCha20. We only change the order of
+    the ciphers that the user's configuration allows.
+    """
+    options = ["-oCompression=no"]
+    with suppress(subprocess.TimeoutExpired):
+        command = ssh_command(host, "-G")
+        said = subprocess.run(
+            command, stdin=subprocess.DEVNULL, capture_output=True, timeout=3, check=False
+        )
+        if found := re.search(
+            r"^ciphers (\S+)", said.stdout.decode(errors="replace"), re.MULTILINE
+        ):
+            ciphers = sorted(found[1].split(","), key=lambda name: "-gcm@" not in name)
+            options.append(f"-oCiphers={','.join(ciphers)}")
+    return options
+
+
 class Tunnel:
     """An ssh process that forwards one port.
 
@@ -83,11 +109,12 @@ class Tunnel:
         self._forward = f"{option}{LOOPBACK}:{port}:{LOOPBACK}:{to_port}"
         self._errors = os.fdopen(memory_file("errors"), "w+b")
         # The user's own forwardings for this host may fail, so a trial checks ours instead.
-        options = "-oExitOnForwardFailure=no", "-oForkAfterAuthentication=no", self._forward
+        options = ["-oExitOnForwardFailure=no", "-oForkAfterAuthentication=no"]
+        options += [*options_for_speed(host), self._forward]
         self._process = subprocess.Popen(
             # ssh before 8.7 lacks ForkAfterAuthentication. Only the first IgnoreUnknown counts, so
             # ours must also cover the user's, such as a Mac's UseKeychain.
-            [*ssh_command(host, "-oIgnoreUnknown=*", *options), IDLE_COMMAND],
+            [*ssh_command(host, "-oIgnoreUnknown=*", *options), _IDLE_COMMAND],
             env=ssh_environment(),
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,

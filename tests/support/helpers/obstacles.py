@@ -42,7 +42,7 @@ if [ $N = 0 ]; then
     until ss -Hltn | grep -q :22; do sleep 0.1; done
 else
     /usr/bin/ssh -F /dev/null -i key -o UserKnownHostsFile=known -o BatchMode=yes \\
-        -N -L 29500:localhost:29500 h0 > tunnel$N.log 2>&1 &
+        -ntt -L 29500:localhost:29500 h0 sleep infinity > tunnel$N.log 2>&1 &
     echo $! > tunnel$N
     until ss -Hltn | grep -q :29500; do kill -0 $!; sleep 0.1; done
 fi

@@ -79,7 +79,7 @@ def test_one_host_has_no_relay(cli, mode):
 @pytest.mark.slow
 def test_torchrun_refuses_in_one_line(cli):
     command = *TORCHRUN, "--nnodes=2", "--master-addr=first.invalid", SCRIPT
-    for mode, words in (("oneport", "mean 'one-port'"), ("tunnel", "ssh -N -L .* first.invalid")):
+    for mode, words in (("oneport", "mean 'one-port'"), ("tunnel", "ssh -ntt -L .* first.invalid")):
         ended = run_launcher(cli, *command, code=2, ARIGNOTE_CONNECT=mode)
         assert re.fullmatch(f"arignote: error: .*{words}.*\n", ended.stderr)
 

@@ -1,0 +1,54 @@
+"""Which way the hosts take, and what the run says about it."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from arignote.ssh import way
+
+
+def described(monkeypatch, asked="auto", *, own=(), seen=(), is_blocked=False):
+    """Host b has the addresses `own`, and its sshd has `seen` these."""
+    monkeypatch.setattr(way, "Tunnel", lambda host, *_: SimpleNamespace(host=host, close=list))
+
+    def call(name, addresses=(), **_):
+        if name == "dial" and (addresses == ["127.0.0.1"] or not is_blocked):
+            return addresses[0]
+        return 4000 if name == "reserve_port" else None
+
+    def link(name, addresses, seen):
+        facts = SimpleNamespace(addresses=addresses, ssh_addresses=list(seen))
+        return SimpleNamespace(name=name, facts=facts, is_remote=name == "b", call=call)
+
+    def each(job, names=("localhost", "b")):
+        return {one.name: job(one) for one in links if one.name in names}
+
+    links = [link("localhost", ["10.0.0.1"], ()), link("b", ["10.0.0.2", *own], seen)]
+    chosen = way.Way(SimpleNamespace(links=links, each=each), asked, 0)
+    chosen.open()
+    words = chosen.describe()
+    chosen.close()
+    return words
+
+
+@pytest.mark.parametrize(
+    ("given", "cause", "remedy"),
+    [
+        ({"own": ["2a01::1"]}, "b has the public address 2a01::1,", "ARIGNOTE_CONNECT=direct"),
+        ({"seen": ["1.2.3.4", "10.0.0.2"]}, "ssh to b uses the public address 1.2.3.4,", "=direct"),
+        ({"is_blocked": True}, "a firewall or NAT keeps b from port 4000 of", "--master-port"),
+    ],
+)
+def test_a_tunnel_has_a_reason_and_a_way_out(monkeypatch, given, cause, remedy):
+    words = described(monkeypatch, **given)
+    assert words.startswith(f"through an ssh tunnel, because {cause}")
+    assert remedy in words
+
+
+def test_the_advice_for_a_public_address_works(monkeypatch):
+    words = described(monkeypatch, "direct", own=["2a01::1"])
+    assert words.startswith("directly, so port 4000 of localhost is open")
+
+
+def test_the_users_own_choice_needs_no_reason(monkeypatch):
+    assert described(monkeypatch, "tunnel", own=["2a01::1"]) == "through an ssh tunnel"
