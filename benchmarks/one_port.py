@@ -2,9 +2,11 @@
 
     python benchmarks/one_port.py messages
     python benchmarks/one_port.py start
+    python benchmarks/one_port.py tunnel [--beside PYTHON]
 
 For the messages, one pair of workers has both kinds of group, and uses them in turns. The start is
-the time of `init_process_group`, which includes that of the relay. All figures are medians.
+the time of `init_process_group`, which includes that of the relay. The tunnel is that of a real
+`arignote run`, whose workers also time plain sockets through a plain ssh. All figures are medians.
 """
 
 from __future__ import annotations
@@ -12,10 +14,13 @@ from __future__ import annotations
 import json
 import os
 import shlex
+import socket
 import subprocess
 import sys
 import time
 from collections import defaultdict
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
@@ -34,6 +39,21 @@ LINKS = {
 LONG_BYTES = 8_000_000
 TURNS = 7
 STARTS = 3
+BUCKET_BYTES = 25 << 20
+"""DDP's default. With two workers, an all-reduce sends this much in each direction."""
+PARTS = 8
+"""With 4 bits, a message of qsgd is about an eighth of a bucket."""
+TUNNEL_TURNS, SMALL_CALLS, STALL_SECONDS = 5, 40, 0.035
+PLAIN_SSH = {"plain ssh": (29601, ""), "plain ssh with AES": (29602, "-c aes128-gcm@openssh.com")}
+"""The port and the options of each tunnel that we compare with."""
+RUN = "-m", "arignote", "run", "--hosts=localhost,b", "--rule=bsp", "--set=launch.launcher=ssh"
+OWN_MACHINES = """
+ON=$(command -v ssh); TOP=$PWD
+for n in 0 1; do $ON h$n "cd $TOP; N=$n sh -e setup.sh"; done
+export PATH=$TOP/bin:$PATH HOME=$TOP/home OMP_NUM_THREADS=1
+unset XDG_CACHE_HOME
+mkdir home/project; cd home/project
+"""
 
 
 def on_hosts(link, task, mode, setup="true", master="h0"):
@@ -80,6 +100,108 @@ def start():
     for link in list(LINKS)[1:]:
         turns = [[on_hosts(link, "start", *way)["start"] for way in ways] for _ in range(STARTS)]
         echo_row(link, *(f"{median(times):.2f}" for times in zip(*turns, strict=True)))
+
+
+@main.command()
+@click.option("--beside", metavar="PYTHON", help="The Python of another version of Arignote.")
+@click.option("--runs", default=3, help="Of each version, in turns.")
+@click.option("--link", default="1 Gbit/s", type=click.Choice(list(LINKS)))
+def tunnel(beside, runs, link):
+    """Time collectives under `arignote run`, behind firewalls that only admit ssh."""
+    pythons = {"this version": sys.executable} | ({"beside it": beside} if beside else {})
+    lines = [OWN_MACHINES]
+    for port, options in PLAIN_SSH.values():
+        lines.append(f"ssh {options} -R {port}:127.0.0.1:{port} b sleep infinity > /dev/null &")
+    for _ in range(runs):
+        for name, python in pythons.items():
+            lines.append(
+                shlex.join([python, *RUN, str(Path(__file__).resolve()), "in-tunnel", name])
+            )
+    with TemporaryDirectory() as folder:
+        Path(folder, "setup.sh").write_text(obstacles.OWN_MACHINE)
+        lab = [sys.executable, NETLAB, "2", *LINKS[link].split(), "--", "sh", "-ec"]
+        done = subprocess.run(
+            [*lab, "\n".join(lines)], cwd=folder, capture_output=True, text=True, check=False
+        )
+    if done.returncode or "through an ssh tunnel" not in done.stderr:
+        raise click.ClickException(done.stderr)
+    seconds = defaultdict(list)
+    for line in done.stdout.splitlines():
+        if line.startswith("["):
+            size, what, version, times = json.loads(line)
+            seconds[size, what, version] += times
+    echo_headings("25 MiB each way", "version", "Mbit/s", "least", "most")
+    for (size, *names), times in sorted(seconds.items()):
+        if size == "large":
+            rates = [8e-6 * BUCKET_BYTES / one for one in times]
+            echo_row(*names, *(f"{pick(rates):.0f}" for pick in (median, min, max)))
+    click.echo()
+    echo_headings("4 bytes", "version", "ms", "most", f"calls over {1e3 * STALL_SECONDS:.0f} ms")
+    for (size, *names), times in sorted(seconds.items()):
+        if size == "small":
+            stalls = f"{sum(one > STALL_SECONDS for one in times)} of {len(times)}"
+            echo_row(*names, *(f"{1e3 * pick(times):.1f}" for pick in (median, max)), stalls)
+
+
+@main.command("in-tunnel", hidden=True)
+@click.argument("version")
+def in_tunnel(version):
+    """Measure as one of the two workers of `arignote run`."""
+    import torch
+    import torch.distributed as dist
+
+    dist.init_process_group("gloo")
+    rank = dist.get_rank()
+    # A run fails if its rule has had nothing to train.
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+    model(torch.ones(1, 1)).sum().backward()
+    torch.optim.SGD(model.parameters(), 0.1).step()
+    # Through a tunnel, our backend serves a script that asks for NCCL.
+    groups = {"gloo": dist.group.WORLD, "our backend": dist.new_group(backend="arignote")}
+    leaving, arriving = torch.zeros(2, BUCKET_BYTES // 4)
+    sender = ThreadPoolExecutor(1)
+
+    def swap(group):
+        sizes = [len(leaving) // PARTS * (other != rank) for other in range(2)]
+        for ours, theirs in zip(leaving.chunk(PARTS), arriving.chunk(PARTS), strict=True):
+            dist.all_to_all_single(theirs, ours, sizes, sizes, group)
+
+    def both_ways(connection):
+        sent = sender.submit(connection.sendall, leaving.numpy())
+        assert connection.recv_into(arriving.numpy(), 0, socket.MSG_WAITALL) == BUCKET_BYTES
+        sent.result()
+        connection.sendall(b".")
+        connection.recv(1)
+
+    calls = {}
+    for name, group in groups.items():
+        calls["small", f"all-reduce, {name}"] = partial(dist.all_reduce, leaving[:1], group=group)
+        calls["large", f"all-reduce, {name}"] = partial(dist.all_reduce, leaving, group=group)
+        calls["large", f"{PARTS} all-to-alls, {name}"] = partial(swap, group)
+    for name, (port, _) in PLAIN_SSH.items():
+        place = "127.0.0.1", port
+        listener = None if rank else socket.create_server(place)
+        dist.barrier()
+        connection = listener.accept()[0] if listener else socket.create_connection(place)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        calls["large", name] = partial(both_ways, connection)
+    seconds = defaultdict(list)
+    # The first turn only warms up.
+    for turn in range(1 + TUNNEL_TURNS):
+        for (size, what), call in calls.items():
+            dist.barrier()
+            for _ in range(SMALL_CALLS if size == "small" and turn else 1):
+                begun = time.perf_counter()
+                call()
+                if turn:
+                    seconds[size, what].append(time.perf_counter() - begun)
+    # A call lasts until the slower worker has its result.
+    for key, times in seconds.items():
+        longest = torch.tensor(times)
+        dist.all_reduce(longest, dist.ReduceOp.MAX)
+        if rank == 0:
+            click.echo(json.dumps([*key, version, longest.tolist()]))
+    dist.destroy_process_group()
 
 
 @main.command(hidden=True)
