@@ -251,6 +251,8 @@ def test_every_option_is_a_setting(resolved):
 
 
 class TestDoctor:
+    OVER_MPI = ("--set", "launch.launcher=mpirun")
+
     @pytest.fixture(params=[[], ["h1 is slow"]])
     def found(self, request, monkeypatch):
         facts = HostFacts(
@@ -275,7 +277,7 @@ class TestDoctor:
         return SimpleNamespace(report=report, calls=calls, advice=request.param)
 
     def test_a_table(self, call, found):
-        code, out, err = call("doctor", "--hosts", "h0:2,h1:2", "--timeout", "9")
+        code, out, err = call("doctor", "--hosts", "h0:2,h1:2", "--timeout", "9", *self.OVER_MPI)
         assert (code, err) == (1 if found.advice else 0, "")
         [(settings, timeout)] = found.calls
         assert (settings.hosts, settings.workers, timeout) == (["h0:2", "h1:2"], 4, 9.0)
@@ -287,7 +289,9 @@ class TestDoctor:
 
     def test_json(self, call, found, tmp_path):
         (tmp_path / "run.toml").write_text('[launch]\nhosts = ["a:1", "b:1"]\nworkers = 2\n')
-        code, out, _ = call("doctor", "-c", "run.toml", "--set", "launch.threads=3", "--json")
+        code, out, _ = call(
+            "doctor", "-c", "run.toml", "--set", "launch.threads=3", "--json", *self.OVER_MPI
+        )
         assert code == (1 if found.advice else 0)
         printed, expected = json.loads(out), found.report.model_dump()
         assert printed["hosts"]["h0"].items() >= expected["hosts"]["h0"].items()

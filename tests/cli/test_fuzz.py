@@ -285,6 +285,7 @@ def sandbox(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setattr(sys.modules["arignote.cli.bench"], "_make_images", stop)
     monkeypatch.setattr("arignote.tools.doctor.checks.examine", stop)
     monkeypatch.setattr("arignote.tools.doctor.without_ssh.examine_together", stop)
+    monkeypatch.setattr("arignote.tools.doctor.over_ssh.run_probe", stop)
     monkeypatch.setattr("arignote.tools.doctor.self_test.try_training", stop)
     monkeypatch.setattr("arignote.launch.script.run_script", stop)
     monkeypatch.setattr(command, "_version", lambda program: "mpirun (Open MPI) 5.0.11")

@@ -1,4 +1,4 @@
-"""`arignote doctor --hosts` finds faults on emulated hosts."""
+"""`arignote doctor --hosts` finds faults on emulated hosts that are meant for MPI."""
 
 from __future__ import annotations
 
@@ -31,7 +31,8 @@ def test_another_version_and_a_missing_host_are_found(netlab: Any) -> None:
     (installed / "METADATA").write_text("Metadata-Version: 2.1\nName: numpy\nVersion: 1.0.0\n")
     netlab.environment["PYTHONPATH"] = search_path(shared)
     mount = f"ssh h1 mount --bind {own} {shared}"
-    command = f"{mount} && exec {DOCTOR} --json --hosts h0:1,h1:1,h9:1 --timeout 90"
+    options = "--json --hosts h0:1,h1:1,h9:1 --timeout 90 --set launch.launcher=mpirun"
+    command = f"{mount} && exec {DOCTOR} {options}"
     ended = netlab("2", "1gbit", "--", "sh", "-c", command, code=1, timeout=200)
     found = json.loads(ended.out)
     assert [found["hosts"][host]["node"] for host in ("h0", "h1")] == ["h0", "h1"]

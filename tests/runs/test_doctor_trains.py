@@ -11,6 +11,11 @@ from arignote.tools.doctor import self_test, whole_runs
 from arignote.tools.doctor.report_file import write_report
 from arignote.tools.doctor.self_test import Trial
 
+WITHOUT_MPI = (
+    *("qsgd's kernels on localhost, cpu", "trickle's kernels on localhost, cpu"),
+    *("auto with qsgd", "auto after its hand-over"),
+)
+
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
@@ -20,13 +25,20 @@ def test_every_route_for_cpus_is_right(mpi_cli):
     right = dict.fromkeys(("auto", "shm", "asa", "ring", "hier", "allreduce"), "right")
     assert results == right | dict.fromkeys(("ipc", "nccl"), "not available")
     assert lines[-1] == "nothing is wrong"
-    runs = dict(map(str.strip, line.split("|")[1:3]) for line in lines[-7:-2])
-    assert runs == dict.fromkeys(
-        ("trickle", "train", "train with a restart", "a DDP script", "an FSDP script"), "right"
-    )
+    runs = dict(map(str.strip, line.split("|")[1:3]) for line in lines[-11:-2])
+    with_mpi = ("trickle", "train", "train with a restart", "a DDP script", "an FSDP script")
+    assert runs == dict.fromkeys((*WITHOUT_MPI, *with_mpi), "right")
     [report] = mpi_cli.folder.iterdir()
     assert "\n".join(lines) in report.read_text()
     assert "was killed by SIGKILL; the run went on from step 1" in report.read_text()
+
+
+@pytest.mark.slow
+def test_one_machine_hands_over_without_mpi(cli):
+    lines = cli("doctor", "--train", "--set", "launch.mpirun=none", timeout=220).out.splitlines()
+    runs = dict(map(str.strip, line.split("|")[1:3]) for line in lines[4:8])
+    assert runs == dict.fromkeys(WITHOUT_MPI, "right")
+    assert lines[-1] == "nothing is wrong"
 
 
 def test_wrong_and_failed_routes_stand_out():

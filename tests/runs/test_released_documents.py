@@ -286,6 +286,7 @@ def only_check(folder: Path, monkeypatch, line: str) -> None:
         monkeypatch.setenv(name, "made-up")
     monkeypatch.setattr(doctor, "examine", examine)
     monkeypatch.setattr(without_ssh, "examine_together", meet)
+    monkeypatch.setattr("arignote.tools.doctor.over_ssh.run_probe", meet)
     monkeypatch.setattr(self_test, "try_training", stop)
     monkeypatch.setattr(script, "prepare_script", stop)
     monkeypatch.setattr("arignote.ssh.run.run_over_ssh", meet)

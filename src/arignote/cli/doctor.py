@@ -12,10 +12,13 @@ import click
 from arignote.base.control import RULE_VARIABLE
 from arignote.base.errors import UserError
 from arignote.cli.options import given_layers, set_options, where_options
+from arignote.cli.run import ssh_job
 from arignote.compat.reports import doctor_keys
 
 if TYPE_CHECKING:
-    from arignote.tools.doctor.checks import Link
+    from arignote.config.settings import Launch
+    from arignote.ssh.job import Job
+    from arignote.tools.doctor.checks import Diagnosis, Link
 
 _NODE_OPTIONS = ("nnodes", "node_rank", "master_addr")
 _MOST_WORKERS = 1024
@@ -56,21 +59,24 @@ _MOST_WORKERS = 1024
 @click.option(
     "--train",
     is_flag=True,
-    help="Instead, train small models, compare them with one process, and write a report.",
+    help="Instead, check the kernels, train small models, and write a report.",
 )
 @click.option("--json", "as_json", is_flag=True, help="One JSON object instead of a table.")
 def doctor(timeout: float, seconds: float, train: bool, as_json: bool, **given: Any) -> int:
-    """Report software, MPI, cores, memory and GPUs, with advice for what is wrong.
+    """Report software, cores, memory and GPUs, with advice for what is wrong.
 
-    With --hosts or --hostfile, or in an allocation (Slurm, LSF, PBS): of every host, how they
-    differ, and how fast the links between them are. The exit code is 1 if anything is wrong.
+    With --hosts or --hostfile, it reaches the hosts over ssh as `arignote run --rule auto` does,
+    and also measures their links and speeds. It checks MPI where one is installed, and needs it
+    only in an allocation (Slurm, LSF, PBS) or with --set launch.launcher=mpirun. The exit code is
+    1 if anything is wrong.
 
     Without ssh or MPI, start it on each host with torchrun's --nnodes, --node-rank and
     --master-addr. It then tests interfaces and ports, measures the links and the hosts, and prints
     the variables to set.
     """
     from arignote.config.load import resolve
-    from arignote.tools.doctor.checks import examine
+    from arignote.tools.doctor import checks, over_ssh
+    from arignote.tools.doctor.launching import asks_for_mpi
 
     node = {name: given.pop(name) for name in (*_NODE_OPTIONS, "master_port")}
     if any(value is not None for value in node.values()):
@@ -79,38 +85,66 @@ def doctor(timeout: float, seconds: float, train: bool, as_json: bool, **given: 
         return _examine_together(node, workers or 1, timeout, seconds, as_json=as_json)
     settings = resolve(given_layers(given, {})).launch
     if train:
-        return _try_training(given, as_json=as_json)
-    found = examine(settings, timeout_seconds=timeout, link_seconds=seconds)
+        return _try_training(given, timeout, as_json=as_json)
+    has_hosts = settings.hosts or settings.hostfile or settings.launcher == "ssh"
+    is_over_ssh = bool(has_hosts) and not asks_for_mpi(settings)
+    if is_over_ssh:
+        job = _job(settings, given)
+        found = over_ssh.examine(job, timeout_seconds=timeout, link_seconds=seconds)
+    else:
+        found = checks.examine(settings, timeout_seconds=timeout, link_seconds=seconds)
     if as_json:
         click.echo(json.dumps(doctor_keys(found.model_dump()), indent=1))
         return 1 if found.advice else 0
+    _echo_hosts(found, is_over_ssh=is_over_ssh)
+    if found.mpi:
+        click.echo("MPI job")
+        _echo_rows(found.mpi)
+    if found.way:
+        click.echo(f"the workers connect {found.way}")
+    # If a run has not started, it is not for lack of time that links are missing.
+    _echo_links(found.links, found.links_left_out if found.workers or not is_over_ssh else 0)
+    for line in found.notes:
+        click.echo(f"note: {line}")
+    return _echo_advice(found.advice)
+
+
+def _job(settings: Launch, given: dict[str, Any]) -> Job:
+    """Return the hosts and the settings as `arignote run` understands them."""
+    return ssh_job(settings, [], {}, given | {"spares": None, "master_port": None})
+
+
+def _echo_hosts(found: Diagnosis, *, is_over_ssh: bool) -> None:
     for host, facts in found.hosts.items():
-        click.echo(host if facts else f"{host} did not answer")
+        click.echo(host if facts else f"{host} {'cannot run' if is_over_ssh else 'did not answer'}")
         if facts:
             # Under MIG, and with unified memory, NVML tells no sizes.
             gpus = [
                 g["name"] + (f" ({g['free_gib']} of {g['gib']} GiB free)" if g["gib"] else "")
                 for g in facts.gpus
             ]
-            rows = facts.software | {
+            rows = {
+                "login": f"{facts.user} on {facts.node}",
+                "executable": facts.executable,
+                **facts.software,
                 "cores": facts.cores,
                 **facts.topology,
                 "free memory": f"{facts.free_memory_gib} of {facts.memory_gib} GiB",
                 "free /dev/shm": f"{facts.free_shared_memory_gib} GiB",
                 "interfaces": ", ".join(" ".join([n, *a]) for n, a in facts.addresses.items()),
                 "GPUs": ", ".join(gpus) or f"none ({facts.gpu_problem})",
+                "C compiler": facts.c_compiler,
             }
-            if facts.ways:
+            for rank, worker in enumerate(found.workers):
+                if worker.host == host:
+                    rows[f"worker {rank}"] = f"{worker.device}, {worker.gflops:,.0f} GFLOP/s"
+            # Only MPI needs routes to the hosts' names, which for ssh may be aliases.
+            if facts.ways and not is_over_ssh:
                 ways = (f"{way or 'none'} to {other}" for other, way in facts.ways.items())
                 rows["routes"] = ", ".join(ways)
             if facts.clock_seconds is not None:
                 rows["clock"] = f"{facts.clock_seconds * 1e3:+.1f} ms"
             _echo_rows(rows)
-    if found.mpi:
-        click.echo("MPI job")
-        _echo_rows(found.mpi)
-    _echo_links(found.links, found.links_left_out)
-    return _echo_advice(found.advice)
 
 
 def _check_node(node: dict[str, Any], workers: int | None, *, has_other_options: bool) -> None:
@@ -186,17 +220,25 @@ def _echo_advice(advice: Sequence[str]) -> int:
     return 1 if advice else 0
 
 
-def _try_training(given: dict[str, Any], *, as_json: bool) -> int:
+def _try_training(given: dict[str, Any], timeout: float, *, as_json: bool) -> int:
     from arignote.base.topology import count_gpus
     from arignote.config.load import resolve
     from arignote.launch.hosts import allocation_layer
+    from arignote.tools.doctor import over_ssh, self_test
+    from arignote.tools.doctor.launching import asks_for_mpi
     from arignote.tools.doctor.report_file import write_report
-    from arignote.tools.doctor.self_test import try_training
 
     lowest = {"launch": {"workers": max(2, count_gpus() or 0)}}
     layers = given_layers(given, {})
     allocated = allocation_layer([layer for _, layer in layers], {})
-    trial, details = try_training(resolve([("", lowest), ("", allocated), *layers]).launch)
+    settings = resolve([("", lowest), ("", allocated), *layers]).launch
+    if asks_for_mpi(settings):
+        trial, details = self_test.try_training(settings)
+    else:
+        if settings.hosts or settings.hostfile:
+            # The hosts get the workers of the user's run, which may be more than `lowest`.
+            settings = resolve(layers).launch
+        trial, details = over_ssh.try_training(_job(settings, given), timeout_seconds=timeout)
     click.echo(json.dumps(vars(trial), indent=1) if as_json else trial.text())
     file = write_report(trial.text(), details)
     click.echo(f"arignote: {file} has these results and the details, for a bug report", err=True)

@@ -79,7 +79,7 @@ def run(script: str, arguments: tuple[str, ...], dry_run: bool, module: bool, **
         )
     words = ["-m", script, *arguments] if module else [script, *arguments]
     if uses_ssh(settings, variables.get(RULE_VARIABLE)):
-        job = _job(settings, words, variables, given)
+        job = ssh_job(settings, words, variables, given)
         if dry_run:
             click.echo(job.shell())
             return 0
@@ -110,7 +110,7 @@ def run(script: str, arguments: tuple[str, ...], dry_run: bool, module: bool, **
     return run_script(settings, launched, words=words)
 
 
-def _job(
+def ssh_job(
     settings: Launch, words: list[str], variables: dict[str, str], given: dict[str, Any]
 ) -> Job:
     """Return the job for a run over ssh."""

@@ -8,6 +8,7 @@ all facts, looks at memory, cores and GPUs as well, and starts an MPI job.
 
 from __future__ import annotations
 
+import getpass
 import os
 import platform
 import shlex
@@ -15,6 +16,7 @@ import shutil
 import socket
 import subprocess
 import sys
+import sysconfig
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -92,6 +94,10 @@ class HostFacts(BaseModel):
     topology: dict[str, str] = {}
     clock_seconds: float | None = None
     """How far its clock is ahead of the first host's; None if that was not measured."""
+    user: str = ""
+    """The account to which the login has led."""
+    c_compiler: str = ""
+    """The compiler that Triton would use, or `unusable (REASON)`; empty if it was not tried."""
 
 
 def collect_facts(*, with_torch: bool = False, others: Sequence[str] = ()) -> HostFacts:
@@ -128,7 +134,36 @@ def collect_facts(*, with_torch: bool = False, others: Sequence[str] = ()) -> Ho
         gpus=nvidia_gpus(),
         has_gpu=has_gpu(),
         gpu_problem=run_child([sys.executable, "-c", _TORCH]) if with_torch else "",
+        user=_user(),
+        c_compiler=find_c_compiler() if with_torch else "",
     )
+
+
+def _user() -> str:
+    try:
+        return getpass.getuser()
+    except (KeyError, OSError):
+        # A container's user may have no name.
+        return str(os.getuid())
+
+
+def find_c_compiler() -> str:
+    """Return the C compiler that Triton would use, or `unusable (REASON)`.
+
+    Triton compiles a small module for Python before its first kernel, so it also needs Python.h.
+    """
+    named = os.environ.get("CC")
+    compiler = shutil.which(named) if named else shutil.which("gcc") or shutil.which("clang")
+    if compiler is None:
+        cause = f"CC={named} is no program" if named else "there is neither gcc nor clang"
+        return f"unusable ({cause})"
+    headers = sysconfig.get_path("include")
+    if not Path(headers, "Python.h").is_file():
+        return f"unusable ({headers} has no Python.h)"
+    options = ["-fsyntax-only", f"-I{headers}", "-include", "Python.h", "-xc", os.devnull]
+    if run_child([compiler, *options]).startswith("unusable"):
+        return f"unusable ({compiler} cannot compile Python.h)"
+    return compiler
 
 
 def run_child(
@@ -254,6 +289,12 @@ def shortages(hosts: Mapping[str, HostFacts], slots: Mapping[str, int]) -> Itera
             )
         if facts.free_shared_memory_gib < 1:
             yield f"{host}: less than 1 GiB is free in /dev/shm: enlarge it (docker: --shm-size=8g)"
+        yield from unusable_gpus({host: facts})
+
+
+def unusable_gpus(hosts: Mapping[str, HostFacts]) -> Iterator[str]:
+    """A line for each host that has a GPU which torch cannot use."""
+    for host, facts in hosts.items():
         if (facts.gpus or facts.has_gpu) and facts.gpu_problem:
             yield f"{host}: torch cannot use its GPUs: {facts.gpu_problem}"
 

@@ -8,6 +8,7 @@ MODULES = {
     "arignote.trainer.worker",
     "arignote.launch.forkserver.server",
     "arignote.tools.doctor.ddp_script",
+    "arignote.tools.doctor.probe",
     "arignote.tools.doctor.self_test_worker",
 }
 

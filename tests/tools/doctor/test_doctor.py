@@ -84,7 +84,10 @@ def test_no_mpi(fake, monkeypatch):
         raise UserError(NO_MPI)
 
     monkeypatch.setattr(doctor, "find_launcher", none)
-    assert advice() == [NO_MPI]
+    assert advice(launcher="mpirun") == advice(hosts=["a", "b"], workers=2) == [NO_MPI]
+    # One machine trains without it.
+    found = doctor.examine(Launch(), timeout_seconds=1)
+    assert (found.advice, found.notes[0][:20]) == ([], "MPI is not installed")
 
 
 def test_gpus_without_a_cuda_aware_mpi(fake, facts):

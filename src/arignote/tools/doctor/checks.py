@@ -13,12 +13,17 @@ from pydantic import BaseModel
 
 from arignote.base.errors import UserError
 from arignote.config.settings import Launch
-from arignote.launch.command import find_launcher, prepare
+from arignote.launch.command import NO_MPI, find_launcher, prepare
 from arignote.launch.hostcheck import HostFacts, ask_hosts, differences, run_child, shortages
 from arignote.launch.hosts import find_allocation
 from arignote.launch.network_check import missing_interfaces, slow_links
 from arignote.launch.placement import place
+from arignote.tools.doctor.launching import asks_for_mpi
 
+_WITHOUT_MPI = (
+    "MPI is not installed: `arignote run --rule auto` needs none, but `arignote train` does for "
+    "several workers"
+)
 _JOB = """
 import ctypes, json, platform, sys
 from mpi4py import MPI
@@ -45,7 +50,7 @@ if comm.rank == 0:
 
 
 class Link(BaseModel):
-    """The network between two hosts, measured with MPI messages."""
+    """The network between two hosts, measured with the messages that a run would send."""
 
     first: str
     second: str
@@ -54,6 +59,15 @@ class Link(BaseModel):
     back_mbit: float
     latency_us: float
     """The one-way latency, in microseconds."""
+
+
+class Worker(BaseModel):
+    """A worker of a run over ssh."""
+
+    host: str
+    device: str
+    gflops: float
+    """Its speed in matrix products, while all workers compute."""
 
 
 class Diagnosis(BaseModel):
@@ -67,6 +81,11 @@ class Diagnosis(BaseModel):
     links: list[Link] = []
     links_left_out: int = 0
     """The number of pairs of hosts whose link was not measured."""
+    way: str = ""
+    """How the workers of a run over ssh connect."""
+    workers: list[Worker] = []
+    notes: list[str] = []
+    """What is worth knowing, but does not stop a run."""
 
 
 def examine(settings: Launch, *, timeout_seconds: float, link_seconds: float = 0) -> Diagnosis:
@@ -91,13 +110,21 @@ def examine(settings: Launch, *, timeout_seconds: float, link_seconds: float = 0
     facts = {name: answer for name, answer in answers.items() if isinstance(answer, HostFacts)}
     advice = [answer for answer in answers.values() if isinstance(answer, str)]
     mpi: dict[str, Any] = {}
+    notes = list(missing_compilers(facts))
+    # One machine can train without MPI, so only a broken one is a fault there.
+    may_lack_mpi = not (hosts or asks_for_mpi(settings))
     if facts:
         advice += [*differences(facts), *shortages(facts, slots)]
     if len(facts) == len(slots):
-        mpi, problems = _run_job(settings, list(slots), timeout_seconds, link_seconds)
-        advice += problems
+        mpi, problems = run_job(settings, list(slots), timeout_seconds, link_seconds)
+        for problem in problems:
+            if may_lack_mpi and problem == NO_MPI:
+                notes.append(_WITHOUT_MPI)
+            else:
+                advice.append(problem)
         if mpi.get("CUDA-aware") == "no" and any(one.gpus for one in facts.values()):
-            advice.append("this MPI is not CUDA-aware: vectors on GPUs go through host memory")
+            line = "this MPI is not CUDA-aware: vectors on GPUs go through host memory"
+            (notes if may_lack_mpi else advice).append(line)
     names = list(slots)
     links = [
         Link(first=names[link.pop("first")], second=names[link.pop("second")], **link)
@@ -117,7 +144,18 @@ def examine(settings: Launch, *, timeout_seconds: float, link_seconds: float = 0
         advice=advice,
         links=links,
         links_left_out=len(names) * (len(names) - 1) // 2 - len(links),
+        notes=notes,
     )
+
+
+def missing_compilers(hosts: Mapping[str, HostFacts]) -> Iterator[str]:
+    """Yield a line for each host whose GPUs work, but cannot get Triton's kernels."""
+    for host, facts in hosts.items():
+        if not facts.gpu_problem and facts.c_compiler.startswith("unusable"):
+            yield (
+                f"{host}: the C compiler for Triton is {facts.c_compiler}, so qsgd and trickle "
+                "are slower on its GPUs: run `sudo apt install gcc python3-dev` there"
+            )
 
 
 def _mismatches(
@@ -147,7 +185,7 @@ def _mismatches(
             )
 
 
-def _run_job(
+def run_job(
     settings: Launch, hosts: Sequence[str], timeout_seconds: float, link_seconds: float
 ) -> tuple[dict[str, Any], list[str]]:
     """Start one process per host, or two on a single host. Return the facts and the problems."""

@@ -31,6 +31,8 @@ class Trial:
     routes: dict[str, dict[str, Any]] = field(default_factory=dict)
     problems: list[str] = field(default_factory=list)
     runs: dict[str, dict[str, Any]] = field(default_factory=dict)
+    notes: list[str] = field(default_factory=list)
+    """What is worth knowing, but does not stop a run."""
 
     def text(self) -> str:
         """Return the report as Markdown."""
@@ -42,11 +44,13 @@ class Trial:
         rows += [[route, *_cells(found)] for route, found in self.routes.items()]
         verdict = [f"problem: {problem}" for problem in self.problems] or ["nothing is wrong"]
         notes = [f"- {route}: {note}" for route, one in self.routes.items() for note in _notes(one)]
-        table = markdown_table(rows).rstrip()
+        first = [markdown_table(rows).rstrip(), "", *notes, ""] if self.routes else []
         runs = [["run", "result", "difference to the CPU", "how"]]
         runs += [[name, *_run_cells(found)] for name, found in self.runs.items()]
         second = [markdown_table(runs).rstrip(), ""] if self.runs else []
-        return "\n".join([" · ".join(facts), "", table, "", *notes, "", *second, *verdict])
+        head = [" · ".join(facts), ""] if self.machines else []
+        last = [*(f"note: {note}" for note in self.notes), *verdict]
+        return "\n".join([*head, *first, *second, *last])
 
 
 def _is_right(found: dict[str, Any]) -> bool:
@@ -61,10 +65,17 @@ def _cells(found: dict[str, Any]) -> list[str]:
     return [result, f"{found['difference']:.0e}", resume]
 
 
+def is_run_right(found: dict[str, Any]) -> bool:
+    """Return whether a run's difference is within its own tolerance, or else the usual one."""
+    return bool(found["difference"] <= found.get("tolerance", whole_runs.TOLERANCE))
+
+
 def _run_cells(found: dict[str, Any]) -> list[str]:
     if not found:
         return ["FAILED", "", ""]
-    result = "right" if found["difference"] <= whole_runs.TOLERANCE else "WRONG"
+    if "refused" in found:
+        return ["not available", "", found["refused"]]
+    result = "right" if is_run_right(found) else "WRONG"
     return [result, f"{found['difference']:.0e}", found.get("how", "")]
 
 
@@ -175,7 +186,7 @@ def _try_whole_runs(
         if attempt.failure is not None or not found:
             trial.runs[name] = {}
             trial.problems.append(f"{name} has failed: {attempt.failure or 'it has no result'}")
-        elif not found["difference"] <= whole_runs.TOLERANCE:
+        elif not is_run_right(found):
             trial.problems.append(f"{name} does not give the right weights")
 
     for name, kills in (("train", False), ("train with a restart", True)):

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import json
 import os
-import platform
 import sys
 from collections.abc import Mapping
 from pathlib import Path
@@ -18,8 +17,7 @@ from typing import Any
 
 import torch
 
-import arignote
-from arignote.base import accelerator, failure, log
+from arignote.base import failure, log
 from arignote.base.control import die_with_parent, note_exits
 from arignote.base.errors import UserError
 from arignote.comm.location import locate
@@ -32,6 +30,7 @@ from arignote.engine.engine import StopFlag
 from arignote.rules.trickle.passes.check import fault_of
 from arignote.rules.trickle.passes.fastest import FastestPass
 from arignote.tools.doctor import pass_time, whole_runs
+from arignote.tools.doctor.software import software
 from arignote.trainer.device import with_device_defaults
 from arignote.trainer.loop import Trainer
 from arignote.trainer.worker import build_trainer
@@ -85,13 +84,6 @@ def _train_reference(workers: int, folder: Path) -> float:
     trainer = trainer_for(given, form_groups(SerialCommunicator(), 0), folder)
     initial = _weights_now(trainer)
     return float((weights_of(trainer) - initial).norm())
-
-
-def _software(device: torch.device) -> str:
-    """Return the versions that a bug report needs."""
-    lines = [f"arignote {arignote.__version__}", f"Python {platform.python_version()}"]
-    lines += [platform.platform(), *(accelerator.versions() if accelerator.is_gpu(device) else ())]
-    return "\n".join([*lines, torch.__config__.show()])
 
 
 def _check(
@@ -168,7 +160,7 @@ def main(folder: Path, launch: Launch) -> None:
             mpi=comm.library,
             precision=with_device_defaults(Settings(), device, comm.size).train.precision,
         )
-        say(software=_software(device))
+        say(software=software(device))
         alone = None
         if rank == 0:
             moved = _train_reference(comm.size, folder / whole_runs.REFERENCE)

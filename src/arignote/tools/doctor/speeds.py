@@ -47,8 +47,13 @@ class Speed(NamedTuple):
         return Speed(fmean(rates), min(rates), max(rates))
 
 
-def measure_links(comm: Communicator, seconds: float) -> list[Link]:
-    """Measure one pair of hosts after the other, and begin none after `seconds`; collective."""
+def measure_links(comm: Communicator, seconds: float, names: Sequence[str] = ()) -> list[Link]:
+    """Measure one pair of hosts after the other, and begin none after `seconds`; collective.
+
+    Args:
+        names: the name of each rank's host, if the user knows it by another than its own.
+    """
+    names = names or [peer.host for peer in comm.peers]
     links = []
     end = time.monotonic() + seconds
     for first, second in combinations(range(comm.size), 2):
@@ -56,8 +61,8 @@ def measure_links(comm: Communicator, seconds: float) -> list[Link]:
             break
         round_trip = median(_transfer(comm, first, second, 1) for _ in range(_PINGS))
         link = Link(
-            first=comm.peers[first].host,
-            second=comm.peers[second].host,
+            first=names[first],
+            second=names[second],
             there_mbit=_mbit(comm, first, second, round_trip),
             back_mbit=_mbit(comm, second, first, round_trip),
             latency_us=round_trip / 2 * 1e6,
@@ -157,6 +162,14 @@ def without_noise(speeds: Sequence[Speed]) -> list[float]:
         alike[-1].append(speed)
     means = {speed: fmean(one.mean for one in group) for group in alike for speed in group}
     return [means[speed] for speed in speeds]
+
+
+def unequal_shares(by_host: Sequence[Sequence[Speed]]) -> str:
+    """Return the shares for these workers, or nothing unless their speeds clearly differ."""
+    if not all(by_host):
+        return ""
+    shares = shares_for(without_noise([one for its in by_host for one in its]))
+    return ",".join(map(str, shares)) if len(set(shares)) > 1 else ""
 
 
 def shares_for(speeds: Sequence[float]) -> list[int]:

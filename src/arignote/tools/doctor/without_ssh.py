@@ -105,7 +105,7 @@ def examine_together(
         found.advice += _missing_gpus(found)
         most_workers = max(comm.allgather_object(workers, "the numbers of workers"))
         given = members.notes[0][RULE_VARIABLE]
-        shares = "" if is_qsgd(given) else _shares(by_host)
+        shares = "" if is_qsgd(given) else speeds.unequal_shares(by_host)
         rule = _rule(found, given, most_workers, has_shares=bool(shares))
         _suggest_variables(found, rule, shares, endpoints or [])
         if members.remote:
@@ -213,14 +213,6 @@ def _rule(found: Findings, given: str, most_workers: int, *, has_shares: bool) -
     if most_workers > 1 and rule.partition(":")[0] == "trickle":
         return f"bsp/{rule}"
     return rule
-
-
-def _shares(by_host: Sequence[Sequence[speeds.Speed]]) -> str:
-    """Return the shares for these workers, or nothing unless their speeds clearly differ."""
-    if not all(by_host):
-        return ""
-    shares = speeds.shares_for(speeds.without_noise([one for its in by_host for one in its]))
-    return ",".join(map(str, shares)) if len(set(shares)) > 1 else ""
 
 
 def _suggest_variables(

@@ -1,0 +1,150 @@
+"""What the probe does for `arignote doctor --train`: compare the kernels, and train with auto.
+
+Each worker trains on classes of its own, and is then tested on the classes of all. So its loss only
+falls as that of one process does if the other workers' updates have reached it. The classes change
+at the hand-over, which gives each of the two rules something of its own to learn.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+
+from arignote.base import accelerator, control, topology
+from arignote.comm.base import Communicator
+from arignote.tools.doctor import kernels
+from arignote.tools.doctor.software import software
+from arignote.unchanged.qsgd import decision
+
+_WHAT = "arignote doctor --train"
+_WIDTH, _HIDDEN, _CLASSES_EACH = 32, 256, 4
+_MOST_QSGD_STEPS, _TRICKLE_STEPS = 20, 200
+_LEARNING_RATE = 0.1
+_QSGD_TOLERANCE = 0.3
+"""The noise of 4 bits stays below this, and a worker that trains alone is far above it."""
+_STEP_SECONDS = 0.01
+"""A step takes at least so long, as a real one does. trickle sends what fits into that time."""
+
+
+def results(
+    comm: Communicator, host: str, device: torch.device, gpu_problem: str
+) -> Iterator[dict[str, Any]]:
+    """Yield the fields of a `self_test.Trial`. A run's row is empty until it ends; collective."""
+    name = accelerator.name(device.index) if accelerator.is_gpu(device) else str(device)
+    problem = f"{host}: torch cannot use its GPUs: {gpu_problem}"
+    own = [host, name, problem if gpu_problem and topology.has_gpu() else ""]
+    hosts, names, problems = zip(*comm.allgather_object(own, _WHAT), strict=True)
+    machines = {"workers": comm.size, "hosts": len(set(hosts)), "devices": sorted(set(names))}
+    yield {
+        "machines": machines | {"torch": torch.__version__},
+        "software": software(device),
+        "problems": list(dict.fromkeys(filter(None, problems))),
+        "runs": {"the kernels": {}},
+    }
+    runs: dict[str, dict[str, Any]] = {}
+    rows = {
+        f"{rule}'s kernels on {host}, {device}": row
+        for rule, row in kernels.compare(device).items()
+    }
+    for theirs in comm.allgather_object(rows, _WHAT):
+        runs |= theirs
+    yield {"runs": runs | {"auto": {}}}
+    yield {"runs": runs | _train(comm, device)}
+
+
+def _train(comm: Communicator, device: torch.device) -> dict[str, dict[str, Any]]:
+    """Return the rows for the steps before and after the hand-over."""
+    # No link is too fast for a hand-over now. All else that auto checks stays as it is.
+    decision.EXTRA_STEPS_PER_HOST = -1.0
+    own, alone = (
+        Learner(comm.size, comm.rank, device),
+        Learner(comm.size, None, torch.device("cpu")),
+    )
+    if comm.size == 1:
+        own.step()
+        return {"auto": {"refused": "it needs two workers, as with --hosts HOST:2"}}
+    steps, initial = 0, alone.weights()
+    while control.is_auto(control.running_rule()):
+        if steps == _MOST_QSGD_STEPS:
+            return {"auto": {"difference": 1.0, "how": f"it has not handed over in {steps} steps"}}
+        own.step()
+        alone.step()
+        steps += 1
+    apart = float((own.weights() - alone.weights()).norm() / (alone.weights() - initial).norm())
+    own.change_classes()
+    alone.change_classes()
+    first = alone.loss()
+    for _ in range(_TRICKLE_STEPS):
+        time.sleep(_STEP_SECONDS)
+        own.step()
+        alone.step()
+    missed = abs(own.loss() - alone.loss()) / (first - alone.loss())
+    # Unlike Python's `max`, torch's keeps a NaN.
+    apart, missed = torch.tensor(comm.allgather_object([apart, missed], _WHAT)).amax(0).tolist()
+    rule = control.running_rule()
+    return {
+        "auto with qsgd": {
+            "difference": apart,
+            "tolerance": _QSGD_TOLERANCE,
+            "how": f"the weights after {steps} steps with 4 bits",
+        },
+        "auto after its hand-over": {
+            "difference": missed,
+            "how": f"the loss after {_TRICKLE_STEPS} steps with {rule}",
+        },
+    }
+
+
+class Learner:
+    """A small network that learns a label for each of some random vectors.
+
+    Args:
+        rank: the worker whose samples it trains on with DDP; None trains on all samples alone.
+    """
+
+    def __init__(self, workers: int, rank: int | None, device: torch.device) -> None:
+        classes = _CLASSES_EACH * workers
+        torch.manual_seed(0)
+        layers = nn.Linear(_WIDTH, _HIDDEN), nn.Tanh(), nn.Linear(_HIDDEN, classes)
+        self._module = nn.Sequential(*layers).to(device)
+        self._wrapped = self._module if rank is None else DistributedDataParallel(self._module)
+        # Beside an optimizer for a second model, auto would not hand over.
+        self._update: Callable[[], object] = self._update_by_hand
+        if rank is not None:
+            self._update = torch.optim.SGD(self._module.parameters(), lr=_LEARNING_RATE).step
+        self._generator = torch.Generator().manual_seed(1)
+        self._own = slice(None) if rank is None else slice(rank, None, workers)
+        self._labels = torch.arange(classes, device=device)
+        self.change_classes()
+
+    def change_classes(self) -> None:
+        """Give each label a new vector, which is the same on all workers."""
+        vectors = torch.randn(len(self._labels), _WIDTH, generator=self._generator)
+        self._inputs = vectors.to(self._labels.device)
+
+    def step(self) -> None:
+        """Make one optimizer step."""
+        self._module.zero_grad()
+        outputs = self._wrapped(self._inputs[self._own])
+        loss = nn.functional.cross_entropy(outputs, self._labels[self._own])
+        loss.backward()  # type: ignore[no-untyped-call]
+        self._update()
+
+    def _update_by_hand(self) -> None:
+        for parameter in self._module.parameters():
+            assert parameter.grad is not None
+            parameter.detach().sub_(parameter.grad, alpha=_LEARNING_RATE)
+
+    def loss(self) -> float:
+        """Return the loss on the samples of all workers."""
+        with torch.no_grad():
+            return float(nn.functional.cross_entropy(self._module(self._inputs), self._labels))
+
+    def weights(self) -> Tensor:
+        """Return all weights as one vector in host memory."""
+        return torch.cat([one.detach().cpu().flatten() for one in self._module.parameters()])

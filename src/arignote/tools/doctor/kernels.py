@@ -1,0 +1,84 @@
+"""Compare the compiled kernels of qsgd and trickle with torch's operations on the CPU."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import torch
+
+from arignote.base import accelerator
+from arignote.rules.trickle.passes import check
+from arignote.rules.trickle.passes.base import Pass, Vector
+from arignote.rules.trickle.passes.fastest import reduce_with_triton
+from arignote.unchanged.qsgd.code import BLOCK, Code, Rounded
+
+_ROWS = 20
+
+
+def compare(device: torch.device) -> dict[str, dict[str, Any]]:
+    """Return a row of the report for each of the two rules.
+
+    The kernels are called directly, since a run would replace wrong ones by torch's operations.
+    """
+    return {"qsgd": _row(_fault_of_qsgd, device), "trickle": _row(_fault_of_trickle, device)}
+
+
+def _row(find_fault: Callable[[torch.device], str], device: torch.device) -> dict[str, Any]:
+    is_gpu = accelerator.is_gpu(device)
+    try:
+        with accelerator.using(device):
+            fault = find_fault(device)
+    except Exception as error:
+        if not is_gpu:
+            raise
+        # Triton may be missing, lack a C compiler, or not know this GPU. A run works without it.
+        cause = f"{type(error).__name__}: " + str(error).strip().rpartition("\n")[2]
+        return {"refused": f"Triton cannot run them ({cause}), so torch's slower operations do"}
+    return {"difference": float(bool(fault)), "how": fault or ("Triton" if is_gpu else "Numba")}
+
+
+def _fault_of_qsgd(device: torch.device) -> str:
+    values = torch.arange(_ROWS * BLOCK - 5, dtype=torch.float32, device="cpu").tan()
+    for bits in (4, 8):
+        found = _coded(_compiled_code(device, bits), values.to(device))
+        wanted = _coded(Rounded(bits), values)
+        if not all(map(torch.equal, found, wanted)):
+            return f"with {bits} bits, their results differ from those of the CPU"
+    return ""
+
+
+def _compiled_code(device: torch.device, bits: int) -> Code:
+    if accelerator.is_gpu(device):
+        from arignote.unchanged.qsgd.with_triton import TritonCode
+
+        return TritonCode(bits)
+    from arignote.unchanged.qsgd.with_numba import NumbaCode
+
+    return NumbaCode(bits)
+
+
+def _coded(code: Code, values: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+    """Return two messages for these values and their decoded sum, in host memory."""
+    messages = torch.stack([code.encode(values, _ROWS, seed) for seed in (1, 2)])
+    total = torch.zeros_like(values)
+    code.decode(messages, total)
+    return messages.cpu(), total.cpu()
+
+
+def _fault_of_trickle(device: torch.device) -> str:
+    fault = check.fault_of(partial(_compiled_pass, device), torch.float32, device)
+    if fault or not accelerator.is_gpu(device):
+        return fault
+    return check.fault_of_reduce(reduce_with_triton, device)
+
+
+def _compiled_pass(device: torch.device, vector: Vector) -> Pass:
+    if accelerator.is_gpu(device):
+        from arignote.rules.trickle.passes.with_triton import TritonPass
+
+        return TritonPass(vector)
+    from arignote.rules.trickle.passes.with_numba import NumbaPass
+
+    return NumbaPass(vector)

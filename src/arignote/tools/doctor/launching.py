@@ -1,0 +1,133 @@
+"""Start `probe.py` on the hosts with `arignote run` itself, and read what it has found.
+
+So doctor logs in, finds the Python and chooses the way exactly as the user's run will.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from arignote.base import control
+from arignote.base.errors import UserError
+from arignote.config.settings import Launch
+from arignote.launch.hosts import find_allocation
+from arignote.ssh.job import Job
+
+MARK = "arignote-doctor: "
+"""The probe begins each line of its results with this."""
+_ERROR = "arignote: error: "
+_PLACEMENT = {"hosts", "hostfile", "workers"}
+_OF_THE_USERS_RUN = (control.EXCHANGE_VARIABLE, control.SHARES_VARIABLE)
+
+
+def asks_for_mpi(settings: Launch) -> bool:
+    """Return whether a run with these settings needs MPI, even with the rule auto."""
+    if settings.launcher != "auto":
+        return settings.launcher != "ssh"
+    has_option = settings.servers or settings.min_workers or settings.mpirun_arguments
+    return bool(has_option) or find_allocation() is not None
+
+
+@dataclass
+class Outcome:
+    """What one `arignote run` has printed, and its exit code."""
+
+    out: str
+    err: str
+    code: int
+
+    def results(self) -> dict[str, Any]:
+        """Return the probe's results by their names. A later line replaces an earlier one."""
+        lines = (line for line in self.out.splitlines() if line.startswith(MARK))
+        found = (json.loads(line.removeprefix(MARK)) for line in lines)
+        return {name: value for one in found for name, value in one.items()}
+
+    def errors(self) -> list[str]:
+        """Return the launcher's errors, or else the last line of a run that has failed."""
+        if not self.code:
+            return []
+        lines = [line for line in self.err.splitlines() if line.strip()]
+        errors = [line.removeprefix(_ERROR) for line in lines if line.startswith(_ERROR)]
+        return errors or lines[-1:] or [f"the run has ended with the exit code {self.code}"]
+
+    def way(self) -> str:
+        """Return the launcher's words on how the workers connect; empty for a single host."""
+        said = (line.partition("; they connect ")[2] for line in self.err.splitlines())
+        return next(filter(None, said), "")
+
+    def text(self) -> str:
+        """Return all output except for the results."""
+        lines = (self.out + self.err).splitlines()
+        return "\n".join(line for line in lines if line and not line.startswith(MARK))
+
+
+def run_probe(job: Job, rule: str, **task: Any) -> Outcome:
+    """Run the probe on the job's hosts; `task` has the fields of `probe.Task`.
+
+    Raises:
+        UserError: our cache cannot be written.
+        KeyboardInterrupt: the run was asked to stop.
+    """
+    task["names"] = [host.name for host in job.hosts]
+    words = ["--rule", rule, "-m", "arignote.tools.doctor.probe", json.dumps(task)]
+    done = subprocess.run(
+        [sys.executable, "-m", "arignote", "run", *options_for(job), *words],
+        cwd=_own_folder() if job.settings.copy_gb else None,
+        env=_environment(),
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        errors="replace",
+        check=False,
+        preexec_fn=partial(control.die_with_parent, signal.SIGTERM),
+    )
+    if done.returncode == 128 + signal.SIGINT:
+        raise KeyboardInterrupt
+    return Outcome(done.stdout, done.stderr, done.returncode)
+
+
+def options_for(job: Job) -> Sequence[str]:
+    """Return options of `arignote run` that give the job's hosts and settings in any folder."""
+    hosts = (one.name if one.name in job.uncounted else one.text for one in job.hosts)
+    options = ["--hosts", ",".join(hosts)]
+    if job.has_total:
+        options += ["-n", str(job.settings.workers)]
+    settings = job.settings.model_copy(update={"launcher": "ssh", "restarts": None})
+    for name, value in settings.model_dump(exclude=_PLACEMENT, exclude_defaults=True).items():
+        options += ["--set", f"launch.{name}={json.dumps(value, ensure_ascii=False)}"]
+    return options
+
+
+def _own_folder() -> Path:
+    """Return the folder that is copied instead of the user's.
+
+    It is always the same one, so that the other hosts keep one small mirror for all checks.
+    """
+    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
+    folder = cache / "arignote" / "doctor"
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        # A changed file has to travel, which tries rsync or tar.
+        (folder / "README").write_text("`arignote doctor` copies this folder to other hosts.\n")
+    except OSError as error:
+        raise UserError(
+            f"cannot write to {folder} ({error.strerror}): set XDG_CACHE_HOME to another folder"
+        ) from None
+    return folder
+
+
+def _environment() -> dict[str, str]:
+    environment = {name: one for name, one in os.environ.items() if name not in _OF_THE_USERS_RUN}
+    if folders := environment.get("PYTHONPATH"):
+        # The run starts in another folder.
+        environment["PYTHONPATH"] = os.pathsep.join(map(os.path.abspath, folders.split(os.pathsep)))
+    return environment

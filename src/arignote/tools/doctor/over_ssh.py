@@ -1,0 +1,179 @@
+"""`arignote doctor` for the hosts of a run over ssh, with and without --train.
+
+Only what would stop that run, or keep it from its GPUs, is advice and gives the exit code 1. What
+makes it slower, and whatever is wrong with MPI, is a note.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from typing import Any
+
+from arignote.base.errors import UserError
+from arignote.config.settings import Launch
+from arignote.launch.hostcheck import HostFacts, differences, shortages, unusable_gpus
+from arignote.launch.hosts import Host
+from arignote.launch.mpirun import find_mpirun
+from arignote.ssh.job import Job
+from arignote.tools.doctor import checks, self_test
+from arignote.tools.doctor.checks import Diagnosis
+from arignote.tools.doctor.launching import Outcome, run_probe
+from arignote.tools.doctor.self_test import Trial
+
+_RULE = "qsgd:bits=32"
+"""It gets one worker for each GPU, as auto does, but has no kernels to compile."""
+_HOSTS_AT_ONCE = 16
+_NOT_NEEDED = "`arignote run --rule auto` needs no MPI"
+
+
+def examine(job: Job, *, timeout_seconds: float, link_seconds: float) -> Diagnosis:
+    """Look at the job's hosts through a run, and then at MPI if it is installed."""
+    outcome = run_probe(job, _RULE, timeout_seconds=timeout_seconds, link_seconds=link_seconds)
+    results, advice = outcome.results(), outcome.errors()
+    names = list(results.get("hosts", [host.name for host in job.hosts]))
+    if "hosts" not in results and len(names) > 1:
+        results = _one_by_one(job, timeout_seconds)
+    facts = {name: HostFacts(**its) for name, its in results.get("hosts", {}).items()}
+    found = Diagnosis(
+        hosts={name: facts.get(name) for name in names},
+        mpi={},
+        advice=[*advice, *unusable_gpus(facts)],
+        links=results.get("links", []),
+        way=_way(outcome),
+        workers=results.get("workers", []),
+    )
+    found.links_left_out = len(names) * (len(names) - 1) // 2 - len(found.links)
+    found.notes += _notes(found, facts, results.get("shares", ""))
+    if not advice:
+        found.mpi, notes = _examine_mpi(job.settings, names, results, timeout_seconds)
+        found.notes += notes
+        clocks = found.mpi.pop("clocks", [])
+        if len(clocks) == len(names) > 1 and not notes:
+            for name, ahead in zip(names, clocks, strict=True):
+                facts[name].clock_seconds = ahead
+    return found
+
+
+def _one_by_one(job: Job, timeout_seconds: float) -> dict[str, Any]:
+    """Return the facts of each host that can run alone, after the run on all has not started."""
+
+    def ask(host: Host) -> dict[str, Any]:
+        changes = {"hosts": [f"{host.name}:1"], "hostfile": "", "workers": 1, "devices": []}
+        alone = replace(job, settings=job.settings.model_copy(update=changes), uncounted=())
+        results = run_probe(alone, _RULE, timeout_seconds=timeout_seconds).results()
+        return dict(results.get("hosts", {}))
+
+    with ThreadPoolExecutor(_HOSTS_AT_ONCE) as pool:
+        return {"hosts": {n: its for one in pool.map(ask, job.hosts) for n, its in one.items()}}
+
+
+def _way(outcome: Outcome) -> str:
+    way = outcome.way()
+    if way.startswith("directly") and outcome.results().get("is_forwarded"):
+        return f"{way}; all their messages go through that port"
+    return way
+
+
+def _notes(found: Diagnosis, facts: Mapping[str, HostFacts], shares: str) -> Iterator[str]:
+    """Yield what does not stop a run, but may explain a slow or a strange one."""
+    if not facts:
+        return
+    without_mpi = {
+        name: one.model_copy(update={"software": {**one.software, "MPI": "", "mpi4py": ""}})
+        for name, one in facts.items()
+    }
+    yield from differences(without_mpi)
+    slots = {name: sum(one.host == name for one in found.workers) or 1 for name in facts}
+    yield from (line for line in shortages(facts, slots) if line not in found.advice)
+    yield from checks.missing_compilers(facts)
+    with_gpus = [name for name, one in facts.items() if not one.gpu_problem]
+    if with_gpus and (without := [name for name in facts if name not in with_gpus]):
+        yield (
+            f"torch has a GPU on {with_gpus[0]}, but none on {without[0]}, so a script needs the "
+            'backend "gloo" on all hosts'
+        )
+    if shares:
+        yield (
+            "the workers' speeds differ, and the faster ones wait under auto; "
+            f"--rule trickle --shares {shares} gives them more samples"
+        )
+
+
+def _examine_mpi(
+    settings: Launch, names: Sequence[str], results: Mapping[str, Any], timeout_seconds: float
+) -> tuple[dict[str, Any], list[str]]:
+    """Return the facts of a small MPI job and the notes about it; nothing if MPI is missing."""
+    try:
+        if find_mpirun(settings) is None:
+            return {}, []
+    except UserError as error:
+        return {}, [str(error)]
+    settings, notes = _for_mpi(settings), []
+    if len(names) > 1 and results["is_forwarded"]:
+        # MPI would wait in vain at a firewall, or open the ports that the tunnel keeps closed.
+        settings, names = settings.model_copy(update={"hosts": [], "hostfile": ""}), names[:1]
+        notes.append(
+            "MPI was not tried between the hosts, because it needs open ports; "
+            f"{_NOT_NEEDED}, and --set launch.launcher=mpirun tries it"
+        )
+    facts, problems = checks.run_job(settings, names, timeout_seconds, 0)
+    facts.pop("links", None)
+    return facts, notes + [f"{problem}; {_NOT_NEEDED}" for problem in problems]
+
+
+def _for_mpi(settings: Launch) -> Launch:
+    return settings.model_copy(update={"launcher": "auto"})
+
+
+def try_training(job: Job, *, timeout_seconds: float) -> tuple[Trial, dict[str, str]]:
+    """Compare the kernels and train with auto, and then run `self_test.py` if MPI can.
+
+    Returns:
+        The results, and further texts for a bug report by their headings.
+    """
+    outcome = run_probe(job, "auto", timeout_seconds=timeout_seconds, trains=True)
+    results = outcome.results()
+    trial = Trial(machines=results.get("machines", {}), runs=results.get("runs", {}))
+    if way := _way(outcome):
+        trial.notes.append(f"the workers connect {way}")
+    # If auto has not handed over, its own line says why.
+    trial.notes += re.findall(r"^arignote: (auto keeps .*)", outcome.err, re.MULTILINE)
+    trial.problems += results.get("problems", [])
+    for name, row in trial.runs.items():
+        if "difference" in row and not self_test.is_run_right(row):
+            trial.problems.append(f"{name}: the result is wrong ({row['how']})")
+    last = next(reversed(trial.runs), "the start")
+    trial.problems += [f"{last} has failed: {error}" for error in outcome.errors()]
+    details = {
+        "Software of worker 0": results.get("software", ""),
+        "Output of auto": outcome.text(),
+    }
+    if trial.machines:
+        details |= _train_over_mpi(job, results, trial, timeout_seconds)
+    return trial, details
+
+
+def _train_over_mpi(
+    job: Job, results: Mapping[str, Any], trial: Trial, timeout_seconds: float
+) -> dict[str, str]:
+    """Add the results of `self_test.py`, or a note on why MPI cannot train; return the details."""
+    names = [host.name for host in job.hosts][: trial.machines["hosts"]]
+    facts, notes = _examine_mpi(job.settings, names, results, timeout_seconds)
+    trial.notes += notes
+    if "processes" not in facts or (notes and len(names) > 1):
+        return {}
+    try:
+        theirs, details = self_test.try_training(_for_mpi(job.settings))
+    except UserError as error:
+        theirs, details = Trial(problems=[str(error)]), {}
+    if not theirs.routes:
+        # Its workers have not started, as when the hosts do not share this folder.
+        trial.notes += [f"MPI has not trained: {one}; {_NOT_NEEDED}" for one in theirs.problems]
+        return details
+    trial.machines |= theirs.machines
+    trial.routes, trial.runs = theirs.routes, trial.runs | theirs.runs
+    trial.problems += theirs.problems
+    return details

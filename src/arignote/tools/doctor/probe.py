@@ -1,0 +1,137 @@
+"""The script that `arignote doctor` starts with `arignote run`. Its argument is a `Task` as JSON.
+
+Worker 0 prints each result as soon as it is known, so a later failure does not lose it.
+"""
+
+from __future__ import annotations
+
+import faulthandler
+import json
+import os
+import platform
+import sys
+from collections.abc import Iterator, Sequence
+from datetime import timedelta
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+
+from arignote.base import accelerator
+from arignote.base.control import CONNECT_VARIABLE
+from arignote.base.devices import ACCELERATOR, CPU, DEVICES_VARIABLE, any_accelerator
+from arignote.comm import connect_mode
+from arignote.comm.base import Communicator
+from arignote.comm.rendezvous import rendezvous_for
+from arignote.launch.hostcheck import collect_facts, find_c_compiler
+from arignote.session.process import process
+from arignote.tools.doctor import speeds
+from arignote.tools.doctor.launching import MARK
+
+_WHAT = "arignote doctor"
+_WORK_SECONDS = 240.0
+"""How much longer a worker may take to answer while it measures, or compiles the kernels."""
+
+
+class Task(NamedTuple):
+    """What the probe does."""
+
+    names: Sequence[str]
+    """The hosts as the user has named them, in the order of their node ranks."""
+    timeout_seconds: float
+    link_seconds: float = 0.0
+    trains: bool = False
+
+
+def main(task: Task) -> None:
+    """Join the run, and examine the hosts or the training."""
+    seconds = task.timeout_seconds + task.link_seconds + _WORK_SECONDS
+    # If a driver holds up all workers, none of them is left to notice a missed deadline.
+    faulthandler.dump_traceback_later(3 * seconds, exit=True)
+    host = task.names[int(os.environ["GROUP_RANK"])]
+    has_one_host = os.environ["LOCAL_WORLD_SIZE"] == os.environ["WORLD_SIZE"]
+    if task.trains and has_one_host:
+        _pose_as_own_host()
+    gpu_problem = accelerator.why_unusable()
+    timeout = timedelta(seconds=seconds)
+    comm, device, backend = _join(timeout, has_gpu=not gpu_problem)
+    _say(comm, is_forwarded=comm.is_forwarded)
+    if not task.trains:
+        for found in _examine(task, comm, host, gpu_problem):
+            _say(comm, **found)
+    dist.init_process_group(backend, timeout=timeout)
+    if task.trains:
+        from arignote.tools.doctor import auto_trial
+
+        for found in auto_trial.results(comm, host, device, gpu_problem):
+            _say(comm, **found)
+    else:
+        # One step shows that the script's own group works too, which on GPUs is NCCL's.
+        wrapped = DistributedDataParallel(torch.nn.Linear(8, 8, device=device))
+        wrapped(torch.ones(1, 8, device=device)).sum().backward()
+    dist.destroy_process_group()
+
+
+def _pose_as_own_host() -> None:
+    """Let this worker count as a host, because auto leaves a model on one host to plain DDP."""
+    name = f"{platform.node()}-{os.environ['RANK']}"
+    platform.node = lambda: name
+    # The torchrun of a single host has no relay, and these "hosts" need none to stay on loopback.
+    connect_mode.keep_on_loopback()
+    os.environ[CONNECT_VARIABLE] = connect_mode.DIRECT
+
+
+def _join(timeout: timedelta, *, has_gpu: bool) -> tuple[Communicator, torch.device, str]:
+    """Return all workers, this one's device, and the backend on which they agree; collective."""
+    if devices := os.environ.get(DEVICES_VARIABLE):
+        has_gpu = has_gpu and any_accelerator(devices.split(","))
+    has_nccl = has_gpu and bool(accelerator.nccl_version())
+    comm = process(rendezvous_for({}, timeout, uses_nccl=has_nccl)).groups.workers
+    comm.timeout_seconds = timeout.total_seconds()
+    comm.timeout_name = "--timeout"
+    if not all(comm.allgather_object(has_gpu, _WHAT)):
+        return comm, torch.device(CPU), "gloo"
+    local_rank = int(os.environ["LOCAL_RANK"])
+    device = torch.device(ACCELERATOR, local_rank % accelerator.count())
+    accelerator.use(device)
+    # NCCL refuses two workers on one GPU, but our backend takes its place behind the master port.
+    suits_nccl = has_nccl and (comm.is_forwarded or local_rank < accelerator.count())
+    return comm, device, "nccl" if all(comm.allgather_object(suits_nccl, _WHAT)) else "gloo"
+
+
+def _examine(
+    task: Task, comm: Communicator, host: str, gpu_problem: str
+) -> Iterator[dict[str, Any]]:
+    """Yield the hosts' facts, their links and their speeds; collective."""
+    is_first = os.environ["LOCAL_RANK"] == "0"
+    # The first worker of each host speaks for it.
+    firsts = comm.split(int(is_first))
+    if is_first:
+        facts = collect_facts(others=[name for name in task.names if name != host])
+        facts.gpu_problem, facts.c_compiler = gpu_problem, find_c_compiler()
+        hosts = dict(firsts.allgather_object([host, facts.model_dump()], _WHAT))
+        yield {"hosts": hosts}
+        links = speeds.measure_links(firsts, task.link_seconds, list(hosts))
+        yield {"links": [link.model_dump() for link in links]}
+        own = speeds.measure_workers(int(os.environ["LOCAL_WORLD_SIZE"]))
+        measured = firsts.allgather_object(own, _WHAT)
+        by_host = [[speeds.Speed(*one) for one in its["speeds"]] for its in measured]
+        workers = [
+            {"host": name, "device": device, "gflops": speed.mean}
+            for name, its, its_speeds in zip(hosts, measured, by_host, strict=True)
+            for device, speed in zip(its["devices"], its_speeds, strict=True)
+        ]
+        yield {"workers": workers, "shares": speeds.unequal_shares(by_host)}
+    comm.synchronize(_WHAT)
+    firsts.close()
+
+
+def _say(comm: Communicator, **results: Any) -> None:
+    if comm.rank == 0:
+        sys.stdout.write(f"\n{MARK}{json.dumps(results)}\n")
+        sys.stdout.flush()
+
+
+if __name__ == "__main__":
+    main(Task(**json.loads(sys.argv[1])))

@@ -1,0 +1,120 @@
+"""`arignote doctor --hosts` over a real sshd, between emulated hosts with disks of their own."""
+
+from __future__ import annotations
+
+import json
+import shlex
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+from obstacles import OWN_MACHINE, SSHD
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.timeout(600),
+    pytest.mark.skipif(not all(map(shutil.which, ("nft", SSHD))), reason="needs nft and sshd"),
+]
+
+DOCTOR = shlex.join([sys.executable, "-m", "arignote", "doctor"])
+LEFT = "grep -lsE 'arignote.ss[h]|keeper.p[y]|doctor.prob[e]|BatchMod[e]' /proc/[0-9]*/cmdline"
+
+
+@pytest.fixture
+def doctor(netlab):
+    """Run doctor in the home folder of h0. Only port 22 is open, unless `is_open`."""
+    top = netlab.folder
+    (top / "disk0").mkdir()
+    (top / "disk0/private.txt").write_text("not for other hosts")
+
+    def run(options, *, code=0, has_mpi=False, is_open=False, rate="100mbit", variables=""):
+        setup = [f"set -e; cd {top}", OWN_MACHINE, "nft delete table inet wall" * is_open]
+        for program in [] if has_mpi else Path(sys.prefix).glob("bin/mpi[re][ux]*"):
+            setup.append(f"mount --bind /dev/null {program}")
+        (top / "setup.sh").write_text("\n".join(setup))
+        (top / "lines.sh").write_text(
+            # Until PATH changes, ssh is that of netlab, which passes every firewall.
+            f"""for n in 0 1; do ssh h$n N=$n sh {top}/setup.sh || exit 9; done
+            export PATH={top}/bin:$PATH HOME={top}/home TMPDIR=/dev/shm OMP_NUM_THREADS=1
+            unset XDG_CACHE_HOME; cd
+            {variables} {DOCTOR} {options} > {top}/out; code=$?; cat {top}/out
+            for _ in $(seq 200); do [ -z "$({LEFT})" ] && exit $code; sleep 0.2; done
+            cat $({LEFT}); exit 9"""
+        )
+        netlab("2", rate, "--", "sh", f"{top}/lines.sh", code=code, timeout=500)
+        assert not list((top / "disk1").rglob("private.txt"))
+        out = (top / "out").read_text()
+        return json.loads(out) if "--json" in options else out
+
+    return run
+
+
+def test_through_the_tunnel_without_mpi(doctor):
+    found = doctor("--hosts localhost,ssh://root@b:22 --json", rate="20mbit")
+    there = found["hosts"]["ssh://root@b:22"]
+    assert (there["node"], there["user"], there["executable"]) == ("h1", "root", sys.executable)
+    assert there["c_compiler"]
+    assert "ssh tunnel" in found["way"]
+    [link] = found["links"]
+    assert (link["first"], link["second"]) == ("localhost", "ssh://root@b:22")
+    # The shaper lets no more pass, however fast this machine is.
+    assert 0 < link["there_mbit"] < 40
+    assert [one["host"] for one in found["workers"]] == list(found["hosts"])
+    assert (found["advice"], found["mpi"]) == ([], {})
+    assert not any("MPI" in note for note in found["notes"])
+
+
+def test_an_mpi_behind_the_firewall_is_only_tried_here(doctor):
+    lines = doctor("--hosts localhost:2,b", has_mpi=True).splitlines()
+    assert lines[-1] == "nothing is wrong"
+    assert {"MPI job", "  login          root on h1"} <= set(lines)
+    assert sum(line.startswith("  worker ") for line in lines) == 3
+    for start in ("link localhost - b: ", "note: MPI was not tried between the hosts"):
+        assert any(line.startswith(start) for line in lines)
+
+
+def test_directly_with_mpi(doctor):
+    found = doctor("--hosts h0,h1 --json", has_mpi=True, is_open=True)
+    assert found["way"].startswith("directly")
+    assert (found["mpi"]["processes"], found["advice"]) == (2, [])
+    assert "h1 CPUs" in found["mpi"]["binding"]
+    assert found["hosts"]["h1"]["clock_seconds"] is not None
+
+
+@pytest.mark.parametrize(
+    ("options", "variables", "advice", "answers"),
+    [
+        ("--set launch.python=/none", "", "b has no Python with Arignote at /none", False),
+        ("", "ARIGNOTE_CONNECT=direct", "b does not reach port", True),
+    ],
+)
+def test_what_stops_a_run_is_advice(doctor, options, variables, advice, answers):
+    found = doctor(f"--hosts localhost,b --json {options}", variables=variables, code=1)
+    [line] = found["advice"]
+    assert line.startswith(advice)
+    assert found["hosts"]["localhost"]["node"] == "h0"
+    assert (found["hosts"]["b"] is not None) == answers
+
+
+@pytest.mark.parametrize(
+    ("hosts", "lab", "rule", "note"),
+    [
+        ("localhost,b", {"rate": "10mbit"}, "trickle", "ssh tunnel"),
+        ("localhost:2,b:2", {"is_open": True, "rate": "1gbit"}, "bsp/trickle", "directly"),
+        ("h0,h1", {"is_open": True, "has_mpi": True}, "trickle", "MPI has not trained"),
+    ],
+)
+def test_auto_trains_through_a_hand_over(doctor, netlab, hosts, lab, rule, note):
+    found = doctor(f"--train --hosts {hosts} --json", **lab)
+    runs = found["runs"]
+    assert (found["problems"], found["routes"]) == ([], {})
+    for host in hosts.split(","):
+        for name in ("qsgd", "trickle"):
+            row = runs[f"{name}'s kernels on {host.partition(':')[0]}, cpu"]
+            assert row == {"difference": 0, "how": "Numba"}
+    assert runs["auto with qsgd"]["difference"] > 0
+    assert runs["auto after its hand-over"]["how"].endswith(f" with {rule}")
+    assert any(note in line for line in found["notes"])
+    [report] = (netlab.folder / "disk0").glob("arignote-doctor-*")
+    assert f"auto hands Sequential over to {rule}" in report.read_text()

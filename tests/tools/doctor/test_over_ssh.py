@@ -1,0 +1,225 @@
+"""`arignote doctor` as a user of `arignote run`: what it starts, and how it judges the results."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from arignote.cli import main
+from arignote.launch.hostcheck import find_c_compiler
+from arignote.rules.trickle.passes.with_torch import TorchPass
+from arignote.tools.doctor import auto_trial, checks, kernels, launching, over_ssh, self_test
+from arignote.unchanged.qsgd.code import Rounded
+
+CPU = torch.device("cpu")
+RIGHT = {"difference": 0.0, "how": "Numba"}
+
+
+@pytest.fixture
+def lab(monkeypatch, tmp_path, capsys, facts):
+    """Doctor's runs only print `lab.results` and `lab.err`, and MPI is missing."""
+    hosts = {name: facts(gpu_problem="none").model_dump() for name in "ab"}
+    lab = SimpleNamespace(results={"is_forwarded": False, "hosts": hosts}, err="", code=0, runs=[])
+
+    def run(command, *, cwd, env, **_):
+        lab.runs.append(SimpleNamespace(words=command[3:], folder=cwd, environment=env))
+        out = f"Welcome\n{launching.MARK}{json.dumps(lab.results)}\n"
+        return subprocess.CompletedProcess(command, lab.code, out, lab.err)
+
+    def doctor(*words):
+        with pytest.raises(SystemExit) as ended:
+            main(["doctor", "--json", *words])
+        return ended.value.code, json.loads(capsys.readouterr().out)
+
+    monkeypatch.setattr(launching, "subprocess", SimpleNamespace(run=run, DEVNULL=None))
+    monkeypatch.setattr(over_ssh, "find_mpirun", lambda _: None)
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    monkeypatch.delenv("SLURM_JOB_ID", raising=False)
+    monkeypatch.chdir(tmp_path)
+    lab.doctor = doctor
+    return lab
+
+
+@pytest.fixture
+def with_mpi(monkeypatch):
+    """MPI is installed, and its job has the `problems`."""
+    mpi = SimpleNamespace(problems=[], hosts=[])
+
+    def run_job(settings, *_):
+        mpi.hosts.append(settings.hosts)
+        return {} if mpi.problems else {"processes": 2}, mpi.problems
+
+    monkeypatch.setattr(over_ssh, "find_mpirun", lambda _: "mpirun")
+    monkeypatch.setattr(checks, "run_job", run_job)
+    return mpi
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        ["--hosts", "localhost,ada@b,ssh://c:2222,d:3", "--set", "launch.python=~/my é/python"],
+        ["--hosts", "a:2,b:2", "-n", "3", "--set", 'launch.environment=["X"]'],
+        ["--hosts", "a,b", "--nproc-per-node", "2"],
+        ["--hostfile", "hosts"],
+        ["-c", "run.toml"],
+    ],
+)
+def test_the_probe_gets_the_job_of_the_users_run(lab, monkeypatch, words):
+    Path("hosts").write_text("a\nb slots=2\n")
+    Path("run.toml").write_text('[launch]\nhostfile = "hosts"\nthreads = 3\ncheck_hosts = false\n')
+    jobs = []
+    monkeypatch.setattr("arignote.ssh.run.run_over_ssh", lambda job, _: jobs.append(job) or 0)
+    lab.doctor(*words)
+    [probe] = lab.runs
+    for line in (["run", *words, "--rule", "auto", "-m", "json"], probe.words):
+        with pytest.raises(SystemExit):
+            main(line)
+        monkeypatch.chdir(probe.folder)
+    placed = [job.place(dict.fromkeys(job.counted, 4)) for job in jobs]
+    assert [(one.name, one.slots) for one in placed[0]] == [(x.name, x.slots) for x in placed[1]]
+    users, ours = (job.settings.model_dump(exclude={"hosts", "hostfile"}) for job in jobs)
+    assert ours == users | {"launcher": "ssh"}
+
+
+def test_the_run_has_its_own_folder_and_rule(lab, monkeypatch, tmp_path):
+    monkeypatch.setenv("ARIGNOTE_SHARES", "2,1")
+    monkeypatch.setenv("ARIGNOTE_CONNECT", "tunnel")
+    monkeypatch.setenv("PYTHONPATH", "src")
+    lab.doctor("--hosts", "a,b")
+    [run] = lab.runs
+    assert run.folder == tmp_path / "cache/arignote/doctor"
+    assert "ARIGNOTE_SHARES" not in run.environment
+    assert run.environment["ARIGNOTE_CONNECT"] == "tunnel"
+    assert run.environment["PYTHONPATH"] == str(tmp_path / "src")
+
+
+@pytest.mark.parametrize(
+    "words",
+    [["--set", "launch.launcher=mpirun"], ["--servers", "1"], ["--set", "launch.min_workers=1"]],
+)
+def test_settings_that_need_mpi_keep_to_it(lab, monkeypatch, words):
+    found = checks.Diagnosis(hosts={}, mpi={}, advice=["of MPI"])
+    monkeypatch.setattr(checks, "examine", lambda *_, **__: found)
+    assert lab.doctor("--hosts", "a:2,b:2", *words)[1]["advice"] == ["of MPI"]
+    assert not lab.runs
+
+
+def test_what_a_run_survives_is_only_a_note(lab, with_mpi):
+    there = lab.results["hosts"]["b"]
+    there["software"] |= {"numpy": "1.0", "MPI": "unusable (no library)"}
+    lab.results["hosts"]["a"]["software"] |= {"numpy": "2.0", "MPI": "Open MPI"}
+    there |= {"free_shared_memory_gib": 0.1, "gpu_problem": "", "c_compiler": "unusable (no gcc)"}
+    lab.results["shares"] = "1,3"
+    with_mpi.problems = ["mpirun has no answer"]
+    code, found = lab.doctor("--hosts", "a,b")
+    assert (code, found["advice"]) == (0, [])
+    parts = "numpy is 1.0", "/dev/shm", "no gcc", "none on a", "--shares 1,3", "mpirun has no"
+    assert all(part in note for part, note in zip(parts, found["notes"], strict=True))
+
+
+def test_a_gpu_that_torch_cannot_use_is_advice(lab):
+    lab.results["hosts"]["b"] |= {"has_gpu": True, "gpu_problem": "the driver is too old"}
+    code, found = lab.doctor("--hosts", "a,b")
+    assert (code, found["notes"]) == (1, [])
+    assert found["advice"] == ["b: torch cannot use its GPUs: the driver is too old"]
+
+
+@pytest.mark.parametrize(("is_forwarded", "hosts"), [(False, ["a:1", "b:1"]), (True, [])])
+def test_mpi_opens_no_port_that_the_run_keeps_closed(lab, with_mpi, is_forwarded, hosts):
+    lab.results["is_forwarded"] = is_forwarded
+    assert lab.doctor("--hosts", "a:1,b:1")[1]["mpi"] == {"processes": 2}
+    assert with_mpi.hosts == [hosts]
+
+
+@pytest.mark.parametrize(
+    ("err", "advice"),
+    [
+        ("arignote: hello\narignote: error: one\narignote: error: two\n", ["one", "two"]),
+        ("Traceback (most recent call last):\n  ...\nOSError: broken\n\n", ["OSError: broken"]),
+        ("", ["the run has ended with the exit code 2"]),
+    ],
+)
+def test_a_run_that_fails_is_advice_even_after_its_results(lab, err, advice):
+    lab.err, lab.code = err, 2
+    code, found = lab.doctor("--hosts", "a,b")
+    assert (code, found["advice"]) == (1, advice)
+
+
+@pytest.mark.parametrize(
+    ("row", "err", "problem"),
+    [
+        (RIGHT, "", None),
+        ({"refused": "no Triton"}, "", None),
+        ({"difference": 0.1, "how": "x", "tolerance": 0.3}, "", None),
+        ({"difference": 0.1, "how": "x"}, "", "auto: the result is wrong (x)"),
+        ({"difference": float("nan"), "how": "x"}, "", "auto: the result is wrong (x)"),
+        ({}, "arignote: error: worker 1 was killed", "auto has failed: worker 1 was killed"),
+    ],
+)
+def test_the_training_is_judged(lab, row, err, problem):
+    lab.results |= {"machines": {"hosts": 2}, "runs": {"kernels": RIGHT, "auto": row}}
+    lab.err, lab.code = err, int(bool(err))
+    code, found = lab.doctor("--train", "--hosts", "a,b")
+    assert (code, found["problems"]) == ((1, [problem]) if problem else (0, []))
+
+
+@pytest.mark.parametrize(("routes", "code"), [({}, 0), ({"asa": {}}, 1)])
+def test_mpi_only_fails_the_training_once_its_workers_run(lab, with_mpi, monkeypatch, routes, code):
+    lab.results |= {"machines": {"hosts": 2}, "runs": {"auto": RIGHT}}
+    theirs = self_test.Trial(routes=routes, problems=["it has failed"])
+    monkeypatch.setattr(self_test, "try_training", lambda _: (theirs, {}))
+    ended, found = lab.doctor("--train", "--hosts", "a,b")
+    assert ended == code
+    assert "it has failed" in found["problems" if code else "notes"][0]
+
+
+def test_wrong_kernels_are_found(monkeypatch):
+    class WrongCode(Rounded):
+        def decode(self, messages, out):
+            super().decode(messages, out)
+            out[-1] += 1
+
+    class WrongPass(TorchPass):
+        def advance(self, step, messages):
+            super().advance(step, messages)
+            self.vector.common.add_(1)
+
+    assert kernels.compare(CPU) == {"qsgd": RIGHT, "trickle": RIGHT}
+    monkeypatch.setattr("arignote.unchanged.qsgd.with_numba.NumbaCode", WrongCode)
+    monkeypatch.setattr("arignote.rules.trickle.passes.with_numba.NumbaPass", WrongPass)
+    assert [row["difference"] for row in kernels.compare(CPU).values()] == [1, 1]
+
+
+@pytest.mark.parametrize("workers", [2, 16])
+def test_a_worker_that_gets_nothing_from_the_others_is_wrong(monkeypatch, workers):
+    """Here no step exchanges anything, and the hand-over comes after five."""
+    rules = iter(5 * ["auto"] + 2 * ["trickle"])
+    monkeypatch.setattr(auto_trial.control, "running_rule", lambda: next(rules, None))
+    monkeypatch.setattr(auto_trial, "DistributedDataParallel", lambda module: module)
+    monkeypatch.setattr(auto_trial, "_STEP_SECONDS", 0)
+    monkeypatch.setattr(auto_trial.decision, "EXTRA_STEPS_PER_HOST", 0)  # The trial changes it.
+    comm = SimpleNamespace(size=workers, rank=0, allgather_object=lambda own, _: [own])
+    rows = auto_trial._train(comm, CPU)
+    assert [self_test.is_run_right(row) for row in rows.values()] == [False, False]
+
+
+def test_the_c_compiler(monkeypatch, tmp_path):
+    monkeypatch.delenv("CC", raising=False)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setattr("sysconfig.get_path", lambda _: str(tmp_path))
+    assert find_c_compiler() == "unusable (there is neither gcc nor clang)"
+    clang = tmp_path / "clang"
+    clang.write_text("#!/bin/sh\nexit $STATUS\n")
+    clang.chmod(0o755)
+    assert find_c_compiler() == f"unusable ({tmp_path} has no Python.h)"
+    (tmp_path / "Python.h").touch()
+    for status, found in (("1", f"unusable ({clang} cannot compile Python.h)"), ("0", str(clang))):
+        monkeypatch.setenv("STATUS", status)
+        assert find_c_compiler() == found
+    monkeypatch.setenv("CC", "other")
+    assert find_c_compiler() == "unusable (CC=other is no program)"
