@@ -30,6 +30,8 @@ def doctor(netlab):
 
     def run(options, *, code=0, has_mpi=False, is_open=False, rate="100mbit", variables=""):
         setup = [f"set -e; cd {top}", OWN_MACHINE, "nft delete table inet wall" * is_open]
+        if "--master-port 4000" in options:
+            setup.append("nft insert rule inet wall in tcp dport 4000 accept")
         for program in [] if has_mpi else Path(sys.prefix).glob("bin/mpi[re][ux]*"):
             setup.append(f"mount --bind /dev/null {program}")
         (top / "setup.sh").write_text("\n".join(setup))
@@ -72,6 +74,13 @@ def test_an_mpi_behind_the_firewall_is_only_tried_here(doctor):
     assert sum(line.startswith("  worker ") for line in lines) == 3
     for start in ("link localhost - b: ", "note: MPI was not tried between the hosts"):
         assert any(line.startswith(start) for line in lines)
+
+
+def test_through_one_open_port(doctor):
+    found = doctor("--hosts localhost,b --master-port 4000 --json")
+    assert found["way"].startswith("directly, so port 4000")
+    assert found["way"].endswith("all their messages go through that port")
+    assert len(found["links"]) == 1
 
 
 def test_directly_with_mpi(doctor):
@@ -117,4 +126,4 @@ def test_auto_trains_through_a_hand_over(doctor, netlab, hosts, lab, rule, note)
     assert runs["auto after its hand-over"]["how"].endswith(f" with {rule}")
     assert any(note in line for line in found["notes"])
     [report] = (netlab.folder / "disk0").glob("arignote-doctor-*")
-    assert f"auto hands Sequential over to {rule}" in report.read_text()
+    assert f"auto hands DDP(Sequential) over to {rule}" in report.read_text()

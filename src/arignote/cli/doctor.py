@@ -39,7 +39,7 @@ _MOST_WORKERS = 1024
     "--master_port",
     type=click.IntRange(1, 65535),
     metavar="PORT",
-    help="The port on which host 0 listens.  [default: 29500]",
+    help="The port on which host 0 listens.  [default: a free one; with --nnodes 29500]",
 )
 @set_options
 @click.option(
@@ -78,16 +78,19 @@ def doctor(timeout: float, seconds: float, train: bool, as_json: bool, **given: 
     from arignote.tools.doctor import checks, over_ssh
     from arignote.tools.doctor.launching import asks_for_mpi
 
-    node = {name: given.pop(name) for name in (*_NODE_OPTIONS, "master_port")}
+    node = {name: given.pop(name) for name in _NODE_OPTIONS}
     if any(value is not None for value in node.values()):
+        node["master_port"] = given.pop("master_port")
         workers = given.pop("per_node")
         _check_node(node, workers, has_other_options=train or any(given.values()))
         return _examine_together(node, workers or 1, timeout, seconds, as_json=as_json)
     settings = resolve(given_layers(given, {})).launch
-    if train:
-        return _try_training(given, timeout, as_json=as_json)
     has_hosts = settings.hosts or settings.hostfile or settings.launcher == "ssh"
     is_over_ssh = bool(has_hosts) and not asks_for_mpi(settings)
+    if given["master_port"] and not is_over_ssh:
+        raise UserError("--master-port only serves --nnodes, and --hosts over ssh: leave it out")
+    if train:
+        return _try_training(given, timeout, as_json=as_json)
     if is_over_ssh:
         job = _job(settings, given)
         found = over_ssh.examine(job, timeout_seconds=timeout, link_seconds=seconds)
@@ -111,7 +114,7 @@ def doctor(timeout: float, seconds: float, train: bool, as_json: bool, **given: 
 
 def _job(settings: Launch, given: dict[str, Any]) -> Job:
     """Return the hosts and the settings as `arignote run` understands them."""
-    return ssh_job(settings, [], {}, given | {"spares": None, "master_port": None})
+    return ssh_job(settings, [], {}, given | {"spares": None})
 
 
 def _echo_hosts(found: Diagnosis, *, is_over_ssh: bool) -> None:

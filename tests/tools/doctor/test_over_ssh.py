@@ -63,8 +63,8 @@ def with_mpi(monkeypatch):
     "words",
     [
         ["--hosts", "localhost,ada@b,ssh://c:2222,d:3", "--set", "launch.python=~/my é/python"],
-        ["--hosts", "a:2,b:2", "-n", "3", "--set", 'launch.environment=["X"]'],
-        ["--hosts", "a,b", "--nproc-per-node", "2"],
+        ["--hosts", "a:2,b:2", "-n", "3", "--set", 'launch.environment=["PATH"]'],
+        ["--hosts", "a,b", "--nproc-per-node", "2", "--master-port", "4000"],
         ["--hostfile", "hosts"],
         ["-c", "run.toml"],
     ],
@@ -73,17 +73,22 @@ def test_the_probe_gets_the_job_of_the_users_run(lab, monkeypatch, words):
     Path("hosts").write_text("a\nb slots=2\n")
     Path("run.toml").write_text('[launch]\nhostfile = "hosts"\nthreads = 3\ncheck_hosts = false\n')
     jobs = []
-    monkeypatch.setattr("arignote.ssh.run.run_over_ssh", lambda job, _: jobs.append(job) or 0)
+
+    def note(job, _):
+        placed = job.place(dict.fromkeys(job.counted, 4))
+        settings = job.settings.model_dump(exclude={"hosts", "hostfile", "launcher", "workers"})
+        jobs.append(([(one.name, one.slots) for one in placed], job.port, settings))
+        return 0
+
+    monkeypatch.setattr("arignote.ssh.run.run_over_ssh", note)
     lab.doctor(*words)
     [probe] = lab.runs
     for line in (["run", *words, "--rule", "auto", "-m", "json"], probe.words):
         with pytest.raises(SystemExit):
             main(line)
         monkeypatch.chdir(probe.folder)
-    placed = [job.place(dict.fromkeys(job.counted, 4)) for job in jobs]
-    assert [(one.name, one.slots) for one in placed[0]] == [(x.name, x.slots) for x in placed[1]]
-    users, ours = (job.settings.model_dump(exclude={"hosts", "hostfile"}) for job in jobs)
-    assert ours == users | {"launcher": "ssh"}
+    users, ours = jobs
+    assert ours == users
 
 
 def test_the_run_has_its_own_folder_and_rule(lab, monkeypatch, tmp_path):

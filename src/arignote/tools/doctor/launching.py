@@ -11,9 +11,11 @@ import signal
 import subprocess
 import sys
 from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 from arignote.base import control
@@ -79,17 +81,18 @@ def run_probe(job: Job, rule: str, **task: Any) -> Outcome:
     """
     task["names"] = [host.name for host in job.hosts]
     words = ["--rule", rule, "-m", "arignote.tools.doctor.probe", json.dumps(task)]
-    done = subprocess.run(
-        [sys.executable, "-m", "arignote", "run", *options_for(job), *words],
-        cwd=_own_folder() if job.settings.copy_gb else None,
-        env=_environment(),
-        stdin=subprocess.DEVNULL,
-        capture_output=True,
-        text=True,
-        errors="replace",
-        check=False,
-        preexec_fn=partial(control.die_with_parent, signal.SIGTERM),
-    )
+    with _folder_for(job) as folder:
+        done = subprocess.run(
+            [sys.executable, "-m", "arignote", "run", *options_for(job), *words],
+            cwd=folder,
+            env=_environment(),
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            errors="replace",
+            check=False,
+            preexec_fn=partial(control.die_with_parent, signal.SIGTERM),
+        )
     if done.returncode == 128 + signal.SIGINT:
         raise KeyboardInterrupt
     return Outcome(done.stdout, done.stderr, done.returncode)
@@ -101,10 +104,19 @@ def options_for(job: Job) -> Sequence[str]:
     options = ["--hosts", ",".join(hosts)]
     if job.has_total:
         options += ["-n", str(job.settings.workers)]
+    if job.port:
+        options += ["--master-port", str(job.port)]
     settings = job.settings.model_copy(update={"launcher": "ssh", "restarts": None})
     for name, value in settings.model_dump(exclude=_PLACEMENT, exclude_defaults=True).items():
         options += ["--set", f"launch.{name}={json.dumps(value, ensure_ascii=False)}"]
     return options
+
+
+def _folder_for(job: Job) -> AbstractContextManager[str | Path]:
+    if not (job.settings.hosts or job.settings.hostfile):
+        return TemporaryDirectory(prefix="arignote-doctor-")
+    # Without a copy, the user's run needs the user's folder on each host.
+    return nullcontext(_own_folder() if job.settings.copy_gb else Path.cwd())
 
 
 def _own_folder() -> Path:

@@ -9,10 +9,9 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
 from typing import Any
 
-from arignote.base.errors import UserError
+from arignote.base.errors import ArignoteError, UserError
 from arignote.config.settings import Launch
 from arignote.launch.hostcheck import HostFacts, differences, shortages, unusable_gpus
 from arignote.launch.hosts import Host
@@ -62,7 +61,7 @@ def _one_by_one(job: Job, timeout_seconds: float) -> dict[str, Any]:
 
     def ask(host: Host) -> dict[str, Any]:
         changes = {"hosts": [f"{host.name}:1"], "hostfile": "", "workers": 1, "devices": []}
-        alone = replace(job, settings=job.settings.model_copy(update=changes), uncounted=())
+        alone = Job(job.settings.model_copy(update=changes), job.words, job.variables)
         results = run_probe(alone, _RULE, timeout_seconds=timeout_seconds).results()
         return dict(results.get("hosts", {}))
 
@@ -167,7 +166,7 @@ def _train_over_mpi(
         return {}
     try:
         theirs, details = self_test.try_training(_for_mpi(job.settings))
-    except UserError as error:
+    except ArignoteError as error:
         theirs, details = Trial(problems=[str(error)]), {}
     if not theirs.routes:
         # Its workers have not started, as when the hosts do not share this folder.
