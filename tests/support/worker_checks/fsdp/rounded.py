@@ -71,13 +71,13 @@ def distance(actual, expected):
 def messages():
     """Yield the bytes that each sum of the block sends to one other host."""
     sizes = []
-    original = Route._between_hosts
+    original = Route._start_between_hosts
 
-    def count(route, parts):
-        sizes.append(parts[0].nbytes)
-        return original(route, parts)
+    def count(route, leaving, arriving):
+        sizes.append(leaving[:1].nbytes)
+        return original(route, leaving, arriving)
 
-    with patch.object(Route, "_between_hosts", count):
+    with patch.object(Route, "_start_between_hosts", count):
         yield sizes
 
 
