@@ -104,6 +104,25 @@ def python(request, tmp_path_factory):
 
 
 @pytest.mark.slow
+def test_the_source_uses_no_name_that_another_python_lacks(python):
+    """Python only has the names that its C library had at the build, and conda's is old."""
+    modules = "os|socket|signal|fcntl|mmap|resource|select|time|errno|termios"
+    sources = (Path(__file__).parents[2] / "src").rglob("*.py")
+    pattern = rf"(?<![\w.`])(?:{modules})\.\w+"
+    used = {name for file in sources for name in re.findall(pattern, file.read_text())}
+    program = (
+        "import sys; "
+        "print(*(n for n in sys.argv[1:] if hasattr(__import__(n.split('.')[0]), n.split('.')[1])))"
+    )
+    ours, theirs = (
+        set(subprocess.check_output([one, "-c", program, *used], text=True).split())
+        for one in (sys.executable, python)
+    )
+    # `memory_file` asks whether this one exists.
+    assert len(ours) > 100 and ours - theirs <= {"os.memfd_create"}
+
+
+@pytest.mark.slow
 def test_another_python_trains(lab, python):
     lab(f"{NO_FIREWALL}\nnote run {arignote(python)} {COMMAND} train.py", SCRIPT)
     assert "they connect directly" in lab.log("run") and "Warning" not in lab.log("run")

@@ -69,6 +69,16 @@ def test_a_crash_of_the_keeper_shows_its_traceback(site, function):
     assert re.search(f"Traceback.*keeper.py.*no attribute '{function}'", err, re.DOTALL), err
 
 
+def test_a_crash_that_leaves_torchrun_waiting_is_shown_at_once(site):
+    (site.project.parent / "modules/torch/distributed/run.py").write_text(
+        "import threading, time; threading.Thread(target=lambda: 1 / 0).start(); time.sleep(1000)"
+    )
+    with site.start("") as run:
+        assert any(line.startswith("ZeroDivisionError") for line in run.stderr)
+        run.terminate()
+        run.communicate(timeout=100)
+
+
 def test_a_segmentation_fault_of_the_agent_shows_where_it_was(site):
     code = "import ctypes, resource; resource.setrlimit(resource.RLIMIT_CORE, (0, 0))"
     code += "; os.mkfifo = lambda _: ctypes.string_at(0)"

@@ -15,8 +15,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-_PIDFD_GETFD = 438
-"""Number of the system call on all architectures; since Linux 5.6."""
+_PIDFD_OPEN, _PIDFD_GETFD = 434, 438
+"""The numbers of two system calls since Linux 5.6. conda's Python has no function for either."""
 _LISTENING = "0A"
 
 
@@ -25,8 +25,9 @@ def move_to_loopback(pid: int) -> None:
 
     Some containers do not permit it; then nothing changes.
     """
-    with suppress(OSError, AttributeError):
-        process = os.pidfd_open(pid)
+    if (process := ctypes.CDLL(None).syscall(_PIDFD_OPEN, pid, 0)) < 0:
+        return
+    with suppress(OSError):
         try:
             # It must not notice that a socket stops listening for a moment.
             os.kill(pid, signal.SIGSTOP)

@@ -85,8 +85,6 @@ class Attempt:
         self._hosts.tell_all("stop", patience_seconds=patience)
         self._hosts.poll()
         self._screen.finish(lambda host, rank: self._shows_errors_of(host, rank, bool(asked)))
-        for host, log in self._logs.items():
-            self._screen.show_crashes(host, crashes_in(log).values())
 
     def on_event(self, event: Event) -> None:
         """Show or record an event that an agent has sent."""
@@ -101,6 +99,9 @@ class Attempt:
             self._screen.printed(host, fields["rank"], fields["descriptor"], data)
         elif name == "logged":
             self._logs[host] = (self._logs[host] + fields["text"])[-100_000:]
+            # After a crash in a thread or in the relay, torchrun may go on waiting for minutes.
+            whole_lines = self._logs[host].rpartition("\n")[0]
+            self._screen.show_crashes(host, crashes_in(whole_lines).values())
             for line in fields["text"].splitlines():
                 if line.startswith("arignote: waiting"):
                     self._screen.say(f"{host} is still waiting for the other hosts' torchrun")

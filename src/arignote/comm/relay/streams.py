@@ -15,6 +15,8 @@ from contextlib import suppress
 from typing import NoReturn
 
 _BUFFER_BYTES = 1 << 18
+_TCP_NOTSENT_LOWAT = 25
+"""This is Linux's number, for which conda's Python has no name."""
 _KEEPALIVE_SECONDS = 60
 """NAT may forget a connection that is idle for a few minutes."""
 _MOST_PROBES = 127
@@ -168,7 +170,7 @@ def _prepare(connection: socket.socket) -> None:
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         # These limits keep the copies over loopback from running far ahead of the link. In
         # benchmarks/one_port.py, they raise the rate at 1 Gbit/s by about a tenth.
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _BUFFER_BYTES)
+        connection.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, _BUFFER_BYTES)
         if connection.getpeername()[0].removeprefix("::ffff:").startswith("127."):
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _BUFFER_BYTES // 2)
 
