@@ -5,7 +5,8 @@
 DDP and the rules (auto and trickle by default) take turns. The seconds count from the start of
 torchrun, for the slower worker; a cell is their median and range. The model is the GPT of
 links/train.py with a small batch. A first round, which is not counted, fills the caches of Python
-and Numba. --beside names the src folder of another version, whose rules are timed too.
+and Numba. --beside names the src folder of another version, whose rules are timed too. With --cold,
+each start has an empty cache of Numba, as after an installation.
 """
 
 from __future__ import annotations
@@ -54,9 +55,10 @@ def work(folder):
     dist.destroy_process_group()
 
 
-def measure(link, variables):
+def measure(link, variables, cold=False):
     """Return the seconds until each of the marks."""
     with TemporaryDirectory() as folder:
+        variables += f" NUMBA_CACHE_DIR={folder}/numba" if cold else ""
         # ssh passes no variables on, and `env -i` lets the first host begin with the same ones.
         torchrun = f"env -i PATH=/usr/bin:/bin OMP_NUM_THREADS=1 {variables} {sys.executable}"
         torchrun += " -m torch.distributed.run --nnodes 2 --master-addr h0 --node-rank"
@@ -81,7 +83,8 @@ def cell(seconds):
 @click.option("--link", default="1gbit", help="The arguments of scripts/netlab after the hosts.")
 @click.option("--beside", type=click.Path(exists=True, resolve_path=True))
 @click.option("--warm", is_flag=True, help="Leave out the first round.")
-def main(rules, starts, link, beside, warm):
+@click.option("--cold", is_flag=True, help="Give each start an empty cache of Numba.")
+def main(rules, starts, link, beside, warm, cold):
     methods = {"DDP": ""}
     for rule in rules or ("auto", "trickle"):
         methods[rule] = f"ARIGNOTE_RULE={rule}"
@@ -93,7 +96,7 @@ def main(rules, starts, link, beside, warm):
     results = {name: [] for name in methods}
     for _ in range(starts):
         for name, variables in methods.items():
-            results[name].append(measure(link, variables))
+            results[name].append(measure(link, variables, cold))
     echo_headings("seconds until", *MARKS)
     for name, rows in results.items():
         echo_row(name, *map(cell, zip(*rows, strict=True)))

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator, Sequence, Set
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
+from importlib import import_module
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -41,6 +42,7 @@ from arignote.trainer import torch_task
 from arignote.trainer.loop import Trainer
 from arignote.trainer.torch_task import TorchTask
 from arignote.trainer.worker import build_trainer
+from arignote.unchanged.ddp import first_start
 
 MPICH = Path(sys.prefix) / "mpich" / "bin" / "mpiexec"
 TESTS = Path(__file__).parent
@@ -95,7 +97,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Start the pool of warm processes, which the processes of xdist share."""
+    """Fill Numba's cache, and start the pool of warm processes, which those of xdist share."""
+    # Otherwise the first test of each rule would see the line about the wait for Numba.
+    for loops in () if hasattr(config, "workerinput") else (first_start.QSGD, first_start.TRICKLE):
+        if not loops.are_cached():
+            import_module(loops.module).compile_loops()
     if config.getoption("cold") or not hasattr(os, "pidfd_open"):
         return
     if not hasattr(config, "workerinput"):

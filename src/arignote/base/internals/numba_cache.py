@@ -7,10 +7,38 @@ after a miss the compiler imports the rest by itself.
 
 from __future__ import annotations
 
+import hashlib
+import os
 import sys
 from contextlib import suppress
 from importlib import import_module
+from pathlib import Path
 from typing import Any
+
+
+def cache_folder(source: Path) -> Path | None:
+    """Return where Numba would cache the loops of a file, without the slow import of Numba."""
+    own = f"{source.parent.name}_{hashlib.sha1(str(source.parent).encode()).hexdigest()}"
+    of_user = os.getenv("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")  # noqa: PTH111
+    folders = [source.parent / "__pycache__", Path(of_user, "numba", own)]
+    if given := os.getenv("NUMBA_CACHE_DIR"):
+        folders.insert(0, Path(given, own).absolute())
+    return next(filter(_is_writable, folders), None)
+
+
+def _is_writable(folder: Path) -> bool:
+    existing = (one for one in (folder, *folder.parents) if os.access(one, os.F_OK))
+    return os.access(next(existing, folder), os.W_OK)
+
+
+def has_entry(source: Path, loop: str) -> bool:
+    """Return whether this Python has cached a loop of a file since that file last changed."""
+    folder = cache_folder(source)
+    pattern = f"{source.stem}.{loop}_*.py{sys.version_info.major}{sys.version_info.minor}*.nbc"
+    with suppress(OSError):
+        entries = folder.glob(pattern) if folder else ()
+        return any(entry.stat().st_mtime >= source.stat().st_mtime for entry in entries)
+    return False
 
 
 def check_entries(dispatcher: Any) -> None:

@@ -38,7 +38,14 @@ from arignote.comm.connect_mode import is_forwarding_asked, keep_on_loopback
 from arignote.comm.master_port import store_patch
 from arignote.session.alone import at_normal_exit
 from arignote.session.record import of_process
-from arignote.unchanged.ddp import accelerate, patches, process_group, unused, with_qsgd
+from arignote.unchanged.ddp import (
+    accelerate,
+    first_start,
+    patches,
+    process_group,
+    unused,
+    with_qsgd,
+)
 from arignote.unchanged.ddp.refusals import FSDP1, refuse, rule_option, stop
 
 
@@ -59,6 +66,7 @@ def install() -> None:
             patch.hold()
     if not has_rule:
         return
+    first_start.prepare()
     accelerate.prepare()
     of_process.needs_wrapper = True
     at_normal_exit(unused.at_exit)

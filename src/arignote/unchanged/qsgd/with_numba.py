@@ -5,8 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 import numpy as np
+import torch
 from torch import Tensor
 
+from arignote.base import precompile
 from arignote.base.jit import Floats, jit, magnitude
 from arignote.unchanged.qsgd.code import (
     BLOCK,
@@ -29,6 +31,10 @@ _u32: Any = np.uint32
 class NumbaCode(Rounded):
     """The code for tensors on the CPU, in loops that Numba compiles."""
 
+    def __init__(self, bits: int) -> None:
+        super().__init__(bits)
+        precompile.wait_for(__name__)
+
     def encode(self, values: Tensor, rows: int, seed: int, out: Tensor | None = None) -> Tensor:
         message = self._message(rows, values, out)
         _encode(values.float().numpy(), seed, self.highest, message.numpy())
@@ -39,6 +45,12 @@ class NumbaCode(Rounded):
         _decode(messages.numpy(), self.highest, total.numpy())
         if total is not out:
             out.copy_(total)
+
+
+def compile_loops() -> None:
+    """Call the loops as a step does, which compiles them; see `base/precompile.py`."""
+    code, values = NumbaCode(4), torch.zeros(2 * BLOCK, dtype=torch.float32, device="cpu")
+    code.decode(code.encode(values, 2, 0)[None], values)
 
 
 @jit

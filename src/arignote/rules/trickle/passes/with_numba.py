@@ -12,9 +12,10 @@ import torch
 from numba.extending import intrinsic
 from torch import Tensor
 
+from arignote.base import precompile
 from arignote.base.jit import Floats, jit
 from arignote.rules.trickle.code import COLUMNS, Code, Shape, _add, _encode_block, _mask
-from arignote.rules.trickle.passes import tables
+from arignote.rules.trickle.passes import check, tables
 from arignote.rules.trickle.passes.base import (
     DECAY_LIMIT,
     NEW,
@@ -23,6 +24,7 @@ from arignote.rules.trickle.passes.base import (
     Messages,
     Pass,
     Step,
+    Vector,
     is_skipped,
 )
 from arignote.rules.trickle.passes.tables import Table
@@ -36,6 +38,10 @@ class NumbaPass(Pass):
 
     _views: tuple[Code, Tensor, tuple[Table, Floats, _Values]] | None = None
     """A code and a buffer, with the segments, and the buffer as scales and as codes."""
+
+    def __init__(self, vector: Vector) -> None:
+        super().__init__(vector)
+        precompile.wait_for(__name__)
 
     def plan(self, tensors: Sequence[Tensor]) -> None:
         self._addresses = tables.addresses_of_weights(tensors)
@@ -79,6 +85,13 @@ class NumbaPass(Pass):
             np.array(shares, np.float32),
             code.shape,
         )
+
+
+def compile_loops() -> None:
+    """Call the loops as a step does, which compiles them; see `base/precompile.py`."""
+    example = check.Example(torch.float32, height=18)
+    example.run(NumbaPass)
+    example.reduce(None)
 
 
 def _pointer_for(_: Any, address: Any, like: Any) -> Any:

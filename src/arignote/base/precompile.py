@@ -1,0 +1,154 @@
+"""Fill Numba's empty cache in a helper process, while a script is still starting.
+
+A thread would hold the GIL, and a loader's fork could inherit its locks. The helper is not our
+child either, because a script may wait for any of its children. It ends when its work is done, or
+when the process that has started it ends. A lock lets one helper serve all workers of a host.
+
+Nothing depends on the helper: if it fails, each loop is compiled at its first call, as always.
+"""
+
+from __future__ import annotations
+
+import atexit
+import fcntl
+import os
+import socket
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from importlib import import_module
+from pathlib import Path
+from typing import NamedTuple
+
+from arignote.base.internals.numba_cache import cache_folder, has_entry
+
+_WAIT_SECONDS = 60.0
+"""After waiting so long for a helper, a worker compiles the loops itself."""
+_END_SECONDS = 2.0
+_NAP_SECONDS = 0.02
+_PACKAGES = Path(__file__).parents[2]
+
+
+class Loops(NamedTuple):
+    """The loops in a module of ours, which has a function `compile_loops` that calls them all."""
+
+    rule: str
+    module: str
+    last: str
+    """The name of the loop that is compiled last."""
+
+    @property
+    def source(self) -> Path:
+        """The module's file, which is found without importing it."""
+        return _PACKAGES / f"{self.module.replace('.', '/')}.py"
+
+    def are_cached(self) -> bool:
+        """Guess whether Numba's cache has the loops. A wrong guess only costs time."""
+        return has_entry(self.source, self.last)
+
+
+_expected: dict[str, tuple[Loops, Callable[[str], None]]] = {}
+
+
+def expect(loops: Loops, say: Callable[[str], None]) -> None:
+    """Let `wait_for` tell the user through `say` if these loops are not ready in time."""
+    _expected[loops.module] = loops, say
+
+
+def start(wanted: Sequence[Loops]) -> None:
+    """Start a helper for the loops that are not cached, unless one is running. Do not wait."""
+    modules = [loops.module for loops in wanted if not loops.are_cached()]
+    with suppress(OSError, subprocess.SubprocessError):
+        if modules:
+            lock = _take_lock()
+            try:
+                _start_helper(modules, lock)
+            finally:
+                os.close(lock)
+
+
+def wait_for(module: str) -> None:
+    """Call this before the first use of a module's loops, so that no two processes compile them."""
+    loops, say = _expected.pop(module, (None, None))
+    if loops is None or say is None or loops.are_cached():
+        return
+    again = "only needed once" if cache_folder(loops.source) else "repeated without NUMBA_CACHE_DIR"
+    say(f"this step waits for Numba to compile the loops of {loops.rule}, which is {again}")
+    deadline = time.monotonic() + _WAIT_SECONDS
+    while _is_helper_running() and not loops.are_cached() and time.monotonic() < deadline:
+        time.sleep(_NAP_SECONDS)
+
+
+def _take_lock() -> int:
+    """Lock a folder of the cache, and return its descriptor; the lock lasts while one is open.
+
+    Raises:
+        BlockingIOError: another process has the lock.
+        OSError: there is no cache, or its file system has no such locks.
+    """
+    folder = cache_folder(Path(__file__))
+    if folder is None:
+        raise FileNotFoundError("Numba has no writable folder")
+    folder.mkdir(parents=True, exist_ok=True)
+    lock = os.open(folder, os.O_RDONLY)
+    try:
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError:
+        os.close(lock)
+        raise
+    return lock
+
+
+def _is_helper_running() -> bool:
+    try:
+        os.close(_take_lock())
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
+    return False
+
+
+def _start_helper(modules: Sequence[str], lock: int) -> None:
+    # The helper is no worker, but it must import the same packages as this process.
+    environment = {name: text for name, text in os.environ.items() if "ARIGNOTE_" not in name}
+    environment |= {"TORCH_DEVICE_BACKEND_AUTOLOAD": "0", "OMP_NUM_THREADS": "1"}
+    path = [str(folder) for folder in (*sys.path, _PACKAGES) if folder]
+    program = f"import sys; sys.path[:] = {path!r}; from {__name__} import _serve; _serve()"
+    ours, theirs = socket.socketpair()
+    os.register_at_fork(after_in_child=ours.close)
+    atexit.register(_end_helper, ours)
+    with theirs:
+        command = sys.executable, "-c", program, str(theirs.fileno()), *modules
+        subprocess.run(
+            ["/bin/sh", "-c", '"$@" &', "sh", *command],
+            env=environment,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            pass_fds=(lock, theirs.fileno()),
+            check=False,
+        )
+
+
+def _end_helper(connection: socket.socket) -> None:
+    """Ask the helper to end, and wait until its end of the connection closes."""
+    with suppress(OSError), connection:
+        connection.shutdown(socket.SHUT_WR)
+        connection.settimeout(_END_SECONDS)
+        connection.recv(1)
+
+
+def _serve() -> None:
+    """Be the helper."""
+    _, connection, *modules = sys.argv
+
+    def end_with_starter() -> None:
+        os.read(int(connection), 1)
+        os._exit(0)
+
+    threading.Thread(target=end_with_starter, daemon=True).start()
+    for module in modules:
+        import_module(module).compile_loops()
+    os._exit(0)  # Unloading torch would only take time from the workers.

@@ -1,0 +1,59 @@
+"""Decide within `import torch` which of Numba's loops a run will need, and have them compiled.
+
+Torchrun imports torch seconds before its workers do, so it usually starts the helper for them.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from pathlib import Path
+
+import torch
+
+from arignote.base import control, precompile
+from arignote.base.devices import VISIBLE
+from arignote.base.precompile import Loops
+from arignote.comm.waiting import say
+
+QSGD = Loops("qsgd", "arignote.unchanged.qsgd.with_numba", "_decode")
+TRICKLE = Loops("trickle", "arignote.rules.trickle.passes.with_numba", "_one_pass")
+_GPU_DRIVERS = "/dev/nvidiactl", "/dev/kfd", "/dev/dxg"
+"""The device files of NVIDIA, AMD and WSL2."""
+
+
+def prepare() -> None:
+    """Start to compile what CPUs will surely run. For other loops, a line explains the wait."""
+    for loops in (QSGD, TRICKLE):
+        precompile.expect(loops, _say_once_per_host)
+    if not _may_use_gpu():
+        precompile.start(_loops_of(os.environ.get(control.RULE_VARIABLE, "")))
+
+
+def _loops_of(rule: str) -> list[Loops]:
+    """Return the loops that a rule may run, in the order in which it needs them."""
+    if not control.is_qsgd(rule):
+        return [TRICKLE] if "trickle" in rule else []
+    if "bits=32" in rule or not _has_several_hosts():
+        return []
+    return [QSGD, TRICKLE] if control.is_auto(rule) else [QSGD]
+
+
+def _may_use_gpu() -> bool:
+    """Guess without asking CUDA, whose start would break forks and fix the visible devices."""
+    if not (torch.version.cuda or torch.version.hip) or os.getenv(VISIBLE) in ("", "-1"):
+        return False
+    return any(Path(driver).exists() for driver in _GPU_DRIVERS)
+
+
+def _has_several_hosts() -> bool:
+    """Return whether this is a torchrun for several hosts, or one of its workers."""
+    if "LOCAL_WORLD_SIZE" in os.environ:
+        return os.environ["LOCAL_WORLD_SIZE"] != os.getenv("WORLD_SIZE")
+    return bool(re.search(r"--nnodes[= ](?!1( |$))", " ".join(sys.argv)))
+
+
+def _say_once_per_host(line: str) -> None:
+    if os.getenv("LOCAL_RANK", "0") == "0":
+        say(line)
