@@ -1,8 +1,12 @@
 """The step of `trickle`, for every entry point. The optimizer has just updated the weights.
 
-A steady step takes none of the branches that lead to other files: the trial (`trial.py`), a skipped
-step (`skips.py`), loaded weights (`loads.py`), or another amount (`changes.py`). `Weights` and
-`Transport` have planned its tables and views, so it only fills in the optimizer's part.
+A steady step waits for the messages that are due, makes one pass over the weights, and sends a new
+message. In a DDP script, it first asks `skips.py` whether the peers have made their steps. Rare
+events have their own files: the timed first steps (`trial.py`), loaded weights (`loads.py`), and a
+change of the amount that is sent (`changes.py`).
+
+`Weights` and `Transport` have planned the tables and views, so a step only fills in the optimizer's
+part.
 """
 
 from __future__ import annotations
@@ -38,7 +42,7 @@ def step(rule: Rule, state: State, replica: Replica, step_input: StepInput) -> S
     """Add the messages that are due, and send the largest parts of what this worker has unsent."""
     transport = state.transport
     weights = state.weights
-    slots = rule._slots
+    slots = rule._slots  # Only a DDP script has slots, because its workers may skip steps.
     what = f"step {rule.steps}"
     phase = state.phase
     result = step_input.alone()
@@ -48,9 +52,11 @@ def step(rule: Rule, state: State, replica: Replica, step_input: StepInput) -> S
     if phase in (Phase.TRIAL, Phase.CHOOSING):
         trial_seconds = trial.computing_seconds(state)
         result = trial.synchronize(rule, step_input)
-        asks_to_stop = False  # All workers know of that from `result`.
+        asks_to_stop = False  # `synchronize` has already told all workers of a request to stop.
 
-    # Wait for the messages that are due. If a peer has skipped their step, this one is sent later.
+    # Wait for the messages that are due. If a peer has skipped the step that would have sent one,
+    # waiting could deadlock: the peer may be in the script's next collective, waiting for us. So
+    # this step then stays local, and a later message carries its change.
     is_timed = transport.is_timed or phase is Phase.CHOOSING
     computing = state.wait_ended, state.step_clock.now() if is_timed else None
     has_round = slots is None or skips.allows_round(slots, state, phase, what)
@@ -71,19 +77,21 @@ def step(rule: Rule, state: State, replica: Replica, step_input: StepInput) -> S
     elif phase is Phase.TRIAL:
         trial_begun = state.clock()
 
-    # Their samples give the coefficients, and their timings may ask for another amount.
+    # The due messages carry samples for the coefficients, and timings that may change the amount.
     is_due = len(transport.in_flight) >= weights.amount.delay
     coefficients = coefficients_of(rule, state, replica, is_due=is_due)
     if phase is Phase.TRIAL:
         coefficients = PLAIN._replace(stretch=coefficients.stretch)
     elif phase is Phase.STEADY and is_due:
         chosen = state.choice.follow(transport.timing(transport.in_flight[0]), rule.steps)
-        # With slots, a meeting must come first.
+        # In a DDP script a peer may skip this step, so the new amount waits for the next backward
+        # pass. Elsewhere, the change begins now.
         if chosen is not None and slots is None:
             phase = state.phase
 
-    # One pass adds them to the weights, and encodes the new message. Until the workers agree on
-    # replaced weights, z is that of the old ones, so those keep what the optimizer made of them.
+    # One pass adds the due messages to the weights, and encodes the new message. It leaves out
+    # weights that the script has replaced, until the workers agree on them, because the common
+    # weights still belong to the old values.
     if phase is Phase.CHANGING:
         stops, gather = changes.advance(rule, state, replica, coefficients)
     else:
@@ -97,7 +105,7 @@ def step(rule: Rule, state: State, replica: Replica, step_input: StepInput) -> S
 
 
 def coefficients_of(rule: Rule, state: State, replica: Replica, *, is_due: bool) -> Coefficients:
-    """Note the samples of the messages that are due, and return s, k and c for this step."""
+    """Note the samples of the due messages, and return this step's factors (`coefficients.py`)."""
     one_in, delay = state.weights.amount
     if not replica.normalizes_steps:
         if not state.has_named_optimizer and state.choice.amount is not None:
@@ -110,7 +118,7 @@ def coefficients_of(rule: Rule, state: State, replica: Replica, *, is_due: bool)
         bits = state.transport.in_flight[0].sample_bits.astype(np.uint32) << 16
         ratios.note(bits.view(np.float32), shares)
     groups = replica._groups(is_in_step=True)
-    # A replica of the user's own has no groups.
+    # A user's own `Replica` class reports no parameter groups.
     noise_left = groups.noise_left() if len(groups.indexes) else 1.0
     caution = caution_for(len(shares), delay)
     of_gradients = before_momentum(ratios.estimate(shares), noise_left, shares, caution)

@@ -1,12 +1,13 @@
 """auto: begin as qsgd, and hand over to `trickle` if that pays and the script is plain.
 
     passes 1 to 5       are timed with 4 bits, or only three        qsgd/decision.py
-    their steps         show whether the script is plain            plain.py
+    their steps         show whether the script is plain            plain.py, step_hooks.py
     the next pass       the workers vote: stay, or hand over        `Trial.after_pass`
     its step            they vote again, and hand over              `Trial.after_step`
 
-The first vote lies in the pass, because only that surely runs on all workers. A worker may skip the
-step, and wait for the others elsewhere. So a roll call with a deadline precedes the second vote.
+The first vote lies in the backward pass, because only that surely runs on all workers. A worker may
+skip the optimizer's step, and wait for the others in a collective of the script. So before the
+second vote, the workers check with a deadline that all have come to the step (`_call_roll`).
 
 Each model has a trial of its own. But a hand-over is for the whole process, which from then on runs
 as if the user had named that rule.
@@ -19,21 +20,14 @@ import itertools
 import logging
 import math
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from enum import Enum, auto
-from functools import cache, partial
+from functools import cache
 from typing import Any, NamedTuple, Protocol
-from weakref import WeakSet
 
 import torch
 from torch import Tensor
-from torch.optim import Optimizer
-from torch.optim.optimizer import (
-    register_optimizer_step_post_hook,
-    register_optimizer_step_pre_hook,
-)
-from torch.utils.hooks import RemovableHandle
 
 from arignote.base import control, failure, internals
 from arignote.base.internals.ddp import Collective
@@ -41,35 +35,37 @@ from arignote.base.log import logger
 from arignote.comm.notes import Notes, Topic
 from arignote.comm.waiting import say
 from arignote.session.process import process
-from arignote.unchanged.ddp import collectives, optimizers, patches, process_group, room, wrappers
-from arignote.unchanged.ddp.plain import Watch, is_known
+from arignote.unchanged.ddp import collectives, patches, process_group, room, step_hooks, wrappers
+from arignote.unchanged.ddp.plain import Watch
 from arignote.unchanged.ddp.refusals import is_sharded, rule_option
+from arignote.unchanged.ddp.step_hooks import open_trials
 from arignote.unchanged.qsgd import decision
 from arignote.unchanged.qsgd.choice import TRIAL_PASSES, Timing
 from arignote.unchanged.qsgd.timer import Timer
 
 _MOST_PASSES = 256
-"""A script may accumulate without `no_sync`, and a GradScaler may skip its first dozen steps."""
+"""A trial gives up after this many backward passes. It may need many, because a script may
+accumulate without `no_sync`, and a GradScaler may skip its first dozen steps."""
 _RATE_TOLERANCE = 0.01
-"""That of the warning in `progress.py`."""
+"""Learning rates count as equal within 1 %, as in `progress.py`."""
 _WEIGHT_TOLERANCE = 1e-5
-"""Unlike processors round the same float32 steps differently, but by less than this."""
+"""Weights count as equal within this share, since unlike processors round a step differently."""
 _COMPARED = 128
-"""At most so many weights are compared."""
+"""The workers compare at most this many of their weights."""
 _LATE_SECONDS = 10.0
-"""A worker that comes to a step so much more than one step late has skipped it; an estimate."""
+"""We assume that a worker has skipped a step if it is late by one step plus this time."""
 _NAP_SECONDS = 0.001
 _WHAT = "the decision of the rule auto"
 
 
 class Model(Protocol):
-    """A DDP wrapper, or a model of FSDP."""
+    """What a trial needs from a DDP wrapper, or from a model that FSDP has sharded."""
 
     def obstacle(self) -> str:
-        """Return why `trickle` cannot take it over now, or an empty text; see `plain.py`."""
+        """Return why `trickle` cannot take the model over now, or an empty text."""
 
     def has_spare_buckets(self) -> bool:
-        """Return whether it keeps a copy of the gradients, which `hand_over` frees."""
+        """Return whether the model keeps a copy of the gradients, which `hand_over` frees."""
 
     def hand_over(self, rule: str) -> None:
         """Stop averaging the gradients, and start this rule; collective."""
@@ -77,10 +73,11 @@ class Model(Protocol):
 
 class _Phase(Enum):
     TIMING = auto()
+    """The passes are being timed with 4 bits."""
     WATCHING = auto()
-    """It would pay, but too few steps have been seen."""
+    """A hand-over would pay, but the trial has seen too few optimizer steps."""
     DUE = auto()
-    """The end of this step has the last vote."""
+    """The workers will vote for the last time when this optimizer step ends."""
     DECIDED = auto()
 
 
@@ -91,12 +88,9 @@ class _Vote(NamedTuple):
     weights: Sequence[float]
 
 
-_trials: WeakSet[Trial] = WeakSet()
-"""Those that are not decided."""
 _numbers = itertools.count()
 _is_sending = False
-_update_hooks: dict[int, list[RemovableHandle]] = {}
-"""Those of the optimizers that are within a step, by their ids."""
+"""Whether qsgd itself is calling the collectives that `_on_collective` sees."""
 
 
 def trial_for(name: str, parameters: Sequence[Tensor], model: Model) -> Trial | None:
@@ -105,21 +99,24 @@ def trial_for(name: str, parameters: Sequence[Tensor], model: Model) -> Trial | 
         return None
     _watch_script()
     trial = Trial(name, parameters, model)
-    _trials.add(trial)
+    open_trials.add(trial)
     return trial
 
 
 def end_trials_of(parameters: Iterable[Tensor]) -> None:
-    """These get a new wrapper. The old one may be collected on some workers, and must not vote."""
+    """End the trials of parameters that get a new wrapper.
+
+    The old wrapper must not vote, because some workers may have collected it as garbage.
+    """
     ids = set(map(id, parameters))
-    for trial in list(_trials):
+    for trial in list(open_trials):
         if not ids.isdisjoint(trial.watch.ids):
             trial.close()
 
 
 @contextmanager
 def own_collectives() -> Iterator[None]:
-    """The collectives in this block are qsgd's, and not the script's."""
+    """Keep the trials from taking qsgd's collectives in this block for those of the script."""
     global _is_sending
     _is_sending = True
     try:
@@ -135,10 +132,10 @@ def say_stay(name: str, reason: str) -> None:
 
 @internals.not_compiled
 class Trial:
-    """Decides once for one model, alike on all workers.
+    """Decides once whether a model stays with qsgd or is handed over, alike on all workers.
 
     Args:
-        parameters: the trained ones, as the optimizers have them.
+        parameters: the model's trained parameters, as the optimizers hold them.
     """
 
     def __init__(self, name: str, parameters: Sequence[Tensor], model: Model) -> None:
@@ -156,7 +153,10 @@ class Trial:
         """The obstacle that a failed roll call leaves for the next pass."""
 
     def after_pass(self, timer: Timer) -> bool:
-        """Call this after `timer.end_pass`; return whether 4 bits must stay; collective."""
+        """Vote if that is due, and return whether the trial is still deciding; collective.
+
+        Call this after `timer.end_pass`.
+        """
         if self._phase is _Phase.DECIDED:
             return False
         self._passes += 1
@@ -166,17 +166,17 @@ class Trial:
         elif timer.passes in (decision.FIRST_LOOK, TRIAL_PASSES):
             self._timing = timer.agree(keeps_passes=True)
             self._judge_timing(self._vote(), timer.passes)
-        return self in _trials
+        return self in open_trials
 
     def after_step(self) -> None:
-        """An optimizer has stepped; collective if the hand-over is due."""
+        """Hand over after an optimizer's step, if that is due and all agree; then collective."""
         if self._phase is not _Phase.DUE or not self.watch.is_step_complete:
             return
         if self._absence or not self._call_roll():
             self._absence = "the workers do not all make the same optimizer steps"
             return
         if self._last_obstacle():
-            gc.collect()  # It may be a wrapper or an optimizer that the script has dropped.
+            gc.collect()  # The obstacle may be a wrapper or optimizer that the script has dropped.
         own = [self._last_obstacle(), self.watch.learning_rate()]
         obstacles, rates = zip(*self._gather(own), strict=True)
         obstacle = next(filter(None, obstacles), "")
@@ -190,8 +190,8 @@ class Trial:
     def _call_roll(self) -> bool:
         """Return whether all workers have come to this step; none waits long if one has not.
 
-        Each says that it is here, and then whether it has heard that from all in time. Only a
-        worker that has heard it waits for the second notes, which are then sure to come.
+        Each worker sends two notes: that it is here, and whether all others' first notes came in
+        time. It only waits for their second notes if they did, so these are sure to come.
         """
         assert self._roll is not None
         roll, others = self._roll, self._workers.others
@@ -240,7 +240,7 @@ class Trial:
             self._stay_despite_wait(obstacle)
         elif all(vote.has_seen_enough for vote in votes):
             self._phase = _Phase.DUE
-            # Notes that nobody reads must not reach anything else.
+            # The roll call gets its own communicator, since its notes may remain unread.
             self._roll = self._roll or Notes(self._workers.split(0), Topic.PROGRESS)
         else:
             self._phase = _Phase.WATCHING
@@ -265,12 +265,12 @@ class Trial:
             say_stay(self._name, reason)
 
     def close(self) -> None:
-        """Leave the model as it is."""
+        """End the trial without changing the model."""
         self._phase = _Phase.DECIDED
-        _trials.discard(self)
+        open_trials.discard(self)
 
     def _mention_unlike_weights(self, votes: list[_Vote]) -> None:
-        """An earlier run may have handed over, and then each host has saved its own state."""
+        """Warn if the workers' weights differ, as checkpoints from after a hand-over do."""
         if self._workers.rank > 0 or not all(vote.weights for vote in votes):
             return
         first = votes[0].weights
@@ -288,7 +288,7 @@ class Trial:
         return "trickle" if self._workers.size == self._workers.host_count else "bsp/trickle"
 
     def _hand_over(self) -> None:
-        for trial in list(_trials):
+        for trial in list(open_trials):
             trial.close()
         rule, timing = self._next_rule, self._timing
         if self._workers.rank == 0:
@@ -314,7 +314,7 @@ def _repeated_by(rule: str) -> str:
 
 
 def _name_qsgd(record: logging.LogRecord) -> bool:
-    """Add the way back to each warning, but not to the lines that give the amount of `trickle`."""
+    """Add to each warning that qsgd avoids it, except to the lines with `trickle`'s amount."""
     line = record.getMessage()
     if record.levelno >= logging.WARNING and not line.startswith("trickle:"):
         record.msg, record.args = failure.with_advice(line), ()
@@ -323,84 +323,12 @@ def _name_qsgd(record: logging.LogRecord) -> bool:
 
 @cache
 def _watch_script() -> None:
-    """The hooks stay for good: torch is walking through them when a trial ends."""
-    register_optimizer_step_pre_hook(_before_step)
-    register_optimizer_step_post_hook(_after_step)
+    """Let the trials see the optimizer steps and the collectives of the script."""
+    step_hooks.install()
     collectives.observer = _on_collective
-
-
-@internals.not_compiled
-def _before_step(optimizer: Optimizer, arguments: Sequence[Any], options: dict[str, Any]) -> None:
-    if torch.compiler.is_compiling() or not _trials:
-        return
-    optimizers.created.setdefault(optimizer, None)  # It may be a copy.
-    has_closure = any(map(callable, (*arguments[1:], *options.values())))
-    for trial in list(_trials):
-        trial.watch.before_step(optimizer, has_closure=has_closure)
-    if is_known(optimizer):
-        _enclose_update(optimizer)
-
-
-def _enclose_update(optimizer: Optimizer) -> None:
-    """Give this step a last hook before its update, and a first one after it.
-
-    So whatever other hooks do to the weights lies between two updates, where the watches see it.
-    """
-    _remove_update_hooks(optimizer)  # The last step may have raised an error.
-    last = optimizer.register_step_pre_hook(_last_pre_hook)
-    first = optimizer.register_step_post_hook(_after_update)
-    post_hooks: Any = first.hooks_dict_ref()
-    post_hooks.move_to_end(first.id, last=False)
-    _update_hooks[id(optimizer)] = [last, first]
-
-
-def _remove_update_hooks(optimizer: Optimizer) -> None:
-    for handle in _update_hooks.pop(id(optimizer), ()):
-        handle.remove()
-
-
-@internals.not_compiled
-def _last_pre_hook(
-    optimizer: Optimizer, arguments: tuple[Any, ...], options: dict[str, Any]
-) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
-    # The known optimizers take nothing but a closure, and call it once before their update.
-    closure = next(filter(callable, (*arguments[1:], *options.values())), None)
-    if closure is not None:
-        return arguments[:1], {"closure": partial(_run_closure, optimizer, closure)}
-    _before_update(optimizer)
-    return None
-
-
-def _run_closure(optimizer: Optimizer, closure: Callable[[], Any]) -> Any:
-    loss = closure()
-    _before_update(optimizer)
-    return loss
-
-
-@internals.not_compiled
-def _before_update(optimizer: Optimizer) -> None:
-    for trial in list(_trials):
-        trial.watch.before_update(optimizer)
-
-
-@internals.not_compiled
-def _after_update(*_: object) -> None:
-    for trial in list(_trials):
-        trial.watch.after_update()
-
-
-@internals.not_compiled
-def _after_step(optimizer: Optimizer, *_: object) -> None:
-    if torch.compiler.is_compiling() or not (_trials or _update_hooks):
-        return
-    _remove_update_hooks(optimizer)
-    # Two models that are both due must vote in the same order on all workers.
-    for trial in sorted(_trials, key=lambda one: one.number):
-        trial.watch.after_step(optimizer)
-        trial.after_step()
 
 
 def _on_collective(collective: Collective) -> None:
     if not _is_sending and collective.group not in collectives.groups_of_fsdp:
-        for trial in list(_trials):
+        for trial in list(open_trials):
             trial.watch.on_collective(collective)

@@ -168,7 +168,7 @@ class _Buffers:
 
     def _look_at_each(self, skipped: Set[str], *, includes_large: bool) -> dict[str, Tensor]:
         # A buffer that has vanished counts as empty, so that the others forget its last value.
-        buffers = dict.fromkeys(self.known, torch.empty(0)) | self.present()
+        buffers = dict.fromkeys(self.known, torch.empty(0, device="cpu")) | self.present()
         large = {name: one for name, one in buffers.items() if one.nbytes > _LARGE_BYTES}
         values = {}
         for name, buffer in buffers.items():

@@ -1,13 +1,14 @@
 """Watch a script's first steps, to see whether they are plain enough for `trickle`.
 
-This is a list of what is allowed. In a plain step,
+We list what is known to be safe, and `auto` stays with qsgd for all else. In a plain step,
 
 - a synchronizing backward pass is followed by one step of each of the model's optimizers,
 - these are of the classes below, have only the model's parameters, and are called directly,
 - nothing but their updates changes the weights, not even a step hook or a closure, and
 - the script's collectives are small, carry no weight or gradient, and lie outside of the update.
 
-An *obstacle* is a clause that says what is not so, and follows the word "because".
+An *obstacle* is a text that says which of these conditions a script breaks. It completes the line
+"auto keeps the model with qsgd, because ...". `step_hooks.py` reports the steps to `Watch`.
 """
 
 from __future__ import annotations
@@ -33,25 +34,26 @@ from arignote.unchanged.ddp.refusals import is_sharded
 
 _WITH_ANY_DECAY = ("SGD", "AdamW", "Adafactor", "Muon")
 _KNOWN = (*_WITH_ANY_DECAY, "Adam", "Adamax", "NAdam", "RAdam", "Adagrad", "Adadelta", "RMSprop")
-"""The others may add their weight decay to the gradient; see `session/coupled_decay.py`."""
+"""The optimizers that we know. Adam and those after it are only safe without coupled weight
+decay, which is added to the gradient; see `session/coupled_decay.py`."""
 _PACKAGES = ("torch.optim", "transformers.optimization")
 _STEPS = 2
-"""We must have seen so many whole steps, of which the first may also set things up."""
+"""A hand-over needs this many whole steps, because a script's first step may be special."""
 _SMALL_PART = 1 / 8
 """Collectives with this part of the gradients' bytes load the link as much as 4 bits do."""
 _SMALL_BYTES = 1000
 _SAMPLED = 8
-"""So many elements of each parameter show whether the script changes it."""
+"""We compare this many elements of each parameter to see whether the script changes it."""
 
 
 class Watch:
     """Follows the steps of one model, up to the first obstacle.
 
     Args:
-        parameters: the trained ones, as the optimizers have them.
+        parameters: the model's trained parameters, as the optimizers hold them.
 
     Attributes:
-        ids: those of the parameters.
+        ids: the `id` of each parameter.
         steps: the number of passes after which optimizers have stepped, without the last pass.
     """
 
@@ -62,20 +64,21 @@ class Watch:
         for one in parameters:
             if size := dense_values(one).numel():
                 self._by_size.setdefault(size, []).append(one)
-        # This comes first, because a subclass may lack the operations that take a sample.
+        # Check the types first, because a subclass may lack the operations that take a sample.
         is_ordinary = all(map(_is_ordinary, parameters))
         self._obstacle = "" if is_ordinary else "it trains a complex parameter or a tensor subclass"
         self.steps = 0
         self._stepped: WeakSet[Optimizer] = WeakSet()
+        """The optimizers that have stepped since the last pass."""
         self._calls = 0
-        """These two describe the optimizers' steps since the last pass."""
+        """How often the model's optimizers have stepped since the last pass."""
         self._most_calls = 0
         self._updating: tuple[int, str] | None = None
         """The thread and the name of an optimizer that is within its update."""
         self._weights: Tensor | None = None
-        """A sample from the end of the last update."""
+        """A sample of the weights, taken at the end of the last update."""
         self._bytes = [0]
-        """Those of the script's collectives, for each step."""
+        """The bytes that the script's own collectives have carried in each step."""
 
     @property
     def has_seen_enough(self) -> bool:
@@ -88,7 +91,7 @@ class Watch:
         return self._calls == self._most_calls
 
     def on_pass(self) -> None:
-        """A synchronizing backward pass begins."""
+        """Note that a synchronizing backward pass begins, which ends the previous step."""
         if self._calls:
             self.steps += 1
             if self._calls < self._most_calls:
@@ -99,13 +102,16 @@ class Watch:
         self._stepped.clear()
 
     def before_step(self, optimizer: Optimizer, *, has_closure: bool) -> None:
-        """Any optimizer of the process begins a step."""
-        # A closure has the forward pass and the framework's logging.
+        """Note that an optimizer begins a step, even if it belongs to another model."""
+        # A closure runs the forward pass and the framework's logging, whose collectives are fine.
         if not has_closure:
             self._updating = threading.get_ident(), type(optimizer).__name__
 
     def before_update(self, optimizer: Optimizer) -> None:
-        """If that optimizer `is_known`: its earlier hooks and its closure have run."""
+        """Check that the weights are as the last update left them.
+
+        This is called for known optimizers, after their pre-hooks and their closure.
+        """
         self.before_step(optimizer, has_closure=False)
         if self._obstacle or self._weights is None or torch.equal(self._weights, self.weights()):
             return
@@ -115,12 +121,12 @@ class Watch:
         )
 
     def after_update(self) -> None:
-        """It has changed the weights, and no later hook has run yet."""
+        """Sample the weights that an optimizer has just updated, before its post-hooks run."""
         if not self._obstacle:
             self._weights = self.weights()
 
     def after_step(self, optimizer: Optimizer) -> None:
-        """The step has ended."""
+        """Count an optimizer's finished step, and look for obstacles in it."""
         self._updating = None
         self._obstacle = self._obstacle or next(self._obstacles_of_step(optimizer), "")
         # One worker alone may train something else, and must not wait for a vote there.
@@ -128,7 +134,7 @@ class Watch:
         self._stepped.add(optimizer)
 
     def on_collective(self, collective: Collective) -> None:
-        """The script or its framework calls a collective."""
+        """Count the bytes of a collective of the script, and check what it carries and when."""
         # Torch builds the other single transfers from `isend`.
         if self._obstacle or (collective.is_among_some and collective.name != ISEND):
             return
@@ -143,7 +149,10 @@ class Watch:
                 self._obstacle = f"the script sends weights or gradients itself, with {place}"
 
     def _is_weight_or_gradient(self, tensor: Tensor) -> bool:
-        """Parts and copies only count by their size. This must not slow the timed steps down."""
+        """Return whether `tensor` is a whole parameter or gradient of the model.
+
+        We do not look for parts or copies, because that would slow the timed steps down.
+        """
         alike = self._by_size.get(tensor.numel(), ())
         own = (one for parameter in alike for one in (parameter, parameter.grad) if one is not None)
         return any(dense_values(one).data_ptr() == tensor.data_ptr() for one in own)
@@ -155,11 +164,11 @@ class Watch:
         return self._obstacle
 
     def last_obstacle(self) -> str:
-        """Also look at what only counts when a step `is_step_complete`."""
+        """Return the first obstacle, including those that only show when a step is complete."""
         return self.obstacle() or next(self._obstacles_at_end(), "")
 
     def weights(self) -> Tensor:
-        """Return a sample of the weights; it waits for their devices."""
+        """Return a sample of the weights on the CPU, which waits for their devices."""
         tensors = (dense_values(one).detach() for one in self._parameters)
         parts = [sample(one, _SAMPLED) for one in tensors if one.numel()]
         if not parts:
@@ -168,7 +177,7 @@ class Watch:
         return joined.cpu().double().nan_to_num(0, 0, 0)
 
     def own_optimizers(self) -> list[Optimizer]:
-        """Return those that have some of the parameters."""
+        """Return the optimizers that hold some of the model's parameters."""
         return [one for one in list(optimizers.created) if not self.ids.isdisjoint(_ids_in(one))]
 
     def _obstacles_of_step(self, optimizer: Optimizer) -> Iterator[str]:
@@ -223,13 +232,16 @@ def _is_ordinary(parameter: Tensor) -> bool:
 
 
 def is_known(optimizer: object) -> bool:
-    """Return whether we know its step; a subclass may make another one."""
+    """Return whether we know how an optimizer steps. A subclass may step differently."""
     kind = type(optimizer)
     return kind.__name__ in _KNOWN and kind.__module__.startswith(_PACKAGES)
 
 
 def _calling_optimizers() -> Iterator[object]:
-    """Yield those that call the running step. A Lookahead or a SAM may have no hooks of its own."""
+    """Yield the optimizers whose `step` is on the call stack.
+
+    A wrapper such as Lookahead or SAM may run no hooks, so only the stack shows it.
+    """
     for frame, _ in walk_stack(None):
         code = frame.f_code
         if "step" in code.co_name and code.co_varnames[:1] == ("self",):

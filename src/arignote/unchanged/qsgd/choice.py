@@ -1,10 +1,10 @@
 """Find the most bits with which the steps hardly wait longer than with fewer.
 
 A *survey* tries 4, 8 and 32 bits for a few passes each, and stops where they clearly cost more.
-It begins with 4, so a slow link never has to carry many. It is repeated if the wait has grown, and
-now and then in case the link has become faster.
+It begins with 4 bits, so a slow link never has to carry 32. A new survey follows if the wait has
+grown, and also now and then, in case the link has become faster.
 
-All workers feed this class the same timings, so they change in the same pass.
+All workers give `Choice` the same timings, so they change their bits in the same pass.
 """
 
 from __future__ import annotations
@@ -18,17 +18,19 @@ _HARDLY = 0.01
 """More bits may add this share of a step to the wait."""
 _HOPELESS_SHARE = 0.5
 _HOPELESS_SECONDS = 1.0
-"""With a wait beyond both, more bits are not even tried. A shorter one may be the coding."""
+"""If the wait exceeds both this time and that share of a step, we do not try more bits. A shorter
+wait may come from the coding, which 32 bits would save."""
 _CLEARLY = 0.05
 """Two waits that differ by less than this share of a step may differ by chance."""
 TRIAL_PASSES = 4
 STEADY_PASSES = 32
 _WINDOWS_TO_NEXT_SURVEY = 16
-"""A trial that fails costs at most about a dozen steps, which is 2 % of so many windows."""
+"""A window has `STEADY_PASSES` passes. A survey that finds nothing better costs at most about a
+dozen steps, which is 2 % of this many windows."""
 
 
 class Timing(NamedTuple):
-    """The seconds of a typical pass."""
+    """How long a typical step and its parts take, in seconds."""
 
     wait: float
     """The time for which the exchange holds up the computation. On a CPU, coding does so too."""
@@ -38,7 +40,7 @@ class Timing(NamedTuple):
 
     @property
     def link(self) -> float:
-        """The rest of `wait`, which is for the link."""
+        """The part of `wait` that is spent waiting for the link."""
         return self.wait - self.coding
 
     @property
@@ -53,7 +55,7 @@ class Timing(NamedTuple):
 
     @property
     def share(self) -> float:
-        """The share of a step that waits."""
+        """The share of a step that the exchange takes, including the coding."""
         return self.wait / self.step if self.step else 0.0
 
     @property
@@ -63,7 +65,7 @@ class Timing(NamedTuple):
 
 
 class Choice:
-    """The bits of the next passes.
+    """Chooses the bits for the next passes from the timings of the last ones.
 
     Args:
         fixed: the bits that the user has set, if any.
@@ -85,7 +87,7 @@ class Choice:
         self._windows = 0
 
     def observe(self, timing: Timing) -> None:
-        """Take the timing of the last `passes` passes."""
+        """Update `bits` and `passes` from the timing of the passes since the last call."""
         if self._is_fixed:
             self.settled, self.passes = timing, math.inf
         elif self.settled is None:

@@ -1,4 +1,4 @@
-"""The choice between the three implementations of the code."""
+"""Choose what rounds the gradients: Numba's loops, Triton's kernels or torch's operations."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from arignote.unchanged.qsgd.with_numba import NumbaCode
 
 @cache
 def code_for(bits: int, dtype: torch.dtype, device: torch.device) -> Code:
-    """Return the fastest code for such gradients."""
+    """Return the fastest code for gradients of this dtype on this device."""
     if bits == 32 or dtype not in DTYPES:
         return Exact(dtype)
     if device.type == "cpu":

@@ -1,4 +1,8 @@
-"""The communication hook: DDP calls it with each bucket of gradients, while backward goes on."""
+"""The communication hook: DDP calls it with each bucket of gradients, while backward goes on.
+
+hook = Hook(wrapper, Route(group, hosts=["a", "a", "b", "b"]), bits=4)
+future = hook.average(bucket)       # as in a hook for DDP's `register_comm_hook`
+"""
 
 from __future__ import annotations
 
@@ -22,11 +26,12 @@ from arignote.unchanged.qsgd.timer import Timer
 
 @internals.not_compiled
 class Hook:
-    """Averages the gradients of one wrapper.
+    """Averages the gradients of one DDP wrapper.
 
     Args:
-        bits: 4, 8 or 32; None lets them follow the wait.
-        holds_survey: it gets the timer after each pass, and returns whether 4 bits must stay.
+        bits: 4, 8 or 32. With None, the hook chooses the bits by the wait for the link.
+        auto_is_deciding: called after each backward pass. While it returns True, we try no other
+            bits.
     """
 
     def __init__(
@@ -34,9 +39,9 @@ class Hook:
         wrapper: Wrapper,
         route: Route,
         bits: int | None,
-        holds_survey: Callable[[Timer], bool] | None = None,
+        auto_is_deciding: Callable[[Timer], bool] | None = None,
     ) -> None:
-        self._holds_survey = holds_survey
+        self._auto_is_deciding = auto_is_deciding
         self._wrapper = wrapper
         self._route = route
         least = partial(dist.all_reduce, op=dist.ReduceOp.MIN, group=route.group)
@@ -44,13 +49,14 @@ class Hook:
         self._sums = Sums(route, self._timer)
         self._report = Report(wrapper.name, route)
         self.choice = Choice(bits)
-        # These describe the running pass.
+        # The attributes below describe the running backward pass.
         self._last_index = -1
         self._workers = 0
         self._pending: list[tuple[Future[Tensor], Tensor]] = []
 
     def average(self, bucket: Any) -> Future[Tensor]:
         """Start to replace the bucket's gradients by their mean over the workers."""
+        # DDP numbers the buckets anew in each pass, so an index that does not rise begins one.
         if bucket.index() <= self._last_index:
             self._begin_next_pass()
         self._last_index = bucket.index()
@@ -62,6 +68,7 @@ class Hook:
         future: Future[Tensor] = Future()
         self._pending.append((future, gradients))
         with self._timer.waiting():
+            # Divide first, so that a sum in fp16 cannot overflow.
             gradients.mul_(1 / self._workers)
             self._sums.begin(gradients, self.choice.bits)
             # If DDP skips the buckets without gradients, any bucket may be the last one.
@@ -73,10 +80,10 @@ class Hook:
         return future
 
     def _begin_next_pass(self) -> None:
-        """Rarely, the workers compare their timings, and may choose other bits; collective."""
+        """End the timing of the last pass, and choose the bits anew if that is due; collective."""
         self._timer.end_pass()
-        is_held = self._holds_survey is not None and self._holds_survey(self._timer)
-        if not is_held and self._timer.passes >= self.choice.passes:
+        is_deciding = self._auto_is_deciding is not None and self._auto_is_deciding(self._timer)
+        if not is_deciding and self._timer.passes >= self.choice.passes:
             self.choice.observe(self._timer.agree())
         self._report.end_pass(self.choice)
 

@@ -1,4 +1,4 @@
-"""The options of qsgd and auto, and what they do not go with."""
+"""Parse the options of qsgd and auto, and refuse the settings that these rules cannot serve."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Run the sums of a backward pass beside it, in one order on all workers.
+"""Overlap the sums with the backward pass, and start their collectives in one order everywhere.
 
 Why these collectives cannot race or deadlock:
 
@@ -27,8 +27,8 @@ from arignote.base.accelerator import SideStream
 from arignote.unchanged.qsgd.route import Pause, Route, Sum
 
 _LAG = 2
-"""A sum sends its second message when so many later ones have begun. With gloo it must wait for
-its first message then, which has usually arrived, and the link has the later ones to carry."""
+"""A sum sends its second message when this many later sums have begun. With gloo, it must then wait
+for its first message. That has usually arrived, and the later sums keep the link busy meanwhile."""
 
 
 class _Paused(NamedTuple):

@@ -1,4 +1,4 @@
-"""The line that gives the bits, the bytes and the wait."""
+"""Print qsgd's line with the chosen bits, the bytes of a step and the wait for them."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from arignote.unchanged.qsgd.fastest import code_for
 from arignote.unchanged.qsgd.route import Route
 
 _LONG_WAIT = 1 / 3
-"""From this share of a step on, the line says what would help."""
+"""If at least this share of a step waits, the line recommends the rule auto."""
 
 
 class Report:
@@ -31,7 +31,7 @@ class Report:
             self._buckets.append((bucket.numel(), bucket.dtype, bucket.device))
 
     def end_pass(self, choice: Choice) -> None:
-        """Print the line if it is due."""
+        """Print the line if the choice has settled on other bits than the last line gave."""
         if choice.settled and choice.bits != self._shown_bits and self._route.rank == 0:
             self._shown_bits = choice.bits
             say(self._line(choice.bits, choice.settled.share))
@@ -51,7 +51,7 @@ class Report:
         return line
 
     def _size(self, bits: int) -> str:
-        """Return what a host sends with so many bits, without padding."""
+        """Return the megabytes that a host sends in a step with `bits` bits, without padding."""
         message = sum(
             elements / BLOCK * code_for(bits, dtype, device).row_bytes
             for elements, dtype, device in self._buckets

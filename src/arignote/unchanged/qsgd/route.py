@@ -159,7 +159,7 @@ class Route:
 
 
 def _decoded(code: Code, messages: Tensor) -> Tensor:
-    """Return the sum of `messages` in at least float32."""
+    """Return the decoded sum of `messages` in at least float32."""
     dtype = torch.promote_types(messages.dtype, torch.float32)
     total = torch.empty(messages.shape[1] * BLOCK, dtype=dtype, device=messages.device)
     code.decode(messages, total)

@@ -14,7 +14,8 @@ from arignote.base.checksums import checksum_of
 from arignote.base.internals.reducer import averaged_parameters
 
 _BUCKETS = 12
-"""No computation hides the last bucket, so it should be small. But each takes a round trip."""
+"""We aim at this many buckets. The last one should be small, because no computation hides its
+message. But each bucket takes a round trip."""
 _LEAST_MB = 0.25
 _MB_OF_DDP = 25
 
@@ -27,7 +28,7 @@ def bucket_megabytes(module: nn.Module) -> float | None:
 
 
 def differing(tensors: Sequence[Tensor], group: Any) -> list[Tensor]:
-    """Return those of `tensors` that are not equal on all members of `group`; collective.
+    """Return the tensors that are not equal on all members of `group`; collective.
 
     Seeded or pretrained tensors are equal already, and a slow link would need minutes for them.
     """

@@ -1,4 +1,4 @@
-"""Sum gradients over the workers in so many bits, be they DDP's buckets or FSDP's units."""
+"""Sum a bucket of DDP or a unit of FSDP over the workers, with 4, 8 or 32 bits."""
 
 from __future__ import annotations
 
@@ -13,11 +13,14 @@ from arignote.unchanged.qsgd.route import Route
 from arignote.unchanged.qsgd.timer import Timer
 
 _PIECE_ELEMENTS = 1 << 23
-"""A bucket or a unit may be the whole model. Pieces bound the memory that coding it takes."""
+"""A bucket may hold the whole model, so we code it in pieces, which bounds the temporaries."""
 
 
 class Sums:
-    """The sums on one route. All its workers must make the same calls, within `timer.waiting`."""
+    """Starts and ends the sums of gradients on one route.
+
+    All workers of the route must make the same calls, and make them within `timer.waiting`.
+    """
 
     def __init__(self, route: Route, timer: Timer) -> None:
         self._route = route

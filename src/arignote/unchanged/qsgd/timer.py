@@ -17,18 +17,20 @@ from arignote.unchanged.qsgd.choice import STEADY_PASSES, Timing
 from arignote.unchanged.qsgd.code import Code
 
 _Spans = list[tuple[Any, Any]]
-"""Pairs of a clock's readings."""
+"""The readings of a clock at the start and at the end of some intervals."""
 
 
 class _Pass(NamedTuple):
     begun: Any
-    """The end of the pass before it."""
+    """The clock's reading at the end of the previous pass."""
     waits: _Spans
     codings: _Spans
 
 
 class Timer:
-    """On a GPU it records events, and only `agree` waits for them.
+    """Times the waits and the coding of each pass.
+
+    On a GPU, the timer records events, and only `agree` waits for them.
 
     Args:
         least: replaces a tensor on `device` by its minimum over the workers; collective.
@@ -52,24 +54,24 @@ class Timer:
 
     @contextmanager
     def waiting(self) -> Iterator[None]:
-        """The block holds up the pass."""
+        """Count the time of the block as time for which the exchange holds up the pass."""
         begun = self._clock.now()
         yield
         self._waits.append((begun, self._clock.now()))
 
     @contextmanager
     def coding(self) -> Iterator[None]:
-        """The block lies within `waiting`, but computes."""
+        """Count the time of the block as coding. The block must lie within `waiting`."""
         begun = self._clock.now()
         yield
         self._codings.append((begun, self._clock.now()))
 
     def timed(self, code: Code) -> Code:
-        """Return `code` for use within `waiting`. A GPU codes on another stream, and quickly."""
+        """Return `code` with its calls timed, except on a GPU, which codes on a side stream."""
         return code if accelerator.is_gpu(self._device) else _TimedCode(code, self)
 
     def end_pass(self) -> None:
-        """Close a pass. The first does not count: it compiles, and DDP has only one bucket."""
+        """End a pass. The first is not timed, because it compiles, and DDP gives it one bucket."""
         if self._last_end is not None:
             self._passes.append(_Pass(self._last_end, self._waits, self._codings))
         self._last_end = self._waits[-1][1]
@@ -77,7 +79,7 @@ class Timer:
         self._codings = []
 
     def agree(self, *, keeps_passes: bool = False) -> Timing:
-        """Return the timing of those passes, which is the same on all workers; collective."""
+        """Return the median timing of the recorded passes, alike on all workers; collective."""
         rows = []
         for begun, waits, codings in self._passes:
             wait = self._seconds(waits)
@@ -86,7 +88,7 @@ class Timer:
         if not keeps_passes:
             self._passes.clear()
         seconds = torch.tensor(rows, dtype=torch.float32, device=self._device)
-        # The others wait for the slowest worker of a pass, but it waits only for the link.
+        # Take the minimum: the slowest worker waits only for the link, and the others also for it.
         self._least(seconds)
         # The median ignores a pass that follows an evaluation or a checkpoint.
         wait, step, link = map(median_low, zip(*seconds.tolist(), strict=True))
