@@ -28,6 +28,7 @@ from arignote.base.internals.numba_cache import cache_folder, has_entry
 _WAIT_SECONDS = 60.0
 """After waiting so long for a helper, a worker compiles the loops itself."""
 _END_SECONDS = 2.0
+_LOW_PRIORITY = 10
 _NAP_SECONDS = 0.02
 _PACKAGES = Path(__file__).parents[2]
 
@@ -51,6 +52,7 @@ class Loops(NamedTuple):
 
 
 _expected: dict[str, tuple[Loops, Callable[[str], None]]] = {}
+_needed: set[Loops] = set()
 
 
 def expect(loops: Loops, say: Callable[[str], None]) -> None:
@@ -58,26 +60,31 @@ def expect(loops: Loops, say: Callable[[str], None]) -> None:
     _expected[loops.module] = loops, say
 
 
-def start(wanted: Sequence[Loops]) -> None:
-    """Start a helper for the loops that are not cached, unless one is running. Do not wait."""
-    modules = [loops.module for loops in wanted if not loops.are_cached()]
+def start(needed: Sequence[Loops], possible: Sequence[Loops] = ()) -> None:
+    """Start a helper for the loops that are not cached, unless one is running. Do not wait.
+
+    The `possible` loops come last and at a low priority, so that they slow no steps down. Nobody
+    waits for the helper to finish them, because on a busy machine that could take long.
+    """
+    _needed.update(needed)
+    modules = [[one.module for one in some if not one.are_cached()] for some in (needed, possible)]
     with suppress(OSError, subprocess.SubprocessError):
-        if modules:
+        if any(modules):
             lock = _take_lock()
             try:
-                _start_helper(modules, lock)
+                _start_helper([" ".join(names) for names in modules], lock)
             finally:
                 os.close(lock)
 
 
 def wait_for(module: str) -> None:
-    """Call this before the first use of a module's loops, so that no two processes compile them."""
+    """Before the first use of a module's loops, say if they are not ready, and await the helper."""
     loops, say = _expected.pop(module, (None, None))
     if loops is None or say is None or loops.are_cached():
         return
     again = "only needed once" if cache_folder(loops.source) else "repeated without NUMBA_CACHE_DIR"
     say(f"this step waits for Numba to compile the loops of {loops.rule}, which is {again}")
-    deadline = time.monotonic() + _WAIT_SECONDS
+    deadline = time.monotonic() + (_WAIT_SECONDS if loops in _needed else 0)
     while _is_helper_running() and not loops.are_cached() and time.monotonic() < deadline:
         time.sleep(_NAP_SECONDS)
 
@@ -142,13 +149,15 @@ def _end_helper(connection: socket.socket) -> None:
 
 def _serve() -> None:
     """Be the helper."""
-    _, connection, *modules = sys.argv
+    _, connection, needed, possible = sys.argv
 
     def end_with_starter() -> None:
         os.read(int(connection), 1)
         os._exit(0)
 
     threading.Thread(target=end_with_starter, daemon=True).start()
-    for module in modules:
-        import_module(module).compile_loops()
+    for modules in (needed, possible):
+        for module in modules.split():
+            import_module(module).compile_loops()
+        os.nice(_LOW_PRIORITY)
     os._exit(0)  # Unloading torch would only take time from the workers.

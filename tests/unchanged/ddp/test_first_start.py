@@ -45,7 +45,7 @@ def test_only_the_loops_of_the_rule_are_compiled(
     started = []
     monkeypatch.setattr(os, "environ", variables | {"ARIGNOTE_RULE": rule})
     monkeypatch.setattr(sys, "argv", ["torchrun", *arguments.split()])
-    monkeypatch.setattr(precompile, "start", started.extend)
+    monkeypatch.setattr(precompile, "start", lambda now, later: started.extend(now + later))
     monkeypatch.setattr(first_start, "_GPU_DRIVERS", [])
     first_start.prepare()
     assert started == wanted
@@ -58,7 +58,7 @@ def test_nothing_is_compiled_beside_a_gpu(cache, monkeypatch, visible, wanted):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
     monkeypatch.setattr(torch.version, "cuda", "13.0")
     monkeypatch.setattr(first_start, "_GPU_DRIVERS", [__file__])
-    monkeypatch.setattr(precompile, "start", started.extend)
+    monkeypatch.setattr(precompile, "start", lambda now, later: started.extend(now + later))
     first_start.prepare()
     assert started == wanted
 
@@ -75,6 +75,7 @@ def test_we_look_where_numba_writes(tmp_path, monkeypatch, is_given):
 def test_a_stuck_helper_gets_one_line_and_a_deadline(cache, monkeypatch):
     lines = []
     monkeypatch.setattr(precompile, "_WAIT_SECONDS", 0.05)
+    monkeypatch.setattr(precompile, "_needed", {QSGD})
     precompile.expect(QSGD, lines.append)
     lock = precompile._take_lock()
     assert precompile._is_helper_running()
@@ -82,6 +83,18 @@ def test_a_stuck_helper_gets_one_line_and_a_deadline(cache, monkeypatch):
         precompile.wait_for(QSGD.module)
     os.close(lock)
     assert len(lines) == 1 and "waits for Numba to compile the loops of qsgd" in lines[0]
+
+
+def test_nobody_waits_for_loops_that_have_a_low_priority(cache, monkeypatch):
+    lines = []
+    lock = precompile._take_lock()
+    monkeypatch.setattr(precompile, "_needed", set())
+    monkeypatch.setattr(precompile, "_NAP_SECONDS", None)  # A nap would raise an error.
+    precompile.expect(TRICKLE, lines.append)
+    precompile.start([QSGD], [TRICKLE])
+    precompile.wait_for(TRICKLE.module)
+    os.close(lock)
+    assert len(lines) == 1
 
 
 def helpers(cache):

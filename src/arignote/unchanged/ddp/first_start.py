@@ -24,20 +24,20 @@ _GPU_DRIVERS = "/dev/nvidiactl", "/dev/kfd", "/dev/dxg"
 
 
 def prepare() -> None:
-    """Start to compile what CPUs will surely run. For other loops, a line explains the wait."""
+    """Start to compile the rule's loops if CPUs will run them, and prepare the line for a wait."""
     for loops in (QSGD, TRICKLE):
         precompile.expect(loops, _say_once_per_host)
     if not _may_use_gpu():
-        precompile.start(_loops_of(os.environ.get(control.RULE_VARIABLE, "")))
+        precompile.start(*_loops_of(os.environ.get(control.RULE_VARIABLE, "")))
 
 
-def _loops_of(rule: str) -> list[Loops]:
-    """Return the loops that a rule may run, in the order in which it needs them."""
+def _loops_of(rule: str) -> tuple[list[Loops], list[Loops]]:
+    """Return the loops that a rule will run, and those that it may run after a hand-over."""
     if not control.is_qsgd(rule):
-        return [TRICKLE] if "trickle" in rule else []
+        return [TRICKLE] if "trickle" in rule else [], []
     if "bits=32" in rule or not _has_several_hosts():
-        return []
-    return [QSGD, TRICKLE] if control.is_auto(rule) else [QSGD]
+        return [], []
+    return [QSGD], [TRICKLE] if control.is_auto(rule) else []
 
 
 def _may_use_gpu() -> bool:
