@@ -1,6 +1,7 @@
 """With an empty cache, a helper compiles Numba's loops while the script starts."""
 
 import os
+import runpy
 import subprocess
 import sys
 from pathlib import Path
@@ -12,7 +13,7 @@ import torch
 from pretended_hosts import run_on_hosts
 
 from arignote.base import precompile
-from arignote.base.internals.numba_cache import cache_folder
+from arignote.base.internals.numba_cache import cache_folder, has_entry
 from arignote.unchanged.ddp import first_start
 from arignote.unchanged.ddp.first_start import QSGD, TRICKLE
 
@@ -70,6 +71,19 @@ def test_we_look_where_numba_writes(tmp_path, monkeypatch, is_given):
     monkeypatch.setattr(numba.config, "CACHE_DIR", given)
     written = numba.njit(cache=True)(lambda: 0).stats.cache_path
     assert cache_folder(Path(__file__)) == Path(written)
+
+
+def test_an_entry_counts_until_its_source_changes(cache, tmp_path, monkeypatch):
+    monkeypatch.setattr(numba.config, "CACHE_DIR", str(cache))
+    source = tmp_path / "loops.py"
+    source.write_text("from arignote.base.jit import jit\n@jit\ndef one(): return 1\n")
+    for seconds in (2e9, 3e9):
+        # An installation may give an unchanged file a new time.
+        os.utime(source, (seconds, seconds))
+        runpy.run_path(source, run_name=__name__)["one"]()
+        assert has_entry(source, "one") and not has_entry(source, "other")
+    source.write_text("")
+    assert not has_entry(source, "one")
 
 
 def test_a_stuck_helper_gets_one_line_and_a_deadline(cache, monkeypatch):

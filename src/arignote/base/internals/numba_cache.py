@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import struct
 import sys
 from contextlib import suppress
 from importlib import import_module
@@ -34,10 +35,15 @@ def _is_writable(folder: Path) -> bool:
 def has_entry(source: Path, loop: str) -> bool:
     """Return whether this Python has cached a loop of a file since that file last changed."""
     folder = cache_folder(source)
-    pattern = f"{source.stem}.{loop}_*.py{sys.version_info.major}{sys.version_info.minor}*.nbc"
+    pattern = f"{source.stem}.{loop}_*.py{sys.version_info.major}{sys.version_info.minor}*.nbi"
     with suppress(OSError):
-        entries = folder.glob(pattern) if folder else ()
-        return any(entry.stat().st_mtime >= source.stat().st_mtime for entry in entries)
+        # An index names its source by a hash, or with an older Numba by the pickled time of change.
+        digest = hashlib.sha256(source.read_bytes()).digest()
+        stamps = digest, struct.pack(">d", source.stat().st_mtime)
+        for index in folder.glob(pattern) if folder else ():
+            is_current = any(stamp in index.read_bytes() for stamp in stamps)
+            if is_current and index.with_suffix(".1.nbc").exists():
+                return True
     return False
 
 
