@@ -15,6 +15,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import IO, Any, NamedTuple, cast
 
+from arignote import __version__
 from arignote.base.errors import ArignoteError, UserError
 from arignote.launch.hosts import is_here
 from arignote.ssh import login
@@ -203,7 +204,9 @@ class Link:
         if not self.channel.fell_silent:
             # The traceback travels on stderr, and may arrive after the end of stdout.
             self._listener.join(1.0)
-        self.crashes = crashes_in("\n".join(self._log.copy()))
+        # Another version may have its agent elsewhere, and `checks.py` refuses it in one line.
+        if self.version == __version__:
+            self.crashes = crashes_in("\n".join(self._log.copy()))
         if self.crashes:
             self.why_closed = f"our process on {self.name} has crashed ({[*self.crashes][-1]})"
         elif self.channel.fell_silent:
