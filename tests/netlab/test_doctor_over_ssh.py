@@ -106,10 +106,17 @@ def test_what_stops_a_run_is_advice(doctor, options, variables, advice, answers)
     assert (found["hosts"]["b"] is not None) == answers
 
 
+def test_a_failed_login_is_named_beside_the_hosts_that_answer(doctor):
+    lines = doctor("--hosts localhost,ssh://b:23", code=1, is_open=True).splitlines()
+    assert lines[:2] == ["localhost", "  login          root on h0"]
+    assert lines[-2] == "ssh://b:23 cannot run"
+    assert lines[-1].startswith("advice: ssh cannot log in to ssh://b:23 (")
+
+
 @pytest.mark.parametrize(
     ("hosts", "lab", "rule", "note"),
     [
-        ("localhost,b", {"rate": "10mbit"}, "trickle", "ssh tunnel"),
+        ("localhost,b", {"rate": "1mbit"}, "trickle", "ssh tunnel"),
         ("localhost:2,b:2", {"is_open": True, "rate": "1gbit"}, "bsp/trickle", "directly"),
         ("h0,h1", {"is_open": True, "has_mpi": True}, "trickle", "MPI has not trained"),
     ],
