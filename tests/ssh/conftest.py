@@ -63,7 +63,16 @@ rank, start = int(os.environ["RANK"]), int(os.environ["TORCHELASTIC_RESTART_COUN
 def meet(name, workers=2):
     Path(os.environ["HOMES"], f"{name}{start}-{rank}").touch()
     while len(list(Path(os.environ["HOMES"]).glob(f"{name}{start}-*"))) < workers:
-        time.sleep(0.01)
+        time.sleep(0.002)
+def barrier(members=None, has_trained=True, counts={}):
+    from arignote.ssh.worker import agent
+    members = members or list(range(int(os.environ["ARIGNOTE_WORKERS"])))
+    group, found = str(members), agent.find()
+    counts[group] = counts.get(group, 0) + 1
+    number = found and found.ask("enter", group=group, members=members, rank=rank)
+    meet(f"barrier{'-'.join(map(str, members))}.{counts[group]}.", len(members))
+    if number:
+        found.ask("leave", group=group, number=number, has_trained=has_trained)
 def write(path, text=""):
     Path(path).parent.mkdir(parents=True, exist_ok=True)
     Path(path).write_text(text)
@@ -111,6 +120,8 @@ class Site:
             train.write_text(PRELUDE + script)
         command = [sys.executable, "-m", "arignote", "run", "--set=launch.launcher=ssh", *options]
         command += [f"--hosts={hosts}", "train.py", *arguments]
+        counts = [host.partition(":")[2] or 1 for host in hosts.split(",")]
+        self.environment["ARIGNOTE_WORKERS"] = str(sum(map(int, counts)))
         pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
         return subprocess.Popen(
             command, cwd=self.project, env=self.environment, text=True, **pipes | streams

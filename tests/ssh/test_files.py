@@ -1,20 +1,20 @@
 """What is copied, what comes back, and what is never touched."""
 
+import base64
 import os
 import shutil
+import time
 import zipfile
-from pathlib import Path
 
 import pytest
 
 from arignote.base.errors import UserError
-from arignote.ssh.files.aside import Aside
-from arignote.ssh.files.checkpoints import half_written
-from arignote.ssh.files.listing import Entry, Type, changed, walk
-from arignote.ssh.files.merge import Changes, Plan, merge
+from arignote.ssh.files import caches
+from arignote.ssh.files.checkpoints import half_written, remove_remains
+from arignote.ssh.files.listing import entry_at, stays_inside, why_it_stays
 from arignote.ssh.files.mirror import Mirror
 from arignote.ssh.files.refusals import check_folder, list_within
-from arignote.ssh.files.returning import Arrived, apply
+from arignote.ssh.files.tree import Scan, digest, unpacked
 
 
 def make(root, files):
@@ -29,10 +29,6 @@ def texts(root):
     return {str(one.relative_to(root)): one.read_text() for one in files}
 
 
-def at(seconds):
-    return Entry(Type.FILE, int(seconds * 1e9))
-
-
 def test_caches_stay_behind_silently_and_secrets_by_name(tmp_path):
     silent = [".git/HEAD", "a/__pycache__/a.pyc", "any/pyvenv.cfg", "conda/conda-meta/history"]
     secret = [".env", ".env.local", "a/id_ed25519", "server.pem"]
@@ -43,10 +39,21 @@ def test_caches_stay_behind_silently_and_secrets_by_name(tmp_path):
     (tmp_path / "a/far").symlink_to("../..")
     (tmp_path / "a/near").symlink_to(f"../../{tmp_path.name}/env")
     os.mkfifo(tmp_path / "pipe")
-    listing = dict(walk(tmp_path, left_out := {}))
-    assert sorted(listing) == ["a", "a/keys.py", "a/near", "env", "env/maze.py"]
-    assert listing["a/near"].target == "../env"
-    assert sorted(left_out) == sorted([*secret, *keys, "a/far"])
+    make(tmp_path, {".env.example": ""})
+    found = dict((scan := Scan(tmp_path, is_filtered=True)).folders())
+    listing = unpacked(found, found)
+    with_keys = [path for path, entry in listing.items() if why_it_stays(tmp_path, path, entry)]
+    assert sorted(with_keys) == sorted(keys)
+    copied = [".env.example", "a", "a/keys.py", "a/near", "env", "env/maze.py"]
+    assert sorted(listing.keys() - keys) == copied and listing["a/near"].target == "../env"
+    assert sorted(scan.left_out) == sorted([*secret, "a/far"])
+
+
+def test_a_link_stays_inside_only_if_no_other_link_can_lead_it_out():
+    assert stays_inside("a/link", "../b/c") and stays_inside("link", ".")
+    assert not any(
+        stays_inside("a/link", one) for one in ("../..", "/a", "self/../b", "../b/../..")
+    )
 
 
 @pytest.mark.parametrize("word", ["{}", "{}/a b", "--out={}/new", "a.py,{}", '{{"a": "{}/x"}}'])
@@ -66,56 +73,40 @@ def test_a_home_folder_and_a_large_one_are_refused(tmp_path, monkeypatch):
             check_folder(root, [], "b")
     make(tmp_path, {"data": "x" * 2000})
     with pytest.raises(UserError, match=r"more than 1e-06 GB.*copy_gb=0"):
-        list_within(tmp_path, 1e-6, "b", {})
-
-
-def test_the_first_disk_wins():
-    disks = [Changes({"a": at(1)}), Changes({"a": at(2), "b": at(2)}), Changes({"b": at(3)})]
-    assert merge(disks, 0) == Plan({"a": 0, "b": 1}, [("a", 1), ("b", 2)], [])
-
-
-def test_only_what_was_written_before_a_deletion_counts_as_deleted():
-    first = Changes({}, ["old", "old/0"], {"step": 10.0, "old": 5.0})
-    # The second host's clock is an hour ahead.
-    second = Changes({"step/1": at(3609), "step/new": at(3611)}, ahead_seconds=3600)
-    assert merge([first, second], 0) == Plan({"step/new": 1}, [], [])
-    assert merge([first, second], 1).deleted == ["step/1", "old/0", "old"]
-
-
-@pytest.mark.parametrize("edit", ["before the listing", "after the listing"])
-@pytest.mark.parametrize("here", [0, 1])
-def test_an_edit_of_the_user_is_never_lost(tmp_path, edit, here):
-    root = make(tmp_path / "root", dict.fromkeys(["written", "deleted", "untouched"], "old"))
-    base, mine = dict(walk(root)), {"written": "edit 1", "deleted": "edit 2", "new": "edit 3"}
-    theirs = make(tmp_path / "b", dict.fromkeys(["written", "new", "untouched"], "theirs"))
-    make(root, mine if edit.startswith("before") else {})
-    disks = [Changes(dict(walk(theirs)), ["deleted"])]
-    disks.insert(here, Changes(changed(dict(walk(root)), base)))
-    make(root, mine if edit.startswith("after") else {})
-    folders = [root if index == here else theirs for index in range(2)]
-    arrived = [Arrived(one.name, d.written, one) for one, d in zip(folders, disks, strict=True)]
-    apply(merge(disks, here), arrived, here, base, Aside(root / "aside"), may_be_torn=False)
-    found = texts(root)
-    assert sorted(found.values()) == [*mine.values(), *["theirs"] * 3]
-    assert found["untouched"] == "theirs"
-    assert here or (found["written"], found["new"]) == ("edit 1", "edit 3")
+        list_within(Scan(tmp_path, is_filtered=True), 1e-6, "b")
 
 
 @pytest.fixture
 def mirror(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    monkeypatch.chdir(tmp_path)
-    mirror = Mirror()
-    mirror.open("name", "project", "run", None)
-    return mirror
+    return Mirror("name", "project", "run", None)
+
+
+def prepare(mirror, source):
+    """Return the mirror's answer, with the folders that it has asked for."""
+    found, outdated = dict(Scan(source, is_filtered=True).folders()), mirror.scan()
+    differing = mirror.compare({folder: digest(packed) for folder, packed in found.items()})
+    folders = {one: base64.b64encode(found[one]).decode() for one in differing if one in found}
+    return mirror.prepare(folders, caches.outdated(source, **outdated)) | {"asked": set(folders)}
 
 
 def send(mirror, source):
-    answer = mirror.prepare(dict(walk(source)))
+    answer = prepare(mirror, source)
     for path in answer["files"]:
-        shutil.copy2(source / path, path)
-    mirror.commit()
+        shutil.copy2(source / path, mirror.work / path)
+    mirror.commit([])
     return answer
+
+
+def test_only_the_folders_that_have_changed_are_listed_to_the_mirror(tmp_path, mirror):
+    source = make(tmp_path / "source", {f"data/{n}/{m}": "" for n in "abc" for m in "xy"})
+    assert len(send(mirror, source)["asked"]) == 5
+    assert send(mirror, source)["asked"] == set()
+    make(source, {"data/a/x": "edited here"})
+    (mirror.work / "data/b/y").unlink()
+    answer = send(mirror, source)
+    assert answer["files"] == ["data/a/x", "data/b/y"] and "data/c/" not in answer["asked"]
+    assert texts(mirror.work) == texts(source) and send(mirror, source)["asked"] == set()
 
 
 @pytest.mark.parametrize("then", [{}, {"link/file": "new"}, {"link": "new"}])
@@ -123,27 +114,44 @@ def send(mirror, source):
 def test_a_mirror_never_deletes_or_writes_through_a_link(tmp_path, mirror, then, has_come_back):
     outside, source = make(tmp_path / "outside", {"file": "sacred"}), tmp_path / "source"
     send(mirror, make(source, {"link/file": "old"}))
-    shutil.rmtree("link"), shutil.rmtree(source / "link")
-    Path("link").symlink_to(outside)
+    shutil.rmtree(mirror.work / "link"), shutil.rmtree(source / "link")
+    (mirror.work / "link").symlink_to(outside)
     if has_come_back:
-        mirror.settle(mirror.changes()["written"], [])
+        mirror.settle({"link": entry_at(mirror.work, "link")}, [])
     send(mirror, make(source, then))
-    assert texts(outside) == {"file": "sacred"} and texts(Path.cwd()) == then
-
-
-def test_a_folder_that_becomes_a_cache_is_not_deleted(tmp_path, mirror):
-    send(mirror, make(tmp_path / "source", {"data/a": "", "b": ""}))
-    make(Path.cwd(), {"data/CACHEDIR.TAG": ""}).joinpath("b").unlink()
-    assert mirror.changes()["deleted"] == ["b"]
+    assert texts(outside) == {"file": "sacred"} and texts(mirror.work) == then
 
 
 def test_what_a_broken_transfer_has_left_is_not_the_work_of_a_run(tmp_path, mirror):
-    source = make(tmp_path / "source", {"a": "one", "b": "two"})
-    mirror.prepare(dict(walk(source)))
-    Path("a").write_text("o")
-    assert not mirror.changes()["written"]
-    assert send(mirror, source) == {"files": ["a", "b"], "kept": 0, "aside": ""}
+    prepare(mirror, source := make(tmp_path / "source", {"a": "one", "b": "two"}))
+    (mirror.work / "a").write_text("o")
+    answer = send(mirror, source)
+    assert (answer["files"], answer["kept"]) == (["a", "b"], 0)
     assert send(mirror, source)["files"] == []
+
+
+def test_the_newest_file_by_ctime_is_the_same_one(tmp_path, mirror):
+    def newest(root):
+        patterns = "out/step_*", "runs/*", "runs/*/model"
+        return [max(root.glob(one), key=os.path.getctime).relative_to(root) for one in patterns]
+
+    source = tmp_path / "source"
+    for step in (800, 900, 1000):
+        make(source, {f"out/step_{step}": "", f"runs/{step}/model": ""}), time.sleep(0.02)
+    send(mirror, make(source, {f"data/{number}": "" for number in range(300)}))
+    assert newest(mirror.work) == newest(source)
+    # Nothing needs to be sent for such a change.
+    (source / "out/step_900").chmod((source / "out/step_900").stat().st_mode)
+    assert send(mirror, source)["files"] == [] and newest(mirror.work) == newest(source)
+
+
+def test_a_cache_loses_what_the_user_has_deleted_or_rebuilt(tmp_path, mirror):
+    cached = dict.fromkeys([".cache/kept", ".cache/a/deleted", ".cache/rebuilt", "b/.cache/x"], "")
+    send(mirror, source := make(tmp_path / "source", cached))
+    make(mirror.work, cached), time.sleep(0.02), mirror.settle({}, []), time.sleep(0.02)
+    shutil.rmtree(source / ".cache/a"), shutil.rmtree(source / "b/.cache")
+    send(mirror, make(source, {".cache/rebuilt": "new"}))
+    assert list(texts(mirror.work)) == [".cache/kept"]
 
 
 def checkpoint(out, step, state="{}", ranks=(0, 1)):
@@ -175,22 +183,18 @@ def test_the_state_of_an_earlier_save_does_not_make_new_weights_whole(tmp_path):
     assert not list(half_written([folder], 2, state.stat().st_ctime - 1))
 
 
-def test_a_folder_that_cannot_be_read_is_not_deleted(tmp_path, mirror, monkeypatch):
-    send(mirror, make(tmp_path / "source", {"closed/a": ""}))
-    listdir = os.listdir
-
-    def refusing(path):
-        if Path(path).name == "closed":
-            raise PermissionError
-        return listdir(path)
-
-    monkeypatch.setattr(os, "listdir", refusing)
-    assert mirror.changes()["deleted"] == []
+def test_the_random_states_of_a_deleted_checkpoint_do_not_bring_it_back(tmp_path):
+    begun = [checkpoint(tmp_path, step, ranks=[1]) for step in (1, 2, 3, 4)]
+    for folder in (begun[0], begun[1], begun[3]):
+        (folder / "trainer_state.json").unlink()
+    make(begun[1], {"notes.txt": "mine"})
+    remove_remains(begun)
+    assert sorted(tmp_path.iterdir()) == begun[1:]
 
 
 def test_a_file_that_has_lost_is_sent_even_with_the_size_and_time_of_the_winner(tmp_path, mirror):
     send(mirror, source := make(tmp_path / "source", {"a": ""}))
-    for root, text in ((source, "first"), (Path.cwd(), "other")):
+    for root, text in ((source, "first"), (mirror.work, "other")):
         os.utime(make(root, {"log": text}) / "log", (1, 1))
-    mirror.settle(mirror.changes()["written"], ["log"])
+    mirror.settle({"log": entry_at(mirror.work, "log")}, ["log"])
     assert send(mirror, source)["files"] == ["log"]

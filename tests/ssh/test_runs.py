@@ -68,7 +68,7 @@ def test_a_restart_finds_the_checkpoint_everywhere_and_a_deleted_one_nowhere(sit
 if start:
     print(sorted(map(str, Path().glob("step*/*"))))
     sys.exit()
-write(f"step1/{rank}"), meet("first"), time.sleep(0.3), write(f"step2/{rank}")
+write(f"step1/{rank}"), barrier(), write(f"step2/{rank}")
 rank or shutil.rmtree("step1")
 meet("second")
 rank and os.kill(os.getpid(), signal.SIGKILL)
@@ -131,11 +131,10 @@ def test_a_failed_run_takes_no_file_and_no_link_from_the_user(site):
 
 
 def test_a_file_that_does_not_arrive_is_kept_on_its_host(site):
-    (site.bin / "rsync").unlink(missing_ok=True)
-    tar = (site.bin / "tar").resolve()
-    (site.bin / "tar").unlink()
-    (site.bin / "tar").write_text(f'#!/bin/sh\nexec {tar} --exclude=closed "$@"')
-    (site.bin / "tar").chmod(0o755)
+    site.customize(
+        "os.open = lambda path, *a, real=os.open, **k: "
+        "real('/proc/none' if str(path).endswith('closed') else path, *a, **k)"
+    )
     script = "rank and sys.argv[1:] and (write('closed'), write('open'))"
     assert "has not come back" in site.run(script, arguments=["write"], code=1)[1]
     assert "has not brought back 1 file" in site.run(script)[1]

@@ -136,6 +136,7 @@ class Attempt:
             variables=variables,
             restarts=restarts,
             terminal=asdict(self._terminal),
+            files=self._folders.setup_for(link.name),
         )
         return [name for name in lacking if name not in variables]
 
@@ -173,7 +174,7 @@ class Attempt:
                     return
 
     def _breaks(self, way: Way) -> Iterator[Failure]:
-        for link in self._hosts.links:
+        for link in (*self._hosts.links, *[self._hosts.helper] * bool(self._folders.mirrored)):
             if not link.is_open:
                 yield Failure(link.name, How.BROKE, why=link.why_closed)
         for host in (tunnel.host for tunnel in way.tunnels if tunnel.has_broken):

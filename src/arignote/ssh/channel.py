@@ -30,6 +30,8 @@ class Kind(IntEnum):
     """Bytes of rsync or tar; an empty frame ends them."""
     KEYBOARD = 0xF8
     """What the user has typed for worker 0."""
+    FILES = 0xF9
+    """A request or an answer of `sync/calls.py`."""
 
 
 class Channel:

@@ -7,7 +7,8 @@ import threading
 import time
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
-from typing import TypeVar
+from functools import partial
+from typing import Any, TypeVar
 
 from arignote.base.errors import ArignoteError, UserError
 from arignote.config.settings import Launch
@@ -17,12 +18,17 @@ from arignote.ssh.link import Event, Events, Link, LostHostError
 from arignote.ssh.screen import Screen
 
 T = TypeVar("T")
+U = TypeVar("U")
 _LOOK_SECONDS = 0.05
 _RETRY_SECONDS = 2.0
 
 
 class StoppedError(Exception):
     """A signal has asked the launcher to stop while it waited."""
+
+
+def _skip(_: Link) -> Any:
+    return None
 
 
 class Hosts:
@@ -38,6 +44,8 @@ class Hosts:
         self._settings, self._screen, self._asked = settings, screen, asked
         self.events: Events = queue.SimpleQueue()
         self.by_name = {name: Link(name, self.events) for name in names}
+        self.helper = Link("localhost", self.events)
+        """The agent of the user's folder, which has no workers of its own; see `add_helper`."""
         self.on_event: Callable[[Event], None] = lambda _: None
         self.obeyed = 0
         """How many of the signals in `asked` have been dealt with."""
@@ -75,6 +83,10 @@ class Hosts:
                 self._screen.say(f"error: {line}")
             raise UserError(problems[-1])
 
+    def add_helper(self) -> None:
+        """Start the `helper`. As a process of its own, it tidies up even if we are killed."""
+        self.helper.open("")
+
     def reconnect(self) -> None:
         """Give each lost host a new agent; raise an ArignoteError if one does not come back."""
         seconds = self._settings.start_timeout_seconds
@@ -102,17 +114,28 @@ class Hosts:
         Raises:
             StoppedError: a signal has come. Only `close` may follow, since answers are under way.
         """
-        names = [name for name in self.by_name if names is None or name in names]
-        results: dict[str, T] = {}
+        return self.beside(lambda: None, function, self.by_name if names is None else names)[1]
+
+    def beside(
+        self,
+        own: Callable[[], U],
+        function: Callable[[Link], T] = _skip,
+        names: Collection[str] = (),
+    ) -> tuple[U, dict[str, T]]:
+        """Like `each`, but also call `own` in a thread, and return its result first."""
+        names = [name for name in self.by_name if name in names]
+        tasks: dict[str | None, Callable[[], Any]] = {None: own}
+        tasks |= {name: partial(function, self.by_name[name]) for name in names}
+        results: dict[str | None, Any] = {}
         errors: list[Exception] = []
 
-        def call(name: str) -> None:
+        def call(name: str | None) -> None:
             try:
-                results[name] = function(self.by_name[name])
+                results[name] = tasks[name]()
             except Exception as error:
                 errors.append(error)
 
-        threads = [threading.Thread(target=call, args=[name], daemon=True) for name in names]
+        threads = [threading.Thread(target=call, args=[name], daemon=True) for name in tasks]
         for thread in threads:
             thread.start()
         for thread in threads:
@@ -123,7 +146,7 @@ class Hosts:
                     raise StoppedError
         if errors:
             raise errors[0]
-        return {name: results[name] for name in names}
+        return results[None], {name: results[name] for name in names}
 
     def tell_all(self, request: str, **fields: object) -> list[object]:
         """Return the answers of the hosts that still answer."""
@@ -145,7 +168,7 @@ class Hosts:
         self._screen.refresh()
 
     def _show_crashes(self) -> None:
-        for link in self.links:
+        for link in (*self.links, self.helper):
             self._screen.show_crashes(link.name, link.crashes.values())
 
     def _open(self, link: Link, *, counts_gpus: bool = False) -> str:
@@ -160,7 +183,8 @@ class Hosts:
 
     def close(self) -> None:
         """End all agents."""
-        threads = [threading.Thread(target=link.close, daemon=True) for link in self.links]
+        links = *self.links, self.helper
+        threads = [threading.Thread(target=link.close, daemon=True) for link in links]
         for thread in threads:
             thread.start()
         for thread in threads:

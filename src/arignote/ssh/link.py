@@ -22,6 +22,7 @@ from arignote.ssh import login
 from arignote.ssh.channel import SILENT_SECONDS, Channel, Kind, message_in, write_all
 from arignote.ssh.crashes import crashes_in
 from arignote.ssh.host.facts import Facts
+from arignote.ssh.sync.calls import Calls
 
 _LOGIN_SECONDS = 60.0
 _ANSWER_SECONDS = 600.0
@@ -72,6 +73,8 @@ class Link:
         self.crashes: dict[str, str] = {}
         """The agent's tracebacks, as `crashes_in` returns them, once the link has closed."""
         self.on_transfer: Callable[[bytes], None] = lambda _: None
+        self.calls: Calls | None = None
+        """The requests that keep the working folder alike on all hosts, if it has mirrors."""
         self._answers: queue.SimpleQueue[dict[str, Any]] = queue.SimpleQueue()
         self._process: subprocess.Popen[bytes] | None = None
         self._active_at = 0.0
@@ -194,6 +197,10 @@ class Link:
                     self._active_at = time.monotonic()
                     self.on_transfer(data)
                     continue
+                if kind is Kind.FILES and self.calls is not None:
+                    self._active_at = time.monotonic()
+                    self.calls.receive(data)
+                    continue
                 name, fields = message_in(data)
                 if name == "answer":
                     self._answers.put(fields)
@@ -216,6 +223,8 @@ class Link:
         else:
             self.why_closed = f"our process on {self.name} was killed"
         self.is_open = False
+        if self.calls is not None:
+            self.calls.close(self.why_closed)
 
 
 def _with_advice(error: str) -> str:

@@ -84,6 +84,8 @@ class Run:
                 f"own checkpoint (restart {restarts} of {most})"
             )
             way = self._recover(cause)
+        if cause is not None and not self._asked:
+            self._folders.name_missing_files()
         is_whole = self._collect_at_end(has_succeeded=attempt.has_succeeded)
         if self._asked:
             if cause and cause.report and self._asked[0] != signal.SIGINT and not cause.may_pass:
@@ -167,7 +169,7 @@ class Run:
         # A restart opens another port, which the user must know, but a tunnel is no news.
         if (how := way.describe()) and not (restarts and way.tunnels):
             self._screen.say(f"workers: {counts}; they connect {how}")
-        self._folders.begin()
+        self._folders.begin(self._placed)
         attempt = Attempt(self._job, self._placed, self._hosts, self._folders, self._screen)
         self._attempt = attempt
         try:
@@ -190,7 +192,7 @@ class Run:
                 raise failed(str(error)) from None
             try:
                 self._folders.enter()
-                self._collect(has_succeeded=False)
+                self._collect(has_succeeded=False, is_last=False)
                 if unrecorded:
                     # Only now are worker 0's events here, if it runs on another host.
                     append_event(Path(unrecorded), "restart", **restart)
@@ -202,20 +204,22 @@ class Run:
                     raise
                 self._screen.say(str(error))
 
-    def _collect(self, *, has_succeeded: bool) -> None:
-        self._folders.bring_back(may_be_torn=not has_succeeded)
+    def _collect(self, *, has_succeeded: bool, is_last: bool) -> None:
+        self._folders.bring_back(may_be_torn=not has_succeeded, is_last=is_last)
         if not has_succeeded:
             self._folders.move_half_written(sum(host.slots for host in self._placed))
 
     def _collect_at_end(self, *, has_succeeded: bool) -> bool:
         """Return whether the files of all hosts have come back."""
         with suppress(LostHostError):
-            self._collect(has_succeeded=has_succeeded)
+            self._collect(has_succeeded=has_succeeded, is_last=True)
         return not self._folders.unreturned
 
     def _on_event(self, event: Event) -> None:
-        if event.name in ("removed", "saving"):
-            self._folders.note(*event)
+        if event.name == "saving":
+            self._folders.note_save(event.host, event.fields)
+        elif event.name == "said":
+            self._screen.say(event.fields["line"])
         elif self._attempt is not None:
             self._attempt.on_event(event)
 

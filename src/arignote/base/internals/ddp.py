@@ -10,7 +10,7 @@ import functools
 import inspect
 import sys
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import Any, NamedTuple, Protocol
@@ -277,11 +277,19 @@ def patches_of_process_group(around: Callable[..., None]) -> list[Patch]:
 
 def patches_of_collectives(around: Callable[[Collective, Callable[[], Any]], Any]) -> list[Change]:
     """Return the patches that turn a collective into `around(collective, run)`."""
+    names = (*_COLLECTIVES, *_AMONG_SOME, BROADCAST_OF_WEIGHTS)
+    return [Change(functools.partial(_patch_later, around)), *_patches_of(names, around)]
+
+
+def patches_of_barriers(around: Callable[[Collective, Callable[[], Any]], Any]) -> list[Patch]:
+    """Like `patches_of_collectives`, but only for barriers and the collectives of objects."""
+    return _patches_of([one for one in _COLLECTIVES if "barrier" in one or "object" in one], around)
+
+
+def _patches_of(names: Iterable[str], around: Callable[..., Any]) -> list[Patch]:
     dist: Any = torch.distributed
-    patches = [Change(functools.partial(_patch_later, around))]
-    for name in (*_COLLECTIVES, *_AMONG_SOME, BROADCAST_OF_WEIGHTS):
-        if name not in vars(dist):
-            continue
+    patches = []
+    for name in filter(vars(dist).__contains__, names):
         # The compiler recognizes collectives by their identity, so both modules get one function.
         wrap = functools.cache(functools.partial(_wrap_collective, around, name))
         patches.append(Patch(lambda: dist, name, wrap))

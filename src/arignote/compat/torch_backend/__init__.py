@@ -19,10 +19,12 @@ def register() -> None:
     watch_if_launched()
     if "ARIGNOTE_CONTROL" in os.environ:
         from arignote.base.trackers import detach_trackers
+        from arignote.ssh import worker
         from arignote.ssh.host.saves import note_saves
 
         detach_trackers()
         note_saves()
+        worker.install(has_torch=True)
     dist: Any = torch.distributed
     if dist.is_available():
         dist.Backend.register_backend(

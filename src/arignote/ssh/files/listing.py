@@ -1,32 +1,41 @@
-"""List the files of a folder, without what must not travel."""
+"""What we know of one path, and the filter that says which paths may reach another host."""
 
 from __future__ import annotations
 
 import os
 import re
 import stat
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from enum import IntEnum
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from arignote.ssh.worker.placeholders import is_placeholder
+
 OURS = ".arignote"
 """The folder in the working folder for what we keep aside."""
-_CACHES = {
-    *(OURS, ".git", ".hg", ".svn", ".tox", ".nox", ".pixi", "node_modules", ".cache"),
-    *("__pycache__", ".mypy_cache", ".pytest_cache", ".ruff_cache", ".ipynb_checkpoints"),
-}
-_MARKS_OF_CACHES = ("pyvenv.cfg", "conda-meta", "CACHEDIR.TAG")
+CACHES = frozenset(
+    {OURS, ".git", ".hg", ".svn", ".tox", ".nox", ".pixi", "node_modules", ".cache"}
+    | {"__pycache__", ".mypy_cache", ".pytest_cache", ".ruff_cache", ".ipynb_checkpoints"}
+)
+"""The names of folders that are never copied."""
+MARKS_OF_CACHES = ("pyvenv.cfg", "conda-meta", "CACHEDIR.TAG")
+"""A folder that has one of these names is never copied either."""
+_SECRET_ENDS = (".env", ".pem", ".key", ".p12", ".pfx", ".ppk")
 _SECRET = re.compile(
-    r"\.env(\..*|rc)?|.*\.(env|pem|key|p12|pfx|ppk)|id_(rsa|dsa|ecdsa|ed25519).*|kaggle\.json"
+    r"\.env(rc|\.(?!(example|sample|template)$).*)|id_(rsa|dsa|ecdsa|ed25519).*|kaggle\.json"
     r"|\.(ssh|aws|gnupg|kube|netrc|pypirc|git-credentials)"
 )
+SECRET_PARTS = (*_SECRET_ENDS, "/.", "/id_", "/kaggle")
+"""Each secret name has one of these texts, if a slash precedes it. They are quick to search for."""
 _KEY = re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY.{0,200}?[A-Za-z0-9+/]{40}", re.DOTALL)
-"""Without the Base64 text, it may be a program that reads keys."""
+"""A private key. Without the Base64 text, the file may be a program that reads keys."""
 _DATA = (".jpg", ".jpeg", ".png", ".webp", ".wav", ".flac", ".mp3", ".npy", ".npz", ".pt")
-"""A data set has too many such files to read at each start."""
+"""The ends of files that we do not search for keys, because a data set has too many of them."""
 _MOST_KEY_BYTES = 16384
+_LOG = re.compile(r".*(\.log(\.\d+)?|/log(\.txt)?|/events\.out\.tfevents[^/]*|/\.hydra/[^/]*)")
+LOOKS_SECRET, LEADS_OUTSIDE = "looks secret", "leads outside"
 
 
 class Type(IntEnum):
@@ -38,17 +47,19 @@ class Type(IntEnum):
 
 
 class Entry(NamedTuple):
-    """What we know of a path without reading it."""
+    """What we know of a path without reading it. A copy has the same first five fields."""
 
     type: int
     mtime_ns: int
     size: int = 0
     mode: int = 0
     target: str = ""
+    ctime_ns: int = 0
+    inode: int = 0
 
 
 Listing = dict[str, Entry]
-"""The entries by their relative paths."""
+"""The entries of a folder's files, by their relative paths."""
 
 
 def listing_in(message: Mapping[str, Any]) -> Listing:
@@ -57,28 +68,43 @@ def listing_in(message: Mapping[str, Any]) -> Listing:
 
 
 def is_same(one: Entry | None, other: Entry | None) -> bool:
-    """Return whether a path has not changed. Only a file's time counts."""
-    if one is None or other is None or one.type == Type.FILE:
-        return one == other
+    """Return whether a path has not changed. The time of a folder or a link does not count."""
+    if one is None or other is None:
+        return one is other
+    if one.type == Type.FILE:
+        return one[:5] == other[:5]
     return (one.type, one.target) == (other.type, other.target)
 
 
 def changed(now: Listing, before: Listing) -> Listing:
-    """Return what is new or has changed."""
+    """Return the entries that are new or have changed."""
     return {path: entry for path, entry in now.items() if not is_same(entry, before.get(path))}
 
 
+def parent_of(path: str) -> str:
+    """Return the folder that has a relative path. It ends with a slash, or is empty for the top."""
+    return path[: path.rfind("/") + 1]
+
+
+def entry_of(
+    mode: int, size: int, mtime_ns: int, ctime_ns: int, inode: int, target: str = ""
+) -> Entry | None:
+    """Return the entry for these results of `lstat`; None if there is nothing that we can copy."""
+    if stat.S_ISREG(mode):
+        return Entry(Type.FILE, mtime_ns, size, mode & 0o777, "", ctime_ns, inode)
+    if stat.S_ISDIR(mode) or stat.S_ISLNK(mode):
+        kind = Type.FOLDER if stat.S_ISDIR(mode) else Type.LINK
+        return Entry(kind, mtime_ns, 0, 0, target, ctime_ns, inode)
+    return None
+
+
 def entry_at(root: Path, path: str) -> Entry | None:
-    """Return the entry of a path; None if there is nothing that we could copy."""
-    whole = f"{root}/{path}"
+    """Return the entry of a path; None if there is nothing that we can copy."""
     with suppress(OSError):
-        status = os.lstat(whole)
-        if stat.S_ISREG(status.st_mode):
-            return Entry(Type.FILE, status.st_mtime_ns, status.st_size, status.st_mode & 0o777)
-        if stat.S_ISDIR(status.st_mode):
-            return Entry(Type.FOLDER, status.st_mtime_ns)
-        if stat.S_ISLNK(status.st_mode):
-            return Entry(Type.LINK, status.st_mtime_ns, target=_target(root, Path(whole)))
+        one = os.lstat(f"{root}/{path}")
+        target = target_of(root, path) if stat.S_ISLNK(one.st_mode) else ""
+        times = one.st_mtime_ns, one.st_ctime_ns
+        return entry_of(one.st_mode, one.st_size, *times, one.st_ino, target)
     return None
 
 
@@ -91,61 +117,75 @@ def is_gone(path: Path) -> bool:
     return False
 
 
-def _target(root: Path, link: Path) -> str:
+def target_of(root: Path, path: str) -> str:
     """Return a link's target, in a form that holds on other hosts if it lies in the folder."""
+    link = root / path
     target = str(link.readlink())
-    end = Path(os.path.realpath(link))
-    depth = len(link.relative_to(root).parts) - 1
-    passes_outside = target.startswith("/") or Path(target).parts.count("..") > depth
-    if passes_outside and end.is_relative_to(root):
-        return os.path.relpath(end, link.parent)
+    if is_placeholder(target) or stays_inside(path, target):
+        return target
+    # The last name may be that of a placeholder, which we must not follow.
+    end = link.parent / target
+    for one in (Path(os.path.realpath(end.parent), end.name), Path(os.path.realpath(end))):
+        if one.name != ".." and one.is_relative_to(root):
+            return os.path.relpath(one, link.parent)
     return target
+
+
+def stays_inside(path: str, target: str) -> bool:
+    """Return whether a link at `path` leads into the folder, whatever other links it passes."""
+    parts = Path(target).parts
+    upward = parts.count("..")
+    is_plain = not target.startswith("/") and ".." not in parts[upward:]
+    return is_plain and upward <= path.count("/")
+
+
+def has_only_folders_above(root: Path, path: str) -> bool:
+    """Return whether no link or file lies on the way to a path. A link could lead outside."""
+    above = str(root)
+    for name in path.split("/")[:-1]:
+        above = f"{above}/{name}"
+        try:
+            if not stat.S_ISDIR(os.lstat(above).st_mode):
+                return False
+        except FileNotFoundError:
+            break
+        except OSError:
+            return False
+    return True
+
+
+def is_plain(path: str) -> bool:
+    """Return whether a name from another host is that of a path which we would copy."""
+    names = path.split("/")
+    return "\0" not in path and CACHES.isdisjoint(names) and {"", ".", ".."}.isdisjoint(names)
 
 
 def is_cache(path: Path) -> bool:
     """Return whether this is the folder of a version control, an environment or a cache."""
-    marks = (f"{path}/{mark}" for mark in _MARKS_OF_CACHES)
-    return path.name in _CACHES or any(map(os.path.lexists, marks))
+    marks = (f"{path}/{mark}" for mark in MARKS_OF_CACHES)
+    return path.name in CACHES or any(map(os.path.lexists, marks))
 
 
-def walk(root: Path, left_out: dict[str, str] | None = None) -> Iterator[tuple[str, Entry]]:
-    """Yield all entries but caches, each folder before its contents. No link is followed.
-
-    Args:
-        root: a path without links.
-        left_out: if it is given, it gets the paths that must not travel, each with the reason.
-    """
-    folders = [""]
-    while folders:
-        folder = folders.pop()
-        try:
-            names = sorted(os.listdir(root / folder))  # noqa: PTH208
-        except (FileNotFoundError, NotADirectoryError, PermissionError):
-            continue
-        for name in names:
-            path = folder + name
-            entry = entry_at(root, path)
-            if entry is None or name in _CACHES:
-                continue
-            if entry.type != Type.FILE and is_cache(root / path):
-                continue
-            if left_out is not None and (why := _why_it_stays(root, path, entry)):
-                left_out[path] = why
-                continue
-            yield path, entry
-            if entry.type == Type.FOLDER:
-                folders.append(f"{path}/")
+def is_log(path: str) -> bool:
+    """Return whether a path names a log, of which each host may have its own."""
+    return _LOG.fullmatch(f"/{path}") is not None
 
 
-def _why_it_stays(root: Path, path: str, entry: Entry) -> str:
-    whole, name = f"{root}/{path}", path.rpartition("/")[2]
-    if _SECRET.fullmatch(name):
-        return "looks secret"
+def is_secret(name: str) -> bool:
+    """Return whether a file or a folder with this name usually has passwords or keys."""
+    return name.endswith(_SECRET_ENDS) or _SECRET.fullmatch(name) is not None
+
+
+def why_it_stays(root: Path, path: str, entry: Entry) -> str:
+    """Return why a path must not reach another host, or an empty text. This reads small files."""
+    if any(map(is_secret, path.split("/"))):
+        return LOOKS_SECRET
     if entry.type == Type.LINK:
-        return "" if Path(os.path.realpath(whole)).is_relative_to(root) else "leads outside"
-    if not os.access(whole, os.R_OK):
+        return "" if stays_inside(path, entry.target) else LEADS_OUTSIDE
+    whole = f"{root}/{path}"
+    if not os.access(whole, os.R_OK) and os.path.lexists(whole):
         return "cannot be read"
-    if 0 < entry.size <= _MOST_KEY_BYTES and not name.lower().endswith(_DATA):
-        with suppress(OSError):
-            return "has a private key" if _KEY.search(Path(whole).read_bytes()) else ""
+    if 0 < entry.size <= _MOST_KEY_BYTES and not path.lower().endswith(_DATA):
+        with suppress(OSError), open(whole, "rb", 0) as file:  # noqa: PTH123
+            return "has a private key" if _KEY.search(file.read(_MOST_KEY_BYTES)) else ""
     return ""

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from arignote.base.errors import UserError
-from arignote.ssh.files.listing import Listing, walk
+from arignote.ssh.files.tree import Scan, Tree, totals
 
 NO_COPY = "to run in the same path on all hosts without a copy, add --set launch.copy_gb=0"
 _FILES_PER_GB = 50_000
@@ -47,16 +47,18 @@ def paths_outside(root: Path, arguments: Sequence[str]) -> list[str]:
     return [one for one in found if not Path(os.path.realpath(one)).is_relative_to(root)]
 
 
-def list_within(root: Path, most_gb: float, host: str, left_out: dict[str, str]) -> Listing:
-    """Return the listing of the user's folder; raise a UserError as soon as it is too large."""
-    listing, size, most_files = {}, 0, max(1.0, most_gb) * _FILES_PER_GB
-    for path, entry in walk(root, left_out):
-        listing[path] = entry
-        size += entry.size
-        if size > most_gb * 1e9 or len(listing) > most_files:
+def list_within(scan: Scan, most_gb: float, host: str) -> Tree:
+    """Return the tree of the user's folder; raise a UserError as soon as it is too large."""
+    found, count, size, most_files = {}, 0, 0, max(1.0, most_gb) * _FILES_PER_GB
+    for folder, packed in scan.folders():
+        found[folder] = packed
+        more, more_bytes, _ = totals(packed)
+        count, size = count + more, size + more_bytes
+        if size > most_gb * 1e9 or count > most_files:
             amount = f"{most_gb:g} GB" if size > most_gb * 1e9 else f"{most_files:,.0f} files"
             raise UserError(
-                f"{host} does not share {root}, which has more than {amount}: move data out of "
-                f"it, or allow more with --set launch.copy_gb={10 * max(1.0, most_gb):g}; {NO_COPY}"
+                f"{host} does not share {scan.root}, which has more than {amount}: move data out "
+                f"of it, or allow more with --set launch.copy_gb={10 * max(1.0, most_gb):g}; "
+                f"{NO_COPY}"
             )
-    return listing
+    return found

@@ -1,4 +1,4 @@
-"""Carry files to or from an agent, with a program at each end of the channel."""
+"""Send files to an agent, with rsync or tar at each end of the channel."""
 
 from __future__ import annotations
 
@@ -32,16 +32,16 @@ _START_SECONDS = _END_SECONDS = 60.0
 
 
 class FarEnd:
-    """The agent's program, in the current folder."""
+    """The program that receives the files on the agent's host."""
 
     def __init__(self, channel: Channel) -> None:
         self._channel = channel
         self._input: IO[bytes] | None = None
         self._wait: Callable[[], str] = str
 
-    def begin(self, command: list[str]) -> None:
-        """Start the program."""
-        process, errors = _start(command, Path.cwd(), subprocess.PIPE, subprocess.PIPE)
+    def begin(self, command: list[str], folder: str) -> None:
+        """Start the program in this folder."""
+        process, errors = _start(command, Path(folder), subprocess.PIPE, subprocess.PIPE)
         self._input, output = process.stdin, cast("IO[bytes]", process.stdout)
 
         def wait() -> str:
@@ -66,15 +66,13 @@ def carry(
     program: str,
     paths: Sequence[str],
     folder: Path,
+    there: str,
     count: Callable[[int], None],
-    *,
-    basis: Path | None = None,
 ) -> None:
-    """Send these files of `folder` to the host, or fetch them into it if there is a `basis`.
+    """Send these files of `folder` into the host's folder `there`.
 
     Args:
         count: is called with the number of bytes that have travelled.
-        basis: a folder whose files may be like those to fetch.
 
     Raises:
         UserError: one of the two programs has failed.
@@ -85,13 +83,10 @@ def carry(
         write_all(names, b"".join(b"./" + os.fsencode(path) + b"\0" for path in paths))
         names.seek(0)
         if program == "rsync":
-            near, errors, far, source, target = _start_rsync(names, folder, basis)
-        elif basis is None:
+            near, errors, far, source, target = _start_rsync(names, folder)
+        else:
             near, errors = _start(_PACK, folder, names, subprocess.PIPE)
             far, source, target = _UNPACK, cast("IO[bytes]", near.stdout), names
-        else:
-            near, errors = _start(_UNPACK, folder, subprocess.PIPE, subprocess.DEVNULL)
-            far, source, target = _PACK, names, cast("IO[bytes]", near.stdin)
         stack.enter_context(errors)
         stack.callback(near.wait)
         stack.callback(near.kill)
@@ -105,7 +100,7 @@ def carry(
             count(len(data))
 
         link.on_transfer = receive
-        link.call("begin_transfer", command=far)
+        link.call("begin_transfer", command=far, folder=there)
         sender = threading.Thread(target=_send_all, args=(source, send), daemon=True)
         sender.start()
         problem = link.call("end_transfer")
@@ -116,13 +111,13 @@ def carry(
         source.close()
     if problem:
         raise UserError(
-            f"the files cannot be copied {'from' if basis else 'to'} {link.name} ({problem}): "
+            f"the files cannot be copied to {link.name} ({problem}): "
             "check the room on both disks with df, and start again"
         )
 
 
 def _start_rsync(
-    names: IO[bytes], folder: Path, basis: Path | None
+    names: IO[bytes], folder: Path
 ) -> tuple[subprocess.Popen[bytes], IO[bytes], list[str], IO[bytes], IO[bytes]]:
     """Return the process, its errors, the command for the far end, and the pipes from and to it."""
     ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
@@ -131,7 +126,7 @@ def _start_rsync(
         # rsync has its own rule for quotes.
         shell = " ".join("'" + word.replace("'", "''") + "'" for word in words)
         # The mirror has its folders already, and must not get their permissions.
-        ends = [f"--copy-dest={basis}", "h:.", "."] if basis else ["--no-implied-dirs", ".", "h:."]
+        ends = ["--no-implied-dirs", ".", "h:."]
         command = [*_RSYNC, "--files-from=-", "-e", shell, *ends]
         process, errors = _start(command, folder, names, subprocess.DEVNULL, theirs.fileno())
         theirs.close()

@@ -11,16 +11,14 @@ import time
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
-from pathlib import Path
 from typing import Any, NoReturn
 
 from arignote.base.errors import UserError, require_linux
 from arignote.ssh.channel import Channel, Kind, message_in
-from arignote.ssh.files.mirror import Mirror
-from arignote.ssh.files.removals import watch_removals
 from arignote.ssh.files.transfer import FarEnd
 from arignote.ssh.host import facts, ports
 from arignote.ssh.host.family import adopt_orphans, end_descendants
+from arignote.ssh.host.files import Files
 from arignote.ssh.host.torchrun import Torchrun
 
 
@@ -30,19 +28,14 @@ class Agent:
     def __init__(self, channel: Channel) -> None:
         self._channel = channel
         self._requests: queue.SimpleQueue[bytes] = queue.SimpleQueue()
-        self._mirror, self._port = Mirror(), ports.Port()
-        self._transfer, self._torchrun = FarEnd(channel), Torchrun(channel, self._mirror)
+        self._files, self._port = Files(channel), ports.Port()
+        self._transfer, self._torchrun = FarEnd(channel), Torchrun(channel, self._files)
         self._handlers: dict[str, Callable[..., Any]] = {
             "facts": facts.collect,
             "exists": lambda path: os.path.lexists(path),
             "clock": time.time,
             "enter": os.chdir,
-            "watch_removals": self._watch_removals,
-            "open_mirror": self._mirror.open,
-            "prepare_mirror": self._mirror.prepare,
-            "commit_mirror": self._mirror.commit,
-            "changes": self._mirror.changes,
-            "settle": self._mirror.settle,
+            **self._files.handlers,
             "begin_transfer": self._transfer.begin,
             "end_transfer": self._transfer.end,
             "reserve_port": self._port.reserve,
@@ -79,6 +72,8 @@ class Agent:
         for kind, data in self._channel.frames():
             if kind is Kind.TRANSFER:
                 self._transfer.receive(data)
+            elif kind is Kind.FILES:
+                self._files.calls.receive(data)
             elif kind is Kind.KEYBOARD:
                 self._torchrun.type(data)
             else:
@@ -96,14 +91,12 @@ class Agent:
             self._clean_up()
         os._exit(code)
 
-    def _watch_removals(self) -> None:
-        watch_removals(Path.cwd(), lambda paths: self._channel.tell("removed", paths=paths))
-
     def _clean_up(self) -> None:
         # The launcher must not take the processes that we now kill for the cause of the end.
         self._channel.close()
         end_descendants()
         self._torchrun.remove_folder()
+        self._files.close()
 
 
 def main() -> NoReturn:

@@ -11,19 +11,22 @@ import tempfile
 import threading
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 from arignote.base import control
 from arignote.ssh.channel import Channel
-from arignote.ssh.files.mirror import Mirror
 from arignote.ssh.host import keeper
 from arignote.ssh.host.environment import with_offered
 from arignote.ssh.host.family import end_descendants
+from arignote.ssh.host.files import Files
 from arignote.ssh.host.saves import SAVES
 from arignote.ssh.host.standby import Standby
 from arignote.ssh.host.streams import Streams
+from arignote.ssh.worker.agent import SETUP
 
 TORCHRUN_ENDED = "torchrun_"
 """The prefix of the mark that reports torchrun's end; the exit code follows it."""
+_SITE = str(Path(__file__).parents[1] / "worker" / "site")
 _LOOK_SECONDS = 0.05
 
 
@@ -34,8 +37,8 @@ class Torchrun:
     these files marks, and pass their names on to the launcher.
     """
 
-    def __init__(self, channel: Channel, mirror: Mirror) -> None:
-        self._channel, self._mirror = channel, mirror
+    def __init__(self, channel: Channel, files: Files) -> None:
+        self._channel, self._files = channel, files
         self._folder: Path | None = None
         self._streams: Streams | None = None
         self._watcher: threading.Thread | None = None
@@ -56,6 +59,7 @@ class Torchrun:
         variables: dict[str, str],
         restarts: int,
         terminal: dict[str, list[int]],
+        files: dict[str, Any] | None,
     ) -> list[str]:
         """Start torchrun in the current folder; return the offered variables that were left out.
 
@@ -63,21 +67,27 @@ class Torchrun:
             offered: the launcher's variables, which are only set if this host has what they name.
             variables: the variables that are set in any case.
             restarts: how many starts have come before.
+            files: how the workers reach the agent of their folder, if some hosts have a mirror.
         """
         folder = self._folder = Path(tempfile.mkdtemp(prefix="arignote-"))
         if not control.is_own_folder(folder):
             # TMPDIR shows another owner, as on NFS with root_squash.
             folder.rmdir()
             folder = self._folder = Path(tempfile.mkdtemp(prefix="arignote-", dir="/tmp"))
-        job = words, {"TORCHELASTIC_RESTART_COUNT": str(restarts)}
-        (folder / keeper.JOB).write_text(json.dumps(job))
-        if self._mirror.saves is None:
+        if files is not None:
+            (folder / SETUP).write_text(json.dumps(files))
+        if (saves := self._files.saves) is None:
             (folder / SAVES).mkdir()
         else:
-            (folder / SAVES).symlink_to(self._mirror.saves)
+            (folder / SAVES).symlink_to(saves)
         self._streams = Streams(folder, ranks, terminal)
         environment, lacking = with_offered(control.without_variables(os.environ), offered)
         environment |= variables | {control.CONTROL_VARIABLE: str(folder), "PWD": str(Path.cwd())}
+        overrides = {"TORCHELASTIC_RESTART_COUNT": str(restarts)}
+        if files is not None:
+            search_path = [_SITE, *filter(None, [environment.get("PYTHONPATH")])]
+            overrides["PYTHONPATH"] = os.pathsep.join(search_path)
+        (folder / keeper.JOB).write_text(json.dumps([words, overrides]))
         standby, self._standby = self._standby, None
         if standby is not None and not standby.suits(environment):
             standby.dismiss()

@@ -1,0 +1,65 @@
+"""Give a mirror's newest files the order of ctimes that the originals have.
+
+Scripts resume from `max(checkpoints, key=os.path.getctime)`. A ctime cannot be set, but each change
+of a file's metadata renews it. The kernel's clock may only tick every 4 ms, so we order few files.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import time
+from contextlib import suppress
+from pathlib import Path
+
+from arignote.ssh.files.listing import Listing, Type, parent_of
+from arignote.ssh.files.tree import Tree, totals, unpacked
+
+_MOST_LOOKED_AT = 20_000
+_MOST_ORDERED = 100
+"""We order so many of the newest files, and so many that are the newest of their kind."""
+_MOST_TICK_SECONDS = 0.02
+_DIGITS = re.compile(r"\d+")
+
+
+def put_in_order(root: Path, original: Tree) -> list[str]:
+    """Renew the ctimes in the mirror at `root` as far as needed; return the paths that changed."""
+    entries = _of_newest_folders(original)
+    paths = sorted(entries, key=lambda path: entries[path].ctime_ns)
+    kinds: dict[tuple[str, ...], list[str]] = {}
+    for path in paths:
+        folder, suffix = parent_of(path), os.path.splitext(path)[1]  # noqa: PTH122
+        for kind in ((_DIGITS.sub("0", path),), (folder, suffix), (folder, "/")):
+            kinds.setdefault(kind, []).append(path)
+    newest_of_kinds = {members[-1] for members in kinds.values() if len(members) > 1}
+    chosen = {*paths[-_MOST_ORDERED:], *[p for p in paths if p in newest_of_kinds][-_MOST_ORDERED:]}
+    latest = max((_ctime(root / path) for path in paths if path not in chosen), default=0)
+    renewed: list[str] = []
+    for path in filter(chosen.__contains__, paths):
+        deadline = time.monotonic() + _MOST_TICK_SECONDS
+        while 0 < _ctime(root / path) <= latest and time.monotonic() < deadline:
+            if renewed[-1:] == [path]:
+                time.sleep(0.001)
+            renewed.append(path)
+            with suppress(OSError):
+                status = (root / path).stat()
+                os.utime(root / path, ns=(status.st_atime_ns, status.st_mtime_ns))
+        latest = max(latest, _ctime(root / path))
+    return renewed
+
+
+def _of_newest_folders(tree: Tree) -> Listing:
+    sums = {folder: totals(packed) for folder, packed in tree.items()}
+    folders, room = [], _MOST_LOOKED_AT
+    for folder in sorted(sums, key=lambda one: -sums[one][2]):
+        # The large folders of a data set leave room for the small ones.
+        if sums[folder][0] <= room / 10:
+            folders.append(folder)
+            room -= sums[folder][0]
+    return {path: one for path, one in unpacked(tree, folders).items() if one.type != Type.LINK}
+
+
+def _ctime(path: Path) -> int:
+    with suppress(OSError):
+        return path.lstat().st_ctime_ns
+    return 0

@@ -1,0 +1,157 @@
+"""The listing of a whole folder, packed so that a million files take little time and memory.
+
+A tree has one string of bytes for each folder:
+
+    the names in the order of the file system, joined by slashes; a zero byte
+    the targets of the links, as JSON; a zero byte
+    for each name, five numbers of `lstat`
+
+Most folders are the same in every run. We compare those as bytes, and only unpack the others.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import stat
+import struct
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from operator import attrgetter
+from pathlib import Path
+from typing import IO
+
+import xxhash
+
+from arignote.ssh.files import listing
+from arignote.ssh.files.listing import CACHES, Listing, entry_of
+
+Tree = dict[str, bytes]
+"""The packed folders by their relative paths, which end with a slash. That of the top is empty."""
+_FIELDS = attrgetter("st_mode", "st_size", "st_mtime_ns", "st_ctime_ns", "st_ino")
+_ROW = struct.Struct("<qqqqQ")
+_NO_FILE = re.compile(rb"[^\x80-\x8f]")
+"""The second byte of the mode of anything but a regular file."""
+
+
+class Scan:
+    """Lists the folders below `root`, which is a path without links. No link is followed.
+
+    Args:
+        is_filtered: whether to leave out secret names, and links that lead outside. What only a
+            file's contents can show is left to `listing.why_it_stays`.
+
+    Attributes:
+        left_out: the paths that the filter has left out, each with the reason.
+        caches: the paths of the caches, which no listing has.
+    """
+
+    def __init__(self, root: Path, *, is_filtered: bool) -> None:
+        self.root, self._is_filtered = root, is_filtered
+        self.left_out: dict[str, str] = {}
+        self.caches: list[str] = []
+
+    def folders(self) -> Iterator[tuple[str, bytes]]:
+        """Yield the items of the tree, each folder before those in it."""
+        waiting = [""]
+        while waiting:
+            folder = waiting.pop()
+            yield folder, self.pack(folder, waiting)
+
+    def pack(self, folder: str, subfolders: list[str]) -> bytes:
+        """Return one folder, and append those in it to `subfolders`."""
+        names, rows = self._read(folder)
+        targets, dropped = {}, set()
+        if self._is_filtered and any(map(f"/{'/'.join(names)}".__contains__, listing.SECRET_PARTS)):
+            dropped = set(filter(listing.is_secret, names))
+            self.left_out |= {folder + name: listing.LOOKS_SECRET for name in sorted(dropped)}
+        for found in _NO_FILE.finditer(b"".join(rows)[1 :: _ROW.size]):
+            name, mode = names[found.start()], _ROW.unpack(rows[found.start()])[0]
+            if name in dropped:
+                continue
+            if listing.is_cache(self.root / folder / name):
+                self.caches += [folder + name] if stat.S_ISDIR(mode) else []
+                dropped.add(name)
+            elif stat.S_ISDIR(mode):
+                subfolders.append(f"{folder}{name}/")
+            elif stat.S_ISLNK(mode) and (target := self._target(folder + name)):
+                targets[name] = target
+            else:
+                dropped.add(name)
+        if dropped := dropped | CACHES.intersection(names):
+            rows = [row for name, row in zip(names, rows, strict=True) if name not in dropped]
+            names = [name for name in names if name not in dropped]
+        head = os.fsencode("/".join(names)), json.dumps(targets).encode()
+        return b"\0".join([*head, b"".join(rows)])
+
+    def _read(self, folder: str) -> tuple[list[str], list[bytes]]:
+        try:
+            handle = os.open(f"{self.root}/{folder}", os.O_RDONLY | os.O_DIRECTORY)
+        except (FileNotFoundError, NotADirectoryError, PermissionError):
+            return [], []
+        try:
+            names, lstat, pack = os.listdir(handle), os.lstat, _ROW.pack  # noqa: PTH208
+            with suppress(OSError):
+                return names, [pack(*_FIELDS(lstat(name, dir_fd=handle))) for name in names]
+            # A file has vanished meanwhile.
+            rows = {}
+            for name in names:
+                with suppress(OSError):
+                    rows[name] = pack(*_FIELDS(lstat(name, dir_fd=handle)))
+            return list(rows), list(rows.values())
+        finally:
+            os.close(handle)
+
+    def _target(self, path: str) -> str:
+        """Return a link's target; it is empty if the link is left out."""
+        with suppress(OSError):
+            target = listing.target_of(self.root, path)
+            if not self._is_filtered or listing.stays_inside(path, target):
+                return target
+            self.left_out[path] = listing.LEADS_OUTSIDE
+        return ""
+
+
+def names_in(packed: bytes) -> list[str]:
+    """Return the names of a packed folder, in the order of the file system that was listed."""
+    joined = packed.partition(b"\0")[0]
+    return os.fsdecode(joined).split("/") if joined else []
+
+
+def totals(packed: bytes) -> tuple[int, int, int]:
+    """Return the number of a packed folder's entries, their bytes, and their latest ctime."""
+    numbers = memoryview(packed.split(b"\0", 2)[2]).cast("q")
+    return len(numbers) // 5, sum(numbers[1::5]), max(numbers[3::5], default=0)
+
+
+def unpacked(tree: Mapping[str, bytes], folders: Iterable[str]) -> Listing:
+    """Return the entries of these folders, as far as the tree has them."""
+    found: Listing = {}
+    for folder in filter(tree.__contains__, folders):
+        _, targets, rows = tree[folder].split(b"\0", 2)
+        links = json.loads(targets)
+        for name, row in zip(names_in(tree[folder]), _ROW.iter_unpack(rows), strict=True):
+            if entry := entry_of(*row, links.get(name, "")):  # type: ignore[call-arg]
+                found[folder + name] = entry
+    return found
+
+
+def digest(packed: bytes) -> str:
+    """Return a short text that differs for any other packed folder."""
+    return xxhash.xxh3_64_hexdigest(packed)
+
+
+def write(tree: Tree, file: IO[bytes]) -> None:
+    """Write a tree: a line of JSON with the length of each folder, and then the folders."""
+    file.write(json.dumps({folder: len(one) for folder, one in tree.items()}).encode() + b"\n")
+    file.writelines(tree.values())
+
+
+def read(file: IO[bytes]) -> Tree:
+    """Return the tree that `write` has written; raise a ValueError if it is not whole."""
+    sizes = json.loads(file.readline())
+    tree = {folder: file.read(size) for folder, size in sizes.items()}
+    if sum(map(len, tree.values())) != sum(sizes.values()):
+        raise ValueError("the listing is cut off")
+    return tree

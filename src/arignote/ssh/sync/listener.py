@@ -1,0 +1,52 @@
+"""The socket on which an agent answers the workers of its user; see `worker/agent.py`."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import struct
+import threading
+import uuid
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+from arignote.ssh.sync.calls import text_of
+
+_CREDENTIALS = struct.Struct("iII")
+
+
+class WorkerSocket:
+    """It has no file, so nothing is left of it if the agent is killed.
+
+    Args:
+        answer: gets the name and the fields of a request.
+    """
+
+    def __init__(self, answer: Callable[[str, dict[str, Any]], Any]) -> None:
+        self._answer = answer
+        self.address = f"arignote-{uuid.uuid4().hex}"
+        self._listener = socket.socket(socket.AF_UNIX)
+        self._listener.bind(f"\0{self.address}")
+        self._listener.listen(socket.SOMAXCONN)
+        threading.Thread(target=self._accept, daemon=True).start()
+
+    def _accept(self) -> None:
+        while True:
+            connection, _ = self._listener.accept()
+            peer = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+            if _CREDENTIALS.unpack(peer)[1] == os.geteuid():
+                threading.Thread(target=self._serve, args=[connection], daemon=True).start()
+            else:
+                connection.close()
+
+    def _serve(self, connection: socket.socket) -> None:
+        with suppress(OSError), connection, connection.makefile("rb") as requests:
+            # A worker that is killed may leave a part of a line.
+            for line in filter(lambda one: one.endswith(b"\n"), requests):
+                try:
+                    answer = {"value": self._answer(*json.loads(line))}
+                except OSError as error:
+                    answer = {"error": text_of(error)}
+                connection.sendall(json.dumps(answer).encode() + b"\n")

@@ -1,0 +1,173 @@
+"""An agent's service for one start of the workers: it answers them, and the launcher."""
+
+from __future__ import annotations
+
+import errno
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from arignote.ssh.files.listing import entry_at, is_cache, is_log, is_plain
+from arignote.ssh.files.tree import Tree, names_in
+from arignote.ssh.sync.barriers import Barriers
+from arignote.ssh.sync.calls import Calls
+from arignote.ssh.sync.changes import Change, change_in
+from arignote.ssh.sync.fetching import Fetcher
+from arignote.ssh.sync.first_path import FirstPath
+from arignote.ssh.sync.folder import Folder
+from arignote.ssh.sync.orders import in_order
+from arignote.ssh.sync.serving import BUSY, GONE
+from arignote.ssh.sync.stale import StaleReads
+
+_SMALL_BYTES = 1 << 17
+_MOST_SMALL_BYTES = 1 << 24
+"""Small files travel at the barrier, up to this size together, for the sake of compiled readers."""
+
+
+class Service:
+    """The methods in `for_workers` and `find` run in several threads at once.
+
+    Args:
+        ranks: the workers that use this folder.
+        original: the path of the user's folder.
+        orders: for the launcher's folders that have a mirror here, the launcher's trees.
+    """
+
+    def __init__(
+        self,
+        folder: Folder,
+        calls: Calls,
+        ranks: Sequence[int],
+        original: str,
+        orders: Mapping[str, Tree],
+        first_path: FirstPath | None,
+    ) -> None:
+        self.folder, self._calls, self.first_path = folder, calls, first_path
+        self._original, self._orders = original, orders
+        self.fetcher = Fetcher(folder, calls)
+        self._stale = StaleReads(folder, self.fetcher)
+        self._barriers = Barriers(ranks)
+        self._publishing, self._applying = threading.Lock(), threading.Lock()
+        self._seen: dict[str, int] = {}
+        """How many batches of each host we have applied."""
+        self._urgent: set[str] = set()
+        """The tokens that all workers of this host wait for before they leave a barrier."""
+        self._has_advised = False
+        self.for_workers: dict[str, Callable[..., Any]] = {
+            "enter": self._enter,
+            "leave": self._leave,
+            "fetch": self._fetch,
+            "fetch_all": self._fetch_all,
+            "look_for": self._look_for,
+            "order": self._order,
+            "note_write": first_path.note if first_path else lambda **_: None,
+        }
+
+    def publish(self, passed: Mapping[str, int], also: Sequence[str] = ()) -> None:
+        """Send this host's changes, and return when the launcher has them."""
+        if self.first_path is not None:
+            self.first_path.copy()
+        with self.folder.lock:
+            self.folder.refresh(also)
+            changes, self.folder.outbox = self.folder.outbox, []
+        if changes:
+            self._calls.call("publish", changes=changes, passed=passed)
+
+    def pull(self, group: str, number: int, *, applies: bool = True) -> None:
+        """Get the changes that other hosts have made before this barrier; all for no `group`."""
+        batches = self._calls.call("pull", group=group, number=number, seen=dict(self._seen)).value
+        with self._applying:
+            # Another worker of this host may have asked at the same time.
+            batches = [one for one in batches if one[1] >= self._seen.get(str(one[0]), 0)]
+            changes = [change_in(fields) for _, _, some in batches for fields in some]
+            if changes:
+                with self.folder.lock:
+                    self.folder.refresh()
+            for one in self._stale.find(changes):
+                self._calls.call("stale", path=one.path, host=one.host)
+            if changes and applies:
+                with self.folder.lock:
+                    self.folder.apply(changes)
+            self._seen |= {str(host): index + 1 for host, index, _ in batches}
+
+    def find(self, path: str) -> Change | bool | None:
+        """Return this host's version of a file that another one lacks; True if it may not go."""
+        if not is_plain(path):
+            return entry_at(self.folder.root, path) is not None or None
+        with self.folder.lock:
+            self.folder.refresh()
+            own, entry = self.folder.versions.own_at(path), entry_at(self.folder.root, path)
+            if own is not None or entry is None:
+                return own
+            is_left_out = self.folder.shown(path) is None
+        parents = (self.folder.root / path).parents
+        return (is_left_out and any(map(is_cache, parents[: path.count("/")]))) or None
+
+    def _enter(self, group: str, members: list[int], rank: int) -> int | None:
+        if self._barriers.is_local(members):
+            return None
+        with self._publishing:
+            self.publish(self._barriers.passed())
+            if not (self.folder.disk.is_complete or self._has_advised):
+                self._has_advised = True
+                self._calls.call("unwatched")
+            return self._barriers.enter(group, members, rank)
+
+    def _leave(self, group: str, number: int, has_trained: bool) -> None:
+        self.pull(group, number)
+        with self.folder.lock:
+            fresh, self.folder.fresh = self.folder.fresh, []
+            room = _MOST_SMALL_BYTES
+            for one in fresh:
+                size = one.entry.size if one.entry else 0
+                is_small = size <= min(_SMALL_BYTES, room)
+                if not (one.is_open or is_log(one.path)) and (is_small or not has_trained):
+                    self._urgent.add(one.token)
+                    room -= size
+            tokens = set(self._urgent)
+        if tokens:
+            self.fetcher.fetch(lambda one: one.token in tokens, "looks")
+            with self.folder.lock:
+                self._urgent -= tokens
+
+    def _fetch(self, target: str, how: str) -> None:
+        with self.folder.lock:
+            self.folder.refresh()
+            version = self.folder.version_behind(target)
+        if version is not None:
+            self._fetch_version(version, how)
+
+    def _fetch_version(self, version: Change, how: str) -> None:
+        problems = self.fetcher.fetch(lambda one: one.token == version.token, how)
+        for path, problem in problems.items():
+            if problem == BUSY and how != "looks":
+                raise OSError(errno.EBUSY, f"another host keeps writing {path}: add a barrier")
+            if problem not in (BUSY, GONE):
+                raise OSError(errno.EIO, f"{path} cannot be fetched from its host: {problem}")
+
+    def _fetch_all(self, below: str) -> None:
+        with self.folder.lock:
+            self.folder.refresh()
+        self.fetcher.fetch(lambda one: f"{one.path}/".startswith(below and f"{below}/"), "looks")
+
+    def _look_for(self, path: str) -> bool:
+        found = map(change_in, self._calls.call("look_for", path=path).value)
+        with self._applying, self.folder.lock:
+            # A version that we know has been removed here.
+            self.folder.apply([one for one in found if self.folder.versions.is_new(one)])
+            version = self.folder.shown(path)
+        if version is not None:
+            self._fetch_version(version, "reads")
+        return version is not None
+
+    def _order(self, original: str, folder: str, names: list[str]) -> list[str]:
+        is_unchanged = True
+        if original == self._original:
+            with self.folder.lock:
+                self.folder.refresh()
+                is_unchanged = folder not in self.folder.changed_folders
+            if is_unchanged and original not in self._orders:
+                return names
+        if is_unchanged and (packed := self._orders.get(original, {}).get(folder)):
+            return in_order(names, names_in(packed))
+        return list(self._calls.call("order", original=original, folder=folder, names=names).value)

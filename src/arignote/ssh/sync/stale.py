@@ -1,0 +1,51 @@
+"""Find the files that a worker has read here after another host had replaced them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from arignote.ssh.files.listing import is_log
+from arignote.ssh.sync import serving
+from arignote.ssh.sync.changes import Change
+from arignote.ssh.sync.fetching import Fetcher
+from arignote.ssh.sync.folder import Folder
+
+
+class StaleReads:
+    """That happens without a barrier between the two, or if this host keeps its own version."""
+
+    def __init__(self, folder: Folder, fetcher: Fetcher) -> None:
+        self._folder, self._fetcher = folder, fetcher
+        self._newer: dict[str, Change] = {}
+        """The latest version of another host, for each path at which we may show an older one."""
+        self._named: set[str] = set()
+
+    def find(self, arriving: Iterable[Change]) -> list[Change]:
+        """Return the versions that a worker should have read; call this before they are applied."""
+        folder = self._folder
+        with folder.lock:
+            for change in arriving:
+                self._newer.pop(change.path, None)
+                if change.is_file and not is_log(change.path):
+                    self._newer[change.path] = change
+            suspects = []
+            for path, read_at in folder.disk.reads.take().items():
+                if path not in self._newer:
+                    continue
+                newer, shown, entry = self._newer[path], folder.shown(path), folder.disk.get(path)
+                if not (shown and entry) or shown.token == newer.token or path in self._named:
+                    continue
+                if shown.time < newer.time < read_at - folder.ahead_seconds:
+                    suspects.append((shown, entry.size, newer))
+        found = [newer for shown, size, newer in suspects if self._differ(shown, size, newer)]
+        self._named.update(one.path for one in found)
+        return found
+
+    def _differ(self, shown: Change, size: int, newer: Change) -> bool:
+        if newer.entry is None or newer.entry.size != size:
+            return True
+        theirs = self._fetcher.digest(newer)
+        if theirs == serving.digest(self._folder, shown.token, is_for_user=True):
+            self._newer.pop(newer.path, None)
+            return False
+        return bool(theirs)

@@ -1,0 +1,73 @@
+"""A worker's connection to the agent that keeps its copy of the working folder."""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+import socket
+import threading
+from contextlib import suppress
+from functools import cache
+from typing import Any
+
+SETUP = "files.json"
+"""This file in the control folder has the arguments of `Agent`, if the run has copies."""
+
+
+class Agent:
+    """Any thread and any child of a worker may ask the agent.
+
+    Attributes:
+        root: this host's working folder.
+        first: the first host's working folder if it has another path; otherwise it is empty.
+        originals: for each folder on this host whose listings must have the launcher's order, the
+            launcher's path of it.
+        begun_ns: the time at which the workers were started.
+    """
+
+    def __init__(
+        self, address: str, root: str, first: str, originals: dict[str, str], begun_ns: int
+    ) -> None:
+        self._address = address
+        self.root, self.first, self.originals, self.begun_ns = root, first, originals, begun_ns
+        self._local = threading.local()
+
+    def ask(self, request: str, **fields: Any) -> Any:
+        """Return the agent's answer; raise an OSError if it has none."""
+        own = self._local
+        if getattr(own, "pid", None) != os.getpid():
+            connection = _Connection(socket.AF_UNIX)
+            connection.settimeout(None)
+            connection.connect(f"\0{self._address}")
+            own.connection = connection
+        # If a signal interrupts the wait, the next request must not get this one's answer.
+        connection, own.pid = own.connection, None
+        connection.sendall(json.dumps([request, fields]).encode() + b"\n")
+        parts = [b""]
+        while not parts[-1].endswith(b"\n"):
+            parts.append(connection.recv(1 << 16))
+            if not parts[-1]:
+                raise OSError(errno.EIO, "the process of Arignote that copies files has ended")
+        own.connection, own.pid = connection, os.getpid()
+        answer = json.loads(b"".join(parts))
+        if "error" in answer:
+            raise OSError(errno.EIO, answer["error"])
+        return answer["value"]
+
+
+class _Connection(socket.socket):
+    def __del__(self) -> None:
+        """Close it when its thread ends, without a ResourceWarning."""
+        self.close()
+
+
+@cache
+def find() -> Agent | None:
+    """Return the agent; None if all hosts use one folder, or this is no worker over ssh."""
+    folder = os.environ.get("ARIGNOTE_CONTROL")
+    with suppress(OSError), open(f"{folder}/{SETUP}", "rb") as file:  # noqa: PTH123
+        # Under MPI, other hosts get the variable too, and there anybody could create the folder.
+        if folder and os.fstat(file.fileno()).st_uid == os.geteuid():
+            return Agent(**json.load(file))
+    return None

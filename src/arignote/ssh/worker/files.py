@@ -1,0 +1,228 @@
+"""Let Python's functions for files see through placeholders and the first host's path.
+
+Each patch first tries what the script has asked for, and only does more if the file is missing.
+Compiled code asks for no file, but it usually follows an `exists` or an `isfile`, so these fetch.
+"""
+
+from __future__ import annotations
+
+import builtins
+import os
+import stat
+import subprocess
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from functools import cache, partial, wraps
+from typing import Any
+
+from arignote.ssh.worker import agent
+from arignote.ssh.worker.listings import Listings
+from arignote.ssh.worker.paths import Paths, status_of
+from arignote.ssh.worker.placeholders import is_placeholder
+from arignote.ssh.worker.replacing import replace
+
+Function = Callable[..., Any]
+_READING = frozenset({"r", "rb", "rt", "br", "tr"})
+_ONLY_ASKING = frozenset({"getmtime", "getatime", "getctime", "getsize", "isdir", "is_dir"})
+"""These callers of `stat` do not mean that the script is about to read a file."""
+
+
+@cache
+def paths() -> Paths:
+    """Return the process's only `Paths`."""
+    found = agent.find()
+    assert found is not None
+    return Paths(found)
+
+
+@cache
+def install() -> None:
+    """Replace the functions for good."""
+    listings = Listings(paths())
+    wrappers: dict[str, Callable[[Paths, Function], Function]] = {
+        "open": _os_open,
+        "stat": _stat,
+        "lstat": _lstat,
+        "access": _access,
+        "mkdir": _mkdir,
+        **dict.fromkeys(("chmod", "utime", "link", "truncate"), _after_fetching),
+        **dict.fromkeys(("rename", "replace"), _rename),
+        **dict.fromkeys(("system", "execv", "execve", "posix_spawn", "posix_spawnp"), _program),
+    }
+    for name, wrapper in wrappers.items():
+        replace(os, name, partial(wrapper, paths()))
+    replace(os, "listdir", listings.wrap_listdir)
+    replace(os, "scandir", listings.wrap_scandir)
+    replace(os.path, "getctime", partial(_getctime, paths()))
+    replace(builtins, "open", partial(_open, paths()))
+    subprocess.Popen.__init__ = _program(paths(), subprocess.Popen.__init__)  # type: ignore[method-assign]
+
+
+def _open(paths: Paths, original: Function) -> Function:
+    has_first = bool(paths.agent.first)
+
+    def open(file: Any, mode: str = "r", *arguments: Any, **options: Any) -> Any:
+        if mode not in _READING:
+            _before_write(paths, file, None, keeps="w" not in mode and "x" not in mode)
+            return original(file, mode, *arguments, **options)
+        try:
+            return original(paths.located(file) if has_first else file, mode, *arguments, **options)
+        except FileNotFoundError:
+            if not _obtain(paths, file, None):
+                raise
+        return original(paths.located(file), mode, *arguments, **options)
+
+    return open
+
+
+def _os_open(paths: Paths, original: Function) -> Function:
+    def open(path: Any, flags: int, mode: int = 0o777, *, dir_fd: int | None = None) -> Any:
+        if flags & (os.O_WRONLY | os.O_RDWR | os.O_CREAT):
+            _before_write(paths, path, dir_fd, keeps=not flags & (os.O_TRUNC | os.O_EXCL))
+            return original(path, flags, mode, dir_fd=dir_fd)
+        if flags & os.O_DIRECTORY:
+            return original(path, flags, mode, dir_fd=dir_fd)
+        try:
+            return original(paths.located(path), flags, mode, dir_fd=dir_fd)
+        except OSError as error:
+            is_missing = isinstance(error, FileNotFoundError)
+            if not (_obtain(paths, path, dir_fd) if is_missing else paths.fetch(path, dir_fd)):
+                raise
+        return original(paths.located(path), flags, mode, dir_fd=dir_fd)
+
+    return open
+
+
+def _obtain(paths: Paths, path: Any, dir_fd: int | None) -> bool:
+    """A read has failed: return whether the file has come from another host."""
+    if isinstance(path, int):
+        return False
+    return paths.fetch(paths.located(path), dir_fd) or paths.look_for(path, dir_fd)
+
+
+def _before_write(paths: Paths, path: Any, dir_fd: int | None, *, keeps: bool) -> None:
+    """If the write `keeps` the old contents, they must arrive first."""
+    if isinstance(path, str | bytes | os.PathLike):
+        paths.note_write(path)
+        if keeps:
+            paths.fetch(path, dir_fd, "appends")
+
+
+def _stat(paths: Paths, original: Function) -> Function:
+    lstat = _lstat(paths, os.lstat)
+
+    def stat(path: Any, *, dir_fd: int | None = None, follow_symlinks: bool = True) -> Any:
+        if not follow_symlinks:
+            return lstat(path, dir_fd=dir_fd)
+        path = paths.located(path)
+        try:
+            return original(path, dir_fd=dir_fd)
+        except FileNotFoundError:
+            if not (target := paths.placeholder_at(path, dir_fd)):
+                raise
+        caller = sys._getframe(1)
+        names = {caller.f_code.co_name, caller.f_back and caller.f_back.f_code.co_name}
+        if _ONLY_ASKING.isdisjoint(names):
+            paths.fetch(path, dir_fd, "looks")
+        with suppress(FileNotFoundError):
+            return original(path, dir_fd=dir_fd)
+        return status_of(target, original(path, dir_fd=dir_fd, follow_symlinks=False))
+
+    return stat
+
+
+def _lstat(paths: Paths, original: Function) -> Function:
+    def lstat(path: Any, *, dir_fd: int | None = None) -> Any:
+        path = paths.located(path)
+        status = original(path, dir_fd=dir_fd)
+        if stat.S_ISLNK(status.st_mode):
+            try:
+                target = os.readlink(path, dir_fd=dir_fd)
+            except OSError:
+                return original(path, dir_fd=dir_fd)  # The file has just arrived.
+            return status_of(target, status) if is_placeholder(target) else status
+        return status
+
+    return lstat
+
+
+def _access(paths: Paths, original: Function) -> Function:
+    def access(path: Any, mode: int, **options: Any) -> bool:
+        if original(path := paths.located(path), mode, **options):
+            return True
+        return paths.fetch(path, options.get("dir_fd"), "looks") and original(path, mode, **options)
+
+    return access
+
+
+def _getctime(paths: Paths, original: Function) -> Function:
+    def getctime(filename: Any) -> float:
+        # Another host's file gets its ctime when it arrives, and files arrive in any order.
+        status = os.stat(filename)
+        is_new = min(status.st_mtime_ns, status.st_ctime_ns) >= paths.agent.begun_ns
+        is_ours = is_new and paths.in_folder(paths.real(filename))
+        return status.st_mtime if is_ours else status.st_ctime
+
+    return getctime
+
+
+def _mkdir(paths: Paths, original: Function) -> Function:
+    def mkdir(path: Any, *arguments: Any, **options: Any) -> Any:
+        paths.note_write(path)
+        return original(path, *arguments, **options)
+
+    return mkdir
+
+
+def _after_fetching(paths: Paths, original: Function) -> Function:
+    def change(*arguments: Any, **options: Any) -> Any:
+        path = arguments[0] if arguments else options.get("path", options.get("src"))
+        paths.fetch(path, options.get("dir_fd", options.get("src_dir_fd")))
+        return original(*arguments, **options)
+
+    return change
+
+
+def _rename(paths: Paths, original: Function) -> Function:
+    def rename(src: Any, dst: Any, **folders: int | None) -> Any:
+        def is_inside(path: Any, dir_fd: int | None) -> bool:
+            parent = paths.real(os.path.dirname(os.fsdecode(path)), dir_fd)
+            return f"{parent}/".startswith(f"{paths.agent.root}/")
+
+        # No file would arrive for a placeholder that has left the folder.
+        source_fd, target_fd = folders.get("src_dir_fd"), folders.get("dst_dir_fd")
+        if is_inside(src, source_fd) and not is_inside(dst, target_fd):
+            paths.agent.ask("fetch_all", below=paths.in_folder(paths.real(src, source_fd)))
+        paths.note_write(dst)
+        return original(src, dst, **folders)
+
+    return rename
+
+
+def _program(paths: Paths, original: Function) -> Function:
+    """Another program may read any file, and does not ask for it."""
+
+    @wraps(original)
+    def start(*arguments: Any, **options: Any) -> Any:
+        paths.agent.ask("fetch_all", below="")
+        return original(*arguments, **options)
+
+    return start
+
+
+def patch_safetensors() -> None:
+    """Scripts read these files without asking whether they exist, and the reader is compiled."""
+    module: Any = sys.modules["safetensors"]
+    original = module.safe_open
+
+    def new(_: type, filename: Any, *arguments: Any, **options: Any) -> Any:
+        if not os.path.exists(filename) or paths().placeholder_at(paths().located(filename)):
+            _obtain(paths(), filename, None)
+        return original(paths().located(filename), *arguments, **options)
+
+    class Imitation(type):
+        def __instancecheck__(cls, instance: object) -> bool:
+            return isinstance(instance, original)
+
+    module.safe_open = Imitation("safe_open", (), {"__new__": new, "__module__": module.__name__})

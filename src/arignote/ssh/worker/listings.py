@@ -1,0 +1,160 @@
+"""Let `listdir` and `scandir` show the same names in the same order on all hosts.
+
+Each file system has its own order, and many data sets number their classes by it.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import Any
+
+from arignote.ssh.worker.paths import Paths
+
+_OURS = ".arignote"
+_MOST_CACHED = 4096
+
+
+class Listings:
+    """Asks the agent for a folder's order, again only if the folder's names have changed."""
+
+    def __init__(self, paths: Paths) -> None:
+        self._paths = paths
+        self._orders: dict[str, tuple[list[str], list[str]]] = {}
+
+    def wrap_listdir(self, original: Callable[[Any], Any]) -> Callable[..., Any]:
+        """Return the replacement of `os.listdir`."""
+
+        def listdir(path: Any = None) -> Any:
+            path = "." if path is None else path
+            if not (place := self._place_of(path)):
+                return original(path)
+            found = self._both(path, lambda one: {os.fsdecode(n): n for n in original(one)})
+            convert = os.fsencode if _is_bytes(path) else str
+            return list(map(convert, self._in_order(place, list(found))))
+
+        return listdir
+
+    def wrap_scandir(self, original: Callable[[Any], Any]) -> Callable[..., Any]:
+        """Return the replacement of `os.scandir`."""
+
+        def entries_of(path: Any, listed: Any) -> dict[str, Any]:
+            with original(listed) as entries:
+                return {
+                    os.fsdecode(one.name): _Entry(path, one)
+                    if listed is not path or one.is_symlink()
+                    else one
+                    for one in entries
+                }
+
+        def scandir(path: Any = None) -> Any:
+            path = "." if path is None else path
+            if not (place := self._place_of(path)):
+                return original(path)
+            found = self._both(path, lambda one: entries_of(path, one))
+            return _Entries(map(found.__getitem__, self._in_order(place, list(found))))
+
+        return scandir
+
+    def _place_of(self, path: Any) -> tuple[str, str] | None:
+        """Return the launcher's folder of which `path` is a part, and the path within it."""
+        try:
+            # The kernel resolves the links much faster than `realpath`.
+            handle = path if isinstance(path, int) else os.open(path, os.O_PATH | os.O_DIRECTORY)
+        except (OSError, TypeError):
+            whole = ""
+        else:
+            whole = os.readlink(f"/proc/self/fd/{handle}")
+            if handle is not path:
+                os.close(handle)
+        with suppress(TypeError):
+            whole = os.path.normpath(self._paths.in_mirror(whole or path) or whole)
+        for root, original in self._paths.agent.originals.items():
+            if f"{whole}/".startswith(f"{root}/"):
+                return original, f"{whole}/"[len(root) + 1 :]
+        return None
+
+    def _both(self, path: Any, read: Callable[[Any], dict[str, Any]]) -> dict[str, Any]:
+        """A folder under the first host's path also has what the mirror has."""
+        ours = self._paths.in_mirror(path)
+        if not (ours and os.path.isdir(ours)):
+            return read(path)
+        found = read(ours)
+        with suppress(FileNotFoundError, PermissionError):
+            found = read(path) | found
+        return found
+
+    def _in_order(self, place: tuple[str, str], names: list[str]) -> list[str]:
+        original, folder = place
+        key = f"{original}/{folder}"
+        known = self._orders.get(key)
+        if known is None or known[0] != names:
+            shown = [name for name in names if name != _OURS]
+            order = self._paths.agent.ask("order", original=original, folder=folder, names=shown)
+            if len(self._orders) >= _MOST_CACHED:
+                self._orders.clear()
+            known = self._orders[key] = names, order
+        return known[1]
+
+
+def _is_bytes(path: Any) -> bool:
+    return not isinstance(path, int) and isinstance(os.fspath(path), bytes)
+
+
+class _Entries:
+    """Like the iterator of `scandir`."""
+
+    def __init__(self, entries: Iterable[Any]) -> None:
+        self._entries = iter(entries)
+
+    def __iter__(self) -> _Entries:
+        return self
+
+    def __next__(self) -> Any:
+        return next(self._entries)
+
+    def __enter__(self) -> _Entries:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        self._entries = iter(())
+
+
+class _Entry:
+    """Like a `DirEntry` in the folder `parent`, but it sees through a placeholder."""
+
+    def __init__(self, parent: Any, entry: os.DirEntry[Any]) -> None:
+        self.name = os.fsencode(entry.name) if _is_bytes(parent) else entry.name
+        self._dir_fd = parent if isinstance(parent, int) else None
+        self.path = self.name if isinstance(parent, int) else os.path.join(parent, self.name)
+        self.inode = entry.inode
+
+    def __fspath__(self) -> Any:
+        return self.path
+
+    def stat(self, *, follow_symlinks: bool = True) -> os.stat_result:
+        status = os.lstat(self.path, dir_fd=self._dir_fd)
+        is_followed = follow_symlinks and stat.S_ISLNK(status.st_mode)
+        return os.stat(self.path, dir_fd=self._dir_fd) if is_followed else status
+
+    def is_dir(self, *, follow_symlinks: bool = True) -> bool:
+        return self._is(stat.S_ISDIR, follow_symlinks)
+
+    def is_file(self, *, follow_symlinks: bool = True) -> bool:
+        return self._is(stat.S_ISREG, follow_symlinks)
+
+    def is_symlink(self) -> bool:
+        return self._is(stat.S_ISLNK, False)
+
+    def is_junction(self) -> bool:
+        return False
+
+    def _is(self, test: Callable[[int], bool], follows: bool) -> bool:
+        with suppress(FileNotFoundError):
+            return test(self.stat(follow_symlinks=follows).st_mode)
+        return False

@@ -1,0 +1,50 @@
+"""Replace a built-in function so that a script cannot tell, without importing `base/internals`."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable
+from functools import update_wrapper
+from importlib import import_module
+from types import ModuleType
+from typing import Any
+
+_WITH_OWN_NAMES = ("io", "tarfile", "bz2", "tokenize", "pathlib", "glob")
+"""These modules, or classes in them, keep a function under a name of their own."""
+
+
+class _Builtin(staticmethod):  # type: ignore[type-arg]
+    """Like a built-in function, it becomes no method in a class, and is pickled by its name."""
+
+    place: tuple[str, str]
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return getattr, (_Module(self.place[0]), self.place[1])
+
+
+class _Module:
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return import_module, (self._name,)
+
+
+def replace(module: ModuleType, name: str, wrap: Callable[[Any], Callable[..., Any]]) -> None:
+    """Replace `module.name` by `wrap` of it, also where the standard library has kept it."""
+    original = getattr(module, name)
+    replacement = _Builtin(update_wrapper(wrap(original), original))
+    replacement.place = module.__name__, name
+    setattr(module, name, replacement)
+    for other in filter(None, map(sys.modules.get, _WITH_OWN_NAMES)):
+        classes = (one for one in vars(other).values() if isinstance(one, type))
+        for owner in [other, *(one for one in classes if one.__module__ == other.__name__)]:
+            for alias, value in list(vars(owner).items()):
+                if value is original or (
+                    type(value) is staticmethod and value.__func__ is original
+                ):
+                    setattr(owner, alias, replacement)
+    for supported in (os.supports_fd, os.supports_dir_fd, os.supports_follow_symlinks):
+        if original in supported:
+            supported.add(replacement)
