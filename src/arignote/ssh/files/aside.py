@@ -31,7 +31,14 @@ class Aside:
 
     def keep(self, source: Path, path: str) -> Path:
         """Move `source` to this relative path in the folder; return where it is."""
-        target = self.folder / path
+        *folders, name = path.split("/")
+        target = self.folder
+        for folder in folders:
+            target /= folder
+            # A file or a link that we have kept may have had the name of this folder.
+            while target.is_symlink() or target.is_file():
+                target = target.with_name(f"{target.name}~")
+        target /= name
         while os.path.lexists(target):
             target = target.with_name(f"{target.name}~")
         target.parent.mkdir(parents=True, exist_ok=True)
