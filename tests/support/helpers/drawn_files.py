@@ -1,7 +1,7 @@
 """Drawn programs that write, append, read, list, rename and remove files between barriers.
 
-A program is a list of rounds, and a round a list of (rank, operation, arguments). Within a round, no
-worker touches what another one changes, so one process can run it and get the only right result.
+A program is a list of rounds, and a round a list of (rank, operation, arguments). Within a round,
+no worker touches what another one changes, so one process can run it and get the only right result.
 No host writes over a file that another host has written, which is the exception of the contract.
 """
 

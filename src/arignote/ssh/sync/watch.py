@@ -23,7 +23,6 @@ _EVENT = struct.Struct("iIII")
 _BUFFER_BYTES = 1 << 18
 _MOST_READS = 1000
 """A folder in which more files are read is a data set. We stop watching, to spare the loaders."""
-_library = ctypes.CDLL(None, use_errno=True)
 
 
 class _Inotify:
@@ -33,8 +32,8 @@ class _Inotify:
     _PAUSE_SECONDS = 0.0
 
     def __init__(self, root: Path) -> None:
-        self._root = root
-        self._handle = _library.inotify_init1(os.O_CLOEXEC | os.O_NONBLOCK)
+        self._root, self._library = root, ctypes.CDLL(None, use_errno=True)
+        self._handle = self._library.inotify_init1(os.O_CLOEXEC | os.O_NONBLOCK)
         self._folders: dict[int, str] = {}
         self._lock = threading.Lock()
         self._is_closed = self._handle < 0
@@ -47,7 +46,7 @@ class _Inotify:
             if self._is_closed:
                 return False
             path = os.fsencode(f"{self._root}/{folder}".rstrip("/"))
-            watch = _library.inotify_add_watch(self._handle, path, self._MASK | _OPTIONS)
+            watch = self._library.inotify_add_watch(self._handle, path, self._MASK | _OPTIONS)
             self._folders[watch] = folder
             return watch >= 0 or ctypes.get_errno() not in (errno.ENOSPC, errno.ENOMEM)
 
@@ -138,7 +137,7 @@ class Reads(_Inotify):
             self._times[path] = time.time()
             self._counts[watch] += 1
             if self._counts[watch] == _MOST_READS:
-                _library.inotify_rm_watch(self._handle, watch)
+                self._library.inotify_rm_watch(self._handle, watch)
 
 
 def _parse(data: bytes) -> Iterator[tuple[int, int, str]]:

@@ -66,7 +66,7 @@ class _Connection(socket.socket):
 def find() -> Agent | None:
     """Return the agent; None if all hosts use one folder, or this is no worker over ssh."""
     folder = os.environ.get("ARIGNOTE_CONTROL")
-    with suppress(OSError), open(f"{folder}/{SETUP}", "rb") as file:  # noqa: PTH123
+    with suppress(OSError), open(f"{folder}/{SETUP}", "rb") as file:
         # Under MPI, other hosts get the variable too, and there anybody could create the folder.
         if folder and os.fstat(file.fileno()).st_uid == os.geteuid():
             return Agent(**json.load(file))

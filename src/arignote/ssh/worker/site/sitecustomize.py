@@ -7,7 +7,7 @@ from importlib.util import module_from_spec
 
 
 def _start() -> None:
-    here = os.path.dirname(__file__)  # noqa: PTH120
+    here = os.path.dirname(__file__)
     sys.path[:] = [folder for folder in sys.path if folder != here]
     # We have hidden the user's own file of this name.
     if (spec := PathFinder.find_spec("sitecustomize")) is not None and spec.loader is not None:
