@@ -163,7 +163,32 @@ def test_a_container_keeps_caches_and_the_mirror_on_its_large_disk(site):
     assert "me@b lacks the interface in GLOO_SOCKET_IFNAME" in err
 
 
+@pytest.mark.parametrize(
+    ("name", "folder"),
+    [
+        ("HF_HOME", "huggingface"),
+        ("HF_HUB_CACHE", "huggingface"),
+        ("TORCH_HOME", "torch"),
+        ("XDG_CACHE_HOME", "huggingface"),
+    ],
+)
+def test_a_new_cache_does_not_hide_the_one_that_a_host_has(monkeypatch, tmp_path, name, folder):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    offered = {name: f"{tmp_path}/volume/cache"}
+    assert environment.with_offered({}, offered) == (offered, [])
+    (tmp_path / "elsewhere" / folder).mkdir(parents=True)
+    own = {"XDG_CACHE_HOME": f"{tmp_path}/elsewhere"}
+    assert environment.with_offered(own, offered) == (own, [name])
+    (tmp_path / "elsewhere").rename(tmp_path / ".cache")
+    assert environment.with_offered({}, offered) == ({}, [name])
+
+
+def test_a_missing_installation_is_not_taken_for_a_cache(tmp_path):
+    assert environment.with_offered({}, {"CUDA_HOME": f"{tmp_path}/cuda"}) == ({}, ["CUDA_HOME"])
+
+
 def test_a_cache_is_not_placed_where_the_account_cannot_write(monkeypatch, tmp_path):
+    monkeypatch.setenv("HOME", str(tmp_path))
     offered = {"HF_HOME": f"{tmp_path}/another user/cache"}
     assert environment.with_offered({"HF_HOME": "own"}, offered)[0] == {"HF_HOME": "own"}
     real = os.access

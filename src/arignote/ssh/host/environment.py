@@ -12,8 +12,14 @@ from arignote.base.network import interface_addresses
 INTERFACE_VARIABLES = ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME")
 _SEARCH_PATHS = ("PATH", "LD_LIBRARY_PATH", "PYTHONPATH")
 _ENVIRONMENTS = ("VIRTUAL_ENV", "CONDA_PREFIX")
-_CACHES = ("HOME", "CACHE", "CACHE_DIR")
-"""A variable with such an ending names a folder that its library creates when it is missing."""
+_HOMES = {"HF_HOME": "huggingface", "TORCH_HOME": "torch"}
+"""The variables that name a library's downloads, and their default folders below `~/.cache`."""
+_CACHES = {
+    **{name: [name] for name in _HOMES},
+    **{name: ["HF_HOME"] for name in ("HF_HUB_CACHE", "HF_DATASETS_CACHE", "TRANSFORMERS_CACHE")},
+    "XDG_CACHE_HOME": list(_HOMES),
+}
+"""The caches that a library creates when they are missing, and the `_HOMES` that each replaces."""
 
 
 def with_offered(
@@ -34,11 +40,12 @@ def with_offered(
         elif name in INTERFACE_VARIABLES and name in own:
             # Desktops name their cards by slot, so a host knows its own interface best.
             continue
-        elif _suits_this_host(name, value) or (name not in own and _is_new_cache(name, value)):
+        elif _suits_this_host(name, value):
             environment[name] = value
         elif name not in _ENVIRONMENTS:
             lacking.append(name)
-    return environment, lacking
+    new = {name: offered[name] for name in lacking if _gets_cache(name, offered[name], environment)}
+    return environment | new, [name for name in lacking if name not in new]
 
 
 def _suits_this_host(name: str, value: str) -> bool:
@@ -59,12 +66,16 @@ def _has_interfaces(name: str, value: str) -> bool:
     return any(one in wanted if value[0] == "=" else one.startswith(wanted) for one in present)
 
 
-def _is_new_cache(name: str, value: str) -> bool:
-    """Return whether the variable names a cache that can be created below an existing folder.
+def _gets_cache(name: str, value: str, environment: Mapping[str, str]) -> bool:
+    """Return whether this host has no such cache yet, and can create it below an existing folder.
 
-    A container's large disk is such a folder, as in HF_HOME=/workspace/.cache/huggingface.
+    A container's large disk is such a folder, as in HF_HOME=/workspace/.cache/huggingface. But a
+    new cache must not hide the models and the token that the host already has.
     """
-    if not name.endswith(_CACHES):
+    if name not in _CACHES or name in environment:
+        return False
+    default = Path(environment.get("XDG_CACHE_HOME") or Path.home() / ".cache")
+    if any(_exists(environment.get(one) or str(default / _HOMES[one])) for one in _CACHES[name]):
         return False
     parents = [str(parent) for parent in Path(value).parents][:-1]
     nearest = next(filter(_exists, parents), None)
