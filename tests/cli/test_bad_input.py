@@ -121,7 +121,7 @@ MISTAKES = [
     # a user's script
     ("run none.py", r"no script 'none\.py': check the path"),
     ("run --epochs script.py", r"has no option --epochs: .* own options after its name$"),
-    ("run -n 2 python script.py", r"no script 'python': check .*, without `python`$"),
+    ("run -n 2 python none.py", r"no script 'none\.py': check the path"),
     ("run", r"Missing argument 'SCRIPT'"),
     ("run -n 2 script.py", r"no MPI found"),
     # weights to begin from

@@ -52,6 +52,8 @@ SHARES_VARIABLE = "ARIGNOTE_SHARES"
 """It has the ratio in which the workers divide the samples of each step."""
 CONNECT_VARIABLE = "ARIGNOTE_CONNECT"
 """It says whether workers without MPI connect directly, or through the master port."""
+PLACE_VARIABLE = "ARIGNOTE_PLACE"
+"""It passes a worker's place down the processes of its command; see `ssh/worker/place.py`."""
 STATUS = "status-"
 """File: a worker of a user's script has called sys.exit with the exit code after the dash."""
 DIED = "died-"
@@ -129,7 +131,7 @@ def joining(rank: int | str) -> str:
 
 def without_variables(environment: Mapping[str, str]) -> dict[str, str]:
     """`environment` without what a launcher has added."""
-    ours = {CONTROL_VARIABLE, RELAY_VARIABLE, RESTARTED_VARIABLE, RUN_VARIABLE}
+    ours = {CONTROL_VARIABLE, RELAY_VARIABLE, RESTARTED_VARIABLE, RUN_VARIABLE, PLACE_VARIABLE}
     if CONTROL_VARIABLE in environment:
         ours |= {n for n in _OPEN_MPI if environment.get(n) == environment[CONTROL_VARIABLE]}
     return {name: value for name, value in environment.items() if name not in ours}

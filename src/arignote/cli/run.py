@@ -1,8 +1,9 @@
-"""`arignote run -n 2 script.py ...`: start a user's own script as workers."""
+"""`arignote run -n 2 script.py ...`: start a user's own script or command as workers."""
 
 from __future__ import annotations
 
 import os
+import shlex
 import sys
 import uuid
 from importlib.machinery import PathFinder
@@ -46,7 +47,8 @@ if TYPE_CHECKING:
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
 def run(script: str, arguments: tuple[str, ...], dry_run: bool, module: bool, **given: Any) -> int:
     """Start SCRIPT as workers: a Python file that was written for torchrun, or calls
-    arignote.attach or hvd.init.
+    arignote.attach or hvd.init. SCRIPT may also be any command that trains, such as
+    `trl sft`, `accelerate launch train.py` or a shell script.
 
     Everything after SCRIPT goes to the script.
     """
@@ -56,18 +58,20 @@ def run(script: str, arguments: tuple[str, ...], dry_run: bool, module: bool, **
     from arignote.launch.script_rule import check_shares, rule_variables
     from arignote.launch.variables import about_secrets
     from arignote.recorder.events import OUT_VARIABLE
+    from arignote.ssh.host import command
     from arignote.ssh.job import uses_ssh
 
     resolved = _settings(given)
     settings, log = resolved.launch, resolved.recorder.log
-    _check_script(script, module=module)
+    words = _checked_words(script, arguments, module=module)
+    is_command = not command.is_script(words)
     variables = rule_variables(given["rule"], given["exchange"], settings, given["shares"])
     if given["shares"] is not None:
         check_shares(given["shares"], settings)
         variables[SHARES_VARIABLE] = given["shares"]
     folder = Path(given["out"]) if given["out"] else None
     if folder is None and log != "none":
-        folder = new_run_folder(script if module else Path(script).stem)
+        folder = new_run_folder(words[1] if words[0] == "-m" else Path(words[0]).stem)
         folder = folder if dry_run else claim_folder(folder)
     if folder is not None:
         variables[OUT_VARIABLE] = str(folder.resolve())
@@ -77,8 +81,7 @@ def run(script: str, arguments: tuple[str, ...], dry_run: bool, module: bool, **
         click.echo(
             f"arignote: --hosts goes to the script; our options go before {script}", err=True
         )
-    words = ["-m", script, *arguments] if module else [script, *arguments]
-    if uses_ssh(settings, variables.get(RULE_VARIABLE)):
+    if uses_ssh(settings, variables.get(RULE_VARIABLE), is_command=is_command):
         job = ssh_job(settings, words, variables, given)
         if dry_run:
             click.echo(job.shell())
@@ -89,6 +92,11 @@ def run(script: str, arguments: tuple[str, ...], dry_run: bool, module: bool, **
         if folder is None:
             return run_over_ssh(job, [])
         return record(folder, log, lambda asked: run_over_ssh(job, asked))
+    if is_command:
+        raise UserError(
+            f"{shlex.join(words[:2])} is no Python script, and only a run over ssh takes other "
+            "commands: give the script itself, or add --set launch.launcher=ssh"
+        )
     if settings.restarts:
         variables[RUN_VARIABLE] = uuid.uuid4().hex
     if given["master_port"] is not None:
@@ -152,20 +160,42 @@ def _settings(given: dict[str, Any]) -> Settings:
     return resolved
 
 
-def _check_script(script: str, *, module: bool) -> None:
-    """Raise a UserError if Python will not find the script."""
+def _checked_words(script: str, arguments: tuple[str, ...], *, module: bool) -> list[str]:
+    """Return the words that the workers run; raise a UserError if their first is not found."""
     from arignote.launch.torchrun import unknown_option
+    from arignote.ssh.host import command
 
     if script.startswith("-"):
         # Click takes the first unknown option for the script.
         raise unknown_option(script)
-    if not module:
-        if not Path(script).is_file():
-            raise UserError(
-                f"no script {script!r}: check the path; write "
-                "arignote run [OPTIONS] SCRIPT [ARGUMENTS], without `python`"
-            )
-        return
+    words = ["-m", script, *arguments] if module else command.portable([script, *arguments])
+    if words[0] == "-m":
+        _check_module(words[1])
+        return words
+    first = words[0]
+    if words == ["python"]:
+        raise UserError(f"{script} has no script to run: write {script} SCRIPT [ARGUMENTS]")
+    if first == "python" and not words[1].startswith("-") and not Path(words[1]).exists():
+        raise UserError(f"no script {words[1]!r}: check the path")
+    if command.find(words, command.search_path(os.environ.get("PATH", ""))) is not None:
+        return words
+    if Path(first).is_file():
+        raise UserError(
+            f"{first!r} cannot be started: check the program in its first line, or run "
+            f"`chmod +x {shlex.quote(first)}`"
+        )
+    if "=" in first:
+        raise UserError(f"no command {first!r}: to set a variable, put `env` before it")
+    if "/" in first or Path(first).suffix:
+        raise UserError(f"no script {first!r}: check the path")
+    raise UserError(
+        f"no script or command {first!r}: check the name, or install it in the environment that "
+        "has Arignote"
+    )
+
+
+def _check_module(script: str) -> None:
+    """Raise a UserError if Python will not find the module."""
     if script.endswith(".py") and Path(script).is_file():
         raise UserError(f"-m takes a module, but {script!r} is a file: leave out -m")
     # To find a submodule, we would have to run its package.

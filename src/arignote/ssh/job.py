@@ -7,6 +7,7 @@ import re
 import shlex
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 
 from arignote.base import control
 from arignote.base.devices import CPU, DEVICES_VARIABLE, same_for_all
@@ -17,15 +18,18 @@ from arignote.launch.hosts import Host, find_allocation, named_hosts, refuse_ins
 from arignote.launch.mpirun import find_mpirun
 from arignote.launch.slots import distribute, fill
 from arignote.launch.variables import asked_variables, for_other_hosts
+from arignote.ssh.host import command
 
 _MOST_PER_HOST = 128
 _ALSO_FORWARDED = ("OMP_NUM_THREADS", "MKL_NUM_THREADS", "TERM", "COLORTERM", "NO_COLOR")
 
 
-def uses_ssh(settings: Launch, rule: str | None) -> bool:
+def uses_ssh(settings: Launch, rule: str | None, *, is_command: bool = False) -> bool:
     """Return whether `arignote run` starts torchrun instead of MPI's launcher."""
     if settings.launcher != "auto":
         return settings.launcher == "ssh"
+    if is_command:
+        return find_allocation() is None
     has_hosts = bool(settings.hosts or settings.hostfile)
     if not (has_hosts or (rule and settings.workers > 1)) or find_allocation() is not None:
         return False
@@ -34,10 +38,10 @@ def uses_ssh(settings: Launch, rule: str | None) -> bool:
 
 @dataclass(frozen=True)
 class Job:
-    """A script with all that the user has asked for.
+    """A script or a command, with all that the user has asked for.
 
     Args:
-        words: the script and its arguments.
+        words: the script or the program, and its arguments.
         variables: the variables that the workers on all hosts get.
         uncounted: the hosts for which the user has given no number of workers.
         port: the master port, or 0 to take a free one.
@@ -81,6 +85,34 @@ class Job:
                     f"got {host.slots} workers for {host.name}, but at most {_MOST_PER_HOST} are "
                     f"allowed: for a port, write ssh://{host.name}:{host.slots}"
                 )
+
+    def missing_on(self, host: str) -> UserError:
+        """Return the error for a host that cannot start the first of the words."""
+        first = Path(self.words[0])
+        if not first.is_file():
+            return UserError(
+                f"{host} has no command {self.words[0]!r}: install it there, in the environment "
+                "that has Arignote"
+            )
+        if first.resolve().is_relative_to(Path.cwd()) and not command.is_script(self.words):
+            return UserError(
+                f"{host} cannot start {self.words[0]!r}: check that it is copied, and that {host} "
+                "has the program in its first line"
+            )
+        return UserError(
+            f"{host} has no script {self.words[0]!r}: only the current folder is copied, so run "
+            f"the command in {first.resolve().parent}"
+        )
+
+    def about_shell(self, placed: Sequence[Host]) -> str:
+        """Return the line for a shell script that runs several times on a host; else nothing."""
+        host = max(placed, key=lambda one: one.slots)
+        if host.slots == 1 or not command.is_shell_script(self.words):
+            return ""
+        return (
+            f"The shell script runs once for each worker, so {host.slots} times at once on "
+            f'{host.name}; put what must happen once on a host under `if [ "$LOCAL_RANK" = 0 ]`'
+        )
 
     def place(self, gpus: Mapping[str, int]) -> tuple[Host, ...]:
         """Return the hosts that get workers, and how many; `gpus` has the counted hosts' GPUs."""
@@ -126,8 +158,10 @@ class Job:
             options = torchrun_options(hosts, index, "ADDRESS", self.port or "PORT")
             if host.name in self.counted:
                 options[2] = "--nproc-per-node=GPUS"
-            command = " ".join([*assignments, shlex.join(["torchrun", *options, *self.words])])
-            lines.append(f"{command}  # on {host.name}")
+            if not command.is_script(self.words):
+                options.append("--no-python")
+            line = " ".join([*assignments, shlex.join(["torchrun", *options, *self.words])])
+            lines.append(f"{line}  # on {host.name}")
         return "\n".join(lines)
 
 

@@ -125,14 +125,21 @@ class Run:
         self._folders.choose(job.words)
         self._folders.enter()
         self._folders.send(is_first=True)
-        if job.words[0] != "-m":
-            found = hosts.each(lambda link: link.call("exists", path=job.words[0]))
-            if missing := [name for name in found if not found[name]]:
-                raise UserError(
-                    f"{missing[0]} has no script {job.words[0]!r}: only the current folder is "
-                    f"copied, so run the command in {Path(job.words[0]).resolve().parent}"
-                )
+        self._check_command()
         self._name_missing_paths()
+
+    def _check_command(self) -> None:
+        """Raise a UserError if a host lacks the script or the program."""
+        job = self._job
+        found = self._hosts.each(
+            lambda link: link.call(
+                "can_start", words=job.words, offered=job.offered() if link.is_remote else {}
+            )
+        )
+        if missing := [name for name in found if not found[name]]:
+            raise job.missing_on(missing[0])
+        if line := job.about_shell(self._placed):
+            self._screen.remark(line)
 
     def _warm_up(self, link: Link) -> None:
         link.call(

@@ -9,7 +9,7 @@ from types import ModuleType
 from typing import Any
 
 
-def after_import(name: str, then: Callable[[], None]) -> None:
+def after_import(name: str, then: Callable[[], object]) -> None:
     """Call `then` as soon as the module with this name has been executed, which may be now."""
     if name in sys.modules:
         then()
@@ -20,7 +20,7 @@ def after_import(name: str, then: Callable[[], None]) -> None:
 class _AfterImport:
     """A finder for `sys.meta_path`, which calls `then` once a package has been executed."""
 
-    def __init__(self, package: str, then: Callable[[], None]) -> None:
+    def __init__(self, package: str, then: Callable[[], object]) -> None:
         self._package = package
         self._then = then
 

@@ -16,7 +16,6 @@ def register() -> None:
 
     from arignote.session.alone import watch_if_launched
 
-    watch_if_launched()
     if "ARIGNOTE_CONTROL" in os.environ:
         from arignote.base.trackers import detach_trackers
         from arignote.ssh import worker
@@ -25,6 +24,8 @@ def register() -> None:
         detach_trackers()
         note_saves()
         worker.install(has_torch=True)
+    # Within a command, `install` has only now made this process the worker.
+    watch_if_launched()
     dist: Any = torch.distributed
     if dist.is_available():
         dist.Backend.register_backend(

@@ -44,6 +44,7 @@ class Agent:
             "dial": ports.dial,
             "is_exposed": ports.is_exposed,
             "warm_up": self._torchrun.warm_up,
+            "can_start": self._torchrun.can_start,
             "start": self._torchrun.start,
             "signal": self._torchrun.signal,
             "resize": self._torchrun.resize,

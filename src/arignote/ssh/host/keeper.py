@@ -1,4 +1,4 @@
-"""What torchrun starts in a worker's place: it runs the script, and notes how that ends.
+"""What torchrun starts in a worker's place: it runs the command, and notes how that ends.
 
     python keeper.py
 
@@ -11,21 +11,55 @@ import ctypes
 import json
 import os
 import signal
-import sys
 from contextlib import suppress
 
 JOB = "job.json"
-"""This file in the control folder has the script's words, and variables that override torchrun."""
+"""This file in the control folder has the arguments of the command, the variables that override
+torchrun, and whether the command may start the training as a child process."""
 PROCESS = "process-"
-"""A file with this prefix exists while a worker runs. The worker's process id follows."""
+"""A folder with this prefix exists while a worker runs. The id of its first process follows.
+
+The worker's processes leave files with the next four prefixes in it.
+"""
+RUNNING = "running-"
+"""The Python with this id may be the one that trains. It removes the file if it ends normally."""
+GROUP = "group-"
+"""The process with this id has created a process group."""
+TRAINING = "training-"
+"""The training with this number, which counts from 0, has begun."""
+KILLED = "killed-"
+"""This signal has killed the process that trained."""
 ENDED = "ended_"
 """A file with this prefix says that a worker has ended, with its rank and code: `ended_1_-9`."""
+PLACE = (
+    *("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "GROUP_RANK"),
+    *("MASTER_ADDR", "MASTER_PORT"),
+)
+"""The variables that give a worker its place, and that a command may overwrite."""
+VISIBLE = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES")
 _PR_SET_PDEATHSIG = 1
 
 
 def stream_file(rank: int, descriptor: int) -> str:
     """Return the name of the pipe or terminal that a worker gets as this descriptor."""
     return f"stream-{rank}-{descriptor}"
+
+
+def numbers(folder: str, prefix: str) -> list[int]:
+    """Return the numbers of the files with this prefix in a worker's folder, the oldest first."""
+    with suppress(OSError), os.scandir(folder) as entries:
+        found = []
+        for entry in entries:
+            with suppress(OSError):
+                if entry.name.startswith(prefix):
+                    found.append((entry.stat().st_mtime_ns, int(entry.name[len(prefix) :])))
+        return [number for _, number in sorted(found)]
+    return []
+
+
+def is_alive(pid: int) -> bool:
+    """Return whether the process with this id exists."""
+    return os.access(f"/proc/{pid}", os.F_OK)
 
 
 def _die_with_parent() -> None:
@@ -40,15 +74,35 @@ def _become_worker(folder: str, rank: int) -> None:
     _die_with_parent()
     os.setpgid(0, 0)
     with open(f"{folder}/{JOB}", "rb") as file:  # noqa: PTH123
-        words, variables = json.load(file)
+        arguments, variables, is_command = json.load(file)
     for descriptor, mode in enumerate((os.O_RDONLY, os.O_WRONLY, os.O_WRONLY)):
         stream = os.open(f"{folder}/{stream_file(rank, descriptor)}", mode | os.O_NOCTTY)
         os.dup2(stream, descriptor)
     # A shell lets its background jobs ignore Ctrl-C, and their children would inherit that.
     signal.signal(signal.SIGINT, signal.SIG_DFL)
-    _mark(f"{folder}/{PROCESS}{os.getpid()}")
+    # Python has ignored these two, and a shell's pipes rely on the first.
+    for number in (signal.SIGPIPE, signal.SIGXFSZ):
+        signal.signal(number, signal.SIG_DFL)
+    own = f"{folder}/{PROCESS}{os.getpid()}"
+    os.mkdir(own)  # noqa: PTH102
     environment = {**os.environ, **variables, "ARIGNOTE_STARTED": str(os.getpid())}
-    os.execve(sys.executable, [sys.executable, "-u", *words], environment)
+    place = {name: environment.get(name) for name in (*PLACE, *VISIBLE, "ACCELERATE_USE_CPU")}
+    environment["ARIGNOTE_PLACE"] = json.dumps([own, place, is_command])
+    try:
+        os.execve(arguments[0], arguments, environment)
+    except OSError as error:
+        os.write(2, os.fsencode(f"arignote: {arguments[0]} cannot start: {error.strerror}\n"))
+        os._exit(126)
+
+
+def _code_of_training(own: str, code: int) -> int:
+    """Return the negative signal if one has killed the training, and so has ended the command."""
+    if code > 0 and (signals := numbers(own, KILLED)):
+        return -signals[-1]
+    # A shell adds 128 to the signal, but a script may also exit with such a code.
+    if code - 128 in signal.valid_signals() and numbers(own, RUNNING):
+        return 128 - code
+    return code
 
 
 def main() -> None:
@@ -58,10 +112,11 @@ def main() -> None:
     if not (pid := os.fork()):
         _become_worker(folder, rank)
     code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
-    _mark(f"{folder}/{ENDED}{rank}_{code}")
+    own = f"{folder}/{PROCESS}{pid}"
+    _mark(f"{folder}/{ENDED}{rank}_{_code_of_training(own, code)}")
     # Another process may get the worker's id.
     with suppress(FileNotFoundError):
-        os.unlink(f"{folder}/{PROCESS}{pid}")  # noqa: PTH108
+        os.rename(own, f"{folder}/former-{rank}")  # noqa: PTH104
 
 
 if __name__ == "__main__":

@@ -15,7 +15,7 @@ from typing import Any
 
 from arignote.base import control
 from arignote.ssh.channel import Channel
-from arignote.ssh.host import keeper
+from arignote.ssh.host import command, keeper
 from arignote.ssh.host.environment import with_offered
 from arignote.ssh.host.family import end_descendants
 from arignote.ssh.host.files import Files
@@ -49,6 +49,11 @@ class Torchrun:
         """Begin to import torch, with the variables that `start` will probably get."""
         environment, _ = with_offered(control.without_variables(os.environ), offered)
         self._standby = Standby(environment | variables)
+
+    def can_start(self, words: list[str], offered: dict[str, str]) -> bool:
+        """Return whether this host has the script or the program that the words begin with."""
+        path = with_offered(os.environ, offered)[0].get("PATH", "")
+        return command.find(words, command.search_path(path)) is not None
 
     def start(
         self,
@@ -84,10 +89,16 @@ class Torchrun:
         environment, lacking = with_offered(control.without_variables(os.environ), offered)
         environment |= variables | {control.CONTROL_VARIABLE: str(folder), "PWD": str(Path.cwd())}
         overrides = {"TORCHELASTIC_RESTART_COUNT": str(restarts)}
-        if files is not None:
+        is_command = not command.is_script(words)
+        path = command.search_path(environment.get("PATH", ""))
+        if is_command:
+            overrides |= {"PATH": path, "PYTHONUNBUFFERED": "1"}
+        if files is not None or is_command:
             search_path = [_SITE, *filter(None, [environment.get("PYTHONPATH")])]
             overrides["PYTHONPATH"] = os.pathsep.join(search_path)
-        (folder / keeper.JOB).write_text(json.dumps([words, overrides]))
+        # If the script has been deleted since the check, Python says so.
+        program = command.find(words, path) or [sys.executable, *words]
+        (folder / keeper.JOB).write_text(json.dumps([program, overrides, is_command]))
         standby, self._standby = self._standby, None
         if standby is not None and not standby.suits(environment):
             standby.dismiss()
@@ -105,10 +116,15 @@ class Torchrun:
         """Send the workers a signal; return how many have got it."""
         marks = list(self._folder.glob(f"{keeper.PROCESS}*")) if self._folder else []
         for mark in marks:
-            # A terminal's Ctrl-C also reaches a worker's children.
-            send = os.killpg if number == signal.SIGINT else os.kill
+            first = int(mark.name.removeprefix(keeper.PROCESS))
             with suppress(OSError):
-                send(int(mark.name.removeprefix(keeper.PROCESS)), number)
+                training = _training_process(mark) or first
+                if number != signal.SIGINT:
+                    os.kill(training, number)
+                    continue
+                # A terminal's Ctrl-C also reaches a worker's children. `timeout` begins a group.
+                for group in {first, os.getpgid(training)}:
+                    os.killpg(group, number)
         return len(marks)
 
     def type(self, data: bytes) -> None:
@@ -178,6 +194,15 @@ class Torchrun:
             self._channel.tell("mark", mark=mark.name, text=mark.read_text())
         else:
             self._channel.tell("mark", mark=mark.name)
+
+
+def _training_process(folder: Path) -> int | None:
+    """Return the id of the process that trains within a worker's command, if one is known."""
+    pids = [
+        *keeper.numbers(str(folder), keeper.RUNNING),
+        *keeper.numbers(str(folder), keeper.GROUP),
+    ]
+    return next(filter(keeper.is_alive, reversed(pids)), None)
 
 
 def _time_of(mark: Path) -> tuple[int, bool]:

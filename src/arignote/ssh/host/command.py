@@ -1,0 +1,118 @@
+"""What the words after `arignote run` start on a host: a Python script, or any other command."""
+
+from __future__ import annotations
+
+import ast
+import os
+import re
+import shutil
+import sys
+import sysconfig
+from collections.abc import Sequence
+from pathlib import Path
+
+_SHELLS = ("sh", "bash", "dash", "zsh", "ksh", "fish", "csh", "tcsh")
+_PYTHON = re.compile(rf"python(3(\.{sys.version_info.minor})?)?")
+_PYTHON_IN_SHELL = b"#!/bin/sh\n'''exec'"
+"""pip begins a console command like this if the path of its Python is long."""
+_BINARY = b"\x7fELF"
+
+
+def portable(words: Sequence[str]) -> list[str]:
+    """Return a command in words that hold on a host whose Python has another path."""
+    first, *rest = words
+    name = Path(first).name
+    if "/" in first and Path(first).parent.resolve() == Path(sys.executable).parent.resolve():
+        # A script may lie there too, and only a program is found by its name.
+        is_program = shutil.which(first) and not name.endswith(".py") and not Path(name).is_file()
+        first = name if is_program else first
+    if not _is_our_python(first):
+        return [first, *rest]
+    is_module = rest[:1] == ["-m"] and len(rest) > 1
+    return rest if is_module or (rest and _is_python_file(rest[0])) else ["python", *rest]
+
+
+def is_script(words: Sequence[str]) -> bool:
+    """Return whether the words begin with a file or a module for Python itself."""
+    return words[0] == "-m" or _is_python_file(words[0])
+
+
+def is_shell_script(words: Sequence[str]) -> bool:
+    """Return whether a shell runs these words."""
+    return any(Path(word).name in _SHELLS for word in _interpreter(words[0]) or words[:1])
+
+
+def find(words: Sequence[str], path: str) -> list[str] | None:
+    """Return the arguments that start `words` on this host; None if it lacks the program.
+
+    Args:
+        path: the workers' PATH.
+    """
+    first, *rest = words
+    python = [sys.executable, "-u"]
+    if is_script(words):
+        return [*python, *words]
+    if _is_our_python(first):
+        return [*python, *rest]
+    if interpreter := _interpreter(first):
+        # So a shell script needs no permission to execute, as a Python script needs none.
+        program = shutil.which(interpreter[0], path=path)
+        program = program or shutil.which(Path(interpreter[0]).name, path=path)
+        return [program, *interpreter[1:], *words] if program else None
+    if Path(first).is_file():
+        return [str(Path(first).absolute()), *rest] if os.access(first, os.X_OK) else None
+    if beside := shutil.which(first, path=str(Path(sys.executable).parent)):
+        # If the environment was moved, the command's first line names a Python that is gone.
+        return [*python, beside, *rest] if _is_python_file(beside) else [beside, *rest]
+    program = shutil.which(first, path=path)
+    return [program, *rest] if program else None
+
+
+def search_path(path: str) -> str:
+    """Return a PATH on which a shell script finds this Python and its console commands."""
+    python = Path(sys.executable)
+    folders = path.split(os.pathsep) if path else os.defpath.split(os.pathsep)
+    if shutil.which(python.name, path=path) != sys.executable:
+        folders.insert(0, str(python.parent))
+    of_user = sysconfig.get_path("scripts", sysconfig.get_preferred_scheme("user"))
+    return os.pathsep.join(dict.fromkeys([*folders, of_user]))
+
+
+def _is_our_python(word: str) -> bool:
+    return _PYTHON.fullmatch(word) is not None and not Path(word).is_file()
+
+
+def _is_python_file(word: str) -> bool:
+    return os.path.isfile(word) and not _interpreter(word) and _start_of(word)[:4] != _BINARY  # noqa: PTH113
+
+
+def _interpreter(word: str) -> list[str]:
+    """Return the program and the options that run a script; nothing if Python runs it."""
+    start = _start_of(word)
+    if not start or word.endswith(".py") or start.startswith(_PYTHON_IN_SHELL):
+        return []
+    if not start.startswith(b"#!"):
+        is_for_shell = word.endswith((".sh", ".bash")) and not start.startswith(_BINARY)
+        return ["bash"] if is_for_shell else []
+    line = os.fsdecode(start[2:].partition(b"\n")[0]).strip()
+    names_shell = any(Path(one).name in _SHELLS for one in line.split())
+    if not names_shell and ("python" in line or _is_valid_python(word)):
+        return []
+    # Linux passes the rest of the line as one argument.
+    return line.split(maxsplit=1)
+
+
+def _is_valid_python(path: str) -> bool:
+    try:
+        ast.parse(Path(path).read_bytes())
+    except (SyntaxError, ValueError):
+        return False
+    return True
+
+
+def _start_of(word: str) -> bytes:
+    """Return the first bytes of a file; nothing if the word names no file that we can read."""
+    if not (os.path.isfile(word) and os.access(word, os.R_OK)):  # noqa: PTH113
+        return b""
+    with Path(word).open("rb") as file:
+        return file.read(256)

@@ -1,0 +1,92 @@
+"""Let torchrun within a worker's command start its program once, as that worker.
+
+The program is a child process, as it would be under torchrun, so the caller goes on afterwards.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from typing import Any
+
+from arignote.base.control import PLACE_VARIABLE, die_with_parent
+from arignote.ssh.host import keeper
+from arignote.ssh.worker import place as places
+
+_PASSED_ON = (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1)
+
+
+def start(
+    config: Any, entrypoint: str | Callable[..., Any], arguments: list[Any]
+) -> dict[int, Any]:
+    """Run the program, and return its result by rank; nothing if this process is not the worker.
+
+    Raises:
+        SystemExit: the program has failed, and has said why.
+    """
+    if (place := places.find()) is None:
+        return {}
+    _remove_log_folder(config)
+    place.mention_options()
+    variables = {name: value for name in keeper.PLACE if (value := place.variables[name])}
+    variables |= places.enough_gpus(place)
+    rank, local_rank = int(variables["RANK"]), variables.get("LOCAL_RANK", "0")
+    # `torch.distributed.launch` passes the local rank as an argument.
+    arguments = [
+        one.replace("${local_rank}", local_rank) if isinstance(one, str) else one
+        for one in arguments
+    ]
+    if callable(entrypoint):
+        os.environ.update(variables)
+        return {rank: entrypoint(*arguments)}
+    variables[PLACE_VARIABLE] = json.dumps(place._replace(is_passed_on=True))
+    code = _run([entrypoint, *map(str, arguments)], {**os.environ, **variables})
+    if code < 0:
+        place.mark(f"{keeper.KILLED}{-code}")
+    if code == -signal.SIGINT:
+        # A shell only leaves its script after Ctrl-C if its command has died of that signal.
+        with suppress(ValueError):
+            signal.signal(signal.SIGINT, signal.SIG_DFL)
+            signal.raise_signal(signal.SIGINT)
+    if code:
+        raise SystemExit(code if code > 0 else 128 - code)
+    return {rank: None}
+
+
+def _run(words: Sequence[str], environment: dict[str, str]) -> int:
+    sys.stdout.flush()
+    child = subprocess.Popen(words, env=environment, preexec_fn=die_with_parent)
+    with _passing_signals(child):
+        return child.wait()
+
+
+@contextmanager
+def _passing_signals(child: subprocess.Popen[bytes]) -> Iterator[None]:
+    def pass_on(number: int, _: object) -> None:
+        # Ctrl-C goes to the whole process group, so the child has got it already.
+        if number != signal.SIGINT:
+            child.send_signal(number)
+
+    is_main = threading.current_thread() is threading.main_thread()
+    numbers = (signal.SIGINT, *_PASSED_ON) if is_main else ()
+    before = {number: signal.signal(number, pass_on) for number in numbers}
+    try:
+        yield
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler or signal.SIG_DFL)
+
+
+def _remove_log_folder(config: Any) -> None:
+    """torchrun has already made a temporary folder for logs, which stays empty."""
+    with suppress(AttributeError, OSError):
+        folder = config.logs_specs.root_log_dir
+        if folder.startswith(os.path.join(tempfile.gettempdir(), "torchelastic_")):
+            os.rmdir(folder)

@@ -1,0 +1,165 @@
+"""A worker's place in the run, which passes down a command's processes to the one that trains.
+
+A command may be a chain, such as a shell, `accelerate launch` and a script. Each Python in it takes
+the place from its parent, until one creates a process group. The children of that one are not the
+worker. The processes leave marks in the worker's folder, which `host/keeper.py` describes.
+"""
+
+from __future__ import annotations
+
+import atexit
+import json
+import os
+import subprocess
+import sys
+from contextlib import suppress
+from functools import cache
+from typing import NamedTuple
+
+from arignote.base.control import PLACE_VARIABLE
+from arignote.base.internals import launchers
+from arignote.base.internals.imports import after_import
+from arignote.ssh.host import keeper
+
+_STARTED = "ARIGNOTE_STARTED"
+_ADDRESS = ("MASTER_ADDR", "MASTER_PORT")
+_SAID = "said"
+
+
+class Place(NamedTuple):
+    """What the keeper has told the worker's processes."""
+
+    folder: str
+    variables: dict[str, str | None]
+    """The variables that a launcher may overwrite, as they were at the worker's start."""
+    is_passed_on: bool
+    """Whether a child process is the worker. That of a plain script is only its helper."""
+
+    def mark(self, name: str) -> None:
+        """Leave an empty file in the worker's folder."""
+        with suppress(OSError):
+            os.close(os.open(f"{self.folder}/{name}", os.O_CREAT))
+
+    def say_once(self, line: str) -> None:
+        """Print the line if this is worker 0, and no launcher of its command has done so."""
+        if self.variables["RANK"] == "0" and not os.path.exists(f"{self.folder}/{_SAID}"):
+            self.mark(_SAID)
+            sys.stderr.write(f"arignote: {line}\n")
+            sys.stderr.flush()
+
+    def mention_options(self) -> None:
+        """Say that we have overruled the command's launcher."""
+        count = self.variables["WORLD_SIZE"]
+        self.say_once(
+            f"The run has {count} worker{'s' * (count != '1')}, so the command's own options for "
+            "processes, hosts and ports are ignored; all its other options stay"
+        )
+
+
+def find() -> Place | None:
+    """Return the worker's place; None if there is none, or another process trains in it."""
+    # A script that calls `arignote.attach` joins the run without a process group.
+    if PLACE_VARIABLE not in os.environ or "ARIGNOTE_JOINED" in os.environ:
+        return None
+    place = Place(*json.loads(os.environ[PLACE_VARIABLE]))
+    # A script may have copied its variables before it created its group.
+    is_taken = any(map(keeper.is_alive, keeper.numbers(place.folder, keeper.GROUP)))
+    return None if is_taken or not os.path.isdir(place.folder) else place
+
+
+@cache
+def take() -> None:
+    """Make this process the worker if it may be, and prepare it for a launcher or a group."""
+    if (place := find()) is None:
+        return
+    if any("from multiprocessing." in word for word in sys.orig_argv):
+        after_import(launchers.GROUPS_MODULE, launchers.patch_of_default_group(_keep).hold)
+        return
+    from arignote.ssh.worker import nested
+
+    _undo_launcher(place)
+    after_import(launchers.LAUNCHER_MODULE, launchers.patch_of_launcher(nested.start).hold)
+    if place.is_passed_on:
+        os.environ[_STARTED] = str(os.getpid())
+        _note_processes(place)
+    after_import(launchers.GROUPS_MODULE, lambda: _watch_groups(place))
+
+
+def _undo_launcher(place: Place) -> None:
+    """Restore what a shell has exported, or a launcher that starts only one process has set."""
+    ours = place.variables
+    if any(os.environ.get(name) != ours[name] for name in ("RANK", "WORLD_SIZE")):
+        return  # The command starts workers of its own.
+    # What this very script has set is its own choice.
+    with suppress(OSError), open("/proc/self/environ", "rb") as file:
+        inherited = os.fsdecode(file.read()).split("\0")
+        for name in _ADDRESS:
+            value = os.environ.get(name)
+            if value != ours[name] and f"{name}={value}" in inherited:
+                os.environ[name] = ours[name] or ""
+                place.mention_options()
+        # `accelerate launch` writes its default so, with which workers on CPUs would train alone.
+        if "ACCELERATE_USE_CPU=False" in inherited and ours["ACCELERATE_USE_CPU"] is None:
+            if os.environ.get("ACCELERATE_USE_CPU") == "False":
+                del os.environ["ACCELERATE_USE_CPU"]
+            os.environ.update(enough_gpus(place))
+            place.mention_options()
+
+
+def enough_gpus(place: Place) -> dict[str, str]:
+    """Return the variables that give each worker a GPU, if the command has listed too few."""
+    workers, restored = int(place.variables["LOCAL_WORLD_SIZE"] or 1), {}
+    for name in keeper.VISIBLE:
+        listed, ours = os.environ.get(name, ""), place.variables[name]
+        # A list that hides all GPUs asks for the CPU.
+        if listed not in ("", "-1", ours) and len(listed.split(",")) < workers:
+            restored[name] = ours or ",".join(map(str, range(workers)))
+            if place.variables["LOCAL_RANK"] == "0":
+                sys.stderr.write(
+                    f"arignote: Each of this host's {workers} workers needs a GPU, so they get "
+                    f"{name}={restored[name]} instead of the command's {listed}\n"
+                )
+    return restored
+
+
+def _note_processes(place: Place) -> None:
+    """Let the launcher find this process, and learn if a signal kills a child that trains."""
+    pid = os.getpid()
+    place.mark(f"{keeper.RUNNING}{pid}")
+
+    @atexit.register
+    def unmark() -> None:
+        if os.getpid() == pid:
+            with suppress(OSError):
+                os.unlink(f"{place.folder}/{keeper.RUNNING}{pid}")
+
+    def ended(child: int, code: int) -> None:
+        # A launcher would turn the signal into the exit code 1, after which we do not restart.
+        if code < 0 and child in keeper.numbers(place.folder, keeper.GROUP):
+            place.mark(f"{keeper.KILLED}{-code}")
+
+    launchers.patch_of_wait(lambda: subprocess.Popen, ended).hold()
+    after_import("psutil", launchers.patch_of_wait(_process_of_psutil, ended).hold)
+
+
+def _process_of_psutil() -> object:
+    return sys.modules["psutil"].Process
+
+
+def _watch_groups(place: Place) -> None:
+    def created(size: int) -> None:
+        _keep(size)
+        if os.environ.get(_STARTED) == str(os.getpid()):
+            place.mark(f"{keeper.GROUP}{os.getpid()}")
+        if str(size) == place.variables["WORLD_SIZE"]:
+            place.mark(f"{keeper.TRAINING}{earlier}")
+
+    # torchrun's store outlives a training, and gloo would find the earlier one's addresses there.
+    if earlier := len(keeper.numbers(place.folder, keeper.TRAINING)):
+        launchers.patch_of_group_keys(f"training-{earlier}").hold()
+    launchers.patch_of_default_group(created).hold()
+
+
+def _keep(_: int) -> None:
+    """This process has created a group, so its children do not get the place."""
+    os.environ.pop(PLACE_VARIABLE, None)
