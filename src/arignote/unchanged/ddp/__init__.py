@@ -41,12 +41,13 @@ from arignote.session.record import of_process
 from arignote.unchanged.ddp import (
     accelerate,
     first_start,
+    lightning,
     patches,
     process_group,
     unused,
     with_qsgd,
 )
-from arignote.unchanged.ddp.refusals import FSDP1, refuse, rule_option, stop
+from arignote.unchanged.ddp.refusals import FSDP1, has_our_launcher, refuse, rule_option, stop
 
 
 def install() -> None:
@@ -58,6 +59,8 @@ def install() -> None:
         for patch in patches_of_calls(sizes.checked):
             patch.hold()
     register_module_module_registration_hook(_on_new_child)
+    if has_our_launcher():
+        lightning.prepare()
     has_rule = os.environ.get(RULE_VARIABLE) or os.environ.get(EXCHANGE_VARIABLE)
     if has_rule or is_forwarding_asked():
         keep_on_loopback()
@@ -82,7 +85,10 @@ def _on_new_child(parent: torch.nn.Module, name: str, child: Any) -> None:
     has_rule = of_process.needs_wrapper
     if has_rule and type(parent).__name__ == "FullyShardedDataParallel":
         refuse(*FSDP1)
-    if not has_rule and isinstance(parent, torch.nn.parallel.DistributedDataParallel):
+    if not isinstance(parent, torch.nn.parallel.DistributedDataParallel):
+        return
+    lightning.note_wrapper()
+    if not has_rule:
         if os.environ.get(SHARES_VARIABLE):
             stop(f"a DDP script needs a rule to use shares: add {rule_option('bsp')}")
         unused.mention_rules(child)

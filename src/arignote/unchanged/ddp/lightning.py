@@ -1,10 +1,25 @@
-"""What we do for Lightning: we name the places at which it uses the link."""
+"""What we do for Lightning: we give it all workers, and name the places where it uses the link.
+
+Lightning only uses several hosts if the script says how many there are. So under `arignote run`,
+the first Trainer or Fabric gets them from us, and so do later ones from the same line, as in a
+cross-validation. Any other one may be meant for a single worker, and would then wait forever.
+"""
 
 from __future__ import annotations
 
-_PACKAGES = ("lightning.pytorch", "pytorch_lightning", "lightning.fabric", "lightning_fabric")
+import os
+import re
+import sys
+from functools import cache
+from traceback import walk_stack
+from types import FrameType
+
+from arignote.base import wording
+from arignote.base.internals.lightning import PACKAGES, Connector, watch
+from arignote.comm.waiting import say
+
 WRAPPERS_OF_COLLECTIVES = tuple(
-    f"{package}.{part}" for package in _PACKAGES for part in ("strategies", "utilities")
+    f"{package}.{part}" for package in PACKAGES for part in ("strategies", "utilities")
 )
 """These modules call a collective for somebody else, whose place a warning should name."""
 _ADVICE_BY_MODULE = {
@@ -15,7 +30,7 @@ _ADVICE_BY_MODULE = {
 }
 ADVICE = {
     f"{package}.{module}": advice
-    for package in _PACKAGES
+    for package in PACKAGES
     for module, advice in _ADVICE_BY_MODULE.items()
 }
 """What helps if such a module calls a collective in every step."""
@@ -23,8 +38,77 @@ WEIGHTS_ADVICE = (
     "Lightning does so in validate, test and predict, but not in the validation within fit; to "
     "avoid it, evaluate with a Trainer that has one device"
 )
+_INSTALLED = re.compile(r"/(site|dist)-packages/")
+_BUILDERS = (*PACKAGES, "arignote.", "hydra.", "jsonargparse.")
+"""These packages create a Trainer for a script, wherever they are installed."""
+_first: list[object] = []
+"""What tells the first Trainer or Fabric from the others."""
+
+
+def prepare() -> None:
+    """Watch for Lightning, without importing it."""
+    watch(_connect, _trains_alone)
+
+
+def note_wrapper() -> None:
+    """The script has wrapped a model in DDP, so a Trainer that follows is not its first one."""
+    _first[:] = _first or [None]
+
+
+def _connect(connector: Connector) -> None:
+    # A function of the script may create both kinds on one line, with other devices for a test.
+    origin = _line_of_script(), connector.devices
+    _first[:] = _first or [origin]
+    if not _is_one_of_several() or connector.knows_cluster or _first != [origin]:
+        connector.keep()
+        return
+    nodes, devices = _shape()
+    connector.spread(nodes, devices, int(os.environ.get("LOCAL_WORLD_SIZE", "1")))
+    if os.environ.get("RANK") == "0" and (nodes, devices) != (1, connector.devices):
+        _say_once(wording.lightning_joins(connector.name, nodes * devices, nodes, devices))
+
+
+def _trains_alone(name: str) -> None:
+    # Worker 0 may be meant to be alone.
+    if _is_one_of_several() and os.environ.get("RANK") == "1":
+        _say_once(wording.lightning_trains_alone(name, *_shape()))
+
+
+_say_once = cache(say)
+
+
+def _is_one_of_several() -> bool:
+    is_worker = os.environ.get("ARIGNOTE_STARTED") == str(os.getpid())
+    return is_worker and int(os.environ.get("WORLD_SIZE", "1")) > 1
+
+
+def _shape() -> tuple[int, int]:
+    """Return `num_nodes` and `devices`. Their product must be right, also if the hosts differ."""
+    workers, here = int(os.environ["WORLD_SIZE"]), int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
+    return (1, workers) if workers % here else (workers // here, here)
+
+
+def _line_of_script() -> list[tuple[str, int]]:
+    """Return the calls from the script's nearest line to here; an installed program has many."""
+    calls = []
+    for frame, line in walk_stack(sys._getframe()):
+        calls.append((frame.f_code.co_filename, line))
+        if not _is_of_library(frame):
+            break
+    return calls
+
+
+def _is_of_library(frame: FrameType) -> bool:
+    module = str(frame.f_globals.get("__name__"))
+    if module.startswith(_BUILDERS) or _INSTALLED.search(frame.f_code.co_filename):
+        return True
+    if frame.f_code.co_name == "__init__":
+        # It may be that of a subclass of the Trainer or of LightningCLI.
+        classes = type(frame.f_locals.get("self")).__mro__
+        return any(one.__module__.startswith(PACKAGES) for one in classes)
+    return module.partition(".")[0] in sys.stdlib_module_names
 
 
 def is_among(modules: list[str]) -> bool:
     """Return whether one of these modules is Lightning's."""
-    return any(name.startswith(_PACKAGES) for name in modules)
+    return any(name.startswith(PACKAGES) for name in modules)
