@@ -71,6 +71,8 @@ class Versions:
         self._own, self._shown = own, shown
         self.living: dict[str, dict[int, Change]] = {}
         """By path and by host."""
+        self._overwritten: dict[str, dict[int, Change]] = {}
+        """The versions that their hosts keep, although another host has written over them."""
         self._numbers: dict[tuple[str, int], int] = {}
 
     def add(self, change: Change) -> bool:
@@ -81,15 +83,24 @@ class Versions:
             self.living[path] = {} if first is None else {first.host: first}
         living = self.living[path]
         is_new = self.is_new(change)
+        overwritten = self._overwritten.setdefault(path, {})
         for host, version in list(living.items()):
-            is_kept = host == self._own != change.host and change.entry is not None
-            is_kept = is_kept and version.token != FOLDER
-            if is_new if host == change.host else version.token == change.replaces and not is_kept:
+            if host == change.host or version.token != change.replaces:
+                continue
+            # A folder only takes the place of a file that has been removed.
+            is_kept = change.entry is not None and FOLDER not in (change.token, version.token)
+            if is_kept and host != AT_START:
+                overwritten[host] = version
+            if not (is_kept and host == self._own):
                 del living[host]
         if is_new:
             self._numbers[path, change.host] = change.number
+            overwritten.pop(change.host, None)
+            living.pop(change.host, None)
             if change.entry is not None:
                 living[change.host] = change
+            else:
+                overwritten.clear()
         return is_new
 
     def is_new(self, change: Change) -> bool:
@@ -115,8 +126,11 @@ class Versions:
         """Return this host's version of a path, if it is alive."""
         return self.living.get(path, {}).get(self._own)
 
-    def winner(self, path: str) -> Change | None:
-        """Return the version that the user's folder has in the end: the first host's."""
-        living = self.living[path]
-        own = living.get(self._own)
-        return own if own and own.is_private else living.get(min(living, default=0))
+    def rivals(self, path: str) -> list[Change]:
+        """Return the versions of which the user's folder gets one in the end, that one first."""
+        living, own = self.living[path], self.own_at(path)
+        first = min(living, default=AT_START)
+        earlier = {host: one for host, one in self._overwritten[path].items() if host < first}
+        versions = sorted((earlier | living).values(), key=lambda one: one.host)
+        # Nothing replaces a secret of the user, which the first host has never seen.
+        return sorted(versions, key=lambda one: not (one is own and one.is_private))

@@ -30,8 +30,8 @@ class Ending:
         """Give each path its winner; return the writer and the size of each file to fetch."""
         folder = self._folder
         with folder.lock:
-            living = {path: list(some.values()) for path, some in folder.versions.living.items()}
-            winners = {path: folder.versions.winner(path) for path in living}
+            living = {path: folder.versions.rivals(path) for path in folder.versions.living}
+        winners = {path: next(iter(versions), None) for path, versions in living.items()}
         equal: set[Change] = set()
         for path, winner in winners.items():
             if winner is not None and len({one.token for one in living[path]}) > 1:
