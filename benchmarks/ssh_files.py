@@ -55,7 +55,8 @@ def read_all():
         with open(path, "rb") as file:
             file.read()
 step()
-show("a barrier without changes, ms", 1e3 * statistics.median(seconds(dist.barrier) for _ in range(200)))
+barriers = [seconds(dist.barrier) for _ in range(200)]
+show("a barrier without changes, ms", 1e3 * statistics.median(barriers))
 weights = torch.zeros(125_000_000 * (rank == 0))
 dist.barrier()
 show("saving 500 MB, a barrier and ten steps, s", seconds(save_and_go_on))
@@ -130,7 +131,8 @@ def training(beside: str | None, files: int, runs: int) -> None:
     pythons = {"now": sys.executable} | ({"beside": beside} if beside else {})
     # Each version has a mirror of its own.
     lines = "".join(
-        f"echo 'export XDG_CACHE_HOME=~/{name}' > $TOP/disk1/.bashrc; {python} {RUN} train.py {name}\n"
+        f"echo 'export XDG_CACHE_HOME=~/{name}' > $TOP/disk1/.bashrc\n"
+        f"{python} {RUN} train.py {name}\n"
         for name, python in pythons.items()
     )
     echo(measure(TRAINING, files, "100mbit", lines * runs), f"{files:,} files")
@@ -140,7 +142,7 @@ def training(beside: str | None, files: int, runs: int) -> None:
 @click.option("--files", multiple=True, default=[250_000, 1_000_000])
 @click.option("--runs", default=3, help="Of the unchanged folder and of rsync, in turns.")
 def start(files: tuple[int, ...], runs: int) -> None:
-    """The time up to the script's first line at 1 Gbit/s, and the peaks of our processes' memory."""
+    """The time up to the script's first line at 1 Gbit/s, and our processes' peak memory."""
     now = "$(date +%s.%N)"
     run = f"{sys.executable} {RUN} train.py"
     rsync = (

@@ -204,9 +204,12 @@ assert sorted(os.listdir("out")) == ["step3", "train.log"]
     assert re.findall("have written (.*); what", err) == ["out/step3/model"]
     assert {path: text[-5:] for path, text in site.files().items()} == {
         "prepared/data": "equal",
-        **{"out/train.log": "of 0", "aside/me@b/out/train.log": "of 1"},
-        **{"out/step3/model": "xxxx0", "aside/me@b/out/step3/model": "xxxx1"},
-        **{"out/step3/0": "", "out/step3/1": ""},
+        "out/train.log": "of 0",
+        "aside/me@b/out/train.log": "of 1",
+        "out/step3/model": "xxxx0",
+        "aside/me@b/out/step3/model": "xxxx1",
+        "out/step3/0": "",
+        "out/step3/1": "",
     }
 
 
@@ -306,7 +309,7 @@ if os.path.exists(os.path.expanduser("~/own-disk")):
     listdir = os.listdir
     os.listdir = lambda path=".": listdir(path)[::-1]
 """)
-    for name in "dog cat owl fish horse ant".split():
+    for name in ["dog", "cat", "owl", "fish", "horse", "ant"]:
         (site.project / "classes" / name).mkdir(parents=True)
     script = """
 for name in "bee yak mole newt".split():

@@ -143,7 +143,9 @@ def barriers():
         files = sorted(folder[0].glob(f"{name}?"))
         sums += [load_file(one)["a"].sum().item() for one in files]
         sums += [torch.load(one) for one in sorted(Path("out").glob(f"absolute {name}?"))]
+    rank or (folder[0] / "of worker 0").mkdir()
     dist.barrier()
+    torch.save(rank, f"{folder[0]}/of worker 0/{rank}")
     return sums
 
 

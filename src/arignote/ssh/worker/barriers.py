@@ -8,20 +8,23 @@ from collections.abc import Callable
 from functools import cache, partial
 from typing import Any
 
+import torch
 import torch.distributed as dist
 
 from arignote.base import internals
 from arignote.base.internals.ddp import Collective, patches_of_barriers
 from arignote.base.internals.imports import after_import
-from arignote.ssh.worker.files import patch_safetensors, paths
+from arignote.ssh.worker.files import noting_write, patch_safetensors, paths
 
 _has_trained = False
 
 
 @cache
 def install() -> None:
-    """Replace the barriers and the collectives of objects for good."""
+    """Replace the barriers, the collectives of objects and two compiled functions for good."""
     after_import("safetensors", patch_safetensors)
+    if paths().agent.first:
+        internals.Patch(lambda: torch, "save", noting_write).hold()
     if not dist.is_available():
         return
     for patch in patches_of_barriers(_around):

@@ -168,9 +168,13 @@ def _getctime(paths: Paths, original: Function) -> Function:
 
 
 def _mkdir(paths: Paths, original: Function) -> Function:
-    def mkdir(path: Any, *arguments: Any, **options: Any) -> Any:
+    def mkdir(path: Any, *arguments: Any, **options: Any) -> None:
         paths.note_write(path)
-        return original(path, *arguments, **options)
+        original(path, *arguments, **options)
+        # The script may go on with a relative path.
+        if ours := paths.in_mirror(path):
+            with suppress(OSError):
+                os.makedirs(ours, exist_ok=True)
 
     return mkdir
 
@@ -209,6 +213,17 @@ def _program(paths: Paths, original: Function) -> Function:
         return original(*arguments, **options)
 
     return start
+
+
+def noting_write(save: Function) -> Function:
+    """Return a replacement for `torch.save`, whose writer is compiled."""
+
+    @wraps(save)
+    def noted(obj: Any, f: Any, *arguments: Any, **options: Any) -> Any:
+        _before_write(paths(), f, None, keeps=False)
+        return save(obj, f, *arguments, **options)
+
+    return noted
 
 
 def patch_safetensors() -> None:

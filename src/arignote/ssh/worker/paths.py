@@ -95,7 +95,11 @@ class Paths:
 
     def note_write(self, path: Any) -> None:
         """Tell the agent of a file or a folder that is written under the first host's path."""
-        if (ours := self.in_mirror(path)) and ours not in self._noted:
+        if not (ours := self.in_mirror(path)):
+            return
+        # Worker 0 may have created the folder above it, which then only the mirror has.
+        self.located(os.path.dirname(os.fsdecode(path)))
+        if ours not in self._noted:
             self._noted.add(ours)
             self.agent.ask("note_write", path=os.fsdecode(path), is_ours=False)
 
