@@ -133,4 +133,4 @@ class Versions:
         earlier = {host: one for host, one in self._overwritten[path].items() if host < first}
         versions = sorted((earlier | living).values(), key=lambda one: one.host)
         # Nothing replaces a secret of the user, which the first host has never seen.
-        return sorted(versions, key=lambda one: not (one is own and one.is_private))
+        return sorted(versions, key=lambda one: not (one.is_private and one is own))
