@@ -139,6 +139,17 @@ barrier()
     run(site, script)
 
 
+def test_a_file_that_a_worker_has_open_is_not_taken_from_it(site):
+    (site.project / "results").write_text("old ")
+    script = """
+with open("results", "a") as file:
+    file.write(f"of {rank}"), rank and file.flush()
+    barrier()
+"""
+    run(site, script)
+    assert site.files() == {"results": "old of 0", "aside/me@b/results": "old of 1"}
+
+
 def test_changes_appear_only_at_their_barrier_or_at_an_open_that_would_fail(site):
     (site.project / "old").write_text("old")
     script = """

@@ -158,7 +158,7 @@ class Files:
     def _publish_all(self, is_thorough: bool) -> dict[str, Any]:
         """Send the last changes; return what else has been written under the first host's path."""
         service = self._service
-        service.publish({}, [""] if is_thorough else [])
+        service.publish({}, is_thorough=is_thorough)
         return service.first_path.others() if service.first_path else {}
 
     def _plan_return(self, labels: list[str]) -> list[tuple[int, int]]:

@@ -6,8 +6,8 @@ import fcntl
 import os
 import signal
 import time
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Iterable
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
@@ -41,7 +41,7 @@ class Disk:
         self._listings: dict[str, Listing] = {}
         self._writes, self.reads = Writes(root), Reads(root)
         self.is_complete = is_watched and all(map(self._writes.add, tree))
-        """Whether inotify tells us of all changes. Otherwise we look at all files each time."""
+        """Whether inotify tells us of all changes. Otherwise each barrier must look at all."""
         # These watches come last, since their number is limited and they only serve a warning.
         all(map(self.reads.add, tree if self.is_complete else [""]))
 
@@ -60,7 +60,7 @@ class Disk:
 
     def differences(self, also: Iterable[str] = ()) -> dict[str, Entry | None]:
         """Return the present entries that differ from ours. An empty path in `also` means all."""
-        paths = self._writes.take().union(also, () if self.is_complete else [""])
+        paths = self._writes.take().union(also)
         if not paths:
             return {}
         found = self._look_at(paths)
@@ -72,15 +72,6 @@ class Disk:
                 time.sleep(0.0005)
             found |= {path: entry_at(self.root, path) or found[path] for path in fresh}
         return found
-
-    @contextmanager
-    def reading(self, path: str) -> Iterator[None]:
-        """In this block the agent reads a file, which must not count as a worker's read."""
-        last = self.reads.last(path)
-        try:
-            yield
-        finally:
-            self.reads.reset(path, last)
 
     def close(self) -> None:
         """Stop watching."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import threading
 import time
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
@@ -57,19 +57,19 @@ class Fetcher:
         self._lock = threading.Lock()
         """It keeps the workers of a host from fetching the same file twice."""
 
-    def fetch(self, wanted: Callable[[Change], bool], how: str) -> dict[str, str]:
-        """Replace the wanted placeholders by their files; return why some paths still have one.
+    def fetch(self, tokens: Collection[str], how: str) -> dict[str, str]:
+        """Replace the placeholders of these tokens by files; return why some paths still have one.
 
         Args:
             how: "looks" does not wait for a file that is being written, and "appends" takes a log
                 or a file that was open at the barrier as it is. "reads" waits for its writer.
         """
         begun = time.monotonic()
-        while self._awaited(wanted):
+        while self._awaited(tokens):
             waited = time.monotonic() - begun
             takes_open = how == "appends" or (how == "reads" and waited > _OPEN_SECONDS)
             with self._lock:
-                versions = self._awaited(wanted)
+                versions = self._awaited(tokens)
                 as_they_are = {
                     one.token
                     for one in versions
@@ -117,9 +117,9 @@ class Fetcher:
             return str(self._calls.call("digest", host=writer_of(version), token=version.token)[0])
         return ""
 
-    def _awaited(self, wanted: Callable[[Change], bool]) -> list[Change]:
+    def _awaited(self, tokens: Collection[str]) -> list[Change]:
         with self._folder.lock:
-            return list(filter(wanted, self._folder.awaited.values()))
+            return self._folder.awaiting(tokens)
 
     def _transfer(self, files: Sequence[_File]) -> None:
         for one in files:

@@ -66,6 +66,8 @@ class Folder:
         self._shown: dict[str, Change | None] = {}
         self._at_start: set[str] = set()
         """The changed paths that were there when the workers started."""
+        self._awaiting: dict[str, set[str]] = {}
+        """For each token, the paths that have had a placeholder for it."""
         self._by_target: dict[str, Change] = {}
         self._open: set[str] = set()
         """The files that are being written. inotify misses writes through a mapping."""
@@ -97,6 +99,11 @@ class Folder:
     def apply(self, changes: Sequence[Change]) -> None:
         """Make the changes of other hosts here, with placeholders for the files that we lack."""
         self.refresh(change.path for change in changes if change.token != FOLDER)
+        for path in {change.path for change in changes if change.entry is not None}:
+            # A worker that has opened a file for writing may not have flushed anything yet.
+            entry = None if self.versions.own_at(path) else self.disk.get(path)
+            if entry is not None and entry.type == Type.FILE and self._is_open(path):
+                self._record(path, entry, None)
         arrived: dict[str, list[Change]] = defaultdict(list)
         for change in changes:
             is_new = self.versions.add(change)
@@ -126,7 +133,7 @@ class Folder:
     def deliver(self, files: Mapping[str, Path]) -> None:
         """Replace the placeholders of these tokens by these files, which have arrived whole."""
         self.refresh()
-        versions = [one for one in self.awaited.values() if one.token in files]
+        versions = self.awaiting(files)
         placed: dict[str, Path] = {}
         with self._keeping_times([one.path for one in versions], {}):
             for version in versions:
@@ -140,6 +147,11 @@ class Folder:
                 if entry and (old := self.placeholders.take_old(entry.target)):
                     self._release(old)
         self._write_journal()
+
+    def awaiting(self, tokens: Iterable[str]) -> list[Change]:
+        """Return the versions with these tokens that have a placeholder."""
+        found = ((one, self.awaited.get(p)) for one in tokens for p in self._awaiting.get(one, ()))
+        return [version for token, version in found if version and version.token == token]
 
     def version_behind(self, target: str) -> Change | None:
         """Return the version for which a placeholder with this target stands."""
@@ -171,9 +183,9 @@ class Folder:
         elif moved is not None and entry.type == Type.FILE:
             token = moved.token
         if entry is not None and real is not None:
-            with self.disk.reading(path):
+            with self.disk.reads.ignoring(path):
                 is_private = bool(why_it_stays(self.root, path, real)) if real is entry else False
-                is_open = entry.type == Type.FILE and _is_open(self.root / path)
+            is_open = entry.type == Type.FILE and self._is_open(path)
         made_at = (entry.ctime_ns / 1e9 if entry else time.time()) - self.ahead_seconds
         change = Change(path, real, token, _token(self.shown(path)), self.host, self._count)
         change = change._replace(time=made_at, is_open=is_open, is_private=is_private)
@@ -195,10 +207,17 @@ class Folder:
         self._open.discard(path)
         if entry is not None and is_placeholder(entry.target):
             self.awaited[path] = self._by_target[entry.target] = version
+            self._awaiting.setdefault(version.token, set()).add(path)
         elif version.is_file:
             self.holding[version.token] = path
             self._open |= {path} if is_own and version.is_open else set()
         self._lines.append((version, entry, is_own))
+
+    def _is_open(self, path: str) -> bool:
+        with self.disk.reads.ignoring(path), suppress(OSError):  # noqa: SIM117
+            with (self.root / path).open("rb", 0) as file:
+                return is_being_written(file.fileno())
+        return False
 
     def _write_journal(self) -> None:
         lines, self._lines = self._lines, []
@@ -305,9 +324,3 @@ class Folder:
 
 def _token(version: Change | None) -> str:
     return "" if version is None else version.token
-
-
-def _is_open(path: Path) -> bool:
-    with suppress(OSError), path.open("rb", 0) as file:
-        return is_being_written(file.fileno())
-    return False

@@ -63,12 +63,16 @@ class Service:
             "note_write": first_path.note if first_path else lambda **_: None,
         }
 
-    def publish(self, passed: Mapping[str, int], also: Sequence[str] = ()) -> None:
-        """Send this host's changes, and return when the launcher has them."""
+    def publish(self, passed: Mapping[str, int], *, is_thorough: bool = False) -> None:
+        """Send this host's changes, and return when the launcher has them.
+
+        Args:
+            is_thorough: whether to look at all files, and not only at those that inotify names.
+        """
         if self.first_path is not None:
             self.first_path.copy()
         with self.folder.lock:
-            self.folder.refresh(also)
+            self.folder.refresh([""] if is_thorough or not self.folder.disk.is_complete else [])
             changes, self.folder.outbox = self.folder.outbox, []
         if changes:
             self._calls.call("publish", changes=changes, passed=passed)
@@ -95,7 +99,7 @@ class Service:
         if not is_plain(path):
             return entry_at(self.folder.root, path) is not None or None
         with self.folder.lock:
-            self.folder.refresh()
+            self.folder.refresh([path])
             own, entry = self.folder.versions.own_at(path), entry_at(self.folder.root, path)
             if own is not None or entry is None:
                 return own
@@ -126,7 +130,7 @@ class Service:
                     room -= size
             tokens = set(self._urgent)
         if tokens:
-            self.fetcher.fetch(lambda one: one.token in tokens, "looks")
+            self.fetcher.fetch(tokens, "looks")
             with self.folder.lock:
                 self._urgent -= tokens
 
@@ -138,7 +142,7 @@ class Service:
             self._fetch_version(version, how)
 
     def _fetch_version(self, version: Change, how: str) -> None:
-        problems = self.fetcher.fetch(lambda one: one.token == version.token, how)
+        problems = self.fetcher.fetch([version.token], how)
         for path, problem in problems.items():
             if problem == BUSY and how != "looks":
                 raise OSError(errno.EBUSY, f"another host keeps writing {path}: add a barrier")
@@ -148,7 +152,9 @@ class Service:
     def _fetch_all(self, below: str) -> None:
         with self.folder.lock:
             self.folder.refresh()
-        self.fetcher.fetch(lambda one: f"{one.path}/".startswith(below and f"{below}/"), "looks")
+            awaited, start = self.folder.awaited, below and f"{below}/"
+            tokens = {one.token for path, one in awaited.items() if f"{path}/".startswith(start)}
+        self.fetcher.fetch(tokens, "looks")
 
     def _look_for(self, path: str) -> bool:
         found = map(change_in, self._calls.call("look_for", path=path).value)

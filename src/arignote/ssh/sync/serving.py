@@ -68,7 +68,7 @@ def _opened(folder: Folder, token: str, *, is_for_user: bool) -> Iterator[int]:
         if not has_only_folders_above(folder.root, path):
             raise FileNotFoundError
         handle = os.open(folder.root / path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
-    with folder.disk.reading(path):
+    with folder.disk.reads.ignoring(path):
         try:
             status = os.fstat(handle)
             entry = entry_of(status.st_mode, status.st_size, 0, 0, 0)

@@ -11,7 +11,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 _MODIFY, _ATTRIB, _CLOSE_WRITE, _CLOSE_READ = 0x2, 0x4, 0x8, 0x10
@@ -109,6 +109,7 @@ class Reads(_Inotify):
     def __init__(self, root: Path) -> None:
         self._times: dict[str, float] = {}
         self._counts: Counter[int] = Counter()
+        self._ignored: list[str] = []
         super().__init__(root)
 
     def take(self) -> dict[str, float]:
@@ -119,21 +120,21 @@ class Reads(_Inotify):
             self._counts.clear()
         return times
 
-    def last(self, path: str) -> float | None:
-        """Return the time that `take` would give for a path."""
+    @contextmanager
+    def ignoring(self, path: str) -> Iterator[None]:
+        """In this block the agent reads a file, which must not count as a worker's read."""
         with self._lock:
             self._drain()
-            return self._times.get(path)
-
-    def reset(self, path: str, last: float | None) -> None:
-        """Forget the agent's own read of a path, before which this was the `last` time."""
-        with self._lock:
-            self._drain()
-            self._times.pop(path, None)
-            self._times |= {} if last is None else {path: last}
+            self._ignored.append(path)
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._drain()
+                self._ignored.remove(path)
 
     def _note(self, watch: int, mask: int, path: str) -> None:
-        if path and not mask & _IS_FOLDER:
+        if path and not mask & _IS_FOLDER and path not in self._ignored:
             self._times[path] = time.time()
             self._counts[watch] += 1
             if self._counts[watch] == _MOST_READS:
