@@ -32,11 +32,17 @@ from arignote.session.alone import note_exchange
 class Group(Members):
     """The collectives of a process group, and messages between two of its members."""
 
-    def _run(self, job: Callable[[], None], result: Sequence[Tensor], opts: Any) -> Completed:
+    def _run(
+        self,
+        job: Callable[[], None],
+        result: Sequence[Tensor],
+        opts: Any,
+        inputs: Sequence[Tensor] = (),
+    ) -> Completed:
         self._sequence_number += 1
         if getattr(job, "func", None) != self._collectives.match:  # A barrier carries no data.
             note_exchange()
-        return self._queue.run(job, result, opts)
+        return self._queue.run(job, result, opts, inputs)
 
     def agree(self, *call: Any) -> None:
         """Wait for all members, whose `call` must be the same."""
@@ -103,7 +109,8 @@ class Group(Members):
         pairs = list(zip(lists, inputs, strict=True))
         for outputs, tensor in pairs:
             checks.parts("all_gather", outputs, tensor, self._rank, self._size)
-        return self._run(partial(_call_each, self._collectives.all_gather, pairs), result, opts)
+        job = partial(_call_each, self._collectives.all_gather, pairs)
+        return self._run(job, result, opts, inputs)
 
     @collective("allgather_", c10d.AllgatherOptions)
     def allgather(self, lists: Any, inputs: Any, opts: Any) -> Completed:
@@ -146,7 +153,8 @@ class Group(Members):
         root = checks.member("gather", opts.rootRank, self._size)
         if self._rank == root:
             checks.parts("gather", outputs, tensor, root, self._size, equal=True)
-        return self._run(partial(self._collectives.gather, outputs, tensor, root), outputs, opts)
+        job = partial(self._collectives.gather, outputs, tensor, root)
+        return self._run(job, outputs, opts, [tensor])
 
     @collective("gather_", c10d.GatherOptions)
     def gather(self, lists: Any, inputs: Any, opts: Any) -> Completed:
@@ -171,7 +179,8 @@ class Group(Members):
         inputs = list(lists[0]) if lists and self._rank == root else []
         if self._rank == root:
             checks.parts("scatter", inputs, output, root, self._size, equal=True)
-        return self._run(partial(self._collectives.scatter, output, inputs, root), outputs, opts)
+        job = partial(self._collectives.scatter, output, inputs, root)
+        return self._run(job, outputs, opts, inputs)
 
     def _reduce_scatter(self, outputs: Any, lists: Any, opts: Any) -> Completed:
         operation = checks.operation(opts, outputs)
@@ -180,7 +189,7 @@ class Group(Members):
         for output, inputs, _ in calls:
             checks.parts("reduce_scatter", inputs, output, self._rank, self._size)
         job = partial(_call_each, self._collectives.reduce_scatter, calls)
-        return self._run(job, outputs, opts)
+        return self._run(job, outputs, opts, [one for inputs in lists for one in inputs])
 
     def _reduce_scatter_wholes(self, outputs: Any, inputs: Any, opts: Any) -> Completed:
         lists = [
@@ -214,7 +223,8 @@ class Group(Members):
         checks.one_each("all_to_all", outputs, self._size)
         checks.parts("all_to_all", inputs, outputs[self._rank], self._rank, self._size)
         checks.parts("all_to_all", outputs, inputs[self._rank], self._rank, self._size)
-        return self._run(partial(self._collectives.all_to_all, outputs, inputs), result, opts)
+        job = partial(self._collectives.all_to_all, outputs, inputs)
+        return self._run(job, result, opts, inputs)
 
     @collective("alltoall_", c10d.AllToAllOptions)
     def alltoall(self, outputs: Any, inputs: Any, opts: Any) -> Completed:
@@ -286,3 +296,6 @@ def _store_message(vector: Tensor, tensor: Tensor) -> None:
     """Copy a message that has arrived into its tensor; any thread may call this."""
     with below_autograd():
         copy_back(vector, tensor)
+    if not tensor.is_cpu:
+        # A strided tensor is filled by a kernel, and the receiver may read it on another stream.
+        accelerator.wait_for_stream(tensor.device)

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, TimeoutError
-from contextlib import nullcontext
+from contextlib import ExitStack
 from datetime import timedelta
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any
@@ -151,15 +151,20 @@ class Transfer(Completed):
     _source_rank = source_rank
 
 
-def _run_on_device(
-    job: Callable[[], None], device: torch.device, stream: SideStream | None, inputs_ready: Mark
+def _run_on_devices(
+    job: Callable[[], None], ready: Mapping[torch.device, Mark], streams: Sequence[SideStream]
 ) -> None:
-    """Run `job` after `inputs_ready`, on `stream` or else on this thread's current stream."""
-    with accelerator.using(device), stream.inside() if stream else nullcontext():
-        inputs_ready.precede()
+    """Run `job` after each device's mark, on `streams` or else on this thread's current streams."""
+    with ExitStack() as contexts:
+        for stream in streams:
+            contexts.enter_context(stream.inside())
+        contexts.enter_context(accelerator.using(next(iter(ready))))
+        for mark in ready.values():
+            mark.precede()
         job()
-        # The results must be complete, since any other stream may read them.
-        accelerator.wait_for_stream(device)
+        # Any other stream may now read the results, and overwrite or reuse the inputs.
+        for device in ready:
+            accelerator.wait_for_stream(device)
 
 
 class WorkQueue:
@@ -183,19 +188,25 @@ class WorkQueue:
         """The error of an earlier operation, after which the members' messages no longer match."""
 
     def run(
-        self, job: Callable[[], None], result: Sequence[Tensor], options: Any = None
+        self,
+        job: Callable[[], None],
+        result: Sequence[Tensor],
+        options: Any = None,
+        inputs: Sequence[Tensor] = (),
     ) -> Completed:
         """Run `job` after all others: here if the caller waits anyway, otherwise in the thread.
 
         Args:
             result: the tensors that the job changes.
             options: torch's options, such as `AllreduceOptions`.
+            inputs: the tensors that the job only reads, which may lie on other devices.
         """
-        if (device := next((one.device for one in result if not one.is_cpu), None)) is not None:
+        if devices := {one.device: None for one in (*result, *inputs) if not one.is_cpu}:
             # On the default stream, the job's copies would queue behind the backward pass. But a
             # sparse result gets new memory, which a side stream could reuse while it is being read.
-            stream = None if any(one.is_sparse for one in result) else self._stream_of(device)
-            job = partial(_run_on_device, job, device, stream, Mark(device))
+            is_sparse = any(one.is_sparse for one in result)
+            streams = [] if is_sparse else list(map(self._stream_of, devices))
+            job = partial(_run_on_devices, job, {one: Mark(one) for one in devices}, streams)
         seconds, waits = self.seconds, False
         if options is not None:
             given = options.timeout.total_seconds()
