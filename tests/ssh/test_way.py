@@ -52,3 +52,23 @@ def test_the_advice_for_a_public_address_works(monkeypatch):
 
 def test_the_users_own_choice_needs_no_reason(monkeypatch):
     assert described(monkeypatch, "tunnel", own=["2a01::1"]) == "through an ssh tunnel"
+
+
+@pytest.mark.parametrize(
+    ("line", "is_refusal"),
+    [
+        ("channel 2: open failed: administratively prohibited: open failed", True),
+        ("Warning: remote port forwarding failed for listen port 4000", True),
+        ("Warning: remote port forwarding failed for listen port 40001", False),
+        ("Unauthorized access is prohibited.", False),
+    ],
+)
+def test_only_sshs_own_words_refuse_a_tunnel(monkeypatch, wait_until, line, is_refusal):
+    """During a slow login, a banner is all that ssh has said."""
+    says = ["sh", "-c", 'echo "$0" >&2', line]
+    monkeypatch.setattr(way, "ssh_command", lambda *_: says)
+    tunnel = way.Tunnel("b", "-R", 4000, 4000)
+    wait_until(lambda: tunnel._process.poll() == 0, 30, "the stand-in for ssh has not ended")
+    refusal = tunnel.refusal()
+    tunnel.close()
+    assert refusal == (line if is_refusal else "")

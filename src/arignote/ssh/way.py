@@ -136,7 +136,9 @@ class Tunnel:
         said = os.pread(self._errors.fileno(), 1 << 16, 0).decode(errors="replace").strip()
         if self.has_broken:
             return said.rpartition("\n")[2].strip() or "ssh has ended"
-        found = re.search(rf".*(prohibited|failed for listen port {self._port})[^\r\n]*", said)
+        # A banner or a login script may say that something else is prohibited.
+        refusals = f"administratively prohibited|failed for listen port {self._port}"
+        found = re.search(rf".*({refusals})\b[^\r\n]*", said)
         return found[0] if found else ""
 
     def close(self) -> None:
