@@ -89,7 +89,7 @@ def test_the_weights_are_those_of_two_torchruns_by_hand(lab):
     )
     lab(f"""
         note ours {RUN} --hosts localhost,b {FIXED} train.py listeners
-        ssh -N -R 29500:localhost:29500 b 2> /dev/null & tunnel=$!
+        ssh -ntt -R 29500:localhost:29500 b sleep infinity > /dev/null 2>&1 & tunnel=$!
         cp train.py $TOP; $ON h1 {by_hand} --node-rank=1 $TOP/train.py > /dev/null &
         note hand {by_hand} --node-rank=0 train.py; kill $tunnel""")
     ours = lab.log("ours")
