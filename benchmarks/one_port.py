@@ -150,6 +150,11 @@ def in_tunnel(version):
     import torch
     import torch.distributed as dist
 
+    try:
+        from arignote.unchanged.qsgd import code, route
+    except ImportError:
+        from arignote.qsgd import code, route  # This is their place in 0.6.0.
+
     dist.init_process_group("gloo")
     rank = dist.get_rank()
     # A run fails if its rule has had nothing to train.
@@ -166,6 +171,14 @@ def in_tunnel(version):
         for ours, theirs in zip(leaving.chunk(PARTS), arriving.chunk(PARTS), strict=True):
             dist.all_to_all_single(theirs, ours, sizes, sizes, group)
 
+    def sum_unrounded(way, at_once):
+        exact = code.Exact(leaving.dtype)
+        sums = [way.sum_(part, exact, lambda: 0) for part in leaving.chunk(PARTS)]
+        for one in sums if at_once else ():
+            next(one)
+        for one in sums:
+            list(one)
+
     def both_ways(connection):
         sent = sender.submit(connection.sendall, leaving.numpy())
         assert connection.recv_into(arriving.numpy(), 0, socket.MSG_WAITALL) == BUCKET_BYTES
@@ -178,6 +191,9 @@ def in_tunnel(version):
         calls["small", f"all-reduce, {name}"] = partial(dist.all_reduce, leaving[:1], group=group)
         calls["large", f"all-reduce, {name}"] = partial(dist.all_reduce, leaving, group=group)
         calls["large", f"{PARTS} all-to-alls, {name}"] = partial(swap, group)
+    way = route.Route(groups["gloo"], ["a", "b"])
+    for how, at_once in (("one by one", False), ("at once", True)):
+        calls["large", f"{PARTS} sums of qsgd {how}, gloo"] = partial(sum_unrounded, way, at_once)
     for name, (port, _) in PLAIN_SSH.items():
         place = "127.0.0.1", port
         listener = None if rank else socket.create_server(place)

@@ -2,9 +2,11 @@
 
 import hashlib
 import queue
+import threading
 import weakref
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 from types import SimpleNamespace
 
 import pytest
@@ -13,6 +15,7 @@ import torch.distributed as dist
 from torch.overrides import TorchFunctionMode
 
 from arignote.base import accelerator
+from arignote.unchanged.qsgd import over_gloo
 from arignote.unchanged.qsgd.route import Route
 from arignote.unchanged.qsgd.sums import Sums
 from arignote.unchanged.qsgd.timer import Timer
@@ -54,6 +57,7 @@ def all_to_all_of_threads(monkeypatch):
         return group.all_to_all(output, given, received, sent)
 
     monkeypatch.setattr(dist, "all_to_all_single", start)
+    monkeypatch.setattr(dist, "get_backend_config", lambda _: "cpu:other")
 
 
 def on_hosts(hosts, work, fast=()):
@@ -81,7 +85,7 @@ def two_passes(sums, member):
             sums.begin(bucket, bits)
         sums.finish()
         digest.update(torch.cat(buckets).numpy().tobytes())
-    return digest.hexdigest()[:12], member.calls
+    return digest.hexdigest()[:12], getattr(member, "calls", None)
 
 
 RELEASED = {
@@ -172,3 +176,75 @@ def test_two_hosts_keep_only_one_message_each_if_nothing_arrives(bits, stated, b
 
 def test_a_decoded_message_is_freed():
     assert peak_bytes_per_weight(4, 12, fast=(0, 1)) < 1.1 / 12
+
+
+@pytest.fixture
+def over_real_gloo(monkeypatch):
+    """Like `on_hosts`, but each thread has a group of gloo."""
+
+    def within_host(output, given, received, sent, group, async_op):
+        return group.alltoall_base(output, given, received, sent)
+
+    monkeypatch.setattr(dist, "all_to_all_single", within_host)
+    monkeypatch.setattr(dist, "get_backend_config", lambda _: "cpu:gloo,cuda:gloo")
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+
+    def run_all(hosts, work, seconds=60):
+        store, size = dist.HashStore(), len(hosts)
+
+        def connect(rank):
+            return dist.ProcessGroupGloo(store, rank, size, timedelta(seconds=seconds))
+
+        def run(group):
+            return work(Sums(Route(group, hosts), Timer(None, CPU)), group)
+
+        with ThreadPoolExecutor(size) as pool:
+            groups = list(pool.map(connect, range(size)))
+            return list(pool.map(run, groups))
+
+    return run_all
+
+
+@pytest.mark.parametrize("hosts", ["ab", "abc", "aab", "aabbcc"])
+def test_gloos_single_messages_give_the_bits_of_the_release(over_real_gloo, hosts):
+    assert {digest for digest, _ in over_real_gloo(hosts, two_passes)} == {RELEASED[hosts]}
+    assert "qsgd" not in {thread.name for thread in threading.enumerate()}
+
+
+def test_under_gloo_all_receives_are_posted_before_the_first_send():
+    calls, done = [], SimpleNamespace(wait=lambda: True)
+    group = SimpleNamespace(
+        recv=lambda _, peer, tag: calls.append(("recv", peer)) or done,
+        send=lambda _, peer, tag: calls.append(("send", peer)) or done,
+    )
+    over_gloo.Exchange(group, *torch.zeros(2, 2, 1), [0, 2], None).wait()
+    assert calls == [("recv", 0), ("recv", 2), ("send", 0), ("send", 2)]
+
+
+def test_under_gloo_what_has_arrived_is_decoded_and_freed_in_the_pass(over_real_gloo):
+    def work(sums, group):
+        buckets = [gradients(64_000, group.rank()) for _ in range(12)]
+        with Memory(buckets) as memory:
+            for bucket in buckets:
+                sums.begin(bucket, 4)
+                sums._route._last_exchange.join()
+            sums.finish()
+        return memory.per_given_float
+
+    assert max(over_real_gloo("ab", work)) < 2 * 1.1 / 12
+
+
+def test_under_gloo_a_message_that_never_comes_ends_with_the_groups_timeout(over_real_gloo):
+    def work(sums, group):
+        for _ in range(1 + group.rank()):
+            sums.begin(gradients(1000, 0), 4)
+        sums.finish()
+
+    with pytest.raises(RuntimeError, match="Timed out"):
+        over_real_gloo("ab", work, seconds=3)
+
+
+def test_a_cpu_keeps_to_all_to_alls_if_another_host_has_a_gpu(monkeypatch):
+    monkeypatch.setattr(dist, "get_backend_config", lambda _: "cpu:gloo,cuda:gloo")
+    monkeypatch.setattr(dist, "all_reduce", lambda on_cpus, *_: on_cpus.zero_())
+    assert {digest for digest, _ in on_hosts("ab", two_passes)} == {RELEASED["ab"]}

@@ -9,6 +9,7 @@ so a script means what it means under DDP.
     hook.py       a backward pass, from a bucket to its future; begin here
     sums.py       a bucket's pieces and their seeds; FSDP's units come here too
     route.py      the messages of one piece of a bucket, within a host and between the hosts
+    over_gloo.py  how those between the hosts travel on CPUs under gloo
     pipeline.py   when each message starts, and why that order is safe
     code.py       the rounding, with torch's operations; fastest.py takes Numba or Triton for it
     choice.py     how many bits the link allows, from the timings of timer.py

@@ -5,6 +5,8 @@ Why these collectives cannot race or deadlock:
 - All of them start within DDP's call of the hook, and none in a callback or a thread of ours. Their
   order follows from the sizes of the buckets alone, and never from what has arrived. So they lie
   between SyncBatchNorm's, the script's and DDP's own just as DDP's all-reduces would.
+- The single messages of `over_gloo.py` start in the same places, and each pair of workers matches
+  them in that order. Their thread only waits.
 - A sum whose message has arrived is decoded early, which frees its memory, but only if it needs no
   further collective. So the workers need not agree on that, and the pass never waits for it.
 - The last call of the hook ends all sums. A worker under `join()` makes the same calls without a

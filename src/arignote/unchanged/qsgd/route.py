@@ -10,6 +10,7 @@ carries lane i over the link. With one worker on each host, only the middle stag
 
 Each stage is an all-to-all in which a worker sends nothing to most others. So it needs no group of
 its own, and serves any group of the script. Between the hosts, a worker sends nothing to itself.
+On CPUs under gloo, single messages replace the all-to-alls between the hosts (`over_gloo.py`).
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from arignote.unchanged.qsgd import over_gloo
 from arignote.unchanged.qsgd.code import BLOCK, Code, Exact
 
 
@@ -67,6 +69,9 @@ class Route:
         self._others = [rank for rank in self._peers if rank != self.rank]
         self._place = self._peers.index(self.rank) if self._carries else 0
         self._neighbors = neighbors if host_group is None else list(range(len(neighbors)))
+        self._is_over_gloo: bool | None = None
+        """Whether `over_gloo` suits, on which the workers agree before their first message."""
+        self._last_exchange: over_gloo.Exchange | None = None
 
     def all_reduce_(self, values: Tensor) -> Sum:
         """Sum `values` without rounding them, with one all-reduce as DDP does."""
@@ -155,7 +160,14 @@ class Route:
         return arriving
 
     def _start_between_hosts(self, leaving: Tensor, arriving: Tensor) -> Any:
-        return _start_all_to_all(self.group, leaving, arriving, self._others, self._others)
+        group, others = self.group, self._others
+        if self._is_over_gloo is None:
+            self._is_over_gloo = over_gloo.suits(group, leaving.device)
+        if not self._is_over_gloo:
+            return _start_all_to_all(group, leaving, arriving, others, others)
+        earlier = self._last_exchange
+        self._last_exchange = over_gloo.Exchange(group, leaving, arriving, others, earlier)
+        return self._last_exchange
 
 
 def _decoded(code: Code, messages: Tensor) -> Tensor:
