@@ -314,7 +314,7 @@ def test_each_problem_gets_a_line(site):
     assert re.fullmatch(
         "arignote: error: ssh cannot log in to me@x .*: check the name.*\n"
         "arignote: error: me@b has no Python with Arignote at ~/none: "
-        ".*launch.python=.*pip install.*\n",
+        ".*launch.python=PATH.*launch.python=copy.*\n",
         err,
     )
 

@@ -75,8 +75,8 @@ class Launch(Section):
     """What starts the processes; auto: srun in a Slurm allocation whose PMI the MPI supports, ssh
     for [some scripts](two-machines.md#ssh-or-mpi), else mpirun."""
     python: str = ""
-    """With ssh, the Python of the other hosts, or several with colons between them; empty: this
-    one's path, else that on a host's PATH."""
+    """With ssh, the Python of the other hosts, or several with colons between them; `copy`: a copy
+    of this one with its packages; empty: a host's own if that has this Arignote, else a copy."""
     copy_gb: Annotated[float, Field(ge=0, le=10**6)] = 2.0
     """With ssh, the largest working folder that is copied to other hosts; 0: they use the same
     path without a copy."""

@@ -27,6 +27,7 @@ from arignote.ssh.host.torchrun import TORCHRUN_ENDED
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.job import Job, moved, torchrun_options
 from arignote.ssh.link import Event, Link, LostHostError
+from arignote.ssh.python import program
 from arignote.ssh.screen import Screen, Terminal
 from arignote.ssh.way import Way
 
@@ -137,6 +138,7 @@ class Attempt:
             restarts=restarts,
             terminal=asdict(self._terminal),
             files=self._folders.setup_for(link.name),
+            program=program.setup() if link.is_remote else None,
         )
         return [name for name in lacking if name not in variables]
 

@@ -10,23 +10,20 @@ from arignote.config.settings import Launch
 from arignote.launch.software import NOT_INSTALLED, code_hash, version_of
 from arignote.ssh.host.facts import Facts
 from arignote.ssh.link import CrashError, Link
-from arignote.ssh.login import destination
-
-_ANOTHER_PYTHON = "or name another Python with --set launch.python=PATH"
+from arignote.ssh.login import TAKE_COPY, destination
 
 
 def ask_and_check(link: Link, settings: Launch, *, counts_gpus: bool) -> None:
     """Set `link.facts`; raise a UserError if the host's software differs from ours."""
     name, version = link.name, arignote.__version__
     if not link.version:
-        tried = settings.python or "this host's path or on its PATH"
+        tried = settings.python or "the place where it had one"
         raise UserError(
-            f"{name} has no Python with Arignote at {tried}: if an environment there has it, as "
-            "one of conda, name its Python with --set launch.python=PATH; otherwise activate your "
-            f"script's environment there, and run `pip install .` in a clone of version {version}"
+            f"{name} has no Python with Arignote at {tried}: name one that has version {version} "
+            f"with --set launch.python=PATH; or {TAKE_COPY}"
         )
     pip = f"{shlex.quote(link.python)} -m pip install"
-    install = f"run `{pip} .` there in a copy of this host's clone, {_ANOTHER_PYTHON}"
+    install = f"run `{pip} .` there in a copy of this host's clone; or {TAKE_COPY}"
     if link.version != version:
         raise UserError(f"{name} has Arignote {link.version}, and this host {version}: {install}")
     try:
@@ -46,7 +43,7 @@ def ask_and_check(link: Link, settings: Launch, *, counts_gpus: bool) -> None:
         command = ["ssh", destination(name), f"{pip} torch=={ours.partition('+')[0]}"]
         raise UserError(
             f"torch is {theirs} on {name}, and {ours} on this host: run `{shlex.join(command)}`, "
-            "or allow that with --set launch.check_hosts=false"
+            f"or allow that with --set launch.check_hosts=false; or {TAKE_COPY}"
         )
 
 

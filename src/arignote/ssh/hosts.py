@@ -13,8 +13,12 @@ from typing import Any, TypeVar
 from arignote.base.errors import ArignoteError, UserError
 from arignote.config.settings import Launch
 from arignote.launch.software import code_hash, version_of
+from arignote.ssh import login
 from arignote.ssh.checks import ask_and_check
 from arignote.ssh.link import Event, Events, Link, LostHostError
+from arignote.ssh.python import program
+from arignote.ssh.python.choice import Pythons
+from arignote.ssh.python.differences import Differences
 from arignote.ssh.screen import Screen
 
 T = TypeVar("T")
@@ -47,6 +51,8 @@ class Hosts:
         self.helper = Link("localhost", self.events)
         """The agent of the user's folder, which has no workers of its own; see `add_helper`."""
         self.on_event: Callable[[Event], None] = lambda _: None
+        self._pythons, self._misses = Pythons(settings, screen), program.Misses(settings, screen)
+        self.differences = Differences()
         self.obeyed = 0
         """How many of the signals in `asked` have been dealt with."""
 
@@ -71,21 +77,21 @@ class Hosts:
         """
         # Both values are cached, so computing them during the login saves the checks that time.
         threading.Thread(target=lambda: (code_hash(), version_of("torch")), daemon=True).start()
-
-        def open_one(link: Link) -> str:
-            if not (problem := self._open(link, counts_gpus=link.name in counted)):
-                then(link)
-            return problem
-
-        answers = self.each(open_one)
-        if problems := list(dict.fromkeys(filter(None, answers.values()))):
+        found = self._open_all(self.by_name, counted, then)
+        if problems := list(dict.fromkeys(found.values())):
             for line in problems[:-1]:
                 self._screen.say(f"error: {line}")
             raise UserError(problems[-1])
+        for link in self.links:
+            if link.is_remote and link.name not in self._pythons.copied:
+                self.differences.compare(link.name, link.facts.packages)
+        for line in self.differences.lines():
+            self._screen.remark(line)
 
     def add_helper(self) -> None:
         """Start the `helper`. As a process of its own, it tidies up even if we are killed."""
-        self.helper.open("")
+        self.helper.log_in()
+        self.helper.start_agent(login.own_script())
 
     def reconnect(self) -> None:
         """Give each lost host a new agent; raise an ArignoteError if one does not come back."""
@@ -95,10 +101,9 @@ class Hosts:
         if lost:
             self._screen.say(f"waiting up to {seconds:g} s for {', '.join(lost)}")
         while lost:
-            self.each(Link.close, lost)
-            self.by_name |= {name: Link(name, self.events) for name in lost}
+            self._renew(lost)
             # After a reboot, Python's disk may come later than sshd, so any problem may pass.
-            problems = {name: line for name, line in self.each(self._open, lost).items() if line}
+            problems = self._open_all(lost)
             if (lost := list(problems)) and time.monotonic() > deadline:
                 raise ArignoteError(
                     f"{lost[0]} has not come back within {seconds:g} s "
@@ -161,30 +166,65 @@ class Hosts:
     def poll(self, seconds: float = 0.0) -> None:
         """Wait up to `seconds` for an event, and handle all events that have come."""
         with suppress(queue.Empty):
-            self.on_event(self.events.get(timeout=seconds))
+            self._handle(self.events.get(timeout=seconds))
             for _ in range(self.events.qsize()):
-                self.on_event(self.events.get_nowait())
+                self._handle(self.events.get_nowait())
         self._show_crashes()
         self._screen.refresh()
+
+    def _handle(self, event: Event) -> None:
+        self.differences.hear(event)
+        self._misses.hear(event)
+        self.on_event(event)
 
     def _show_crashes(self) -> None:
         for link in (*self.links, self.helper):
             self._screen.show_crashes(link.name, link.crashes.values())
 
-    def _open(self, link: Link, *, counts_gpus: bool = False) -> str:
-        """Start and check an agent; return the problem, if there is one."""
-        try:
-            link.open(self._settings.python)
-            ask_and_check(link, self._settings, counts_gpus=counts_gpus)
-        except ArignoteError as error:
-            link.close()
-            return str(error)
-        return ""
+    def _renew(self, names: Collection[str]) -> None:
+        self.each(Link.close, names)
+        self.by_name |= {name: Link(name, self.events) for name in names}
+
+    def _open_all(
+        self,
+        names: Collection[str],
+        counted: Collection[str] = (),
+        then: Callable[[Link], None] = _skip,
+    ) -> dict[str, str]:
+        """Start and check these hosts' agents; return the problems of those that have failed."""
+
+        def open_one(link: Link) -> str | None:
+            """Return the problem or an empty text; None if the host first needs our Python."""
+            try:
+                if not self._pythons.start_agent(link):
+                    return None
+                ask_and_check(link, self._settings, counts_gpus=link.name in counted)
+            except ArignoteError as error:
+                link.close()
+                return str(error)
+            then(link)
+            return ""
+
+        found = self.each(open_one, names)
+        bare = [name for name in found if found[name] is None]
+        # A copy takes minutes, which the user must not wait for another host's error.
+        if bare and not any(found.values()):
+            self._renew(bare)
+            try:
+                self._pythons.bring(self, bare)
+            except ArignoteError as error:
+                return dict.fromkeys(bare, str(error))
+            found |= self.each(open_one, bare)
+        problems = {name: line for name, line in found.items() if line}
+        first = next(iter(problems.values()), "")
+        for name in (name for name in bare if found[name] is None):
+            problems[name] = first or f"the copy of this Python does not start on {name}: try again"
+        return problems
 
     def close(self) -> None:
         """End all agents."""
-        links = *self.links, self.helper
-        threads = [threading.Thread(target=link.close, daemon=True) for link in links]
+        ends = *self.links, self.helper, self._pythons
+        threads = [threading.Thread(target=one.close, daemon=True) for one in ends]
         for thread in threads:
             thread.start()
         for thread in threads:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import queue
 import select
@@ -19,7 +20,7 @@ from arignote import __version__
 from arignote.base.errors import ArignoteError, UserError
 from arignote.launch.hosts import is_here
 from arignote.ssh import login
-from arignote.ssh.channel import SILENT_SECONDS, Channel, Kind, message_in, write_all
+from arignote.ssh.channel import SILENT_SECONDS, Channel, Kind, message_in
 from arignote.ssh.crashes import crashes_in
 from arignote.ssh.host.facts import Facts
 from arignote.ssh.sync.calls import Calls
@@ -28,6 +29,7 @@ _LOGIN_SECONDS = 60.0
 _ANSWER_SECONDS = 600.0
 """How long a living agent may neither answer nor move a byte, as when its disk hangs."""
 _CLOSE_SECONDS = 3.0
+_PIPE_BYTES = 1 << 20
 _MOST_LINES = 1000
 _MOST_EVENTS = 1000
 """With more unhandled events, we stop reading. So workers wait for a slow terminal, as usual."""
@@ -55,7 +57,10 @@ Events = queue.SimpleQueue[Event]
 
 
 class Link:
-    """The connection to one agent. Call `open` first; `close` may be called at any time."""
+    """The connection to one host, on which `sh` runs until an agent replaces it.
+
+    Call `log_in` first; `close` may be called at any time.
+    """
 
     channel: Channel
     facts: Facts
@@ -80,12 +85,8 @@ class Link:
         self._active_at = 0.0
         self.why_closed = f"the connection to {name} is closed"
 
-    def open(self, python: str) -> None:
-        """Log in and start the agent; `python` is the setting `launch.python`.
-
-        Raises:
-            LostHostError: the login has failed.
-        """
+    def log_in(self) -> None:
+        """Start the login. If it fails, the first `ask` says why."""
         # Another account on this machine needs ssh too.
         self.is_remote = "@" in self.name or not is_here(self.name)
         command = login.ssh_command(self.name, "-oClearAllForwardings=yes")
@@ -102,15 +103,88 @@ class Link:
             )
         except FileNotFoundError:
             raise UserError("there is no ssh here: run `sudo apt install openssh-client`") from None
-        target, source = cast("IO[bytes]", process.stdin), cast("IO[bytes]", process.stdout)
+        self._target = cast("IO[bytes]", process.stdin)
+        self._source = cast("IO[bytes]", process.stdout)
         self._listener = threading.Thread(target=self._listen, args=[process.stderr], daemon=True)
         self._listener.start()
-        with suppress(OSError):
-            write_all(target, login.start_script(python, is_remote=self.is_remote))
-        self.version, _, self.python = self._greeting(source).partition(" ")
-        self.channel = Channel(source, target)
-        self.is_open = True
-        threading.Thread(target=self._read, args=[source], daemon=True).start()
+
+    def ask(self, script: bytes) -> str:
+        """Let `sh` run a script, and return its `answer`."""
+        with suppress(BrokenPipeError):
+            self.write(script, _LOGIN_SECONDS)
+        return self.answer(_LOGIN_SECONDS)
+
+    def start_agent(self, script: bytes) -> bool:
+        """Run a script of `login.py`; return whether it has found a Python for the agent."""
+        self.version, _, self.python = self.ask(script).partition(" ")
+        if self.version:
+            self.channel = Channel(self._source, self._target)
+            self.is_open = True
+            threading.Thread(target=self._read, args=[self._source], daemon=True).start()
+        return bool(self.version)
+
+    def write(self, data: bytes, seconds: float) -> None:
+        """Write to the stdin of `sh`; raise a BrokenPipeError if it has ended.
+
+        Raises:
+            LostHostError: the host has taken no byte for so many seconds.
+        """
+        rest, waiting = memoryview(data), select.poll()
+        try:
+            if len(data) >= _PIPE_BYTES:
+                # ssh must not run dry while we read the next files.
+                with suppress(OSError):
+                    fcntl.fcntl(self._target, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
+            waiting.register(self._target, select.POLLOUT)
+            os.set_blocking(self._target.fileno(), False)
+            while rest:
+                if not waiting.poll(1000 * seconds):
+                    raise LostHostError(f"{self.name} has taken no data for {seconds:g} s")
+                rest = rest[self._target.write(rest) or 0 :]
+            os.set_blocking(self._target.fileno(), True)
+        except ValueError:  # Another thread has closed the link.
+            raise BrokenPipeError from None
+
+    def end_input(self) -> None:
+        """Close the stdin of `sh`, whose answers can still be read."""
+        self._target.close()
+
+    def answer(self, seconds: float) -> str:
+        """Return the rest of the next line that begins with the greeting.
+
+        Raises:
+            LostHostError: the login has failed, or no such line has come in time.
+        """
+        deadline, line, source = time.monotonic() + seconds, bytearray(), self._source
+        printed: deque[int] = deque(maxlen=4096)
+        waiting = select.poll()
+        waiting.register(source, select.POLLIN)
+        while not (line.endswith(b"\n") and line.startswith(login.GREETING.encode())):
+            if not waiting.poll(1000 * max(0.0, deadline - time.monotonic())):
+                raise LostHostError(
+                    f"{self.name} did not answer within {seconds:g} s: see whether "
+                    f"`ssh {shlex.quote(login.destination(self.name))} true` ends"
+                )
+            # Frames follow the greeting, so we must not read past it.
+            if not (byte := source.read(1)):
+                self._listener.join(1.0)
+                text = bytes(printed).decode(errors="replace")
+                raise LostHostError(login.why_no_login(self.name, list(self.said), text))
+            printed += byte
+            if line.endswith(b"\n"):
+                line.clear()
+            line += byte
+        return os.fsdecode(bytes(line)).removeprefix(login.GREETING).strip()
+
+    def read(self, size: int, seconds: float) -> bytes:
+        """Return the bytes that an answer has announced; raise a LostHostError if they stop."""
+        data, waiting = bytearray(), select.poll()
+        waiting.register(self._source, select.POLLIN)
+        while len(data) < size:
+            if not (waiting.poll(1000 * seconds) and (more := self._source.read(size - len(data)))):
+                raise LostHostError(self.why_closed)
+            data += more
+        return bytes(data)
 
     def call(self, request: str, **fields: Any) -> Any:
         """Send a request, and return the answer. Only one thread at a time may call this.
@@ -125,7 +199,7 @@ class Link:
             with suppress(queue.Empty):
                 answer = self._answers.get(timeout=0.1)
                 if "error" in answer:
-                    raise UserError(f"{self.name}: {_with_advice(answer['error'])}")
+                    raise UserError(f"{self.name}: {with_advice(answer['error'])}")
                 return answer["value"]
             if time.monotonic() - self._active_at > _ANSWER_SECONDS:
                 self.close()
@@ -155,28 +229,7 @@ class Link:
                 process.wait(_CLOSE_SECONDS)
             process.kill()
             process.wait()
-        cast("IO[bytes]", process.stdin).close()
-
-    def _greeting(self, source: IO[bytes]) -> str:
-        deadline, line = time.monotonic() + _LOGIN_SECONDS, b""
-        printed: deque[int] = deque(maxlen=4096)
-        waiting = select.poll()
-        waiting.register(source, select.POLLIN)
-        while not (line.startswith(login.GREETING.encode()) and line.endswith(b"\n")):
-            if not waiting.poll(1000 * max(0.0, deadline - time.monotonic())):
-                raise LostHostError(
-                    f"{self.name} did not answer within {_LOGIN_SECONDS:g} s: see whether "
-                    f"`ssh {shlex.quote(login.destination(self.name))} true` ends"
-                )
-            # Frames follow the greeting, so we must not read past it.
-            if not (byte := source.read(1)):
-                source.close()
-                self._listener.join(1.0)
-                text = bytes(printed).decode(errors="replace")
-                raise LostHostError(login.why_no_login(self.name, list(self.said), text))
-            printed += byte
-            line = byte if line.endswith(b"\n") else line + byte
-        return os.fsdecode(line).removeprefix(login.GREETING).strip()
+        self._target.close()
 
     def _listen(self, errors: IO[bytes]) -> None:
         has_started = False
@@ -227,7 +280,8 @@ class Link:
             self.calls.close(self.why_closed)
 
 
-def _with_advice(error: str) -> str:
+def with_advice(error: str) -> str:
+    """Return a host's error, with what to do if it means that the disk is full."""
     if "No space left" in error or "quota exceeded" in error or "No usable temporary" in error:
         return f"its disk is full ({error}): make room; `df -h ~/.cache /tmp` there shows where"
     return error

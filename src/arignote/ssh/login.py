@@ -9,6 +9,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from arignote import __version__
 from arignote.ssh.channel import SILENT_SECONDS
 
 GREETING = "arignote-agent:"
@@ -16,6 +17,13 @@ GREETING = "arignote-agent:"
 
 On both stdout and stderr, whatever precedes that line comes from ssh or from a login script.
 """
+COPY = "copy"
+"""With this value of `launch.python`, each other host runs a copy of the launcher's Python."""
+TAKE_COPY = f"--set launch.python={COPY} takes this host's"
+COPIES = '"${XDG_CACHE_HOME:-$HOME/.cache}"/arignote/pythons'
+"""The folder of those copies, as a word for `sh`."""
+OWN_VENV = "~/arignote-env"
+"""Where we advise to make an environment on a host that cannot run a copy."""
 _OPTIONS = (
     *("-T", "-x", "-oBatchMode=yes", "-oConnectTimeout=10", "-oRemoteCommand=none"),
     # We use a shared connection that exists, but start none, which would outlive the run.
@@ -32,6 +40,7 @@ _AGENT = (
 _ON_PATH = (
     "python3",
     "python",
+    f"{OWN_VENV}/bin/python",
     # The first line of our command names its Python, as after pipx.
     """ "$(sed -n '1s/^#!//p' "$(command -v arignote)" 2>/dev/null)" """,
     # conda and others only extend the PATH of a shell that the user would see.
@@ -54,30 +63,49 @@ def ssh_environment() -> dict[str, str]:
     return {**os.environ, "SSH_ASKPASS_REQUIRE": "never"}
 
 
-def start_script(named: str, *, is_remote: bool) -> bytes:
+def script(*lines: str) -> bytes:
+    """Return commands for the stdin of `sh`, so that the user's own shell has nothing to parse."""
+    # The braces make sh read all of it before a program reads from the same pipe.
+    return os.fsencode("\n".join(["{", *lines, "}\n"]))
+
+
+def own_script() -> bytes:
+    """Return the script that makes `sh` the agent on the launcher's own host."""
+    return script(f"exec {shlex.quote(sys.executable)} -c {shlex.quote(_AGENT)}")
+
+
+def search_script(named: str, code: str) -> bytes:
     """Return the script that makes `sh` find a Python and become the agent.
 
-    The script goes to stdin, so the user's own shell has nothing to parse.
-
     Args:
-        named: the setting `launch.python`.
+        named: the setting `launch.python`. If it is empty, only this version of Arignote will do.
+        code: the hash that this version's source must have, or an empty text.
     """
-    pythons: Sequence[str] = [shlex.quote(sys.executable)]
-    if not is_remote:
-        return os.fsencode(f"exec {pythons[0]} -c {shlex.quote(_AGENT)}\n")
-    pythons = [_quoted(one) for one in named.split(":")] if named else [*pythons, *_ON_PATH]
-    lines = [
-        f'try() {{ "$1" -c {shlex.quote(_IMPORT)} </dev/null >/dev/null 2>&1 &&',
-        f'exec "$1" -c {shlex.quote(_AGENT)}; }}',
-        *(f"try {python}" for python in pythons),
-        f"echo; echo {GREETING}; exit",
-    ]
     # Arignote itself may only be found through this variable.
     folders = os.environ.get("PYTHONPATH", "").split(os.pathsep)
-    if found := [one for one in folders if one and Path(one, "arignote").is_dir()]:
-        lines.insert(0, f'export PYTHONPATH="${{PYTHONPATH:+$PYTHONPATH:}}"{_quoted(found[0])}')
-    # The braces make sh read all of it before the agent reads from the same pipe.
-    return os.fsencode("\n".join(["{", *lines, "}\n"]))
+    found = [_quoted(one) for one in folders if one and Path(one, "arignote").is_dir()]
+    lines = [f'export PYTHONPATH="${{PYTHONPATH:+$PYTHONPATH:}}"{one}' for one in found[:1]]
+    if named:
+        return script(*lines, *_tries([*map(_quoted, named.split(":"))], _IMPORT))
+    test = f"{_IMPORT}; __version__ == {__version__!r} or sys.exit(1)"
+    if code:
+        test += f"; from arignote.launch.software import code_hash as h; sys.exit(h() != {code!r})"
+    return script(*lines, *_tries([shlex.quote(sys.executable), *_ON_PATH], test))
+
+
+def copy_script(name: str) -> bytes:
+    """Return the script that makes `sh` the agent in the copy with this name."""
+    return script(*_tries([f"{COPIES}/{name}/start"], _IMPORT))
+
+
+def _tries(pythons: Sequence[str], test: str) -> list[str]:
+    """If no Python passes the test, the greeting is empty, and `sh` waits for another script."""
+    return [
+        f'try() {{ "$1" -c {shlex.quote(test)} </dev/null >/dev/null 2>&1 &&',
+        f'exec "$1" -c {shlex.quote(_AGENT)}; }}',
+        *(f"try {python}" for python in pythons),
+        f"echo; echo {GREETING}",
+    ]
 
 
 def _quoted(path: str) -> str:

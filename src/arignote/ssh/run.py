@@ -232,14 +232,15 @@ class Run:
 
     def _error_for(self, cause: Failure) -> ArignoteError:
         error: ArignoteError
+        lack = self._hosts.differences.explain(cause.host)
         if cause.report is not None and not cause.report.expected:
-            error = WorkerError(cause.report.text())
+            error = WorkerError(cause.report.text().rstrip() + (lack and f"\narignote: {lack}"))
         else:
             line = cause.line()
             if len(self._hosts.answering) < len(self._placed):
                 line += f"; its processes end by themselves within {SILENT_SECONDS + 5:g} s"
             if cause.may_pass and not self._job.settings.restarts:
                 line += "; --restarts N starts the script again"
-            error = ArignoteError(line)
+            error = ArignoteError(line + (lack and f"; {lack}"))
         error.exit_code = cause.exit_code
         return error

@@ -142,6 +142,7 @@ class Screen:
         whole = f"{size / 1e6:,.1f} MB" if size >= 1e5 else f"{size / 1e3:.1f} kB"
         whole = whole if size >= 1e3 else f"{size} B"
         self.say(f"{title} ({whole})")
+        begun_at = shown_at
 
         def show() -> None:
             nonlocal done, shown_at
@@ -149,7 +150,9 @@ class Screen:
                 done += counts.pop()
             if self._clock() - shown_at >= _PROGRESS_SECONDS[is_terminal]:
                 shown_at = self._clock()
-                line = f"arignote: {min(done, size) / 1e6:,.1f} of {whole}".encode()
+                left = duration((shown_at - begun_at) * max(0, size / (done or 1) - 1))
+                text = f"arignote: {min(done, size) / 1e6:,.1f} of {whole}"
+                line = (f"{text}, about {left} left" if done else text).encode()
                 _write(2, _ERASE + line if is_terminal else line + b"\n")
 
         self._show_progress = show
@@ -194,6 +197,11 @@ class Screen:
             if unfinished and (descriptor == 2 or self._terminal.merged):
                 _write(descriptor, b"\n")
         self._open.clear()
+
+
+def duration(seconds: float) -> str:
+    """Return an expected time for a message."""
+    return f"{max(1.0, seconds):.0f} s" if seconds < 100 else f"{seconds / 60:,.0f} min"
 
 
 def _last_state(line: bytes) -> bytes:

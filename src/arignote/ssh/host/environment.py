@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from arignote.base.network import interface_addresses
+from arignote.ssh.python.within import pointed_at_copy
 
 INTERFACE_VARIABLES = ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME")
 _SEARCH_PATHS = ("PATH", "LD_LIBRARY_PATH", "PYTHONPATH")
@@ -31,7 +32,7 @@ def with_offered(
         The variables, and the names of those that were left out and that the user should hear of.
     """
     environment, lacking = dict(own), []
-    for name, value in offered.items():
+    for name, value in pointed_at_copy(offered).items():
         if name in _SEARCH_PATHS:
             first = [str(Path(sys.executable).parent)] if name == "PATH" else []
             theirs = own[name].split(os.pathsep) if own.get(name) else []

@@ -12,6 +12,7 @@ from typing import Any
 from arignote.base.network import interface_addresses
 from arignote.base.topology import count_gpus
 from arignote.launch.software import code_hash, version_of
+from arignote.ssh.python import installed, within
 
 _ASK_TORCH = "import torch; print(torch.accelerator.device_count())"
 _TORCH_SECONDS = 120
@@ -25,6 +26,8 @@ class Facts:
     """A hash of Arignote's source. It is empty on the launcher's own host."""
     torch: str
     """The version of torch. It is empty on the launcher's own host."""
+    packages: dict[str, str]
+    """The versions of all packages. It is empty on the launcher's own host."""
     gpus: int
     """The number of GPUs, or 0 if the launcher has not asked for it."""
     addresses: list[str]
@@ -37,10 +40,13 @@ class Facts:
 
 def collect(*, counts_gpus: bool, is_remote: bool) -> dict[str, Any]:
     """Return the fields of `Facts` for this host."""
+    within.hold()
+    packages = installed.distributions() if is_remote else {}
     connection = os.environ.get("SSH_CONNECTION", "").split() if is_remote else []
     facts = Facts(
         code=code_hash() if is_remote else "",
         torch=version_of("torch") if is_remote else "",
+        packages={name: version for name, (version, _) in packages.items()},
         gpus=_count_gpus() if counts_gpus else 0,
         addresses=[one for its in interface_addresses().values() for one in its],
         ssh_addresses=[one.partition("%")[0] for one in connection[::2]],

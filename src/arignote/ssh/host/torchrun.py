@@ -23,6 +23,7 @@ from arignote.ssh.host.saves import SAVES
 from arignote.ssh.host.standby import Standby
 from arignote.ssh.host.streams import Streams
 from arignote.ssh.worker.agent import SETUP
+from arignote.ssh.worker.program import PROGRAM
 
 TORCHRUN_ENDED = "torchrun_"
 """The prefix of the mark that reports torchrun's end; the exit code follows it."""
@@ -65,6 +66,7 @@ class Torchrun:
         restarts: int,
         terminal: dict[str, list[int]],
         files: dict[str, Any] | None,
+        program: dict[str, Any] | None,
     ) -> list[str]:
         """Start torchrun in the current folder; return the offered variables that were left out.
 
@@ -73,6 +75,7 @@ class Torchrun:
             variables: the variables that are set in any case.
             restarts: how many starts have come before.
             files: how the workers reach the agent of their folder, if some hosts have a mirror.
+            program: what `worker/program.py` needs, unless this is the launcher's host.
         """
         folder = self._folder = Path(tempfile.mkdtemp(prefix="arignote-"))
         if not control.is_own_folder(folder):
@@ -81,6 +84,8 @@ class Torchrun:
             folder = self._folder = Path(tempfile.mkdtemp(prefix="arignote-", dir="/tmp"))
         if files is not None:
             (folder / SETUP).write_text(json.dumps(files))
+        if program is not None:
+            (folder / PROGRAM).write_text(json.dumps({**program, "root": str(Path.cwd())}))
         if (saves := self._files.saves) is None:
             (folder / SAVES).mkdir()
         else:
@@ -93,12 +98,12 @@ class Torchrun:
         path = command.search_path(environment.get("PATH", ""))
         if is_command:
             overrides |= {"PATH": path, "PYTHONUNBUFFERED": "1"}
-        if files is not None or is_command:
+        if files is not None or program is not None or is_command:
             search_path = [_SITE, *filter(None, [environment.get("PYTHONPATH")])]
             overrides["PYTHONPATH"] = os.pathsep.join(search_path)
         # If the script has been deleted since the check, Python says so.
-        program = command.find(words, path) or [sys.executable, *words]
-        (folder / keeper.JOB).write_text(json.dumps([program, overrides, is_command]))
+        arguments = command.find(words, path) or [sys.executable, *words]
+        (folder / keeper.JOB).write_text(json.dumps([arguments, overrides, is_command]))
         standby, self._standby = self._standby, None
         if standby is not None and not standby.suits(environment):
             standby.dismiss()
@@ -107,8 +112,8 @@ class Torchrun:
         worker = [sys.executable, "-SI", keeper.__file__]
         standby.go([*options, f"--log-dir={folder}/logs", "--no-python", *worker], environment)
         self._is_over.clear()
-        arguments = standby, folder, self._streams
-        self._watcher = threading.Thread(target=self._watch, args=arguments, daemon=True)
+        watched = standby, folder, self._streams
+        self._watcher = threading.Thread(target=self._watch, args=watched, daemon=True)
         self._watcher.start()
         return lacking
 

@@ -22,9 +22,10 @@ def _start() -> None:
 
 def _install() -> None:
     try:
-        from arignote.ssh.worker import install
+        from arignote.ssh.worker import install, program
     except ImportError:
         return  # A worker has started the Python of another environment.
+    program.install()
     install(has_torch=False)
 
 

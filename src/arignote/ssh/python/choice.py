@@ -1,0 +1,103 @@
+"""Start each host's agent with the right Python, and bring a copy of ours where one is needed."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from arignote.base.errors import UserError, quantity, shorten
+from arignote.config.settings import Launch
+from arignote.launch.software import code_hash
+from arignote.ssh import login
+from arignote.ssh.link import Link
+from arignote.ssh.python.contents import Contents
+from arignote.ssh.screen import Screen, duration
+
+if TYPE_CHECKING:
+    from arignote.ssh.hosts import Hosts
+    from arignote.ssh.python.delivery import Delivery
+
+_MOST_TRIES = 3
+_USUAL_MBIT = 1000.0
+
+
+class Pythons:
+    """Which Python each host runs. A host keeps its kind of Python until the run ends.
+
+    Attributes:
+        copied: the hosts that run a copy, or wait for one.
+    """
+
+    def __init__(self, settings: Launch, screen: Screen) -> None:
+        self._settings, self._screen = settings, screen
+        self.copied: set[str] = set()
+        self._own: set[str] = set()
+        self._contents: Contents | None = None
+        self._listing = threading.Lock()
+        self._deliveries: dict[str, Delivery] = {}
+
+    def start_agent(self, link: Link) -> bool:
+        """Log in and try to start the agent; return False if the host needs `bring` first."""
+        named = self._settings.python
+        link.log_in()
+        if not link.is_remote:
+            link.start_agent(login.own_script())
+            return True
+        if named != login.COPY and link.name not in self.copied:
+            code = code_hash() if self._settings.check_hosts else ""
+            is_found = link.start_agent(login.search_script(named, code))
+            # After a reboot, Python's disk may come later than sshd.
+            if is_found or named or link.name in self._own:
+                self._own.add(link.name)
+                return True
+        self.copied.add(link.name)
+        return link.start_agent(login.copy_script(self._listed().name))
+
+    def bring(self, hosts: Hosts, names: Sequence[str]) -> None:
+        """Give these hosts the copy; raise an ArignoteError if one cannot have it."""
+        # Most runs need none of these modules.
+        from arignote.ssh.python.delivery import ChangedError
+
+        for tries_left in reversed(range(_MOST_TRIES)):
+            try:
+                self._deliver(hosts, names)
+                break
+            except (ChangedError, FileNotFoundError) as error:
+                self._contents = None
+                if not tries_left:
+                    raise UserError(
+                        f"this Python environment keeps changing while it is copied ({error}): "
+                        "start again when nothing writes to it"
+                    ) from None
+            finally:
+                self.close()
+
+    def close(self) -> None:
+        """End all deliveries."""
+        for delivery in self._deliveries.values():
+            delivery.close()
+
+    def _listed(self) -> Contents:
+        with self._listing:
+            self._contents = self._contents or Contents()
+            return self._contents
+
+    def _deliver(self, hosts: Hosts, names: Sequence[str]) -> None:
+        from arignote.ssh.python.delivery import Delivery
+        from arignote.ssh.python.parcel import Parcel
+
+        parcel, _ = hosts.beside(lambda: Parcel(self._listed()))
+        deliveries = {name: Delivery(name, parcel, self._settings, hosts.events) for name in names}
+        self._deliveries = deliveries
+        missing = hosts.each(lambda link: deliveries[link.name].prepare(), names).values()
+        if left_out := [f"{path} ({why})" for path, why in sorted(parcel.left_out.items())]:
+            self._screen.remark(f"the copy of this Python leaves out {shorten(left_out)}")
+        size, mbit = sum(size for _, size in missing), self._settings.link_mbit or _USUAL_MBIT
+        title = (
+            f"sending {quantity(max(files for files, _ in missing), 'file')} of this Python "
+            f"environment to {shorten(names)}, about {duration(8e-6 * size / mbit)} at "
+            f"{mbit:,g} Mbit/s"
+        )
+        with self._screen.progress(title, size) as count:
+            hosts.each(lambda link: deliveries[link.name].send(count), names)

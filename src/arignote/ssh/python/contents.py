@@ -1,0 +1,251 @@
+"""The files of this Python and its packages. Each start with a copy lists them, so it is quick."""
+
+from __future__ import annotations
+
+import os
+import re
+import stat
+import struct
+import sys
+import sysconfig
+from contextlib import suppress
+from importlib.machinery import all_suffixes
+from itertools import islice, starmap
+from pathlib import Path
+
+import xxhash
+
+import arignote
+from arignote.ssh.files import listing, tree
+from arignote.ssh.python import installed
+from arignote.ssh.python.installed import in_working_folder, is_in_site, names_in
+
+_MODULES = tuple(all_suffixes())
+_NEVER = frozenset({"__pycache__", "direct_url.json", "pip.conf", ".git"})
+"""Each host compiles for itself, and the others may have a URL with a password."""
+_OF_VENV = ("bin", "include", "lib", "lib64")
+"""The rest of a virtual environment's folder may be the user's project."""
+_NOT_OF_CONDA = ("envs", "pkgs", "conda-meta", "conda-bld", "etc/conda")
+_ACTIVATION = re.compile(r"(pre|post)?(de)?activate(\..*|_this\.py)?", re.IGNORECASE)
+"""Users export their tokens in these scripts."""
+_ROW = struct.Struct("qq?Q")
+_NAMESPACE_DEPTH, _MOST_NAMES = 2, 1000
+"""How far we search a folder without `__init__.py` for modules, since it may be a data set."""
+
+
+File = tuple[int, int, bool, int]
+"""What tells one version of a file from another: size, mtime_ns, whether it may run, and inode."""
+
+
+def version_in(status: os.stat_result) -> File:
+    """Return the version of a file for a result of `stat`."""
+    return _version(status.st_size, status.st_mtime_ns, status.st_mode, status.st_ino)
+
+
+def _version(size: int, mtime_ns: int, mode: int, inode: int) -> File:
+    # The inode only counts with a time in whole seconds, which an archive may give all versions.
+    return size, mtime_ns, mode & stat.S_IXUSR > 0, 0 if mtime_ns % 10**9 else inode
+
+
+def _is_plain_folder(entry: os.DirEntry[str]) -> bool:
+    return entry.is_dir(follow_symlinks=False) and not listing.is_cache(Path(entry.path))
+
+
+def interpreter() -> str:
+    """Return the real path of the program on which this environment is built."""
+    real = Path(os.path.realpath(sys.executable))
+    base = Path(sys.base_prefix, "bin", f"python{sysconfig.get_python_version()}")
+    is_copied = sys.prefix != sys.base_prefix and real.is_relative_to(os.path.realpath(sys.prefix))
+    return os.path.realpath(base) if is_copied and base.exists() else str(real)
+
+
+class Contents:
+    """All that a copy gets from this host, by absolute paths.
+
+    Attributes:
+        links: the links that stay links, each with its target, which the copy has too.
+        unread: the files of the user's own packages, which may still turn out to hold a key.
+        left_out: the paths in those packages that the filter has left out, each with the reason.
+        name: a digest that changes with any of the files.
+    """
+
+    def __init__(self) -> None:
+        self.files: dict[str, File] = {}
+        self.links: dict[str, str] = {}
+        self.folders: set[str] = set()
+        self.unread: list[str] = []
+        self.left_out: dict[str, str] = {}
+        self._skipped: set[str] = set()
+        self._met_links: list[str] = []
+        self._followed: dict[str, str] = {}
+        """For each folder that we have only reached through a link, the path of that link."""
+        path = installed.search_path()
+        self._add_interpreter()
+        for folder in path:
+            self._add_entry(folder)
+        for places in installed.editable_modules().values():
+            for place in places:
+                if not in_working_folder(place):
+                    self._add_own(self.reach(place))
+        self._add_own(self.reach(str(Path(arignote.__file__).parent)))
+        self._settle_links()
+        path = [one for one in path if os.path.realpath(one) in self.folders]
+        names = sorted(self.files)
+        digest = xxhash.xxh3_64(ascii([sys.executable, path, sorted(self.links.items())]).encode())
+        digest.update(os.fsencode("\0".join(names)))
+        digest.update(b"".join(starmap(_ROW.pack, map(self.files.__getitem__, names))))
+        self.name = digest.hexdigest()
+
+    def reach(self, path: str) -> str:
+        """Return the real form of a path, and note the links that lead there."""
+        real = "/"
+        for name in Path(path).parts[1:]:
+            step = os.path.normpath(Path(real, name))
+            if (real := os.path.realpath(step)) != step:
+                self.links[step] = real
+        return real
+
+    def _add_interpreter(self) -> None:
+        library = self.reach(str(Path(os.__file__).parent))
+        unused = re.compile("test|site-packages|config-.*")
+        self._skipped |= {f"{library}/{one}" for one in filter(unused.fullmatch, names_in(library))}
+        for path in (interpreter(), sys.executable, library, sysconfig.get_path("include")):
+            self._add(self.reach(path))
+        for name in ("python", "python3"):
+            if os.path.realpath(other := Path(sys.executable).with_name(name)) in self.files:
+                self.reach(str(other))
+        self._add_prefix(sys.prefix)
+
+    def _add_prefix(self, prefix: str) -> None:
+        """Add the programs and libraries of a virtual environment or of one of conda."""
+        prefix = self.reach(prefix)
+        names: list[str] = []
+        if Path(prefix, "conda-meta").is_dir():
+            self._skipped |= {f"{prefix}/{name}" for name in _NOT_OF_CONDA}
+            names = [name for name in names_in(prefix) if not name.startswith(".")]
+        elif Path(prefix, "pyvenv.cfg").exists():
+            self._add(f"{prefix}/pyvenv.cfg")
+            names = list(_OF_VENV)
+        scripts = filter(_ACTIVATION.fullmatch, names_in(f"{prefix}/bin"))
+        self._skipped |= {f"{prefix}/bin/{name}" for name in scripts}
+        for path in (f"{prefix}/{name}" for name in names):
+            if Path(path).is_dir() and path not in self._skipped:
+                self._add(path)
+
+    def _add_entry(self, entry: str) -> None:
+        """Add what Python can import from an entry of `sys.path`."""
+        if in_working_folder(entry):
+            return
+        real = self.reach(entry)
+        if is_in_site(entry) or Path(real).is_file():
+            self._add(real)
+            if entry.startswith(f"{sys.base_prefix}/"):
+                self._add_prefix(sys.base_prefix)
+        is_whole = real in self.folders
+        # pip also installs commands, libraries and data, and `pip install --target` goes anywhere.
+        pattern = re.compile(r"\n(\.\./[^,\n]*)" if is_whole else r"\n((?:\.\./)*[^,/\n]+)")
+        for name in names_in(real):
+            if name.endswith(".dist-info"):
+                record = installed.text_of(Path(real, name, "RECORD"))
+                for path in sorted(set(pattern.findall(f"\n{record}"))):
+                    if (is_whole or ".." not in path) and "__pycache__" not in path:
+                        folder, last = os.path.split(os.path.normpath(f"{real}/{path}"))
+                        self._add(f"{self.reach(folder)}/{last}")
+        if not is_whole and real not in self.files:
+            self.folders.add(real)
+            # Each folder of a home would count as a namespace package.
+            is_home = Path.home().resolve().is_relative_to(real)
+            self._add_importable(real, 0 if is_home else _NAMESPACE_DEPTH)
+
+    def _add_importable(self, folder: str, depth: int) -> None:
+        with suppress(OSError), os.scandir(folder) as entries:
+            for entry in islice(entries, None if folder in self.folders else _MOST_NAMES):
+                name, path = entry.name, entry.path
+                is_package = name.isidentifier() and os.access(f"{path}/__init__.py", os.F_OK)
+                if is_package or name.endswith((*_MODULES, ".egg-info")):
+                    if not in_working_folder(path):
+                        self._add_own(path)
+                elif depth and name.isidentifier() and _is_plain_folder(entry):
+                    self._add_importable(path, depth - 1)
+
+    def _add_own(self, path: str) -> None:
+        """Add a module or a package of the user's, through the filter of the working folder."""
+        if path in self.folders or path in self.files:
+            return
+        if not Path(path).is_dir():
+            with suppress(OSError):
+                self.files[path] = version_in(Path(path).stat())
+                self.unread.append(path)
+            return
+        scan = tree.Scan(Path(os.path.realpath(path)), is_filtered=True)
+        packed = dict(scan.folders())
+        self.folders.add(path)
+        for name, one in tree.unpacked(packed, packed).items():
+            if one.type == listing.Type.FOLDER:
+                self.folders.add(f"{path}/{name}")
+            elif one.type == listing.Type.LINK:
+                self.links[f"{path}/{name}"] = os.path.normpath(f"{path}/{name}/../{one.target}")
+            else:
+                self.files[f"{path}/{name}"] = _version(one.size, one.mtime_ns, one.mode, one.inode)
+                self.unread.append(f"{path}/{name}")
+        for name, why in scan.left_out.items():
+            # A strict editable installation consists of links to modules.
+            if why == listing.LEADS_OUTSIDE and name.endswith(_MODULES):
+                self._add_own(f"{path}/{name}")
+            else:
+                self.left_out[f"{path}/{name}"] = why
+
+    def _add(self, path: str, name: str = "", folder: int | None = None) -> None:
+        """Add an installed file or folder. It is found sooner by its name in an open folder."""
+        try:
+            status = os.lstat(name or path, dir_fd=folder)
+        except OSError:
+            return
+        if stat.S_ISREG(mode := status.st_mode):
+            self.files[path] = _version(status.st_size, status.st_mtime_ns, mode, status.st_ino)
+        elif stat.S_ISDIR(mode):
+            self._walk(path)
+        elif stat.S_ISLNK(mode):
+            self._met_links.append(path)
+
+    def _walk(self, folder: str) -> None:
+        if folder in self.folders:
+            return
+        self.folders.add(folder)
+        # In site-packages, a name such as cacert.pem is no secret.
+        is_trusted = is_in_site(folder)
+        try:
+            handle = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+        except OSError:
+            return
+        try:
+            for name in os.listdir(handle):  # noqa: PTH208
+                path = f"{folder}/{name}"
+                if name in _NEVER or path in self._skipped:
+                    continue
+                if is_trusted or not listing.is_secret(name):
+                    self._add(path, name, handle)
+        finally:
+            os.close(handle)
+
+    def _settle_links(self) -> None:
+        """Keep each link whose target the copy has, and replace the others by their targets."""
+        while self._met_links:
+            links, self._met_links = sorted(set(self._met_links)), []
+            for path in links:
+                real = os.path.realpath(path)
+                if path in self.links or path in self.folders or path in self.files:
+                    continue
+                if target := self._place_of(real):
+                    self.links[path] = target
+                elif Path(real).is_file():
+                    self.files[path] = version_in(Path(real).stat())
+                elif Path(real).is_dir() and not Path(path).is_relative_to(real):
+                    self._followed[real] = path
+                    (self._walk if is_in_site(real) else self._add_own)(path)
+
+    def _place_of(self, real: str) -> str:
+        """Return where the copy has a file or a folder, or an empty text."""
+        above = next(filter(self._followed.__contains__, map(str, Path(real, "_").parents)), "")
+        places = real, self._followed.get(above, "") + real.removeprefix(above)
+        return next((one for one in places if one in self.files or one in self.folders), "")

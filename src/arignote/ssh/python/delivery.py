@@ -1,0 +1,226 @@
+"""The launcher's side of `receiver.py`: send one host what it lacks of a copy."""
+
+from __future__ import annotations
+
+import io
+import json
+import os
+import shlex
+import tarfile
+import time
+import uuid
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from arignote.base.errors import UserError
+from arignote.config.settings import Launch
+from arignote.ssh import login
+from arignote.ssh.link import Event, Events, Link, LostHostError, with_advice
+from arignote.ssh.python import fitness
+from arignote.ssh.python.contents import File, interpreter, version_in
+from arignote.ssh.python.parcel import Parcel, receiver_source
+from arignote.ssh.python.receiver import LIBRARIES, ROOT
+
+_CHUNK_BYTES = 1 << 20
+_RETRY_SECONDS = 2.0
+_WORK_SECONDS = 600.0
+"""How long a host may neither answer nor take a byte, as when its disk hangs."""
+
+
+class ChangedError(Exception):
+    """A file has changed since it was listed. The argument is its path."""
+
+
+class Delivery:
+    """The way of one parcel to one host: call `prepare`, then `send`, and `close` at any time."""
+
+    def __init__(self, name: str, parcel: Parcel, settings: Launch, events: Events) -> None:
+        self._name, self._parcel, self._settings, self._events = name, parcel, settings, events
+        self._link = Link(name, events)
+        self._is_closed = False
+        self._moved_at = time.monotonic()
+
+    def prepare(self) -> tuple[int, int]:
+        """Start the receiver; return how many files and bytes the host lacks.
+
+        Raises:
+            UserError: the host cannot take or run the copy.
+        """
+        return self._persist(self._start_receiver)  # type: ignore[no-any-return]
+
+    def send(self, count: Callable[[int], None]) -> None:
+        """Complete the copy, and call `count` with the numbers of bytes that have left."""
+        self._moved_at = time.monotonic()
+        self._persist(lambda: self._send(count), self._start_receiver)
+
+    def close(self) -> None:
+        """End the connection, and with it the receiver."""
+        self._is_closed = True
+        self._link.close()
+
+    def _persist(self, step: Callable[[], Any], mend: Callable[[], Any] = lambda: None) -> Any:
+        """Repeat a step after each broken connection, unless nothing has moved for too long."""
+        broken_at = None
+        while True:
+            try:
+                if broken_at is not None:
+                    mend()
+                return step()
+            except LostHostError as error:
+                self._link.close()
+                if broken_at is None or self._moved_at > broken_at:
+                    broken_at = time.monotonic()
+                    self._say(f"the connection to {self._name} has broken; the copy will go on")
+                seconds = self._settings.start_timeout_seconds
+                if self._is_closed or time.monotonic() - broken_at > seconds:
+                    raise LostHostError(
+                        f"the copy to {self._name} has not moved for {seconds:g} s "
+                        f"(launch.start_timeout_seconds), and the next run goes on with it: {error}"
+                    ) from None
+                time.sleep(_RETRY_SECONDS)
+
+    def _log_in(self) -> None:
+        self._link.close()
+        if self._is_closed:
+            raise LostHostError(self._link.why_closed)
+        self._link = Link(self._name, self._events)
+        self._link.log_in()
+
+    def _ask(self, *lines: str) -> str:
+        starter = f'starter="$cache"/starter-{self._parcel.starter_name}'
+        return self._link.ask(login.script(f"cache={login.COPIES}", starter, *lines))
+
+    def _start_receiver(self) -> tuple[int, int]:
+        self._log_in()
+        if not self._examine():
+            self._send_starter()
+            self._log_in()
+        python = f'"$starter"/{ROOT}{shlex.quote(interpreter())} -SIB -Xutf8'
+        answer = self._ask(
+            f'{{ said=$(LD_LIBRARY_PATH="$starter/{LIBRARIES}:$LD_LIBRARY_PATH" {python} -c '
+            f'{shlex.quote(receiver_source())} "$cache" {login.GREETING} 2>&1 >&3); }} 3>&1 ||',
+            f"{{ set -f; echo; echo {login.GREETING} $said; }}; exit",
+        )
+        self._checked(answer)
+        self._write(len(self._parcel.order).to_bytes(8, "big") + self._parcel.order)
+        _, files, size = self._answer()
+        return files, size
+
+    def _examine(self) -> bool:
+        """Raise a UserError if the host is unfit; return whether it has the starter."""
+        questions = [f"$({{ {one}; }} 2>&1 || echo FAILED) '|'" for one in fitness.QUESTIONS]
+        *answers, has_starter = self._ask(
+            '(umask 077; mkdir -p "$cache"); set -f; echo',
+            f'echo {login.GREETING} {" ".join(questions)} $([ -d "$starter" ] && echo yes)',
+        ).split("|")
+        # musl's ldd fails after it has said its name.
+        answers = ["" if "FAILED" in one and "musl" not in one else one.strip() for one in answers]
+        machine = fitness.Machine(*answers)
+        may_use_gpus = self._settings.devices != ["cpu"]
+        if why := machine.why_unfit(self._parcel.glibc, may_use_gpus=may_use_gpus):
+            raise fitness.unfit(self._name, why)
+        # With a starter, the host may have most files, and only the receiver can tell.
+        files = *self._parcel.files.values(), *self._parcel.starter.values()
+        if not has_starter and (size := sum(one[0] for _, one in files)) > machine.free_bytes:
+            raise fitness.too_full(self._name, machine.free_bytes, size)
+        return bool(has_starter)
+
+    def _send_starter(self) -> None:
+        """Unpack the starter under another name first. tar reads until the connection ends."""
+        archive = io.BytesIO()
+        with tarfile.open(fileobj=archive, mode="w", format=tarfile.GNU_FORMAT) as tar:
+            for path, (source, file) in self._parcel.starter.items():
+                member = tarfile.TarInfo(path)
+                member.size, member.mode = file[0], 0o755
+                tar.addfile(member, io.BytesIO(b"".join(_chunks(source, file, 0))))
+            # Python knows its prefix by this folder.
+            library = os.path.realpath(Path(os.__file__).parent)
+            tar.addfile(tarfile.TarInfo(f"{ROOT}{library}/lib-dynload/empty"))
+            tar.addfile(tarfile.TarInfo("whole"))
+        self._ask(
+            f'new="$starter.{uuid.uuid4().hex}"; trap "" HUP PIPE; echo {login.GREETING}',
+            'said=$({ mkdir "$new" && tar -xmof - -C "$new" && [ -e "$new/whole" ] &&',
+            '{ [ -d "$starter" ] || mv "$new" "$starter"; }; } 2>&1) && said=done',
+            f'rm -rf "$new" "$starter/${{new##*/}}"; echo {login.GREETING} $said; exit',
+        )
+        with suppress(BrokenPipeError):
+            self._link.write(archive.getvalue(), _WORK_SECONDS)
+        self._link.end_input()
+        if (said := self._link.answer(_WORK_SECONDS)) != "done":
+            raise self._failure(said[:200])
+
+    def _send(self, count: Callable[[int], None]) -> None:
+        self._write(b"\n")
+        if (answer := self._answer()) == ["waiting"]:
+            self._say(f"waiting for another copy to {self._name} to end")
+        while answer == ["waiting"]:
+            answer = self._answer()
+        files, waiting = list(self._parcel.files.values()), bytearray()
+
+        def flush() -> None:
+            self._write(bytes(waiting))
+            count(len(waiting))
+            self._moved_at = time.monotonic() if waiting else self._moved_at
+            waiting.clear()
+
+        for number, have in json.loads(self._link.read(answer[1], _WORK_SECONDS)):
+            for chunk in _chunks(*files[number], have):
+                waiting += chunk
+                if len(waiting) >= _CHUNK_BYTES:
+                    flush()
+        flush()
+        self._answer()
+        self._link.close()
+
+    def _write(self, data: bytes) -> None:
+        try:
+            self._link.write(data, _WORK_SECONDS)
+        except BrokenPipeError:
+            # If the receiver has given up, its last answer says why.
+            self._answer()
+            raise LostHostError(self._link.why_closed) from None
+
+    def _answer(self) -> list[Any]:
+        return self._checked(self._link.answer(_WORK_SECONDS))
+
+    def _checked(self, text: str) -> list[Any]:
+        """Decode an answer of the receiver; any other text is the last words of its Python."""
+        if not text.startswith('["'):
+            raise fitness.unfit(self._name, text[-200:] or "Python was killed")
+        kind, *fields = answer = json.loads(text)
+        if kind == "full":
+            raise fitness.too_full(self._name, *fields)
+        if kind == "unfit":
+            raise fitness.unfit(self._name, *fields)
+        if kind == "error":
+            raise self._failure(*fields)
+        return list(answer)
+
+    def _failure(self, why: str) -> UserError:
+        if (advised := with_advice(why)) != why:
+            return UserError(f"{self._name}: {advised}")
+        return UserError(
+            f"this Python environment cannot be copied to {self._name} ({why}): check "
+            "~/.cache/arignote there, which may be a link to another disk"
+        )
+
+    def _say(self, line: str) -> None:
+        if not self._is_closed:
+            self._events.put(Event(self._name, "said", {"line": line}))
+
+
+def _chunks(path: str, file: File, start: int) -> Iterator[bytes]:
+    """Yield a file's bytes from `start` on; raise a ChangedError if it is not the listed one."""
+    try:
+        with open(path, "rb", 0) as source:  # noqa: PTH123
+            source.seek(start)
+            while start < file[0]:
+                chunk = source.read(min(file[0] - start, _CHUNK_BYTES))
+                if not chunk or version_in(os.fstat(source.fileno())) != file:
+                    raise ChangedError(path)
+                start += len(chunk)
+                yield chunk
+    except OSError:
+        raise ChangedError(path) from None

@@ -1,0 +1,68 @@
+"""How the packages of a host's own environment differ from those here."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from urllib.parse import unquote, urlsplit
+
+from arignote.base.errors import shorten
+from arignote.ssh.link import Event
+from arignote.ssh.login import TAKE_COPY
+from arignote.ssh.python import installed
+
+_IGNORED = frozenset({"pip", "setuptools", "wheel", "uv", "arignote"})
+"""These only install others, and Arignote has a check of its own."""
+_FAILED_IMPORT = re.compile("ModuleNotFoundError|ImportError")
+
+
+class Differences:
+    """The lines about the hosts whose packages differ, for the start and for a failure."""
+
+    def __init__(self) -> None:
+        self._found: dict[str, str] = {}
+        self._failed: set[str] = set()
+
+    def compare(self, host: str, theirs: Mapping[str, str]) -> None:
+        """Take note of a host's packages and their versions."""
+        ours = installed.distributions()
+        differing = [
+            name
+            for name, (version, metadata) in ours.items()
+            if theirs.get(name) != version and name not in _IGNORED and not _travels(metadata)
+        ]
+        # The user knows the packages that were asked for better than what those depend on.
+        differing.sort(key=lambda name: (not (ours[name][1] / "REQUESTED").exists(), name))
+        lacking = [name for name in differing if name not in theirs]
+        others = [f"{n} {theirs[n]} (here {ours[n][0]})" for n in differing if n in theirs]
+        parts = [f"lacks {shorten(lacking)}"] * bool(lacking)
+        parts += [f"has {shorten(others)}"] * bool(others)
+        if parts:
+            self._found[host] = ", and ".join(parts)
+
+    def lines(self) -> list[str]:
+        """Return one line for each group of hosts that differ in the same way."""
+        groups: dict[str, list[str]] = {}
+        for host, text in sorted(self._found.items()):
+            groups.setdefault(text, []).append(host)
+        return [_line(shorten(hosts), text) for text, hosts in groups.items()]
+
+    def hear(self, event: Event) -> None:
+        """Notice a worker that prints or reports that an import has failed."""
+        if event.host in self._found and _FAILED_IMPORT.search(event.fields.get("text", "")):
+            self._failed.add(event.host)
+
+    def explain(self, host: str) -> str:
+        """Return the host's line again if an import has failed there; otherwise an empty text."""
+        return _line(host, self._found[host]) if host in self._failed else ""
+
+
+def _line(hosts: str, text: str) -> str:
+    return f"the Python on {hosts} {text}: {TAKE_COPY}"
+
+
+def _travels(metadata: Path) -> bool:
+    """Return whether this package is the project in the working folder."""
+    source = unquote(urlsplit(installed.editable_source(metadata)).path)
+    return bool(installed.in_working_folder(source or str(metadata)))

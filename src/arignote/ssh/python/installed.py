@@ -1,0 +1,121 @@
+"""What this Python can import, and from where. Nothing is imported to find that out."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from importlib.machinery import ModuleSpec, PathFinder
+from pathlib import Path
+
+from arignote.ssh.files.listing import is_cache
+
+_SITES = frozenset({"site-packages", "dist-packages"})
+_METADATA = re.compile(r"([^-]+)-([^-]+?)(?:-py.*)?\.(?:dist|egg)-info")
+
+
+def search_path() -> list[str]:
+    """Return the existing entries of `sys.path`, without the one for the running program."""
+    has_own = not (sys.flags.isolated or getattr(sys.flags, "safe_path", False))
+    entries = map(os.path.abspath, sys.path[has_own:])
+    return list(dict.fromkeys(filter(os.path.exists, entries)))
+
+
+def is_in_site(path: str) -> bool:
+    """Return whether a path is a folder for installed packages, or lies in one."""
+    return not _SITES.isdisjoint(path.split("/"))
+
+
+def names_in(folder: str | Path) -> list[str]:
+    """Return the sorted names in a folder; none if it cannot be listed."""
+    with suppress(OSError):
+        return sorted(os.listdir(folder))  # noqa: PTH208
+    return []
+
+
+def text_of(path: Path) -> str:
+    """Return a file's text; it is empty if the file cannot be read."""
+    with suppress(OSError):
+        return os.fsdecode(path.read_bytes())
+    return ""
+
+
+def distributions() -> dict[str, tuple[str, Path]]:
+    """Return the version and the metadata folder of each installed package."""
+    found: dict[str, tuple[str, Path]] = {}
+    for folder in search_path():
+        for match in filter(None, map(_METADATA.fullmatch, names_in(folder))):
+            name = re.sub(r"[_.]+", "-", match[1]).lower()
+            found.setdefault(name, (match[2], Path(folder, match[0])))
+    return found
+
+
+def editable_source(metadata: Path) -> str:
+    """Return the URL of the project that an editable package runs; otherwise an empty text."""
+    text = text_of(metadata / "direct_url.json")
+    url = re.search(r'"url":\s*"(.*?)"', text)
+    return url[1] if url and re.search(r'"editable":\s*true', text) else ""
+
+
+def editable_modules() -> dict[str, list[str]]:
+    """Return the places of the modules that editable packages may provide through import hooks."""
+    names = set()
+    for name, (_, metadata) in distributions().items():
+        if editable_source(metadata):
+            names |= {name.replace("-", "_"), *text_of(metadata / "top_level.txt").split()}
+    # setuptools also maps parts of namespace packages, whose names have dots.
+    hooks = [one for name, one in list(sys.modules.items()) if name.startswith("__editable__")]
+    mapped = {name: path for one in hooks for name, path in getattr(one, "MAPPING", {}).items()}
+    places = {name: [path] for name, path in mapped.items() if Path(path).exists()}
+    return places | _places_of(names)
+
+
+def in_working_folder(path: str) -> str:
+    """Return the relative form of a path that travels with the working folder, or an empty text."""
+    real, root = Path(os.path.realpath(path)), Path.cwd()
+    if not real.is_relative_to(root) or is_in_site(str(real)):
+        return ""
+    if real.is_relative_to(os.path.realpath(Path(os.__file__).parent)):
+        return ""
+    relative = real.relative_to(root)
+    above = [relative, *relative.parents][:-1]
+    return "" if any(is_cache(root / one) for one in above) else str(relative)
+
+
+def working_modules() -> dict[str, list[str]]:
+    """Return the modules that this host imports from the working folder, with relative places."""
+    names: set[str] = set()
+    for folder in search_path():
+        if in_working_folder(folder):
+            names |= {name.partition(".")[0] for name in names_in(folder)}
+        elif is_in_site(folder):
+            links = (one for one in Path(folder).glob("*") if one.is_symlink())
+            names |= {one.stem for one in links if in_working_folder(str(one))}
+    found = editable_modules() | _places_of(names)
+    # Arignote runs before there is a working folder.
+    found.pop("arignote", None)
+    inside = {name: list(filter(None, map(in_working_folder, found[name]))) for name in found}
+    return {name: places for name, places in inside.items() if places}
+
+
+def _places_of(names: set[str]) -> dict[str, list[str]]:
+    """Return for each module that exists its file, or the folders of its package."""
+    places, path = {}, search_path()
+    for name in sorted(filter(str.isidentifier, names)):
+        if spec := next(_specs(name, path), None):
+            if spec.has_location and spec.origin:
+                is_package = spec.submodule_search_locations is not None
+                places[name] = [str(Path(spec.origin).parent) if is_package else spec.origin]
+            elif spec.submodule_search_locations:
+                places[name] = list(filter(os.path.isdir, spec.submodule_search_locations))
+    return places
+
+
+def _specs(name: str, path: list[str]) -> Iterator[ModuleSpec]:
+    for finder in sys.meta_path:
+        # Any package may have added a finder, and none of them must keep a run from starting.
+        with suppress(Exception):
+            if spec := finder.find_spec(name, path if finder is PathFinder else None):
+                yield spec

@@ -1,0 +1,225 @@
+"""Turn the listing of this environment into all that a host needs to run it at another path."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import site
+import ssl
+import subprocess
+import sys
+import sysconfig
+import zlib
+from contextlib import suppress
+from pathlib import Path
+
+import xxhash
+
+from arignote.ssh.files import listing
+from arignote.ssh.python import receiver
+from arignote.ssh.python.contents import Contents, File, interpreter, version_in
+from arignote.ssh.python.installed import is_in_site, search_path
+from arignote.ssh.python.libraries import Needs, header_of
+from arignote.ssh.python.receiver import LIBRARIES, ROOT
+
+_HERE = receiver.HERE.encode()
+_MOST_TEXT_BYTES = 1 << 20
+_COMPILED = re.compile(r"\.so(\.[\d.]+)?$")
+_SETS_PATHS = re.compile(r"-packages/([^/]*\.(pth|egg-link)|_[^/]*editable[^/]*\.py)$")
+_PATH_IN_TEXT = re.compile(rb"""(?m)(?:^|(?<=['"]))/[^'"\r\n]+""")
+_CERTIFICATES = ("/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt")
+_LOADED = "; print(*(getattr(m, '__file__', '') for m in sys.modules.values()), sep='\\n')"
+
+
+class Parcel:
+    """A copy as `receiver.py` builds it. Its paths are relative to the copy's folder.
+
+    Attributes:
+        files: for each file of the copy, its path here and its version.
+        starter: the same for a bare interpreter, which can run the receiver.
+        glibc: the version of glibc that the copy needs, and a file that needs it.
+        order: the message that tells the receiver what to build.
+    """
+
+    def __init__(self, contents: Contents) -> None:
+        self._contents, self.left_out = contents, dict(contents.left_out)
+        self.files = {ROOT + path: (path, file) for path, file in contents.files.items()}
+        self._texts: dict[str, tuple[str, bool]] = {}
+        self._withhold()
+        paths = [path for path, _ in self.files.values()]
+        compiled = [one for one in paths if _COMPILED.search(one) or contents.files[one][2]]
+        needs = Needs(compiled, {Path(path).name for path in compiled if is_in_site(path)})
+        self.glibc = needs.glibc
+        self.files = self._libraries(needs) | self.files
+        self.starter = self._starter()
+        self.starter_name = _stamp(sorted(self.starter.items()))
+        self._add_headers()
+        for path in paths:
+            self._rewrite(path)
+        self._free_interpreter()
+        start = self._start_script()
+        links = {
+            ROOT + path: os.path.relpath(target, Path(path).parent)
+            for path, target in contents.links.items()
+        }
+        order = {
+            "name": contents.name,
+            "folders": [ROOT + path for path in contents.folders],
+            "files": [[path, _stamp(one), *one[1][:3]] for path, one in self.files.items()],
+            "links": links,
+            "texts": self._texts,
+            "of_system": list(needs.of_system.keys() - needs.private.keys()),
+            "start": start,
+        }
+        self.order = zlib.compress(json.dumps(order).encode(), 1)
+
+    def _withhold(self) -> None:
+        for path in self._contents.unread:
+            entry = listing.Entry(listing.Type.FILE, 0, self._contents.files[path][0])
+            if why := listing.why_it_stays(Path(path).parent, Path(path).name, entry):
+                self.left_out[path] = why
+                self.files.pop(ROOT + path, None)
+        # The system's packages have a few files that only root may read.
+        self.files = {path: one for path, one in self.files.items() if os.access(one[0], os.R_OK)}
+
+    def _libraries(self, needs: Needs) -> dict[str, tuple[str, File]]:
+        named = needs.of_system | needs.private
+        found = {f"{LIBRARIES}/{name}": _source(path) for name, path in named.items()}
+        for path in needs.beside - self._contents.links.keys():
+            if os.path.realpath(path) not in self._contents.files:
+                found[ROOT + path] = _source(path)
+        return found
+
+    def _starter(self) -> dict[str, tuple[str, File]]:
+        program = f"exec({receiver_source()!r}, {{'__name__': ''}}); import sys{_LOADED}"
+        loaded = subprocess.check_output([interpreter(), "-SIB", "-c", program], text=True)
+        compiled = [
+            interpreter(),
+            *map(os.path.realpath, filter(_COMPILED.search, loaded.split("\n"))),
+        ]
+        library = f"{os.path.realpath(Path(os.__file__).parent)}/"
+        modules = [
+            path
+            for path in self._contents.files
+            if path.startswith(library) and path.endswith(".py") and not is_in_site(path)
+        ]
+        needs = Needs(compiled)
+        found = {ROOT + path: _source(path) for path in (*compiled, *modules, *needs.beside)}
+        named = needs.of_system | needs.private
+        return found | {f"{LIBRARIES}/{name}": _source(path) for name, path in named.items()}
+
+    def _add_headers(self) -> None:
+        """Debian's pyconfig.h includes another one, from a folder that compilers know."""
+        headers = Path(os.path.realpath(sysconfig.get_path("include")))
+        name = f"{sysconfig.get_config_var('MULTIARCH')}/{headers.name}/pyconfig.h"
+        if (headers.parent / name).is_file():
+            self.files[f"{ROOT}{headers}/{name}"] = _source(str(headers.parent / name))
+
+    def _rewrite(self, path: str) -> None:
+        """If a file tells Python or the kernel where something is, let it point into the copy."""
+        folder, _, name = path.rpartition("/")
+        if name == "pyvenv.cfg":
+            change = _moved_configuration
+        elif folder.endswith("/bin") and not is_in_site(folder):
+            change = self._moved_command
+        elif _SETS_PATHS.search(path):
+            change = self._moved_paths
+        else:
+            return
+        if self._contents.files[path][0] <= _MOST_TEXT_BYTES:
+            old = Path(path).read_bytes()
+            if (new := change(old)) != old:
+                self._replace(path, new)
+
+    def _replace(self, path: str, text: bytes) -> None:
+        self._texts[ROOT + path] = text.decode("latin-1"), self.files.pop(ROOT + path)[1][2]
+
+    def _moved_paths(self, text: bytes) -> bytes:
+        def moved(found: re.Match[bytes]) -> bytes:
+            path = os.fsdecode(found[0]).rstrip()
+            # An import hook may name a module without its suffix.
+            is_path = os.access(path, os.F_OK) or os.access(f"{path}.py", os.F_OK)
+            return _HERE + found[0] if is_path else found[0]
+
+        return _PATH_IN_TEXT.sub(moved, text)
+
+    def _moved_command(self, text: bytes) -> bytes:
+        if not text.startswith(b"#!"):
+            return text
+        # For a long path, pip names the interpreter in the second line.
+        found = re.match(rb"#!/bin/sh\n'''exec' ['\"]?(/.*?)['\"]? \"\$0\"|#! ?(/\S+)", text)
+        if found is None:
+            return text
+        group = 1 if found[1] else 2
+        program = os.fsdecode(found[group])
+        if os.path.realpath(program) not in self._contents.files:
+            return text
+        place = f"{os.path.realpath(Path(program).parent)}/{Path(program).name}"
+        is_copied = place in self._contents.files or place in self._contents.links
+        new = _HERE + os.fsencode(place if is_copied else sys.executable)
+        return text[: found.start(group)] + new + text[found.end(group) :]
+
+    def _free_interpreter(self) -> None:
+        """Let pyenv's interpreter find libpython even if a script replaces LD_LIBRARY_PATH."""
+        program = interpreter()
+        header = header_of(program)
+        old = header.search_path.partition(":")[0]
+        if not old.startswith("/") or self._contents.files[program][0] > _MOST_TEXT_BYTES:
+            return
+        folder = os.path.realpath(old)
+        new = os.fsencode(f"$ORIGIN/{os.path.relpath(folder, Path(program).parent)}\0")
+        whole, text = os.fsencode(header.search_path), Path(program).read_bytes()
+        if len(new) <= len(whole):
+            self._replace(program, text.replace(whole + b"\0", new + whole[len(new) :] + b"\0", 1))
+            for path in (f"{folder}/{name}" for name in header.needed if "python" in name):
+                if Path(path).is_file() and path not in self._contents.links:
+                    self.files[ROOT + path] = _source(path)
+
+    def _start_script(self) -> str:
+        def moved(*paths: str) -> str:
+            return ":".join(f'"$copy"/{ROOT}{shlex.quote(path)}' for path in paths)
+
+        asked = [str(Path(one).absolute()) for one in os.environ.get("PYTHONPATH", "").split(":")]
+        asked = [one for one in search_path() if one in map(os.path.normpath, asked)]
+        folders = [str(Path(sys.executable).parent), sysconfig.get_path("scripts")]
+        folders += [f"{site.getuserbase()}/bin"] if site.ENABLE_USER_SITE else []
+        lines = [
+            "#!/bin/sh",
+            f'copy=${{0%/*}}; true >"$copy/{receiver.USED}"; unset PYTHONHOME PYTHONNOUSERSITE',
+            f'export LD_LIBRARY_PATH="$copy/{LIBRARIES}${{LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}}"',
+            f'export PATH={moved(*dict.fromkeys(folders))}:"$PATH" PYTHONPATH={moved(*asked)}',
+            f"export PYTHONUSERBASE={moved(site.getuserbase())}",
+        ]
+        paths = ssl.get_default_verify_paths()
+        for path in filter(None, (paths.cafile, *_CERTIFICATES)):
+            with suppress(OSError):
+                # A bundle that the user has named may also have a client's key.
+                if b"PRIVATE KEY" not in Path(path).read_bytes():
+                    self.files["certificates.pem"] = _source(path)
+                    lines.append(
+                        f"[ -e {shlex.quote(paths.openssl_cafile)} ] || "
+                        'export SSL_CERT_FILE="${SSL_CERT_FILE:-$copy/certificates.pem}"'
+                    )
+                    break
+        return "\n".join([*lines, f'exec {moved(sys.executable)} "$@"\n'])
+
+
+def receiver_source() -> str:
+    """Return the program that a starter runs."""
+    return Path(receiver.__file__).read_text()
+
+
+def _moved_configuration(text: bytes) -> bytes:
+    kept = re.findall(rb"(?m)^(?:include-system-site-packages|version\w*) *=.*\n?", text)
+    return b"".join([b"home = ", _HERE, bytes(Path(interpreter()).parent), b"\n", *kept])
+
+
+def _source(path: str) -> tuple[str, File]:
+    real = os.path.realpath(path)
+    return real, version_in(Path(real).stat())
+
+
+def _stamp(value: object) -> str:
+    return xxhash.xxh3_128_hexdigest(ascii(value).encode())

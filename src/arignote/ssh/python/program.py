@@ -1,0 +1,70 @@
+"""What the program on another host must know of this one; `worker/program.py` acts on it."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+from functools import cache
+from typing import Any
+
+from arignote.config.settings import Launch
+from arignote.launch.variables import for_other_hosts, secrets_left
+from arignote.ssh.link import Event
+from arignote.ssh.python.installed import working_modules
+from arignote.ssh.screen import Screen
+from arignote.ssh.worker.program import UNSET
+
+_OF_EACH_HOST = re.compile(
+    # The login, the shell, the terminal and the desktop.
+    r"_.*|HOME|USER(NAME)?|LOGNAME|LNAME|HOST(NAME|TYPE)?|SHELL|SHLVL|(OLD)?PWD|MAIL|PS\d|TZ"
+    r"|TE?MP(DIR)?|LANG(UAGE)?|LINES|COLUMNS|EDITOR|VISUAL|BROWSER|(MAN)?PAGER|LESS.*|CI|STY"
+    r"|TERM(_.*|INFO.*|CAP|INAL.*)?|COLOR(TERM|FGBG)|(NO|FORCE)_COLOR|CLICOLOR.*|LS_COLORS"
+    r"|(WAYLAND_)?DISPLAY|TMUX.*|DESKTOP_.*|SESSION_MANAGER"
+    r"|(LC|SSH|SUDO|XDG|DBUS|GPG|GTK|GDK|QT|GNOME|KDE|WSL|WT|VTE|KITTY|BASH|ZSH|SYSTEMD)_.*"
+    r"|XAUTHORITY|(VSCODE|PYCHARM|PYDEVD|DEBUGPY|JPY|JUPYTER|PYTEST|COVERAGE|GIT|GITHUB)_.*"
+    # Where this host has its software and its certificates, and how it reaches the internet.
+    r"|PYTHON.*|(CONDA|MAMBA|PIXI|PYENV|VIRTUAL|PIP|UV|POETRY|SETUPTOOLS|LD|NIX|LMOD)_.*"
+    r"|(C|MAN|INFO|MODULE|LIBRARY_|PKG_CONFIG_|CMAKE_PREFIX_|C_INCLUDE_|CPLUS_INCLUDE_)PATH"
+    r"|CC|CXX|(C|CXX|CPP|LD)FLAGS|(CUDA|ROCM|HIP|JAVA)_(HOME|PATH|ROOT|VERSION)|MPLBACKEND"
+    r"|SSL_CERT_.*|.*_CA_BUNDLE|(?i:.*_proxy)"
+    # Its devices and its threads, and what a scheduler or we set for each host.
+    r"|.*_VISIBLE_DEVICES|CUDA_(DEVICE_ORDER|MODULE_LOADING)|.*_THREADS|(NVIDIA|NV|KMP|OMP)_.*"
+    r"|(SLURM|PBS|LSB|KUBERNETES)_.*|THP_MEM_ALLOC_ENABLE|WANDB_SERVICE"
+)
+"""Python and libraries read these variables, which are meant to differ between hosts."""
+
+
+class Misses:
+    """Says once for each variable that the program has looked for it in vain on another host."""
+
+    def __init__(self, settings: Launch, screen: Screen) -> None:
+        self._screen, self._names = screen, list(settings.environment)
+
+    def hear(self, event: Event) -> None:
+        """Print the line if a worker has left the mark for a variable."""
+        _, is_miss, name = event.fields.get("mark", "").partition(UNSET)
+        if is_miss and name in setup()["variables"] and name not in self._names:
+            self._names.append(name)
+            setting = shlex.quote(f"launch.environment={json.dumps(self._names)}")
+            self._screen.say(
+                f"the program reads {name}, which is set here but not on {event.host}; to send "
+                f"it, add --set {setting}"
+            )
+
+
+@cache
+def setup() -> dict[str, Any]:
+    """Return the modules of the working folder, and the names of the variables that stay here."""
+    return {"modules": working_modules(), "variables": staying(dict(os.environ))}
+
+
+def staying(environment: dict[str, str]) -> list[str]:
+    """Return the variables that a program may miss on other hosts, and that no line names yet."""
+    known = {*for_other_hosts(environment, ()), *secrets_left(environment, ())}
+    return [
+        name
+        for name in environment
+        if name not in known and name.isidentifier() and not _OF_EACH_HOST.fullmatch(name)
+    ]

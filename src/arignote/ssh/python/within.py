@@ -1,0 +1,38 @@
+"""What an agent does differently if it runs in a copy of the launcher's Python."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import re
+import sys
+from collections.abc import Mapping
+from functools import cache
+
+_FOUND = re.match(r"(.*/arignote/pythons/[0-9a-f]{16})/root/", sys.executable)
+_SEARCH_PATHS = ("PATH", "LD_LIBRARY_PATH", "PYTHONPATH")
+_PREFIXES = ("VIRTUAL_ENV", "CONDA_PREFIX")
+
+
+@cache
+def hold() -> None:
+    """Keep receivers from removing the copy until this process ends."""
+    if _FOUND:
+        fcntl.flock(os.open(f"{_FOUND[1]}/used", os.O_RDONLY), fcntl.LOCK_SH)
+
+
+def pointed_at_copy(offered: Mapping[str, str]) -> dict[str, str]:
+    """Return the launcher's variables, with the copy's folders ahead of this host's own."""
+    variables = dict(offered)
+    if not _FOUND:
+        return variables
+    for name in variables.keys() & {*_SEARCH_PATHS, *_PREFIXES}:
+        folders = []
+        for folder in variables[name].split(os.pathsep):
+            moved = f"{_FOUND[1]}/root{folder}"
+            is_copied = folder.startswith("/") and os.access(moved, os.F_OK)
+            # The copy only has a few files of a folder such as /usr/bin.
+            is_replaced = is_copied and name in ("PYTHONPATH", *_PREFIXES)
+            folders += [moved] * is_copied + [folder] * (not is_replaced)
+        variables[name] = os.pathsep.join(folders)
+    return variables

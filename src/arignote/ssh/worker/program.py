@@ -1,0 +1,76 @@
+"""Let a program on another host import the working folder's modules, and notice its variables."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from importlib.machinery import ModuleSpec, PathFinder
+from importlib.util import spec_from_file_location
+from itertools import takewhile
+
+PROGRAM = "program.json"
+"""This file in the control folder has the working folder, and what `python/program.py` found."""
+UNSET = "unset-"
+"""A mark with this prefix names a variable that the program has missed."""
+
+
+def install() -> None:
+    """Change the import system and `os.environ` of a worker that is not on the launcher's host."""
+    folder = os.environ.get("ARIGNOTE_CONTROL")
+    with suppress(OSError), open(f"{folder}/{PROGRAM}", "rb") as file:
+        if folder and os.fstat(file.fileno()).st_uid == os.geteuid():
+            setup = json.load(file)
+            if setup["modules"]:
+                sys.meta_path.insert(0, _Finder(setup["root"], setup["modules"]))
+            if unset := set(setup["variables"]) - os.environ.keys():
+                _watch(unset, folder)
+
+
+class _Finder:
+    """Finds the given modules in the working folder, whatever this host has installed."""
+
+    def __init__(self, root: str, modules: Mapping[str, list[str]]) -> None:
+        self._root, self._modules = root, modules
+        self._first_path = set(sys.path)
+
+    def find_spec(self, name: str, path: Sequence[str] | None = None, _: object = None) -> object:
+        if name not in self._modules:
+            return None
+        # The script's folder, and what the script has put in front, come first on each host.
+        ahead = list(takewhile(lambda folder: folder not in self._first_path, sys.path))
+        if path is None and (spec := PathFinder.find_spec(name, ahead)) and spec.loader:
+            return spec
+        places = [os.path.normpath(f"{self._root}/{place}") for place in self._modules[name]]
+        for file in (f"{places[0]}/__init__.py", places[0], f"{places[0]}.py"):
+            if os.path.isfile(file):
+                return spec_from_file_location(name, file)
+        own = PathFinder.find_spec(name, path)
+        if not (folders := list(filter(os.path.isdir, places))):
+            return None
+        # Other packages may have more parts of a namespace package.
+        spec = ModuleSpec(name, None, is_package=True)
+        others = own.submodule_search_locations if own and not own.loader else None
+        spec.submodule_search_locations = list(dict.fromkeys([*folders, *(others or ())]))
+        return spec
+
+
+def _watch(unset: set[str], folder: str) -> None:
+    plain = type(os.environ)
+
+    def read(self: Mapping[str, str], key: str) -> str:
+        try:
+            return plain.__getitem__(self, key)  # type: ignore[arg-type]
+        except KeyError:
+            if key in unset:
+                _mark(f"{folder}/{UNSET}{key}")
+            raise
+
+    os.environ.__class__ = type(plain.__name__, (plain,), {"__getitem__": read})
+
+
+def _mark(path: str) -> None:
+    with suppress(OSError):
+        os.close(os.open(path, os.O_CREAT))

@@ -1,0 +1,72 @@
+"""A host with an environment of its own runs our project, and we say what else differs."""
+
+import re
+
+import pytest
+import small_python
+from small_python import install
+
+from arignote.ssh.python.program import staying
+
+
+@pytest.fixture
+def theirs(small):
+    """The site-packages of b's own environment, which has the place that we advise."""
+    small.customize(
+        f"import sys; os.environ['HOME'][-2:] == '/b' and sys.prefix == '{small.top}/venv' "
+        "and os._exit(1)"
+    )
+    return small_python.make(small.homes / "b/arignote-env")
+
+
+def test_other_packages_are_named_at_the_start_and_after_a_failed_import(small, theirs):
+    assert "packages" not in (err := small.run("")[1]) and "launch.python" not in err
+    install(small.packages, "peft")
+    install(small.packages, "timm", "2.0")
+    install(theirs, "timm", "1.0")
+    line = (
+        "the Python on me@b lacks peft, and has timm 1.0 (here 2.0): "
+        "--set launch.python=copy takes this host's"
+    )
+    lines = small.run("import peft", code=1)[1].splitlines()
+    assert f"arignote: {line}" in lines and lines[-1].endswith(line)
+    assert small.run("rank and 1 / 0", code=1)[1].count(line) == 1
+    assert not (small.homes / "b/.cache/arignote/pythons").exists()
+
+
+def test_the_working_folder_wins_over_what_the_host_has_installed(small, theirs):
+    texts = dict.fromkeys(["src/net/__init__.py", "src/alone.py", "src/space/part.py"], "new")
+    texts |= {"src/click.py": "hidden", "src/near.py": "hidden", "near.py": "new"}
+    for path, text in texts.items():
+        (small.project / path).parent.mkdir(parents=True, exist_ok=True)
+        (small.project / path).write_text(f"age = {text!r}")
+    (small.packages / "project.pth").write_text(f"{small.project}/src")
+    install(theirs, "net", text="age = 'old'")
+    script = """
+import alone, click, near, net, space.part
+assert click.echo and Path(net.__file__).parents[2] == Path.cwd()
+print(alone.age, near.age, net.age, space.part.age)
+"""
+    assert small.run(script)[0].count("new new new new") == 2
+
+
+def test_a_variable_that_stays_here_is_named_once_if_the_program_reads_it(site):
+    site.environment |= {"DATA_SET": "large", "UNREAD": "1", "CONDA_DEFAULT_ENV": "base"}
+    script = """
+os.environ.copy(), os.getenv("CONDA_DEFAULT_ENV"), os.getenv("NOWHERE"), "HF_TOKEN" in os.environ
+write(str(rank), os.environ.get("DATA_SET", "toy"))
+"""
+    _, err = site.run(script, hosts="localhost,me@b:2,me@shared")
+    (line,) = re.findall(".*the program reads.*", err)
+    assert "reads DATA_SET," in line and "large" not in err and site.files()["1"] == "toy"
+    _, err = site.run(script, "--set", line.partition("--set ")[2].strip("'"))
+    assert "the program reads" not in err and site.files()["1"] == "large"
+
+
+def test_the_variables_of_a_login_are_never_named():
+    usual = """HOME PATH TERM TERM_PROGRAM COLORTERM SSH_AUTH_SOCK CONDA_EXE LANG LC_ALL DISPLAY
+        XDG_RUNTIME_DIR CUDA_VISIBLE_DEVICES CUDA_HOME https_proxy PYTHONSTARTUP LS_COLORS _ CC
+        OMP_NUM_THREADS HF_TOKEN HF_HOME VSCODE_PID TMUX SSL_CERT_FILE WAYLAND_DISPLAY USER"""
+    own = ["DATA_SET", "SEED", "OPENAI_API_KEY", "AWS_PROFILE", "DATA_PATH", "DEBUG", "lr"]
+    own += ["DETERMINISTIC", "COLOR_JITTER", "LONG_TERM", "DISPLAY_EVERY"]
+    assert staying(dict.fromkeys([*usual.split(), *own], "text")) == own
