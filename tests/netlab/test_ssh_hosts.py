@@ -215,13 +215,14 @@ def test_each_mistake_takes_one_line(lab):
         note down {run} localhost,10.77.0.99 train.py
         note password {run} localhost,nobody@b train.py
         echo "export PYTHONPATH=$TOP/old" > $TOP/disk1/.bashrc
-        note version {run} localhost,b train.py
+        note version {run} localhost,b --set launch.python={sys.executable} train.py
         : > $TOP/disk1/.bashrc
         truncate -s 3G data; note huge {run} localhost,b train.py
         truncate -s 3M data; $ON h1 mount -t tmpfs -o size=1m tmpfs $HOME
         note disk {run} localhost,b train.py
         $ON h1 "cat /dev/zero > $HOME/all"; rm data; note full {run} localhost,b train.py
-        $ON h1 mount -t tmpfs tmpfs {sys.prefix}; note python {run} localhost,b train.py""")
+        $ON h1 mount -t tmpfs tmpfs {sys.prefix}
+        note python {run} localhost,b --set launch.python={sys.executable} train.py""")
     for name, pattern in {
         "name": "cannot log in to nobody .*check the name",
         "down": "cannot log in to 10.77.0.99 .*ssh -v",
@@ -230,7 +231,7 @@ def test_each_mistake_takes_one_line(lab):
         "huge": "more than 2 GB.*launch.copy_gb=0",
         "disk": "b: its disk has .* MB free",
         "full": "b: its disk ",
-        "python": "b has no Python with Arignote.*pip install",
+        "python": "b has no Python with Arignote.*launch.python=copy",
     }.items():
         assert re.fullmatch(f"arignote: error: .*{pattern}.*\n", lab.log(name, 2))
 

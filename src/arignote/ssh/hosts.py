@@ -223,8 +223,8 @@ class Hosts:
 
     def close(self) -> None:
         """End all agents."""
-        ends = *self.links, self.helper, self._pythons
-        threads = [threading.Thread(target=one.close, daemon=True) for one in ends]
+        ends = [link.close for link in (*self.links, self.helper)] + [self._pythons.close]
+        threads = [threading.Thread(target=end, daemon=True) for end in ends]
         for thread in threads:
             thread.start()
         for thread in threads:

@@ -82,8 +82,8 @@ def test_only_changes_travel_and_unused_copies_are_bounded(bare):
     metadata = install(bare.packages, "extra", text="#" * 5000)
     out, err = bare.run(script)
     assert "has True" in out and re.search(SENT, err).group(1, 3) == ("3", "5.0 k")
-    assert len(bare.copies()) == 2
-    assert all(list(one.rglob("arignote/ssh/__pycache__/link.*")) for one in bare.copies())
+    old, new = (next(one.rglob("ssh/__pycache__/channel.*")) for one in bare.copies())
+    assert old.samefile(new)
     for index, copy in enumerate(bare.copies()):
         os.utime(copy / "used", (1, 1))
         shutil.copytree(copy / "libraries", old := bare.cache / f"{index:016x}")
@@ -104,6 +104,7 @@ def cut(bare, *sizes):
     (bare.top / "cuts").write_text(json.dumps(sizes))
     (bare.bin / "ssh").write_text(f"""#!{sys.executable} -SI
 import json, os, signal, subprocess, sys, threading
+sys.argv[-1] == "exec sh" or os.execv("{real}", sys.argv)
 sizes = json.load(open("{bare.top}/cuts"))
 ssh = subprocess.Popen(["{real}", *sys.argv[1:]], stdin=subprocess.PIPE, bufsize=0)
 threading.Thread(target=lambda: os._exit(ssh.wait()), daemon=True).start()

@@ -166,7 +166,8 @@ class Delivery:
             waiting.clear()
 
         for number, have in json.loads(self._link.read(answer[1], _WORK_SECONDS)):
-            for chunk in _chunks(*files[number], have):
+            path, file = files[number]
+            for chunk in _chunks(path, file, have):
                 waiting += chunk
                 if len(waiting) >= _CHUNK_BYTES:
                     flush()

@@ -36,7 +36,9 @@ class _Finder:
         self._root, self._modules = root, modules
         self._first_path = set(sys.path)
 
-    def find_spec(self, name: str, path: Sequence[str] | None = None, _: object = None) -> object:
+    def find_spec(
+        self, name: str, path: Sequence[str] | None = None, _: object = None
+    ) -> ModuleSpec | None:
         if name not in self._modules:
             return None
         # The script's folder, and what the script has put in front, come first on each host.
@@ -60,9 +62,9 @@ class _Finder:
 def _watch(unset: set[str], folder: str) -> None:
     plain = type(os.environ)
 
-    def read(self: Mapping[str, str], key: str) -> str:
+    def read(self: os._Environ[str], key: str) -> str:
         try:
-            return plain.__getitem__(self, key)  # type: ignore[arg-type]
+            return plain.__getitem__(self, key)
         except KeyError:
             if key in unset:
                 _mark(f"{folder}/{UNSET}{key}")
