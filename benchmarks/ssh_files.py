@@ -26,7 +26,9 @@ PREPARE = """
 ON=$(command -v ssh); TOP=$PWD
 for n in 0 1; do $ON h$n "cd $TOP; N=$n sh -e setup.sh"; done
 export PATH=$TOP/bin:$PATH HOME=$TOP/home OMP_NUM_THREADS=1
-unset XDG_CACHE_HOME PYTHONDONTWRITEBYTECODE; cd home/project
+unset XDG_CACHE_HOME PYTHONDONTWRITEBYTECODE; cd home/project; : > $TOP/disk1/.bashrc
+timed() { row=$1; shift; begun=$(date +%s.%N); "$@"
+    echo "figure|$row|whole command, s|$(awk "BEGIN {print $(date +%s.%N) - $begun}")"; }
 """
 RUN = "-m arignote run --hosts localhost,b --set launch.launcher=ssh --set launch.copy_gb=100"
 TRAINING = """
@@ -70,7 +72,7 @@ dist.barrier()
 START = """
 import os, psutil, sys, time
 if os.environ["RANK"] == "0":
-    print(f"figure|{sys.argv[1]}|s|{time.time() - float(sys.argv[2])}")
+    print(f"figure|{sys.argv[1]}|first line, s|{time.time() - float(sys.argv[2])}")
     def peak(process):
         return int(open(f"/proc/{process.pid}/status").read().split("VmHWM:")[1].split()[0])
     texts = {one: " ".join(one.info["cmdline"] or ()) for one in psutil.process_iter(["cmdline"])}
@@ -110,9 +112,10 @@ def echo(figures: dict[str, dict[str, list[float]]], first: str) -> None:
     echo_headings(first, *columns)
     for row, cells in figures.items():
         texts = (
-            f"{median(one):.3g}" + (f" ({min(one):.3g} to {max(one):.3g})" if one[1:] else "")
-            for one in map(cells.get, columns)
-            if one
+            f"{median(one):.4g}" + (f" ({min(one):.4g} to {max(one):.4g})" if one[1:] else "")
+            if (one := cells.get(column))
+            else ""
+            for column in columns
         )
         echo_row(row, *texts)
 
@@ -143,15 +146,15 @@ def training(beside: str | None, files: int, runs: int) -> None:
 @click.option("--runs", default=3, help="Of the unchanged folder and of rsync, in turns.")
 def start(files: tuple[int, ...], runs: int) -> None:
     """The time up to the script's first line at 1 Gbit/s, and our processes' peak memory."""
-    now = "$(date +%s.%N)"
-    run = f"{sys.executable} {RUN} train.py"
-    rsync = (
-        f"begun={now}; rsync -a images/ b:$(cd $TOP/disk1; echo .cache/*/*/*/work/project/images)\n"
-        f'echo "figure|rsync -a, unchanged|s|$(awk "BEGIN {{print {now} - $begun}}")"\n'
-    )
-    empty = f"(mkdir -p ../empty; cp train.py ../empty; cd ../empty; {run} 'no data' {now})\n"
+
+    def run(row: str) -> str:
+        return f"timed '{row}' {sys.executable} {RUN} train.py '{row}' $(date +%s.%N)\n"
+
+    mirror = "$(cd $TOP/disk1; echo .cache/*/*/*/work/project/images)"
+    rsync = f"timed 'rsync -a, unchanged' rsync -a images/ b:$HOME/{mirror}\n"
+    empty = f"(mkdir -p ../empty; cp train.py ../empty; cd ../empty; {run('no data')})\n"
     for count in files:
-        lines = f"{run} 'first copy' {now}\n" + f"{empty}{run} unchanged {now}\n{rsync}" * runs
+        lines = run("first copy") + (empty + run("unchanged") + rsync) * runs
         echo(measure(START, count, "1gbit", lines), f"{count:,} files")
 
 

@@ -84,7 +84,7 @@ if rank == 1:
 barrier()
 assert open("moved").read() == "of b"
 """
-    run(site, script)
+    assert "me@b has created moved with compiled code" in run(site, script)[1]
     assert site.files() == {"moved": "of b", "aside/localhost/model": "x" * LARGE}
 
 

@@ -38,9 +38,8 @@ class Aside:
             # A file or a link that we have kept may have had the name of this folder.
             while target.is_symlink() or target.is_file():
                 target = target.with_name(f"{target.name}~")
-        target /= name
-        while os.path.lexists(target):
-            target = target.with_name(f"{target.name}~")
+        names = itertools.chain([name], (f"{name}~{number}" for number in itertools.count(2)))
+        target = next(target / one for one in names if not os.path.lexists(target / one))
         target.parent.mkdir(parents=True, exist_ok=True)
         shutil.move(source, target)
         return target

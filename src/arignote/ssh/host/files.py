@@ -40,7 +40,7 @@ class Files:
             "the launcher",
             {
                 "read": lambda **fields: serving.read(self._service.folder, **fields),
-                "digest": lambda **fields: serving.digest(self._service.folder, **fields),
+                "digests": lambda **fields: serving.digests(self._service.folder, **fields),
                 "find": lambda path: self._service.find(path),
                 "for_worker": lambda name, fields: self._service.for_workers[name](**fields),
             },
@@ -78,9 +78,9 @@ class Files:
         self._started, folder = None, service.folder
         # The lock is never released, so no thread changes the folder anymore.
         folder.lock.acquire(timeout=_CLOSE_SECONDS)
-        folder.close()
         if service.first_path is not None:
             service.first_path.close()
+        folder.close()
         for path in (f"{OURS}/aside", OURS):
             with suppress(OSError):
                 (folder.root / path).rmdir()

@@ -6,7 +6,7 @@ import fcntl
 import os
 import signal
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -60,13 +60,13 @@ class Disk:
 
     def differences(self, also: Iterable[str] = ()) -> dict[str, Entry | None]:
         """Return the present entries that differ from ours. An empty path in `also` means all."""
-        paths = self._writes.take().union(also)
-        if not paths:
+        events = self._writes.take()
+        if not (paths := {*events, *also}):
             return {}
-        found = self._look_at(paths)
+        found = self._look_at(paths, events)
         # A further write within the same tick of the clock would leave a file's time unchanged.
         now = file_time_ns()
-        fresh = {p: e.mtime_ns for p, e in found.items() if e and e.type == Type.FILE}
+        fresh = {p: e.ctime_ns for p, e in found.items() if e and e.type == Type.FILE}
         if fresh := {p: t for p, t in fresh.items() if 0 <= t - now < _MOST_TICK_NS}:
             while file_time_ns() == now:
                 time.sleep(0.0005)
@@ -88,7 +88,9 @@ class Disk:
             self.is_complete = self._writes.add(folder)
             self.reads.add(folder)
 
-    def _look_at(self, paths: Iterable[str]) -> dict[str, Entry | None]:
+    def _look_at(
+        self, paths: Iterable[str], written: Mapping[str, bool]
+    ) -> dict[str, Entry | None]:
         found: dict[str, Entry | None] = {}
         seen, waiting = set[str](), list(paths)
 
@@ -120,7 +122,8 @@ class Disk:
                 continue
             if is_folder or (old is not None and old.type == Type.FOLDER):
                 waiting += self._children(f"{path}/", exists=is_folder)
-            if identity(old) != identity(new):
+            # A copy may have the size and the time of the file that it overwrites.
+            if identity(old) != identity(new) or (written.get(path) and old != new):
                 found[path] = new
                 # A new folder must be known before what is in it.
                 waiting += [parent_of(path)[:-1]] if new and self._lacks_parent(path) else []

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from arignote.ssh.files.listing import Type, is_log, stays_inside
-from arignote.ssh.sync import serving
-from arignote.ssh.sync.changes import FOLDER, START, Change, writer_of
+from arignote.ssh.sync.changes import FOLDER, Change, writer_of
 from arignote.ssh.sync.fetching import Fetcher
 from arignote.ssh.sync.folder import Folder
 from arignote.ssh.sync.placeholders import remove_empty_folders
@@ -32,13 +31,18 @@ class Ending:
         with folder.lock:
             living = {path: folder.versions.rivals(path) for path in folder.versions.living}
         winners = {path: next(iter(versions), None) for path, versions in living.items()}
+        rivals = {p: some for p, some in living.items() if len({one.token for one in some}) > 1}
+        self._contested = list(rivals)
+        pairs = ((some[0], one) for some in rivals.values() for one in some[1:])
+        digests = self._fetcher.digests(
+            {one for pair in pairs if _may_be_equal(*pair) for one in pair}
+        )
         equal: set[Change] = set()
-        for path, winner in winners.items():
-            if winner is not None and len({one.token for one in living[path]}) > 1:
-                self._contested.append(path)
-                equal.update(alike := [one for one in living[path] if self._is_equal(one, winner)])
-                # What is here already need not travel.
-                winners[path] = next((one for one in alike if one == folder.shown(path)), winner)
+        for path, (winner, *others) in rivals.items():
+            alike = [winner, *(one for one in others if _is_equal(one, winner, digests))]
+            equal.update(alike)
+            # What is here already need not travel.
+            winners[path] = next((one for one in alike if one == folder.shown(path)), winner)
         with folder.lock:
             folder.refresh(path for path, one in winners.items() if one and one.token != FOLDER)
             # The user may have saved a file meanwhile.
@@ -100,23 +104,21 @@ class Ending:
                 continue  # It returns to its place.
             if old == folder.versions.own_at(old.path):
                 report["conflicts"].append(old.path)
-            elif folder.shown(old.path) is None:
+            elif folder.shown(old.path) is None or old.host == folder.host:
                 report["deleted"].append(old.path)
-            elif may_be_torn or not old.token.startswith(START):
+            elif may_be_torn:
                 report["replaced"].append(old.path)
             else:
                 place.unlink()
                 remove_empty_folders(place.parent)
 
-    def _is_equal(self, one: Change, other: Change) -> bool:
-        if one.token == other.token or not (one.entry and other.entry):
-            return one.token == other.token
-        if not (one.is_file and other.is_file) or one.entry.size != other.entry.size:
-            return one.entry.type == Type.LINK and one.entry.target == other.entry.target
-        digests = [self._digest(one), self._digest(other)]
-        return digests[0] == digests[1] != ""
 
-    def _digest(self, version: Change) -> str:
-        if version == self._folder.shown(version.path) and version.path not in self._folder.awaited:
-            return serving.digest(self._folder, version.token, is_for_user=True)
-        return self._fetcher.digest(version)
+def _may_be_equal(one: Change, other: Change) -> bool:
+    sizes = {version.entry.size for version in (one, other) if version.entry}
+    return one.is_file and other.is_file and len(sizes) == 1
+
+
+def _is_equal(one: Change, other: Change, digests: Mapping[str, str]) -> bool:
+    if one.entry and other.entry and one.entry.type == Type.LINK:
+        return one.entry.target == other.entry.target
+    return digests.get(one.token, one.token) == digests.get(other.token, other.token)

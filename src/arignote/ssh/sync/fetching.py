@@ -9,7 +9,8 @@ from __future__ import annotations
 import os
 import threading
 import time
-from collections.abc import Collection, Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
@@ -18,6 +19,7 @@ from typing import Any
 
 from arignote.base.errors import shorten
 from arignote.ssh.files.listing import is_log
+from arignote.ssh.sync import serving
 from arignote.ssh.sync.calls import Calls, text_of
 from arignote.ssh.sync.changes import Change, writer_of
 from arignote.ssh.sync.folder import Folder
@@ -61,19 +63,26 @@ class Fetcher:
         """Replace the placeholders of these tokens by files; return why some paths still have one.
 
         Args:
-            how: "looks" does not wait for a file that is being written, and "appends" takes a log
-                or a file that was open at the barrier as it is. "reads" waits for its writer.
+            how: "looks" does not wait for a file that is being written, and "appends" takes as
+                much of it as there was at the barrier. "reads" waits for its writer.
         """
-        begun = time.monotonic()
+        begun, has_said = time.monotonic(), False
         while self._awaited(tokens):
             waited = time.monotonic() - begun
-            takes_open = how == "appends" or (how == "reads" and waited > _OPEN_SECONDS)
+            if waited > 2 * _OPEN_SECONDS and not has_said:
+                has_said = True
+                names = shorten([one.path for one in self._awaited(tokens)])
+                self._calls.call("say", line=f"waits for another host to close {names}")
             with self._lock:
                 versions = self._awaited(tokens)
                 as_they_are = {
                     one.token
                     for one in versions
-                    if (takes_open and one.is_open) or (how != "looks" and is_log(one.path))
+                    if how == "appends"
+                    or (
+                        how == "reads"
+                        and (is_log(one.path) or (one.is_open and waited > _OPEN_SECONDS))
+                    )
                 }
                 files, problems = self.download(versions, as_they_are, announces=not waited > 1)
                 with self._folder.lock:
@@ -111,11 +120,20 @@ class Fetcher:
         problems = {one.version.token: one.problem for one in files if one.problem}
         return {one.version.token: one.place for one in files if not one.problem}, problems
 
-    def digest(self, version: Change) -> str:
-        """Return the hash of a version's contents; it is empty if no host can give it."""
-        with suppress(OSError):
-            return str(self._calls.call("digest", host=writer_of(version), token=version.token)[0])
-        return ""
+    def digests(self, versions: Iterable[Change]) -> dict[str, str]:
+        """Return the hashes of these versions' contents by token, if their hosts have them."""
+        tokens: dict[int | None, list[str]] = defaultdict(list)
+        for one in versions:
+            with self._folder.lock:
+                is_here = (
+                    one == self._folder.shown(one.path) and one.path not in self._folder.awaited
+                )
+            tokens[None if is_here else writer_of(one)].append(one.token)
+        found = serving.digests(self._folder, tokens.pop(None, []), is_for_user=True)
+        for host, some in tokens.items():
+            with suppress(OSError):
+                found |= self._calls.call("digests", host=host, tokens=some).value
+        return found
 
     def _awaited(self, tokens: Collection[str]) -> list[Change]:
         with self._folder.lock:

@@ -35,22 +35,30 @@ class FirstPath:
         self._placeholders = placeholders
         self._was_there = os.path.lexists(first)
         self._noted: set[str] = set()
+        self._unrelated: set[str] = set()
         self._made: set[str] = set()
+        """The absolute paths that were missing before a worker wrote them."""
         self._copied: Listing = {}
         self._lock = threading.Lock()
 
-    def note(self, path: str, is_ours: bool) -> None:
-        """A worker writes this path. If it `is_ours`, it is a folder that we remove at the end."""
+    def note(self, path: str, is_unrelated: bool) -> None:
+        """A worker is about to write this path.
+
+        Args:
+            is_unrelated: whether it adds to an old file of this host, and not to the mirror's.
+        """
         with self._lock:
-            self._made.update([path] if is_ours else [])
+            self._made.update([] if os.path.lexists(path) else [os.path.normpath(path)])
             within = os.path.relpath(path, self._first)
-            if is_plain(within) or (within == "." and not self._was_there):
+            if is_unrelated:
+                self._unrelated.add(within)
+            elif is_plain(within) or (within == "." and not self._was_there):
                 self._noted.add(within)
 
     def copy(self) -> None:
         """Make the mirror follow what has happened at the noted paths."""
         with self._lock:
-            now = dict(self._written())
+            now, taken = dict(self._written()), {}
             for path, entry in self._copied.items():
                 if path not in now and is_same(entry_at(self._root, path), entry):
                     (self._root / path).unlink()
@@ -59,7 +67,10 @@ class FirstPath:
                 if is_new and has_only_folders_above(self._root, path):
                     with suppress(FileNotFoundError, IsADirectoryError):
                         self._copy(path)
-            self._copied = now
+                        taken[path] = entry
+                elif not is_new:
+                    taken[path] = entry
+            self._copied = taken
 
     def others(self) -> Listing:
         """Return the files under that path that have changed during the run, and were not taken."""
@@ -70,7 +81,12 @@ class FirstPath:
         return {p: one for p, one in found.items() if self._is_new(one) and p not in self._copied}
 
     def close(self) -> None:
-        """Remove the folders that we have created, unless a worker has written into them."""
+        """Remove what the run has created here and the mirror has, so no later run reads it."""
+        with suppress(OSError):
+            self.copy()
+            for file in (self._first / path for path in self._copied):
+                if not self._made.isdisjoint(map(str, (file, *file.parents))):
+                    file.unlink()
         for path in sorted(self._made, reverse=True):
             with suppress(OSError):
                 Path(path).rmdir()
@@ -82,7 +98,8 @@ class FirstPath:
                 names = os.listdir(self._first / noted)  # noqa: PTH208
                 paths = [os.path.normpath(f"{noted}/{name}") for name in names]
             for path in filter(is_plain, paths):
-                if (entry := entry_at(self._first, path)) and self._is_new(entry):
+                entry = None if path in self._unrelated else entry_at(self._first, path)
+                if entry and self._is_new(entry):
                     yield path, entry
 
     def _is_new(self, entry: Entry) -> bool:

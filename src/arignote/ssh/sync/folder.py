@@ -43,6 +43,7 @@ class Folder:
             the version that it was.
         changed_folders: the folders in which a path has changed.
         fresh: the versions that have got a placeholder since the caller has emptied this list.
+        created_blindly: likewise, the awaited paths at which compiled code has created a file.
     """
 
     def __init__(
@@ -63,6 +64,7 @@ class Folder:
         self.displaced: dict[Path, Change] = {}
         self.changed_folders: set[str] = set()
         self.fresh: list[Change] = []
+        self.created_blindly: list[str] = []
         self._shown: dict[str, Change | None] = {}
         self._at_start: set[str] = set()
         """The changed paths that were there when the workers started."""
@@ -93,7 +95,8 @@ class Folder:
         olds = {path: self.disk.get(path) for path in found}
         moved = {identity(old): self.shown(path) for path, old in olds.items() if old}
         for path, entry in sorted(found.items()):
-            self._record(path, entry, moved.get(identity(entry)))
+            is_rewritten = identity(entry) == identity(olds[path])
+            self._record(path, entry, None if is_rewritten else moved.get(identity(entry)))
         self._write_journal()
 
     def apply(self, changes: Sequence[Change]) -> None:
@@ -102,7 +105,7 @@ class Folder:
         for path in {change.path for change in changes if change.entry is not None}:
             # A worker that has opened a file for writing may not have flushed anything yet.
             entry = None if self.versions.own_at(path) else self.disk.get(path)
-            if entry is not None and entry.type == Type.FILE and self._is_open(path):
+            if entry is not None and entry.type == Type.FILE and self.is_open(path):
                 self._record(path, entry, None)
         arrived: dict[str, list[Change]] = defaultdict(list)
         for change in changes:
@@ -185,7 +188,10 @@ class Folder:
         if entry is not None and real is not None:
             with self.disk.reads.ignoring(path):
                 is_private = bool(why_it_stays(self.root, path, real)) if real is entry else False
-            is_open = entry.type == Type.FILE and self._is_open(path)
+            is_open = entry.type == Type.FILE and self.is_open(path)
+        if is_private and token.startswith(f"{self.host}."):
+            # No other host may guess this token, and so have the file removed or renamed.
+            token += f".{os.urandom(8).hex()}"
         made_at = (entry.ctime_ns / 1e9 if entry else time.time()) - self.ahead_seconds
         change = Change(path, real, token, _token(self.shown(path)), self.host, self._count)
         change = change._replace(time=made_at, is_open=is_open, is_private=is_private)
@@ -213,7 +219,8 @@ class Folder:
             self._open |= {path} if is_own and version.is_open else set()
         self._lines.append((version, entry, is_own))
 
-    def _is_open(self, path: str) -> bool:
+    def is_open(self, path: str) -> bool:
+        """Return whether a process is writing this file now."""
         with self.disk.reads.ignoring(path), suppress(OSError):  # noqa: SIM117
             with (self.root / path).open("rb", 0) as file:
                 return is_being_written(file.fileno())
@@ -234,6 +241,7 @@ class Folder:
                     move(Path(entry.target), self.root / path)
                     targets.remove(entry.target)
                     found[path] = entry_at(self.root, path)
+                    self.created_blindly.append(path)
 
     def _take_away(self, old: Change) -> Path | None:
         """Free a path; return where its last whole version now is."""
@@ -248,9 +256,12 @@ class Folder:
         if is_placeholder(entry.target):
             path.unlink(missing_ok=True)
             return self.placeholders.take_old(entry.target)
-        was_there = old.path in self._at_start or old.token.startswith(START)
+        # What a worker has written and another one removes is gone, as on one disk.
+        is_own = old.host == self.host and (
+            old.path in self._at_start or self.versions.is_alive(old)
+        )
         place = self.placeholders.put_away(old.path)
-        if self._journal is None and (was_there or old == self.versions.own_at(old.path)):
+        if self._journal is None and (is_own or old.token.startswith(START)):
             self.displaced[place] = old
         return place
 

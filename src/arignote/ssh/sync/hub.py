@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from arignote.base.errors import shorten
 from arignote.ssh.channel import Kind
 from arignote.ssh.files.listing import is_plain, is_secret
 from arignote.ssh.link import Link
@@ -64,7 +65,7 @@ class Hub:
         """Serve an agent. Without a `host`, its workers use the user's folder through a mount."""
         handlers: dict[str, Callable[..., Any]] = {"forward": self._forward}
         if host is not None:
-            own = self._publish, self._pull, self._read, self._digest, self._look_for, self._stale
+            own = self._publish, self._pull, self._read, self._digests, self._look_for, self._stale
             handlers = {one.__name__[1:]: partial(one, host) for one in own}
             handlers["order"] = self._order
             handlers["say"] = lambda line: self._say(f"{self._names[host]} {line}")
@@ -131,10 +132,10 @@ class Hub:
         answers = [found.get(n, (GONE, b"")) for n in range(len(pieces))]
         return Answer([state for state, _ in answers], b"".join(data for _, data in answers))
 
-    def _digest(self, asker: int, host: int, token: str) -> Answer:
+    def _digests(self, asker: int, host: int, tokens: list[str]) -> Answer:
         if host not in self._calls:
-            return Answer("")
-        return self._calls[host].call("digest", token=token, is_for_user=asker == self._user)
+            return Answer({})
+        return self._calls[host].call("digests", tokens=tokens, is_for_user=asker == self._user)
 
     def _look_for(self, host: int, path: str) -> list[Change]:
         def ask(other: int) -> Any:
@@ -161,10 +162,10 @@ class Hub:
     def _forward(self, request: str, fields: dict[str, Any]) -> Answer:
         return self._calls[self._user].call("for_worker", name=request, fields=fields)
 
-    def _stale(self, reader: int, path: str, host: int) -> None:
+    def _stale(self, reader: int, paths: list[str], host: int) -> None:
         self._say(
-            f"a worker on {self._names[reader]} has read its own version of {path}, which "
-            f"{self._names[host]} had already replaced: let one host write that file, and put a "
+            f"a worker on {self._names[reader]} has read its own version of {shorten(paths)}, "
+            f"which {self._names[host]} had already replaced: let one host write a file, and put a "
             "barrier between writing and reading"
         )
 

@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from arignote.base.errors import shorten
 from arignote.ssh.files.listing import entry_at, is_cache, is_log, is_plain
 from arignote.ssh.files.tree import Tree, names_in
 from arignote.ssh.sync.barriers import Barriers
@@ -22,6 +23,8 @@ from arignote.ssh.sync.stale import StaleReads
 _SMALL_BYTES = 1 << 17
 _MOST_SMALL_BYTES = 1 << 24
 """Small files travel at the barrier, up to this size together, for the sake of compiled readers."""
+_IMPORTED = (".py", ".so")
+"""Python's imports do not ask for a file either."""
 
 
 class Service:
@@ -58,6 +61,7 @@ class Service:
             "leave": self._leave,
             "fetch": self._fetch,
             "fetch_all": self._fetch_all,
+            "before_move": self._before_move,
             "look_for": self._look_for,
             "order": self._order,
             "note_write": first_path.note if first_path else lambda **_: None,
@@ -74,6 +78,13 @@ class Service:
         with self.folder.lock:
             self.folder.refresh([""] if is_thorough or not self.folder.disk.is_complete else [])
             changes, self.folder.outbox = self.folder.outbox, []
+            created, self.folder.created_blindly = self.folder.created_blindly, []
+        if created:
+            line = (
+                f"has created {shorten(created)} with compiled code, before another host's version "
+                "had arrived: if the script needs that one, call os.path.exists on it first"
+            )
+            self._calls.call("say", line=line)
         if changes:
             self._calls.call("publish", changes=changes, passed=passed)
 
@@ -87,8 +98,8 @@ class Service:
             if changes:
                 with self.folder.lock:
                     self.folder.refresh()
-            for one in self._stale.find(changes):
-                self._calls.call("stale", path=one.path, host=one.host)
+            if stale := self._stale.find(changes):
+                self._calls.call("stale", paths=[one.path for one in stale], host=stale[0].host)
             if changes and applies:
                 with self.folder.lock:
                     self.folder.apply(changes)
@@ -102,10 +113,9 @@ class Service:
             self.folder.refresh([path])
             own, entry = self.folder.versions.own_at(path), entry_at(self.folder.root, path)
             if own is not None or entry is None:
-                return own
+                return None if own is None or self.folder.is_open(path) else own
             is_left_out = self.folder.shown(path) is None
-        parents = (self.folder.root / path).parents
-        return (is_left_out and any(map(is_cache, parents[: path.count("/")]))) or None
+        return (is_left_out and self._is_in_cache(path)) or None
 
     def _enter(self, group: str, members: list[int], rank: int) -> int | None:
         if self._barriers.is_local(members):
@@ -124,10 +134,10 @@ class Service:
             room = _MOST_SMALL_BYTES
             for one in fresh:
                 size = one.entry.size if one.entry else 0
-                is_small = size <= min(_SMALL_BYTES, room)
+                is_small = size <= min(_SMALL_BYTES, room) or one.path.endswith(_IMPORTED)
                 if not (one.is_open or is_log(one.path)) and (is_small or not has_trained):
                     self._urgent.add(one.token)
-                    room -= size
+                    room = max(room - size, 0)
             tokens = set(self._urgent)
         if tokens:
             self.fetcher.fetch(tokens, "looks")
@@ -149,12 +159,25 @@ class Service:
             if problem not in (BUSY, GONE):
                 raise OSError(errno.EIO, f"{path} cannot be fetched from its host: {problem}")
 
-    def _fetch_all(self, below: str) -> None:
+    def _fetch_all(self) -> None:
+        self.fetcher.fetch([one.token for one in self._awaited_below("")], "looks")
+
+    def _before_move(self, source: str, target: str) -> None:
+        """No file would arrive for a placeholder that has left the folder, or lies in a cache."""
+        if is_plain(target) and not self._is_in_cache(target):
+            return
+        for version in self._awaited_below(f"{source}/"):
+            self._fetch_version(version, "reads")
+        if left := self._awaited_below(f"{source}/"):
+            raise OSError(errno.ENOENT, f"another host has removed {left[0].path}")
+
+    def _awaited_below(self, start: str) -> list[Change]:
         with self.folder.lock:
             self.folder.refresh()
-            awaited, start = self.folder.awaited, below and f"{below}/"
-            tokens = {one.token for path, one in awaited.items() if f"{path}/".startswith(start)}
-        self.fetcher.fetch(tokens, "looks")
+            return [one for one in self.folder.awaited.values() if f"{one.path}/".startswith(start)]
+
+    def _is_in_cache(self, path: str) -> bool:
+        return any(map(is_cache, (self.folder.root / path).parents[: path.count("/")]))
 
     def _look_for(self, path: str) -> bool:
         found = map(change_in, self._calls.call("look_for", path=path).value)

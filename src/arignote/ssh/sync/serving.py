@@ -46,14 +46,16 @@ def read(folder: Folder, pieces: Sequence[Sequence[Any]], *, is_for_user: bool) 
     return Answer(states, b"".join(parts))
 
 
-def digest(folder: Folder, token: str, *, is_for_user: bool) -> str:
-    """Return a hash of a file's contents; it is empty if this host does not have them."""
-    with suppress(OSError), _opened(folder, token, is_for_user=is_for_user) as handle:
-        hashed = xxhash.xxh3_128()
-        while data := os.read(handle, _CHUNK_BYTES):
-            hashed.update(data)
-        return hashed.hexdigest()
-    return ""
+def digests(folder: Folder, tokens: Sequence[str], *, is_for_user: bool) -> dict[str, str]:
+    """Return a hash of the contents with each of these tokens, if this host has them."""
+    found = {}
+    for token in tokens:
+        with suppress(OSError), _opened(folder, token, is_for_user=is_for_user) as handle:
+            hashed = xxhash.xxh3_128()
+            while data := os.read(handle, _CHUNK_BYTES):
+                hashed.update(data)
+            found[token] = hashed.hexdigest()
+    return found
 
 
 @contextmanager

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from arignote.ssh.files.listing import is_log
-from arignote.ssh.sync import serving
 from arignote.ssh.sync.changes import Change
 from arignote.ssh.sync.fetching import Fetcher
 from arignote.ssh.sync.folder import Folder
@@ -37,15 +36,17 @@ class StaleReads:
                     continue
                 if shown.time < newer.time < read_at - folder.ahead_seconds:
                     suspects.append((shown, entry.size, newer))
-        found = [newer for shown, size, newer in suspects if self._differ(shown, size, newer)]
+        alike = {
+            newer: shown
+            for shown, size, newer in suspects
+            if newer.entry and newer.entry.size == size
+        }
+        digests = self._fetcher.digests([*alike, *alike.values()]) if alike else {}
+        found = []
+        for shown, _, newer in suspects:
+            self._newer.pop(newer.path, None)
+            ours = digests.get(shown.token)
+            if newer not in alike or digests.get(newer.token, ours) != ours:
+                found.append(newer)
         self._named.update(one.path for one in found)
         return found
-
-    def _differ(self, shown: Change, size: int, newer: Change) -> bool:
-        if newer.entry is None or newer.entry.size != size:
-            return True
-        theirs = self._fetcher.digest(newer)
-        if theirs == serving.digest(self._folder, shown.token, is_for_user=True):
-            self._newer.pop(newer.path, None)
-            return False
-        return bool(theirs)

@@ -86,19 +86,22 @@ class Writes(_Inotify):
     """Meanwhile, the kernel merges the events of a large file that is being written."""
 
     def __init__(self, root: Path) -> None:
-        self._paths: set[str] = set()
+        self._paths: dict[str, bool] = {}
         super().__init__(root)
 
-    def take(self) -> set[str]:
-        """Return the paths since the last call. An empty one means that events were lost."""
+    def take(self) -> dict[str, bool]:
+        """Return the paths since the last call, each with whether its bytes were written.
+
+        An empty path means that events were lost.
+        """
         with self._lock:
             self._drain()
-            paths, self._paths = self._paths, set()
+            paths, self._paths = self._paths, {}
         return paths
 
     def _note(self, watch: int, mask: int, path: str) -> None:
         if mask & _OVERFLOW or (path and not (mask & _IS_FOLDER and mask & (_ATTRIB | _MODIFY))):
-            self._paths.add(path)
+            self._paths[path] = self._paths.get(path, False) or bool(mask & _MODIFY)
 
 
 class Reads(_Inotify):

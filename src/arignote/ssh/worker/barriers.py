@@ -14,17 +14,17 @@ import torch.distributed as dist
 from arignote.base import internals
 from arignote.base.internals.ddp import Collective, patches_of_barriers
 from arignote.base.internals.imports import after_import
-from arignote.ssh.worker.files import noting_write, patch_safetensors, paths
+from arignote.ssh.worker.files import noting_write, patch_safetensors, patch_sqlite, paths
 
 _has_trained = False
 
 
 @cache
 def install() -> None:
-    """Replace the barriers, the collectives of objects and two compiled functions for good."""
+    """Replace the barriers, the collectives of objects and three compiled functions for good."""
     after_import("safetensors", patch_safetensors)
-    if paths().agent.first:
-        internals.Patch(lambda: torch, "save", noting_write).hold()
+    after_import("sqlite3", patch_sqlite)
+    internals.Patch(lambda: torch, "save", noting_write).hold()
     if not dist.is_available():
         return
     for patch in patches_of_barriers(_around):

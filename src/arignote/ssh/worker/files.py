@@ -18,14 +18,15 @@ from typing import Any
 
 from arignote.ssh.worker import agent
 from arignote.ssh.worker.listings import Listings
-from arignote.ssh.worker.paths import Paths, status_of
+from arignote.ssh.worker.paths import Paths, status_of, with_time_of_writing
 from arignote.ssh.worker.placeholders import is_placeholder
 from arignote.ssh.worker.replacing import replace
 
 Function = Callable[..., Any]
 _READING = frozenset({"r", "rb", "rt", "br", "tr"})
-_ONLY_ASKING = frozenset({"getmtime", "getatime", "getctime", "getsize", "isdir", "is_dir"})
-"""These callers of `stat` do not mean that the script is about to read a file."""
+_BEFORE_READING = frozenset({"exists", "isfile", "is_file"})
+"""These callers of `stat` mean that the script is probably about to read the file."""
+_ARRIVAL_NS = 1_000_000
 
 
 @cache
@@ -46,6 +47,7 @@ def install() -> None:
         "lstat": _lstat,
         "access": _access,
         "mkdir": _mkdir,
+        **dict.fromkeys(("remove", "unlink"), _remove),
         **dict.fromkeys(("chmod", "utime", "link", "truncate"), _after_fetching),
         **dict.fromkeys(("rename", "replace"), _rename),
         **dict.fromkeys(("system", "execv", "execve", "posix_spawn", "posix_spawnp"), _program),
@@ -54,7 +56,6 @@ def install() -> None:
         replace(os, name, partial(wrapper, paths()))
     replace(os, "listdir", listings.wrap_listdir)
     replace(os, "scandir", listings.wrap_scandir)
-    replace(os.path, "getctime", partial(_getctime, paths()))
     replace(builtins, "open", partial(_open, paths()))
     subprocess.Popen.__init__ = _program(paths(), subprocess.Popen.__init__)  # type: ignore[method-assign]
 
@@ -64,7 +65,7 @@ def _open(paths: Paths, original: Function) -> Function:
 
     def open(file: Any, mode: str = "r", *arguments: Any, **options: Any) -> Any:
         if mode not in _READING:
-            _before_write(paths, file, None, keeps="w" not in mode and "x" not in mode)
+            _before_write(paths, file, None, truncates="w" in mode, is_new="x" in mode)
             return original(file, mode, *arguments, **options)
         try:
             return original(paths.located(file) if has_first else file, mode, *arguments, **options)
@@ -79,7 +80,8 @@ def _open(paths: Paths, original: Function) -> Function:
 def _os_open(paths: Paths, original: Function) -> Function:
     def open(path: Any, flags: int, mode: int = 0o777, *, dir_fd: int | None = None) -> Any:
         if flags & (os.O_WRONLY | os.O_RDWR | os.O_CREAT):
-            _before_write(paths, path, dir_fd, keeps=not flags & (os.O_TRUNC | os.O_EXCL))
+            truncates, is_new = bool(flags & os.O_TRUNC), bool(flags & os.O_EXCL)
+            _before_write(paths, path, dir_fd, truncates=truncates, is_new=is_new)
             return original(path, flags, mode, dir_fd=dir_fd)
         if flags & os.O_DIRECTORY:
             return original(path, flags, mode, dir_fd=dir_fd)
@@ -101,12 +103,12 @@ def _obtain(paths: Paths, path: Any, dir_fd: int | None) -> bool:
     return paths.fetch(paths.located(path), dir_fd) or paths.look_for(path, dir_fd)
 
 
-def _before_write(paths: Paths, path: Any, dir_fd: int | None, *, keeps: bool) -> None:
-    """If the write `keeps` the old contents, they must arrive first."""
-    if isinstance(path, str | bytes | os.PathLike):
-        paths.note_write(path)
-        if keeps:
-            paths.fetch(path, dir_fd, "appends")
+def _before_write(
+    paths: Paths, path: Any, dir_fd: int | None, *, truncates: bool, is_new: bool = False
+) -> None:
+    paths.before_write(path, dir_fd, keeps=not (truncates or is_new))
+    if truncates and not is_new:
+        paths.drop_placeholder(path, dir_fd)
 
 
 def _stat(paths: Paths, original: Function) -> Function:
@@ -117,13 +119,13 @@ def _stat(paths: Paths, original: Function) -> Function:
             return lstat(path, dir_fd=dir_fd)
         path = paths.located(path)
         try:
-            return original(path, dir_fd=dir_fd)
+            return _as_written(paths, path, dir_fd, original(path, dir_fd=dir_fd))
         except FileNotFoundError:
             if not (target := paths.placeholder_at(path, dir_fd)):
                 raise
         caller = sys._getframe(1)
         names = {caller.f_code.co_name, caller.f_back and caller.f_back.f_code.co_name}
-        if _ONLY_ASKING.isdisjoint(names):
+        if not _BEFORE_READING.isdisjoint(names):
             paths.fetch(path, dir_fd, "looks")
         with suppress(FileNotFoundError):
             return original(path, dir_fd=dir_fd)
@@ -142,7 +144,7 @@ def _lstat(paths: Paths, original: Function) -> Function:
             except OSError:
                 return original(path, dir_fd=dir_fd)  # The file has just arrived.
             return status_of(target, status) if is_placeholder(target) else status
-        return status
+        return _as_written(paths, path, dir_fd, status)
 
     return lstat
 
@@ -156,20 +158,31 @@ def _access(paths: Paths, original: Function) -> Function:
     return access
 
 
-def _getctime(paths: Paths, original: Function) -> Function:
-    def getctime(filename: Any) -> float:
-        # Another host's file gets its ctime when it arrives, and files arrive in any order.
-        status = os.stat(filename)
-        is_new = min(status.st_mtime_ns, status.st_ctime_ns) >= paths.agent.begun_ns
-        is_ours = is_new and paths.in_folder(paths.real(filename))
-        return status.st_mtime if is_ours else status.st_ctime
+def _as_written(paths: Paths, path: Any, dir_fd: int | None, status: os.stat_result) -> Any:
+    """Another host's file gets its ctime when it arrives, and files arrive in any order."""
+    if paths.agent.begun_ns <= status.st_mtime_ns < status.st_ctime_ns - _ARRIVAL_NS:
+        # `realpath` would call us again.
+        is_relative = dir_fd is not None or isinstance(path, int)
+        if not is_relative and paths.in_folder(os.path.abspath(os.fsdecode(path))):
+            return with_time_of_writing(status)
+    return status
 
-    return getctime
+
+def _remove(paths: Paths, original: Function) -> Function:
+    def remove(path: Any, *, dir_fd: int | None = None) -> None:
+        if (ours := paths.in_mirror(path)) and os.path.lexists(ours):
+            original(ours)
+            with suppress(FileNotFoundError):
+                original(path)
+        else:
+            original(path, dir_fd=dir_fd)
+
+    return remove
 
 
 def _mkdir(paths: Paths, original: Function) -> Function:
     def mkdir(path: Any, *arguments: Any, **options: Any) -> None:
-        paths.note_write(path)
+        paths.before_write(path, None, keeps=False)
         original(path, *arguments, **options)
         # The script may go on with a relative path.
         if ours := paths.in_mirror(path):
@@ -190,15 +203,18 @@ def _after_fetching(paths: Paths, original: Function) -> Function:
 
 def _rename(paths: Paths, original: Function) -> Function:
     def rename(src: Any, dst: Any, **folders: int | None) -> Any:
-        def is_inside(path: Any, dir_fd: int | None) -> bool:
-            parent = paths.real(os.path.dirname(os.fsdecode(path)), dir_fd)
-            return f"{parent}/".startswith(f"{paths.agent.root}/")
+        def within(path: Any, dir_fd: int | None) -> str:
+            parent, name = os.path.split(os.fsdecode(path).rstrip("/"))
+            whole, root = f"{paths.real(parent, dir_fd)}/{name}", f"{paths.agent.root}/"
+            return whole.removeprefix(root) if whole.startswith(root) else ""
 
-        # No file would arrive for a placeholder that has left the folder.
-        source_fd, target_fd = folders.get("src_dir_fd"), folders.get("dst_dir_fd")
-        if is_inside(src, source_fd) and not is_inside(dst, target_fd):
-            paths.agent.ask("fetch_all", below=paths.in_folder(paths.real(src, source_fd)))
-        paths.note_write(dst)
+        if (ours := paths.in_mirror(dst)) and paths.located(src) is not src:
+            # Only the mirror has what the script has seen under the first host's path.
+            src, dst = paths.in_mirror(src), ours
+        if source := within(src, folders.get("src_dir_fd")):
+            target = within(dst, folders.get("dst_dir_fd"))
+            paths.agent.ask("before_move", source=source, target=target)
+        paths.before_write(dst, None, keeps=False)
         return original(src, dst, **folders)
 
     return rename
@@ -209,7 +225,7 @@ def _program(paths: Paths, original: Function) -> Function:
 
     @wraps(original)
     def start(*arguments: Any, **options: Any) -> Any:
-        paths.agent.ask("fetch_all", below="")
+        paths.agent.ask("fetch_all")
         return original(*arguments, **options)
 
     return start
@@ -220,10 +236,24 @@ def noting_write(save: Function) -> Function:
 
     @wraps(save)
     def noted(obj: Any, f: Any, *arguments: Any, **options: Any) -> Any:
-        _before_write(paths(), f, None, keeps=False)
+        _before_write(paths(), f, None, truncates=True)
         return save(obj, f, *arguments, **options)
 
     return noted
+
+
+def patch_sqlite() -> None:
+    """SQLite would take a file that has not arrived for an empty database."""
+    module: Any = sys.modules["sqlite3"]
+    original = module.connect
+
+    @wraps(original)
+    def connect(database: Any, *arguments: Any, **options: Any) -> Any:
+        for suffix in ("", "-wal"):
+            paths().fetch(os.fsdecode(database) + suffix, None, "appends")
+        return original(database, *arguments, **options)
+
+    module.connect = module.dbapi2.connect = connect
 
 
 def patch_safetensors() -> None:

@@ -6,13 +6,14 @@ import os
 import stat
 from collections import Counter
 from contextlib import suppress
-from posix import lstat, mkdir, readlink
+from posix import lstat, mkdir, mknod, readlink, unlink
 from posix import stat as real_stat
 from typing import Any
 
 from arignote.ssh.worker.agent import Agent
 from arignote.ssh.worker.placeholders import is_placeholder, properties_in
 
+_CHUNK_BYTES = 1 << 20
 _MOST_LINKS = 40
 _MOST_MISSES = 100
 """A loader may try a missing file for each sample. After so many, we stop asking for a folder."""
@@ -24,7 +25,6 @@ class Paths:
     def __init__(self, agent: Agent) -> None:
         self.agent = agent
         self.misses: Counter[str] = Counter()
-        self._noted: set[str] = set()
 
     def placeholder_at(self, path: Any, dir_fd: int | None = None) -> str:
         """Return the target of the placeholder that `path` is or leads to, or an empty text."""
@@ -90,26 +90,42 @@ class Paths:
                 self._make_folders(os.path.normpath(os.fsdecode(path)))
             return ours
         # This host may have an old copy of the project at that path.
-        is_newer = theirs.st_ctime_ns < self.agent.begun_ns <= mine.st_ctime_ns
-        return ours if is_newer and not stat.S_ISDIR(theirs.st_mode) else path
+        is_old = theirs.st_ctime_ns < self.agent.begun_ns and not stat.S_ISDIR(theirs.st_mode)
+        return ours if is_old else path
 
-    def note_write(self, path: Any) -> None:
-        """Tell the agent of a file or a folder that is written under the first host's path."""
-        if not (ours := self.in_mirror(path)):
+    def before_write(self, path: Any, dir_fd: int | None, *, keeps: bool) -> None:
+        """Prepare a write of a file or a folder. If it `keeps` the contents, they must be there."""
+        if not isinstance(path, str | bytes | os.PathLike):
+            return
+        source = self.located(path) if keeps else path
+        if keeps:
+            self.fetch(source, dir_fd, "appends")
+        if not self.in_mirror(path):
             return
         # Worker 0 may have created the folder above it, which then only the mirror has.
         self.located(os.path.dirname(os.fsdecode(path)))
-        if ours not in self._noted:
-            self._noted.add(ours)
-            self.agent.ask("note_write", path=os.fsdecode(path), is_ours=False)
+        is_missing = _status(path) is None
+        is_unrelated = source is not path and not is_missing
+        self.agent.ask("note_write", path=os.fsdecode(path), is_unrelated=is_unrelated)
+        if source is not path and is_missing and os.path.isfile(source):
+            with open(source, "rb") as old, open(path, "xb") as new:
+                while data := old.read(_CHUNK_BYTES):
+                    new.write(data)
+
+    def drop_placeholder(self, path: Any, dir_fd: int | None) -> None:
+        """Replace the placeholder of a file that is about to be truncated by an empty file."""
+        with suppress(OSError, TypeError, ValueError):
+            if is_placeholder(target := os.fsdecode(readlink(path, dir_fd=dir_fd))):
+                unlink(path, dir_fd=dir_fd)
+                mknod(path, properties_in(target)[2] | stat.S_IFREG, dir_fd=dir_fd)
 
     def _make_folders(self, path: str) -> None:
         """A script that has seen a folder may save into it, also with compiled code."""
         if _status(parent := os.path.dirname(path)) is None:
             self._make_folders(parent)
         with suppress(OSError):
+            self.agent.ask("note_write", path=path, is_unrelated=False)
             mkdir(path)
-            self.agent.ask("note_write", path=path, is_ours=True)
 
 
 def status_of(target: str, link: os.stat_result) -> os.stat_result:
@@ -122,6 +138,14 @@ def status_of(target: str, link: os.stat_result) -> os.stat_result:
     more = times | {f"{name}_ns": time_ns for name in times}
     more |= {"st_blksize": link.st_blksize, "st_blocks": -(-size // 512), "st_rdev": 0}
     return os.stat_result((stat.S_IFREG | mode, *link[1:6], size, *[time_ns // 10**9] * 3), more)
+
+
+def with_time_of_writing(status: os.stat_result) -> os.stat_result:
+    """Return a status whose ctime is its mtime."""
+    reduced: Any = status.__reduce__()
+    numbers, more = reduced[1]
+    more |= {"st_ctime": status.st_mtime, "st_ctime_ns": status.st_mtime_ns}
+    return os.stat_result((*numbers[:9], numbers[8]), more)
 
 
 def _status(path: Any) -> os.stat_result | None:

@@ -1,7 +1,7 @@
 """A placeholder is a link that stands for a file of another host, which has not arrived yet.
 
 It leads to a missing file in a folder of ours. So it can be listed, renamed and removed like the
-file, and no program can read a wrong version through it. Its target says what `stat` should show.
+file, and no program can read an old version through it. Its target says what `stat` should show.
 """
 
 from __future__ import annotations

@@ -45,6 +45,7 @@ def replace(module: ModuleType, name: str, wrap: Callable[[Any], Callable[..., A
                     type(value) is staticmethod and value.__func__ is original
                 ):
                     setattr(owner, alias, replacement)
-    for supported in (os.supports_fd, os.supports_dir_fd, os.supports_follow_symlinks):
+    kinds = "fd", "dir_fd", "follow_symlinks", "effective_ids"
+    for supported in (getattr(os, f"supports_{kind}") for kind in kinds):
         if original in supported:
             supported.add(replacement)

@@ -1,0 +1,158 @@
+"""Habits of scripts that have misled the copies of the working folder."""
+
+import os
+import shutil
+import subprocess
+
+import pytest
+
+PRELUDE = 'LARGE = "x" * 300_000\n'
+
+
+def run(site, script, **given):
+    return site.run(f"{PRELUDE}first = Path({str(site.project)!r})\n{script}", **given)
+
+
+def test_a_file_that_another_host_rewrites_again_and_again_leaves_nothing_aside(site):
+    (site.project / "loss").write_text("old")
+    _, err = run(site, "for step in range(5): rank and write('loss', str(step)), barrier()")
+    assert site.files() == {"loss": "4"} and "give way" not in err
+
+
+def test_a_copy_with_the_size_and_the_time_of_the_file_before_is_a_change(site):
+    for name in "ab":
+        (site.project / name).write_text(name)
+        os.utime(site.project / name, (1e9, 1e9))
+    script = """
+for name in "ab":
+    rank or shutil.copy2(name, "current")
+    barrier()
+    assert open("current").read() == name
+    barrier()
+"""
+    run(site, script)
+
+
+def test_an_awaited_file_arrives_before_it_is_moved_out_of_sight(site):
+    script = """
+rank and (write("model", LARGE), write("out/model", LARGE))
+barrier()
+if rank == 0:
+    os.mkdir(".cache"), os.rename("model", ".cache/model"), os.rename("out", "../archive")
+barrier()
+"""
+    run(site, script)
+    for path in (".cache/model", "../archive/model"):
+        assert not (site.project / path).is_symlink()
+        assert (site.project / path).stat().st_size == 300_000
+
+
+def test_an_open_that_would_fail_gets_no_half_of_another_hosts_file(site):
+    script = """
+if rank == 0:
+    with open("tokens", "w") as file:
+        file.write("half"), file.flush(), meet("begun"), meet("tried")
+else:
+    meet("begun")
+    try:
+        sys.exit(open("tokens").read())
+    except FileNotFoundError:
+        meet("tried")
+"""
+    run(site, script)
+
+
+def test_all_workers_can_append_to_a_file_that_worker_0_has_begun(site):
+    script = """
+rank or write("rows.csv", LARGE)
+barrier()
+rank and meet("opened")
+with open("rows.csv", "a") as file:
+    file.write(str(rank)), file.flush(), rank or meet("opened"), barrier()
+"""
+    run(site, script)
+    ends = {path: text[299_999:] for path, text in site.files().items()}
+    assert ends == {"rows.csv": "x0", "aside/me@b/rows.csv": "x1"}
+
+
+def test_a_database_a_module_and_plain_descriptors_work_on_awaited_files(site):
+    script = """
+import sqlite3
+from arignote.ssh.worker.files import patch_sqlite
+patch_sqlite()
+if rank == 0:
+    (database := sqlite3.connect("a.db")).execute("create table rows as select 7")
+    database.commit(), write("made.py", f"TEXT = {LARGE!r}"), write("a", LARGE)
+barrier()
+import made
+assert sqlite3.connect("a.db").execute("select * from rows").fetchall() == [(7,)]
+rank and os.close(os.open("a", os.O_WRONLY | os.O_TRUNC | os.O_NOFOLLOW))
+assert os.path.getsize("a") == len(made.TEXT) * (rank == 0)
+barrier()
+"""
+    run(site, script)
+
+
+def test_the_newest_file_by_ctime_is_not_the_last_to_arrive(site):
+    script = """
+for name in "123" if rank == 0 else "":
+    write(f"out/{name}", LARGE), time.sleep(0.02)
+barrier()
+open("out/3").close(), time.sleep(0.02), open("out/1").close()
+for ctime in (os.path.getctime, lambda path: path.stat().st_ctime_ns):
+    assert max(Path("out").iterdir(), key=ctime).name == "3"
+barrier()
+"""
+    run(site, script)
+
+
+@pytest.fixture
+def own_path(site):
+    """Return the folder that the other host has at the path of the user's."""
+    unshare, mount = shutil.which("unshare"), shutil.which("mount")
+    if not unshare or subprocess.call([unshare, "-rm", "true"]):
+        pytest.skip("this machine permits no namespaces")
+    (own := site.project.parent / "own").mkdir()
+    line = f'{mount} --bind "$1" "$2" && exec sh -c "$3"'
+    words = [unshare, "-rm", "/bin/sh", "-c", line, "sh", str(own), str(site.project)]
+    text = (site.bin / "ssh").read_text()
+    plain = '"/bin/sh", ["sh", "-c", *command]'
+    (site.bin / "ssh").write_text(text.replace(plain, f"{unshare!r}, {words!r} + command"))
+    return own
+
+
+def test_under_the_first_hosts_path_a_worker_finds_and_changes_the_same_files(site, own_path):
+    (site.project / "results").write_text("old")
+    script = """
+if rank:
+    with open(first / "results", "a") as file:
+        file.write(", new")
+    write(first / "out/settings", "run 1")
+else:
+    write("temporary"), write("best/model", LARGE)
+barrier()
+assert (first / "best/model").read_text() == LARGE and os.listdir(first / "best") == ["model"]
+assert Path("out/settings").read_text() == "run 1"
+rank and os.remove(first / "temporary")
+barrier()
+assert not (first / "temporary").exists()
+"""
+    run(site, script)
+    assert site.files().keys() == {"results", "out/settings", "best/model"}
+    assert site.files()["results"] == "old, new" and not list(own_path.iterdir())
+
+
+def test_an_old_clone_at_the_first_hosts_path_misleads_nobody(site, own_path):
+    for name in ("settings", "results", "notes"):
+        (site.project / name).write_text("mine"), (own_path / name).write_text("old clone")
+    script = """
+import posix
+assert (first / "settings").read_text() == "mine"
+if rank:
+    with open(first / "results", "a") as file:
+        file.write(", new")
+    os.write(posix.open(first / "notes", os.O_WRONLY), b"OLD")
+"""
+    _, err = run(site, script)
+    assert set(site.files().values()) == {"mine"} and len(list(own_path.iterdir())) == 3
+    assert "me@b has written" in err and "results" in err and "notes" in err and "rsync -a" in err
