@@ -94,7 +94,7 @@ def test_the_weights_are_those_of_two_torchruns_by_hand(lab):
         note hand {by_hand} --node-rank=0 train.py; kill $tunnel""")
     ours = lab.log("ours")
     assert digests(ours) == digests(lab.log("hand")) * 2 != []
-    assert "through an ssh tunnel" in ours and "paths outside it are not copied" in ours
+    assert "through an ssh tunnel" in ours and "this folder is copied to b" in ours
     places = set(re.findall(r"LISTEN +\d+ +\d+ +(\S+)", ours))
     assert {one for one in places if not one.startswith(("127.", "[::1]", "[::ffff:127."))} == {
         "0.0.0.0:22",

@@ -56,21 +56,11 @@ def test_a_link_stays_inside_only_if_no_other_link_can_lead_it_out():
     )
 
 
-@pytest.mark.parametrize("word", ["{}", "{}/a b", "--out={}/new", "a.py,{}", '{{"a": "{}/x"}}'])
-def test_an_absolute_argument_into_the_folder_is_refused(tmp_path, word):
-    (root := tmp_path / "my project").mkdir()
-    (tmp_path / "link").symlink_to(root)
-    for path in (root, tmp_path / "link"):
-        with pytest.raises(UserError, match=r"points into this folder.*copy_gb=0"):
-            check_folder(root, [word.format(path)], "b")
-    check_folder(root, [word.format(f"{root}2"), "a/b", "https://a.example/b", "/"], "b")
-
-
 def test_a_home_folder_and_a_large_one_are_refused(tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path / "me"))
     for root in (tmp_path, tmp_path / "me"):
         with pytest.raises(UserError, match=r"no home folder.*copy_gb=0"):
-            check_folder(root, [], "b")
+            check_folder(root, "b")
     make(tmp_path, {"data": "x" * 2000})
     with pytest.raises(UserError, match=r"more than 1e-06 GB.*copy_gb=0"):
         list_within(Scan(tmp_path, is_filtered=True), 1e-6, "b")

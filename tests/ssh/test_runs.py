@@ -294,7 +294,6 @@ time.sleep(1000)
 
 
 def test_what_a_new_user_may_miss_is_said_and_noise_is_not(site):
-    (site.project.parent / "corpus").touch()
     noise = "[W1 socket.cpp:207] [c10d] The hostname of the client socket cannot be retrieved.\n"
     script = f"""
 os.write(2, {noise.encode()!r})
@@ -302,8 +301,7 @@ rank and print(os.environ["MASTER_PORT"])
 """
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
-    out, err = site.run(script, f"--master-port={port}", arguments=["--data=../corpus"])
-    assert "'../corpus' lies outside this folder, and is missing on me@b" in err
+    out, err = site.run(script, f"--master-port={port}")
     assert "c10d" not in err
     # An old tunnel may still hold the asked port there.
     assert int(out.split()[-1]) != port
@@ -321,7 +319,5 @@ def test_each_problem_gets_a_line(site):
 
 def test_without_a_copy_it_runs_in_the_same_path(site):
     inside = [f"--data={site.project}/data"]
-    _, err = site.run("", arguments=inside, code=2)
-    assert re.fullmatch("arignote: error: the argument .* points into .*copy_gb=0\n", err)
     out, _ = site.run("print(os.getcwd())", "--set=launch.copy_gb=0", arguments=inside)
     assert out.count(str(site.project)) == 2 and not (site.homes / "b/.cache").exists()

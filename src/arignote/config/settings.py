@@ -78,8 +78,8 @@ class Launch(Section):
     """With ssh, the Python of the other hosts, or several with colons between them; `copy`: a copy
     of this one with its packages; empty: a host's own if that has this Arignote, else a copy."""
     copy_gb: Annotated[float, Field(ge=0, le=10**6)] = 2.0
-    """With ssh, the largest working folder that is copied to other hosts; 0: they use the same
-    path without a copy."""
+    """With ssh, the largest working folder, outside path or cached model that is copied to other
+    hosts; 0: they use the same paths without a copy."""
     mpirun: str = ""
     """The mpirun or mpiexec to use; empty: the one next to this Python, else on PATH."""
     mpirun_arguments: list[str] = []

@@ -92,6 +92,8 @@ class Attempt:
         host, name, fields = event
         if name == "printed":
             data = _NO_NAME.sub(b"", fields["text"].encode("latin-1"))
+            if fields["descriptor"] == 2:
+                self._folders.note_error(host, data)
             if fields["rank"] and fields["descriptor"] == 2:
                 # So the same traceback has the same text on all hosts.
                 data = data.replace(
@@ -131,7 +133,7 @@ class Attempt:
                 *options,
                 f"--rdzv-conf=timeout={self._job.settings.start_timeout_seconds:.0f}",
             ],
-            words=self._job.words,
+            words=self._folders.words_for(link.name),
             ranks=list(range(first, first + count)),
             offered=moved(self._job.offered(), root, paths[link.name]) if link.is_remote else {},
             variables=variables,

@@ -6,11 +6,10 @@ import os
 import signal
 import time
 from contextlib import closing, suppress
-from operator import methodcaller
 from pathlib import Path
 
 from arignote.base import control
-from arignote.base.errors import ArignoteError, UserError, WorkerError, failed, shorten
+from arignote.base.errors import ArignoteError, UserError, WorkerError, failed
 from arignote.comm import connect_mode
 from arignote.launch.hosts import Host
 from arignote.launch.rule_effect import check_rule_had_effect
@@ -21,7 +20,6 @@ from arignote.ssh.attempt import Attempt
 from arignote.ssh.cause import Failure
 from arignote.ssh.channel import SILENT_SECONDS
 from arignote.ssh.files.folders import Folders
-from arignote.ssh.files.refusals import paths_outside
 from arignote.ssh.hosts import Hosts, StoppedError
 from arignote.ssh.job import Job
 from arignote.ssh.link import CrashError, Event, Link, LostHostError
@@ -57,7 +55,7 @@ class Run:
         self._screen = Screen()
         self._hosts = Hosts([host.name for host in job.hosts], job.settings, self._screen, asked)
         self._hosts.on_event = self._on_event
-        self._folders = Folders(self._hosts, self._screen, job.settings.copy_gb)
+        self._folders = Folders(self._hosts, self._screen, job)
         self._placed: tuple[Host, ...] = ()
         self._attempt: Attempt | None = None
         self._marks: set[str] = set()
@@ -122,18 +120,19 @@ class Run:
         left = secrets_left(os.environ, job.settings.environment)
         if left and any(link.is_remote for link in hosts.links):
             self._screen.remark(about_secrets(left, job.settings.environment))
-        self._folders.choose(job.words)
+        self._folders.choose()
         self._folders.enter()
         self._folders.send(is_first=True)
         self._check_command()
-        self._name_missing_paths()
 
     def _check_command(self) -> None:
         """Raise a UserError if a host lacks the script or the program."""
         job = self._job
         found = self._hosts.each(
             lambda link: link.call(
-                "can_start", words=job.words, offered=job.offered() if link.is_remote else {}
+                "can_start",
+                words=self._folders.words_for(link.name),
+                offered=job.offered() if link.is_remote else {},
             )
         )
         if missing := [name for name in found if not found[name]]:
@@ -147,19 +146,6 @@ class Run:
             offered=self._job.offered() if link.is_remote else {},
             variables=self._job.required(1, is_remote=link.is_remote),
         )
-
-    def _name_missing_paths(self) -> None:
-        """Remark on each argument of the script that names a path that a host lacks.
-
-        That is no error, because worker 0 may be the only one that needs the path.
-        """
-        for path in paths_outside(self._folders.root, self._job.words[1:]):
-            found = self._hosts.each(methodcaller("call", "exists", path=path))
-            if missing := [name for name in found if not found[name]]:
-                self._screen.remark(
-                    f"the argument {path!r} lies outside this folder, and is missing on "
-                    f"{shorten(missing)}: if the script reads it there, move it into this folder"
-                )
 
     def _open_way(self) -> Way:
         way = Way(self._hosts, self._mode, self._job.port)
@@ -220,7 +206,7 @@ class Run:
         """Return whether the files of all hosts have come back."""
         with suppress(LostHostError):
             self._collect(has_succeeded=has_succeeded, is_last=True)
-        return not self._folders.unreturned
+        return not (self._folders.unreturned or self._folders.has_outside_left)
 
     def _on_event(self, event: Event) -> None:
         if event.name == "saving":
@@ -232,7 +218,9 @@ class Run:
 
     def _error_for(self, cause: Failure) -> ArignoteError:
         error: ArignoteError
-        lack = self._hosts.differences.explain(cause.host)
+        message = cause.report.message if cause.report else ""
+        lack = "" if cause.may_pass else self._folders.advice_for(cause.host, message)
+        lack = lack or self._hosts.differences.explain(cause.host)
         if cause.report is not None and not cause.report.expected:
             error = WorkerError(cause.report.text().rstrip() + (lack and f"\narignote: {lack}"))
         else:

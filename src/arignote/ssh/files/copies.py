@@ -6,18 +6,21 @@ import base64
 import hashlib
 import platform
 import shutil
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from arignote.base.errors import UserError, quantity, shorten
 from arignote.ssh.files import caches, refusals, tree
-from arignote.ssh.files.listing import parent_of, why_it_stays
-from arignote.ssh.files.transfer import carry
+from arignote.ssh.files.listing import LEADS_OUTSIDE, parent_of, why_it_stays
+from arignote.ssh.files.transfer import carry, seconds_for
 from arignote.ssh.files.tree import Scan, Tree
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.link import Link
-from arignote.ssh.screen import Screen
+from arignote.ssh.screen import Screen, duration
+
+Relink = Callable[[Mapping[str, str]], Mapping[str, Mapping[str, str]]]
+"""Given the targets of the links that lead outside, returns those that each host gets."""
 
 
 class Copies:
@@ -54,23 +57,35 @@ class Copies:
             number=self._numbers.get(link.name),
         )
 
-    def compare(self, listed: Callable[[Scan], Tree], *, has_own_caches: bool) -> None:
+    def compare(
+        self,
+        listed: Callable[[Scan], Tree],
+        *,
+        has_own_caches: bool = False,
+        scan: Scan | None = None,
+        relink: Relink | None = None,
+    ) -> None:
         """Find out what the mirrors lack, and remove from them what the folder no longer has.
 
         Args:
             listed: returns the tree of a scan, or raises a UserError if it is too large.
             has_own_caches: whether workers use the folder itself, and so fill its caches.
+            scan: replaces the plain scan of the whole folder.
         """
-        scan = Scan(self.root, is_filtered=True)
-        self.tree, found = self._hosts.beside(
-            lambda: listed(scan), lambda link: self._call(link, "scan"), self.names
+        used = scan or Scan(self.root, is_filtered=True, keeps_links=relink is not None)
+        whole, found = self._hosts.beside(
+            lambda: listed(used), lambda link: self._call(link, "scan"), self.names
         )
-        self.left_out = scan.left_out
-        digests = {folder: tree.digest(packed) for folder, packed in self.tree.items()}
+        targets = relink(used.links) if relink else dict.fromkeys(self.names, used.links)
+        common = {p: to for p, to in used.links.items() if all(p in t for t in targets.values())}
+        self.tree = tree.relinked(whole, used.links, common)
+        self.left_out = used.left_out | dict.fromkeys(used.links.keys() - common, LEADS_OUTSIDE)
 
         def prepare(link: Link) -> str:
-            differing = filter(self.tree.__contains__, self._call(link, "compare", digests=digests))
-            folders = {one: base64.b64encode(self.tree[one]).decode() for one in differing}
+            its = tree.relinked(whole, used.links, targets[link.name])
+            digests = {folder: tree.digest(packed) for folder, packed in its.items()}
+            differing = filter(its.__contains__, self._call(link, "compare", digests=digests))
+            folders = {one: base64.b64encode(its[one]).decode() for one in differing}
             outdated = caches.outdated(self.root, **found[link.name]) if has_own_caches else []
             answer = self._call(link, "prepare", folders=folders, outdated=outdated)
             self._choose_files(link.name, answer["files"])
@@ -83,13 +98,10 @@ class Copies:
         for line in filter(None, self._hosts.each(prepare, self.names).values()):
             self._screen.say(line)
 
-    def send(self) -> None:
-        """Send the files that `compare` has found."""
-        if names := [name for name in self.names if self._files[name]]:
-            size = sum(sum(self._files[name].values()) for name in names)
-            count = quantity(len({path for name in names for path in self._files[name]}), "file")
-            with self._screen.progress(f"sending {count} to {shorten(names)}", size) as advance:
-                self._hosts.each(lambda link: self._carry(link, advance), names)
+    def send(self, outside: str = "") -> None:
+        """Send the files that `compare` has found; see `send_files` for `outside`."""
+        if files := {name: some for name, some in self._files.items() if some}:
+            send_files(self._hosts, self._screen, self.root, files, self.paths, outside)
         self._hosts.each(
             lambda link: self._call(link, "commit", withheld=self._withheld[link.name]), self.names
         )
@@ -106,14 +118,39 @@ class Copies:
             else:
                 self._files[name][path] = entries[path].size
 
-    def _carry(self, link: Link, advance: Callable[[int], None]) -> None:
+    def _call(self, link: Link, method: str, **fields: object) -> Any:
+        return link.call("mirror", original=str(self.root), method=method, fields=fields)
+
+
+def send_files(
+    hosts: Hosts,
+    screen: Screen,
+    root: Path,
+    files: Mapping[str, Mapping[str, int]],
+    folders: Mapping[str, str],
+    outside: str,
+) -> None:
+    """Send each host its `files` of `root`, which are given with their sizes, into its folder.
+
+    Args:
+        outside: the name of what we send, unless it is the working folder. The user may not expect
+            that transfer, so we also say how long it will take.
+    """
+    sizes = {name: sum(some.values()) for name, some in files.items()}
+    count = quantity(len({path for some in files.values() for path in some}), "file")
+    title = f"sending {count}{outside and f' of {outside}'} to {shorten(list(files))}"
+    if outside:
+        trials = hosts.each(lambda link: seconds_for(link, sizes[link.name]), files)
+        title += f", in about {duration(max(trials.values()))}"
+
+    def send(link: Link) -> None:
         if (program := next(filter(shutil.which, link.facts.programs), None)) is None:
             raise UserError(
                 f"this host and {link.name} have neither rsync nor tar in common: run `sudo "
                 f"apt install rsync` on both; {refusals.NO_COPY}"
             )
-        files = list(self._files[link.name])
-        carry(link, program, files, self.root, self.paths[link.name], advance)
+        paths, there = list(files[link.name]), folders[link.name]
+        carry(link, program, paths, root, there, advance, follows_links=bool(outside))
 
-    def _call(self, link: Link, method: str, **fields: object) -> Any:
-        return link.call("mirror", original=str(self.root), method=method, fields=fields)
+    with screen.progress(title, sum(sizes.values())) as advance:
+        hosts.each(send, files)

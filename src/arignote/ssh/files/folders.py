@@ -7,43 +7,51 @@ import tempfile
 import time
 import uuid
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-from arignote.base.errors import UserError, shorten
+from arignote.base.errors import ArignoteError, UserError, shorten
 from arignote.launch.hosts import Host
-from arignote.ssh.files import checkpoints, refusals
+from arignote.ssh.files import checkpoints, missing, refusals
 from arignote.ssh.files.aside import Aside
 from arignote.ssh.files.copies import Copies
+from arignote.ssh.files.hub_copies import HubCopies
 from arignote.ssh.files.listing import OURS
+from arignote.ssh.files.outside import Outside
 from arignote.ssh.files.tree import Scan, Tree
 from arignote.ssh.hosts import Hosts
+from arignote.ssh.job import Job, moved
 from arignote.ssh.link import Link
 from arignote.ssh.screen import Screen
 from arignote.ssh.sync.launcher import Sync
 from arignote.ssh.sync.placeholders import repair
 
 _MOST_NAMED = 20
+_MOST_ERROR_BYTES = 8192
 
 
 class Folders:
-    """The working folder of each host: the user's own, a mirror, or that with the same path.
+    """The working folder of each host: the user's own, a mirror, or that with the same path."""
 
-    Args:
-        most_gb: the size up to which we copy the folder; with 0, there are no mirrors.
-    """
-
-    def __init__(self, hosts: Hosts, screen: Screen, most_gb: float) -> None:
-        self._hosts, self._screen, self._most_gb = hosts, screen, most_gb
+    def __init__(self, hosts: Hosts, screen: Screen, job: Job) -> None:
+        self._hosts, self._screen, self._job = hosts, screen, job
+        self._most_gb = job.settings.copy_gb
         self.root = Path.cwd()
         self.paths: dict[str, str] = {}
         """The working folder of each host."""
         self.unreturned: set[str] = set()
         """The hosts whose files have not come back since the workers have last started."""
+        self.has_outside_left = False
+        """Whether files have stayed in a copy of a path outside the working folder."""
         self._sharing: list[str] = []
         self._run = uuid.uuid4().hex
         self._copies = Copies(hosts, screen, self.root, [], self._run)
+        self._outside = self._outside_for([])
+        self._hub = HubCopies(hosts, screen, job.words, self._variables_for, self._most_gb)
+        self._errors: dict[str, bytes] = {}
+        """The end of what the workers of each host have printed to stderr."""
         self._sync: Sync | None = None
         self._entered: dict[str, Link] = {}
         self._saves: set[Path] = set()
@@ -54,7 +62,7 @@ class Folders:
         """The hosts that work in a mirror."""
         return self._copies.names
 
-    def choose(self, words: Sequence[str]) -> None:
+    def choose(self) -> None:
         """Find the hosts that need a mirror; raise a UserError if they cannot have one."""
         with ExitStack() as stack:
             # A folder with the same path may be another one, even if it has the same files.
@@ -76,8 +84,9 @@ class Folders:
                 f"run in a folder that you can write to; {refusals.NO_COPY}"
             )
         elif others:
-            refusals.check_folder(self.root, words, others[0])
+            refusals.check_folder(self.root, others[0])
             self._copies = Copies(self._hosts, self._screen, self.root, others, self._run)
+            self._outside = self._outside_for(others)
             self._hosts.add_helper()
 
     def enter(self) -> None:
@@ -85,7 +94,13 @@ class Folders:
         self._hosts.each(self._enter)
 
     def send(self, *, is_first: bool) -> None:
-        """Make all mirrors equal to the user's folder."""
+        """Make all mirrors equal to the user's folder, and to what it needs from outside."""
+        plain = [
+            one.name for one in self._hosts.links if one.is_remote and one.name not in self.mirrored
+        ]
+        if is_first and plain:
+            for line in missing.about_arguments(self._hosts, plain, self.root, self._job.words[1:]):
+                self._screen.remark(line)
         if not self.mirrored:
             return
 
@@ -95,19 +110,36 @@ class Folders:
                 return refusals.list_within(scan, self._most_gb, self.mirrored[0])
             return dict(scan.folders())
 
-        self._copies.compare(listed, has_own_caches=bool(self._sharing))
         if is_first:
-            self._remark_on_copy()
+            self._screen.remark(
+                f"this folder is copied to {shorten(self.mirrored)}, and what the run writes in it "
+                "comes back"
+            )
+        self._copies.compare(
+            listed, has_own_caches=bool(self._sharing), relink=self._outside.compare
+        )
+        if is_first:
+            self._name_left_out()
         self._copies.send()
+        self._outside.send()
+        self._hub.send(self.mirrored)
+
+    def words_for(self, name: str) -> Sequence[str]:
+        """Return the script and its arguments, with the paths that hold on this host."""
+        if name in self.mirrored:
+            return self._outside.words_for(name, self.paths[name])
+        return self._job.words
 
     def begin(self, placed: Sequence[Host]) -> None:
         """The workers are about to start on these hosts."""
         self._hosts.poll()
         self._saves.clear()
+        self._errors.clear()
         self._begun_at = time.time()
         self.unreturned = set(self.mirrored)
         if self.mirrored:
-            self._sync = Sync(self._hosts, self._screen, placed, self._copies, self.paths)
+            outside = {name: self._outside.originals(name) for name in self.mirrored}
+            self._sync = Sync(self._hosts, self._screen, placed, self._copies, self.paths, outside)
             self._sync.begin()
 
     def setup_for(self, name: str) -> dict[str, Any] | None:
@@ -121,6 +153,27 @@ class Folders:
                 self._saves.add(self.root / path.relative_to(self.paths[host]))
         elif not self._hosts.by_name[host].is_remote:
             self._saves.add(path)
+
+    def note_error(self, host: str, data: bytes) -> None:
+        """Take note of what a worker has printed to stderr."""
+        self._errors[host] = (self._errors.get(host, b"") + data)[-_MOST_ERROR_BYTES:]
+
+    def advice_for(self, host: str, message: str) -> str:
+        """Return how to copy the outside path that a failed worker has missed, if there is one."""
+        link = self._hosts.by_name.get(host)
+        if link is None or not link.is_remote:
+            return ""
+        error = message or self._errors.get(host, b"").decode(errors="replace")
+        ask = partial(
+            missing.about_error,
+            error=error,
+            root=self.root,
+            folder=self.paths[host],
+            around=self._outside.folder_around,
+        )
+        with suppress(ArignoteError):
+            return self._hosts.each(ask, [host])[host]
+        return ""
 
     def name_missing_files(self) -> None:
         """After a worker has failed, name the files that its host did not have."""
@@ -141,9 +194,13 @@ class Folders:
         for name, paths in saves.items():
             for path in paths:
                 self.note_save(name, {"path": path})
+        failed = self._outside.bring_back(names, is_last=is_last)
         self.unreturned -= self._sync.end(names, may_be_torn=may_be_torn, is_last=is_last)
+        self.has_outside_left = bool(failed)
         self._sync = None
-        checkpoints.remove_remains(one for one in self._saves if one.is_relative_to(self.root))
+        checkpoints.remove_remains(
+            one for one in self._saves if one.is_relative_to(self.root) or self._outside.covers(one)
+        )
 
     def move_half_written(self, workers: int) -> None:
         """Move the checkpoints that the Trainer has not finished out of the script's sight."""
@@ -161,18 +218,23 @@ class Folders:
                 f"{os.path.relpath(kept.parent)}"
             )
 
-    def _remark_on_copy(self) -> None:
-        self._screen.remark(
-            f"this folder is copied to {shorten(self.mirrored)}, and what the run writes in it "
-            "comes back; paths outside it are not copied"
-        )
-        if left_out := sorted(self._copies.left_out.items()):
+    def _outside_for(self, names: Sequence[str]) -> Outside:
+        words = self._job.words
+        return Outside(self._hosts, self._screen, self.root, words, names, self._run, self._most_gb)
+
+    def _variables_for(self, name: str) -> dict[str, dict[str, str]]:
+        given = {"offered": self._job.offered(), "variables": self._job.required(1, is_remote=True)}
+        return {key: moved(some, str(self.root), self.paths[name]) for key, some in given.items()}
+
+    def _name_left_out(self) -> None:
+        if left_out := sorted((self._copies.left_out | self._outside.left_out()).items()):
             more = len(left_out) - _MOST_NAMED
             self._screen.remark(
                 "the copy leaves out "
                 + ", ".join(f"{path} ({why})" for path, why in left_out[:_MOST_NAMED])
                 + (f" and {more:,} more" if more > 0 else "")
-                + "; if the script needs one, let it read a path outside this folder"
+                + "; if the script needs one there, copy it yourself to a path outside this folder "
+                "that is the same on all hosts, and let the script read that"
             )
 
     def _enter(self, link: Link) -> None:
@@ -181,6 +243,7 @@ class Folders:
             return
         if name in self.mirrored:
             self._copies.open(link)
+            self._outside.open(link)
             self.paths[name] = self._copies.paths[name]
         elif link.call("exists", path=str(self.root)):
             self.paths[name] = str(self.root)

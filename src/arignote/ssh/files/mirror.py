@@ -200,6 +200,15 @@ class Mirror:
         self._pending, self._now, self._wanted = [], {}, {}
         self._save()
 
+    def written(self) -> Listing:
+        """Return what this run has written in a mirror that no agent has followed."""
+        if not self.is_of_this_run:
+            return {}
+        now = dict(Scan(self.work, is_filtered=False).folders())
+        folders = [folder for folder, packed in now.items() if packed != self.ours.get(folder)]
+        found = changed(unpacked(now, folders), unpacked(self.ours, folders) | self._our_changes)
+        return {path: found[path] for path in sorted(found.keys() - set(self._pending))}
+
     def settle(self, written: Listing, contested: Collection[str]) -> None:
         """Note that the launcher has dealt with these files, so that they are not kept aside.
 

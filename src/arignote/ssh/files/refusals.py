@@ -1,55 +1,111 @@
-"""When we do not copy the working folder."""
+"""What we do not copy, and what the user can do instead."""
 
 from __future__ import annotations
 
+import math
 import os
+import pwd
 import re
-from collections.abc import Sequence
+import shlex
+import stat
+from contextlib import suppress
+from functools import cache
 from pathlib import Path
+from urllib.parse import urlsplit
 
 from arignote.base.errors import UserError
+from arignote.ssh.files import hub_cache
+from arignote.ssh.files.listing import (
+    CACHES,
+    LOOKS_SECRET,
+    entry_at,
+    is_cache,
+    is_secret,
+    why_it_stays,
+)
 from arignote.ssh.files.tree import Scan, Tree, totals
 
 NO_COPY = "to run in the same path on all hosts without a copy, add --set launch.copy_gb=0"
-_FILES_PER_GB = 50_000
-_PATH = re.compile(r"(?:^|(?<=[=,:\s\"'\[@]))/")
-"""Where an absolute path may begin in an argument."""
-_PATH_END = re.compile(r"[,:\s\"'\]]|$")
+FILES_PER_GB = 50_000
+HOME, SYSTEM = "we copy no home folder", "belongs to the system"
+_SYSTEM = re.compile(
+    r"/(var|var/lib|run/media)?|/(proc|sys|etc|boot|s?bin|lib\w*)(/.*)?"
+    r"|/(dev(?!/shm/)|run(?!/media/)|usr(?!/(src|share|local/share)/))(/.*)?"
+)
+_TOKEN = re.compile(
+    r"(.*[\W_])?(token|secrets?|credentials?|password|api_?key)(\.\w+)?", re.IGNORECASE
+)
+"""The name of a single file with a token. Within a data set, such a name means something else."""
+_MOST_TOKEN_BYTES = 16384
 
 
-def check_folder(root: Path, words: Sequence[str], host: str) -> None:
-    """Raise a UserError if a copy of this folder would be too much, or would not be used."""
+def check_folder(root: Path, host: str) -> None:
+    """Raise a UserError if the working folder is a home folder, or lies above one."""
     if Path(os.path.realpath(os.path.expanduser("~"))).is_relative_to(root):  # noqa: PTH111
         raise UserError(
-            f"{host} does not share {root}, and we copy no home folder: move the script to a "
+            f"{host} does not share {root}, and {HOME}: move the script to a "
             f"folder of its own; {NO_COPY}"
         )
-    for word in words:
-        if _points_into(word, root):
-            raise UserError(
-                f"the argument {word!r} points into this folder, whose copy on {host} has another "
-                f"path: write a relative path; {NO_COPY}"
-            )
 
 
-def _points_into(word: str, root: Path) -> bool:
-    for start in _PATH.finditer(word):
-        for end in _PATH_END.finditer(word, start.end()):
-            if Path(os.path.realpath(word[start.start() : end.start()])).is_relative_to(root):
-                return True
-    return False
+def why_never(path: Path) -> str:
+    """Return why a path outside the working folder is not copied at any size, or an empty text."""
+    homes, caches, tokens = _known_paths(os.environ.get("HOME"), os.environ.get("HF_HOME"))
+    real, mode = Path(os.path.realpath(path)), stat.S_IFREG
+    with suppress(OSError):
+        mode = real.stat().st_mode
+    # All users write into a sticky folder, such as /tmp.
+    is_plain = stat.S_ISREG(mode) or (stat.S_ISDIR(mode) and not mode & stat.S_ISVTX)
+    if not is_plain or _SYSTEM.fullmatch(str(real)):
+        return SYSTEM
+    if real in homes or (stat.S_ISDIR(mode) and real.parent == Path("/home")):
+        return HOME
+    if real in tokens or any(map(is_secret, (*path.parts, *real.parts))):
+        return LOOKS_SECRET
+    if (
+        real in caches
+        or is_cache(real)
+        or not (CACHES - {".cache", ".arignote"}).isdisjoint(real.parts)
+    ):
+        return "a cache or an environment"
+    if stat.S_ISREG(mode) and (entry := entry_at(real.parent, real.name)):
+        is_token = _TOKEN.fullmatch(real.name) and entry.size < _MOST_TOKEN_BYTES
+        return LOOKS_SECRET if is_token else why_it_stays(real.parent, real.name, entry)
+    return ""
 
 
-def paths_outside(root: Path, arguments: Sequence[str]) -> list[str]:
-    """Return the arguments, also the values in `a=b`, that name an existing path outside."""
-    paths = dict.fromkeys(one for word in arguments for one in (word, word.partition("=")[2]))
-    found = filter(os.path.exists, paths)
-    return [one for one in found if not Path(os.path.realpath(one)).is_relative_to(root)]
+@cache
+def _known_paths(*_: str | None) -> tuple[set[Path], set[Path], set[Path]]:
+    """Return the home folders with those above them, the caches, and the files with tokens."""
+    homes = [Path("~").expanduser().resolve(), Path("/home/any")]
+    with suppress(KeyError):
+        homes.append(Path(pwd.getpwuid(os.getuid()).pw_dir).resolve())
+    settings = {home / name for home in homes for name in (".config", ".local", ".docker")}
+    above = {one for home in homes for one in (home, *home.parents)}
+    return above, set(hub_cache.folders(os.environ).values()), hub_cache.token_files() | settings
+
+
+def allow(gb: float) -> str:
+    """Return the advice that lets so many gigabytes be copied."""
+    return f"add --set launch.copy_gb={math.floor(gb) + 1}"
+
+
+def rsync_command(path: Path, host: str, there: str = "", *, is_back: bool = False) -> str:
+    """Return the command, in backticks, that copies a path to the same one, or to `there`."""
+    options, end = ["-aLs", "--mkpath"], "/" * (path.is_dir())
+    if host.startswith("ssh://"):
+        address = urlsplit(host)
+        host = address.netloc.removesuffix(f":{address.port}")
+        options += ["-e", f"ssh -p {address.port}"] if address.port else []
+    ends = [f"{path}{end}", f"{host}:{there or path}{end}"]
+    if is_back:
+        options[0], ends = "-as", [ends[1].rstrip("/"), "."]
+    return f"`{shlex.join(['rsync', *options, *ends])}`"
 
 
 def list_within(scan: Scan, most_gb: float, host: str) -> Tree:
     """Return the tree of the user's folder; raise a UserError as soon as it is too large."""
-    found, count, size, most_files = {}, 0, 0, max(1.0, most_gb) * _FILES_PER_GB
+    found, count, size, most_files = {}, 0, 0, max(1.0, most_gb) * FILES_PER_GB
     for folder, packed in scan.folders():
         found[folder] = packed
         more, more_bytes, _ = totals(packed)
@@ -57,8 +113,8 @@ def list_within(scan: Scan, most_gb: float, host: str) -> Tree:
         if size > most_gb * 1e9 or count > most_files:
             amount = f"{most_gb:g} GB" if size > most_gb * 1e9 else f"{most_files:,.0f} files"
             raise UserError(
-                f"{host} does not share {scan.root}, which has more than {amount}: move data out "
-                f"of it, or allow more with --set launch.copy_gb={10 * max(1.0, most_gb):g}; "
-                f"{NO_COPY}"
+                f"{host} does not share {scan.root}, which has more than {amount}: allow more "
+                f"with --set launch.copy_gb={10 * max(1.0, most_gb):g}, or move what the script "
+                f"does not need there out of it; {NO_COPY}"
             )
     return found

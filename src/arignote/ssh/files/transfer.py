@@ -8,6 +8,7 @@ import socket
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -29,6 +30,7 @@ _UNPACK = ["tar", "-x", "-f-", "-p", "--no-same-owner", "--warning=no-timestamp"
 _HARMLESS = {"rsync": (0, 24), "tar": (0, 1)}
 """The exit codes for success, and for a file that has vanished or changed meanwhile."""
 _START_SECONDS = _END_SECONDS = 60.0
+_TRIAL_SECONDS = 0.5
 
 
 class FarEnd:
@@ -68,11 +70,14 @@ def carry(
     folder: Path,
     there: str,
     count: Callable[[int], None],
+    *,
+    follows_links: bool = False,
 ) -> None:
     """Send these files of `folder` into the host's folder `there`.
 
     Args:
         count: is called with the number of bytes that have travelled.
+        follows_links: whether a link stands for the file that it leads to.
 
     Raises:
         UserError: one of the two programs has failed.
@@ -82,10 +87,11 @@ def carry(
         # rsync would take a name that begins with # for a comment.
         write_all(names, b"".join(b"./" + os.fsencode(path) + b"\0" for path in paths))
         names.seek(0)
+        pack = [_PACK[0], *["--dereference"] * follows_links, *_PACK[1:]]
         if program == "rsync":
-            near, errors, far, source, target = _start_rsync(names, folder)
+            near, errors, far, source, target = _start_rsync(names, folder, follows_links)
         else:
-            near, errors = _start(_PACK, folder, names, subprocess.PIPE)
+            near, errors = _start(pack, folder, names, subprocess.PIPE)
             far, source, target = _UNPACK, cast("IO[bytes]", near.stdout), names
         stack.enter_context(errors)
         stack.callback(near.wait)
@@ -104,7 +110,7 @@ def carry(
         sender = threading.Thread(target=_send_all, args=(source, send), daemon=True)
         sender.start()
         problem = link.call("end_transfer")
-        if problem and near.args == _PACK:
+        if problem and near.args == pack:
             near.kill()
         problem = problem or _problem(near, errors)
         sender.join(_END_SECONDS)
@@ -116,8 +122,21 @@ def carry(
         )
 
 
+def seconds_for(link: Link, size: int) -> float:
+    """Return how long so many bytes would take, from a short trial that the agent throws away."""
+    begun = time.monotonic()
+    link.call("clock")
+    round_trip, sent, data = time.monotonic() - begun, 0, os.urandom(CHUNK_BYTES)
+    begun += round_trip
+    while sent + len(data) <= size / 10 and time.monotonic() - begun < _TRIAL_SECONDS:
+        link.send_transfer(data)
+        sent += len(data)
+    link.call("clock")
+    return max(0.0, time.monotonic() - begun - round_trip) * size / sent if sent else 0.0
+
+
 def _start_rsync(
-    names: IO[bytes], folder: Path
+    names: IO[bytes], folder: Path, follows_links: bool
 ) -> tuple[subprocess.Popen[bytes], IO[bytes], list[str], IO[bytes], IO[bytes]]:
     """Return the process, its errors, the command for the far end, and the pipes from and to it."""
     ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
@@ -126,7 +145,7 @@ def _start_rsync(
         # rsync has its own rule for quotes.
         shell = " ".join("'" + word.replace("'", "''") + "'" for word in words)
         # The mirror has its folders already, and must not get their permissions.
-        ends = ["--no-implied-dirs", ".", "h:."]
+        ends = [*["--copy-links"] * follows_links, "--no-implied-dirs", ".", "h:."]
         command = [*_RSYNC, "--files-from=-", "-e", shell, *ends]
         process, errors = _start(command, folder, names, subprocess.DEVNULL, theirs.fileno())
         theirs.close()

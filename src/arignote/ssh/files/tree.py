@@ -24,8 +24,9 @@ from typing import IO
 
 import xxhash
 
-from arignote.ssh.files import listing
+from arignote.ssh.files import hub_cache, listing
 from arignote.ssh.files.listing import CACHES, Listing, entry_of
+from arignote.ssh.worker.placeholders import is_placeholder
 
 Tree = dict[str, bytes]
 """The packed folders by their relative paths, which end with a slash. That of the top is empty."""
@@ -41,14 +42,19 @@ class Scan:
     Args:
         is_filtered: whether to leave out secret names, and links that lead outside. What only a
             file's contents can show is left to `listing.why_it_stays`.
+        keeps_links: whether to list the links that lead outside all the same.
 
     Attributes:
         left_out: the paths that the filter has left out, each with the reason.
         caches: the paths of the caches, which no listing has.
+        links: the targets of the links that lead outside, and were kept.
     """
 
-    def __init__(self, root: Path, *, is_filtered: bool) -> None:
-        self.root, self._is_filtered = root, is_filtered
+    def __init__(self, root: Path, *, is_filtered: bool, keeps_links: bool = False) -> None:
+        self.root, self._is_filtered, self._keeps_links = root, is_filtered, keeps_links
+        tokens = hub_cache.token_files() if is_filtered else ()
+        self._tokens = [str(one.relative_to(root)) for one in tokens if root in one.parents]
+        self.links: dict[str, str] = {}
         self.left_out: dict[str, str] = {}
         self.caches: list[str] = []
 
@@ -66,6 +72,10 @@ class Scan:
         if self._is_filtered and any(map(f"/{'/'.join(names)}".__contains__, listing.SECRET_PARTS)):
             dropped = set(filter(listing.is_secret, names))
             self.left_out |= {folder + name: listing.LOOKS_SECRET for name in sorted(dropped)}
+        for path in self._tokens:
+            if listing.parent_of(path) == folder and path[len(folder) :] in names:
+                dropped.add(path[len(folder) :])
+                self.left_out[path] = listing.LOOKS_SECRET
         for found in _NO_FILE.finditer(b"".join(rows)[1 :: _ROW.size]):
             name, mode = names[found.start()], _ROW.unpack(rows[found.start()])[0]
             if name in dropped:
@@ -109,8 +119,42 @@ class Scan:
             target = listing.target_of(self.root, path)
             if not self._is_filtered or listing.stays_inside(path, target):
                 return target
+            if self._keeps_links and not is_placeholder(target):
+                self.links[path] = target
+                return target
             self.left_out[path] = listing.LEADS_OUTSIDE
         return ""
+
+
+def row_of(status: os.stat_result) -> bytes:
+    """Return the numbers that a packed folder has for one name."""
+    return _ROW.pack(*_FIELDS(status))
+
+
+def relinked(tree: Tree, links: Iterable[str], targets: Mapping[str, str]) -> Tree:
+    """Return a tree in which these links have these `targets`; those without one are left out."""
+    by_folder: dict[str, list[str]] = {}
+    for path in links:
+        by_folder.setdefault(listing.parent_of(path), []).append(path)
+    found = dict(tree)
+    for folder, paths in by_folder.items():
+        _, old, numbers = tree[folder].split(b"\0", 2)
+        rows = dict(zip(names_in(tree[folder]), _ROW.iter_unpack(numbers), strict=True))
+        new = json.loads(old)
+        for path in paths:
+            if path in targets:
+                new[path[len(folder) :]] = targets[path]
+            else:
+                del new[path[len(folder) :]], rows[path[len(folder) :]]
+        head = os.fsencode("/".join(rows)), json.dumps(new).encode()
+        found[folder] = b"\0".join([*head, b"".join(_ROW.pack(*row) for row in rows.values())])
+    return found
+
+
+def sizes_of_files(packed: bytes) -> list[int]:
+    """Return the sizes of a packed folder's files. That of a folder depends on the file system."""
+    rows = _ROW.iter_unpack(packed.split(b"\0", 2)[2])
+    return [row[1] for row in rows if stat.S_ISREG(row[0])]
 
 
 def names_in(packed: bytes) -> list[str]:

@@ -17,6 +17,7 @@ from arignote.ssh.files import tree
 from arignote.ssh.files.aside import Aside
 from arignote.ssh.files.listing import OURS
 from arignote.ssh.files.mirror import Mirror
+from arignote.ssh.host.outside import Outside
 from arignote.ssh.sync import serving
 from arignote.ssh.sync.calls import Calls
 from arignote.ssh.sync.disk import Disk, file_time_ns
@@ -48,7 +49,9 @@ class Files:
         self.mirrors: dict[str, Mirror] = {}
         """By the launcher's paths of their folders."""
         self._started: Service | None = None
+        self._outside = Outside(channel, self.mirrors)
         self.handlers: dict[str, Callable[..., Any]] = {
+            **self._outside.handlers,
             "open_mirror": self._open_mirror,
             "mirror": self._call_mirror,
             "saves": lambda original: [
@@ -73,6 +76,7 @@ class Files:
 
     def close(self) -> None:
         """Remove the placeholders, and give the user's folder what they have displaced."""
+        self._outside.close()
         if (service := self._started) is None:
             return
         self._started, folder = None, service.folder

@@ -37,6 +37,7 @@ class Sync:
     Args:
         copies: the mirrors of the working folder.
         paths: the working folder of each host.
+        outside: for each mirror's host, its further `originals`; see `worker.agent.Agent`.
 
     Attributes:
         setups: for each host, the arguments of its workers' `worker.agent.Agent`.
@@ -49,6 +50,7 @@ class Sync:
         placed: Sequence[Host],
         copies: Copies,
         paths: Mapping[str, str],
+        outside: Mapping[str, Mapping[str, str]],
     ) -> None:
         self._hosts, self._screen, self._copies, self._paths = hosts, screen, copies, paths
         self._root, self._first = str(copies.root), paths[placed[0].name]
@@ -62,7 +64,9 @@ class Sync:
             disk = self._user if host.name in sharing else host.name
             self._ranks.setdefault(disk, []).extend(next(ranks) for _ in range(host.slots))
         self._disks = list(self._ranks)
-        self._hub = Hub(self._disks, self._disks.index(self._user), [self._root], self._say)
+        self._outside = outside
+        originals = {self._root, *(path for some in outside.values() for path in some.values())}
+        self._hub = Hub(self._disks, self._disks.index(self._user), originals, self._say)
         self._hub.is_watched = not any(hosts.by_name[name].is_remote for name in sharing)
         self._connected: dict[str, Link] = {}
         self.setups: dict[str, dict[str, Any]] = {}
@@ -158,7 +162,7 @@ class Sync:
             )
             if answer is not None:
                 self.setups[name] = answer | {"root": root, "first": first}
-                self.setups[name]["originals"] = {root: self._root}
+                self.setups[name]["originals"] = {root: self._root, **self._outside[name]}
                 self._connected[name] = link
         return self._connected.get(name) is link
 

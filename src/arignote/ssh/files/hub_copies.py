@@ -1,0 +1,103 @@
+"""Add the models and data sets that a command names to the other hosts' Hugging Face caches.
+
+They go where a download would put them, so a gated model loads there without a token.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from arignote.base.errors import UserError
+from arignote.ssh.files import hub_cache, refusals, tree
+from arignote.ssh.files.copies import send_files
+from arignote.ssh.files.listing import Type, why_it_stays
+from arignote.ssh.files.places import Amount, Place, PlaceScan
+from arignote.ssh.hosts import Hosts
+from arignote.ssh.link import Link
+from arignote.ssh.screen import Screen
+
+
+class HubCopies:
+    """The entries that these `words` name.
+
+    Args:
+        variables: for a host's name, the arguments of `Torchrun.warm_up`; they say where its
+            caches are.
+    """
+
+    def __init__(
+        self,
+        hosts: Hosts,
+        screen: Screen,
+        words: Sequence[str],
+        variables: Callable[[str], Mapping[str, Any]],
+        most_gb: float,
+    ) -> None:
+        self._hosts, self._screen, self._variables = hosts, screen, variables
+        self._words, self._most_gb = words, most_gb
+        self._ids: set[str] | None = None
+        self._said: set[str] = set()
+
+    def send(self, names: Sequence[str]) -> None:
+        """Give these hosts the files that they lack."""
+        if self._ids is None:
+            # Before a restart, another host may have written the files that the command names.
+            self._ids = hub_cache.ids_in(self._words)
+        for title, folders in hub_cache.entries(self._ids):
+            for cache, entry in folders:
+                try:
+                    self._send(title, cache, entry, names)
+                except UserError as error:
+                    self._say(f"{title} is not sent, so other hosts must download it ({error})")
+
+    def _send(self, title: str, cache: str, entry: str, names: Sequence[str]) -> None:
+        root = (hub_cache.folders(os.environ)[cache] / entry).resolve()
+        refs = hub_cache.refs_in(root)
+        commits = {
+            *refs.values(),
+            *(one.name for one in root.glob("snapshots/*") if one.name in (self._ids or ())),
+        }
+        listed = dict(PlaceScan(Place([root], root)).folders())
+        # A link that has stayed one leads to a blob of this entry.
+        sizes = {
+            path: (root / path).stat().st_size
+            for path, one in tree.unpacked(listed, listed).items()
+            if hub_cache.is_needed(cache, path, commits)
+            and one.type != Type.FOLDER
+            and (root / path).is_file()
+            and not why_it_stays(root, path, one)
+        }
+
+        def ask(link: Link) -> Any:
+            fields = {"cache": cache, "entry": entry, "paths": list(sizes), "refs": refs}
+            return link.call("lacks_in_hub", **fields, **self._variables(link.name))
+
+        files = {}
+        for name, lacking in self._hosts.each(ask, names if sizes else ()).items():
+            wanted = {path: sizes[path] for path in lacking or () if path in sizes}
+            amount = Amount(len(wanted), sum(wanted.values()), is_whole=True)
+            if lacking is None:
+                self._say(
+                    f"{name} has another version of {title}, and uses that: delete {entry} in "
+                    "its Hugging Face cache to have this host's sent"
+                )
+            elif amount.needs_gb() > self._most_gb:
+                self._say(
+                    f"{name} lacks {title} ({amount.size / 1e9:.3g} GB), and must download it: to "
+                    f"have it sent from this host, {refusals.allow(amount.needs_gb())}"
+                )
+            elif wanted:
+                files[name] = wanted
+        if files:
+            stages = self._hosts.each(
+                lambda link: link.call("stage_for_hub", paths=list(files[link.name])), files
+            )
+            send_files(self._hosts, self._screen, root, files, stages, title)
+            self._hosts.each(lambda link: link.call("add_to_hub"), files)
+
+    def _say(self, line: str) -> None:
+        if line not in self._said:
+            self._said.add(line)
+            self._screen.remark(line)

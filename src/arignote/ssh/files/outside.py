@@ -1,0 +1,348 @@
+"""Let the paths outside the working folder that arguments and links name hold on other hosts.
+
+A host that has such a path uses its own. The others get a mirror of it, to which their arguments
+and links then lead. Unlike the working folder, it is only brought up to date between two starts.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from operator import methodcaller
+from pathlib import Path
+from typing import Any
+
+from arignote.base.errors import UserError, shorten
+from arignote.ssh.files import refusals, tree
+from arignote.ssh.files.copies import Copies
+from arignote.ssh.files.listing import (
+    Type,
+    entry_at,
+    is_log,
+    is_plain,
+    is_same,
+    listing_in,
+    parent_of,
+)
+from arignote.ssh.files.named import Named, paths_in, real_path, rewritten
+from arignote.ssh.files.places import Amount, Place, PlaceScan, measure, places_for
+from arignote.ssh.files.returns import Returns
+from arignote.ssh.hosts import Hosts
+from arignote.ssh.link import Link, LostHostError
+from arignote.ssh.screen import Screen
+
+
+@dataclass
+class _Host:
+    """What a host has outside its working folder."""
+
+    begun_ns: int = 0
+    own: dict[Path, str] = field(default_factory=dict)
+    """The named paths that it has itself, each with its form without links there."""
+    spellings: set[str] = field(default_factory=set)
+    """The paths that it has as the user has written them."""
+    copied: list[tuple[Place, Copies]] = field(default_factory=list)
+
+
+class Outside:
+    """The outside paths of a run whose working folder `root` has mirrors on the hosts in `names`.
+
+    The first start chooses them. Only the main thread calls these methods, except for `open`.
+    """
+
+    def __init__(
+        self,
+        hosts: Hosts,
+        screen: Screen,
+        root: Path,
+        words: Sequence[str],
+        names: Sequence[str],
+        run: str,
+        most_gb: float,
+    ) -> None:
+        self._hosts, self._screen, self._root, self._words = hosts, screen, root, words
+        self._run, self._most_gb = run, most_gb
+        self._of = {name: _Host() for name in names}
+        self._named = [list(paths_in(word, root)) if names else [] for word in words]
+        # A script needs the modules beside it, so one that lies outside is not copied alone.
+        self._named[0] = [one for one in self._named[0] if one.path.is_relative_to(root)]
+        self._links: dict[tuple[str, str], Path] | None = None
+        """Where each link, with its target as written, led at the first start."""
+        self._paths: dict[Path, str] = {}
+        """The named paths, each with the reason why it is never copied, or an empty text."""
+        self._copied: list[tuple[Place, Copies]] = []
+        self._returns = Returns(hosts, screen, root)
+
+    def open(self, link: Link) -> None:
+        """Let a new agent lock its mirrors."""
+        for _, copies in self._of[link.name].copied:
+            copies.open(link)
+
+    def compare(self, links: Mapping[str, str]) -> dict[str, dict[str, str]]:
+        """Find out what the hosts lack; return each one's targets for the folder's `links`."""
+        if self._links is None:
+            # wandb links to its logs, and no script reads them.
+            reals = {one: real_path(one[0], self._root) for one in links.items()}
+            self._links = {
+                link: Path(os.path.realpath(real))
+                for link, real in reals.items()
+                if not (is_log(link[0]) or refusals.why_never(real.resolve()) == refusals.HOME)
+            }
+            self._choose()
+        else:
+            for place, copies in self._copied:
+                copies.compare(lambda scan: dict(scan.folders()), scan=PlaceScan(place))
+        known = {
+            path: self._links[path, to] for path, to in links.items() if (path, to) in self._links
+        }
+        return {
+            name: {path: to for path, real in known.items() if (to := self._there(name, real))}
+            for name in self._of
+        }
+
+    def send(self) -> None:
+        """Send the files that `compare` has found."""
+        for place, copies in self._copied:
+            copies.send(str(place))
+
+    def left_out(self) -> dict[str, str]:
+        """Return the paths that the copies lack, each with the reason."""
+        return {
+            str(copies.root / path): why
+            for _, copies in self._copied
+            for path, why in copies.left_out.items()
+        }
+
+    def covers(self, path: Path) -> bool:
+        """Return whether a path lies in a place that has a copy."""
+        return any(place.covers(path) for place, _ in self._copied)
+
+    def folder_around(self, path: Path) -> Path | None:
+        """Return the outermost named path that `path` lies in."""
+        return next(
+            (one for one in (*reversed(path.parents), path) if self._paths.get(one) == ""), None
+        )
+
+    def words_for(self, name: str, mirror: str) -> list[str]:
+        """Return the script and its arguments for a host that works in `mirror`."""
+
+        def place(one: Named) -> str | None:
+            if one.path.is_relative_to(self._root):
+                return str(mirror / one.path.relative_to(self._root))
+            if one.matches:
+                return (there := self._there(name, one.matches[0])) and os.path.dirname(there)  # noqa: PTH120
+            return self._there(name, one.path)
+
+        def for_word(word: str, named: list[Named]) -> str:
+            host = self._of[name]
+            own = [n for n in named if n.path in host.own and not self._in_copy(name, n.path)]
+            kept = [n for n in own if word[n.start : n.end] in host.spellings]
+            return rewritten(word, [one for one in named if one not in kept], place)
+
+        return list(map(for_word, self._words, self._named))
+
+    def originals(self, name: str) -> dict[str, str]:
+        """Return the folders on a host whose listings must have this host's order, with ours."""
+        host = self._of[name]
+        own = (path for path in host.own if not self._paths[path] and path.is_dir())
+        found = {copies.paths[name]: str(place.root) for place, copies in host.copied}
+        return found | {host.own[path]: str(path) for path in own}
+
+    def bring_back(self, names: Sequence[str], *, is_last: bool) -> set[str]:
+        """Fetch or name what the run has written; return the hosts whose files have stayed there.
+
+        Raises:
+            LostHostError: a host is lost, and this is not the last try.
+        """
+        if is_last:
+            for place, copies in self._copied:
+                self._name_changed(place, copies)
+        failed = set()
+        for name, host in self._of.items():
+            for place, copies in host.copied if name in names else ():
+                try:
+                    self._returns.bring(place, name, copies.paths[name])
+                except (LostHostError, UserError, OSError) as error:
+                    if isinstance(error, LostHostError) and not is_last:
+                        raise
+                    failed.add(name)
+                    self._screen.say(
+                        f"what the run has written in {name}:{copies.paths[name]} has not come "
+                        f"back ({error})"
+                    )
+            if is_last and name in names:
+                with suppress(LostHostError):
+                    self._name_written(name)
+        return failed
+
+    def _spellings(self) -> Iterator[tuple[str, Path]]:
+        """Yield each named path as it is written, but absolute, and without links."""
+
+        def absolute(text: str) -> str:
+            return text if text.startswith(("/", "~")) else os.path.normpath(self._root / text)
+
+        for (path, target), real in (self._links or {}).items():
+            yield os.path.normpath(self._root / parent_of(path) / target), real
+        for word, named in zip(self._words, self._named, strict=True):
+            for one in named:
+                text = absolute(word[one.start : one.end] or "/")
+                if one.matches and not refusals.why_never(one.path):
+                    yield from ((f"{text}/{path.name}", path) for path in one.matches)
+                else:
+                    yield text, one.path
+
+    def _choose(self) -> None:
+        named = {text: p for text, p in self._spellings() if not p.is_relative_to(self._root)}
+        self._paths = {path: refusals.why_never(path) for path in named.values()}
+        if not named:
+            return
+        # A link on the way to a path may lead elsewhere on each host.
+        asked = [*((str(path), path) for path in self._paths), *named.items()]
+        texts = [text for text, _ in asked]
+        answers = self._hosts.each(
+            lambda link: (link.call("file_time"), link.call("real_paths", paths=texts)), self._of
+        )
+        for name, (begun_ns, reals) in answers.items():
+            self._of[name].begun_ns = begun_ns
+            self._of[name].own = {p: r for (_, p), r in zip(asked, reals, strict=True) if r}
+            self._of[name].spellings = {text for text, r in zip(texts, reals, strict=True) if r}
+        existing = {path: why for path, why in self._paths.items() if os.access(path, os.F_OK)}
+        for place in places_for([path for path, why in existing.items() if not why]):
+            self._choose_for(place)
+        for path, why in existing.items():
+            lacking = [name for name, host in self._of.items() if path not in host.own]
+            if why and why != refusals.SYSTEM and lacking:
+                advice = f"copy it with {refusals.rsync_command(path, lacking[0])}"
+                self._screen.remark(
+                    f"{path} is not copied ({why}), and is missing on {shorten(lacking)}: if the "
+                    "script reads it there, "
+                    + ("name a folder within it" if why == refusals.HOME else advice)
+                )
+
+    def _choose_for(self, place: Place) -> None:
+        """Decide for each host whether it uses its own files, gets a copy, or must do without."""
+        names = [n for n in self._of if not all(self._in_copy(n, path) for path in place.paths)]
+        if not names:
+            return
+        scan = PlaceScan(place)
+
+        def ask(link: Link) -> Any:
+            paths = [self._of[link.name].own.get(path) for path in place.paths]
+            return link.call("measure", paths=paths) if all(paths) else None
+
+        (ours, found), answers = self._hosts.beside(
+            partial(measure, scan, self._most_gb), ask, names
+        )
+        lacking = []
+        for name, answer in answers.items():
+            theirs = answer and Amount(*answer)
+            # A folder without files is a mount point, or what an earlier run has created.
+            if not theirs or (ours.files and not theirs.files and found is not None):
+                lacking.append(name)
+            elif not (ours.is_whole and theirs.is_whole):
+                self._screen.remark(f"{name} uses its own {place}, which is too large to compare")
+            elif theirs != ours:
+                own = self._of[name].own
+                path = next(iter(place.paths)) if len(place.paths) == 1 else place.root
+                self._screen.remark(
+                    f"{name} uses its own {place}, whose files differ: {theirs} there, and {ours} "
+                    "here; if the script reads them there, make them equal with "
+                    f"{refusals.rsync_command(path, name, own.get(path, ''))}, and delete the rest"
+                )
+        if not lacking:
+            return
+        if found is None:
+            size = f"{ours.size / 1e9:.3g} GB in {ours.files:,} files"
+            gb = ours.needs_gb() * (1 if ours.is_whole else 10)
+            why, advice = (
+                f"{'' if ours.is_whole else 'more than '}{size}",
+                f"{refusals.allow(gb)}, or ",
+            )
+        elif why := self._copy(place, lacking, scan, found):
+            advice = ""
+        else:
+            return
+        path = next(iter(place.paths)) if len(place.paths) == 1 else place.root
+        self._screen.remark(
+            f"{place} is not copied ({why}), and is missing on {shorten(lacking)}: if the script "
+            f"reads it there, {advice}copy it with {refusals.rsync_command(path, lacking[0])}"
+        )
+
+    def _copy(self, place: Place, names: list[str], scan: PlaceScan, found: tree.Tree) -> str:
+        """Prepare the mirrors of a place; return the problem, such as a full disk, if any."""
+        copies = Copies(self._hosts, self._screen, place.root, names, self._run)
+        try:
+            self._hosts.each(copies.open, names)
+            copies.compare(lambda _: found, scan=scan)
+        except UserError as error:
+            return str(error)
+        self._copied.append((place, copies))
+        for name in names:
+            self._of[name].copied.append((place, copies))
+            for path in place.paths:
+                self._of[name].own.pop(path, None)
+        self._screen.remark(
+            f"{place} is missing on {shorten(names)}, so the script gets a copy of it there"
+        )
+        return ""
+
+    def _in_copy(self, name: str, path: Path) -> str | None:
+        """Return where a path is in a host's mirrors, or would be if the script created it."""
+        for place, copies in self._of[name].copied:
+            if place.covers(path):
+                within = str(path.relative_to(place.root))
+                folder = f"{within}/" if path.is_dir() else parent_of(within)
+                # The filter may have left out a folder on the way.
+                if within == "." or folder in copies.tree or not path.exists():
+                    return str(Path(copies.paths[name], within))
+        return None
+
+    def _there(self, name: str, path: Path) -> str | None:
+        copy = None if self._paths.get(path) else self._in_copy(name, path)
+        return copy or self._of[name].own.get(path)
+
+    def _name_changed(self, place: Place, copies: Copies) -> None:
+        """A worker that has read one of these files in a copy has silently got an old version."""
+        now, _ = self._hosts.beside(lambda: dict(PlaceScan(place).folders()))
+        folders = [folder for folder, packed in copies.tree.items() if now.get(folder) != packed]
+        new = tree.unpacked(now, folders)
+        if paths := [
+            path
+            for path, old in tree.unpacked(copies.tree, folders).items()
+            if old.type == Type.FILE and not (is_same(old, new.get(path, old)) or is_log(path))
+        ]:
+            self._screen.say(
+                f"{shorten(sorted(paths))} in {place.root} changed here during the run, but not in "
+                f"the copy on {shorten(copies.names)}: if the script reads what it has written, "
+                "let it write into the working folder"
+            )
+
+    def _name_written(self, name: str) -> None:
+        """Name the files that a host has written at the named paths on its own disk."""
+        host = self._of[name]
+        paths = {host.own.get(p, str(p)): p for p, why in self._paths.items() if not why}
+        for word, named in zip(self._words, self._named, strict=True):
+            for one in named:
+                if str(one.path) in paths and not self._there(name, one.path):
+                    paths.setdefault(word[one.start : one.end], one.path)
+        if not paths:
+            return
+        ask = methodcaller("call", "written_at", paths=list(paths), since_ns=host.begun_ns)
+        found = self._hosts.each(ask, [name])[name]
+        for here, (there, entries) in {paths[p]: (p, some) for p, some in found.items()}.items():
+            # On a shared disk, this host has the same files.
+            if files := [
+                path or here.name
+                for path, one in listing_in(entries).items()
+                if (is_plain(path) or not path)
+                and not is_same(one, entry_at((here / path).parent, (here / path).name))
+            ]:
+                real = self._hosts.each(methodcaller("call", "real_paths", paths=[there]), [name])
+                command = refusals.rsync_command(here, name, real[name][0], is_back=True)
+                self._screen.say(
+                    f"{name} has written {shorten(files)} in its own {there}, so that has not come "
+                    f"back: get it with {command}"
+                )

@@ -1,0 +1,130 @@
+"""A place is a folder outside the working folder, or some of its files; both sides list it."""
+
+from __future__ import annotations
+
+import os
+import stat
+import time
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from arignote.ssh.files import refusals, tree
+from arignote.ssh.files.listing import parent_of
+from arignote.ssh.files.tree import Scan, Tree
+
+_MOST_PLACES = 16
+_COUNT_SECONDS = 10.0
+"""A listing that serves no copy ends after this time."""
+
+
+class Place:
+    """The files and folders at these `paths`, and the folder `root` that has them all."""
+
+    def __init__(self, paths: Iterable[Path], root: Path) -> None:
+        self.paths, self.root = dict.fromkeys(paths), root
+
+    def __str__(self) -> str:
+        if len(self.paths) == 1:
+            return str(next(iter(self.paths)))
+        return f"{self.root} ({len(self.paths):,} paths in it)"
+
+    def covers(self, path: Path) -> bool:
+        """Return whether a path is one of ours, or lies in one."""
+        return any(one in self.paths for one in (path, *path.parents))
+
+
+def one_place(paths: Sequence[Path]) -> Place:
+    """Return the smallest place with these paths, none of which lies in another."""
+    is_whole = len(paths) == 1 and paths[0].is_dir()
+    return Place(paths, Path(os.path.commonpath([p if is_whole else p.parent for p in paths])))
+
+
+def places_for(paths: Collection[Path]) -> list[Place]:
+    """Return one place for each folder, and one for the files of a folder; outer ones first."""
+    folders = {path for path in paths if path.is_dir()}
+    files = defaultdict(list)
+    for path in paths:
+        if path not in folders:
+            files[path.parent].append(path)
+    found = [Place([path], path) for path in folders]
+    found += [Place(some, parent) for parent, some in files.items()]
+    if len(found) > _MOST_PLACES:
+        # Each place costs several round trips, and a subset of a data set may be many links.
+        outer = [path for path in paths if folders.isdisjoint(path.parents)]
+        return [one_place(outer)]
+    return sorted(found, key=lambda place: place.root)
+
+
+class PlaceScan(Scan):
+    """Lists a place through the filter. A link that leaves it stands for what it leads to."""
+
+    def __init__(self, place: Place) -> None:
+        super().__init__(place.root, is_filtered=True)
+        self._only: dict[str, dict[str, None]] = defaultdict(dict)
+        """The names in the folders that are not listed whole."""
+        for path in place.paths:
+            parts = path.relative_to(self.root).parts
+            for depth, name in enumerate(parts):
+                self._only["".join(f"{part}/" for part in parts[:depth])][name] = None
+
+    def _read(self, folder: str) -> tuple[list[str], list[bytes]]:
+        if folder in self._only:
+            rows = {}
+            for name in self._only[folder]:
+                with suppress(OSError):
+                    rows[name] = tree.row_of((self.root / folder / name).lstat())
+        else:
+            rows = dict(zip(*super()._read(folder), strict=True))
+        for name in [name for name, row in rows.items() if stat.S_ISLNK(row[1] << 8)]:
+            with suppress(OSError):
+                real = Path(os.path.realpath(self.root / folder / name, strict=True))
+                if why := refusals.why_never(real):
+                    self.left_out[folder + name] = why
+                    del rows[name]
+                elif self._must_follow(folder, real):
+                    rows[name] = tree.row_of(real.stat())
+        return list(rows), list(rows.values())
+
+    def _must_follow(self, folder: str, real: Path) -> bool:
+        above = [self.root / folder]
+        while folder:
+            above.append(self.root / (folder := parent_of(folder[:-1])))
+        resolved = [one.resolve() for one in above]
+        if any(one.is_relative_to(real) for one in resolved):
+            return False  # The listing would never end.
+        return bool(self._only) or resolved != above or not real.is_relative_to(self.root)
+
+
+class Amount(NamedTuple):
+    """The number of a place's files and their bytes; lower bounds unless it `is_whole`."""
+
+    files: int
+    size: int
+    is_whole: bool
+
+    def __str__(self) -> str:
+        text = f"{self.files:,} file{'s' * (self.files != 1)} with {self.size:,} bytes"
+        return text if self.is_whole else f"more than {text}"
+
+    def needs_gb(self) -> float:
+        """Return the least `launch.copy_gb` that lets so much be copied."""
+        by_number = self.files / refusals.FILES_PER_GB
+        return max(self.size / 1e9, by_number if by_number > 1 else 0)
+
+
+def measure(scan: Scan, most_gb: float) -> tuple[Amount, Tree | None]:
+    """Return the amount of a place, and its tree unless it needs more than `most_gb`."""
+    amount, deadline = Amount(0, 0, is_whole=True), time.monotonic() + _COUNT_SECONDS
+    found: Tree | None = {} if most_gb else None
+    for folder, packed in scan.folders():
+        if found is None and time.monotonic() > deadline:
+            return amount._replace(is_whole=False), None
+        sizes = tree.sizes_of_files(packed)
+        amount = Amount(amount.files + len(sizes), amount.size + sum(sizes), is_whole=True)
+        if found is not None:
+            found[folder] = packed
+            found = found if amount.needs_gb() <= most_gb else None
+    return amount, found

@@ -1,0 +1,128 @@
+"""Bring back what a run has written in the copy of a place, without replacing a file here."""
+
+from __future__ import annotations
+
+import filecmp
+import os
+import tempfile
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import TypeVar
+
+from arignote.base.errors import quantity, shorten
+from arignote.ssh.files.aside import Aside
+from arignote.ssh.files.listing import (
+    OURS,
+    Entry,
+    Listing,
+    Type,
+    entry_at,
+    has_only_folders_above,
+    is_log,
+    is_plain,
+    is_same,
+    listing_in,
+)
+from arignote.ssh.files.places import Place
+from arignote.ssh.hosts import Hosts
+from arignote.ssh.link import Link
+from arignote.ssh.screen import Screen
+from arignote.ssh.sync.placeholders import move
+
+T = TypeVar("T")
+
+
+class Returns:
+    """New files go to their place, and all others to `.arignote/aside` of the working folder."""
+
+    def __init__(self, hosts: Hosts, screen: Screen, working: Path) -> None:
+        self._hosts, self._screen, self._working = hosts, screen, working
+        self._aside = Aside(working / OURS / "aside")
+        self._brought: dict[Path, tuple[str, Entry | None]] = {}
+        """After a restart, the host that has written one of these files may write it again."""
+
+    def bring(self, place: Place, name: str, copy: str) -> None:
+        """Fetch what a host has written in its `copy` of a place.
+
+        Raises:
+            LostHostError, UserError, OSError: some files have stayed there.
+        """
+        original = str(place.root)
+        answer = self._ask(name, lambda link: link.call("written_in_mirror", original=original))
+        written = {path: one for path, one in listing_in(answer).items() if is_plain(path)}
+        files = {path: one for path, one in written.items() if one.type == Type.FILE}
+        # A link from another host would make the next run copy what it leads to.
+        stayed = [path for path, one in written.items() if one.type == Type.LINK]
+        kept: list[str] = []
+        if files:
+            is_ours = place.root in place.paths and os.access(place.root, os.W_OK)
+            near = place.root if is_ours else self._working
+            with tempfile.TemporaryDirectory(dir=near, prefix=f"{OURS}-") as folder:
+                stayed += self._fetch(place, name, files, Path(folder))
+                for number, (path, entry) in enumerate(files.items()):
+                    source = Path(folder, str(number))
+                    if path not in stayed and not self._put(place, name, path, entry, source):
+                        kept.append(path)
+        if written:
+            settled = {path: one for path, one in written.items() if path not in stayed}
+            fields = {"written": settled, "contested": kept}
+            self._ask(name, lambda link: link.call("settle_mirror", original=original, **fields))
+        if named := [path for path in kept if not is_log(path)]:
+            self._screen.say(
+                f"{name} has written {shorten(named)} in its copy of {place.root}; outside this "
+                "folder we only add files to the folders that you have named, so its version is in "
+                f"{os.path.relpath(self._aside.folder, self._working)}"
+            )
+        if stayed:
+            self._screen.say(f"{shorten(stayed)} cannot come back from {name}:{copy}")
+
+    def _fetch(self, place: Place, name: str, files: Listing, folder: Path) -> list[str]:
+        """Write the files into `folder` under their numbers; return those that are not whole."""
+        number, paths, failed = 0, list(files), list[str]()
+
+        def receive(data: bytes) -> None:
+            nonlocal number
+            advance(len(data))
+            try:
+                with (folder / str(number)).open("ab") as file:
+                    file.write(data)
+            except OSError:
+                failed.extend(paths[number : number + 1])
+            number += not data
+
+        def fetch(link: Link) -> Sequence[str]:
+            link.on_transfer = receive
+            try:
+                return list(link.call("send_back", original=str(place.root), paths=paths))
+            finally:
+                link.on_transfer = lambda _: None
+
+        title = f"fetching {quantity(len(files), 'file')} of {place.root} from {name}"
+        with self._screen.progress(title, sum(one.size for one in files.values())) as advance:
+            unread = self._ask(name, fetch)
+        return sorted({*unread, *failed, *paths[number:]})
+
+    def _put(self, place: Place, name: str, path: str, entry: Entry, source: Path) -> bool:
+        """Give a file its place; return False if it had to go aside."""
+        target = place.root / path
+        with suppress(OSError):
+            source.chmod(entry.mode & 0o777)
+            os.utime(source, ns=(entry.mtime_ns, entry.mtime_ns))
+        with suppress(OSError):
+            if place.covers(target) and has_only_folders_above(place.root, path):
+                writer, brought = self._brought.get(target, ("", None))
+                is_its_own = writer == name and is_same(entry_at(place.root, path), brought)
+                if is_its_own or not os.path.lexists(target):
+                    target.parent.mkdir(parents=True, exist_ok=True)
+                    move(source, target)
+                    self._brought[target] = name, entry_at(place.root, path)
+                    return True
+            if target.is_file() and filecmp.cmp(source, target, shallow=False):
+                return True
+        label = name.removeprefix("ssh://").replace("/", "_")
+        self._aside.keep(source, f"{label}{target}")
+        return False
+
+    def _ask(self, name: str, function: Callable[[Link], T]) -> T:
+        return self._hosts.each(function, [name])[name]

@@ -1,0 +1,130 @@
+"""An agent's answers about paths outside the working folder; see `files/outside.py`."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import tempfile
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from arignote.ssh.channel import CHUNK_BYTES, Channel, Kind
+from arignote.ssh.files import hub_cache, tree
+from arignote.ssh.files.listing import Listing, Type, entry_at, listing_in
+from arignote.ssh.files.mirror import Mirror
+from arignote.ssh.files.named import real_path
+from arignote.ssh.files.places import PlaceScan, measure, one_place
+from arignote.ssh.host.environment import with_offered
+from arignote.ssh.sync.disk import file_time_ns
+
+_SEARCH_SECONDS, _MOST_NAMED = 10.0, 1000
+_TAG = "Signature: 8a477f597d28d172789f06886806bc55\n"
+
+
+class Outside:
+    """`handlers` has the launcher's requests; `mirrors` has this host's by the launcher's paths."""
+
+    def __init__(self, channel: Channel, mirrors: Mapping[str, Mirror]) -> None:
+        self._channel, self._mirrors = channel, mirrors
+        self._entry = Path()
+        """The folder in a Hugging Face cache that the launcher has last asked about."""
+        self._stage: Path | None = None
+        self.handlers: dict[str, Callable[..., Any]] = {
+            "file_time": file_time_ns,
+            "real_paths": lambda paths: [_real(path) for path in paths],
+            "measure": lambda paths: measure(PlaceScan(one_place([*map(Path, paths)])), 0)[0],
+            "written_at": _written_at,
+            "written_in_mirror": lambda original: mirrors[original].written(),
+            "settle_mirror": lambda original, written, contested: mirrors[original].settle(
+                listing_in(written), contested
+            ),
+            "send_back": self._send_back,
+            "lacks_in_hub": self._lacks_in_hub,
+            "stage_for_hub": self._stage_for_hub,
+            "add_to_hub": self._add_to_hub,
+        }
+
+    def close(self) -> None:
+        """Remove the files that were on their way into a Hugging Face cache."""
+        if self._stage is not None:
+            shutil.rmtree(self._stage, ignore_errors=True)
+            self._stage = None
+
+    def _send_back(self, original: str, paths: list[str]) -> list[str]:
+        """Send these files, each with an empty frame at its end; return the unreadable ones."""
+        unread = []
+        for path in paths:
+            try:
+                with (self._mirrors[original].work / path).open("rb", 0) as file:
+                    while data := file.read(CHUNK_BYTES):
+                        self._channel.send(Kind.TRANSFER, data)
+            except OSError:
+                unread.append(path)
+            self._channel.send(Kind.TRANSFER, b"")
+        return unread
+
+    def _lacks_in_hub(
+        self,
+        cache: str,
+        entry: str,
+        paths: list[str],
+        refs: dict[str, str],
+        offered: dict[str, str],
+        variables: dict[str, str],
+    ) -> list[str] | None:
+        """Return the files that an entry lacks here; None if it is at another commit."""
+        environment, _ = with_offered(os.environ, offered)
+        self._entry = hub_cache.folders(environment | variables)[cache] / entry
+        own = hub_cache.refs_in(self._entry)
+        if any(own.get(ref, commit) != commit for ref, commit in refs.items()):
+            return None
+        return [path for path in paths if not os.path.lexists(self._entry / path)]
+
+    def _stage_for_hub(self, paths: list[str]) -> str:
+        """Return a folder for these files beside the entry, where a part would count as whole."""
+        self.close()
+        cache = self._entry.parent
+        (cache / ".locks").mkdir(parents=True, exist_ok=True)
+        # As after a download. Within a mirror, the files would otherwise count as the run's work.
+        with suppress(FileExistsError), (cache / "CACHEDIR.TAG").open("x") as file:
+            file.write(_TAG)
+        stage = self._stage = Path(tempfile.mkdtemp(prefix="arignote-", dir=cache / ".locks"))
+        for path in paths:
+            (stage / path).parent.mkdir(parents=True, exist_ok=True)
+        return str(stage)
+
+    def _add_to_hub(self) -> None:
+        assert self._stage is not None
+        paths = [one.relative_to(self._stage) for one in self._stage.rglob("*") if one.is_file()]
+        # A branch must not name a commit before its files are there.
+        for path in sorted(paths, key=lambda one: one.parts[0] == "refs"):
+            if not os.path.lexists(target := self._entry / path):
+                target.parent.mkdir(parents=True, exist_ok=True)
+                (self._stage / path).rename(target)
+        self.close()
+
+
+def _real(path: str) -> str:
+    """Return a path without links; it is empty if this host lacks the path."""
+    whole = os.path.expanduser(path)  # noqa: PTH111
+    is_there = os.path.lexists(whole) and os.access(whole, os.F_OK)
+    return str(real_path(whole, Path.cwd())) if is_there else ""
+
+
+def _written_at(paths: list[str], since_ns: int) -> dict[str, Listing]:
+    """Return the files at these paths that have changed since then; a file's own name is empty."""
+    deadline, found = time.monotonic() + _SEARCH_SECONDS, {}
+    for path in filter(_real, paths):
+        real = Path(_real(path))
+        entries = {"": entry} if (entry := entry_at(real.parent, real.name)) else {}
+        for folder, packed in tree.Scan(real, is_filtered=False).folders():
+            if time.monotonic() > deadline or len(entries) > 100 * _MOST_NAMED:
+                break
+            if tree.totals(packed)[2] >= since_ns:
+                entries |= tree.unpacked({folder: packed}, [folder])
+        new = [(p, e) for p, e in entries.items() if e.type == Type.FILE and e.ctime_ns >= since_ns]
+        found[path] = dict(new[:_MOST_NAMED])
+    return found
