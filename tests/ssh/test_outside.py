@@ -10,6 +10,7 @@ import pytest
 
 from arignote.ssh.files import hub_cache, refusals
 from arignote.ssh.files.named import paths_in, rewritten
+from arignote.ssh.files.places import PlaceScan, one_place
 
 OTHER_DISK = """
 if os.path.exists(os.path.expanduser("~/own-disk")):
@@ -219,6 +220,25 @@ def test_a_failure_on_another_path_ends_with_the_command_that_copies_it(site, di
     script = f"if rank: raise FileNotFoundError(2, 'No such file', {str(disk / 'set/x')!r})"
     last = site.run(script, code=1)[1].splitlines()[-1]
     assert last.endswith(f"`rsync -aLs --mkpath '{disk}/set/' 'me@b:{disk}/set/'`")
+
+
+def test_a_missing_neighbor_of_a_copied_file_is_explained(site, disk):
+    make(disk, {"a.yaml": "", "base.yaml": "base"})
+    script = "rank and print(Path(sys.argv[1]).with_name('base.yaml').read_text())"
+    last = site.run(script, arguments=[f"{disk}/a.yaml"], code=1)[1].splitlines()[-1]
+    assert f"lacks {disk}/base.yaml: " in last and "put a link to that" in last
+    (site.project / "configs").symlink_to(disk)
+    assert "base" in site.run(script, arguments=[f"{disk}/a.yaml"])[0]
+
+
+def test_no_link_in_the_working_folder_is_followed_for_a_folder_above_it(tmp_path, monkeypatch):
+    make(tmp_path, {"private/x": "", "top/project/.arignote/aside/x": ""})
+    monkeypatch.chdir(project := tmp_path / "top/project")
+    (project / ".arignote/aside/planted").symlink_to(tmp_path / "private")
+    (project / "planted").symlink_to(".arignote/aside/planted")
+    (project.parent / "mine").symlink_to(tmp_path / "private")
+    found = dict(PlaceScan(one_place([project.parent])).folders())
+    assert sorted(found) == ["", "mine/", "project/"]
 
 
 def download(hub, entry, text):

@@ -172,7 +172,7 @@ class Folders:
             around=self._outside.folder_around,
         )
         with suppress(ArignoteError):
-            return self._hosts.each(ask, [host])[host]
+            return self._hosts.each(ask, [host])[host] or self._outside.about_error(host, error)
         return ""
 
     def name_missing_files(self) -> None:

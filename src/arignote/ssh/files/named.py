@@ -62,6 +62,11 @@ def real_path(text: str | Path, root: Path) -> Path:
     return Path(os.path.realpath(path))
 
 
+def is_folder(path: Path) -> bool:
+    """Like `Path.is_dir`, but without an error for a path that only another host may read."""
+    return os.path.isdir(path)  # noqa: PTH112
+
+
 def _path_at(text: str, root: Path) -> Named:
     """Return the longest path that exists at the beginning of `text`, or else the shortest."""
     ends = [found.start() for found in _ENDS.finditer(text, 1)]

@@ -7,6 +7,7 @@ and links then lead. Unlike the working folder, it is only brought up to date be
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -27,7 +28,7 @@ from arignote.ssh.files.listing import (
     listing_in,
     parent_of,
 )
-from arignote.ssh.files.named import Named, paths_in, real_path, rewritten
+from arignote.ssh.files.named import Named, is_folder, paths_in, rewritten
 from arignote.ssh.files.places import Amount, Place, PlaceScan, measure, places_for
 from arignote.ssh.files.returns import Returns
 from arignote.ssh.hosts import Hosts
@@ -84,12 +85,12 @@ class Outside:
     def compare(self, links: Mapping[str, str]) -> dict[str, dict[str, str]]:
         """Find out what the hosts lack; return each one's targets for the folder's `links`."""
         if self._links is None:
+            reals = {one: Path(os.path.realpath(self._root / one[0])) for one in links.items()}
             # wandb links to its logs, and no script reads them.
-            reals = {one: real_path(one[0], self._root) for one in links.items()}
             self._links = {
-                link: Path(os.path.realpath(real))
+                link: real
                 for link, real in reals.items()
-                if not (is_log(link[0]) or refusals.why_never(real.resolve()) == refusals.HOME)
+                if not (is_log(link[0]) or refusals.why_never(real) == refusals.HOME)
             }
             self._choose()
         else:
@@ -126,6 +127,25 @@ class Outside:
             (one for one in (*reversed(path.parents), path) if self._paths.get(one) == ""), None
         )
 
+    def about_error(self, name: str, error: str) -> str:
+        """Return the advice for a worker's error that names a file which only its copy lacks."""
+        for place, copies in self._of[name].copied if name in self._of else ():
+            for within in re.findall(rf"{re.escape(copies.paths[name])}/([^'\"\n]+)", error):
+                path = place.root / within
+                if not is_plain(within) or not os.path.lexists(path):
+                    continue
+                if not place.covers(path):
+                    return (
+                        f"{name} has only got {place}, and lacks {path}: add its folder to the "
+                        "script's arguments, or put a link to that into the working folder"
+                    )
+                if within not in tree.unpacked(copies.tree, [parent_of(within)]):
+                    return (
+                        f"the copy of {place} on {name} lacks {within}: only the working folder "
+                        "follows what other hosts write during a run"
+                    )
+        return ""
+
     def words_for(self, name: str, mirror: str) -> list[str]:
         """Return the script and its arguments for a host that works in `mirror`."""
 
@@ -147,7 +167,7 @@ class Outside:
     def originals(self, name: str) -> dict[str, str]:
         """Return the folders on a host whose listings must have this host's order, with ours."""
         host = self._of[name]
-        own = (path for path in host.own if not self._paths[path] and path.is_dir())
+        own = (path for path in host.own if not self._paths[path] and is_folder(path))
         found = {copies.paths[name]: str(place.root) for place, copies in host.copied}
         return found | {host.own[path]: str(path) for path in own}
 
@@ -214,7 +234,7 @@ class Outside:
             self._choose_for(place)
         for path, why in existing.items():
             lacking = [name for name, host in self._of.items() if path not in host.own]
-            if why and why != refusals.SYSTEM and lacking:
+            if why and lacking and (why != refusals.SYSTEM or is_folder(path)):
                 advice = f"copy it with {refusals.rsync_command(path, lacking[0])}"
                 self._screen.remark(
                     f"{path} is not copied ({why}), and is missing on {shorten(lacking)}: if the "
@@ -294,9 +314,9 @@ class Outside:
         for place, copies in self._of[name].copied:
             if place.covers(path):
                 within = str(path.relative_to(place.root))
-                folder = f"{within}/" if path.is_dir() else parent_of(within)
+                folder = f"{within}/" if is_folder(path) else parent_of(within)
                 # The filter may have left out a folder on the way.
-                if within == "." or folder in copies.tree or not path.exists():
+                if within == "." or folder in copies.tree or not os.path.lexists(path):
                     return str(Path(copies.paths[name], within))
         return None
 

@@ -93,6 +93,8 @@ class PlaceScan(Scan):
         while folder:
             above.append(self.root / (folder := parent_of(folder[:-1])))
         resolved = [one.resolve() for one in above]
+        if resolved[0].is_relative_to(Path.cwd()) and not self.root.is_relative_to(Path.cwd()):
+            return False  # In the working folder, another host may have made the link.
         if any(one.is_relative_to(real) for one in resolved):
             return False  # The listing would never end.
         return bool(self._only) or resolved != above or not real.is_relative_to(self.root)

@@ -23,6 +23,7 @@ from arignote.ssh.files.listing import (
     is_secret,
     why_it_stays,
 )
+from arignote.ssh.files.named import is_folder, real_path
 from arignote.ssh.files.tree import Scan, Tree, totals
 
 NO_COPY = "to run in the same path on all hosts without a copy, add --set launch.copy_gb=0"
@@ -77,7 +78,7 @@ def why_never(path: Path) -> str:
 @cache
 def _known_paths(*_: str | None) -> tuple[set[Path], set[Path], set[Path]]:
     """Return the home folders with those above them, the caches, and the files with tokens."""
-    homes = [Path("~").expanduser().resolve(), Path("/home/any")]
+    homes = [real_path("~", Path()), Path("/home/any")]
     with suppress(KeyError):
         homes.append(Path(pwd.getpwuid(os.getuid()).pw_dir).resolve())
     settings = {home / name for home in homes for name in (".config", ".local", ".docker")}
@@ -92,7 +93,7 @@ def allow(gb: float) -> str:
 
 def rsync_command(path: Path, host: str, there: str = "", *, is_back: bool = False) -> str:
     """Return the command, in backticks, that copies a path to the same one, or to `there`."""
-    options, end = ["-aLs", "--mkpath"], "/" * (path.is_dir())
+    options, end = ["-aLs", "--mkpath"], "/" * (is_folder(path))
     if host.startswith("ssh://"):
         address = urlsplit(host)
         host = address.netloc.removesuffix(f":{address.port}")

@@ -1,0 +1,55 @@
+"""Data and models outside the working folder, over a real ssh between hosts with own disks."""
+
+import re
+import shlex
+import sys
+
+import pytest
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+
+RUN = f"{shlex.quote(sys.executable)} -m arignote run --hosts localhost,b --set launch.launcher=ssh"
+SCRIPT = """
+import os, sys
+from pathlib import Path
+from huggingface_hub import hf_hub_download
+
+data, out = map(Path, sys.argv[1:3])
+model = hf_hub_download("example/gated", "weights", local_files_only=True)
+texts = [Path(one).read_text() for one in (data / "3/x", "labels/x", model)]
+Path(out, os.environ["RANK"]).write_text(str([texts, os.listdir(data), os.listdir("labels")]))
+if sys.argv[3:]:
+    Path("~/unnamed files/x").expanduser().read_text()
+"""
+
+
+def test_data_and_a_model_come_along_and_the_last_advice_works(lab):
+    here, there, entry = lab.top / "disk0", lab.top / "disk1", "models--example--gated"
+    hub = here / ".cache/huggingface/hub"
+    files = {here / f"data sets/{number}/x": str(number) for number in range(20)}
+    files |= {disk / "labels/x": "label" for disk in (here, there)}
+    files |= {here / "labels/y": "", here / "unnamed files/x": "", hub.parent / "token": "secret"}
+    files |= {hub / "blobs/00/0": "model", hub / entry / "refs/main": "a" * 40}
+    for path, text in files.items():
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(text)
+    (snapshot := hub / entry / "snapshots" / ("a" * 40)).mkdir(parents=True)
+    (snapshot / "weights").symlink_to("../../../blobs/00/0")
+    (lab.project / "labels").symlink_to("../labels")
+    lab(
+        # rsync cannot get past a login script that prints.
+        f"""mkdir ../first ../last; rm $TOP/disk1/.bashrc
+        unset HF_HOME HF_HUB_CACHE
+        note first {RUN} train.py "../data sets" $HOME/first more
+        eval "$(sed -n 's/.*lacks .*`\\(rsync .*\\)`$/\\1/p' $TOP/first.log)"
+        cp -a $TOP/disk0/labels/y $TOP/disk1/labels
+        note last {RUN} train.py "../data sets" $HOME/last more""",
+        SCRIPT,
+    )
+    first, last = lab.log("first", code=1), lab.log("last")
+    assert re.search("b uses its own .*/labels, whose files differ: 1 file with 5 bytes", first)
+    assert "of the model example/gated to b" in first and "rsync" in first.splitlines()[-1]
+    assert "sending" not in last and "differ" not in last
+    seen = (here / "last/1").read_text()
+    assert seen == (here / "last/0").read_text() and seen.startswith("[['3', 'label', 'model']")
+    assert not (there / ".cache/huggingface/token").exists()
