@@ -30,7 +30,7 @@ _UNPACK = ["tar", "-x", "-f-", "-p", "--no-same-owner", "--warning=no-timestamp"
 _HARMLESS = {"rsync": (0, 24), "tar": (0, 1)}
 """The exit codes for success, and for a file that has vanished or changed meanwhile."""
 _START_SECONDS = _END_SECONDS = 60.0
-_TRIAL_SECONDS = 0.5
+_TRIAL_SECONDS = 1.0
 
 
 class FarEnd:
@@ -123,16 +123,23 @@ def carry(
 
 
 def seconds_for(link: Link, size: int) -> float:
-    """Return how long so many bytes would take, from a short trial that the agent throws away."""
-    begun = time.monotonic()
-    link.call("clock")
-    round_trip, sent, data = time.monotonic() - begun, 0, os.urandom(CHUNK_BYTES)
-    begun += round_trip
-    while sent + len(data) <= size / 10 and time.monotonic() - begun < _TRIAL_SECONDS:
-        link.send_transfer(data)
-        sent += len(data)
-    link.call("clock")
-    return max(0.0, time.monotonic() - begun - round_trip) * size / sent if sent else 0.0
+    """Return how long so many bytes would take, from short trials that the agent throws away."""
+    data = os.urandom(CHUNK_BYTES)
+
+    def trial(chunks: int) -> float:
+        begun = time.monotonic()
+        for _ in range(chunks):
+            link.send_transfer(data)
+        link.call("clock")
+        return time.monotonic() - begun
+
+    round_trip, deadline = min(trial(0), trial(0)), time.monotonic() + _TRIAL_SECONDS
+    # TCP starts slowly, and a busy host pauses, so the fastest of the large trials counts.
+    chunks, found = 1, []
+    while chunks * len(data) <= size / 20 and time.monotonic() < deadline:
+        found.append(max(0.0, trial(chunks) - round_trip) * size / (chunks * len(data)))
+        chunks *= 2
+    return min(found[-3:], default=0.0)
 
 
 def _start_rsync(
