@@ -6,7 +6,8 @@ import re
 
 from links import plan
 
-_BITS = r"qsgd sends the gradients of \S+ (?:in (\d+) bits|as they are)"
+_BITS = r"the gradients of \S+ (?:travel )?(?:in (\d+) bits|unchanged|as they are)"
+"""Stored results also have the wording of earlier versions."""
 _AMOUNT = r"trickle:(one_in=\d+,delay=\d+)"
 
 

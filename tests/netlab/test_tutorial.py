@@ -15,7 +15,7 @@ ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text()
 PAGE = (ROOT / "docs/tutorial.md").read_text()
 STEP = r"<!-- tutorial -->\n```console\n(.*?)```\s*```text\n(.*?)```"
-STAYS = "auto keeps DDP(Sequential) with qsgd, because"
+STAYS = "auto keeps DDP(Sequential) with qsgd"
 HANDS_OVER = "auto hands DDP(Sequential) over to trickle"
 
 
@@ -61,7 +61,7 @@ def test_the_tutorial(netlab):
         out = "".join(run(netlab, line) for line in lines)
         assert re.search(pattern_of(shown), out, re.DOTALL), f"{commands}\n{out}"
         # Only the launcher over ssh says this, so the tutorial needs no MPI.
-        assert "arignote: workers: 1 on h0, 1 on h1" in out
+        assert "arignote: starting 2 workers: 1 on h0, 1 on h1" in out
         # No epoch is repeated or lost, even if a worker is killed.
         epochs = re.findall(r"epoch (\d+): accuracy (\S+)%", out)
         assert [epoch for epoch, _ in epochs] == list("123456")

@@ -47,7 +47,7 @@ def slow(*values):
 def test_workers_that_never_exchange(cli, before, after, warns):
     (cli.folder / "train.py").write_text(SCRIPT.format(before=before, after=after))
     printed = cli("run", "-n", "2", "train.py").err
-    assert len(re.findall(r"never exchanged anything.* --rule bsp.*\.attach", printed)) == warns
+    assert len(re.findall("do not train together.*DistributedDataParallel", printed)) == warns
 
 
 @pytest.mark.slow
@@ -55,7 +55,7 @@ def test_accelerate_on_cpus(cli):
     program = Path(__file__).parents[1] / "support/worker_checks/not_alone.py"
     printed = cli("run", "-n", "2", str(program))
     assert "all hold" in printed.out
-    assert "never exchanged" not in printed.err
+    assert "train together" not in printed.err
 
 
 def test_spawn_refuses_what_accelerate_has_set_up_for_one_process():

@@ -186,7 +186,7 @@ else:
 def test_a_restart_finds_what_all_hosts_have_written(site, disk, hosts):
     (site.project / "out").symlink_to(disk)
     script = """
-start and print("found", Path("out/0").read_text(), Path("out/1").read_text())
+start and print(rank, "found", Path("out/0").read_text(), Path("out/1").read_text())
 write(f"out/next{rank}", str(start))
 start or write(f"out/{rank}", f"of{rank}")
 meet("written")
@@ -211,7 +211,7 @@ def test_a_large_path_stays_and_the_advice_leads_on(site, disk):
 
 def test_a_shared_disk_gets_no_copy(site, disk):
     words = [str(make(disk, {"x": ""})), str(site.project)]
-    out, err = site.run("print(sys.argv[1:])", hosts="localhost,me@shared", arguments=words)
+    out, err = site.run("print(rank, sys.argv[1:])", hosts="localhost,me@shared", arguments=words)
     assert out.count(str(words)) == 2 and "cop" not in err
 
 

@@ -66,7 +66,7 @@ if sys.argv[1:]:
 def test_a_restart_finds_the_checkpoint_everywhere_and_a_deleted_one_nowhere(site, hosts):
     script = """
 if start:
-    print(sorted(map(str, Path().glob("step*/*"))))
+    print(rank, sorted(map(str, Path().glob("step*/*"))))
     sys.exit()
 write(f"step1/{rank}"), barrier(), write(f"step2/{rank}")
 rank or shutil.rmtree("step1")
@@ -200,7 +200,7 @@ time.sleep(100)
 
 def test_a_mistake_of_all_workers_is_shown_once(site):
     _, err = site.run("meet('all'); import nothing_like_it", code=1)
-    assert err.count("Traceback") == 1 and "worker 0 on localhost has ended" in err
+    assert err.count("Traceback") == 1 and "of every host have ended" in err
 
 
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 0), (signal.SIGKILL, -9)])
@@ -319,5 +319,5 @@ def test_each_problem_gets_a_line(site):
 
 def test_without_a_copy_it_runs_in_the_same_path(site):
     inside = [f"--data={site.project}/data"]
-    out, _ = site.run("print(os.getcwd())", "--set=launch.copy_gb=0", arguments=inside)
+    out, _ = site.run("print(rank, os.getcwd())", "--set=launch.copy_gb=0", arguments=inside)
     assert out.count(str(site.project)) == 2 and not (site.homes / "b/.cache").exists()

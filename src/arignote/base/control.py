@@ -32,6 +32,10 @@ COPIED = "copied"
 """File: the fork server holds a copy of a script's state, from `arignote.snapshot`."""
 TAKEN_OVER = "taken-over"
 """File: a DistributedDataParallel module of the script has trained with our rule."""
+ALONE = "alone"
+"""File: a worker has trained without the others."""
+HAS_TRAINER = "has-trainer"
+"""File: a Hugging Face Trainer has begun to train, and will find its checkpoint after a restart."""
 DIVIDED = "divided"
 """File: shares have changed the sizes of a script's batches."""
 RESIZE_REQUEST = ".resize-request.json"
@@ -40,6 +44,8 @@ RESTARTED_VARIABLE = "ARIGNOTE_RESTARTED"
 """It is set if the workers of a script replace others."""
 RUN_VARIABLE = "ARIGNOTE_RUN"
 """It names the fork server of a script that may be restarted."""
+RESTARTABLE_VARIABLE = "ARIGNOTE_RESTARTABLE"
+"""It names a run over ssh that may be restarted, and has no fork server."""
 RULE_VARIABLE = "ARIGNOTE_RULE"
 """It names the rule that takes over the exchange of a script's DistributedDataParallel modules."""
 QSGD = "qsgd"
@@ -54,6 +60,8 @@ CONNECT_VARIABLE = "ARIGNOTE_CONNECT"
 """It says whether workers without MPI connect directly, or through the master port."""
 PLACE_VARIABLE = "ARIGNOTE_PLACE"
 """It passes a worker's place down the processes of its command; see `ssh/worker/place.py`."""
+GROUPED_VARIABLE = "ARIGNOTE_GROUPED"
+"""It is set once a worker has joined the others. Then it and its children may have any groups."""
 STATUS = "status-"
 """File: a worker of a user's script has called sys.exit with the exit code after the dash."""
 DIED = "died-"
@@ -132,6 +140,7 @@ def joining(rank: int | str) -> str:
 def without_variables(environment: Mapping[str, str]) -> dict[str, str]:
     """`environment` without what a launcher has added."""
     ours = {CONTROL_VARIABLE, RELAY_VARIABLE, RESTARTED_VARIABLE, RUN_VARIABLE, PLACE_VARIABLE}
+    ours |= {RESTARTABLE_VARIABLE, GROUPED_VARIABLE}
     if CONTROL_VARIABLE in environment:
         ours |= {n for n in _OPEN_MPI if environment.get(n) == environment[CONTROL_VARIABLE]}
     return {name: value for name, value in environment.items() if name not in ours}

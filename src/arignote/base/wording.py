@@ -6,6 +6,18 @@ what it means to the user. The reason or the advice follows, and a rule's option
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
+from arignote.base.errors import quantity
+
+# The start
+
+
+def starting(workers: dict[str, int], how: str) -> str:
+    """Return the line with the number of workers on each host, and `how` they connect."""
+    counts = ", ".join(f"{count} on {host}" for host, count in workers.items())
+    return f"starting {quantity(sum(workers.values()), 'worker')}: {counts}; they connect {how}"
+
 
 def lightning_joins(name: str, workers: int, nodes: int, devices: int) -> str:
     """Return the line for a Trainer or a Fabric, the `name`, that we have given all workers."""
@@ -15,9 +27,169 @@ def lightning_joins(name: str, workers: int, nodes: int, devices: int) -> str:
     )
 
 
+# The rule
+
+
+def rule_may_help(megabytes: float) -> str:
+    """Return the line for a run without a rule, whose gradients have this size."""
+    return (
+        f"each step waits for the link, for {megabytes * 8:,.0f} ms or more at 1 Gbit/s, because "
+        f"DDP averages {megabytes:,.0f} MB of gradients between the hosts; if that is too long, "
+        "add --rule auto"
+    )
+
+
+def stays_plain(model: str, reason: str, rule: str) -> str:
+    """Return the line for a model that qsgd leaves to DDP."""
+    return f"the rule changes nothing, because {reason}; {rule} leaves {model} as plain DDP"
+
+
+def gradients_travel(
+    model: str, bits: int, sizes: tuple[str, str], hosts: int, share: float, *, is_fixed: bool
+) -> str:
+    """Return qsgd's line without its end, which `with_bits` adds.
+
+    Args:
+        sizes: what a host sends in a step, and what it would send with 32 bits.
+        share: the share of a step that waits for the gradients.
+        is_fixed: whether the user has set the bits.
+    """
+    how = f"in {bits} bits: {sizes[0]} instead of" if bits < 32 else "unchanged:"
+    why = "the link would hold up the steps, so " if bits < 32 else "the link is fast enough, so "
+    if bits == 32 and share >= 0.1:
+        why = "rounding would save no time, so "
+    return (
+        f"{'' if is_fixed else why}the gradients of {model} travel {how} {sizes[1]} from each of "
+        f"{hosts} hosts in a step, and {share:.0%} of a step waits for them"
+    )
+
+
+def with_bits(line: str, bits: int, *, advises_auto: bool) -> str:
+    """Complete the line of `gradients_travel`."""
+    if advises_auto:
+        line += "; the rule auto hides that where it pays, but lets the workers' weights differ"
+    return f"{line} (qsgd:bits={bits})"
+
+
+def auto_stays(model: str, reason: str, option: str) -> str:
+    """Return the line for a model that stays with qsgd, which `option` would choose at once."""
+    return (
+        f"the workers keep the same weights, because {reason}; auto keeps {model} with "
+        f"qsgd, and {option} repeats this choice"
+    )
+
+
+def auto_hands_over(
+    model: str, steps: int, seconds: tuple[float, float], rule: str, option: str
+) -> str:
+    """Return the line of a hand-over; `seconds` has the time of a step before and after it."""
+    before, after = (f"{1e3 * one:,.0f} ms" for one in seconds)
+    return (
+        f"the link is slow, so the workers stop waiting for it: a step should now take about "
+        f"{after} instead of {before}, but their weights will differ; auto hands {model} over to "
+        f"{rule} after {steps} steps, and {option} repeats this choice"
+    )
+
+
+def takes_over(effects: Sequence[str], rule: str, what: str) -> str:
+    """Return the first line of a rule with a session, which has these `effects` for the user."""
+    return f"{'; '.join(effects or ['all workers train one model'])}; {rule} takes over {what}"
+
+
+def trickle_sends(sender: str, size: str, reason: str, remark: str, spec: str) -> str:
+    """Return the line with the amount that trickle sends."""
+    return f"{sender} sends {size} in a step ({reason}){remark} · {spec}"
+
+
+# Workers that train alone
+
+ALONE = "the workers do not train together"
+"""The beginning of each such line. It is about the whole run, whichever worker prints it."""
+_GUIDE = "docs/ddp-scripts.md#from-one-gpu-to-ddp"
+_NO_GROUP = "has created no process group"
+NO_DDP = (
+    f"the script {_NO_GROUP}: it needs init_process_group, a device for each worker, "
+    f"DistributedDataParallel and a DistributedSampler, as {_GUIDE} shows"
+)
+NO_WRAPPER = (
+    "the script has wrapped no module in DistributedDataParallel: it needs that, a device for "
+    f"each worker and a DistributedSampler, as {_GUIDE} shows"
+)
+WRAPPER_NOT_CALLED = (
+    "no synchronizing backward pass has gone through the script's DistributedDataParallel "
+    "wrapper: call the wrapper, not its module"
+)
+DDP_IS_OFF = (
+    f"the program knows DDP but {_NO_GROUP}, perhaps since it counts only this host's GPUs: turn "
+    "on its option for distributed training, or let it take the number of workers from WORLD_SIZE"
+)
+ACCELERATE_NEEDS_RULE = "Accelerate and the Trainer leave out DDP on CPUs: add --rule auto"
+NOT_ATTACHED = (
+    "they have never exchanged anything: pass the model and its optimizer to arignote.attach, or "
+    "wrap the model in DistributedDataParallel"
+)
+SPAWNS = (
+    "the script starts processes of its own, as mp.spawn does, and each host counts them from 0: "
+    "we have started the workers already, so call the function directly, with the rank from "
+    "LOCAL_RANK as its device, and give init_process_group only the backend"
+)
+COUNTS_OWN_GPUS = (
+    "each host has a process group with a rank 0 of its own, as if the program counted only that "
+    "host's GPUs: give init_process_group only the backend, so that it reads RANK and WORLD_SIZE"
+)
+HAVE_TRAINED_ALONE = (
+    "the workers have not trained together: each has trained a model of its own, and a line above "
+    "says what to change"
+)
+
+
+def alone(cause: str, option: str = "") -> str:
+    """Return the line for one of the causes above; `option` names the rule, if there is one."""
+    return f"{ALONE}, because {cause}" + (f"; {option} has had no effect so far" if option else "")
+
+
 def lightning_trains_alone(name: str, nodes: int, devices: int) -> str:
     """Return the line for a later Trainer or Fabric that trains on one device."""
-    return (
-        f"each worker now trains a model of its own, because only the script's first {name} gets "
-        f"all workers from us: give this one num_nodes={nodes} and devices={devices}"
+    return alone(
+        f"only the script's first {name} gets all workers from us: give this one "
+        f"num_nodes={nodes} and devices={devices}"
     )
+
+
+def rule_had_no_effect(rule: str) -> str:
+    """Return the error at the end of a run in which the rule has trained nothing."""
+    return (
+        "the workers have not trained together, because no DistributedDataParallel module has "
+        f"trained: see {_GUIDE}, or leave out the rule; --rule {rule} had no effect"
+    )
+
+
+# Failures and restarts
+
+
+def restarting(cause: str, number: int, most: int, *, has_trainer: bool) -> str:
+    """Return the line before a restart; `has_trainer` if a Hugging Face Trainer was training."""
+    duty = "" if has_trainer else ", and must load its own checkpoint"
+    return (
+        f"{cause}; the script starts again from its first line{duty} (restart {number} of {most})"
+    )
+
+
+def trainer_goes_on(checkpoint: str, *, has_finished: bool) -> str:
+    """Return the line for a call of `train` that finds a checkpoint of its own after a restart."""
+    if has_finished:
+        return f"this training had finished before the restart, so the Trainer loads {checkpoint}"
+    return f"the Trainer goes on from {checkpoint}, which it has saved before the restart"
+
+
+def trainer_begins_again(folder: str) -> str:
+    """Return the line for a call of `train` that finds none."""
+    return (
+        f"the training begins again at step 0, because it has left no checkpoint in {folder} that "
+        "is complete on all hosts, and has the optimizer's state"
+    )
+
+
+def failed_everywhere(traceback: str) -> str:
+    """Return the text for an exception that the workers of all hosts have raised."""
+    return f"the script has failed with the same error on every host:\n{traceback}"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from arignote.base import wording
 from arignote.base.control import RULE_VARIABLE, SHARES_VARIABLE
 from arignote.base.errors import UserError
 from arignote.config.shares import as_likely_cause
@@ -18,7 +19,4 @@ def check_rule_had_effect(
     if has_divided:
         shares = as_likely_cause(f"--shares {variables.get(SHARES_VARIABLE, '')}")
         raise UserError(f"no DistributedDataParallel module has trained; {shares}")
-    raise UserError(
-        f"--rule {rule} had no effect, because no DistributedDataParallel module has trained: "
-        "let the script wrap its model in DDP, or leave out --rule"
-    )
+    raise UserError(wording.rule_had_no_effect(rule))

@@ -1,7 +1,7 @@
-"""Say so if a script ends, and its workers have trained without ever exchanging anything.
+"""Say so, early and at the end, if a script's workers train without ever exchanging anything.
 
 `import torch` starts the watch in each worker of `arignote run`, so it also covers scripts that
-never call Arignote. Therefore this file imports nothing that torch has not imported already.
+never call Arignote. Therefore this file imports no package that torch has not imported already.
 """
 
 from __future__ import annotations
@@ -9,36 +9,49 @@ from __future__ import annotations
 import atexit
 import os
 import sys
+import time
 from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from traceback import walk_stack
 from types import ModuleType
 from typing import Any
 
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
+from arignote.base import control, wording
+from arignote.base.log import on_own_line
 from arignote.session.record import of_process, verdict
 
 _SPEAKER = 1
 """The workers cannot ask each other. Worker 1 watches, since worker 0 may be meant to be alone."""
+_STEPS = 5
+"""A script may make a few steps before it joins the others, for example to try a batch size."""
+_SECONDS_WITH_GROUP = 60.0
+"""A script that has a process group may first train something else, or exchange only rarely."""
+_first_step = 0.0
+_has_looked = False
+_said = ""
 _is_watching = False
 _has_joined = False
 _had_other_group = False
 
 
-def watch(rank: int, workers: int, *, has_joined: bool = False) -> None:
+def watch(rank: int, *, has_joined: bool = False) -> None:
     """Watch the optimizers until the script ends; `has_joined` if we have initialized MPI."""
     global _has_joined, _is_watching
     _has_joined = _has_joined or has_joined
     if rank == _SPEAKER and not _is_watching and not of_process.needs_wrapper:
         _is_watching = True
         register_optimizer_step_post_hook(_after_step)
-        at_normal_exit(lambda: _warn(workers))
+        at_normal_exit(_at_end)
 
 
 def watch_if_launched() -> None:
     """Call `watch` if this process is a worker that `arignote run` has started."""
     if os.environ.get("ARIGNOTE_STARTED") == str(os.getpid()):
-        watch(int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1")))
+        watch(int(os.environ.get("RANK", "0")))
 
 
 def note_exchange() -> None:
@@ -57,21 +70,57 @@ def at_normal_exit(judge: Callable[[], None]) -> None:
             judge()
 
 
+def why_no_group() -> str:
+    """Guess why a script that is making a step has no process group, to give the right advice."""
+    state: Any = sys.modules.get("accelerate.state")
+    if not of_process.needs_wrapper and getattr(state, "is_initialized", bool)():
+        return wording.ACCELERATE_NEEDS_RULE
+    for frame, _ in walk_stack(sys._getframe()):
+        if str(frame.f_globals.get("__name__")).partition(".")[0] not in ("torch", "arignote"):
+            with suppress(OSError):
+                source = Path(frame.f_code.co_filename).read_bytes()
+                if b"DistributedDataParallel" in source or b"init_process_group" in source:
+                    return wording.DDP_IS_OFF
+    return wording.NO_DDP
+
+
 def _after_step(*_: object) -> None:
-    global _had_other_group
-    if not torch.compiler.is_compiling() and not of_process.needs_wrapper:
-        of_process.steps += 1
-        _had_other_group = _had_other_group or _other_group() is not None
-
-
-def _warn(workers: int) -> None:
-    if verdict(of_process) != "no exchange" or _may_have_used_torch() or _may_have_used_mpi():
+    global _first_step, _had_other_group, _has_looked
+    if torch.compiler.is_compiling() or of_process.needs_wrapper:
         return
-    sys.stderr.write(
-        f"arignote: the {workers} workers made optimizer steps but never exchanged anything, so "
-        "each has trained a model of its own: start a script for the Trainer or Accelerate with "
-        "--rule bsp, and in a plain loop pass the model and its optimizer to arignote.attach\n"
-    )
+    of_process.steps += 1
+    _had_other_group = _had_other_group or _other_group() is not None
+    # A script that calls Arignote itself may have a rule with rare exchanges.
+    if _has_looked or _has_joined or "ARIGNOTE_JOINED" in os.environ:
+        return
+    _first_step = _first_step or time.monotonic()
+    may_wait = _had_other_group and time.monotonic() < _first_step + _SECONDS_WITH_GROUP
+    if of_process.steps >= _STEPS and not may_wait:
+        _has_looked = True
+        if _is_alone():
+            _say()
+
+
+def _at_end() -> None:
+    if _is_alone():
+        control.mark(control.ALONE)
+        # Over ssh, the launcher has the last line.
+        if not (_said and "TORCHELASTIC_RUN_ID" in os.environ):
+            _say()
+
+
+def _is_alone() -> bool:
+    if verdict(of_process) != "no exchange":
+        return False
+    return not (_may_have_used_torch() or _may_have_used_mpi())
+
+
+def _say() -> None:
+    global _said
+    if _has_joined or "ARIGNOTE_JOINED" in os.environ:
+        _said = wording.NOT_ATTACHED
+    _said = _said or (wording.NO_WRAPPER if _had_other_group else why_no_group())
+    sys.stderr.write(on_own_line(f"arignote: {wording.alone(_said)}\n"))
 
 
 def _may_have_used_torch() -> bool:

@@ -90,7 +90,7 @@ class Process:
                 atexit.register(self.leave)  # It writes the summary.
             return
         if not self.groups.is_server:
-            alone.watch(workers.rank, workers.size, has_joined=not everyone.uses_gloo)
+            alone.watch(workers.rank, has_joined=not everyone.uses_gloo)
         self._patches.append(internals.patch_of_exit(self._exit).hold())
         if everyone.uses_gloo and multiprocessing.parent_process() is not None:
             # A process that multiprocessing has forked runs no exit handlers.

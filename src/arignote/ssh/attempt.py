@@ -11,7 +11,7 @@ import time
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, replace
 
 from arignote.base import control
 from arignote.base.failure import FAILURE_FILE, Report
@@ -26,6 +26,7 @@ from arignote.ssh.host.keeper import ENDED
 from arignote.ssh.host.torchrun import TORCHRUN_ENDED
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.job import Job, moved, torchrun_options
+from arignote.ssh.last_words import error_in
 from arignote.ssh.link import Event, Link, LostHostError
 from arignote.ssh.python import program
 from arignote.ssh.screen import Screen, Terminal
@@ -36,6 +37,9 @@ _SETTLE_SECONDS = 1.0
 """After a failure, we wait this long for the other hosts to report an earlier one."""
 _EFFECT_SECONDS = 3.0
 """We wait this long instead if the workers have only reported that a peer is gone."""
+_SAME_ERROR_SECONDS = 5.0
+"""After an error of the script, we wait this long for a slower host to make the same one."""
+_LAST_BYTES = 1 << 15
 _REPORTED_GRACES = 5
 """After its report, a worker may finish an upload for so many times `launch.grace_seconds`."""
 _NO_NAME = re.compile(rb"\[W[^\n]*\[c10d\] The hostname of the client socket cannot be [^\n]*\n")
@@ -61,6 +65,7 @@ class Attempt:
         self._failures: list[Failure] = []
         self._codes: dict[int, int] = {}
         self._logs: dict[str, str] = defaultdict(str)
+        self._last_words: dict[int, bytes] = defaultdict(bytes)
         self.cause: Failure | None = None
         self.marks: set[str] = set()
 
@@ -69,17 +74,17 @@ class Attempt:
         """Whether all workers have ended with the code 0."""
         return len(self._codes) == self._workers and not any(self._codes.values())
 
-    def run(self, way: Way, restarts: int, asked: list[int]) -> None:
+    def run(self, way: Way, run: str, restarts: int, asked: list[int]) -> None:
         """Start the workers, and return when no process is left on the hosts that answer."""
         with suppress(LostHostError):  # `_watch` finds that host.
-            lacking = self._hosts.each(lambda link: self._start(link, way, restarts))
+            lacking = self._hosts.each(lambda link: self._start(link, way, run, restarts))
             for name, variables in lacking.items():
                 for variable in variables if not restarts else ():
                     what = "interface" if variable in INTERFACE_VARIABLES else "path"
                     self._screen.say(f"{name} lacks the {what} in {variable}, which is left out")
         self._watch(way, asked)
         if self._failures and not self.has_succeeded:
-            self.cause = first_cause(self._failures)
+            self.cause = first_cause(self._failures, [one.name for one in self._placed])
         self._hosts.obeyed = len(asked)
         # A script's helpers, such as an upload of its curves, may finish.
         patience = self._job.settings.grace_seconds if self.has_succeeded else 0
@@ -91,15 +96,7 @@ class Attempt:
         """Show or record an event that an agent has sent."""
         host, name, fields = event
         if name == "printed":
-            data = _NO_NAME.sub(b"", fields["text"].encode("latin-1"))
-            if fields["descriptor"] == 2:
-                self._folders.note_error(host, data)
-            if fields["rank"] and fields["descriptor"] == 2:
-                # So the same traceback has the same text on all hosts.
-                data = data.replace(
-                    os.fsencode(self._folders.paths[host]), bytes(self._folders.root)
-                )
-            self._screen.printed(host, fields["rank"], fields["descriptor"], data)
+            self._show(host, fields["rank"], fields["descriptor"], fields["text"].encode("latin-1"))
         elif name == "logged":
             self._logs[host] = (self._logs[host] + fields["text"])[-100_000:]
             # After a crash in a thread or in the relay, torchrun may go on waiting for minutes.
@@ -111,13 +108,28 @@ class Attempt:
         elif name == "mark":
             self.marks.add(fields["mark"])
             self._failures += self._failure_in(host, fields["mark"], fields.get("text", ""))
+            # The parent of a spawned process answers that line with a traceback.
+            self._screen.holds_errors |= any(one.is_alone for one in self._failures)
 
-    def _start(self, link: Link, way: Way, restarts: int) -> list[str]:
+    def _show(self, host: str, rank: int, descriptor: int, data: bytes) -> None:
+        # The screen names the worker itself, unless it is worker 0.
+        data = _NO_NAME.sub(b"", data).replace(b"arignote: worker %d: " % rank, b"arignote: ")
+        if descriptor == 2:
+            self._folders.note_error(host, data)
+        local = data.replace(os.fsencode(self._folders.paths[host]), bytes(self._folders.root))
+        if descriptor == 2 or (rank == 0 and self._terminal.merged):
+            self._last_words[rank] = (self._last_words[rank] + local)[-_LAST_BYTES:]
+        # So the same traceback has the same text on all hosts.
+        self._screen.printed(host, rank, descriptor, local if rank and descriptor == 2 else data)
+
+    def _start(self, link: Link, way: Way, run: str, restarts: int) -> list[str]:
         index = [host.name for host in self._placed].index(link.name)
         first, count = sum(host.slots for host in self._placed[:index]), self._placed[index].slots
         root, paths = str(self._folders.root), self._folders.paths
         required = self._job.required(count, is_remote=link.is_remote)
         variables = moved(required, root, paths[link.name]) | {control.CONNECT_VARIABLE: way.mode}
+        if self._job.settings.restarts:
+            variables[control.RESTARTABLE_VARIABLE] = run
         if OUT_VARIABLE in required:
             # Only worker 0 uses it, and the workers would remark on a difference.
             variables[OUT_VARIABLE] = moved(required, root, paths[self._placed[0].name])[
@@ -173,9 +185,17 @@ class Attempt:
                     return
             if any(one.how not in (How.CALLED_EXIT, How.REPORTED) for one in self._failures):
                 failed_at, self._screen.holds_errors = failed_at or now, True
-                is_effect = is_only_effect(self._failures)
-                if now - failed_at > (_EFFECT_SECONDS if is_effect else _SETTLE_SECONDS):
+                if now - failed_at > self._seconds_to_settle():
                     return
+
+    def _seconds_to_settle(self) -> float:
+        if is_only_effect(self._failures):
+            return _EFFECT_SECONDS
+        hosts = [one.name for one in self._placed]
+        cause = first_cause(self._failures, hosts)
+        is_open = cause.error and not (cause.may_pass or cause.is_common)
+        has_silent_host = set(hosts) - {one.host for one in self._failures}
+        return _SAME_ERROR_SECONDS if is_open and has_silent_host else _SETTLE_SECONDS
 
     def _breaks(self, way: Way) -> Iterator[Failure]:
         for link in (*self._hosts.links, *[self._hosts.helper] * bool(self._folders.mirrored)):
@@ -203,12 +223,16 @@ class Attempt:
         if mark.startswith(ENDED):
             rank, code = map(int, mark.removeprefix(ENDED).split("_"))
             self._codes[rank] = code
-            return [Failure(host, How.ENDED, code, rank)] if code else []
+            why = error_in(self._last_words[rank].decode(errors="replace")) if code > 0 else ""
+            return [Failure(host, How.ENDED, code, rank, why=why)] if code else []
         if mark.startswith(control.STATUS):
             return [Failure(host, How.CALLED_EXIT, int(mark.removeprefix(control.STATUS)))]
         if mark == FAILURE_FILE:
             report = Report(**json.loads(text) | {"host": host})
-            return [Failure(host, How.REPORTED, report.exit_code, report.rank, report)]
+            failure = Failure(host, How.REPORTED, report.exit_code, report.rank, report)
+            # So the same error has the same text on all hosts.
+            error = failure.error.replace(self._folders.paths[host], str(self._folders.root))
+            return [replace(failure, why=error)]
         if mark.startswith(TORCHRUN_ENDED):
             code = int(mark.removeprefix(TORCHRUN_ENDED))
             return [Failure(host, How.TORCHRUN_ENDED, code, why=_error_in(self._logs[host]))]
@@ -217,6 +241,8 @@ class Attempt:
     def _shows_errors_of(self, host: str, rank: int, was_asked: bool) -> bool:
         if self.cause is None:
             return self.has_succeeded or not was_asked
+        if self.cause.is_alone:
+            return False
         is_culprit = host == self.cause.host and self.cause.rank in (rank, None)
         return is_culprit and self.cause.how is not How.BROKE and not was_asked
 

@@ -5,13 +5,19 @@ One failure makes all other workers fail, so most of what we hear is only its ef
 
 from __future__ import annotations
 
+import re
 import signal
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 
+from arignote.base import wording
 from arignote.base.failure import Report
 from arignote.launch.signals import killed_by
+from arignote.ssh.last_words import error_in
+
+_LOST_PEER = re.compile(r"Connection (closed|reset)|remote process exited|DistNetworkError")
+_TRANSPORT = re.compile(r"gloo|NCCL|torch\.distributed\.Dist")
 
 
 class How(Enum):
@@ -39,6 +45,30 @@ class Failure:
     rank: int | None = None
     report: Report | None = None
     why: str = ""
+    is_common: bool = False
+    """Whether the workers of all hosts have failed in this way, so that no host is to blame."""
+
+    @property
+    def error(self) -> str:
+        """The line that names the error; empty if we know none."""
+        if self.why or self.report is None:
+            return self.why
+        message = self.report.message
+        last = message.rstrip().rpartition("\n")[2]
+        return last if self.report.expected else error_in(message) or last
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether we have stopped a worker that would train without the others."""
+        return self.error.startswith(wording.ALONE)
+
+    @property
+    def is_effect(self) -> bool:
+        """Whether the worker has only noticed that another one is gone."""
+        if self.report is not None:
+            return self.report.may_pass
+        is_lost = _LOST_PEER.search(self.why) and _TRANSPORT.search(self.why)
+        return self.how is How.ENDED and bool(is_lost)
 
     @property
     def may_pass(self) -> bool:
@@ -55,35 +85,53 @@ class Failure:
     def line(self) -> str:
         """Describe the failure in one line."""
         if self.report is not None:
-            last = self.report.message.rstrip().rpartition("\n")[2]
-            return f"{last} (worker {self.rank} on {self.host})"
+            where = f" (worker {self.rank} on {self.host})"
+            return self.error if self.is_common else self.error + where
         if self.how is How.BROKE:
             return self.why
         name = "a worker" if self.rank is None else f"worker {self.rank}"
         name = f"{'torchrun' if self.how is How.TORCHRUN_ENDED else name} on {self.host}"
+        name = "the workers of every host" if self.is_common else name
         if self.code > 0:
-            return f"{name} has ended with the exit code {self.code}{self.why and f': {self.why}'}"
+            ended = f"{'have' if self.is_common else 'has'} ended with the exit code {self.code}"
+            return f"{name} {ended}{self.why and f': {self.why}'}"
         return f"{name} {killed_by(-self.code)}"
 
 
-def first_cause(failures: Sequence[Failure]) -> Failure:
-    """Return the failure that explains the others; `failures` must not be empty."""
+def first_cause(failures: Sequence[Failure], hosts: Collection[str] = ()) -> Failure:
+    """Return the failure that explains the others; `failures` must not be empty.
+
+    Args:
+        hosts: all hosts of the run.
+    """
     ranked = [(_weight(one, failures[:index]), index) for index, one in enumerate(failures)]
     cause = failures[min(ranked)[1]]
-    if cause.how in (How.CALLED_EXIT, How.ENDED) and cause.code > 0:
-        alike = [one for one in failures if one.how is How.ENDED and one.code == cause.code]
-        if cause.how is How.CALLED_EXIT:
-            own = [one.rank for one in alike if one.host == cause.host]
-            return replace(cause, rank=own[0] if len(own) == 1 else None)
-        # Before the workers have met, all make the same mistake, and worker 0's text is shown.
-        return next((one for one in alike if one.rank == 0 and not _is_told(one, failures)), cause)
-    return cause
+    if cause.may_pass or cause.is_effect or cause.code < 0:
+        return cause
+    if cause.is_alone:
+        return replace(cause, is_common=True)
+    alike = [one for one in failures if _is_alike(one, cause, failures)]
+    is_common = len(hosts) > 1 and {one.host for one in alike} == set(hosts)
+    if cause.how is How.CALLED_EXIT and not is_common:
+        own = [one for one in alike if one.host == cause.host and one.how is How.ENDED]
+        return replace(cause, rank=own[0].rank, why=own[0].why) if len(own) == 1 else cause
+    # Worker 0's text has been shown already, so it stands for the others.
+    first = next((one for one in alike if one.rank == 0), cause)
+    return replace(first, is_common=is_common)
+
+
+def _is_alike(one: Failure, cause: Failure, failures: Sequence[Failure]) -> bool:
+    if one.code != cause.code or one.is_effect:
+        return False
+    if cause.how is How.CALLED_EXIT:
+        return one.how in (How.CALLED_EXIT, How.ENDED) and not _is_told(one, failures)
+    is_own = one.how is How.REPORTED or not _is_told(one, failures)
+    return one.how is cause.how and is_own and one.error == cause.error
 
 
 def is_only_effect(failures: Sequence[Failure]) -> bool:
     """Return whether the workers have only noticed that another one is gone."""
-    report = first_cause(failures).report
-    return report is not None and report.may_pass
+    return first_cause(failures).is_effect
 
 
 def _weight(failure: Failure, earlier: Sequence[Failure]) -> int:
@@ -95,7 +143,7 @@ def _weight(failure: Failure, earlier: Sequence[Failure]) -> int:
         return 0
     if failure.how is How.ENDED and _is_told(failure, earlier):
         return 3
-    return 2 if failure.report is not None and failure.report.may_pass else 1
+    return 2 if failure.is_effect else 1
 
 
 def _is_told(end: Failure, failures: Sequence[Failure]) -> bool:

@@ -5,11 +5,13 @@ from __future__ import annotations
 import os
 import signal
 import time
+import uuid
 from contextlib import closing, suppress
 from pathlib import Path
 
-from arignote.base import control
+from arignote.base import control, wording
 from arignote.base.errors import ArignoteError, UserError, WorkerError, failed
+from arignote.base.failure import ERROR_PREFIX
 from arignote.comm import connect_mode
 from arignote.launch.hosts import Host
 from arignote.launch.rule_effect import check_rule_had_effect
@@ -59,6 +61,7 @@ class Run:
         self._placed: tuple[Host, ...] = ()
         self._attempt: Attempt | None = None
         self._marks: set[str] = set()
+        self._name = uuid.uuid4().hex
 
     def run(self) -> int:
         """Prepare the hosts, run the workers until no restart is due, and return the exit code."""
@@ -77,9 +80,9 @@ class Run:
             if cause is None or not cause.may_pass or self._asked or restarts == most:
                 break
             restarts += 1
+            has_trainer = control.HAS_TRAINER in attempt.marks
             self._screen.say(
-                f"{cause.line()}; the script starts again from its first line, and must load its "
-                f"own checkpoint (restart {restarts} of {most})"
+                wording.restarting(cause.line(), restarts, most, has_trainer=has_trainer)
             )
             way = self._recover(cause)
         if cause is not None and not self._asked:
@@ -98,6 +101,9 @@ class Run:
             has_trained=control.TAKEN_OVER in self._marks,
             has_divided=control.DIVIDED in self._marks,
         )
+        if control.ALONE in self._marks:
+            # Without a rule, that may be what the user wants, as in a sweep.
+            self._screen.say(wording.HAVE_TRAINED_ALONE)
         return 0 if is_whole else 1
 
     def close(self) -> None:
@@ -158,15 +164,14 @@ class Run:
 
     def _run_workers(self, way: Way, restarts: int) -> Attempt:
         self._screen.flush_remarks()
-        counts = ", ".join(f"{host.slots} on {host.name}" for host in self._placed)
         # A restart opens another port, which the user must know, but a tunnel is no news.
         if (how := way.describe()) and not (restarts and way.tunnels):
-            self._screen.say(f"workers: {counts}; they connect {how}")
+            self._screen.say(wording.starting({one.name: one.slots for one in self._placed}, how))
         self._folders.begin(self._placed)
         attempt = Attempt(self._job, self._placed, self._hosts, self._folders, self._screen)
         self._attempt = attempt
         try:
-            attempt.run(way, restarts, self._asked)
+            attempt.run(way, self._name, restarts, self._asked)
         finally:
             self._attempt = None
         self._marks |= attempt.marks
@@ -222,7 +227,14 @@ class Run:
         lack = "" if cause.may_pass else self._folders.advice_for(cause.host, message)
         lack = lack or self._hosts.differences.explain(cause.host)
         if cause.report is not None and not cause.report.expected:
-            error = WorkerError(cause.report.text().rstrip() + (lack and f"\narignote: {lack}"))
+            text = cause.report.text()
+            if cause.is_common:
+                text = "arignote: " + wording.failed_everywhere(text.partition("\n")[2])
+            is_last = cause.error.partition(":")[0] in text.rpartition("\n")[2]
+            if not (is_last or cause.report.likely_cause):
+                # Many messages end with general advice.
+                text += f"\n{ERROR_PREFIX}{cause.line()}"
+            error = WorkerError(text + (lack and f"\narignote: {lack}"))
         else:
             line = cause.line()
             if len(self._hosts.answering) < len(self._placed):

@@ -1,22 +1,31 @@
-"""One terminal for all workers. Worker 0's output is unchanged; other lines name their worker."""
+"""One terminal for all workers. Worker 0's output is unchanged; other lines name their worker.
+
+A line that several workers print appears once. So the other workers' lines wait for worker 0.
+"""
 
 from __future__ import annotations
 
+import math
 import os
 import sys
 import time
+from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 
+from arignote.base.wording import ALONE
+from arignote.ssh.repeats import Repeats, continues
+
 _HOLD_SECONDS = 3.0
-"""Other workers' errors wait so long, since they may turn out to repeat or to follow a failure."""
+"""Other workers' lines wait so long, since they may turn out to repeat or to follow a failure."""
+_ABOUT_THE_RUN = f"arignote: {ALONE}".encode()
 _LINE_SECONDS = 0.3
 """If a line of worker 0 stays unfinished for longer, it is a progress bar or a question."""
 _PROGRESS_SECONDS = {True: 0.2, False: 10.0}
 """The time between two reports of a transfer's progress, on a terminal (True) and in a file."""
-_MOST_BYTES, _MOST_LINES = 1 << 16, 2000
+_MOST_BYTES = 1 << 16
 _ERASE = b"\r\x1b[K"
 
 
@@ -49,7 +58,17 @@ class _Source:
 
     rest: bytes = b""
     lines: list[bytes] = field(default_factory=list)
-    since: float = 0.0
+    times: list[float] = field(default_factory=list)
+    """When each line has come."""
+
+    def take(self, until: float = math.inf) -> list[bytes]:
+        """Remove and return the lines that have come until then, and the rest of their passage."""
+        count = bisect_right(self.times, until)
+        while 0 < count < len(self.lines) and continues(*self.lines[count - 1 : count + 1]):
+            count += 1
+        taken = self.lines[:count]
+        del self.lines[:count], self.times[:count]
+        return taken
 
 
 class Screen:
@@ -62,8 +81,7 @@ class Screen:
         """The unfinished line on each of our streams."""
         self._open_since = 0.0
         self._sources: dict[tuple[str, int, int], _Source] = defaultdict(_Source)
-        self._shown: dict[bytes, None] = {}
-        """The latest lines, without the names of their workers."""
+        self._repeats = Repeats()
         self._remarks: list[str] = []
         self._crashes: set[str] = set()
         self._show_progress: Callable[[], None] = lambda: None
@@ -92,20 +110,14 @@ class Screen:
     def printed(self, host: str, rank: int, descriptor: int, data: bytes) -> None:
         """Show what a worker has printed."""
         if rank == 0:
-            *lines, rest = (self._open[descriptor] + data).split(b"\n")
-            if lines or not self._open[descriptor]:
-                self._open_since = self._clock()
-            self._open[descriptor] = rest[-_MOST_BYTES:]
-            self._remember(lines)
-            _write(descriptor, data)
+            self._pass_through(descriptor, data)
             return
         source = self._sources[host, rank, descriptor]
         *lines, rest = (source.rest + data).split(b"\n")
         # Of a progress bar, only the last state is worth a line.
         source.rest = rest[max(0, rest.rfind(b"\r", 0, -1)) :]
-        if lines and not source.lines:
-            source.since = self._clock()
         source.lines += map(_last_state, lines)
+        source.times += [self._clock()] * len(lines)
 
     def refresh(self) -> None:
         """Show the held lines that have waited long enough, and a transfer's progress."""
@@ -114,9 +126,8 @@ class Screen:
         if any(self._open.values()) and now - self._open_since < _LINE_SECONDS:
             return
         for key, source in self._sources.items():
-            is_due = not self.holds_errors and now - source.since >= _HOLD_SECONDS
-            if key[2] == 1 or is_due:
-                self._release(key)
+            if key[2] == 1 or not self.holds_errors:
+                self._release(key, source.take(now - _HOLD_SECONDS))
 
     def finish(self, shows_errors_of: Callable[[str, int], bool]) -> None:
         """Show the output that is left after the workers have ended.
@@ -126,11 +137,10 @@ class Screen:
         """
         self._end_lines()
         for key, source in self._sources.items():
-            source.lines += filter(None, [_last_state(source.rest)])
             if key[2] == 1 or shows_errors_of(*key[:2]):
-                self._release(key)
+                self._release(key, [*source.take(), *filter(None, [_last_state(source.rest)])])
         self._sources.clear()
-        self._shown.clear()
+        self._repeats = Repeats()
         self.holds_errors = False
 
     @contextmanager
@@ -162,22 +172,28 @@ class Screen:
             self._show_progress = lambda: None
             _write(2, _ERASE if is_terminal else b"")
 
-    def _release(self, key: tuple[str, int, int]) -> None:
-        host, rank, descriptor = key
-        lines, self._sources[key].lines = self._sources[key].lines, []
-        # All workers give the same warnings, and each host says our lines.
-        if descriptor == 2 and all(line in self._shown or not line.strip() for line in lines):
-            return
-        if descriptor == 2:
-            lines = [one for one in lines if not (one in self._shown and b"arignote: " in one)]
-        self._remember(lines)
-        name = f"[worker {rank} on {host}] ".encode()
-        self._insert(descriptor, [name + line for line in lines])
+    def _pass_through(self, descriptor: int, data: bytes) -> None:
+        """Show worker 0's output at once."""
+        begun = self._open[descriptor]
+        *lines, rest = (begun + data).split(b"\n")
+        if lines or not begun:
+            self._open_since = self._clock()
+        self._open[descriptor] = rest[-_MOST_BYTES:]
+        news = [self._repeats.is_new(0, _last_state(line)) for line in lines]
+        # If worker 0 is late, another worker's line has been shown in its place. But a stdout
+        # that goes to a file of its own may be the script's result.
+        is_read = descriptor == 2 or self._terminal.merged or 1 in self._terminal.descriptors
+        if is_read and lines and not (begun or any(news) or self.holds_errors):
+            data = rest
+        _write(descriptor, data)
 
-    def _remember(self, lines: list[bytes]) -> None:
-        self._shown |= dict.fromkeys(map(_last_state, lines))
-        if len(self._shown) > 2 * _MOST_LINES:
-            self._shown = dict.fromkeys(list(self._shown)[-_MOST_LINES:])
+    def _release(self, key: tuple[str, int, int], lines: list[bytes]) -> None:
+        host, rank, descriptor = key
+        name = f"[worker {rank} on {host}] ".encode()
+        own = self._repeats.own_lines(rank, lines)
+        self._insert(
+            descriptor, [one if one.startswith(_ABOUT_THE_RUN) else name + one for one in own]
+        )
 
     def _insert(self, descriptor: int, lines: list[bytes]) -> None:
         """Print whole lines above worker 0's unfinished one."""

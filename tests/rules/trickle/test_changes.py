@@ -86,7 +86,7 @@ def test_all_workers_follow_what_one_has_measured(rule, hosts, simulated, caplog
     assert all(own == amounts[0] for own in amounts)
     assert (amounts[0][19].delay, amounts[0][-1].delay) == (1, 2)
     assert rule_setup.same_bits(common, [common[0]] * len(hosts))
-    (step,) = re.findall(r"delay=2 \(from step (\d+), for steps of 1,000 ms and", caplog.text)
+    (step,) = re.findall(r"from step (\d+), for steps of 1,000 ms and.*delay=2", caplog.text)
     assert amounts[0].index(amounts[0][-1]) + 1 == int(step)
 
 

@@ -212,7 +212,7 @@ def test_the_choice_is_printed_once_and_repeats_the_bits(rule, caplog):
         return Run(comm, text, kind=torch.optim.Adam).train(12).end()
 
     chosen = on_workers(lambda comm: work(comm, rule))
-    (printed,) = re.findall(r"(trickle:one_in=\d+,delay=\d+) \(chosen for steps of", caplog.text)
+    (printed,) = re.findall(r"chosen for steps of.* (trickle:one_in=\d+,delay=\d+)", caplog.text)
     assert rule.partition(":")[2] in printed
     assert torch.equal(chosen, on_workers(lambda comm: work(comm, printed)))
 
@@ -260,7 +260,7 @@ def test_a_link_that_carries_very_little_gets_a_warning(
 ):
     monkeypatch.setattr(trickle.amount, "choose", lambda *_: trickle.Amount(one_in, 2))
     on_workers(lambda comm: Run(comm, rule).train(6).end())
-    assert f"trickle:one_in={one_in},delay=2 (chosen" in caplog.text
+    assert re.search(f"chosen for .* trickle:one_in={one_in},delay=2", caplog.text)
     assert caplog.text.count("accumulate gradients") == warnings
 
 

@@ -133,8 +133,8 @@ def test_a_copy_goes_on_after_broken_connections_and_a_kill(bare):
         _, err = run.communicate(timeout=200)
     assert run.returncode == -9 and "has broken; the copy will go on" in err
     assert not bare.copies()
-    script = "import hashlib, site; print(hashlib.md5(Path(site.getsitepackages()[0], 'large.bin')"
-    out, _ = bare.run(f"{script}.read_bytes()).hexdigest())")
+    script = "import hashlib, site; print(rank, hashlib.md5(Path(*site.getsitepackages()[:1],"
+    out, _ = bare.run(f"{script} 'large.bin').read_bytes()).hexdigest())")
     assert len(set(re.findall("[0-9a-f]{32}", out))) == 1 and out.count("\n") == 2
     folders = bare.cache / "files", *bare.cache.glob("starter-????????????????????????????????")
     size = sum(path.stat().st_size for one in folders for path in one.rglob("*") if path.is_file())

@@ -45,7 +45,7 @@ def test_the_working_folder_wins_over_what_the_host_has_installed(small, theirs)
     script = """
 import alone, click, near, net, space.part
 assert click.echo and Path(net.__file__).parents[2] == Path.cwd()
-print(alone.age, near.age, net.age, space.part.age)
+print(rank, alone.age, near.age, net.age, space.part.age)
 """
     assert small.run(script)[0].count("new new new new") == 2
 

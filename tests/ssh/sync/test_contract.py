@@ -180,10 +180,10 @@ def test_only_the_hosts_of_the_members_take_part(site):
 write(f"of {rank}")
 rank < 2 and barrier([0, 1])
 meet("done", 3)
-print(*sorted(Path().glob("of *")))
+print(f"{rank} sees", *sorted(Path().glob("of *")))
 """
     out, _ = run(site, script, hosts="localhost,me@b,me@c")
-    assert out.count("of 0 of 1\n") == 2 and "me@c] of 2\n" in out
+    assert out.count("of 0 of 1\n") == 2 and "me@c] 2 sees of 2\n" in out
 
 
 def test_a_read_of_a_file_that_was_already_replaced_gets_a_line(site):
@@ -326,10 +326,11 @@ if os.path.exists(os.path.expanduser("~/own-disk")):
 for name in "bee yak mole newt".split():
     write(f"made/{name}{rank}")
 barrier()
-print(os.listdir("classes"), [one.name for one in Path("made").iterdir()], next(os.walk("made")))
+made = [one.name for one in Path("made").iterdir()], next(os.walk("made"))
+print(os.listdir("classes"), made, rank)
 """
     first, second = sorted(run(site, script)[0].splitlines())
-    assert second == f"[worker 1 on me@b] {first}"
+    assert second == f"[worker 1 on me@b] {first[:-1]}1"
     assert first.startswith(str(os.listdir(site.project / "classes")))  # noqa: PTH208
 
 

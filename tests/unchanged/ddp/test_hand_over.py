@@ -15,9 +15,11 @@ from torch_launch import run_launcher
 
 TESTS = Path(__file__).parents[2]
 HABITS = TESTS / "support/worker_checks/auto_habits.py"
-HANDS_OVER = r"arignote: auto hands (?:DDP|FSDP)\(\w+\) over to {0} after {1} steps: .* "
-HANDS_OVER += "weights differ; ARIGNOTE_RULE={0} repeats this choice\n"
-KEEPS = r"arignote: auto keeps DDP\(\w+\) with qsgd, because .*{}.*; ARIGNOTE_RULE=qsgd repeats"
+HANDS_OVER = r"arignote: the link is slow.* will differ; auto hands (?:DDP|FSDP)\(\w+\) over to "
+HANDS_OVER += "{0} after {1} steps, and ARIGNOTE_RULE={0} repeats this choice\n"
+KEEPS = (
+    r"arignote: the workers keep .*{}.*; auto keeps DDP\(\w+\) with qsgd, and ARIGNOTE_RULE=qsgd"
+)
 
 STEPS_BEFORE = {
     "Plain": 4,
@@ -162,8 +164,8 @@ def test_a_habit_that_begins_later_gets_a_message_that_names_qsgd(cli):
 @pytest.mark.parametrize(
     ("hosts", "habit", "words"),
     [
-        ("aa", "Plain", "auto leaves .* as plain DDP, because all its workers are on one host\n$"),
-        ("ab", "OwnHook", "auto leaves .* as plain DDP, because it has another .* hook.*\n$"),
+        ("aa", "Plain", "all its workers are on one host; auto leaves .* as plain DDP\n$"),
+        ("ab", "OwnHook", "it has another .* hook.*; auto leaves .* as plain DDP\n$"),
         ("ab", "OwnCheckpoints", "weights .* differ, .* checkpoint of its own"),
     ],
 )

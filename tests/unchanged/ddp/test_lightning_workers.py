@@ -73,14 +73,14 @@ def test_only_the_first_line_that_creates_trainers_gets_all_workers(cli, case, p
     assert_together(second)
     assert [one["workers"] for one in other] == [1, 1]
     assert errs[0].count("Lightning uses all 2 workers") == 1
-    assert "trains a model of its own" in errs[1]
+    assert "do not train together" in errs[1]
 
 
 def test_unequal_hosts_and_a_later_trainer_on_worker_0(cli):
     printed, errs = run(cli, [2, 1], SCRIPT, "spawning", "pytorch_lightning")
     assert_together([fits[0] for fits in printed])
     assert printed[0][1]["workers"] == 1
-    assert "of its own" not in "".join(errs)
+    assert "train together" not in "".join(errs)
 
 
 @pytest.mark.parametrize("package", ["lightning", "lightning_fabric"])

@@ -54,7 +54,7 @@ def test_the_frameworks_trickle_without_collectives_in_their_steps(cli):
     rule = "trickle:one_in=3,delay=2"
     jobs = names([rule], FRAMEWORKS)
     ended = cli("run", "-n", "2", "--rule", "bsp", DRIVER, *jobs, timeout=200)
-    assert ended.err.count(f"{rule} (as set)") >= len(jobs) // 2
+    assert ended.err.count(f"(as set) · {rule}") >= len(jobs) // 2
     for job in jobs:
         assert all(w.isfinite().all() for w in torch.load(cli.folder / job / "weights.pt").values())
     steps = json.loads((cli.folder / rule / "trainer/collectives.json").read_text())

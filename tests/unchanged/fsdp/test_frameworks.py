@@ -42,7 +42,7 @@ def test_qsgd_with_32_bits_gives_the_weights_of_plain_fsdp(cli, hosts, connect):
         variables |= {"ARIGNOTE_RULE": rule, "LOCAL_WORLD_SIZE": str(local)}
         said = run_on_hosts(cli, hosts, PROGRAM, f"with-{rule}", *NAMES, **variables)[0].stderr
         assert "drift apart" not in said and "no effect" not in said
-        assert ("qsgd sends the gradients of FSDP" in said) == bool(rule)
+        assert ("the gradients of FSDP" in said) == bool(rule)
         return torch.load(cli.folder / f"with-{rule}/weights.pt")
 
     ours = run("qsgd:bits=32", ARIGNOTE_CONNECT=connect)

@@ -42,7 +42,7 @@ def test_through_one_port(cli):
 def test_habits_mean_what_they_mean_under_plain_fsdp(cli):
     names = "summed own_hook step_in_backward late_all_reduce finalized_by_hand scaled teacher"
     said = run(cli, "aabb", "cases.py", f"{names} own_mesh", "qsgd:bits=32")
-    assert said.count("qsgd sends the gradients of FSDP(Sequential) as they are") == 1
+    assert said.count("the gradients of FSDP(Sequential) travel unchanged") == 1
     assert "drift apart" not in said
 
 

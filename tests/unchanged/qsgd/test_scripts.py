@@ -14,7 +14,7 @@ HABITS = TESTS / "support/worker_checks/qsgd_habits.py"
 MORE_HOSTS = "aa", "aab", "abc", "abab", "abcc"
 HOSTS = ["ab", *(pytest.param(one, marks=pytest.mark.slow) for one in MORE_HOSTS)]
 USUAL_LINES = (
-    "qsgd sends the gradients of|qsgd leaves DDP.* as plain DDP|.* connect through the master port"
+    ".*( travel .*qsgd:bits|qsgd leaves DDP.* as plain DDP| connect through the master port)"
 )
 
 
@@ -123,7 +123,7 @@ def test_fixed_bits_repeat_and_get_one_line(cli, script):
     assert len({float(one.stdout.splitlines()[-1]) for ended in runs for one in ended}) == 1
     first, second = runs[0]
     sizes = "0.021 MB instead of 0.08 MB from each of 2 hosts in a step, and \\d+% of a step waits"
-    assert re.fullmatch(f"arignote: .*DDP.Linear. in 8 bits: {sizes}.*\n", first.stderr)
+    assert re.fullmatch(f"arignote: .*DDP.Linear. travel in 8 bits: {sizes}.*\n", first.stderr)
     assert second.stderr == ""
 
 
@@ -136,8 +136,8 @@ def test_a_slow_worker_is_no_reason_for_fewer_bits(cli, script):
 @pytest.mark.parametrize(
     ("how", "words"),
     [
-        pytest.param("python reducer", "as plain DDP, because .* Python", marks=pytest.mark.slow),
-        ("no wrapper", "has had no effect so far: the script has wrapped no module"),
+        pytest.param("python reducer", "because .* Python.* as plain DDP", marks=pytest.mark.slow),
+        ("no wrapper", "the script has wrapped no module.* has had no effect so far"),
     ],
 )
 def test_a_line_says_if_the_hook_does_not_run(cli, script, how, words):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 import sys
 from collections.abc import Callable
@@ -10,8 +11,11 @@ from pathlib import Path
 from traceback import walk_stack
 from typing import Any
 
-from arignote.base.internals.patches import Patch
+from arignote.base.internals.imports import after_import
+from arignote.base.internals.patches import Holder, Patch
 from arignote.base.log import logger
+
+_MODULE = "transformers.trainer"
 
 
 def before_logging(trainer: Any, hook: Callable[[Any], None]) -> None:
@@ -47,9 +51,52 @@ def patch_of_new_checkpoints(hook: Callable[[Path], None]) -> Patch:
     return Patch(lambda: os, "makedirs", wrap)
 
 
+def patch_of_written_checkpoints(hook: Callable[[Path], None]) -> Patch:
+    """Return the patch that calls `hook` once a Trainer has written a checkpoint's last file.
+
+    The callback `on_save` only comes after older checkpoints have been deleted.
+    """
+
+    def wrap(original: Callable[..., None]) -> Callable[..., None]:
+        @wraps(original)
+        def save_to_json(state: Any, json_path: str) -> None:
+            original(state, json_path)
+            if _is_saving():
+                hook(Path(json_path).parent)
+
+        return save_to_json
+
+    return Patch(lambda: sys.modules[_MODULE].TrainerState, "save_to_json", wrap)
+
+
+def around_train(around: Callable[[Callable[..., Any], Any, dict[str, Any]], Any]) -> None:
+    """Turn `trainer.train(...)` into `around(original, trainer, arguments by name)`."""
+
+    def wrap(original: Callable[..., Any]) -> Callable[..., Any]:
+        names = list(inspect.signature(original).parameters)[1:]
+
+        @wraps(original)
+        def train(trainer: Any, /, *arguments: Any, **options: Any) -> Any:
+            given = dict(**dict(zip(names, arguments, strict=False)), **options)
+            return around(partial(original, trainer), trainer, given)
+
+        return train
+
+    after_import(_MODULE, Patch(lambda: sys.modules[_MODULE].Trainer, "train", wrap).hold)
+
+
+def without_epochs(trainer: Any) -> Holder:
+    """Let a Trainer load its checkpoint and end its training as usual, but make no step."""
+    name = "set_initial_training_values"
+    if (original := getattr(trainer, name, None)) is None:
+        logger.warning("with this transformers, a finished training may make one more step")
+        return Holder()
+    setattr(trainer, name, lambda *given, **options: (0, *original(*given, **options)[1:]))
+    return Holder(partial(delattr, trainer, name))
+
+
 def _is_saving() -> bool:
     return any(
-        frame.f_code.co_name == "_save_checkpoint"
-        and frame.f_globals.get("__name__") == "transformers.trainer"
+        frame.f_code.co_name == "_save_checkpoint" and frame.f_globals.get("__name__") == _MODULE
         for frame, _ in walk_stack(sys._getframe())
     )

@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+from arignote.base import wording
 from arignote.base.accelerator import is_gpu
 from arignote.exchange.base import size_text
 from arignote.rules.trickle import amount
@@ -174,7 +175,7 @@ class Choice:
         if self.is_sliced:
             spec += ",slices=on"
         sender = "each host" if self._transport.shared_link else "worker 0"
-        message = f"{spec} ({reason}) · {sender} sends {size_text(sent)} in a step{remark}"
+        message = wording.trickle_sends(sender, size_text(sent), reason, remark, spec)
         self.announcement = {"message": message, "step_bytes": sent}
         return chosen
 

@@ -18,7 +18,8 @@ rule auto begins as qsgd, and `auto.py` makes the others if it hands over to `tr
 
 If the workers' weights differ, so can the decisions of their scripts. `progress.py` names
 what follows, and `buffers.py` replaces DDP's broadcast. What we do for a framework is in
-`trainer.py`, `accelerate.py` and `lightning.py`.
+`trainer.py`, `resuming.py`, `accelerate.py` and `lightning.py`. `unused.py` and `own_groups.py`
+notice workers that train alone.
 
 All this runs within `import torch`, so the engine is only imported when the script gets that far.
 """
@@ -42,8 +43,10 @@ from arignote.unchanged.ddp import (
     accelerate,
     first_start,
     lightning,
+    own_groups,
     patches,
     process_group,
+    resuming,
     unused,
     with_qsgd,
 )
@@ -59,14 +62,16 @@ def install() -> None:
         for patch in patches_of_calls(sizes.checked):
             patch.hold()
     register_module_module_registration_hook(_on_new_child)
-    if has_our_launcher():
-        lightning.prepare()
     has_rule = os.environ.get(RULE_VARIABLE) or os.environ.get(EXCHANGE_VARIABLE)
     if has_rule or is_forwarding_asked():
         keep_on_loopback()
         store_patch.hold()
         for patch in internals.patches_of_process_group(process_group.init_process_group):
             patch.hold()
+    if has_our_launcher():
+        own_groups.prepare()  # Its patch must run before we join the run.
+        lightning.prepare()
+        resuming.prepare()
     if not has_rule:
         return
     first_start.prepare()

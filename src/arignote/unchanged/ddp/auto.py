@@ -29,7 +29,7 @@ from typing import Any, NamedTuple, Protocol
 import torch
 from torch import Tensor
 
-from arignote.base import control, failure, internals
+from arignote.base import control, failure, internals, wording
 from arignote.base.internals.ddp import Collective
 from arignote.base.log import logger
 from arignote.comm.notes import Notes, Topic
@@ -127,7 +127,7 @@ def own_collectives() -> Iterator[None]:
 
 def say_stay(name: str, reason: str) -> None:
     """Print that a model stays with qsgd."""
-    say(f"auto keeps {name} with qsgd, because {reason}; {_repeated_by(control.QSGD)}")
+    say(wording.auto_stays(name, reason, rule_option(control.QSGD)))
 
 
 @internals.not_compiled
@@ -292,12 +292,8 @@ class Trial:
             trial.close()
         rule, timing = self._next_rule, self._timing
         if self._workers.rank == 0:
-            say(
-                f"auto hands {self._name} over to {rule} after {self.watch.steps + 1} steps: a "
-                f"step takes {1e3 * timing.step:,.0f} ms with qsgd's 4 bits, and should now take "
-                f"about {1e3 * timing.step_without_link:,.0f} ms; from now on the workers' weights "
-                f"differ; {_repeated_by(rule)}"
-            )
+            steps, seconds = self.watch.steps + 1, (timing.step, timing.step_without_link)
+            say(wording.auto_hands_over(self._name, steps, seconds, rule, rule_option(rule)))
         control.hand_over_to(rule)
         collectives.observer = None
         failure.advice = f"auto has handed over to {rule}, which {rule_option('qsgd')} avoids"
@@ -309,14 +305,10 @@ class Trial:
         logger.addFilter(_name_qsgd)
 
 
-def _repeated_by(rule: str) -> str:
-    return f"{rule_option(rule)} repeats this choice"
-
-
 def _name_qsgd(record: logging.LogRecord) -> bool:
     """Add to each warning that qsgd avoids it, except to the lines with `trickle`'s amount."""
     line = record.getMessage()
-    if record.levelno >= logging.WARNING and not line.startswith("trickle:"):
+    if record.levelno >= logging.WARNING and " · trickle:" not in line:
         record.msg, record.args = failure.with_advice(line), ()
     return True
 

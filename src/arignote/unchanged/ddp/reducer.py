@@ -10,7 +10,7 @@ from __future__ import annotations
 import weakref
 from typing import Any
 
-from arignote.base import control
+from arignote.base import control, wording
 from arignote.base.internals import ddp as internals_ddp
 from arignote.config.rule_spec import RuleSpec, rule_spec
 from arignote.replica.buffers import buffers_of
@@ -132,19 +132,20 @@ def _description(session: Session) -> str:
     rule = session.rule
     size = session.comm.size
     parameters = sum(parameter.numel() for parameter in session.replica.trained)
-    text = (
-        f"{session.name} takes over the exchange of DDP({type(session.module).__name__}): "
+    what = (
+        f"the exchange of DDP({type(session.module).__name__}): "
         f"{parameters:,} parameters, {size} worker{'s' * (size > 1)}, {rule.description}"
     )
     if size == 1:
-        return text
+        return wording.takes_over(["there is only one worker"], session.name, what)
+    effects, own = [], "a worker validates and saves its own weights, which lack the others'"
     if rule.options.steps_apart > 1:
-        text += (
-            "; a worker validates and saves its own weights, which lack the others' work since the "
-            f"last round (one in {rule.options.steps_apart:,.0f} steps)"
-        )
+        steps = rule.options.steps_apart
+        effects.append(f"{own} work since the last round (one in {steps:,.0f} steps)")
     elif rule.weights_are_local:
-        text += "; a worker validates and saves its own weights, which lack the others' last steps"
+        effects.append(f"{own} last steps")
     if rule.weights_are_local and session.replica.has_synchronized_layers:
-        text += "; SyncBatchNorm makes the workers wait for each other in every layer and step"
-    return text
+        effects.append(
+            "SyncBatchNorm makes the workers wait for each other in every layer and step"
+        )
+    return wording.takes_over(effects, session.name, what)

@@ -6,13 +6,15 @@ A script that wraps its model and only evaluates it is fine.
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from torch import nn
 from torch.nn.parameter import is_lazy
 
-from arignote.base import control
+from arignote.base import control, wording
 from arignote.comm.waiting import say
+from arignote.session import alone
 from arignote.session.record import Verdict, of_process, verdict
 from arignote.unchanged.ddp.refusals import (
     equal_weights_rule,
@@ -31,13 +33,10 @@ _LOADS = 2
 """If the weights change more often between two steps, the script updates them in some other way."""
 _PASSES_WITHOUT_OPTIMIZER = 256
 """After this many backward passes without an optimizer, a rule that needs one stops the run."""
-_CAUSES: dict[Verdict, str] = {
-    "wrapper not called": "makes optimizer steps, but no synchronizing backward pass has gone "
-    "through its DistributedDataParallel wrapper: call the wrapper, not its module",
-    "no wrapper": "has wrapped no module in DistributedDataParallel: wrap the model",
-    "no group": "has created no process group, so each worker trains alone: call "
-    "init_process_group and wrap the model in DistributedDataParallel, or tell the framework to "
-    "use DDP on several devices",
+_CAUSES: dict[Verdict, Callable[[], str]] = {
+    "wrapper not called": lambda: wording.WRAPPER_NOT_CALLED,
+    "no wrapper": lambda: wording.NO_WRAPPER,
+    "no group": alone.why_no_group,
 }
 
 
@@ -72,7 +71,7 @@ def _warn() -> None:
     if rank is None:
         rank = int(os.environ.get("RANK") or control.own_rank())
     if rank <= 0:
-        say(f"{rule_option()} has had no effect so far: the script {cause}")
+        say(wording.alone(cause(), rule_option()))
 
 
 def look_for_unseen_updates(session: Session) -> None:
@@ -107,8 +106,4 @@ def mention_rules(module: nn.Module) -> None:
     trained = (p for p in module.parameters() if p.requires_grad and not is_lazy(p))
     megabytes = sum(p.numel() * p.element_size() for p in trained) / 1e6
     if megabytes >= 1 and os.environ.get("LOCAL_WORLD_SIZE") != workers:
-        say(
-            f"DDP averages {megabytes:,.0f} MB of gradients between the hosts in each "
-            f"step, which takes {megabytes * 8:,.0f} ms or more at 1 Gbit/s; with `--rule auto`, "
-            "the run sends fewer bytes if it waits for the link"
-        )
+        say(wording.rule_may_help(megabytes))

@@ -15,7 +15,7 @@ import torch
 import torch.distributed as dist
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from arignote.base import control, internals
+from arignote.base import control, internals, wording
 from arignote.base.errors import UserError
 from arignote.base.internals import reducer
 from arignote.base.internals.ddp import patch_of_optimizers
@@ -95,7 +95,7 @@ class _Qsgd:
         self._note_use()
         if wrapper.group.rank() == 0:
             rule = control.rule_name(control.running_rule())
-            say(f"{rule} leaves {wrapper.name} as plain DDP, because {reason}")
+            say(wording.stays_plain(wrapper.name, reason, rule))
 
     @internals.not_compiled
     def _note_step(self, *_: object) -> None:

@@ -16,7 +16,7 @@ from torch.distributed.fsdp import FSDPModule
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from arignote.base import internals
+from arignote.base import internals, wording
 from arignote.base.internals import fsdp as internals_fsdp
 from arignote.session.record import of_process
 from arignote.unchanged.ddp import optimizers, unused
@@ -221,15 +221,14 @@ def _description(some: Sequence[Model], steps: ShardedSteps) -> str:
     session = steps.session
     parameters = sum(shard.parameter().numel() for shard in steps.shards)
     text = (
-        f"{session.name} takes over the exchange of {_name_of(some)} between {grid.peers.size} "
+        f"the exchange of {_name_of(some)} between {grid.peers.size} "
         f"hosts of {grid.host.size} worker{'s' * (grid.host.size > 1)}: {parameters:,} parameters, "
         f"{session.rule.description}"
     )
     if narrow := next(filter(None, (shard.wire_dtype for shard in steps.shards)), None):
         text += f", but gradients travel as {str(narrow).removeprefix('torch.')}, as in FSDP"
-    if session.rule.weights_are_local:
-        text += "; a host validates its own weights, and checkpoints have those of the first host"
-    return text
+    own = "a host validates its own weights, and checkpoints have those of the first host"
+    return wording.takes_over([own] if session.rule.weights_are_local else [], session.name, text)
 
 
 @functools.cache

@@ -76,7 +76,7 @@ class Choice:
     """
 
     def __init__(self, fixed: int | None = None) -> None:
-        self._is_fixed = fixed is not None
+        self.is_fixed = fixed is not None
         self._survey(fixed or BITS[0])
 
     def _survey(self, bits: int = BITS[0]) -> None:
@@ -88,7 +88,7 @@ class Choice:
 
     def observe(self, timing: Timing) -> None:
         """Update `bits` and `passes` from the timing of the passes since the last call."""
-        if self._is_fixed:
+        if self.is_fixed:
             self.settled, self.passes = timing, math.inf
         elif self.settled is None:
             self._try_next(timing)

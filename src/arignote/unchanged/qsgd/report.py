@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from arignote.base import control
+from arignote.base import control, wording
 from arignote.comm.waiting import say
 from arignote.unchanged.qsgd.choice import Choice
 from arignote.unchanged.qsgd.code import BLOCK
@@ -34,21 +34,18 @@ class Report:
         """Print the line if the choice has settled on other bits than the last line gave."""
         if choice.settled and choice.bits != self._shown_bits and self._route.rank == 0:
             self._shown_bits = choice.bits
-            say(self._line(choice.bits, choice.settled.share))
+            say(self._line(choice, choice.settled.share))
         self._buckets.clear()
 
-    def _line(self, bits: int, share: float) -> str:
-        sent = f"as they are: {self._size(32)}"
-        if bits < 32:
-            sent = f"in {bits} bits: {self._size(bits)} instead of {self._size(32)}"
-        line = (
-            f"qsgd sends the gradients of {self._name} {sent} from each of "
-            f"{self._route.hosts} hosts in a step, and {share:.0%} of a step waits for them"
+    def _line(self, choice: Choice, share: float) -> str:
+        bits, hosts = choice.bits, self._route.hosts
+        sizes = self._size(bits), self._size(32)
+        line = wording.gradients_travel(
+            self._name, bits, sizes, hosts, share, is_fixed=choice.is_fixed
         )
         # Under auto, a line of its own has said why qsgd goes on.
-        if share >= _LONG_WAIT and not control.is_auto(control.running_rule()):
-            line += "; the rule auto hides that where it pays, but lets the workers' weights differ"
-        return line
+        advises_auto = share >= _LONG_WAIT and not control.is_auto(control.running_rule())
+        return wording.with_bits(line, bits, advises_auto=advises_auto)
 
     def _size(self, bits: int) -> str:
         """Return the megabytes that a host sends in a step with `bits` bits, without padding."""
