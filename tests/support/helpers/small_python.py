@@ -1,35 +1,53 @@
-"""A virtual environment with no more than Arignote's launcher and agents import."""
+"""Environments that only have some of our packages, as links, so that a copy of them is small."""
 
 import subprocess
 import sys
 import sysconfig
+from contextlib import suppress
+from importlib import metadata
 from pathlib import Path
+
+from packaging.requirements import Requirement
 
 import arignote
 
-NEEDED = "annotated_types click psutil pydantic pydantic_core typing_* xxhash pynvml* tomli*"
+OF_LAUNCHER = ("click", "psutil", "pydantic", "xxhash", "nvidia-ml-py", "tomli", "tomli-w")
 
 
-def make(folder, python=sys.executable, packages=NEEDED):
-    """Make the environment of links to our packages, and return its site-packages."""
+def make(folder, python=sys.executable, packages=OF_LAUNCHER):
+    """Make a virtual environment, and return its site-packages."""
     subprocess.run([python, "-m", "venv", "--without-pip", folder], check=True)
     return fill(folder, packages)
 
 
-def fill(prefix, packages=NEEDED):
+def fill(prefix, packages):
+    """Give an environment Arignote, and these packages with all that they require."""
     site = Path(prefix, f"lib/python{sysconfig.get_python_version()}/site-packages")
-    for pattern in packages.split():
-        for path in Path(sysconfig.get_path("purelib")).glob(pattern):
-            if not (site / path.name).exists():
-                (site / path.name).symlink_to(path)
+    waiting, seen = [*packages], {"arignote"}
+    _link(metadata.distribution("arignote"), site, "*.dist-info")
+    while waiting:
+        if (name := waiting.pop()) in seen:
+            continue
+        seen.add(name)
+        with suppress(metadata.PackageNotFoundError):
+            _link(package := metadata.distribution(name), site, "*")
+            required = map(Requirement, package.requires or ())
+            waiting += [one.name for one in required if not one.marker or one.marker.evaluate()]
     (site / "ours.pth").write_text(f"{Path(arignote.__file__).parents[1]}\n")
     return site
 
 
-def install(site, name, version="1.0", text="", files=()):
-    """Leave what pip would for a package with one module."""
+def _link(package, site, pattern):
+    lines = (package.read_text("RECORD") or "").splitlines()
+    for name in {line.partition(",")[0].partition("/")[0] for line in lines} - {"__pycache__"}:
+        if Path(name).match(pattern) and not (site / name).exists():
+            (site / name).symlink_to(package.locate_file(name))
+
+
+def install(site, name, version="1.0", text=""):
+    """Leave what pip would for a package with one module, and return its metadata folder."""
     (site / f"{name}.py").write_text(text)
-    (metadata := site / f"{name}-{version}.dist-info").mkdir()
-    (metadata / "METADATA").write_text(f"Name: {name}\nVersion: {version}\n")
-    (metadata / "RECORD").write_text("".join(f"{one},,\n" for one in (f"{name}.py", *files)))
-    return metadata
+    (folder := site / f"{name}-{version}.dist-info").mkdir()
+    (folder / "METADATA").write_text(f"Name: {name}\nVersion: {version}\n")
+    (folder / "RECORD").write_text(f"{name}.py,,\n")
+    return folder
