@@ -134,12 +134,12 @@ def test_a_small_environment_trains_after_a_full_disk(lab, bare):
     # The disk has room for all bytes, so it only turns out to be full during the copy.
     lines = """
         $ON h1 mount -t tmpfs -o size=20g,nr_inodes=6000 tmpfs $TOP/guest; note full $RUN train.py
-        $ON h1 "ls $TOP/guest/.cache/arignote/pythons/*/start && exit 1; umount -l $TOP/guest"
-        note run $RUN train.py
-        note doctor python -m arignote doctor --hosts localhost,b"""
-    assert "of this Python environment to b, about" in bare(prefix, lines, LOOP)
+        $ON h1 "! ls $TOP/guest/.cache/arignote/pythons/*/start && umount -l $TOP/guest" || exit
+        note doctor python -m arignote doctor --hosts localhost,b
+        note run $RUN train.py"""
+    assert "Python environment" not in bare(prefix, lines, LOOP)
     assert re.search("\narignote: error: b: its disk is full .*\n$", lab.log("full", 2))
-    assert "nothing is wrong" in lab.log("doctor")
+    assert re.search("Python environment to b, about.*nothing is wrong", lab.log("doctor"), re.S)
 
 
 @pytest.mark.slow

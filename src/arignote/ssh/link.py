@@ -229,7 +229,7 @@ class Link:
                 process.wait(_CLOSE_SECONDS)
             process.kill()
             process.wait()
-        self._target.close()
+        cast("IO[bytes]", process.stdin).close()
 
     def _listen(self, errors: IO[bytes]) -> None:
         has_started = False

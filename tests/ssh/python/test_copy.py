@@ -11,7 +11,7 @@ import time
 from pathlib import Path
 
 import pytest
-from small_python import install
+from small_python import OF_LAUNCHER, fill, install
 
 SENT = r"sending ([\d,]+) files? of this Python environment to (.*), about .* \((.*)B\)"
 WHERE = """
@@ -187,6 +187,23 @@ def test_a_host_that_cannot_run_a_copy_gets_one_line(bare, program, prints, said
     assert not list(bare.cache.iterdir())
 
 
+@pytest.mark.slow
+def test_the_python_of_the_system_takes_the_users_packages_along(bare, monkeypatch):
+    version = sysconfig.get_python_version()
+    if not Path(python := f"/usr/bin/python{version}").exists():
+        pytest.skip(f"needs {python}")
+    user = bare.homes / "shared/.local"
+    write(user, {f"lib/python{version}/site-packages/empty": "", "bin/private": ""})
+    write(user, {"bin/hello": f"#!{python}\nimport sys; print(sys.prefix)"})
+    (user / "bin/hello").chmod(0o755)
+    write(install(fill(user, OF_LAUNCHER), "mine"), {"RECORD": "../../../bin/hello,,"})
+    monkeypatch.setattr(sys, "executable", python)
+    out, _ = bare.run("import mine; rank and (print(mine.__file__), os.system('hello'))")
+    (copy,) = bare.copies()
+    assert f"{copy}/root{user}/lib" in out and f"{copy}/root/usr\n" in out
+    assert os.listdir(copy / f"root{user}/bin") == ["hello"]  # noqa: PTH208
+
+
 def test_a_named_python_is_never_replaced(bare):
     _, err = bare.run("", f"--set=launch.python={sys.executable}", code=2)
     assert "has no Python with Arignote" in err and not bare.cache.exists()
@@ -203,5 +220,6 @@ def test_another_build_is_replaced_and_a_damaged_copy_is_mended(bare):
     assert "/pythons/" not in bare.run(script, "--set=launch.check_hosts=false")[0]
     (copy,) = bare.copies()
     shutil.rmtree(copy / f"root{bare.packages}")
+    shutil.rmtree(next(bare.cache.glob("starter-*/root")))
     assert "/pythons/" in bare.run(script)[0]
     assert subprocess.run([copy / "start", "-c", "import click"], check=False).returncode == 0

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 from pathlib import Path
 from types import SimpleNamespace
@@ -26,17 +27,18 @@ def lab(monkeypatch, tmp_path, capsys, facts):
     hosts = {name: facts(gpu_problem="none").model_dump() for name in "ab"}
     lab = SimpleNamespace(results={"is_forwarded": False, "hosts": hosts}, err="", code=0, runs=[])
 
-    def run(command, *, cwd, env, **_):
+    def run(command, *, cwd, env, stderr, **_):
         lab.runs.append(SimpleNamespace(words=command[3:], folder=cwd, environment=env))
         out = f"Welcome\n{launching.MARK}{json.dumps(lab.results)}\n"
-        return subprocess.CompletedProcess(command, lab.code, out, lab.err)
+        os.write(stderr, lab.err.encode())
+        return subprocess.CompletedProcess(command, lab.code, out)
 
     def doctor(*words):
         with pytest.raises(SystemExit) as ended:
             main(["doctor", "--json", *words])
         return ended.value.code, json.loads(capsys.readouterr().out)
 
-    monkeypatch.setattr(launching, "subprocess", SimpleNamespace(run=run, DEVNULL=None))
+    monkeypatch.setattr(launching, "subprocess", SimpleNamespace(run=run, DEVNULL=None, PIPE=None))
     monkeypatch.setattr(over_ssh, "find_mpirun", lambda _: None)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.delenv("SLURM_JOB_ID", raising=False)

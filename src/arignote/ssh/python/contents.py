@@ -134,9 +134,9 @@ class Contents:
 
     def _add_entry(self, entry: str) -> None:
         """Add what Python can import from an entry of `sys.path`."""
+        real = self.reach(entry)
         if in_working_folder(entry):
             return
-        real = self.reach(entry)
         if is_in_site(entry) or Path(real).is_file():
             self._add(real)
             if entry.startswith(f"{sys.base_prefix}/"):

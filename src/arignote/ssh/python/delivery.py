@@ -89,18 +89,21 @@ class Delivery:
         self._link.log_in()
 
     def _ask(self, *lines: str) -> str:
-        starter = f'starter="$cache"/starter-{self._parcel.starter_name}'
-        return self._link.ask(login.script(f"cache={login.COPIES}", starter, *lines))
+        python = f'"$starter"/{ROOT}{shlex.quote(interpreter())} -SIB -Xutf8'
+        shared = (
+            f'cache={login.COPIES}; starter="$cache"/starter-{self._parcel.starter_name}',
+            f'run() {{ LD_LIBRARY_PATH="$starter/{LIBRARIES}:$LD_LIBRARY_PATH" {python} "$@"; }}',
+        )
+        return self._link.ask(login.script(*shared, *lines))
 
     def _start_receiver(self) -> tuple[int, int]:
         self._log_in()
         if not self._examine():
             self._send_starter()
             self._log_in()
-        python = f'"$starter"/{ROOT}{shlex.quote(interpreter())} -SIB -Xutf8'
+        program = shlex.quote(receiver_source())
         answer = self._ask(
-            f'{{ said=$(LD_LIBRARY_PATH="$starter/{LIBRARIES}:$LD_LIBRARY_PATH" {python} -c '
-            f'{shlex.quote(receiver_source())} "$cache" {login.GREETING} 2>&1 >&3); }} 3>&1 ||',
+            f'{{ said=$(run -c {program} "$cache" {login.GREETING} 2>&1 >&3); }} 3>&1 ||',
             f"{{ set -f; echo; echo {login.GREETING} $said; }}; exit",
         )
         self._checked(answer)
@@ -113,13 +116,17 @@ class Delivery:
         questions = [f"$({{ {one}; }} 2>&1 || echo FAILED) '|'" for one in fitness.QUESTIONS]
         *answers, has_starter = self._ask(
             '(umask 077; mkdir -p "$cache"); set -f; echo',
+            """run -c 'import ctypes' </dev/null >/dev/null 2>&1 || rm -rf "$starter" """,
             f'echo {login.GREETING} {" ".join(questions)} $([ -d "$starter" ] && echo yes)',
         ).split("|")
         # musl's ldd fails after it has said its name.
         answers = ["" if "FAILED" in one and "musl" not in one else one.strip() for one in answers]
         machine = fitness.Machine(*answers)
-        may_use_gpus = self._settings.devices != ["cpu"]
-        if why := machine.why_unfit(self._parcel.glibc, may_use_gpus=may_use_gpus):
+        is_strict = self._settings.check_hosts
+        # Only a few files may need that glibc, and a container may make up for an old driver.
+        glibc = self._parcel.glibc if is_strict else ((), "")
+        may_use_gpus = is_strict and self._settings.devices != ["cpu"]
+        if why := machine.why_unfit(glibc, may_use_gpus=may_use_gpus):
             raise fitness.unfit(self._name, why)
         # With a starter, the host may have most files, and only the receiver can tell.
         files = *self._parcel.files.values(), *self._parcel.starter.values()

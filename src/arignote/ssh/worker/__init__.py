@@ -12,9 +12,10 @@ from __future__ import annotations
 
 def install(*, has_torch: bool) -> None:
     """Patch Python's functions for files, and torch's barriers once torch has been imported."""
-    from arignote.ssh.worker import agent, place
+    from arignote.ssh.worker import agent, place, program
 
     place.take()
+    program.install()
     if agent.find() is None:
         return
     from arignote.ssh.worker import files

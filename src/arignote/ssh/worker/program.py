@@ -7,6 +7,7 @@ import os
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import cache
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import spec_from_file_location
 from itertools import takewhile
@@ -17,6 +18,7 @@ UNSET = "unset-"
 """A mark with this prefix names a variable that the program has missed."""
 
 
+@cache
 def install() -> None:
     """Change the import system and `os.environ` of a worker that is not on the launcher's host."""
     folder = os.environ.get("ARIGNOTE_CONTROL")
@@ -34,7 +36,8 @@ class _Finder:
 
     def __init__(self, root: str, modules: Mapping[str, list[str]]) -> None:
         self._root, self._modules = root, modules
-        self._first_path = set(sys.path)
+        # If a command has replaced PYTHONPATH, we only start once the script imports torch.
+        self._first_path = set(sys.path[1:] if "torch" in sys.modules else sys.path)
 
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, _: object = None

@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
-from collections.abc import Sequence
-from contextlib import AbstractContextManager, nullcontext
+import threading
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -27,6 +29,7 @@ from arignote.ssh.job import Job
 MARK = "arignote-doctor: "
 """The probe begins each line of its results with this."""
 _ERROR = "arignote: error: "
+_ABOUT_PYTHON = re.compile(r"arignote: (?!error)(.*(th(is|e) Python|copy (will|to))|.* left$)")
 _PLACEMENT = {"hosts", "hostfile", "workers"}
 _OF_THE_USERS_RUN = (control.EXCHANGE_VARIABLE, control.SHARES_VARIABLE)
 
@@ -81,13 +84,14 @@ def run_probe(job: Job, rule: str, **task: Any) -> Outcome:
     """
     task["names"] = [host.name for host in job.hosts]
     words = ["--rule", rule, "-m", "arignote.tools.doctor.probe", json.dumps(task)]
-    with _folder_for(job) as folder:
+    with _folder_for(job) as folder, _passing_on() as (errors, lines):
         done = subprocess.run(
             [sys.executable, "-m", "arignote", "run", *options_for(job), *words],
             cwd=folder,
             env=_environment(),
             stdin=subprocess.DEVNULL,
-            capture_output=True,
+            stdout=subprocess.PIPE,
+            stderr=errors,
             text=True,
             errors="replace",
             check=False,
@@ -95,7 +99,29 @@ def run_probe(job: Job, rule: str, **task: Any) -> Outcome:
         )
     if done.returncode == 128 + signal.SIGINT:
         raise KeyboardInterrupt
-    return Outcome(done.stdout, done.stderr, done.returncode)
+    return Outcome(done.stdout, "".join(lines), done.returncode)
+
+
+@contextmanager
+def _passing_on() -> Iterator[tuple[int, list[str]]]:
+    """Collect a run's stderr, but show at once what it says of Python, whose copy takes minutes."""
+    source, target = os.pipe()
+    lines: list[str] = []
+
+    def read() -> None:
+        with os.fdopen(source, errors="replace") as pipe:
+            for line in pipe:
+                lines.append(line)
+                if _ABOUT_PYTHON.match(line):
+                    sys.stderr.write(line)
+
+    reader = threading.Thread(target=read, daemon=True)
+    reader.start()
+    try:
+        yield target, lines
+    finally:
+        os.close(target)
+    reader.join()
 
 
 def options_for(job: Job) -> Sequence[str]:

@@ -22,10 +22,9 @@ def _start() -> None:
 
 def _install() -> None:
     try:
-        from arignote.ssh.worker import install, program
+        from arignote.ssh.worker import install
     except ImportError:
         return  # A worker has started the Python of another environment.
-    program.install()
     install(has_torch=False)
 
 
