@@ -76,6 +76,7 @@ class Contents:
         self.unread: list[str] = []
         self.left_out: dict[str, str] = {}
         self._skipped: set[str] = set()
+        self._reached = {"/": "/", "//": "/", "": "/"}
         self._met_links: list[str] = []
         self._followed: dict[str, str] = {}
         """For each folder that we have only reached through a link, the path of that link."""
@@ -98,12 +99,13 @@ class Contents:
 
     def reach(self, path: str) -> str:
         """Return the real form of a path, and note the links that lead there."""
-        real = "/"
-        for name in Path(path).parts[1:]:
-            step = os.path.normpath(Path(real, name))
-            if (real := os.path.realpath(step)) != step:
+        if path not in self._reached:
+            folder, name = os.path.split(path)
+            step = os.path.normpath(Path(self.reach(folder), name))
+            self._reached[path] = real = os.path.realpath(step)
+            if real != step:
                 self.links[step] = real
-        return real
+        return self._reached[path]
 
     def _add_interpreter(self) -> None:
         library = self.reach(str(Path(os.__file__).parent))
