@@ -77,7 +77,7 @@ requires = ["uv_build"]
 build-backend = "uv_build"
 """
 HELLO = "def main(): print(__file__)\n"
-PACKAGES = (*small_python.OF_LAUNCHER, "torch", "numpy", "numba", "safetensors", "cloudpickle")
+PACKAGES = (*small_python.OF_LAUNCHER, "torch", "numba", "safetensors", "cloudpickle", "rich")
 
 
 @pytest.fixture
