@@ -86,7 +86,7 @@ class Run:
             )
             way = self._recover(cause)
         if cause is not None and not self._asked:
-            self._folders.name_missing_files()
+            self._folders.name_missing_files(cause.host)
         is_whole = self._collect_at_end(has_succeeded=attempt.has_succeeded)
         if self._asked:
             if cause and cause.report and self._asked[0] != signal.SIGINT and not cause.may_pass:

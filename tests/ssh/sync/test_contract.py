@@ -212,7 +212,7 @@ for step in range(4):
 assert sorted(os.listdir("out")) == ["step3", "train.log"]
 """
     _, err = run(site, script)
-    assert re.findall("have written (.*); what", err) == ["out/step3/model"]
+    assert re.findall("have written (.*); the other", err) == ["out/step3/model"]
     assert {path: text[-5:] for path, text in site.files().items()} == {
         "prepared/data": "equal",
         "out/train.log": "of 0",

@@ -175,10 +175,10 @@ class Folders:
             return self._hosts.each(ask, [host])[host] or self._outside.about_error(host, error)
         return ""
 
-    def name_missing_files(self) -> None:
+    def name_missing_files(self, host: str) -> None:
         """After a worker has failed, name the files that its host did not have."""
         if self._sync is not None:
-            self._sync.name_missing_files()
+            self._sync.name_missing_files(host)
 
     def bring_back(self, *, may_be_torn: bool, is_last: bool) -> None:
         """Bring what the run has written on the hosts that still answer into the user's folder.

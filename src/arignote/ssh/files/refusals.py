@@ -100,7 +100,9 @@ def rsync_command(path: Path, host: str, there: str = "", *, is_back: bool = Fal
         options += ["-e", f"ssh -p {address.port}"] if address.port else []
     ends = [f"{path}{end}", f"{host}:{there or path}{end}"]
     if is_back:
-        options[0], ends = "-as", [ends[1].rstrip("/"), "."]
+        # The files join those here, and what they replace is kept.
+        options[:1] = "-as", "--backup"
+        ends = [ends[1], f"{path}{end}"] if end else [ends[1], f"{path.parent}/"]
     return f"`{shlex.join(['rsync', *options, *ends])}`"
 
 

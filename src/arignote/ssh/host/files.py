@@ -15,7 +15,7 @@ from typing import Any
 from arignote.ssh.channel import Channel, Kind
 from arignote.ssh.files import tree
 from arignote.ssh.files.aside import Aside
-from arignote.ssh.files.listing import OURS
+from arignote.ssh.files.listing import OURS, entry_at
 from arignote.ssh.files.mirror import Mirror
 from arignote.ssh.host.outside import Outside
 from arignote.ssh.sync import serving
@@ -42,6 +42,7 @@ class Files:
             {
                 "read": lambda **fields: serving.read(self._service.folder, **fields),
                 "digests": lambda **fields: serving.digests(self._service.folder, **fields),
+                "lacks_new": self._lacks_new,
                 "find": lambda path: self._service.find(path),
                 "for_worker": lambda name, fields: self._service.for_workers[name](**fields),
             },
@@ -49,6 +50,7 @@ class Files:
         self.mirrors: dict[str, Mirror] = {}
         """By the launcher's paths of their folders."""
         self._started: Service | None = None
+        self._begun_ns = 0
         self._outside = Outside(channel, self.mirrors)
         self.handlers: dict[str, Callable[..., Any]] = {
             **self._outside.handlers,
@@ -155,6 +157,7 @@ class Files:
         begun_ns, first_path = file_time_ns(), None
         if first:
             first_path = FirstPath(Path(first), folder.root, begun_ns, folder.placeholders)
+        self._begun_ns = begun_ns
         orders = {path: one.theirs for path, one in self.mirrors.items()}
         self._started = Service(folder, self.calls, ranks, original, orders, first_path)
         return {"address": self._listener.address, "begun_ns": begun_ns}
@@ -163,7 +166,15 @@ class Files:
         """Send the last changes; return what else has been written under the first host's path."""
         service = self._service
         service.publish({}, is_thorough=is_thorough)
+        if is_thorough:
+            # Nobody would look for a result beside the mirror.
+            service.mention_elsewhere(f"{service.folder.root.parent}/")
         return service.first_path.others() if service.first_path else {}
+
+    def _lacks_new(self, paths: list[str]) -> list[str]:
+        """Return those of these absolute paths at which the run has written nothing here."""
+        entries = {path: entry_at(Path("/"), path[1:]) for path in paths}
+        return [path for path, one in entries.items() if not one or one.ctime_ns < self._begun_ns]
 
     def _plan_return(self, labels: list[str]) -> list[tuple[int, int]]:
         self._service.pull("", 0)

@@ -56,6 +56,7 @@ class Hub:
         self._numbers = [0] * len(names)
         self._lock = threading.Lock()
         self._orders = Orders()
+        self._has_warned: set[int] = set()
         self.count: Callable[[int], None] = lambda _: None
         self.withheld: dict[str, None] = {}
         self.is_watched = True
@@ -67,6 +68,7 @@ class Hub:
         if host is not None:
             own = self._publish, self._pull, self._read, self._digests, self._look_for, self._stale
             handlers = {one.__name__[1:]: partial(one, host) for one in own}
+            handlers["elsewhere"] = partial(self._elsewhere, host)
             handlers["order"] = self._order
             handlers["say"] = lambda line: self._say(f"{self._names[host]} {line}")
             handlers["unwatched"] = partial(self._unwatched, host)
@@ -165,9 +167,22 @@ class Hub:
     def _stale(self, reader: int, paths: list[str], host: int) -> None:
         self._say(
             f"a worker on {self._names[reader]} has read its own version of {shorten(paths)}, "
-            f"which {self._names[host]} had already replaced: let one host write a file, and put a "
-            "barrier between writing and reading"
+            f"which {self._names[host]} had already replaced: a host keeps what it has written, "
+            "so let only one host write each file, and let the others read it after a barrier"
         )
+
+    def _elsewhere(self, writer: int, paths: list[str]) -> None:
+        """On a shared disk, or if each host writes its own, the other hosts have these files too."""
+        for other in self._calls.keys() - {writer} if writer not in self._has_warned else ():
+            with suppress(OSError):
+                if missing := self._calls[other].call("lacks_new", paths=paths).value:
+                    self._has_warned.add(writer)
+                    self._say(
+                        f"other hosts do not see what {self._names[writer]} writes outside the "
+                        f"working folder, such as {missing[0]}: if a worker reads such a file, as "
+                        "for load_best_model_at_end, the result is wrong, so write into this folder"
+                    )
+                    return
 
     def _unwatched(self, host: int) -> None:
         if self.is_watched or host != self._user:

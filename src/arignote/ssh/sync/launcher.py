@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shlex
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -16,17 +15,17 @@ from arignote.launch.hosts import Host
 from arignote.ssh.files import tree
 from arignote.ssh.files.copies import Copies
 from arignote.ssh.files.listing import entry_at, is_log, is_plain, is_same, listing_in
+from arignote.ssh.files.refusals import rsync_command
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.link import Event, Link, LostHostError
-from arignote.ssh.login import destination
 from arignote.ssh.screen import Screen
 from arignote.ssh.sync.hub import Hub
 
 _LINES = {
-    "conflicts": "two hosts, or a host and you, have written",
-    "deleted": "another host has deleted",
-    "replaced": "the workers have ended early, and another host has overwritten",
-    "links": "a link from another host leads out of this folder:",
+    "conflicts": "two hosts, or a host and you, have written {}; the other version is in {}",
+    "deleted": "another host has deleted {}; your version is in {}",
+    "replaced": "the workers have ended early, and another host has overwritten {}; yours is in {}",
+    "links": "a link from another host leads out of this folder: {}; it is now in {}",
 }
 _CLOCK_TRIALS = 3
 
@@ -84,16 +83,16 @@ class Sync:
                         self._hub.connect(link, None)
                         self.setups[name]["address"] = link.call("forward_files")
 
-    def name_missing_files(self) -> None:
-        """Name the files that had not arrived, since compiled code fails without asking for one."""
+    def name_missing_files(self, host: str) -> None:
+        """Name the files that a host lacked, since compiled code fails without asking for one."""
         links = self._connected | {self._user: self._hosts.helper}
-        for name in filter(self._ranks.get, self._disks):
-            with suppress(LostHostError, KeyError):
-                if paths := [path for path in links[name].call("awaited") if not is_log(path)]:
-                    self._screen.say(
-                        f"{name} had not fetched {shorten(paths)} yet; if compiled code has missed "
-                        "one of these files, call os.path.exists on it first"
-                    )
+        name = host if host in self._copies.names else self._user
+        with suppress(LostHostError, KeyError):
+            if paths := [path for path in links[name].call("awaited") if not is_log(path)]:
+                self._screen.say(
+                    f"{name} had not fetched {shorten(paths)} yet; if compiled code has missed "
+                    "one of these files, call os.path.exists on it first"
+                )
         if self._hub.withheld:
             self._screen.say(
                 f"a worker has missed {shorten(list(self._hub.withheld))}, which another host has "
@@ -192,9 +191,7 @@ class Sync:
         for kind, paths in report["lines"].items():
             if paths:
                 place = os.path.relpath(report["aside"], self._root)
-                self._screen.say(
-                    f"{_LINES[kind]} {shorten(paths)}; what had to give way is in {place}"
-                )
+                self._screen.say(_LINES[kind].format(shorten(paths), place))
         if lacking := report["lacking"]:
             problem = lacking[0][3].replace("gone", "its host no longer has it, or cannot read it")
             paths = sorted({path for _, _, path, _ in lacking})
@@ -203,10 +200,11 @@ class Sync:
             entries = {p: one for p, one in listing_in(found or {}).items() if is_plain(p)}
             ours = {path: entry_at(Path(self._root), path) for path in entries}
             if paths := [path for path, one in entries.items() if not is_same(one, ours[path])]:
-                source = shlex.quote(f"{destination(name)}:{self._first}/{paths[0]}")
+                there = f"{self._first}/{paths[0]}"
+                command = rsync_command(Path(self._root, paths[0]), name, there, is_back=True)
                 self._screen.say(
                     f"{name} has written {shorten(paths)} in its own {self._first}, outside the "
-                    f"copy, so that has not come back: get it with `rsync -a {source} .`"
+                    f"copy, so that has not come back: get it with {command}"
                 )
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import threading
 from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 from arignote.base.errors import shorten
@@ -55,6 +56,8 @@ class Service:
         """How many batches of each host we have applied."""
         self._urgent: set[str] = set()
         """The tokens that all workers of this host wait for before they leave a barrier."""
+        self._elsewhere: list[str] = []
+        """The files outside the folder that workers have written since the last barrier."""
         self._has_advised = False
         self.for_workers: dict[str, Callable[..., Any]] = {
             "enter": self._enter,
@@ -63,6 +66,7 @@ class Service:
             "fetch_all": self._fetch_all,
             "before_move": self._before_move,
             "look_for": self._look_for,
+            "note_elsewhere": lambda path: self._elsewhere.append(path),
             "order": self._order,
             "note_write": first_path.note if first_path else lambda **_: None,
         }
@@ -105,6 +109,12 @@ class Service:
                     self.folder.apply(changes)
             self._seen |= {str(host): index + 1 for host, index, _ in batches}
 
+    def mention_elsewhere(self, below: str) -> None:
+        """Let the launcher warn of files outside the folder, below this path, that others lack."""
+        paths, self._elsewhere = self._elsewhere, []
+        if found := [one for one in paths if one.startswith(below) and Path(one).is_file()]:
+            self._calls.call("elsewhere", paths=found)
+
     def find(self, path: str) -> Change | bool | None:
         """Return this host's version of a file that another one lacks; True if it may not go."""
         if not is_plain(path):
@@ -129,6 +139,7 @@ class Service:
 
     def _leave(self, group: str, number: int, has_trained: bool) -> None:
         self.pull(group, number)
+        self.mention_elsewhere("/")
         with self.folder.lock:
             fresh, self.folder.fresh = self.folder.fresh, []
             room = _MOST_SMALL_BYTES

@@ -107,6 +107,9 @@ def _before_write(
     paths: Paths, path: Any, dir_fd: int | None, *, truncates: bool, is_new: bool = False
 ) -> None:
     paths.before_write(path, dir_fd, keeps=not (truncates or is_new))
+    if isinstance(path, str | os.PathLike):
+        parent, name = os.path.split(os.fsdecode(path))
+        paths.elsewhere.note(os.path.join(paths.real(parent, dir_fd), name))
     if truncates and not is_new:
         paths.drop_placeholder(path, dir_fd)
 

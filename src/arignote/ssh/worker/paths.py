@@ -11,6 +11,7 @@ from posix import stat as real_stat
 from typing import Any
 
 from arignote.ssh.worker.agent import Agent
+from arignote.ssh.worker.elsewhere import Elsewhere
 from arignote.ssh.worker.placeholders import is_placeholder, properties_in
 
 _CHUNK_BYTES = 1 << 20
@@ -24,6 +25,7 @@ class Paths:
 
     def __init__(self, agent: Agent) -> None:
         self.agent = agent
+        self.elsewhere = Elsewhere(agent)
         self.misses: Counter[str] = Counter()
 
     def placeholder_at(self, path: Any, dir_fd: int | None = None) -> str:
