@@ -71,7 +71,10 @@ class Attempt:
 
     @property
     def has_succeeded(self) -> bool:
-        """Whether all workers have ended with the code 0."""
+        """Whether all workers have ended with the code 0, and none has reported an error."""
+        # A shell script may go on after a failed training, whose traceback only we have.
+        if any(one.how is How.REPORTED for one in self._failures):
+            return False
         return len(self._codes) == self._workers and not any(self._codes.values())
 
     def run(self, way: Way, run: str, restarts: int, asked: list[int]) -> None:

@@ -110,7 +110,7 @@ class Job:
         if host.slots == 1 or not command.is_shell_script(self.words):
             return ""
         return (
-            f"The shell script runs once for each worker, so {host.slots} times at once on "
+            f"the shell script runs once for each worker, so {host.slots} times at once on "
             f'{host.name}; put what must happen once on a host under `if [ "$LOCAL_RANK" = 0 ]`'
         )
 

@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import functools
+import os
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import Any
 
+from arignote.base.internals.imports import after_import
 from arignote.base.internals.patches import Patch
 
 LAUNCHER_MODULE = "torch.distributed.launcher.api"
 """torchrun, `accelerate launch` and `tune run` all end in the `launch_agent` of this module."""
 GROUPS_MODULE = "torch.distributed.distributed_c10d"
+_ACCELERATE = "accelerate.utils.launch"
+_PARSER_OF_TRL = "trl.scripts.utils"
 
 
 def patch_of_launcher(start: Callable[[Any, Any, list[Any]], dict[int, Any]]) -> Patch:
@@ -29,6 +34,36 @@ def patch_of_launcher(start: Callable[[Any, Any, list[Any]], dict[int, Any]]) ->
         return launch_agent
 
     return Patch(lambda: sys.modules[LAUNCHER_MODULE], "launch_agent", wrap)
+
+
+def prepare_launchers() -> None:
+    """Mend what launchers do before they start their program, once they are imported."""
+    after_import(_ACCELERATE, _skip_port_check)
+    after_import("trl.cli", lambda: after_import(_PARSER_OF_TRL, _parse_without_group))
+
+
+def _skip_port_check() -> None:
+    """Keep `accelerate launch` from refusing a port that is in use, such as the run's own."""
+    vars(sys.modules[_ACCELERATE])["is_port_in_use"] = lambda *_, **__: False
+
+
+def _parse_without_group() -> None:
+    """The command `trl` builds TrainingArguments only to check them, which would create a group."""
+
+    def wrap(original: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(original)
+        def parse(*arguments: Any, **options: Any) -> Any:
+            names = os.environ.keys() & {"RANK", "LOCAL_RANK", "WORLD_SIZE"}
+            hidden = {name: os.environ.pop(name) for name in names}
+            try:
+                return original(*arguments, **options)
+            finally:
+                os.environ.update(hidden)
+
+        return parse
+
+    with suppress(AttributeError, KeyError):
+        Patch(lambda: sys.modules[_PARSER_OF_TRL].TrlParser, "parse_args_and_config", wrap).hold()
 
 
 def patch_of_default_group(created: Callable[[int], None]) -> Patch:

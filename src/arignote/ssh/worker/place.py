@@ -23,6 +23,7 @@ from arignote.ssh.host import keeper
 
 _STARTED = "ARIGNOTE_STARTED"
 _ADDRESS = ("MASTER_ADDR", "MASTER_PORT")
+_USES_CPU = "ACCELERATE_USE_CPU"
 _SAID = "said"
 
 
@@ -51,7 +52,7 @@ class Place(NamedTuple):
         """Say that we have overruled the command's launcher."""
         count = self.variables["WORLD_SIZE"]
         self.say_once(
-            f"The run has {count} worker{'s' * (count != '1')}, so the command's own options for "
+            f"the run has {count} worker{'s' * (count != '1')}, so the command's own options for "
             "processes, hosts and ports are ignored; all its other options stay"
         )
 
@@ -79,6 +80,7 @@ def take() -> None:
 
     _undo_launcher(place)
     after_import(launchers.LAUNCHER_MODULE, launchers.patch_of_launcher(nested.start).hold)
+    launchers.prepare_launchers()
     if place.is_passed_on:
         os.environ[_STARTED] = str(os.getpid())
         _note_processes(place)
@@ -98,10 +100,12 @@ def _undo_launcher(place: Place) -> None:
             if value != ours[name] and f"{name}={value}" in inherited:
                 os.environ[name] = ours[name] or ""
                 place.mention_options()
+        uses_cpu = ours[_USES_CPU]
         # `accelerate launch` writes its default so, with which workers on CPUs would train alone.
-        if "ACCELERATE_USE_CPU=False" in inherited and ours["ACCELERATE_USE_CPU"] is None:
-            if os.environ.get("ACCELERATE_USE_CPU") == "False":
-                del os.environ["ACCELERATE_USE_CPU"]
+        if f"{_USES_CPU}=False" in inherited and os.environ.get(_USES_CPU) == "False" != uses_cpu:
+            del os.environ[_USES_CPU]
+            if uses_cpu is not None:
+                os.environ[_USES_CPU] = uses_cpu
             os.environ.update(enough_gpus(place))
             place.mention_options()
 
@@ -116,7 +120,7 @@ def enough_gpus(place: Place) -> dict[str, str]:
             restored[name] = ours or ",".join(map(str, range(workers)))
             if place.variables["LOCAL_RANK"] == "0":
                 sys.stderr.write(
-                    f"arignote: Each of this host's {workers} workers needs a GPU, so they get "
+                    f"arignote: each of this host's {workers} workers needs a GPU, so they get "
                     f"{name}={restored[name]} instead of the command's {listed}\n"
                 )
     return restored

@@ -20,11 +20,25 @@ def _start() -> None:
         _install()
 
 
+class _TorchrunWatch:
+    """A finder for `sys.meta_path` that only warns of a torchrun without our patch."""
+
+    def find_spec(self, name: str, *_: object, **__: object) -> None:
+        if name == "torch.distributed.run":
+            sys.stderr.write(
+                f"arignote: each host will train alone, because the command's torchrun runs in "
+                f"{sys.prefix}, which lacks Arignote: install Arignote there\n"
+            )
+
+
 def _install() -> None:
     try:
         from arignote.ssh.worker import install
     except ImportError:
-        return  # A worker has started the Python of another environment.
+        # A worker has started the Python of another environment.
+        if "ARIGNOTE_PLACE" in os.environ and os.environ.get("LOCAL_RANK", "0") == "0":
+            sys.meta_path.insert(0, _TorchrunWatch())
+        return
     install(has_torch=False)
 
 
