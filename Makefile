@@ -7,6 +7,7 @@ DOCS   := $(VENV)/.ready-docs
 ALL    := $(VENV)/.ready-all
 LOWEST := .venv-lowest
 NEWEST := .venv-newest
+OTHERS ?= .venv-programs
 
 # uv installs several times faster than pip, but pip installs torch: it follows the site's
 # configuration, which may name a build of torch for this machine. Neither compiles the modules:
@@ -16,7 +17,7 @@ UV  := -m uv pip install --quiet --no-cache
 COMPILE := tests/support/helpers/compile_imports.py
 PINNED := --constraint constraints.txt
 
-.PHONY: setup train lint types style imports collect pytest test test-rest test-all test-lowest test-newest docs clean
+.PHONY: setup train lint types style imports collect pytest test test-rest test-all test-lowest test-newest test-programs docs clean
 
 setup: $(READY)
 
@@ -123,6 +124,29 @@ $(NEWEST)/.ready: pyproject.toml
 	@$(@D)/bin/python $(COMPILE)
 	@touch $@
 
+# Published programs on two emulated hosts. Their versions of other packages conflict, so each has
+# an environment of its own, and they share torch.
+WANTED   := tests/support/programs/requirements
+PROGRAMS ?= $(basename $(notdir $(wildcard $(WANTED)/*.txt)))
+
+test-programs: setup $(PROGRAMS:%=$(OTHERS)/%/.ready)
+	TESTS_PROGRAMS=$(OTHERS) $(PYTEST) tests/netlab/test_programs.py -k '$(subst $() , or ,$(PROGRAMS))'
+
+$(OTHERS)/torch/.installed:
+	@echo "setting up $(OTHERS) (a few minutes, 9 GB)"
+	@$(PYTHON) -m venv $(@D)
+	@$(@D)/bin/python $(PIP) torch==2.14.1 torchvision==0.29.1
+	@$(@D)/bin/python $(PIP) --no-deps torchaudio==2.11.1
+	@touch $@
+
+$(OTHERS)/%/.ready: $(WANTED)/%.txt pyproject.toml $(OTHERS)/torch/.installed | $(READY)
+	@$(PYTHON) -m venv --without-pip $(@D)
+	@$(BIN)/python $(UV) --python $(@D)/bin/python --requirement $< --editable . \
+	  --override tests/support/programs/shared.txt
+	@site=$$(echo $(@D)/lib/*/site-packages); \
+	  realpath $(OTHERS)/torch/lib/*/site-packages > $$site/torch.pth
+	@touch $@
+
 $(DOCS): $(READY)
 	@$(BIN)/python $(UV) $(PINNED) --editable '.[docs]'
 	@touch $(DOCS)
@@ -134,4 +158,4 @@ docs: $(DOCS)
 	@$(BIN)/zensical build --strict
 
 clean:
-	rm -rf $(VENV) $(LOWEST) $(NEWEST) runs build .cache
+	rm -rf $(VENV) $(LOWEST) $(NEWEST) .venv-programs runs build .cache

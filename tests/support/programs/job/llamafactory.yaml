@@ -1,0 +1,13 @@
+model_name_or_path: model
+stage: sft
+do_train: true
+finetuning_type: lora
+lora_target: all
+dataset: samples
+template: alpaca
+output_dir: out
+per_device_train_batch_size: 1
+gradient_accumulation_steps: 2
+num_train_epochs: 1
+learning_rate: 1.0e-3
+report_to: none
