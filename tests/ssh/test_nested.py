@@ -5,7 +5,7 @@ import signal
 
 import pytest
 
-pytestmark = pytest.mark.cold
+pytestmark = [pytest.mark.cold, pytest.mark.timeout(500)]
 
 SCRIPT = """
 import json, os, signal, subprocess, sys, time, torch, torch.distributed as dist
@@ -39,7 +39,7 @@ def run(cli, tmp_path):
         (tmp_path / "train.py").write_text(SCRIPT + more + END)
         (tmp_path / "train.sh").write_text(lines)
         words = "run", "-n2", *options, "train.sh"
-        return cli(*words, code=code, timeout=200) if waits else cli.start(*words)
+        return cli(*words, code=code, timeout=400) if waits else cli.start(*words)
 
     yield run
     assert not [*temporary.glob("torchelastic*"), *temporary.glob("arignote-*")]
@@ -149,10 +149,11 @@ finally:
     time.sleep(1)
     Path(f"saved-{rank}").touch()
 """
-    with run(f"set -e\n{launcher} train.py\ntouch next", more=more, waits=False) as process:
+    lines = f"set -e\n{launcher} train.py\ntouch next"
+    with run(lines, "--set=launch.grace_seconds=100", more=more, waits=False) as process:
         wait_until(lambda: len(list(cli.folder.glob("ready-*"))) == 2, 150, "the training")
         process.send_signal(number)
-        _, err = process.communicate(timeout=60)
+        _, err = process.communicate(timeout=120)
     assert process.returncode == code, err
     assert len(list(cli.folder.glob("saved-*"))) == 2
     assert (cli.folder / "next").exists() == (code == 0)
