@@ -66,6 +66,7 @@ def sent(site):
         ("../project/planted/x.txt", "<project>/planted/x.txt"),
         ("{}/project/../a", "<a>"),
         *[(one, one) for one in ("planted", "a/b", "1..5", "s3:/{}/a", "https://a.example/b", "")],
+        *[(one, one) for one in ("Once upon a time ..", "1, 2, .., 9", "--to=me@nas:{}/a")],
     ],
 )
 def test_paths_are_found_in_all_usual_forms(tmp_path, monkeypatch, word, expected):
@@ -196,6 +197,35 @@ if rank and not start:
     out, _ = site.run(script, "--restarts=1", hosts=hosts)
     assert out.count("found of0 of1") == 2
     assert site.files(disk) == {"0": "of0", "1": "of1", "next0": "1", "next1": "1"}
+
+
+def test_the_settings_of_other_programs_and_folders_of_secrets_are_never_copied(tmp_path):
+    make(tmp_path, dict.fromkeys([".config/gcloud/a", ".docker/config.json", "secrets/a"], ""))
+    for path in (".config/gcloud", ".docker/config.json", "secrets", "wandb_key.txt"):
+        (tmp_path / "wandb_key.txt").touch()
+        assert refusals.why_never(tmp_path / path) == "looks secret", path
+
+
+def test_each_worker_finds_its_own_last_checkpoint_in_the_next_run(site, disk):
+    (disk / "out").mkdir()
+    script = """
+file = Path(sys.argv[1], f"of {rank}")
+runs = int(file.read_text()) if file.exists() else 0
+assert runs == int(sys.argv[2])
+file.write_text(str(runs + 1))
+"""
+    for number in range(3):
+        site.run(script, arguments=[f"{disk}/out", str(number)])
+
+
+def test_a_restart_brings_the_folder_that_the_run_has_created(site, disk):
+    script = """
+if start:
+    sys.exit(read(f"{sys.argv[1]}/step") != "7")
+rank or write(f"{sys.argv[1]}/step", "7")
+meet("saved"), rank and os.kill(os.getpid(), signal.SIGKILL), time.sleep(100)
+"""
+    site.run(READ + script, "--restarts=1", arguments=[f"{disk}/new"])
 
 
 def test_a_large_path_stays_and_the_advice_leads_on(site, disk):

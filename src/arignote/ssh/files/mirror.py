@@ -219,6 +219,12 @@ class Mirror:
         self._their_changes |= written | {path: _UNKNOWN for path in contested if path in written}
         self._save()
 
+    def keep(self, written: Listing, rejected: Collection[str]) -> None:
+        """Like `settle`, but the `rejected` files stay until the launcher's versions change."""
+        self._our_changes |= written
+        self._their_changes |= {path: one for path, one in written.items() if path not in rejected}
+        self._save()
+
     def _set_times_of_folders(self, folders: Iterable[str]) -> None:
         """The Trainer deletes the checkpoint whose folder is the oldest, so these times matter."""
         paths = {folder[:-1] for folder in folders if folder in self.theirs}

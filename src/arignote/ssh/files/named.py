@@ -16,6 +16,7 @@ _START = re.compile(
 )
 _ENDS, _CUTS = re.compile(_END), re.compile(f"/|{_END}")
 _PATTERN = re.compile(r"(.*?)/([^/]*[*?{\[][^/]*)")
+_REMOTE = re.compile(r"(.*=)?(?!file:)[\w.@-]+:")
 _MOST_CHARACTERS = 4096
 
 
@@ -40,7 +41,7 @@ def paths_in(word: str, root: Path) -> Iterator[Named]:
     """
     done = 0
     for start in (found.start() for found in _START.finditer(word)):
-        if start >= done:
+        if start >= done and not _is_no_path(word, start):
             one = _path_at(word[start : start + _MOST_CHARACTERS], root)
             done = start + one.end
             yield one._replace(start=start, end=done)
@@ -65,6 +66,13 @@ def real_path(text: str | Path, root: Path) -> Path:
 def is_folder(path: Path) -> bool:
     """Like `Path.is_dir`, but without an error for a path that only another host may read."""
     return os.path.isdir(path)  # noqa: PTH112
+
+
+def _is_no_path(word: str, start: int) -> bool:
+    """Two dots within a text mean no folder, and `host:/data` lies on another machine."""
+    if word[start:].startswith("..") and not word[start:].startswith("../"):
+        return not (word[:start][-1:] in "=" and word[start:] == "..")
+    return _REMOTE.fullmatch(word, 0, start) is not None
 
 
 def _path_at(text: str, root: Path) -> Named:

@@ -74,6 +74,8 @@ class Outside:
         """Where each link, with its target as written, led at the first start."""
         self._paths: dict[Path, str] = {}
         """The named paths, each with the reason why it is never copied, or an empty text."""
+        self._absent: set[Path] = set()
+        """The named paths that this host has lacked so far."""
         self._copied: list[tuple[Place, Copies]] = []
         self._returns = Returns(hosts, screen, root)
 
@@ -96,6 +98,11 @@ class Outside:
         else:
             for place, copies in self._copied:
                 copies.compare(lambda scan: dict(scan.folders()), scan=PlaceScan(place))
+            # The run may have created its folder for checkpoints, which all hosts now need.
+            appeared = [path for path in self._absent if os.access(path, os.F_OK)]
+            self._absent -= set(appeared)
+            for place in places_for(appeared):
+                self._choose_for(place)
         known = {
             path: self._links[path, to] for path, to in links.items() if (path, to) in self._links
         }
@@ -230,6 +237,7 @@ class Outside:
             self._of[name].own = {p: r for (_, p), r in zip(asked, reals, strict=True) if r}
             self._of[name].spellings = {text for text, r in zip(texts, reals, strict=True) if r}
         existing = {path: why for path, why in self._paths.items() if os.access(path, os.F_OK)}
+        self._absent = {p for p, why in self._paths.items() if not (why or p in existing)}
         for place in places_for([path for path, why in existing.items() if not why]):
             self._choose_for(place)
         for path, why in existing.items():

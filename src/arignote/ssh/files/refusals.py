@@ -34,9 +34,12 @@ _SYSTEM = re.compile(
     r"|/(dev(?!/shm/)|run(?!/media/)|usr(?!/(src|share|local/share)/))(/.*)?"
 )
 _TOKEN = re.compile(
-    r"(.*[\W_])?(token|secrets?|credentials?|password|api_?key)(\.\w+)?", re.IGNORECASE
+    r"(.*[\W_])?(token|secrets?|credentials?|password|(api_?)?key)(\.\w+)?", re.IGNORECASE
 )
 """The name of a single file with a token. Within a data set, such a name means something else."""
+_SECRET_FOLDER = re.compile(r"\.?(secrets?|credentials?)", re.IGNORECASE)
+_SETTINGS = frozenset({".config", ".docker"})
+"""Many programs keep their logins in these folders."""
 _MOST_TOKEN_BYTES = 16384
 
 
@@ -61,7 +64,8 @@ def why_never(path: Path) -> str:
         return SYSTEM
     if real in homes or (stat.S_ISDIR(mode) and real.parent == Path("/home")):
         return HOME
-    if real in tokens or any(map(is_secret, (*path.parts, *real.parts))):
+    is_setting = not _SETTINGS.isdisjoint(real.parts) or _SECRET_FOLDER.fullmatch(real.name)
+    if real in tokens or is_setting or any(map(is_secret, (*path.parts, *real.parts))):
         return LOOKS_SECRET
     if (
         real in caches
@@ -81,7 +85,7 @@ def _known_paths(*_: str | None) -> tuple[set[Path], set[Path], set[Path]]:
     homes = [real_path("~", Path()), Path("/home/any")]
     with suppress(KeyError):
         homes.append(Path(pwd.getpwuid(os.getuid()).pw_dir).resolve())
-    settings = {home / name for home in homes for name in (".config", ".local", ".docker")}
+    settings = {home / ".local" for home in homes}
     above = {one for home in homes for one in (home, *home.parents)}
     return above, set(hub_cache.folders(os.environ).values()), hub_cache.token_files() | settings
 

@@ -66,7 +66,8 @@ class Returns:
                         kept.append(path)
         if written:
             settled = {path: one for path, one in written.items() if path not in stayed}
-            fields = {"written": settled, "contested": kept}
+            # Each worker may have a checkpoint of its own, which the next run must find as it is.
+            fields = {"written": settled, "rejected": kept}
             self._ask(name, lambda link: link.call("settle_mirror", original=original, **fields))
         if named := [path for path in kept if not is_log(path)]:
             self._screen.say(

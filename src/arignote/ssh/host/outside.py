@@ -38,8 +38,8 @@ class Outside:
             "measure": lambda paths: measure(PlaceScan(one_place([*map(Path, paths)])), 0)[0],
             "written_at": _written_at,
             "written_in_mirror": lambda original: mirrors[original].written(),
-            "settle_mirror": lambda original, written, contested: mirrors[original].settle(
-                listing_in(written), contested
+            "settle_mirror": lambda original, written, rejected: mirrors[original].keep(
+                listing_in(written), set(rejected)
             ),
             "send_back": self._send_back,
             "lacks_in_hub": self._lacks_in_hub,
