@@ -113,6 +113,11 @@ if rank == 0:
     ]
 
 
+def test_a_launcher_that_only_one_worker_starts_gets_a_line(run):
+    done = run(f'if [ "$RANK" = 0 ]; then {TORCHRUN} --no-python true; fi')
+    assert done.err.count("some workers have ended without the last torchrun") == 1
+
+
 def test_an_exit_code_passes_through(run):
     done = run(f"{TORCHRUN} train.py\n", "--restarts=1", more="sys.exit(3 * rank)", code=3)
     assert "exit code 3" in done.err and "Traceback" not in done.err

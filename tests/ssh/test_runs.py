@@ -198,6 +198,11 @@ time.sleep(100)
     )
 
 
+def test_a_reason_is_shown_although_worker_0_ends_with_the_same_code(site):
+    script = "rank and sys.exit('the data are bad'); time.sleep(0.5); sys.exit(1)"
+    assert "[worker 1 on me@b] the data are bad" in site.run(f"meet('all'); {script}", code=1)[1]
+
+
 def test_a_mistake_of_all_workers_is_shown_once(site):
     _, err = site.run("meet('all'); import nothing_like_it", code=1)
     assert err.count("Traceback") == 1 and "of every host have ended" in err

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import re
 import select
 import signal
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import asdict, replace
@@ -22,7 +23,7 @@ from arignote.ssh.channel import Kind
 from arignote.ssh.crashes import crashes_in
 from arignote.ssh.files.folders import Folders
 from arignote.ssh.host.environment import INTERFACE_VARIABLES
-from arignote.ssh.host.keeper import ENDED
+from arignote.ssh.host.keeper import ENDED, LAUNCHED
 from arignote.ssh.host.torchrun import TORCHRUN_ENDED
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.job import Job, moved, torchrun_options
@@ -64,6 +65,7 @@ class Attempt:
         self._reads_keyboard = 0 in self._terminal.descriptors
         self._failures: list[Failure] = []
         self._codes: dict[int, int] = {}
+        self._has_lone_launcher = False
         self._logs: dict[str, str] = defaultdict(str)
         self._last_words: dict[int, bytes] = defaultdict(bytes)
         self.cause: Failure | None = None
@@ -113,6 +115,20 @@ class Attempt:
             self._failures += self._failure_in(host, fields["mark"], fields.get("text", ""))
             # The parent of a spawned process answers that line with a traceback.
             self._screen.holds_errors |= any(one.is_alone for one in self._failures)
+            self._mention_lone_launcher()
+
+    def _mention_lone_launcher(self) -> None:
+        """A launcher within the command waits for all workers, also for those that have ended."""
+        launches = Counter(one.split("_")[1] for one in self.marks if one.startswith(LAUNCHED))
+        ended = [rank for rank, code in self._codes.items() if not code]
+        fewest = min((launches[str(rank)] for rank in ended), default=math.inf)
+        if not self._has_lone_launcher and max(launches.values(), default=0) > fewest:
+            self._has_lone_launcher = True
+            self._screen.say(
+                "some workers have ended without the last torchrun or accelerate launch of the "
+                "others, whose program will wait for them if it creates a process group: start a "
+                "program for one worker with plain python"
+            )
 
     def _show(self, host: str, rank: int, descriptor: int, data: bytes) -> None:
         # The screen names the worker itself, unless it is worker 0.
@@ -247,6 +263,8 @@ class Attempt:
         if self.cause.is_alone:
             return False
         is_culprit = host == self.cause.host and self.cause.rank in (rank, None)
+        # If we know no error, only some worker's text can tell why all have ended.
+        is_culprit |= not self.cause.error and self._failures[0].host == host
         return is_culprit and self.cause.how is not How.BROKE and not was_asked
 
 

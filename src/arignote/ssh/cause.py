@@ -111,7 +111,10 @@ def first_cause(failures: Sequence[Failure], hosts: Collection[str] = ()) -> Fai
     if cause.is_alone:
         return replace(cause, is_common=True)
     alike = [one for one in failures if _is_alike(one, cause, failures)]
-    is_common = len(hosts) > 1 and {one.host for one in alike} == set(hosts)
+    # The same exit code alone may be the answer of one host to the error of another.
+    errors = {one.error for one in alike if one.how is not How.CALLED_EXIT}
+    is_everywhere = len(hosts) > 1 and {one.host for one in alike} == set(hosts)
+    is_common = is_everywhere and len(errors) == 1
     if cause.how is How.CALLED_EXIT and not is_common:
         own = [one for one in alike if one.host == cause.host and one.how is How.ENDED]
         return replace(cause, rank=own[0].rank, why=own[0].why) if len(own) == 1 else cause

@@ -70,3 +70,18 @@ def test_the_variables_of_a_login_are_never_named():
     own = ["DATA_SET", "SEED", "OPENAI_API_KEY", "AWS_PROFILE", "DATA_PATH", "DEBUG", "lr"]
     own += ["DETERMINISTIC", "COLOR_JITTER", "LONG_TERM", "DISPLAY_EVERY"]
     assert staying(dict.fromkeys([*usual.split(), *own], "text")) == own
+
+
+def test_the_version_of_an_editable_package_follows_its_source(tmp_path):
+    from arignote.ssh.python.installed import exact_version
+
+    def version(text, notes):
+        (tmp_path / "clone/src/mine").mkdir(parents=True, exist_ok=True)
+        (tmp_path / "clone/src/mine/__init__.py").write_text(text)
+        (tmp_path / "clone/notes.txt").write_text(notes)
+        return exact_version("mine", "1.0", tmp_path)
+
+    assert version("a = 1", "") == "1.0"
+    link = f'{{"url": "file://{tmp_path}/clone", "dir_info": {{"editable": true}}}}'
+    (tmp_path / "direct_url.json").write_text(link)
+    assert version("a = 1", "") == version("a = 1", "other") != version("a = 2", "")

@@ -47,7 +47,7 @@ def start(tmp_path, monkeypatch):
     def run(restarts, calls=1, name="this", named=None, dies_at=None, stops_at=None, **settings):
         variables = {control.RUN_VARIABLE: name, "TORCHELASTIC_RESTART_COUNT": str(restarts)}
         resuming._counters.clear()
-        torch.manual_seed(0)
+        torch.manual_seed(settings.pop("fold", 0))
         run.net, watch = Net(2, 1), Watch(dies_at, stops_at)
         rows = [{"x": torch.randn(2)} for _ in range(80)]
         with patch.dict(os.environ, variables):
@@ -85,6 +85,12 @@ def test_two_calls_that_share_a_folder(start):
     undisturbed = start.net.weight
     start(0, calls=2, dies_at=8)
     assert start(1, calls=2) == [3, 4, 5] and torch.equal(start.net.weight, undisturbed)
+
+
+@pytest.mark.parametrize("other", [{"weight_decay": 0.1}, {"fold": 1}])
+def test_a_stage_does_not_take_the_end_of_one_that_the_script_skips(start, other):
+    start(0)
+    assert start(1, **other) == [1, 2, 3, 4, 5]
 
 
 def test_a_call_that_has_stopped_early_makes_no_further_step(start):

@@ -46,7 +46,7 @@ def collect(*, counts_gpus: bool, is_remote: bool) -> dict[str, Any]:
     facts = Facts(
         code=code_hash() if is_remote else "",
         torch=version_of("torch") if is_remote else "",
-        packages={name: version for name, (version, _) in packages.items()},
+        packages={name: installed.exact_version(name, *one) for name, one in packages.items()},
         gpus=_count_gpus() if counts_gpus else 0,
         addresses=[one for its in interface_addresses().values() for one in its],
         ssh_addresses=[one.partition("%")[0] for one in connection[::2]],

@@ -31,6 +31,8 @@ KILLED = "killed-"
 """This signal has killed the process that trained."""
 ENDED = "ended_"
 """A file with this prefix says that a worker has ended, with its rank and code: `ended_1_-9`."""
+LAUNCHED = "launched_"
+"""A launcher within a worker's command has started in place. The rank and a time follow."""
 PLACE = (
     *("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "GROUP_RANK"),
     *("MASTER_ADDR", "MASTER_PORT"),

@@ -26,12 +26,12 @@ class Differences:
 
     def compare(self, host: str, theirs: Mapping[str, str]) -> None:
         """Take note of a host's packages and their versions."""
-        ours = installed.distributions()
-        differing = [
-            name
-            for name, (version, metadata) in ours.items()
-            if theirs.get(name) != version and name not in _IGNORED and not _travels(metadata)
-        ]
+        ours = {
+            name: (installed.exact_version(name, version, metadata), metadata)
+            for name, (version, metadata) in installed.distributions().items()
+            if name not in _IGNORED and not _travels(metadata)
+        }
+        differing = [name for name, (version, _) in ours.items() if theirs.get(name) != version]
         # The user knows the packages that were asked for better than what those depend on.
         differing.sort(key=lambda name: (not (ours[name][1] / "REQUESTED").exists(), name))
         lacking = [name for name in differing if name not in theirs]

@@ -5,14 +5,17 @@ from __future__ import annotations
 import os
 import re
 import sys
+import zlib
 from collections.abc import Iterator
 from contextlib import suppress
 from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
+from urllib.parse import unquote, urlsplit
 
 from arignote.ssh.files.listing import is_cache
 
 _SITES = frozenset({"site-packages", "dist-packages"})
+_MOST_FOLDERS = 5000
 _METADATA = re.compile(r"([^-]+)-([^-]+?)(?:-py.*)?\.(?:dist|egg)-info")
 
 
@@ -57,6 +60,20 @@ def editable_source(metadata: Path) -> str:
     text = text_of(metadata / "direct_url.json")
     url = re.search(r'"url":\s*"(.*?)"', text)
     return url[1] if url and re.search(r'"editable":\s*true', text) else ""
+
+
+def exact_version(name: str, version: str, metadata: Path) -> str:
+    """Return a package's version. That of an editable one also tells its present source."""
+    if name == "arignote" or not (url := editable_source(metadata)):
+        return version
+    source, hashed = Path(unquote(urlsplit(url).path)), 0
+    for count, (folder, subfolders, names) in enumerate(os.walk(source)):
+        # A clone may also have data sets and results, which differ between the hosts.
+        is_code = folder == str(source) or Path(folder).name == "src" or "__init__.py" in names
+        subfolders[:] = sorted(subfolders) if is_code and count < _MOST_FOLDERS else []
+        for file in sorted(one for one in names if is_code and one.endswith(".py")):
+            hashed = zlib.crc32(text_of(Path(folder, file)).encode(errors="replace"), hashed)
+    return f"{version} with source {hashed:08x}"
 
 
 def editable_modules() -> dict[str, list[str]]:

@@ -172,7 +172,7 @@ class Hub:
         )
 
     def _elsewhere(self, writer: int, paths: list[str]) -> None:
-        """Warn of files outside the folder, unless a shared disk or the script gives them to all."""
+        """Warn of files outside the folder, unless all hosts have them."""
         for other in self._calls.keys() - {writer} if writer not in self._has_warned else ():
             with suppress(OSError):
                 if missing := self._calls[other].call("lacks_new", paths=paths).value:

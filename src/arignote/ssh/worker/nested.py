@@ -12,11 +12,12 @@ import subprocess
 import sys
 import tempfile
 import threading
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from arignote.base.control import PLACE_VARIABLE, die_with_parent
+from arignote.base.control import PLACE_VARIABLE, die_with_parent, mark
 from arignote.ssh.host import keeper
 from arignote.ssh.worker import place as places
 
@@ -38,6 +39,7 @@ def start(
     variables = {name: value for name in keeper.PLACE if (value := place.variables[name])}
     variables |= places.enough_gpus(place)
     rank, local_rank = int(variables["RANK"]), variables.get("LOCAL_RANK", "0")
+    mark(f"{keeper.LAUNCHED}{rank}_{time.time_ns()}")
     # `torch.distributed.launch` passes the local rank as an argument.
     arguments = [
         one.replace("${local_rank}", local_rank) if isinstance(one, str) else one

@@ -7,6 +7,7 @@ cross-validation. Any other one may be meant for a single worker, and would then
 
 from __future__ import annotations
 
+import inspect
 import os
 import re
 import sys
@@ -91,7 +92,7 @@ def _shape() -> tuple[int, int]:
 def _line_of_script() -> list[tuple[str, int]]:
     """Return the calls from the script's nearest line to here; an installed program has many."""
     calls = []
-    for frame, line in walk_stack(sys._getframe()):
+    for frame, line in walk_stack(inspect.currentframe()):
         calls.append((frame.f_code.co_filename, line))
         if not _is_of_library(frame):
             break

@@ -11,6 +11,7 @@ from __future__ import annotations
 import itertools
 import json
 import os
+import re
 import zipfile
 import zlib
 from collections import defaultdict
@@ -21,6 +22,7 @@ from pathlib import Path
 from typing import Any
 
 import torch.distributed as dist
+from torch.utils.data import Subset
 
 from arignote.base import control, wording
 from arignote.base.internals import trainer as internals
@@ -42,14 +44,15 @@ def _train(original: Callable[..., Any], trainer: Any, given: dict[str, Any]) ->
         return original(**given)
     control.mark(control.HAS_TRAINER)
     call = f"{run}-{_name_of_call(trainer)}"
+    task = _digest_of_task(trainer)
     holders = [
         internals.patch_of_new_checkpoints(_break_seal).hold(),
-        internals.patch_of_written_checkpoints(partial(_seal, trainer, call)).hold(),
+        internals.patch_of_written_checkpoints(partial(_seal, trainer, call, task)).hold(),
     ]
     try:
         if _is_restart() and not given.get("resume_from_checkpoint"):
             # A search draws other hyperparameters after a restart.
-            found = None if given.get("trial") else _newest(trainer.args, call)
+            found = None if given.get("trial") else _newest(trainer.args, call, task)
             line = wording.trainer_begins_again(trainer.args.output_dir)
             if found is not None:
                 folder, has_finished = found
@@ -89,27 +92,46 @@ def _name_of_call(trainer: Any) -> str:
     return f"{kind}-{number}"
 
 
+def _digest_of_task(trainer: Any) -> int:
+    """Return a number that differs for other settings or samples. It runs no code of the script."""
+    settings = vars(trainer.args).items()
+    facts: list[object] = [
+        (k, v) for k, v in settings if type(v) in (int, float) and "rank" not in k
+    ]
+    facts.append(sum(one.numel() for one in trainer.model.parameters() if one.requires_grad))
+    data = trainer.train_dataset
+    if hasattr(data, "with_format") and hasattr(data, "__len__"):
+        data = data.with_format(None)
+    elif not isinstance(data, list):
+        data = data.indices if isinstance(data, Subset) else []
+    facts += [data[place] for place in (0, len(data) // 2, len(data) - 1) if len(data)]
+    return zlib.crc32(re.sub("0x[0-9a-f]+", "", repr(facts)).encode())
+
+
 def _break_seal(folder: Path) -> None:
     # Other workers begin a checkpoint at any time, even after worker 0 has finished it.
     if os.environ.get("RANK", "0") == "0" and (folder / SEAL).exists():
         (folder / SEAL).write_text("{}")
 
 
-def _seal(trainer: Any, call: str, folder: Path) -> None:
+def _seal(trainer: Any, call: str, task: int, folder: Path) -> None:
     # The Trainer can do without the random states, for which it does not wait.
     names = sorted(one.name for one in folder.iterdir() if not one.name.startswith(("rng_", ".")))
-    seal = {"call": call, "step": trainer.state.global_step, "files": names}
+    seal = {"call": call, "task": task, "step": trainer.state.global_step, "files": names}
     (folder / SEAL).write_text(json.dumps(seal | {"is_last": trainer.control.should_training_stop}))
 
 
-def _newest(arguments: Any, call: str) -> tuple[Path, bool] | None:
+def _newest(arguments: Any, call: str, task: int) -> tuple[Path, bool] | None:
     """Return the newest checkpoint that all workers have, and if it is the last; collective."""
-    own = {}
+    own, is_another_stage = {}, False
     for folder in Path(arguments.output_dir).glob("checkpoint-*"):
         with suppress(OSError, ValueError, KeyError):
             seal = json.loads((folder / SEAL).read_text())
             if seal["call"] == call and _is_complete(folder, seal["files"], arguments):
                 own[seal["step"]] = folder, seal["is_last"]
+                is_another_stage |= seal["is_last"] and seal["task"] != task
+    # The script may have skipped a finished stage, such as a fold, which had the same name.
+    own = {} if is_another_stage else own
     steps: list[Any] = [list(own)]
     if arguments.world_size > 1 and dist.is_initialized():
         steps *= dist.get_world_size()
