@@ -264,7 +264,8 @@ class Attempt:
             return False
         is_culprit = host == self.cause.host and self.cause.rank in (rank, None)
         # If we know no error, only some worker's text can tell why all have ended.
-        is_culprit |= not self.cause.error and self._failures[0].host == host
+        first = next((one for one in self._failures if one.rank is not None), self.cause)
+        is_culprit |= not self.cause.error and (first.host, first.rank) == (host, rank)
         return is_culprit and self.cause.how is not How.BROKE and not was_asked
 
 
