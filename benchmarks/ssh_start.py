@@ -71,7 +71,7 @@ for _ in $(seq {starts}); do
 done
 """
 AGAIN = """
-mkdir $TOP/disk1/.cache; ln -s {cache} $TOP/disk1/.cache/arignote
+echo "export XDG_CACHE_HOME={cache}" > $TOP/disk1/.bashrc
 for kind in {kinds}; do
     $ON h1 mount -t tmpfs tmpfs {prefix}
     $ours --rule qsgd train.py copy$kind $(date +%s.%N)
@@ -105,7 +105,7 @@ def main(starts: int, bare: str | None, cache: Path | None) -> None:
     if done.returncode:
         raise click.ClickException(done.stderr)
     rows = [line.split() for line in done.stdout.splitlines() if line.startswith("seconds")]
-    for line in done.stdout.splitlines():
+    for line in (done.stdout + done.stderr).splitlines():
         if "Python environment" in line:
             click.echo(line)
     echo_headings("start", "seconds" if bare == "first" else "first step, s", "least", "most")
