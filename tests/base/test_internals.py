@@ -37,6 +37,8 @@ NOT_OF_TORCH = {
     *("_MCA_", "_bytes", "_coalesced"),  # parts of words
 }
 MAY_BE_ASSIGNED = re.compile(
+    # `ssh/worker/` runs at Python's start, where it patches without `base/internals`.
+    r"os\.environ\.__class__|"
     r"sys\.(stdin|stdout|stderr|argv|path)|os\.environ|torch\.backends\.cudnn\.benchmark"
 )
 """The last one is a setting, which torch has no function for."""

@@ -1,6 +1,8 @@
 """A host with an environment of its own runs our project, and we say what else differs."""
 
 import re
+import subprocess
+import sys
 
 import pytest
 import small_python
@@ -85,3 +87,16 @@ def test_the_version_of_an_editable_package_follows_its_source(tmp_path):
     link = f'{{"url": "file://{tmp_path}/clone", "dir_info": {{"editable": true}}}}'
     (tmp_path / "direct_url.json").write_text(link)
     assert version("a = 1", "") == version("a = 1", "other") != version("a = 2", "")
+
+
+@pytest.mark.slow
+def test_a_missed_variable_breaks_no_compiled_graph(tmp_path):
+    program = f"""
+import os, torch
+from arignote.ssh.worker.program import _watch
+_watch({{"SCALE", "LATER"}}, {str(tmp_path)!r})
+scaled = torch.compile(lambda x: x * int(os.getenv("SCALE", "3")), backend="eager", fullgraph=True)
+assert scaled(torch.ones(1)) == 3 and os.getenv("LATER") is None
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)
+    assert (tmp_path / "unset-LATER").exists()

@@ -11,6 +11,7 @@ from functools import cache
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import spec_from_file_location
 from itertools import takewhile
+from typing import Any
 
 PROGRAM = "program.json"
 """This file in the control folder has the working folder, and what `python/program.py` found."""
@@ -65,15 +66,21 @@ class _Finder:
 def _watch(unset: set[str], folder: str) -> None:
     plain = type(os.environ)
 
-    def read(self: os._Environ[str], key: str) -> str:
+    def read(self: Any, key: str) -> str:
         try:
             return plain.__getitem__(self, key)
         except KeyError:
-            if key in unset:
+            if key in unset and not _is_traced():
                 _mark(f"{folder}/{UNSET}{key}")
             raise
 
     os.environ.__class__ = type(plain.__name__, (plain,), {"__getitem__": read})
+
+
+def _is_traced() -> bool:
+    """Return whether torch.compile is tracing the caller, whose graph a mark would break."""
+    compiler: Any = sys.modules.get("torch.compiler")
+    return hasattr(compiler, "is_dynamo_compiling") and compiler.is_dynamo_compiling()
 
 
 def _mark(path: str) -> None:
