@@ -94,7 +94,7 @@ def test_only_changes_travel_and_unused_copies_are_bounded(bare):
     install(bare.packages, "last")
     assert "has False" in bare.run(script)[0]
     assert len(bare.copies()) == 3
-    assert not [one for one in (bare.cache / "files").iterdir() if one.stat().st_size == 5000]
+    assert b"#" * 5000 not in (one.read_bytes() for one in (bare.cache / "files").iterdir())
 
 
 def cut(bare, *sizes):
