@@ -114,12 +114,14 @@ class Site:
             "ARIGNOTE_CONNECT": "tunnel",
         }
 
-    def start(self, script, *options, hosts="localhost,me@b", arguments=(), **streams):
+    def start(
+        self, script, *options, hosts="localhost,me@b", arguments=(), program="train.py", **streams
+    ):
         train = self.project / "train.py"
         if not train.exists() or train.read_text() != PRELUDE + script:
             train.write_text(PRELUDE + script)
         command = [sys.executable, "-m", "arignote", "run", "--set=launch.launcher=ssh", *options]
-        command += [f"--hosts={hosts}", "train.py", *arguments]
+        command += [f"--hosts={hosts}", program, *arguments]
         counts = [host.partition(":")[2] or 1 for host in hosts.split(",")]
         self.environment["ARIGNOTE_WORKERS"] = str(sum(map(int, counts)))
         pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}

@@ -74,7 +74,7 @@ def with_bits(line: str, bits: int, *, advises_auto: bool) -> str:
 def auto_stays(model: str, reason: str, option: str) -> str:
     """Return the line for a model that stays with qsgd, which `option` would choose at once."""
     return (
-        f"the workers keep the same weights, because {reason}; auto keeps {model} with "
+        f"the workers go on averaging every step, because {reason}; auto keeps {model} with "
         f"qsgd, and {option} repeats this choice"
     )
 

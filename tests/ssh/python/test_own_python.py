@@ -65,6 +65,13 @@ write(str(rank), os.environ.get("DATA_SET", "toy"))
     assert "the program reads" not in err and site.files()["1"] == "large"
 
 
+def test_a_variable_that_a_shell_script_mentions_is_named(site):
+    site.environment |= {"EPOCHS": "7", "UNREAD": "1"}
+    (site.project / "job.sh").write_text('#!/bin/sh\necho "${EPOCHS:-1} $NOWHERE"')
+    _, err = site.run("", program="job.sh")
+    assert re.findall(r"the program reads (\w+)", err) == ["EPOCHS"]
+
+
 def test_the_variables_of_a_login_are_never_named():
     usual = """HOME PATH TERM TERM_PROGRAM COLORTERM SSH_AUTH_SOCK CONDA_EXE LANG LC_ALL DISPLAY
         XDG_RUNTIME_DIR CUDA_VISIBLE_DEVICES CUDA_HOME https_proxy PYTHONSTARTUP LS_COLORS _ CC

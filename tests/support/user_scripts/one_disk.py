@@ -124,7 +124,9 @@ def checkpoint():
 def barriers():
     from safetensors.torch import load_file, save_file
 
+    rank or Path("before the group").touch()
     dist.init_process_group("gloo")
+    assert Path("before the group").exists()
     train(nn.parallel.DistributedDataParallel(layers), torch.optim.SGD(layers.parameters(), 1e-4))
     dist.broadcast_object_list(folder := [Path("out").resolve()])
     folder[0].mkdir(parents=True, exist_ok=True)

@@ -125,10 +125,12 @@ def test_a_checkpoint_that_the_script_names_wins(start):
 
 def test_all_workers_choose_the_same_one(start):
     start(0, dies_at=5)
-    call = json.loads(Path("out/checkpoint-4", resuming.SEAL).read_text())["call"]
+    call, task = map(
+        json.loads(Path("out/checkpoint-4", resuming.SEAL).read_text()).get, ("call", "task")
+    )
     facts = {"output_dir": "out", "world_size": 2, "process_index": 0, "save_only_model": False}
     with patch.object(resuming, "dist") as dist:
         dist.get_world_size.return_value = 2
         dist.all_gather_object = lambda steps, own: steps.__setitem__(slice(None), [own, [2]])
-        found = resuming._newest(type("Arguments", (), facts), call)
+        found = resuming._newest(type("Arguments", (), facts), call, task)
     assert found == (Path("out/checkpoint-2"), False)

@@ -16,9 +16,9 @@ def timing_of(monkeypatch):
     monkeypatch.setattr(timers, "HostClock", lambda: HostClock(lambda: now[0]))
 
     class SlowCode:
-        row_bytes = 1
+        row_bytes, dtype = 1, torch.uint8
 
-        def encode(self, seconds, rows, seed):
+        def encode(self, seconds, rows, seed, out=None):
             now[0] += seconds
 
     def timing_of(*passes):

@@ -23,7 +23,7 @@ def register() -> None:
 
         detach_trackers()
         note_saves()
-        worker.install(has_torch=True)
+        worker.install()
     # Within a command, `install` has only now made this process the worker.
     watch_if_launched()
     dist: Any = torch.distributed
@@ -40,6 +40,8 @@ def register() -> None:
             ddp.install()
             process_group.install()
             fsdp.install()
+    if "ARIGNOTE_CONTROL" in os.environ:
+        worker.install_barriers()
 
 
 def _create(options: Any, backend_options: Any) -> Any:

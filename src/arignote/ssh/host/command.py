@@ -42,6 +42,15 @@ def is_shell_script(words: Sequence[str]) -> bool:
     return any(Path(word).name in _SHELLS for word in _interpreter(words[0]) or words[:1])
 
 
+def variables_in(words: Sequence[str]) -> set[str]:
+    """Return the variables that a shell command, or a script that it names, mentions."""
+    is_script = [_start_of(word) and word.endswith((".sh", ".bash")) for word in words]
+    is_script[0] = bool(_interpreter(words[0]))
+    files = (Path(word) for word, is_one in zip(words, is_script, strict=True) if is_one)
+    texts = [*words, *(file.read_text(errors="replace") for file in files)]
+    return {name for text in texts for name in re.findall(r"\$\{?(\w+)", text)}
+
+
 def find(words: Sequence[str], path: str) -> list[str] | None:
     """Return the arguments that start `words` on this host; None if it lacks the program.
 

@@ -23,7 +23,7 @@ from arignote.ssh.host.saves import SAVES
 from arignote.ssh.host.standby import Standby
 from arignote.ssh.host.streams import Streams
 from arignote.ssh.worker.agent import SETUP
-from arignote.ssh.worker.program import PROGRAM
+from arignote.ssh.worker.program import PROGRAM, UNSET
 
 TORCHRUN_ENDED = "torchrun_"
 """The prefix of the mark that reports torchrun's end; the exit code follows it."""
@@ -96,6 +96,11 @@ class Torchrun:
         overrides = {"TORCHELASTIC_RESTART_COUNT": str(restarts)}
         is_command = not command.is_script(words)
         path = command.search_path(environment.get("PATH", ""))
+        if program is not None and command.is_shell_script(words):
+            # We cannot watch a shell read its variables, as we do with Python.
+            unset = set(program["variables"]) - environment.keys()
+            for name in unset & command.variables_in(words):
+                (folder / f"{UNSET}{name}").touch()
         if is_command:
             overrides |= {"PATH": path, "PYTHONUNBUFFERED": "1"}
         if files is not None or program is not None or is_command:

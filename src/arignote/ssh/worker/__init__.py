@@ -10,18 +10,23 @@ these files import little. Loader processes and other children of the worker get
 from __future__ import annotations
 
 
-def install(*, has_torch: bool) -> None:
-    """Patch Python's functions for files, and torch's barriers once torch has been imported."""
+def install() -> None:
+    """Make this process the worker if it may be, and patch Python's functions for files."""
     from arignote.ssh.worker import agent, place, program
 
     place.take()
     program.install()
-    if agent.find() is None:
-        return
-    from arignote.ssh.worker import files
+    if agent.find() is not None:
+        from arignote.ssh.worker import files
 
-    files.install()
-    if has_torch:
+        files.install()
+
+
+def install_barriers() -> None:
+    """Patch torch's barriers. These patches come last, so that they enclose all of our waits."""
+    from arignote.ssh.worker import agent
+
+    if agent.find() is not None:
         from arignote.ssh.worker import barriers
 
         barriers.install()

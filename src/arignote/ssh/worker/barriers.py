@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 
 from arignote.base import internals
-from arignote.base.internals.ddp import Collective, patches_of_barriers
+from arignote.base.internals.ddp import Collective, patches_of_barriers, patches_of_process_group
 from arignote.base.internals.imports import after_import
 from arignote.ssh.worker.files import noting_write, patch_safetensors, patch_sqlite, paths
 
@@ -27,7 +27,7 @@ def install() -> None:
     internals.Patch(lambda: torch, "save", noting_write).hold()
     if not dist.is_available():
         return
-    for patch in patches_of_barriers(_around):
+    for patch in (*patches_of_barriers(_around), *patches_of_process_group(_around_start)):
         patch.hold()
 
     def note_training(backward: Callable[..., None], *arguments: Any, **options: Any) -> None:
@@ -57,6 +57,19 @@ def _around(call: Collective, run: Callable[[], Any]) -> Any:
         leave()
         return result
     return _Work(result, leave)
+
+
+def _around_start(original: Callable[..., None], *arguments: Any, **options: Any) -> None:
+    """A training that follows another one in a shell script must find its results."""
+    # A worker's child may create a group of its own.
+    if os.getenv("ARIGNOTE_STARTED") != str(os.getpid()):
+        original(*arguments, **options)
+        return
+    rank, members = int(os.getenv("RANK", "0")), list(range(int(os.getenv("WORLD_SIZE", "1"))))
+    number = paths().agent.ask("enter", group="start", members=members, rank=rank)
+    original(*arguments, **options)
+    if number is not None:
+        _leave("start", number)
 
 
 def _leave(group: str, number: int) -> None:

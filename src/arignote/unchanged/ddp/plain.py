@@ -8,7 +8,7 @@ We list what is known to be safe, and `auto` stays with qsgd for all else. In a 
 - the script's collectives are small, carry no weight or gradient, and lie outside of the update.
 
 An *obstacle* is a text that says which of these conditions a script breaks. It completes the line
-"the workers keep the same weights, because ...". `step_hooks.py` reports the steps to `Watch`.
+"the workers go on averaging every step, because ...". `step_hooks.py` reports the steps to `Watch`.
 """
 
 from __future__ import annotations

@@ -39,7 +39,7 @@ def _install() -> None:
         if "ARIGNOTE_PLACE" in os.environ and os.environ.get("LOCAL_RANK", "0") == "0":
             sys.meta_path.insert(0, _TorchrunWatch())
         return
-    install(has_torch=False)
+    install()
 
 
 _start()
