@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from functools import partial
 
 import pytest
@@ -243,7 +242,7 @@ def test_the_printed_choice_repeats_the_bits(rule, hosts, one_in, is_sliced, mon
 
     def work(comm, text):
         worker = Worker(comm, text).train(9)
-        printed.append(re.match(r"\S+", worker.rule._state.choice.announcement["message"])[0])
+        printed.append(worker.rule._state.choice.announcement["message"].split()[-1])
         return worker.resumed(text).train(3).end()
 
     monkeypatch.setattr(amount, "measure", lambda *_: Link(0.0, 1e6))
