@@ -46,7 +46,8 @@ def train(**place):
         time.sleep(0.1)
     weights = [None] * size
     dist.all_gather_object(weights, model.module.weight.tolist(), dist.new_group())
-    say(f"digest {hashlib.sha256(repr(weights).encode()).hexdigest()}")
+    # The launcher over ssh shows equal lines only once.
+    say(f"digest {hashlib.sha256(repr(weights).encode()).hexdigest()} of {dist.get_rank()}")
     if "saves-long" in HABITS and rank:
         Path("saving").touch()
         time.sleep(300)
