@@ -17,9 +17,7 @@ TESTS = Path(__file__).parents[2]
 HABITS = TESTS / "support/worker_checks/auto_habits.py"
 HANDS_OVER = r"arignote: the link is slow.* will differ; auto hands (?:DDP|FSDP)\(\w+\) over to "
 HANDS_OVER += "{0} after {1} steps, and ARIGNOTE_RULE={0} repeats this choice\n"
-KEEPS = (
-    r"arignote: the workers go .*{}.*; auto keeps DDP\(\w+\) with qsgd, and ARIGNOTE_RULE=qsgd"
-)
+KEEPS = r"arignote: the workers go .*{}.*; auto keeps DDP\(\w+\) with qsgd, and ARIGNOTE_RULE=qsgd"
 
 STEPS_BEFORE = {
     "Plain": 4,
