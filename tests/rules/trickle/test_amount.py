@@ -14,6 +14,7 @@ from arignote.rules.trickle.amount import (
     Link,
     Senders,
     choose,
+    link_from,
     plan,
 )
 from arignote.rules.trickle.code import Code
@@ -77,3 +78,16 @@ def test_many_senders_get_denser_messages_if_they_have_time_for_them():
 def test_slices_are_chosen_only_if_they_are_worth_their_delay():
     assert planned(236_256, 4, 10, 0.017, latency=0.025) == (63, 3, False)
     assert planned(82_000_000, 8, 100, 0.5)[-1]
+
+
+@pytest.mark.parametrize("overlap", [0.0, 0.9])
+@pytest.mark.parametrize("burst", [0, 72e3])
+@pytest.mark.parametrize("rate", [5e4, 2.15e5, 2e6])
+def test_neither_a_burst_nor_overlapping_gathers_raise_the_measured_rate(rate, burst, overlap):
+    def time_two(size):
+        nonlocal burst
+        first, both = (0.001 + max(count * size - burst, 0) / rate for count in (1, 2))
+        burst = max(burst - 2 * size, 0)
+        return first + overlap * (both - first), both
+
+    assert link_from(time_two, 130_000).bytes_per_second == pytest.approx(rate, rel=0.1)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from dataclasses import dataclass, replace
-from functools import cache
+from functools import cache, partial
 
 import pytest
 
@@ -17,8 +17,8 @@ LATENCY = 0.025
 
 
 @cache
-def bytes_for(one_in):
-    return Code(one_in, [80_000_000]).message_bytes
+def bytes_for(one_in, weights=80_000_000):
+    return Code(one_in, [weights]).message_bytes
 
 
 @dataclass(frozen=True)
@@ -30,9 +30,14 @@ class World:
     is_blocked: bool = False
     """Whether a collective of the script waits behind the message in each step."""
     noise: float = 0.0
+    weights: int = 80_000_000
+
+    @property
+    def bytes_for(self):
+        return partial(bytes_for, weights=self.weights)
 
     def timing(self, amount, generator):
-        size = bytes_for(amount.one_in)
+        size = self.bytes_for(amount.one_in)
         transfer = size / self.rate
         if transfer < self.work:
             transfer = max(size - self.burst, 0) / self.rate
@@ -41,14 +46,14 @@ class World:
         return Timing(step + transfer * self.is_blocked, transfer)
 
     def best(self, fixed=OPEN):
-        return choose(Link(LATENCY, self.rate), self.work, bytes_for, fixed)
+        return choose(Link(LATENCY, self.rate), self.work, self.bytes_for, fixed)
 
 
 def changes_in(*phases, fixed=OPEN):
     """Return the step and the new amount of each change, for pairs of a world and its steps."""
     first = phases[0][0]
     follower = Follower(
-        first.best(fixed), fixed, bytes_for, Link(LATENCY, first.rate), Baseline(first.work)
+        first.best(fixed), fixed, first.bytes_for, Link(LATENCY, first.rate), Baseline(first.work)
     )
     generator = random.Random(0)
     changes = []
@@ -107,6 +112,29 @@ def test_a_failed_try_is_not_repeated_and_does_not_hide_a_faster_link():
     changes = changes_in((world, 1000), (replace(world, rate=1e7), 30))
     assert sum(step < 1000 for step, _ in changes) == 2
     assert changes[-1][1].one_in < changes[0][1].one_in
+
+
+SHAPED = World(rate=2.15e5, work=0.25, burst=72e3, weights=1_800_000)
+"""A whole message passes in the burst, and so seems to show a link that is 30 times as fast."""
+
+
+@pytest.mark.parametrize("noise", [0.0, 0.1])
+def test_a_burst_shortens_the_delay_but_is_not_taken_for_a_faster_link(noise):
+    world = replace(SHAPED, noise=noise)
+    assert world.best() == Amount(63, 2)
+    assert changes_in((world, 1000)) == [(15, Amount(63, 1))]
+
+
+def test_within_a_burst_the_amount_follows_the_steps_without_overloading_the_link():
+    changes = changes_in((SHAPED, 100), (replace(SHAPED, work=0.4), 100), (SHAPED, 100))
+    assert [amount for _, amount in changes] == [Amount(63, 1), Amount(31, 1), Amount(63, 1)]
+
+
+def test_a_faster_link_that_a_burst_hides_is_found_by_a_rare_guess():
+    amounts = [amount for _, amount in changes_in((SHAPED, 2500))]
+    assert amounts == [Amount(63, 1), *[Amount(31, 1), Amount(63, 1)] * 2]
+    changes = changes_in((SHAPED, 100), (replace(SHAPED, rate=1e7), 1000))
+    assert changes[-1][1] == Amount(15, 1)
 
 
 def test_a_link_that_recovers_just_after_a_change_is_followed():

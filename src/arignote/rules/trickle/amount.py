@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable
-from functools import cache
+from functools import cache, partial
 from typing import NamedTuple
 
 from arignote.base.lazy import torch
@@ -44,7 +44,8 @@ _LEAST_BYTES = 1 << 14
 _MOST_BYTES = 1 << 24
 _ENOUGH_SECONDS = 0.1
 _ENOUGH_LATENCIES = 4
-_BEYOND_A_BURST_BYTES = 1 << 18
+BURST_BYTES = 1 << 18
+"""We assume that a shaper may let so many bytes pass at once after a pause."""
 _WHAT = "trickle's measurement of the link"
 
 
@@ -57,6 +58,9 @@ class Link(NamedTuple):
     """With slices, the bytes are those of two hops, and each hop has the latency."""
     densest: int = DENSE
     """The least `one_in` that is worth sending."""
+    burst_bytes: float = 0.0
+    """So many bytes of a message arrive at once. That shortens its delay, but the link carries no
+    more in a step."""
 
 
 class Senders(NamedTuple):
@@ -76,16 +80,27 @@ class Amount(NamedTuple):
 
 def measure(gathers: Gathers, most_bytes: int) -> Link:
     """Time all-gathers of growing messages, not much beyond `most_bytes`; collective."""
-    latency = min(_time_two_gathers(gathers, 1)[0] for _ in range(2))
+    return link_from(partial(_time_two_gathers, gathers), most_bytes)
+
+
+def link_from(time_two: Callable[[int], tuple[float, float]], most_bytes: int) -> Link:
+    """Return the link that `time_two` shows, which acts like `_time_two_gathers`."""
+    latency = min(time_two(1)[0] for _ in range(2))
+    start_seconds = _ENOUGH_LATENCIES * latency
+    enough = _ENOUGH_SECONDS + start_seconds
+
+    def seconds_of_one(size: int) -> float:
+        first, both = time_two(size)
+        # The first one takes the latency and TCP's slow start. But the second one may overlap with
+        # it, and then adds too little.
+        return max(both - first, (both - start_seconds) / 2, both / 8)
 
     def seconds_for(size: int) -> float:
-        first, both = _time_two_gathers(gathers, size)
-        # Only what the second one adds counts. The first takes the latency, TCP's slow start, and
-        # the burst that a shaper allows. But if both arrive at once, the rate is not infinite.
-        return max(both - first, both / 8)
+        seconds = seconds_of_one(size)
+        # A part may have passed in a burst, which is now used up.
+        return seconds_of_one(size) if seconds >= enough and size < BURST_BYTES else seconds
 
-    largest = min(max(2 * most_bytes, _BEYOND_A_BURST_BYTES), _MOST_BYTES)
-    enough = _ENOUGH_SECONDS + _ENOUGH_LATENCIES * latency
+    largest = min(max(2 * most_bytes, BURST_BYTES), _MOST_BYTES)
     return Link(latency, measure_rate(seconds_for, _LEAST_BYTES, largest, enough, skips_sizes=True))
 
 
@@ -150,6 +165,8 @@ def _delay(link: Link, step_seconds: float, message_bytes: int) -> int:
     transfer_seconds = message_bytes / link.bytes_per_second
     # If even that message takes longer than a step, the link sets the pace.
     pace_seconds = max(step_seconds, transfer_seconds)
+    if transfer_seconds < step_seconds:
+        transfer_seconds = max(message_bytes - link.burst_bytes, 0) / link.bytes_per_second
     steps = (link.latency_seconds + transfer_seconds) / pace_seconds + _SLACK
     needed = math.ceil(steps)
     if link.hops == 2:

@@ -7,18 +7,20 @@ the same step, so they decide alike.
 A message is arriving from its header to its last byte. That time does not depend on when its
 sender began, or on a backlog before it, and it shows the link's rate even if the link is mostly
 idle. But it can be too short: a shaper lets a burst pass at once, and a worker that is behind the
-sender misses the beginning. So a larger message may fail, and is then not tried again soon.
+sender misses the beginning. So we keep the rate that we know as long as a burst explains the time,
+and only rarely doubt it. A larger message may still fail, and is then not tried again soon.
 """
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable
 from functools import cache
 from statistics import median
 from typing import NamedTuple
 
-from arignote.rules.trickle.amount import LADDER, Amount, Link, choose, fitting, harm
+from arignote.rules.trickle.amount import BURST_BYTES, LADDER, Amount, Link, choose, fitting, harm
 
 # No recorded measurement set these thresholds. On the simulated links of `test_follower.py`, they
 # must follow a change within 30 steps, and ignore noise, bursts and a few odd steps.
@@ -42,6 +44,11 @@ _FAILURE_STEPS = 100
 """A guess that is taken back within so many steps has failed."""
 _PATIENCE_STEPS = (100, 400, 1600, 3200)
 """The steps until the next guess, after one, two, three, and more failures in a row."""
+_TRUSTED_STEPS = 1000
+"""A burst may also hide that the link has become faster, which only a guess can show. One that
+fails costs about a window of steps, which is 1 % of this many."""
+_COLLAPSE_FACTOR = 2.0
+"""A link whose rate has fallen by this factor may soon recover, so we do not keep that rate."""
 
 
 class Timing(NamedTuple):
@@ -79,11 +86,22 @@ def work_seconds(timing: Timing, baseline: Baseline) -> float:
 
 def has_more_room(timing: Timing, baseline: Baseline) -> bool:
     """Return whether the steps have clearly become slower, or the link clearly faster."""
-    if timing.step_seconds > _CLEAR_FACTOR * baseline.step_seconds:
-        return True
+    is_slower = timing.step_seconds > _CLEAR_FACTOR * baseline.step_seconds
+    return is_slower or _is_link_faster(timing, baseline)
+
+
+def _is_link_faster(timing: Timing, baseline: Baseline) -> bool:
     saved = baseline.transfer_seconds - timing.transfer_seconds
     is_faster = baseline.transfer_seconds > _CLEAR_FACTOR * timing.transfer_seconds
     return is_faster and saved > _CLEAR_PART * timing.step_seconds
+
+
+def explain(known: Link, message_bytes: int, transfer_seconds: float) -> Link:
+    """Return the link that explains a transfer with a burst, and changes its rate the least."""
+    least_rate = (message_bytes - BURST_BYTES) / transfer_seconds
+    rate = min(max(known.bytes_per_second, least_rate), message_bytes / transfer_seconds)
+    burst_bytes = message_bytes - rate * transfer_seconds
+    return known._replace(bytes_per_second=rate, burst_bytes=burst_bytes)
 
 
 def reconsider(
@@ -109,7 +127,7 @@ class Follower:
     Args:
         fixed: the user's options; 0 leaves one open.
         bytes_for: returns the size of a message for a value of `one_in`.
-        link: only its rate is measured again.
+        link: only its rate and its burst are measured again. An infinite rate is unknown.
     """
 
     def __init__(
@@ -146,6 +164,8 @@ class Follower:
         usual = Timing(*map(median, zip(*self._timings, strict=True)))
         if self._steps == WINDOW:
             self.baseline = self._baseline_at(usual)
+        if self._steps >= _TRUSTED_STEPS or _is_link_faster(usual, self.baseline):
+            self._forget_rate()
         wanted = self._wanted(usual)
         direction = self._direction(wanted)
         if not direction:
@@ -160,8 +180,16 @@ class Follower:
         seconds = work_seconds(usual, self.baseline)
         self.baseline = self._baseline_at(usual)
         self._earlier_rate = link.bytes_per_second
+        known_rate = self.link.bytes_per_second
+        has_collapsed = _COLLAPSE_FACTOR * link.bytes_per_second < known_rate < math.inf
+        self.link = link
+        if has_collapsed and not self._has_guessed:
+            self._forget_rate()
         self._change(self._carefully(wanted) if is_guess else wanted, is_guess=is_guess)
         return link, seconds
+
+    def _forget_rate(self) -> None:
+        self.link = self.link._replace(bytes_per_second=math.inf)
 
     def _is_room_certain(self, timing: Timing) -> bool:
         if has_more_room(timing, self.baseline):
@@ -174,8 +202,12 @@ class Follower:
         return Baseline(*timing, timing.step_seconds - work_seconds(timing, self.baseline))
 
     def _link(self, timing: Timing) -> Link:
-        rate = self._bytes_for(self.amount.one_in) / timing.transfer_seconds
-        return self.link._replace(bytes_per_second=rate)
+        link = explain(self.link, self._bytes_for(self.amount.one_in), timing.transfer_seconds)
+        never_rests = timing.transfer_seconds >= work_seconds(timing, self.baseline)
+        # A burst shows only on a link that rests, and only beside a known rate.
+        if never_rests or math.isinf(self.link.bytes_per_second):
+            return link._replace(burst_bytes=self.link.burst_bytes)
+        return link
 
     def _wanted(self, timing: Timing) -> Amount:
         seconds = work_seconds(timing, self.baseline)
