@@ -144,8 +144,8 @@ def test_doctor_measures_and_prints_the_variables(netlab):
     assert [len(host["gflops"]) for host in found["hosts"].values()] == [1, 4]
     (link,) = found["links"]
     assert 0 < link["there_mbit"] < 30
-    # Noise can hide that the second host is slower. If it does not, the shares need a named rule.
-    rule = r"(auto|bsp/trickle ARIGNOTE_SHARES=\d+(,\d+){4})"
+    # Noise can hide that the second host is slower.
+    rule = r"auto( ARIGNOTE_SHARES=\d+(,\d+){4})?"
     assert re.search(f"on h1: export ARIGNOTE_RULE={rule} GLOO_SOCKET_IFNAME=eth0\n", text)
     assert text.endswith("nothing is wrong\nexit 0\n")
 

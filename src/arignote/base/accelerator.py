@@ -263,6 +263,10 @@ class Reading:
         self._host = tensor.detach().to("cpu", non_blocking=True, copy=True)
         self._arrival = None if tensor.is_cpu else Mark(tensor.device)
 
+    def is_ready(self) -> bool:
+        """Return whether the values have arrived."""
+        return self._arrival is None or self._arrival.done()
+
     def get(self) -> torch.Tensor:
         """Return the values; this waits only if they have not arrived yet."""
         if self._arrival is not None and not self._arrival.done():

@@ -79,17 +79,34 @@ _RANKS = ("OMPI_COMM_WORLD_RANK", "PMIX_RANK", "PMI_RANK", "SLURM_PROCID")
 _SIGKILL = 9
 """Windows lacks the name, and must get as far as the line that says to use Linux."""
 _handed_over_to = ""
+_has_gone_back = False
 
 
 def running_rule() -> str | None:
     """Return the rule that the variable names, or the one to which auto has handed over."""
+    return os.environ.get(RULE_VARIABLE) if _has_gone_back else rule_of_sessions()
+
+
+def rule_of_sessions() -> str | None:
+    """Return the `running_rule`, as it was before any `go_back`."""
     return _handed_over_to or os.environ.get(RULE_VARIABLE)
 
 
 def hand_over_to(rule: str) -> None:
     """Change the `running_rule`. The variable stays, because child processes inherit it."""
-    global _handed_over_to
-    _handed_over_to = rule
+    global _handed_over_to, _has_gone_back
+    _handed_over_to, _has_gone_back = rule, False
+
+
+def go_back() -> None:
+    """Let auto be the `running_rule` again, for the wrappers that are built from now on."""
+    global _has_gone_back
+    _has_gone_back = True
+
+
+def has_handed_over() -> bool:
+    """Return whether the `running_rule` is one to which auto has handed over."""
+    return bool(_handed_over_to) and not _has_gone_back
 
 
 def is_qsgd(rule: str | None) -> bool:

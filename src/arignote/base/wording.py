@@ -6,7 +6,7 @@ what it means to the user. The reason or the advice follows, and a rule's option
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from arignote.base.errors import quantity
 
@@ -79,15 +79,34 @@ def auto_stays(model: str, reason: str, option: str) -> str:
     )
 
 
-def auto_hands_over(
-    model: str, steps: int, seconds: tuple[float, float], rule: str, option: str
-) -> str:
-    """Return the line of a hand-over; `seconds` has the time of a step before and after it."""
-    before, after = (f"{1e3 * one:,.0f} ms" for one in seconds)
+def hardly_waits(share: float) -> str:
+    """Return a reason for `auto_stays`; `share` of a step waits."""
+    return f"only {share:.0%} of a step waits for the link in a trial with 4 bits"
+
+
+def link_is_not_the_cause(share: float) -> str:
+    """Return another such reason."""
     return (
-        f"the link is slow, so the workers stop waiting for it: a step should now take about "
-        f"{after} instead of {before}, but their weights will differ; auto hands {model} over to "
-        f"{rule} after {steps} steps, and {option} repeats this choice"
+        f"the link is too fast to explain that {share:.0%} of a step waits, which short steps or "
+        "busy cores may cause"
+    )
+
+
+def slow(seconds: tuple[float, float]) -> str:
+    """Return the usual reason of a hand-over; `seconds` has a step's time before and after it."""
+    before, after = (f"{1e3 * one:,.0f} ms" for one in seconds)
+    times = f": a step should now take about {after} instead of {before}" * (before != after)
+    return f"the link is slow, so the workers stop waiting for it{times}"
+
+
+BESIDE_TRICKLE = "an earlier model goes on under trickle, so the workers stop waiting for this one"
+
+
+def auto_hands_over(model: str, steps: int, reason: str, rule: str, option: str) -> str:
+    """Return the line of a hand-over."""
+    return (
+        f"{reason}, but their weights will differ; auto hands {model} over to {rule} after "
+        f"{steps} steps, and {option} repeats this choice"
     )
 
 
@@ -99,6 +118,119 @@ def takes_over(effects: Sequence[str], rule: str, what: str) -> str:
 def trickle_sends(sender: str, size: str, reason: str, remark: str, spec: str) -> str:
     """Return the line with the amount that trickle sends."""
     return f"{sender} sends {size} in a step ({reason}){remark} · {spec}"
+
+
+# What the run gains
+
+
+def gain(
+    hosts: int, factor: float, samples: tuple[int, int], cause: str, *, has_ended: bool
+) -> str:
+    """Return the line with the estimated gain.
+
+    Args:
+        samples: those of a step on all hosts, and on this one alone; 0 if they are unknown.
+        cause: what costs most, from one of the functions below; empty if the gain is good.
+    """
+    train, has = ("have trained", "had") if has_ended else ("train", "has")
+    parts = [f"{hosts} hosts {train} {_times(factor)} as fast as this one alone would (estimated)"]
+    if samples[0]:
+        parts.append(f"a step {has} {samples[0]:,} samples instead of {samples[1]:,}")
+    return "; ".join(filter(None, [*parts, cause]))
+
+
+def _times(factor: float) -> str:
+    return f"{factor:.2f} times" if factor < 0.95 else f"{factor:.1f} times"
+
+
+def is_slower(slow: str, fast: str, share: float) -> str:
+    """Return the cause for a slow host or worker, without its advice."""
+    return f"{slow} has {share:.0%} of the speed of {fast}, and holds the others up"
+
+
+def shares_would_help(option: str, factor: float, fast: str, *, knows_loader: bool) -> str:
+    """Return the advice for `is_slower`; `factor` is the gain with the shares."""
+    needs = "" if knows_loader else ", and the script a DataLoader with a DistributedSampler"
+    return (
+        f"{option} would divide the batches to match, for up to {_times(factor)}, but {fast} then "
+        f"needs more memory{needs}"
+    )
+
+
+TOO_FEW_FOR_SHARES = "with a larger batch, shares could divide it to match"
+NO_SHARES = "FSDP cannot give it a smaller batch, so use hosts of the same speed"
+_LONGER_STEPS = "use larger batches, or accumulate the gradients of several with no_sync"
+
+
+def link_costs(share: float, auto: str) -> str:
+    """Return the cause for a slow link; `auto` chooses that rule, if the run does not have it."""
+    return f"{share:.0%} of a step waits for the link: {f'use {auto}' if auto else _LONGER_STEPS}"
+
+
+def script_waits(share: float) -> str:
+    """Return the cause for a script that communicates itself."""
+    return (
+        f"the script's or its framework's own collectives take {share:.0%} of a step: call them "
+        "less often, for example by logging less often"
+    )
+
+
+def steps_are_short(seconds: float, share: float) -> str:
+    """Return the cause for a rule whose own work is large beside a step."""
+    return (
+        f"a step of {1e3 * seconds:,.0f} ms is so short that the exchange takes {share:.0%} of it: "
+        f"{_LONGER_STEPS}"
+    )
+
+
+# Weights that should be equal
+
+
+def weights_differ(
+    model: str,
+    names: Sequence[str],
+    workers: tuple[str, str],
+    steps: tuple[int, int],
+    option: Callable[[str], str],
+) -> str:
+    """Return the warning of qsgd.
+
+    Args:
+        steps: the first and the last one in which it may have begun; 0 stands for the start.
+        option: returns how the user chooses a rule.
+    """
+    return (
+        f"the workers' weights of {model} differ {_where(names, workers, steps)}, and qsgd does "
+        "not bring them together: one host probably has other code, settings or files, such as a "
+        "checkpoint of its own, or the script changes weights or gradients with a worker's own "
+        f"values; make them equal, or use {option('trickle')}"
+    )
+
+
+def frozen_weights_differ(
+    model: str,
+    names: Sequence[str],
+    workers: tuple[str, str],
+    steps: tuple[int, int],
+    option: Callable[[str], str],
+) -> str:
+    """Return the warning of trickle, with the arguments of `weights_differ`."""
+    return (
+        f"the workers' frozen weights of {model} differ {_where(names, workers, steps)} of "
+        "trickle, which never sends them: that does no harm to a moving average, but if the "
+        "script merges adapters into them, each worker trains another model, so use "
+        f"{option('qsgd')}"
+    )
+
+
+def _where(names: Sequence[str], workers: tuple[str, str], steps: tuple[int, int]) -> str:
+    first, last = steps
+    since = f"step {last}" if first >= last else f"one of the steps {first} to {last}"
+    more = f" and {len(names) - 1:,} more" * (len(names) > 1)
+    return (
+        f"between {workers[0]} and {workers[1]}, in {names[0]}{more}, "
+        f"since {since if first else 'the start'}"
+    )
 
 
 # Workers that train alone

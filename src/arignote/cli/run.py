@@ -65,9 +65,9 @@ def run(script: str, arguments: tuple[str, ...], dry_run: bool, module: bool, **
     settings, log = resolved.launch, resolved.recorder.log
     words = _checked_words(script, arguments, module=module)
     is_command = not command.is_script(words)
-    variables = rule_variables(given["rule"], given["exchange"], settings, given["shares"])
+    variables = rule_variables(given["rule"], given["exchange"], settings)
     if given["shares"] is not None:
-        check_shares(given["shares"], settings)
+        check_shares(given["shares"], settings, knows_workers=False)
         variables[SHARES_VARIABLE] = given["shares"]
     folder = Path(given["out"]) if given["out"] else None
     if folder is None and log != "none":
@@ -83,6 +83,8 @@ def run(script: str, arguments: tuple[str, ...], dry_run: bool, module: bool, **
         )
     if uses_ssh(settings, variables.get(RULE_VARIABLE), is_command=is_command):
         job = ssh_job(settings, words, variables, given)
+        # If the hosts' GPUs decide the number of workers, those check the shares themselves.
+        check_shares(given["shares"], settings, knows_workers=job.has_total or not job.counted)
         if dry_run:
             click.echo(job.shell())
             return 0
@@ -92,6 +94,7 @@ def run(script: str, arguments: tuple[str, ...], dry_run: bool, module: bool, **
         if folder is None:
             return run_over_ssh(job, [])
         return record(folder, log, lambda asked: run_over_ssh(job, asked))
+    check_shares(given["shares"], settings)
     if is_command:
         raise UserError(
             f"{shlex.join(words[:2])} is no Python script, and only a run over ssh takes other "

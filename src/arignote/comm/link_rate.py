@@ -12,6 +12,7 @@ import os
 import time
 from dataclasses import replace
 from functools import partial
+from typing import Literal
 
 from arignote.base.errors import UserError
 from arignote.base.lazy import torch
@@ -26,6 +27,7 @@ _LEAST_BYTES = 1 << 17
 _MOST_BYTES = 1 << 26
 _MESSAGE_BYTES = 1 << 18
 _ENOUGH_SECONDS = 0.03
+_ROUND_TRIPS = 6
 _TAG = 5
 _WHAT = "the measurement of the link between the hosts"
 
@@ -53,12 +55,25 @@ def find_link_rate(comm: Communicator, *, may_measure: bool = True) -> LinkRate:
         given = int(text)
         if not (given or may_measure):
             return LinkRate()
-        comm.link_rate = LinkRate(given or coarse(_measure(comm)), "set" if given else "measured")
+        source: Literal["set", "measured"] = "set" if given else "measured"
+        comm.link_rate = LinkRate(given or coarse(measure_mbit(comm)), source)
     return replace(comm.link_rate)
 
 
-def _measure(comm: Communicator) -> float:
-    """Return the Mbit/s of the slowest link, while each host sends to the next one."""
+def measure_round_trip(comm: Communicator) -> float:
+    """Return the seconds of a round trip, at the best of a few tries; collective."""
+    tries = []
+    for _ in range(_ROUND_TRIPS):
+        begun = time.perf_counter()
+        # A worker that comes late may pass the first one at once.
+        comm.synchronize(_WHAT)
+        comm.synchronize(_WHAT)
+        tries.append(time.perf_counter() - begun)
+    return float(max(comm.allgather_object(min(tries), _WHAT)))
+
+
+def measure_mbit(comm: Communicator) -> float:
+    """Return the Mbit/s of the slowest link, while each host sends to the next; collective."""
     _pass_on(comm, 1)  # This opens the connections.
     seconds_for = partial(_pass_on, comm)
     rate = measure_rate(seconds_for, _LEAST_BYTES, _MOST_BYTES, _ENOUGH_SECONDS, confirms=True)

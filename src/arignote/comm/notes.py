@@ -30,6 +30,8 @@ class Topic(IntEnum):
     PROGRESS = 106
     SLOTS = 108
     SPEED = 110
+    GAIN = 112
+    WEIGHTS = 114
 
 
 class Note(NamedTuple):

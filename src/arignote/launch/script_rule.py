@@ -6,7 +6,7 @@ import os
 import sys
 from pathlib import Path
 
-from arignote.base.control import EXCHANGE_VARIABLE, RULE_VARIABLE, SHARES_VARIABLE, is_qsgd
+from arignote.base.control import EXCHANGE_VARIABLE, RULE_VARIABLE, is_qsgd
 from arignote.base.errors import UserError
 from arignote.config.exchange_spec import AUTO, ExchangeSpec
 from arignote.config.rule_spec import RuleSpec
@@ -19,13 +19,11 @@ _AUTOLOAD = "TORCH_DEVICE_BACKEND_AUTOLOAD"
 """Unless it is 1, `import torch` does not call our entry point."""
 
 
-def rule_variables(
-    rule: str | None, exchange: str | None, settings: Launch, shares: str | None = None
-) -> dict[str, str]:
+def rule_variables(rule: str | None, exchange: str | None, settings: Launch) -> dict[str, str]:
     """Return the variables that give a script this rule and exchange; none if it gets no rule.
 
     Args:
-        rule, exchange, shares: the flags. Without a flag, the launcher's own variable counts.
+        rule, exchange: the flags. Without a flag, the launcher's own variable counts.
 
     Raises:
         UserError: one is unknown, they do not suit each other, or a script cannot use the rule.
@@ -39,7 +37,7 @@ def rule_variables(
     if os.environ.get(_AUTOLOAD, "1") != "1":
         raise UserError(f"{_AUTOLOAD} keeps torch from loading the rule into a script: unset it")
     if rule is not None and is_qsgd(rule):
-        checked_options(rule, exchange, shares or os.environ.get(SHARES_VARIABLE))
+        checked_options(rule, exchange)
         return {RULE_VARIABLE: rule, EXCHANGE_VARIABLE: AUTO}
     rule_spec = RuleSpec("bsp" if rule is None else rule)
     exchange_spec = ExchangeSpec(AUTO if exchange is None else exchange)
@@ -56,11 +54,11 @@ def rule_variables(
     return variables
 
 
-def check_shares(text: str, settings: Launch) -> None:
+def check_shares(text: str | None, settings: Launch, *, knows_workers: bool = True) -> None:
     """Raise a UserError unless `text` is empty, or has a share for each worker of the whole run."""
     if not text:
         return
-    shares = Shares.parse(text, settings.workers)
+    shares = Shares.parse(text, settings.workers if knows_workers else text.count(",") + 1)
     if 0 < settings.min_workers < settings.workers:
         raise UserError(f"{shares.option} needs all its workers: leave out --min-workers")
 

@@ -43,7 +43,7 @@ class Stepping(EntryPoint):
         self.division = division_for(session.rule)
         self._weighting: Weighting | None = None
         if self.division is not None:
-            self._weighting = Weighting(self.division, session.rule)
+            self._weighting = Weighting(self.division, session.rule.comm, session.rule)
 
     def on_pass(self) -> None:
         weighting = self._weighting

@@ -53,6 +53,7 @@ class Process:
         loops: the open loops over sharded loaders.
         before_leaving: it is called when the script ends, and returns whether this worker has
             ended its training without the others. If not, all workers close together.
+        last_words: these are called first when the script has ended well, and must not wait.
     """
 
     def __init__(self, rendezvous: Rendezvous | None = None) -> None:
@@ -62,6 +63,7 @@ class Process:
         self.sharded = 0
         self.loops = Loops()
         self.before_leaving: Callable[[], bool] = lambda: False
+        self.last_words: list[Callable[[], None]] = []
         self.pid = os.getpid()
         self._rank = 0
         self._size = 0
@@ -173,6 +175,8 @@ class Process:
             report = failure.describe(UserError(str(self._status)), self._rank)
             failure.write_report(report.model_copy(update={"exit_code": 1}))
         try:
+            while self.last_words and self._status is None:
+                self.last_words.pop()()
             self.loops.before_collective()
             if not self.before_leaving():
                 for attachment in list(self.attachments):

@@ -186,36 +186,50 @@ def check_same_shares(comm: Communicator) -> None:
 _division: Division | None = None
 
 
-def division_for(rule: Rule) -> Division | None:
-    """Return the division for a new session, which all share; None without shares.
+def division_for(rule: Rule, *, is_new: bool = True) -> Division | None:
+    """Return the division for a session; see `division_among`.
 
     Raises:
         UserError: the shares do not suit the workers or the rule.
+    """
+    if rule.options.asynchronous and (text := os.environ.get(SHARES_VARIABLE)):
+        raise UserError(
+            f"{shares_option(text)} is for synchronous rules; with this one, each worker takes "
+            "batches at its own speed anyway: leave it out"
+        )
+    return division_among(rule.comm, is_new=is_new)
+
+
+def division_among(comm: Communicator, *, is_new: bool) -> Division | None:
+    """Return the division that all modules share; None without shares.
+
+    Args:
+        is_new: whether a module begins to train, and does not only get another rule.
+
+    Raises:
+        UserError: the shares do not suit the workers.
     """
     global _division
     text = os.environ.get(SHARES_VARIABLE)
     if not text:
         return None
-    shares = Shares.parse(text, rule.comm.size, shares_option(text))
-    if rule.options.asynchronous:
-        raise UserError(
-            f"{shares.option} is for synchronous rules; with this one, each worker takes batches "
-            "at its own speed anyway: leave it out"
-        )
-    if rule.comm.size == 1:
+    shares = Shares.parse(text, comm.size, shares_option(text))
+    if comm.size == 1:
         return None
     if _division is None or _division.shares != shares:
-        _division = Division(shares, rule.comm.rank)
+        _division = Division(shares, comm.rank)
     changed_batches.current = _division.changed
-    _division.forget()
+    if is_new:
+        _division.forget()
     return _division
 
 
 class Weighting:
-    """Tells the rule of one session how the batches are divided."""
+    """Checks how the batches of one module are divided, and tells its session's rule, if any."""
 
-    def __init__(self, division: Division, rule: Rule) -> None:
+    def __init__(self, division: Division, comm: Communicator, rule: Rule | None = None) -> None:
         self.division = division
+        self._comm = comm
         self._rule = rule
         self.has_begun = False
         # A resumed script may validate or save before its first step.
@@ -237,7 +251,7 @@ class Weighting:
 
     def _compare_first_batch(self, epoch: Epoch, shapes: Sequence[torch.Size]) -> None:
         own = epoch.full, [list(shape) for shape in shapes]
-        found = self._rule.comm.allgather_object(own, "the first batch")
+        found = self._comm.allgather_object(own, "the first batch")
         if any(counts != found[0][0] for counts, _ in found):
             advice = "give all workers the same batch size, and put all in training mode"
             raise self.division.refusal("has unlike loaders on its workers", advice)
@@ -247,6 +261,8 @@ class Weighting:
 
     def tell_rule(self, counts: tuple[float, ...]) -> None:
         """Let the workers weigh in this ratio from the rule's next step on."""
+        if self._rule is None:
+            return
         # Workers under qsgd import this file, and need no rule.
         from arignote.rules.driver import Driver
 

@@ -95,6 +95,11 @@ def detach(session: Session, *, keeps_buffers: bool = False) -> None:
         _divide_parameters(process())
 
 
+def end_dropped() -> None:
+    """End the sessions whose modules the script has dropped on any worker; collective."""
+    _make_room(process(), set(), keeps_buffers=True)
+
+
 def _check_run(here: Process, rule: RuleSpec) -> None:
     groups = here.groups
     if rule.options.asynchronous:

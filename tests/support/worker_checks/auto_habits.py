@@ -35,7 +35,9 @@ FEATURES, OUTPUTS, STEPS, LATER = 24, 4, 60, 12
 
 def pretend_link(share):
     """From now on, qsgd finds that a step takes a second, of which `share` waits for the link."""
+    from arignote.unchanged.ddp import auto
     from arignote.unchanged.qsgd.choice import Timing
+    from arignote.unchanged.qsgd.decision import Link
     from arignote.unchanged.qsgd.timer import Timer
 
     agree = Timer.agree
@@ -45,6 +47,7 @@ def pretend_link(share):
         return Timing(share, 1.0)
 
     Timer.agree = agree_on_share
+    auto.measure_link = lambda _: Link(1.0, 1.0)
 
 
 class Plain:
@@ -111,6 +114,93 @@ class OwnCheckpoints(FastLink):
     def train(self):
         self.net[0].bias.data += self.rank
         super().train()
+
+
+class BusyCores(Plain):
+    def train(self):
+        from arignote.unchanged.ddp import auto
+        from arignote.unchanged.qsgd.decision import Link
+
+        auto.measure_link = lambda _: Link(1.25e8, 0.001)
+        super().train()
+
+
+class SecondStage(Plain):
+    """The first model, its wrapper and its optimizer stay alive."""
+
+    def second(self):
+        from torch.distributed.optim import ZeroRedundancyOptimizer
+
+        self.net = self.build()
+        self.model = self.wrap()
+        self.optimizer = ZeroRedundancyOptimizer(self.net.parameters(), torch.optim.SGD, lr=0.4)
+
+    def train(self):
+        for step in range(LATER):
+            self.step(step)
+        self.first = self.model, self.optimizer
+        self.second()
+        super().train()
+
+
+class SecondStageOfTheSameModule(SecondStage):
+    def build(self):
+        return getattr(self, "net", None) or super().build()
+
+
+class SecondStageWithJoin(SecondStage):
+    def train(self):
+        for step in range(LATER):
+            self.step(step)
+        self.second()
+        self.optimizer = self.make_optimizer()
+        with self.model.join():
+            for step in range(LATER * (1 + self.rank)):
+                self.step(step)
+        Plain.train(self)
+
+
+class OptimizerGoesOn(SecondStage):
+    """Its state has come to differ under trickle, and would now drive the weights apart."""
+
+    def make_optimizer(self):
+        return torch.optim.AdamW(self.net.parameters(), 0.1)
+
+    def second(self):
+        pretend_link(0.05)
+        self.model = self.wrap()
+
+
+class SecondPlainStage(SecondStage):
+    def second(self):
+        Plain.__init__(self)
+
+
+class FirstModelTrainsOn(Plain):
+    def train(self):
+        for step in range(LATER):
+            self.step(step)
+        pretend_link(0.05)
+        other = Plain()
+        for step in range(STEPS):
+            self.step(step)
+            other.step(step)
+        assert other.run()["unexplained"] < 0.1
+
+
+class MergedAdapters(Plain):
+    def build(self):
+        return nn.Sequential(LowRank())
+
+    def make_optimizer(self):
+        return torch.optim.AdamW(self.net.parameters(), 0.05)
+
+    def step(self, step):
+        super().step(step)
+        if step == LATER + 2:
+            layer = self.net[0]
+            layer.base = nn.Parameter(layer.weight.detach(), requires_grad=False)
+            layer.up.data.zero_()
 
 
 class StaticGraph(Plain):

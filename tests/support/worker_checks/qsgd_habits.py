@@ -207,6 +207,26 @@ def optimizer_that_divides_its_work():
 
 
 @habit
+def sharpness_aware():
+    """In each synchronizing pass, a worker has moved its weights by its own gradient."""
+    model = DDP(Net(), **SMALL)
+    optimizer = torch.optim.SGD(model.parameters(), 0.02)
+    for step in range(5):
+        with model.no_sync():
+            loss_of(model, step).backward()
+        before = [one.data.clone() for one in model.parameters()]
+        for one in model.parameters():
+            one.data += 0.01 * one.grad
+        optimizer.zero_grad()
+        loss_of(model, step).backward()
+        for one, values in zip(model.parameters(), before, strict=True):
+            one.data.copy_(values)
+        optimizer.step()
+        optimizer.zero_grad()
+    return model
+
+
+@habit
 def sparse_gradients():
     net = nn.Sequential(nn.Embedding(9, 11, sparse=True), Net())
     nn.init.normal_(net[0].weight)

@@ -76,14 +76,9 @@ def test_a_host_with_several_workers_sends_one_message(monkeypatch, given, rule)
     assert list(found.variables.values()) == [{"ARIGNOTE_RULE": rule}] * 2
 
 
-@pytest.mark.parametrize(
-    ("given", "variables"),
-    [
-        ("", {"ARIGNOTE_RULE": "bsp/trickle", "ARIGNOTE_SHARES": "2,1,1"}),
-        ("auto", {"ARIGNOTE_RULE": "auto"}),
-    ],
-)
-def test_auto_is_never_advised_together_with_shares(monkeypatch, given, variables):
+@pytest.mark.parametrize("given", ["", "auto"])
+def test_auto_is_advised_together_with_shares(monkeypatch, given):
+    variables = {"ARIGNOTE_RULE": "auto", "ARIGNOTE_SHARES": "2,1,1"}
     monkeypatch.setenv("ARIGNOTE_RULE", given)
     found = examined(monkeypatch, host("cpu", 100), host("cpu", 50, 50))
     assert list(found.variables.values()) == [variables] * 2

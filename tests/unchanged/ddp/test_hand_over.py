@@ -29,7 +29,6 @@ STEPS_BEFORE = {
     "Evaluation": 4,
     "Copies": 4,
     "OwnConstants": 4,
-    "LoadAndWrapAgain": 4,
     "Adapters": 4,
     "HarmlessHooks": 4,
     "FreedBuckets": 4,
@@ -37,6 +36,7 @@ STEPS_BEFORE = {
 """The habits that are handed over, with the steps that their wrapper has made by then."""
 REASONS = {
     "FastLink": "only 5% of a step waits",
+    "BusyCores": "too fast to explain that 90% of a step waits",
     "Join": r"uses join\(\)",
     "Subclass": "does not know the optimizer SGD",
     "Lookahead": "does not know the optimizer Slow",
@@ -96,6 +96,7 @@ def check_handed_over(ended, rule="trickle", steps=4):
         assert one.has_learned and len(re.findall(line, one.said)) == 1, f"{name}: {one}"
         # Only qsgd would have left the workers identical.
         assert one.results[0] != one.results[-1] and "auto keeps" not in one.said, f"{name}: {one}"
+        assert "weights of DDP" not in one.said, f"{name}: {one}"
 
 
 def check_kept(ended):
@@ -121,6 +122,19 @@ def test_plain_habits_are_handed_over(cli):
 def test_other_habits_stay_with_qsgd(cli, overwrites):
     habits = [name for name in REASONS if name.endswith("Overwrites") == overwrites]
     check_kept(run_jobs(cli, "ab", habits))
+
+
+@pytest.mark.slow
+def test_a_new_wrapper_is_judged_anew(cli):
+    stay = ["SecondStage", "SecondStageOfTheSameModule", "SecondStageWithJoin", "OptimizerGoesOn"]
+    follow = ["SecondPlainStage", "LoadAndWrapAgain", "FirstModelTrainsOn"]
+    for name, one in run_jobs(cli, "ab", stay + follow).items():
+        choices = ["hands", "keeps" if name in stay else "hands"]
+        assert one.has_learned, f"{name}: {one}"
+        assert re.findall("; auto (hands|keeps) ", one.said) == choices, f"{name}: {one}"
+        assert (one.results[0] == one.results[1]) == (name in stay), f"{name}: {one}"
+        assert ("an earlier model goes on" in one.said) == (name == "FirstModelTrainsOn"), one
+        assert "weights of DDP" not in one.said, f"{name}: {one}"
 
 
 @pytest.mark.slow
@@ -164,7 +178,8 @@ def test_a_habit_that_begins_later_gets_a_message_that_names_qsgd(cli):
     [
         ("aa", "Plain", "all its workers are on one host; auto leaves .* as plain DDP\n$"),
         ("ab", "OwnHook", "it has another .* hook.*; auto leaves .* as plain DDP\n$"),
-        ("ab", "OwnCheckpoints", "weights .* differ, .* checkpoint of its own"),
+        ("ab", "OwnCheckpoints", "weights .* differ .* since the start, .* checkpoint of its own"),
+        ("ab", "MergedAdapters", "frozen weights .* in 0.base, .* ARIGNOTE_RULE=qsgd\n"),
     ],
 )
 def test_what_else_a_line_says(cli, hosts, habit, words):
@@ -306,7 +321,7 @@ def test_the_trainer_counts_its_tokens_alone_from_the_right_step_on(cli):
     ("arguments", "words"),
     [
         ("train digits-cnn --rule auto", "auto only serves a script"),
-        ("run -n 2 --rule auto --shares 1,2 train.py", "the shares are 1,2: .* bsp or trickle"),
+        ("run -n 2 --rule auto --shares 1,2,3 train.py", "does not fit the number of workers"),
         ("run -n 2 --rule auto:bits=4 train.py", "the rule auto has no options"),
     ],
 )

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+import sys
 from pathlib import Path
 
+import pretended_hosts
 import pytest
-from torch_launch import run_workers
-from unchanged_runs import DRIVER, check_against_torchrun
+from torch_launch import run_launcher, run_workers
+from unchanged_runs import DRIVER, check_against_torchrun, names
 
 TESTS = Path(__file__).parents[2]
 PLAIN = ("plain", "plain-resumed", "drop-last", "processes", "read-ahead", "cycle")
@@ -45,6 +47,39 @@ def test_bsp_ends_with_the_weights_of_torchrun(cli, shares, counts, kinds):
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(800)
+@pytest.mark.parametrize(
+    ("hosts", "shares", "counts", "kinds"),
+    [
+        pytest.param("ab", "2,1", (8, 4), ("plain", "read-ahead", *FRAMEWORKS), id="two hosts"),
+        pytest.param("aab", "4,2,1", (10, 5, 3), ("plain", "processes"), id="three workers"),
+        pytest.param("aa", "2,1", (8, 4), ("plain",), id="one host"),
+    ],
+)
+def test_qsgd_with_32_bits_ends_with_the_weights_of_torchrun(cli, hosts, shares, counts, kinds):
+    jobs = [f"uneven-{kind}" for kind in kinds]
+    command = sys.executable, pretended_hosts.__file__, hosts, DRIVER
+    variables = {"ARIGNOTE_RULE": "qsgd", "ARIGNOTE_SHARES": shares}
+    variables["LOCAL_WORLD_SIZE"] = str(len(hosts))
+    said = run_launcher(cli, *command, *names(["qsgd:bits=32"], jobs), **variables).stderr
+    assert said.count(f"batches of {' + '.join(map(str, counts))} samples") == 1
+    assert "did not train" not in said and "weights of DDP" not in said
+    (cli.folder / "qsgd:bits=32").rename(cli.folder / "bsp")
+    for job in jobs:
+        files = sorted((cli.folder / "bsp" / job).glob("sizes-*.json"))
+        assert counts in zip(*(json.loads(file.read_text()) for file in files), strict=True), job
+    check_against_torchrun(cli.folder, cli.environment, len(counts), names(["bsp"], jobs))
+
+
+def test_other_habits_under_qsgd_and_auto(cli):
+    script = TESTS / "support/worker_checks/qsgd_shares.py"
+    path = f"{TESTS / 'support/helpers'}:{cli.environment['PYTHONPATH']}"
+    variables = {"ARIGNOTE_RULE": "auto", "ARIGNOTE_SHARES": "3,1", "PYTHONPATH": path}
+    first, _ = pretended_hosts.run_on_hosts(cli, "ab", script, **variables)
+    assert first.stderr.count("auto hands") == 1 and "does not apply" not in first.stderr
+
+
+@pytest.mark.slow
 def test_the_trainer_trickles_with_shares_and_without_collectives_in_its_steps(cli):
     job = "trickle:one_in=3,delay=2/trainer"
     ended = cli("run", "-n", "2", "--rule", "bsp", "--shares", "2,1", DRIVER, job, timeout=200)
@@ -70,7 +105,7 @@ def test_attach_the_other_rules_and_the_refusals(cli):
         ),
         (
             [TESTS / "unchanged/ddp/user_scripts/images.py"],
-            "needs a rule to use shares: add --rule bsp",
+            "needs a rule to use shares: add --rule auto",
         ),
         ([TESTS / "compat/horovod/user_scripts/accumulate.py"], "not Horovod"),
         (["asynchronous.py"], "is for synchronous rules"),
@@ -91,7 +126,7 @@ def test_a_refusal_is_one_line(cli, words, line):
 def test_shares_without_a_rule_are_not_ignored_under_other_launchers(cli):
     script = TESTS / "unchanged/ddp/user_scripts/uneven.py"
     ended = run_workers(cli, 2, script, "plain", code=2, ARIGNOTE_SHARES="2,1")
-    assert "needs a rule to use shares: add ARIGNOTE_RULE=bsp" in ended[0].stderr
+    assert "needs a rule to use shares: add ARIGNOTE_RULE=auto" in ended[0].stderr
     assert "Traceback" not in ended[0].stderr
 
 

@@ -6,7 +6,7 @@ import torch
 from arignote.recorder.phases import HostClock
 from arignote.unchanged.qsgd import timer as timers
 from arignote.unchanged.qsgd.choice import Timing
-from arignote.unchanged.qsgd.decision import FIRST_LOOK, trickle_pays
+from arignote.unchanged.qsgd.decision import FIRST_LOOK, Link, trickle_pays
 
 
 @pytest.fixture
@@ -40,6 +40,21 @@ def timing_of(monkeypatch):
 )
 def test_more_hosts_need_a_longer_wait(hosts, link, pays):
     assert trickle_pays(Timing(link, 1 + link), hosts) is pays
+
+
+@pytest.mark.parametrize(
+    ("mbit", "round_trip", "message_bytes", "step", "pays"),
+    [
+        pytest.param(1000, 0.0005, 20, 0.002, False, id="five weights"),
+        pytest.param(1000, 0.002, 1e5, 0.1, False, id="busy cores"),
+        pytest.param(10, 0.0005, 1e5, 0.1, True, id="bytes"),
+        pytest.param(1000, 0.03, 20, 0.1, True, id="latency"),
+        pytest.param(1000, 0.005, 20, 4, False, id="too little latency"),
+    ],
+)
+def test_only_a_wait_that_the_link_explains_counts(mbit, round_trip, message_bytes, step, pays):
+    explained = Link(mbit / 8e-6, round_trip).explains(message_bytes)
+    assert trickle_pays(Timing(step / 2, step), 2, explained=explained) is pays
 
 
 def test_coding_on_a_cpu_is_no_wait_for_the_link(timing_of):

@@ -14,7 +14,8 @@ HABITS = TESTS / "support/worker_checks/qsgd_habits.py"
 MORE_HOSTS = "aa", "aab", "abc", "abab", "abcc"
 HOSTS = ["ab", *(pytest.param(one, marks=pytest.mark.slow) for one in MORE_HOSTS)]
 USUAL_LINES = (
-    ".*( travel .*qsgd:bits|qsgd leaves DDP.* as plain DDP| connect through the master port)"
+    ".*( travel .*qsgd:bits|qsgd leaves DDP.* as plain DDP| connect through the master port"
+    "|times as fast as this one alone)"
 )
 
 
@@ -148,7 +149,7 @@ def test_a_line_says_if_the_hook_does_not_run(cli, script, how, words):
 @pytest.mark.parametrize(
     ("how", "variables", "words"),
     [
-        ("", {"ARIGNOTE_SHARES": "1,2"}, "the shares are 1,2: .* bsp or trickle"),
+        ("", {"ARIGNOTE_SHARES": "1,2"}, "cannot serve a script that draws its own batches"),
         ("", {"ARIGNOTE_RULE": "qsgd:bits=2"}, "bits.*'32', '8' or '4'"),
         ("attach", {"ARIGNOTE_RULE": ""}, "qsgd only serves a script with .* use the rule bsp"),
     ],
@@ -164,7 +165,6 @@ def test_what_it_cannot_serve_gets_one_line(cli, script, how, variables, words):
         ("train digits-cnn --rule qsgd", "for arignote train and attach, use the rule bsp"),
         ("run -n 2 --rule bsp/qsgd train.py", "qsgd cannot be the rule across hosts"),
         ("run -n 2 --rule qsdg train.py", "did you mean 'qsgd'"),
-        ("run -n 2 --rule qsgd --shares 1,2 train.py", "the shares are 1,2"),
         ("run -n 2 --rule qsgd --exchange ring train.py", "the exchange is ring"),
     ],
 )

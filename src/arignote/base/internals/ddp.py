@@ -193,6 +193,11 @@ def _ddp() -> Any:
     return torch.nn.parallel.DistributedDataParallel
 
 
+def has_our_reducer(ddp: Any) -> bool:
+    """Return whether the wrapper has our reducer in place of torch's."""
+    return type(vars(ddp).get("reducer")) is _StandIn
+
+
 def can_replace_reducer() -> bool:
     """Return whether DDP still creates and calls its reducer where we expect that."""
     helper, before, after = (
@@ -209,16 +214,23 @@ def patches_of_ddp(
     new_reducer: Callable[[Any], Reducer],
     after_backward: Callable[[], None],
     refuse: Callable[[str], None],
+    is_ours: Callable[[dict[str, Any] | None], bool],
 ) -> list[Patch]:
     """Return the patches that give each DDP module the reducer `new_reducer(module)`.
 
-    `refuse` raises an error for a feature that needs torch's reducer.
+    Args:
+        refuse: raises an error for a feature that needs torch's reducer.
+        is_ours: returns whether a wrapper gets our reducer. Before a constructor, it gets its
+            arguments.
     """
 
     def wrap_constructor(original: Any) -> Any:
         @functools.wraps(original)
         def construct(ddp: Any, *arguments: Any, **options: Any) -> None:
             given = inspect.signature(original).bind(ddp, *arguments, **options)
+            if not is_ours(given.arguments):
+                original(ddp, *arguments, **options)
+                return
             syncs = given.arguments.get("init_sync", True)
             # The rule does that, and sends only the tensors that differ.
             given.arguments["init_sync"] = False
@@ -232,14 +244,17 @@ def patches_of_ddp(
         return construct
 
     def wrap_helper(original: Any) -> Any:
-        def give_reducer(ddp: Any, *_: object, **__: object) -> None:
-            ddp.reducer = ddp.logger = not_compiled(_StandIn)(new_reducer(ddp), refuse)
+        def give_reducer(ddp: Any, *arguments: Any, **options: Any) -> None:
+            if is_ours(None):
+                ddp.reducer = ddp.logger = not_compiled(_StandIn)(new_reducer(ddp), refuse)
+            else:
+                original(ddp, *arguments, **options)
 
         return give_reducer
 
     def wrap_forward(original: Any) -> Any:
         def before_forward(ddp: Any, /, *inputs: Any, **named: Any) -> Any:
-            if torch.is_grad_enabled():
+            if torch.is_grad_enabled() and type(vars(ddp).get("reducer")) is _StandIn:
                 ddp.reducer.ours.before_forward((inputs, named))
             return original(ddp, *inputs, **named)
 
@@ -284,6 +299,18 @@ def patches_of_collectives(around: Callable[[Collective, Callable[[], Any]], Any
 def patches_of_barriers(around: Callable[[Collective, Callable[[], Any]], Any]) -> list[Patch]:
     """Like `patches_of_collectives`, but only for barriers and the collectives of objects."""
     return _patches_of([one for one in _COLLECTIVES if "barrier" in one or "object" in one], around)
+
+
+def patch_of_waits(around: Callable[[Callable[[], Any]], Any]) -> Patch:
+    """Return the patch that turns the wait for an asynchronous collective into `around(wait)`."""
+
+    def wrap(original: Any) -> Any:
+        def wait(work: Any, *arguments: Any, **options: Any) -> Any:
+            return around(functools.partial(original.__get__(work), *arguments, **options))
+
+        return not_compiled(wait)
+
+    return Patch(lambda: torch.distributed.Work, "wait", wrap)
 
 
 def _patches_of(names: Iterable[str], around: Callable[..., Any]) -> list[Patch]:

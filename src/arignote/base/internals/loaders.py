@@ -60,6 +60,26 @@ def patches_of_loaders(begin: Callable[[Any], Iteration]) -> list[Patch]:
     ]
 
 
+def patches_of_batches(note: Callable[[Any], None]) -> list[Patch]:
+    """Return the patches that call `note(batch_sampler)` for each batch that a loader returns."""
+
+    def wrap(original: Any) -> Any:
+        @functools.wraps(original)
+        def next_batch(iterator: Any) -> Any:
+            batch = original(iterator)
+            note(getattr(iterator, "_index_sampler", None))
+            return batch
+
+        return next_batch
+
+    # A patch of `__next__` would keep that of `patches_of_loaders` from being taken out.
+    loaders: Any = torch.utils.data.dataloader
+    return [
+        Patch(lambda: loaders._SingleProcessDataLoaderIter, "_next_data", wrap),
+        Patch(lambda: loaders._MultiProcessingDataLoaderIter, "_next_data", wrap),
+    ]
+
+
 def _wrap_next(original: Any) -> Any:
     @functools.wraps(original)
     def next_batch(iterator: Any) -> Any:

@@ -15,7 +15,8 @@ from typing import Any, Protocol
 
 from arignote.base.internals.assumptions import assumption, works
 from arignote.base.internals.compiler import not_compiled
-from arignote.base.internals.patches import Holder, Patch
+from arignote.base.internals.ddp import has_our_reducer
+from arignote.base.internals.patches import Patch
 from arignote.base.lazy import torch
 
 HOOKS = "how DDP takes a communication hook"
@@ -49,13 +50,28 @@ class Wrapper:
 
 def averaged_parameters(module: torch.nn.Module) -> list[torch.nn.Parameter]:
     """Return the parameters whose gradients DDP will average. The others may differ by worker."""
+    return [one for one in common_parameters(module).values() if one.requires_grad]
+
+
+def common_parameters(module: torch.nn.Module) -> dict[str, torch.nn.Parameter]:
+    """Return the parameters that DDP is not told to ignore, by their names."""
     ignored = set(getattr(module, "_ddp_params_and_buffers_to_ignore", ()))
-    named = module.named_parameters()
-    return [one for name, one in named if one.requires_grad and name not in ignored]
+    return {name: one for name, one in module.named_parameters() if name not in ignored}
+
+
+def group_among(arguments: dict[str, Any]) -> Any:
+    """Return the process group that DDP's constructor has got; None stands for the default."""
+    mesh = arguments.get("device_mesh")
+    if mesh is not None and mesh.ndim == 1:
+        return mesh.get_group()
+    return arguments.get("process_group")
 
 
 class Rule(Protocol):
     """What the patches call."""
+
+    def is_running(self) -> bool:
+        """Return whether a wrapper that is built now is this rule's."""
 
     def before_constructor(self, arguments: dict[str, Any]) -> None:
         """A module is about to be wrapped; the `arguments` may be changed."""
@@ -72,6 +88,9 @@ class Rule(Protocol):
     def stays_plain(self, wrapper: Wrapper, reason: str) -> None:
         """The wrapper cannot have our hook."""
 
+    def send_buffers(self, send: Callable[[], None]) -> None:
+        """Call `send`, in which DDP broadcasts a module's buffers."""
+
 
 class _Slot:
     """The reducer's one hook. If the script registers its own after all, this one calls that."""
@@ -86,7 +105,6 @@ _slots: weakref.WeakKeyDictionary[Any, _Slot | None] = weakref.WeakKeyDictionary
 """For each reducer that has been used; None if it has no hook of ours."""
 _wrappers: weakref.WeakKeyDictionary[Any, list[int]] = weakref.WeakKeyDictionary()
 """All wrappers and their copies, each with the ids of the parameters that its reducer has."""
-_holders: list[Holder] = []
 _OWN_HOOK = "it has another communication hook, from the script, a framework or mixed_precision"
 
 
@@ -104,24 +122,39 @@ def _call(slot: _Slot, bucket: Any) -> Any:
 
 
 def serve_with(rule: Rule) -> None:
-    """Let `rule` serve every DDP module, until `remove_patches`."""
-    _holders.extend(patch.hold() for patch in _patches_for(rule))
+    """Let `rule` serve every DDP module that has torch's reducer."""
+    for patch in _patches_for(rule):
+        patch.hold()
 
 
-def remove_patches() -> None:
-    """Leave new wrappers alone from now on."""
-    while _holders:
-        _holders.pop().remove()
+def patch_of_forward(before: Callable[[Any, Any], None]) -> Patch:
+    """Return the patch that calls `before(ddp, inputs)` in each forward pass with gradients."""
+
+    def wrap(original: Any) -> Any:
+        def before_forward(ddp: Any, /, *inputs: Any, **named: Any) -> Any:
+            if torch.is_grad_enabled() and not has_our_reducer(ddp):
+                before(ddp, (inputs, named))
+            return original(ddp, *inputs, **named)
+
+        return not_compiled(before_forward)
+
+    return Patch(_ddp, "_pre_forward", wrap)
 
 
 def live_wrappers() -> list[Any]:
-    """Return the wrappers that were built or copied since `serve_with`."""
-    return list(_wrappers)
+    """Return the wrappers that were built or copied with torch's reducer, and still have it."""
+    return [ddp for ddp in list(_wrappers) if not has_our_reducer(ddp)]
 
 
 def has_same_parameters(ddp: Any) -> bool:
     """Return whether the wrapper trains just the parameters with which it was built."""
     return _wrappers.get(ddp) == _ids_of_averaged(ddp)
+
+
+def parameters_of_reducer(ddp: Any) -> dict[str, torch.nn.Parameter]:
+    """Return the parameters whose gradients the wrapper averages, even if they are frozen now."""
+    ids = set(_wrappers.get(ddp) or _ids_of_averaged(ddp))
+    return {name: one for name, one in ddp.module.named_parameters() if id(one) in ids}
 
 
 def _ids_of_averaged(ddp: Any) -> list[int]:
@@ -133,11 +166,16 @@ def feature_of_reducer(ddp: Any) -> str:
 
     Within its hook this would hang, because the reducer holds the lock of its logger.
     """
-    if getattr(ddp, "_use_python_reducer", False) or ddp._delay_all_reduce_params:
+    if uses_python_reducer(ddp) or ddp._delay_all_reduce_params:
         return "a delayed or compiled all_reduce"
     if ddp._get_ddp_logging_data().get("comm_hook") or hasattr(ddp, "buffer_hook"):
         return "a communication hook"
     return "join()" if has_joined(ddp) else ""
+
+
+def uses_python_reducer(ddp: Any) -> bool:
+    """Return whether `torch.compile` is set to average this wrapper's gradients itself."""
+    return bool(getattr(ddp, "_use_python_reducer", False))
 
 
 def has_joined(ddp: Any) -> bool:
@@ -161,6 +199,9 @@ def _patches_for(rule: Rule) -> list[Patch]:
     def wrap_constructor(original: Any) -> Any:
         @functools.wraps(original)
         def construct(*arguments: Any, **options: Any) -> None:
+            if not rule.is_running():
+                original(*arguments, **options)
+                return
             given = inspect.signature(original).bind(*arguments, **options)
             rule.before_constructor(given.arguments)
             original(*given.args, **given.kwargs)
@@ -169,7 +210,7 @@ def _patches_for(rule: Rule) -> list[Patch]:
             # The reducer has its own copy. `torch.compile` reads this one, and refuses less.
             ddp.bucket_bytes_cap = max(ddp.bucket_bytes_cap, _dist()._DEFAULT_FIRST_BUCKET_BYTES)
             rule.after_constructor(Wrapper(ddp))
-            if getattr(ddp, "_use_python_reducer", False):
+            if uses_python_reducer(ddp):
                 rule.stays_plain(Wrapper(ddp), "torch.compile is set to use the Python reducer")
             elif not hasattr(ddp, "reducer"):
                 rule.stays_plain(Wrapper(ddp), "it delays the all-reduce of all parameters")
@@ -185,7 +226,7 @@ def _patches_for(rule: Rule) -> list[Patch]:
         return set_state
 
     def offer_hook(ddp: Any) -> None:
-        if not hasattr(ddp, "reducer") or ddp.reducer in _slots:
+        if not hasattr(ddp, "reducer") or has_our_reducer(ddp) or ddp.reducer in _slots:
             return
         _slots[ddp.reducer] = None
         wrapper = Wrapper(ddp)
@@ -226,6 +267,12 @@ def _patches_for(rule: Rule) -> list[Patch]:
 
         return broadcast
 
+    def wrap_buffers(original: Any) -> Any:
+        def send_buffers(ddp: Any) -> None:
+            rule.send_buffers(functools.partial(original, ddp))
+
+        return not_compiled(send_buffers)
+
     constructor = Patch(_ddp, "__init__", wrap_constructor)
     if not works(HOOKS):
         return [constructor]
@@ -234,6 +281,7 @@ def _patches_for(rule: Rule) -> list[Patch]:
         Patch(_ddp, "__setstate__", wrap_copy),
         Patch(_ddp, "_lazy_init", wrap_first_forward),
         Patch(_ddp, "_match_all_reduce_for_bwd_pass", wrap_joined_pass),
+        Patch(_ddp, "_sync_buffers", wrap_buffers),
         Patch(_dist, "_register_comm_hook", wrap_registration),
         Patch(lambda: _dist().utils, "_sync_params_and_buffers", wrap_broadcast),
     ]
@@ -246,6 +294,7 @@ def _names_are_in_use() -> bool:
 
     return (
         calls(_ddp()._pre_forward, "_lazy_init")
+        and calls(_ddp()._pre_forward, "_sync_buffers")
         and calls(_ddp()._match_all_reduce_for_bwd_pass, "_run_comm_hook")
         and calls(_ddp().register_comm_hook, "_register_comm_hook")
         and calls(_dist().utils._sync_module_states, "_sync_params_and_buffers")

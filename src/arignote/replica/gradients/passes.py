@@ -272,7 +272,7 @@ class WatchedPasses(ABC):
         if self._replica.flat_gradients is not None:
             self._replica.flat_gradients.arriving(parameter)
         if running.share is not None:
-            gradient = _scaled(gradient, running.share)
+            gradient = scaled(gradient, running.share)
         self.weighted.note(parameter, gradient)
         return gradient
 
@@ -342,18 +342,19 @@ class WatchedPasses(ABC):
 def scale_gradient(parameter: torch.Tensor, share: float | None) -> None:
     """Multiply a gradient that no hook has seen by the loss weight of its batch."""
     if parameter.grad is not None and share is not None:
-        parameter.grad = _scaled(parameter.grad, share)
+        parameter.grad = scaled(parameter.grad, share)
 
 
-def _scaled(gradient: torch.Tensor, share: float) -> torch.Tensor:
+def scaled(gradient: torch.Tensor, share: float) -> torch.Tensor:
+    """Return `gradient`, multiplied by the loss weight of its batch."""
     values = gradient.detach()
     # A worker without a batch of its own contributes nothing, not even a NaN.
-    scaled = values * share if share else torch.zeros_like(values)
+    result = values * share if share else torch.zeros_like(values)
     if not gradient.requires_grad:
-        return scaled
+        return result
     # The difference is zero, but keeps the graph. That stays unscaled, because a backward pass
     # through this gradient applies the loss weight itself.
-    return scaled + (gradient - values)
+    return result + (gradient - values)
 
 
 def _before(

@@ -96,8 +96,8 @@ def _notes(found: Diagnosis, facts: Mapping[str, HostFacts], shares: str) -> Ite
         )
     if shares:
         yield (
-            "the workers' speeds differ, and the faster ones wait under auto; "
-            f"--rule trickle --shares {shares} gives them more samples"
+            "the workers' speeds differ, and the faster ones wait; "
+            f"--shares {shares} gives them more samples"
         )
 
 

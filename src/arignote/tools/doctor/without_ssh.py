@@ -14,7 +14,6 @@ from arignote.base.control import (
     CONNECT_VARIABLE,
     RULE_VARIABLE,
     SHARES_VARIABLE,
-    is_qsgd,
 )
 from arignote.base.devices import CPU
 from arignote.base.errors import LostWorkerError, UserError
@@ -105,8 +104,8 @@ def examine_together(
         found.advice += _missing_gpus(found)
         most_workers = max(comm.allgather_object(workers, "the numbers of workers"))
         given = members.notes[0][RULE_VARIABLE]
-        shares = "" if is_qsgd(given) else speeds.unequal_shares(by_host)
-        rule = _rule(found, given, most_workers, has_shares=bool(shares))
+        shares = speeds.unequal_shares(by_host)
+        rule = _rule(found, given, most_workers)
         _suggest_variables(found, rule, shares, endpoints or [])
         if members.remote:
             _suggest_forwarding(found, comm, master)
@@ -204,12 +203,10 @@ def _examine_nccl(found: Findings, comm: Communicator) -> None:
             found.variables[host][nccl_setup.INTERFACE_VARIABLE] = better
 
 
-def _rule(found: Findings, given: str, most_workers: int, *, has_shares: bool) -> str:
+def _rule(found: Findings, given: str, most_workers: int) -> str:
     """Return the user's rule or one that slow links need, with one sender for each host."""
     is_slow = any(min(link.there_mbit, link.back_mbit) < _FAST_MBIT for link in found.links)
-    # Neither qsgd nor auto takes shares.
-    for_slow_link = "trickle" if has_shares else AUTO_RULE
-    rule = given or (for_slow_link if is_slow else "")
+    rule = given or (AUTO_RULE if is_slow else "")
     if most_workers > 1 and rule.partition(":")[0] == "trickle":
         return f"bsp/{rule}"
     return rule

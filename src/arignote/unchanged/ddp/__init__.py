@@ -13,8 +13,9 @@ watches its first steps with `plain.py`, and `wrappers.py` replaces the reducers
     collectives, messages   have their sizes compared, with shares        sizes.py
     TCPStore's constructor  starts the relay, also in torchrun            comm/master_port.py
 
-The rule qsgd only shares the first and the last of these; `with_qsgd.py` has its own patches. The
-rule auto begins as qsgd, and `auto.py` makes the others if it hands over to `trickle`.
+The rule qsgd keeps DDP's reducer, and `with_qsgd.py` has its own patches for it. The rule auto
+begins as qsgd. `auto.py` hands over to `trickle`, and `going_back.py` returns for a new wrapper.
+`meter.py` and `gain.py` say what a run gains, and `weight_check.py` compares the workers' weights.
 
 If the workers' weights differ, so can the decisions of their scripts. `progress.py` names
 what follows, and `buffers.py` replaces DDP's broadcast. What we do for a framework is in
@@ -95,5 +96,5 @@ def _on_new_child(parent: torch.nn.Module, name: str, child: Any) -> None:
     lightning.note_wrapper()
     if not has_rule:
         if os.environ.get(SHARES_VARIABLE):
-            stop(f"a DDP script needs a rule to use shares: add {rule_option('bsp')}")
+            stop(f"a DDP script needs a rule to use shares: add {rule_option('auto')}")
         unused.mention_rules(child)

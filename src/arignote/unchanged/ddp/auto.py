@@ -9,8 +9,10 @@ The first vote lies in the backward pass, because only that surely runs on all w
 skip the optimizer's step, and wait for the others in a collective of the script. So before the
 second vote, the workers check with a deadline that all have come to the step (`_call_roll`).
 
-Each model has a trial of its own. But a hand-over is for the whole process, which from then on runs
-as if the user had named that rule.
+Each model has a trial of its own. But a hand-over is for all wrappers of the process, which from
+then on run as if the user had named that rule. A later wrapper begins with qsgd again
+(`going_back.py`). If an earlier model then goes on under `trickle`, the new one follows it there,
+since whatever joins the two, such as clipping, would let its weights differ too.
 """
 
 from __future__ import annotations
@@ -18,10 +20,8 @@ from __future__ import annotations
 import gc
 import itertools
 import logging
-import math
 import time
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Iterable, Sequence
 from enum import Enum, auto
 from functools import cache
 from typing import Any, NamedTuple, Protocol
@@ -32,15 +32,19 @@ from torch import Tensor
 from arignote.base import control, failure, internals, wording
 from arignote.base.internals.ddp import Collective
 from arignote.base.log import logger
+from arignote.comm.base import Communicator
+from arignote.comm.link_rate import measure_mbit, measure_round_trip
 from arignote.comm.notes import Notes, Topic
 from arignote.comm.waiting import say
 from arignote.session.process import process
 from arignote.unchanged.ddp import collectives, patches, process_group, room, step_hooks, wrappers
-from arignote.unchanged.ddp.plain import Watch
-from arignote.unchanged.ddp.refusals import is_sharded, rule_option
+from arignote.unchanged.ddp.plain import Watch, is_known
+from arignote.unchanged.ddp.refusals import rule_option
 from arignote.unchanged.ddp.step_hooks import open_trials
 from arignote.unchanged.qsgd import decision
 from arignote.unchanged.qsgd.choice import TRIAL_PASSES, Timing
+from arignote.unchanged.qsgd.code import BLOCK
+from arignote.unchanged.qsgd.fastest import code_for
 from arignote.unchanged.qsgd.timer import Timer
 
 _MOST_PASSES = 256
@@ -48,10 +52,6 @@ _MOST_PASSES = 256
 accumulate without `no_sync`, and a GradScaler may skip its first dozen steps."""
 _RATE_TOLERANCE = 0.01
 """Learning rates count as equal within 1 %, as in `progress.py`."""
-_WEIGHT_TOLERANCE = 1e-5
-"""Weights count as equal within this share, since unlike processors round a step differently."""
-_COMPARED = 128
-"""The workers compare at most this many of their weights."""
 _LATE_SECONDS = 10.0
 """We assume that a worker has skipped a step if it is late by one step plus this time."""
 _NAP_SECONDS = 0.001
@@ -83,21 +83,21 @@ class _Phase(Enum):
 
 class _Vote(NamedTuple):
     obstacle: str
+    obstacle_in_steps: str
     has_seen_enough: bool
+    is_beside_trickle: bool
     timing: Sequence[float]
-    weights: Sequence[float]
 
 
 _numbers = itertools.count()
-_is_sending = False
-"""Whether qsgd itself is calling the collectives that `_on_collective` sees."""
 
 
 def trial_for(name: str, parameters: Sequence[Tensor], model: Model) -> Trial | None:
     """Return a trial for a model that all workers train, if the rule is auto."""
     if not control.is_auto(control.running_rule()):
         return None
-    _watch_script()
+    _watch_steps()
+    collectives.observer = _on_collective
     trial = Trial(name, parameters, model)
     open_trials.add(trial)
     return trial
@@ -112,17 +112,6 @@ def end_trials_of(parameters: Iterable[Tensor]) -> None:
     for trial in list(open_trials):
         if not ids.isdisjoint(trial.watch.ids):
             trial.close()
-
-
-@contextmanager
-def own_collectives() -> Iterator[None]:
-    """Keep the trials from taking qsgd's collectives in this block for those of the script."""
-    global _is_sending
-    _is_sending = True
-    try:
-        yield
-    finally:
-        _is_sending = False
 
 
 def say_stay(name: str, reason: str) -> None:
@@ -151,6 +140,10 @@ class Trial:
         self._roll: Notes | None = None
         self._absence = ""
         """The obstacle that a failed roll call leaves for the next pass."""
+        self._link: decision.Link | None = None
+        self._earlier_steps = _steps_of_sessions()
+        self._is_beside_trickle = False
+        """Whether an earlier model has made steps under `trickle` during this trial."""
 
     def after_pass(self, timer: Timer) -> bool:
         """Vote if that is due, and return whether the trial is still deciding; collective.
@@ -213,27 +206,34 @@ class Trial:
         return list(self._workers.allgather_object(own, _WHAT))
 
     def _vote(self) -> list[_Vote]:
-        obstacle = self._absence or self._model.obstacle() or self.watch.obstacle()
-        is_whole = self._phase is _Phase.TIMING and not any(map(is_sharded, self._parameters))
-        weights = self.watch.weights().tolist() if is_whole and not obstacle else []
-        weights = weights[:: len(weights) // _COMPARED + 1]
-        own = [obstacle, self.watch.has_seen_enough, list(self._timing), weights]
-        return [_Vote(*one) for one in self._gather(own)]
+        obstacle = self._absence or self._model.obstacle()
+        is_beside = _steps_of_sessions() > self._earlier_steps
+        own = [obstacle, self.watch.obstacle(), self.watch.has_seen_enough, is_beside]
+        return [_Vote(*one) for one in self._gather([*own, list(self._timing)])]
 
     def _judge_timing(self, votes: list[_Vote], passes: int) -> None:
         # Under FSDP each shard has its own timing. Others may also have waited for a late worker.
         timings = (Timing(*vote.timing) for vote in votes)
         self._timing = timing = min(timings, key=lambda one: one.link)
-        pays = decision.trickle_pays(timing, self._workers.host_count, passes)
+        self._is_beside_trickle = any(vote.is_beside_trickle for vote in votes)
+        hosts = self._workers.host_count
+        pays = decision.trickle_pays(timing, hosts, passes)
+        reason = wording.hardly_waits(timing.link_share)
         if pays:
+            self._link = self._link or measure_link(self._workers)
+            explained = self._link.explains(_bytes_with_4_bits(self._parameters, hosts))
+            pays = decision.trickle_pays(timing, hosts, passes, explained)
+            reason = wording.link_is_not_the_cause(timing.link_share)
+        if pays or self._is_beside_trickle:
             self._follow(votes)
         elif pays is not None:
-            waiting = f"only {timing.link_share:.0%} of a step waits for the link"
-            self._stay(f"{waiting} in a trial with 4 bits")
-            self._mention_unlike_weights(votes)
+            self._stay(reason)
 
     def _follow(self, votes: list[_Vote]) -> None:
-        obstacle = next((vote.obstacle for vote in votes if vote.obstacle), "")
+        obstacles = [vote.obstacle for vote in votes]
+        if not self._is_beside_trickle:
+            obstacles += [vote.obstacle_in_steps for vote in votes]
+        obstacle = next(filter(None, obstacles), "")
         if not obstacle and self._passes >= _MOST_PASSES:
             obstacle = f"it has seen too few optimizer steps in {self._passes} backward passes"
         if obstacle:
@@ -246,6 +246,10 @@ class Trial:
             self._phase = _Phase.WATCHING
 
     def _last_obstacle(self) -> str:
+        if self._is_beside_trickle:
+            are_known = all(map(is_known, self.watch.own_optimizers()))
+            unknown = "" if are_known else "it does not know an optimizer of the script"
+            return self._model.obstacle() or unknown or wrappers.refused_feature()
         own = self._model.obstacle() or self.watch.last_obstacle()
         return own or wrappers.obstacle_beside(self._parameters) or self._lack_of_room()
 
@@ -269,19 +273,6 @@ class Trial:
         self._phase = _Phase.DECIDED
         open_trials.discard(self)
 
-    def _mention_unlike_weights(self, votes: list[_Vote]) -> None:
-        """Warn if the workers' weights differ, as checkpoints from after a hand-over do."""
-        if self._workers.rank > 0 or not all(vote.weights for vote in votes):
-            return
-        first = votes[0].weights
-        tolerance = max(_WEIGHT_TOLERANCE, *(torch.finfo(p.dtype).eps for p in self._parameters))
-        if any(math.dist(vote.weights, first) > tolerance * math.hypot(*first) for vote in votes):
-            say(
-                f"the workers' weights of {self._name} differ, and qsgd does not bring them "
-                "together: if each host has loaded a checkpoint of its own, give all the same "
-                f"one, or use {rule_option(self._next_rule)}"
-            )
-
     @property
     def _next_rule(self) -> str:
         # With several workers on a host, bsp runs within the hosts and trickle between them.
@@ -293,7 +284,8 @@ class Trial:
         rule, timing = self._next_rule, self._timing
         if self._workers.rank == 0:
             steps, seconds = self.watch.steps + 1, (timing.step, timing.step_without_link)
-            say(wording.auto_hands_over(self._name, steps, seconds, rule, rule_option(rule)))
+            reason = wording.BESIDE_TRICKLE if self._is_beside_trickle else wording.slow(seconds)
+            say(wording.auto_hands_over(self._name, steps, reason, rule, rule_option(rule)))
         control.hand_over_to(rule)
         collectives.observer = None
         failure.advice = f"auto has handed over to {rule}, which {rule_option('qsgd')} avoids"
@@ -305,6 +297,21 @@ class Trial:
         logger.addFilter(_name_qsgd)
 
 
+def measure_link(workers: Communicator) -> decision.Link:
+    """Return the rate and the round trip between the hosts; collective."""
+    return decision.Link(measure_mbit(workers) / 8e-6, measure_round_trip(workers))
+
+
+def _bytes_with_4_bits(parameters: Sequence[Tensor], hosts: int) -> float:
+    """Return what each host sends in a step."""
+    rows = (code_for(4, one.dtype, one.device).row_bytes * one.numel() for one in parameters)
+    return sum(rows) / BLOCK * 2 * (hosts - 1) / hosts
+
+
+def _steps_of_sessions() -> int:
+    return sum(one.rule.steps for one in process().attachments)
+
+
 def _name_qsgd(record: logging.LogRecord) -> bool:
     """Add to each warning that qsgd avoids it, except to the lines with `trickle`'s amount."""
     line = record.getMessage()
@@ -314,13 +321,12 @@ def _name_qsgd(record: logging.LogRecord) -> bool:
 
 
 @cache
-def _watch_script() -> None:
-    """Let the trials see the optimizer steps and the collectives of the script."""
+def _watch_steps() -> None:
+    """Let the trials see the optimizer steps of the script."""
     step_hooks.install()
-    collectives.observer = _on_collective
 
 
 def _on_collective(collective: Collective) -> None:
-    if not _is_sending and collective.group not in collectives.groups_of_fsdp:
+    if collective.group not in collectives.groups_of_fsdp:
         for trial in list(open_trials):
             trial.watch.on_collective(collective)

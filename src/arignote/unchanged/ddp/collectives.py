@@ -11,8 +11,8 @@ import inspect
 import threading
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable
-from contextlib import nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from traceback import walk_stack
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -55,9 +55,12 @@ around_all: Callable[[Collective, Callable[[], Any]], Any] | None = None
 """Under FSDP, it runs each collective of all workers."""
 observer: Callable[[Collective], None] | None = None
 """Under the rule auto, it is told of each call until the hand-over."""
+timed: Callable[[Collective, Callable[[], Any]], Any] | None = None
+"""Under the rules that say what they gain, it runs each call."""
 _is_inside = False
 """Whether the main thread is within a collective, which may be built from others."""
 _of_all = threading.local()
+_of_rule = threading.local()
 _measured = threading.local()
 
 
@@ -161,11 +164,34 @@ waits = Waits()
 volume = Volume()
 
 
+@contextmanager
+def of_rule() -> Iterator[None]:
+    """Do not take this thread's collectives within the block for those of the script."""
+    before, _of_rule.is_inside = is_of_rule(), True
+    try:
+        yield
+    finally:
+        _of_rule.is_inside = before
+
+
+def is_of_rule() -> bool:
+    """Return whether this thread is within `of_rule`."""
+    return getattr(_of_rule, "is_inside", False)
+
+
 @internals.not_compiled
 def call(collective: Collective, run: Callable[[], Any]) -> Any:
     """Return `run()`, which calls a function of torch.distributed for the script."""
+    if is_of_rule():
+        return run()
     if observer is not None:
         observer(collective)
+    if timed is None or collective.group in groups_of_fsdp:
+        return _follow(collective, run)
+    return timed(collective, partial(_follow, collective, run))
+
+
+def _follow(collective: Collective, run: Callable[[], Any]) -> Any:
     if progress is None or collective.group in groups_of_fsdp:
         return run()
     if divided_updates is None or getattr(_measured, "is_inside", False):

@@ -5,7 +5,9 @@ from __future__ import annotations
 from functools import cache
 from typing import Any
 
+from arignote.base import control
 from arignote.base.internals import ddp as internals
+from arignote.base.internals import reducer
 from arignote.unchanged.ddp import collectives, optimizers
 from arignote.unchanged.ddp.refusals import refuse
 
@@ -24,11 +26,20 @@ def watch_script() -> None:
     watch_collectives()
 
 
+@cache
 def replace_reducers() -> None:
-    """Give our reducer to each wrapper that is built from now on."""
+    """Give our reducer to each wrapper that is built from now on, unless auto goes back."""
     if internals.can_replace_reducer():
-        for patch in internals.patches_of_ddp(_new_reducer, _after_backward, refuse):
+        for patch in internals.patches_of_ddp(_new_reducer, _after_backward, refuse, _is_ours):
             patch.hold()
+
+
+def _is_ours(arguments: dict[str, Any] | None) -> bool:
+    if arguments is not None and control.has_handed_over():
+        from arignote.unchanged.ddp import going_back
+
+        going_back.before_wrapper(arguments["module"], reducer.group_among(arguments))
+    return not control.is_qsgd(control.running_rule())
 
 
 def _new_reducer(ddp: Any) -> Any:

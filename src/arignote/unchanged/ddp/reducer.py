@@ -67,6 +67,7 @@ class Reducer:
 
     def _follow(self, ddp: Any, session: Session) -> None:
         self._steps = Steps(session)
+        self._steps.watch_frozen_weights()
         if not session.rule.exchanges_gradients:
             internals_ddp.stop_splitting_graphs(ddp)
         if session.rule.exchanges_weights:
@@ -119,7 +120,7 @@ class Reducer:
 
 
 def _rule() -> RuleSpec:
-    return rule_spec(control.running_rule() or "bsp")
+    return rule_spec(control.rule_of_sessions() or "bsp")
 
 
 def _start(ddp: Any, kept: set[int] | None = None) -> Session:

@@ -19,6 +19,7 @@ class Obstacle(NamedTuple):
     advice: str
 
 
+_OVER_A_PART = "DDP over a part of the workers"
 ONLY_FSDP = "shard only with fully_shard, on a mesh of all workers, or run it without a rule"
 OTHER_SHARDING = Obstacle("tensor or expert parallelism, or other DTensors of its own", ONLY_FSDP)
 _VERSION_2 = (
@@ -49,8 +50,7 @@ def rule_option(rule: str = "") -> str:
 
 def equal_weights_rule() -> str:
     """Return how this user chooses the best rule under which all workers keep the same weights."""
-    needs_bsp = os.environ.get(SHARES_VARIABLE)  # qsgd serves no shares.
-    return rule_option("bsp" if needs_bsp else "qsgd")
+    return rule_option("qsgd")
 
 
 def refuse_without_reducer(feature: str) -> NoReturn:
@@ -59,7 +59,9 @@ def refuse_without_reducer(feature: str) -> NoReturn:
 
 
 def _needs_reducer(feature: str) -> Obstacle:
-    shares = ", without shares" if os.environ.get(SHARES_VARIABLE) else ""
+    # qsgd serves shares only where all workers take part in every step.
+    is_partial = feature in ("join()", _OVER_A_PART)
+    shares = ", without shares" if is_partial and os.environ.get(SHARES_VARIABLE) else ""
     return Obstacle(feature, f"use {rule_option('qsgd')}{shares}")
 
 
@@ -110,7 +112,7 @@ def obstacle_of_wrapper(ddp: Any, workers: int) -> Obstacle | None:
     """Return what `check_wrapper` would refuse."""
     module = ddp.module
     if ddp.process_group.size() != workers:
-        return _needs_reducer("DDP over a part of the workers")
+        return _needs_reducer(_OVER_A_PART)
     trained = {name for name, parameter in module.named_parameters() if parameter.requires_grad}
     if trained & ddp.parameters_to_ignore:
         return _needs_reducer("trained parameters that DDP is told to ignore")

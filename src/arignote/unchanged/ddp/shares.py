@@ -2,22 +2,29 @@
 
 from __future__ import annotations
 
+import weakref
 from typing import Any
 
+from torch import nn
+
 from arignote.base.errors import UserError
-from arignote.session.session import Session
-from arignote.session.shares import Division, Weighting
+from arignote.session.shares import Weighting
 from arignote.unchanged.ddp import trainer
 from arignote.unchanged.ddp.loaders import Batch, loaders_for
 
 
 class WeightedSteps:
-    """Follows the batches of a session's passes."""
+    """Follows the batches of a module's passes, until `close`.
 
-    def __init__(self, session: Session, division: Division) -> None:
-        self._module = session.module
-        self.weighting = Weighting(division, session.rule)
-        loaders = loaders_for(division)
+    Attributes:
+        share: the factor for the gradients of the last backward pass; None means 1.
+    """
+
+    def __init__(self, module: nn.Module, weighting: Weighting) -> None:
+        self._module = weakref.ref(module)
+        self.weighting = weighting
+        self.share: float | None = None
+        loaders = loaders_for(weighting.division)
         self._loaders = loaders
         self._found: Batch | UserError | None = None
         """What the last forward pass has worked on. It is an error only if that pass trains."""
@@ -28,9 +35,8 @@ class WeightedSteps:
         """Those of the backward passes since the rule's last step."""
         self.knows_samples = True
         """False for the batches of a script's own sampler, each of which weighs as one sample."""
-        holder = loaders.hold()
-        loaders.add_module(session.module)
-        session.attachment.on_close.append(lambda _: holder.remove())
+        self.close = loaders.hold().remove
+        loaders.add_module(module)
         trainer.weigh_tokens(lambda inputs: loaders.batch_for(inputs).info.share or 1.0)
 
     def before_forward(self, inputs: Any) -> None:
@@ -43,7 +49,7 @@ class WeightedSteps:
             self._found = loaders.batch_for(inputs)
         except UserError as error:
             self._found = error
-            if self._module.training:
+            if getattr(self._module(), "training", False):
                 self._refused_at = loaders.batches
         else:
             loaders.loop.batch = self._found.info
@@ -58,7 +64,9 @@ class WeightedSteps:
         if isinstance(batch, UserError):
             raise batch
         self.weighting.note_training(batch.epoch, batch.shapes)
-        self._loaders.note_training(self._module, batch)
+        if (module := self._module()) is not None:
+            self._loaders.note_training(module, batch)
+        self.share = batch.info.share
         if not self._samples:
             # If this worker skips the step, its rule runs without `take_samples`.
             self.weighting.tell_rule(batch.epoch.full)

@@ -32,11 +32,9 @@ def session_for(module: nn.Module, call: str, rule: RuleSpec, **options: Any) ->
         if "peers" in options
         else "DDP lets that pass in silence"
     )
-    # The rule auto is advised wherever it is allowed, which it is not beside shares.
-    advised = "{}" if os.environ.get(control.SHARES_VARIABLE) else control.AUTO_RULE
     advice = Advice(
         start=call,
-        rule_option=rule_option(advised),
+        rule_option=rule_option(control.AUTO_RULE),
         mean_of_loss="an all_reduce of the loss",
         sharding="a DistributedSampler",
         rank="rank",

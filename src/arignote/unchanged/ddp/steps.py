@@ -3,29 +3,40 @@
 from __future__ import annotations
 
 import math
+import weakref
 from collections.abc import Callable, Mapping, Set
 from operator import attrgetter
 from typing import Any
 
 import torch
 
+from arignote.base.internals.reducer import common_parameters
 from arignote.base.log import logger
 from arignote.comm.notes import Notes, Topic
+from arignote.recorder.phases import Recorder
 from arignote.replica.views import optimized
 from arignote.rules.slots import Slots
 from arignote.session.entry_point import EntryPoint
 from arignote.session.optimizer_steps import Step
+from arignote.session.process import process
 from arignote.session.record import of_process
 from arignote.session.session import Session
-from arignote.session.shares import division_for
-from arignote.unchanged.ddp import collectives, trainer, unused
+from arignote.session.shares import Weighting, division_for
+from arignote.unchanged.ddp import collectives, trainer, unused, weighted_gradients
 from arignote.unchanged.ddp.buffers import Receiver, Sender, follow_worker_0
 from arignote.unchanged.ddp.divided_updates import DividedUpdates
+from arignote.unchanged.ddp.gain import Remedies
+from arignote.unchanged.ddp.meter import Meter, Source, meter
 from arignote.unchanged.ddp.optimizer_order import Optimizers
 from arignote.unchanged.ddp.optimizers import open_steps
 from arignote.unchanged.ddp.pass_start import PassStart
 from arignote.unchanged.ddp.progress import Progress
+from arignote.unchanged.ddp.refusals import sharding
 from arignote.unchanged.ddp.shares import WeightedSteps
+from arignote.unchanged.ddp.weight_check import WeightCheck, mail
+
+_UNSETTLED_STEPS = 6
+"""`trickle` has timed its first steps and changed its amount after about so many."""
 
 
 class Steps(EntryPoint):
@@ -40,8 +51,9 @@ class Steps(EntryPoint):
         self._slots: Slots | None = None
         self._buffers: Sender | Receiver | None = None
         self._divided: DividedUpdates | None = None
-        division = division_for(session.rule)
-        self._weighted = None if division is None else WeightedSteps(session, division)
+        self._weighted = _weighted_steps(session)
+        self._meter: Meter | None = None
+        self._frozen: WeightCheck | None = None
         self._rows = 0
         """The samples that forward passes have seen since the last step."""
         self._is_expecting = False
@@ -62,6 +74,32 @@ class Steps(EntryPoint):
             if self._progress is not None:
                 self._allow_skips(self._progress)
                 self._watch_collectives(self._progress)
+        if _trickles(session) and process().groups.workers.host_count > 1:
+            self._measure_gain()
+
+    def _measure_gain(self) -> None:
+        session = self.session
+        session.engine.speed_watch = None  # The line with the gain advises the shares.
+        module = weakref.ref(session.module)
+        source = Source(
+            session.replica.trained[0].device,
+            Remedies(takes_shares=not sharding.meshes),
+            _Waits(session.recorder).since_last_call,
+            lambda: getattr(module(), "training", False),
+            _UNSETTLED_STEPS,
+        )
+        self._meter = meter()
+        self._meter.begin(source)
+
+    def watch_frozen_weights(self) -> None:
+        """Under `trickle`, say so if frozen weights come to differ, since it never sends them."""
+        session = self.session
+        parameters = common_parameters(session.module)
+        frozen = [name for name, one in parameters.items() if not one.requires_grad]
+        if _trickles(session) and session.comm.size > 1:
+            title, ranks = f"DDP({type(session.module).__name__})", range(session.comm.size)
+            check = WeightCheck(title, session.module, frozen, ranks, mail(), are_frozen=True)
+            self._frozen = check if frozen else None
 
     def _watch_collectives(self, progress: Progress) -> None:
         is_first_worker = progress.comm.rank == 0
@@ -145,11 +183,15 @@ class Steps(EntryPoint):
             self._divided.after_backward()
         if self._slots is None:
             return
+        timer = self._meter
+        is_timed = timer is not None and timer.is_timing and timer.enter()
         # The pass of a closure lies within a step, where the rule cannot run.
         if not self.session.is_updating:
             for _ in range(self._slots.rounds_to_catch_up(f"step {self.session.rule.steps + 1}")):
                 Session.step_without_update([self.session])
         self._open_slot(self._slots, is_pass=True)
+        if timer is not None and is_timed:
+            timer.leave("exchange")
 
     def before_step(self, step: Step) -> None:
         if self.session.backward is not None:
@@ -171,6 +213,8 @@ class Steps(EntryPoint):
     def after_update(self, step: Step) -> None:
         if self._divided is not None:
             self._divided.after_update(step.optimizer)
+        if self._meter is not None and self._meter.is_timing and step.runs_rule:
+            self._meter.enter()
 
     def after_step(self, step: Step) -> None:
         record = self.session.record
@@ -194,6 +238,8 @@ class Steps(EntryPoint):
 
     def after_rule(self) -> None:
         self.session.record.checksums.clear()
+        if self._meter is not None and self._meter.is_timing:
+            self._meter.leave("exchange")
         if self._buffers is None:
             return
         rounds = self.session.record.rule_steps if self._slots is None else self._slots.rounds
@@ -215,6 +261,8 @@ class Steps(EntryPoint):
             unused.note_training()
         if self._progress is not None:
             self._progress.on_pass(self.number)
+        if self._frozen is not None:
+            self._frozen.on_pass()
 
     def _set_no_sync(self) -> None:
         """After a synchronizing pass, only accumulate until a forward pass asks for another."""
@@ -269,6 +317,35 @@ class Steps(EntryPoint):
     def _together(self) -> list[Steps]:
         sessions = self.session.stepping_together
         return [one.entry_point for one in sessions if isinstance(one.entry_point, Steps)]
+
+
+class _Waits:
+    """The time for which a rule waits for messages."""
+
+    def __init__(self, recorder: Recorder) -> None:
+        self._recorder = recorder
+        self._before = 0.0, 0
+
+    def since_last_call(self, _: float) -> float:
+        """See `Source.link_seconds`."""
+        recorder, (seconds, steps) = self._recorder, self._before
+        self._before = now = recorder.seconds["comm"] + recorder.seconds["sync"], recorder.steps
+        return (now[0] - seconds) / max(now[1] - steps, 1)
+
+
+def _trickles(session: Session) -> bool:
+    options = session.rule.options
+    return "trickle" in (session.name, getattr(getattr(options, "outer", None), "name", ""))
+
+
+def _weighted_steps(session: Session) -> WeightedSteps | None:
+    division = division_for(session.rule, is_new=not weighted_gradients.serves(session.module))
+    if division is None:
+        return None
+    weighted = WeightedSteps(session.module, Weighting(division, session.rule.comm, session.rule))
+    close = weighted.close
+    session.attachment.on_close.append(lambda _: close())
+    return weighted
 
 
 def _with_own_weights() -> list[Session]:

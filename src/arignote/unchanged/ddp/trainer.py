@@ -9,6 +9,9 @@ from typing import Any
 
 from arignote.base.internals.trainer import before_logging
 
+_counting_alone: list[Any] = []
+"""The `TrainingArguments` that `count_tokens_alone` has changed."""
+
 
 def count_tokens_alone() -> None:
     """Let a Trainer that is wrapping its model divide the loss by this worker's tokens.
@@ -16,7 +19,15 @@ def count_tokens_alone() -> None:
     To count those of all workers, it would wait for them in every step.
     """
     for trainer in _calling_trainers():
+        if trainer.args.average_tokens_across_devices:
+            _counting_alone.append(trainer.args)
         trainer.args.average_tokens_across_devices = False
+
+
+def count_tokens_together() -> None:
+    """Undo `count_tokens_alone`, since a later Trainer may get the same arguments."""
+    while _counting_alone:
+        _counting_alone.pop().average_tokens_across_devices = True
 
 
 def weigh_tokens(share_of: Callable[[Any], float]) -> None:

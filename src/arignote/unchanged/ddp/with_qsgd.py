@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Sequence
+import weakref
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any
-from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
@@ -22,10 +23,12 @@ from arignote.base.internals.ddp import patch_of_optimizers
 from arignote.base.internals.reducer import CommHook, Wrapper
 from arignote.comm.waiting import say
 from arignote.session.record import of_process
-from arignote.unchanged.ddp import deepspeed, optimizers, patches, unused
-from arignote.unchanged.ddp.refusals import stop
+from arignote.unchanged.ddp import collectives, deepspeed, optimizers, patches, unused
+from arignote.unchanged.ddp.refusals import rule_option, sharding, stop
 
 if TYPE_CHECKING:
+    from arignote.unchanged.ddp.meter import Meter
+    from arignote.unchanged.qsgd.choice import Choice
     from arignote.unchanged.qsgd.route import Route
 
 _SECONDS_WITHOUT_WRAPPER = 60.0
@@ -35,10 +38,9 @@ _SECONDS_WITHOUT_WRAPPER = 60.0
 def install() -> None:
     """Prepare this process for the script's wrappers."""
     reducer.serve_with(_Qsgd())
-    if control.is_auto(control.running_rule()):
-        # By the time of a hand-over, the script has built its optimizers and imported its names.
-        patch_of_optimizers(lambda new: optimizers.created.setdefault(new, None)).hold()
-        patches.watch_collectives()
+    # By the time we need them, the script has built its optimizers and imported its names.
+    patch_of_optimizers(lambda new: optimizers.created.setdefault(new, None)).hold()
+    patches.watch_collectives()
     deepspeed.watch()
 
 
@@ -46,11 +48,15 @@ class _Qsgd:
     """See `reducer.Rule`."""
 
     def __init__(self) -> None:
-        self._host_groups: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()
+        self._host_groups = weakref.WeakKeyDictionary[Any, Any]()
         """For each group of all workers, that of this host's workers."""
         # Until a wrapper is used, steps may mean that each worker trains alone.
         self._watch = register_optimizer_step_pre_hook(self._note_step)
         self._first_step: float | None = None
+        self._meter: Meter | None = None
+
+    def is_running(self) -> bool:
+        return control.is_qsgd(control.running_rule())
 
     def before_constructor(self, arguments: dict[str, Any]) -> None:
         from arignote.unchanged.qsgd.start import bucket_megabytes
@@ -58,9 +64,7 @@ class _Qsgd:
         given_bits()  # A wrong option stops the run here, before anything is sent.
         of_process.has_wrapper = True
         has_size = arguments.get("bucket_cap_mb") is not None or arguments.get("bucket_cap_mb_list")
-        group, mesh = arguments.get("process_group"), arguments.get("device_mesh")
-        if mesh is not None and mesh.ndim == 1:
-            group = mesh.get_group()
+        group = reducer.group_among(arguments)
         if dist.is_initialized() and not has_size and _spans_hosts(group):
             arguments["bucket_cap_mb"] = bucket_megabytes(arguments["module"])
 
@@ -71,25 +75,35 @@ class _Qsgd:
             auto.end_trials_of(wrapper.ddp.parameters())
         if _wants_host_group(wrapper) and wrapper.group not in self._host_groups:
             self._host_groups[wrapper.group] = _new_host_group(wrapper.group)
+        if os.environ.get(control.SHARES_VARIABLE):
+            from arignote.unchanged.ddp import weighted_gradients
+
+            weighted_gradients.after_constructor(wrapper.ddp)
 
     def to_broadcast(self, tensors: Sequence[torch.Tensor], group: Any) -> Sequence[torch.Tensor]:
         from arignote.unchanged.qsgd.start import differing
 
-        return differing(tensors, group) if _spans_hosts(group) else tensors
+        with collectives.of_rule():
+            return differing(tensors, group) if _spans_hosts(group) else tensors
+
+    def send_buffers(self, send: Callable[[], None]) -> None:
+        if self._meter is None:
+            send()
+        else:
+            self._meter.timed("exchange", send)
 
     def hook_for(self, wrapper: Wrapper) -> CommHook | None:
         if not _spans_hosts(wrapper.group):
             self.stays_plain(wrapper, "all its workers are on one host")
             return None
-        from arignote.unchanged.qsgd.hook import Hook
+        from arignote.unchanged.ddp.meter import meter
         from arignote.unchanged.qsgd.route import Route
 
         self._note_use()
+        self._meter = meter()
         host_group = self._host_groups.get(wrapper.group) if _wants_host_group(wrapper) else None
         route = Route(wrapper.group, _hosts_of(wrapper.group), host_group)
-        if control.is_auto(control.running_rule()):
-            return _hook_of_auto(wrapper, route)
-        return Hook(wrapper, route, given_bits()).average
+        return _Passes(wrapper, route, self._meter).average
 
     def stays_plain(self, wrapper: Wrapper, reason: str) -> None:
         self._note_use()
@@ -112,33 +126,92 @@ class _Qsgd:
         unused.note_training()
 
 
-def _hook_of_auto(wrapper: Wrapper, route: Route) -> CommHook:
-    from arignote.unchanged.ddp import auto, wrappers
-    from arignote.unchanged.qsgd.hook import Hook
+@internals.not_compiled
+class _Passes:
+    """The hook of one wrapper, with what else happens in its synchronizing backward passes."""
 
-    trial = None
-    if wrapper.group.size() == dist.get_world_size():
-        parameters = reducer.averaged_parameters(wrapper.ddp.module)
-        trial = auto.trial_for(wrapper.name, parameters, wrappers.LiveWrapper(wrapper))
-    elif route.rank == 0:
-        auto.say_stay(wrapper.name, "it has only a part of the workers")
-    hook = Hook(wrapper, route, None, trial.after_pass if trial else None)
+    def __init__(self, wrapper: Wrapper, route: Route, meter: Meter) -> None:
+        from arignote.unchanged.ddp import auto, weight_check, wrappers
+        from arignote.unchanged.qsgd.hook import Hook
 
-    def average(bucket: Any) -> Any:
-        wrappers.trained.add(wrapper.ddp)
-        with auto.own_collectives():
-            return hook.average(bucket)
+        self._wrapper = wrapper
+        self._meter = meter
+        self._has_all = wrapper.group.size() == dist.get_world_size()
+        self._is_measured = False
+        self._mail = weight_check.mail()
+        self._check: weight_check.WeightCheck | None = None
+        self._trial = None
+        if self._has_all:
+            parameters = reducer.averaged_parameters(wrapper.ddp.module)
+            self._trial = auto.trial_for(wrapper.name, parameters, wrappers.LiveWrapper(wrapper))
+        elif route.rank == 0 and control.is_auto(control.running_rule()):
+            auto.say_stay(wrapper.name, "it has only a part of the workers")
+        is_deciding = self._trial.after_pass if self._trial else None
+        self._hook = Hook(wrapper, route, given_bits(), is_deciding)
+        self._hook.on_pass = partial(_Passes._on_pass, weakref.proxy(self))
 
-    return average
+    def average(self, bucket: Any) -> Any:
+        """See `Hook.average`."""
+        with collectives.of_rule():
+            return self._meter.timed("exchange", partial(self._hook.average, bucket))
+
+    def _on_pass(self) -> None:
+        from arignote.unchanged.ddp.step_hooks import open_trials
+
+        ddp = self._wrapper.ddp
+        if self._has_all and collectives.progress is not None:
+            collectives.progress.on_pass(-1)  # An earlier model has a session.
+        if self._check is None:
+            self._begin(ddp)
+        assert self._check is not None
+        if reducer.has_joined(ddp):
+            # A worker that has run out of batches keeps its weights, and makes no steps.
+            self._check.close()
+        # A hand-over would bring the weights together.
+        self._check.on_pass(may_speak=self._trial not in open_trials)
+        if self._has_all and not self._is_measured and self._hook.choice.settled:
+            self._is_measured = True
+            module = weakref.ref(ddp.module)
+            choice, device = self._hook.choice, self._wrapper.device
+            measure_gain(choice, device, lambda: getattr(module(), "training", False))
+        if self._is_measured and not optimizers.created:
+            self._meter.after_step(self)  # The script updates its weights by hand.
+
+    def _begin(self, ddp: Any) -> None:
+        from arignote.unchanged.ddp import going_back, weight_check, wrappers
+
+        wrappers.trained.add(ddp)
+        if self._has_all:
+            self._meter.pause()
+            going_back.before_first_pass(list(ddp.parameters()))
+        names = reducer.parameters_of_reducer(ddp).keys()
+        ranks = dist.get_process_group_ranks(self._wrapper.group)
+        title = self._wrapper.name
+        self._check = weight_check.WeightCheck(title, ddp.module, names, ranks, self._mail)
+
+
+def measure_gain(
+    choice: Choice, device: torch.device, is_training: Callable[[], bool] = lambda: True
+) -> None:
+    """Begin to time the steps for the line with the gain, since `choice` has settled."""
+    from arignote.unchanged.ddp.gain import Remedies
+    from arignote.unchanged.ddp.meter import Source, meter
+
+    def link_seconds(exchange: float) -> float:
+        timing = choice.settled
+        return exchange * timing.link / timing.wait if timing and timing.wait else exchange
+
+    auto = "" if control.is_auto(control.running_rule()) else rule_option(control.AUTO_RULE)
+    meter().begin(Source(device, Remedies(not sharding.meshes, auto), link_seconds, is_training))
 
 
 def given_bits() -> int | None:
     """Return the bits that the user has set."""
     from arignote.unchanged.qsgd.options import checked_options
 
-    names = control.EXCHANGE_VARIABLE, control.SHARES_VARIABLE
+    rule, exchange = os.environ[control.RULE_VARIABLE], os.getenv(control.EXCHANGE_VARIABLE)
     try:
-        options = checked_options(os.environ[control.RULE_VARIABLE], *map(os.getenv, names))
+        options = checked_options(rule, exchange)
         internals.require(reducer.HOOKS, "qsgd")
     except UserError as error:
         stop(str(error))

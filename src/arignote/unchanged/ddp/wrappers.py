@@ -39,17 +39,23 @@ class LiveWrapper:
 
     def hand_over(self, rule: str) -> None:
         """See `auto.Model.hand_over`."""
+        from arignote.unchanged.ddp import weight_check, weighted_gradients
+
+        for check in list(weight_check.mail().checks):
+            check.close()
         self._wrapper.ddp.reducer.ours.take_over()
+        # Until now they have kept the loaders divided.
+        weighted_gradients.close_all()
 
 
 def obstacle_beside(parameters: Sequence[Tensor]) -> str:
     """Return an obstacle in any wrapper. Beside that of `parameters`, none may be trained."""
     own = set(map(id, parameters))
     optimized = set().union(*map(parameter_ids, list(optimizers.created)))
+    if obstacle := refused_feature():
+        return obstacle
     others = 0
     for ddp in reducer.live_wrappers():
-        if obstacle := _obstacle_of(ddp):
-            return obstacle
         ids = set(map(id, ddp.parameters()))
         if ids & own:
             others += 1
@@ -58,9 +64,13 @@ def obstacle_beside(parameters: Sequence[Tensor]) -> str:
     return "several wrappers have its parameters" if others > 1 else ""
 
 
+def refused_feature() -> str:
+    """Return something in any wrapper with which `trickle` would stop the run."""
+    return next(filter(None, map(_obstacle_of, reducer.live_wrappers())), "")
+
+
 def replace_reducers() -> None:
     """Give our reducer to all wrappers. Each is then like a copy, which has no session yet."""
-    reducer.remove_patches()
     patches.replace_reducers()
     for ddp in reducer.live_wrappers():
         reducer.build_reducer_anew(ddp)

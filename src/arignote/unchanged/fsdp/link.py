@@ -46,6 +46,7 @@ class Link:
         self._route = Route(group, list(map(str, range(group.size()))))
         self.timer = Timer(_timing_of_hosts, device)
         self.choice = Choice(bits)
+        self.device = device
         self.has_sent = False
         self._sums = Sums(self._route, self.timer)
         self._report: Report | None = None

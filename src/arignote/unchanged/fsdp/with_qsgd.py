@@ -21,8 +21,9 @@ from arignote.base import control, internals
 from arignote.base.internals.fsdp import Reduction, has_gradient_hooks
 from arignote.comm.rendezvous import dist
 from arignote.unchanged.ddp import auto, collectives, trainer, unused
+from arignote.unchanged.ddp.meter import meter
 from arignote.unchanged.ddp.refusals import sharding
-from arignote.unchanged.ddp.with_qsgd import given_bits
+from arignote.unchanged.ddp.with_qsgd import given_bits, measure_gain
 from arignote.unchanged.fsdp import hosts
 from arignote.unchanged.fsdp.drift import Comparison
 from arignote.unchanged.fsdp.link import Link
@@ -66,6 +67,8 @@ class Qsgd:
         self._comparison = _comparison()
         self._trial: auto.Trial | None = None
         self._has_begun = False
+        self._meter = meter()
+        self._is_measured = False
         self._shards: WeakSet[Shard] = WeakSet()
         """Until auto has decided, those of all models that passes have reached."""
         self._first: set[int] = set()
@@ -74,12 +77,15 @@ class Qsgd:
     def average(self, gradients: Tensor, names: object, later: Reduction | None) -> None:
         """See `Link.average`; `names` tells these gradients from other ones of the same size."""
         self._comparison.note_unit(names)
-        self.link.average(gradients, later if self.sees_end else None)
+        average = functools.partial(self.link.average, gradients, later if self.sees_end else None)
+        self._meter.timed("exchange", average)
 
     def end_pass(self, name: str, shards: Sequence[Shard]) -> None:
         """A backward pass has reached the models with these shards; collective."""
-        if not self.link.has_sent:
-            return
+        if self.link.has_sent:
+            self._meter.timed("exchange", functools.partial(self._end_pass, name, shards))
+
+    def _end_pass(self, name: str, shards: Sequence[Shard]) -> None:
         if collectives.progress is not None:
             collectives.progress.on_pass(-1)
         self.link.finish()
@@ -93,6 +99,9 @@ class Qsgd:
         if self._trial is None:
             self.link.choose_bits()
         self.link.report(name)
+        if self.link.choice.settled and not self._is_measured:
+            self._is_measured = True
+            measure_gain(self.link.choice, self.link.device)
 
     def _begin(self, name: str, shards: Sequence[Shard]) -> None:
         self._has_begun = True

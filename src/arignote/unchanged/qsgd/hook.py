@@ -32,6 +32,9 @@ class Hook:
         bits: 4, 8 or 32. With None, the hook chooses the bits by the wait for the link.
         auto_is_deciding: called after each backward pass. While it returns True, we try no other
             bits.
+
+    Attributes:
+        on_pass: called before the first bucket of each pass, also on a worker under `join()`.
     """
 
     def __init__(
@@ -49,6 +52,7 @@ class Hook:
         self._sums = Sums(route, self._timer)
         self._report = Report(wrapper.name, route)
         self.choice = Choice(bits)
+        self.on_pass: Callable[[], None] = lambda: None
         # The attributes below describe the running backward pass.
         self._last_index = -1
         self._workers = 0
@@ -59,6 +63,8 @@ class Hook:
         # DDP numbers the buckets anew in each pass, so an index that does not rise begins one.
         if bucket.index() <= self._last_index:
             self._begin_next_pass()
+        if bucket.index() <= self._last_index or self._last_index < 0:
+            self.on_pass()
         self._last_index = bucket.index()
         if not self._pending:
             self._workers = self._count_workers()

@@ -22,11 +22,11 @@ class AutoOptions(Options):
     """`auto` has no options. To fix something, name the rule that it has chosen."""
 
 
-def checked_options(rule: str, exchange: str | None, shares: str | None) -> QsgdOptions:
+def checked_options(rule: str, exchange: str | None) -> QsgdOptions:
     """Return the options of qsgd for the text of the rule, which is qsgd or auto.
 
     Raises:
-        UserError: an option is wrong, or the run has an exchange or shares.
+        UserError: an option is wrong, or the run has an exchange.
     """
     spec = parse_spec(rule)
     if spec.name == AUTO_RULE and (spec.arguments or spec.options):
@@ -39,10 +39,5 @@ def checked_options(rule: str, exchange: str | None, shares: str | None) -> Qsgd
         raise UserError(
             f"{spec.name} has its own messages, but the exchange is {exchange}: leave that out, or "
             "use the rule bsp"
-        )
-    if shares:
-        raise UserError(
-            f"{spec.name} weighs all workers alike, as DDP does, but the shares are {shares}: "
-            "leave them out, or use the rule bsp or trickle"
         )
     return options

@@ -14,6 +14,7 @@ from arignote.base.internals.fsdp import local_tensor
 from arignote.unchanged.ddp import auto, collectives
 from arignote.unchanged.fsdp import with_qsgd
 from arignote.unchanged.qsgd.choice import Timing
+from arignote.unchanged.qsgd.decision import Link
 from arignote.unchanged.qsgd.timer import Timer
 
 
@@ -21,6 +22,7 @@ from arignote.unchanged.qsgd.timer import Timer
 def decision(*words, share=0.9):
     """Let the block be a script of its own, whose one decision has these words."""
     Timer.agree = lambda *_, **__: Timing(share, 1.0)
+    auto.measure_link = lambda _: Link(1.0, 1.0)
     control.hand_over_to("")
     with_qsgd.rules.clear()
     collectives.observer = auto._on_collective

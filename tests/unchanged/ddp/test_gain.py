@@ -1,0 +1,149 @@
+"""The line with the gain: its estimate, its cause, and the steps from which it is made."""
+
+import re
+from types import SimpleNamespace
+
+import pytest
+import torch
+from thread_communicator import thread_comms
+from torch.utils.data import BatchSampler, DistributedSampler
+
+from arignote.recorder.phases import HostClock
+from arignote.unchanged.ddp import meter as meters
+from arignote.unchanged.ddp.gain import Remedies, Report, gain_of, verdict
+
+GOOD = Report(1.0, 0.05, 0.05, batch=32, samples=64)
+SLOW = Report(2.0, batch=24)
+WAITING = Report(2.0, 1.0, 1.0, batch=24)
+
+
+@pytest.fixture(autouse=True)
+def launcher(monkeypatch):
+    monkeypatch.setenv("ARIGNOTE_STARTED", "1")
+
+
+@pytest.mark.parametrize(
+    ("reports", "hosts", "gain"),
+    [
+        ([GOOD] * 2, "ab", 1.9),
+        ([GOOD] * 3, "aab", 1.425),
+        ([WAITING, SLOW], "ab", 1.0),
+        ([SLOW, WAITING], "ab", 2.0),
+        ([Report(1.0, weight=16), Report(1.0, weight=8)], "ab", 1.5),
+        ([Report(1.0, 0.1, 0.1, 0.4)] * 4, "abcd", 2.0),
+    ],
+)
+def test_the_gain_is_over_the_first_host(reports, hosts, gain):
+    assert gain_of(reports, hosts) == pytest.approx(gain)
+
+
+def test_a_good_gain_names_no_cause():
+    assert verdict([GOOD] * 2, "ab", Remedies()) == (
+        "2 hosts train 1.9 times as fast as this one alone would (estimated); a step has 64 "
+        "samples instead of 32"
+    )
+    assert verdict([GOOD._replace(samples=0)] * 2, "ab", Remedies()).endswith("(estimated)")
+
+
+@pytest.mark.parametrize(
+    ("reports", "hosts", "remedies", "words"),
+    [
+        ([WAITING, SLOW], "ab", (), "b has 50% .* of a.* --shares 2,1 .* 1.5 times, but a .*ory$"),
+        ([SLOW, WAITING], "ab", (), "a has 50% .* of b.* --shares 1,2 .* 3.0 times, but b "),
+        ([WAITING, WAITING, SLOW], "aab", (), "of worker 0 on a.* --shares 2,2,1 "),
+        ([WAITING._replace(batch=0), SLOW], "ab", (), "2,1 .* a DataLoader with a Distrib"),
+        ([WAITING._replace(batch=2), SLOW], "ab", (), "with a larger batch"),
+        ([WAITING, SLOW], "ab", (False,), "FSDP cannot"),
+        ([Report(1, 0.4, 0.35, 0.1)] * 2, "ab", (True, "X"), "35% .* waits for the link: use X$"),
+        ([Report(1, 0.4, 0.35)] * 2, "ab", (), "waits for the link: use larger batches"),
+        ([Report(1, 0.1, 0.1, 0.3)] * 2, "ab", (), "own collectives take 30%"),
+        ([Report(1, 0.8, 0.8), Report(1, script=0.8)], "ab", (), "own collectives take 80%"),
+        ([Report(0.01, 0.004, 0.004)] * 2, "ab", (True, "X"), "10 ms is so short .* takes 40%"),
+        ([Report(0.1, 0.04, 0.011)] * 2, "ab", (), "100 ms is so short"),
+    ],
+)
+def test_a_poor_gain_names_what_costs_most(reports, hosts, remedies, words):
+    assert re.search(words, verdict(reports, hosts, Remedies(*remedies)))
+
+
+class Owner:
+    pass
+
+
+@pytest.fixture
+def run(monkeypatch):
+    """Two workers in one thread, on a clock of the test's own."""
+    run = SimpleNamespace(lines=[], now=0.0, is_gpu_behind=False, owner=Owner(), other=Owner())
+
+    class Clock(HostClock):
+        def seconds(self, since, until, *, wait):
+            assert not wait
+            return None if run.is_gpu_behind else until - since
+
+    monkeypatch.setattr(meters, "HostClock", lambda: Clock(lambda: run.now))
+    monkeypatch.setattr(meters, "say", run.lines.append)
+    monkeypatch.setattr(meters.changed_batches, "current", None)
+    run.meters = [meters.Meter(comm) for comm in thread_comms(2, hosts="ab")]
+    batches = BatchSampler(DistributedSampler(range(99), 2, 0), 4, False)
+
+    def begin():
+        for one in run.meters:
+            one.begin(meters.Source(torch.device("cpu"), Remedies(), lambda seconds: seconds))
+
+    def steps(count, wait=0.0, busy=1.0, workers=2):
+        """Each step accumulates two batches, and has two optimizers."""
+        for _ in range(count):
+            for one in run.meters[:workers]:
+                one.note_batch(batches)
+                one.note_batch(batches)
+                with torch.no_grad():
+                    one.note_batch(batches)
+                one.enter()
+            run.now += wait
+            for one in run.meters[:workers]:
+                one.leave("exchange")
+            run.now += busy
+            for one in reversed(run.meters[:workers]):
+                one.after_step(run.owner)
+                one.after_step(run.other)
+
+    begin()
+    run.begin, run.steps = begin, steps
+    run.gains = lambda: [re.search(r"[\d.]+(?= times)", line)[0] for line in run.lines]
+    return run
+
+
+def test_one_line_comes_soon_and_one_at_the_end_for_the_whole_run(run):
+    run.steps(5)
+    run.steps(1, busy=60)  # This is an evaluation.
+    run.steps(3)
+    assert run.gains() == ["2.0"] and "a step has 16 samples instead of 8" in run.lines[0]
+    run.steps(56)
+    run.steps(64, wait=1.0, busy=0.0)
+    for one in run.meters:
+        one.at_end()
+    assert run.gains() == ["2.0", "1.0"] and "have trained" in run.lines[1]
+
+
+def test_a_short_run_gets_no_line(run):
+    run.steps(200, busy=0.01)
+    run.meters[0].at_end()
+    assert run.lines == []
+
+
+def test_nobody_waits_for_a_gpu_or_for_a_worker(run):
+    run.is_gpu_behind = True
+    run.steps(12, wait=0.25)
+    assert run.lines == []
+    run.is_gpu_behind = False
+    run.steps(1, wait=0.25)
+    run.steps(100, workers=1)
+    run.meters[0].at_end()
+    assert run.gains() == ["1.6", "1.6"]
+
+
+def test_a_new_choice_gets_a_new_line(run):
+    run.steps(9, wait=1.0)
+    run.begin()
+    run.steps(9)
+    assert run.gains() == ["1.0", "2.0"]
