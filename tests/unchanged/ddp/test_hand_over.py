@@ -106,7 +106,7 @@ def check_kept(ended):
 
 
 def test_it_hands_over_only_a_plain_script_on_a_slow_link(cli):
-    ended = run_jobs(cli, "ab", ["Plain", "FastLink", "OwnerUpdates"])
+    ended = run_jobs(cli, "ab", ["Plain", "FastLink", "OwnerUpdates", "ByHand"])
     check_handed_over({"Plain": ended.pop("Plain")})
     check_kept(ended)
     assert all(one.results[0] == one.results[1] for one in ended.values())

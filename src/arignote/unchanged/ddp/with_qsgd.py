@@ -174,8 +174,8 @@ class _Passes:
             module = weakref.ref(ddp.module)
             choice, device = self._hook.choice, self._wrapper.device
             measure_gain(choice, device, lambda: getattr(module(), "training", False))
-        if self._is_measured and not optimizers.created:
-            self._meter.after_step(self)  # The script updates its weights by hand.
+        if self._is_measured and not optimizers.created and internals.is_in_backward():
+            self._meter.after_step(self._hook)  # The script updates its weights by hand.
 
     def _begin(self, ddp: Any) -> None:
         from arignote.unchanged.ddp import going_back, weight_check, wrappers
