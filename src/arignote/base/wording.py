@@ -6,7 +6,7 @@ what it means to the user. The reason or the advice follows, and a rule's option
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from arignote.base.errors import quantity
 
@@ -187,23 +187,18 @@ def steps_are_short(seconds: float, share: float) -> str:
 
 
 def weights_differ(
-    model: str,
-    names: Sequence[str],
-    workers: tuple[str, str],
-    steps: tuple[int, int],
-    option: Callable[[str], str],
+    model: str, names: Sequence[str], workers: tuple[str, str], steps: tuple[int, int]
 ) -> str:
     """Return the warning of qsgd.
 
     Args:
         steps: the first and the last one in which it may have begun; 0 stands for the start.
-        option: returns how the user chooses a rule.
     """
     return (
         f"the workers' weights of {model} differ {_where(names, workers, steps)}, and qsgd does "
         "not bring them together: one host probably has other code, settings or files, such as a "
         "checkpoint of its own, or the script changes weights or gradients with a worker's own "
-        f"values; make them equal, or use {option('trickle')}"
+        "values"
     )
 
 
@@ -212,14 +207,14 @@ def frozen_weights_differ(
     names: Sequence[str],
     workers: tuple[str, str],
     steps: tuple[int, int],
-    option: Callable[[str], str],
+    option: str,
 ) -> str:
-    """Return the warning of trickle, with the arguments of `weights_differ`."""
+    """Return the warning of trickle; see `weights_differ`. The `option` chooses qsgd."""
     return (
         f"the workers' frozen weights of {model} differ {_where(names, workers, steps)} of "
         "trickle, which never sends them: that does no harm to a moving average, but if the "
         "script merges adapters into them, each worker trains another model, so use "
-        f"{option('qsgd')}"
+        f"{option}"
     )
 
 

@@ -103,6 +103,7 @@ def check_kept(ended):
     for name, one in ended.items():
         assert one.has_learned and re.match(KEEPS.format(REASONS[name]), one.said), f"{name}: {one}"
         assert "trickle" not in one.said, f"{name}: {one}"
+        assert ("weights of DDP" in one.said) == (name == "LocalSteps"), f"{name}: {one}"
 
 
 def test_it_hands_over_only_a_plain_script_on_a_slow_link(cli):

@@ -274,9 +274,11 @@ class WeightCheck:
     def _warn(self, names: list[str], rank: int, taken: _Taken) -> None:
         peers = self._mail.workers.peers
         first, other = (f"worker {one} on {peers[one].host}" for one in (self._ranks[0], rank))
-        line = wording.frozen_weights_differ if self._are_frozen else wording.weights_differ
-        steps = self._equal_at, taken.step - 1
-        say(line(self._title, names, (first, other), steps, rule_option))
+        facts = self._title, names, (first, other), (self._equal_at, taken.step - 1)
+        if self._are_frozen:
+            say(wording.frozen_weights_differ(*facts, rule_option("qsgd")))
+        else:
+            say(wording.weights_differ(*facts))
         self.close()
 
 

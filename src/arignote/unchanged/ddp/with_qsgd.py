@@ -148,14 +148,15 @@ class _Passes:
             auto.say_stay(wrapper.name, "it has only a part of the workers")
         is_deciding = self._trial.after_pass if self._trial else None
         self._hook = Hook(wrapper, route, given_bits(), is_deciding)
-        self._hook.on_pass = partial(_Passes._on_pass, weakref.proxy(self))
+        self._hook.on_pass = partial(_Passes.on_pass, weakref.proxy(self))
 
     def average(self, bucket: Any) -> Any:
         """See `Hook.average`."""
         with collectives.of_rule():
             return self._meter.timed("exchange", partial(self._hook.average, bucket))
 
-    def _on_pass(self) -> None:
+    def on_pass(self) -> None:
+        """See `Hook.on_pass`."""
         from arignote.unchanged.ddp.step_hooks import open_trials
 
         ddp = self._wrapper.ddp
