@@ -29,8 +29,10 @@ _WAIT_SECONDS = 60.0
 """After waiting so long for a helper, a worker compiles the loops itself."""
 _END_SECONDS = 2.0
 _LOW_PRIORITY = 10
-_NAP_SECONDS = 0.02
+_NAP_SECONDS = 0.1
 _PACKAGES = Path(__file__).parents[2]
+_FIRST_HELPER = Path(__file__)
+"""The first helper locks the cache's folder for this file, and a later one that for its loops."""
 
 
 class Loops(NamedTuple):
@@ -63,18 +65,21 @@ def expect(loops: Loops, say: Callable[[str], None]) -> None:
 def start(needed: Sequence[Loops], possible: Sequence[Loops] = ()) -> None:
     """Start a helper for the loops that are not cached, unless one is running. Do not wait.
 
-    The `possible` loops come last and at a low priority, so that they slow no steps down. Nobody
-    waits for the helper to finish them, because on a busy machine that could take long.
+    The `possible` loops come last and at a low priority, so that they slow no steps down.
     """
     _needed.update(needed)
     modules = [[one.module for one in some if not one.are_cached()] for some in (needed, possible)]
+    if any(modules):
+        _start_unless_locked([" ".join(names) for names in modules], _FIRST_HELPER)
+
+
+def _start_unless_locked(modules: Sequence[str], source: Path) -> None:
     with suppress(OSError, subprocess.SubprocessError):
-        if any(modules):
-            lock = _take_lock()
-            try:
-                _start_helper([" ".join(names) for names in modules], lock)
-            finally:
-                os.close(lock)
+        lock = _take_lock(source)
+        try:
+            _start_helper(modules, lock)
+        finally:
+            os.close(lock)
 
 
 def wait_for(module: str) -> None:
@@ -84,19 +89,25 @@ def wait_for(module: str) -> None:
         return
     again = "only needed once" if cache_folder(loops.source) else "repeated without NUMBA_CACHE_DIR"
     say(f"this step waits for Numba to compile the loops of {loops.rule}, which is {again}")
-    deadline = time.monotonic() + (_WAIT_SECONDS if loops in _needed else 0)
-    while _is_helper_running() and not loops.are_cached() and time.monotonic() < deadline:
+    source = _FIRST_HELPER
+    if loops not in _needed and _is_helper_running(source):
+        # A busy machine may starve that helper, whose priority cannot be raised again. Without a
+        # second one, each worker that shares the cache would compile the same loops.
+        source = loops.source
+        _start_unless_locked([module, ""], source)
+    deadline = time.monotonic() + _WAIT_SECONDS
+    while _is_helper_running(source) and not loops.are_cached() and time.monotonic() < deadline:
         time.sleep(_NAP_SECONDS)
 
 
-def _take_lock() -> int:
-    """Lock a folder of the cache, and return its descriptor; the lock lasts while one is open.
+def _take_lock(source: Path = _FIRST_HELPER) -> int:
+    """Lock the cache's folder for a file, and return a descriptor; the lock lasts while it is open.
 
     Raises:
         BlockingIOError: another process has the lock.
         OSError: there is no cache, or its file system has no such locks.
     """
-    folder = cache_folder(Path(__file__))
+    folder = cache_folder(source)
     if folder is None:
         raise FileNotFoundError("Numba has no writable folder")
     folder.mkdir(parents=True, exist_ok=True)
@@ -109,9 +120,9 @@ def _take_lock() -> int:
     return lock
 
 
-def _is_helper_running() -> bool:
+def _is_helper_running(source: Path = _FIRST_HELPER) -> bool:
     try:
-        os.close(_take_lock())
+        os.close(_take_lock(source))
     except OSError as error:
         return isinstance(error, BlockingIOError)
     return False

@@ -5,6 +5,7 @@ import runpy
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import numba
 import psutil
@@ -99,16 +100,26 @@ def test_a_stuck_helper_gets_one_line_and_a_deadline(cache, monkeypatch):
     assert len(lines) == 1 and "waits for Numba to compile the loops of qsgd" in lines[0]
 
 
-def test_nobody_waits_for_loops_that_have_a_low_priority(cache, monkeypatch):
-    lines = []
-    lock = precompile._take_lock()
+def test_at_a_hand_over_the_workers_share_one_helper_with_a_normal_priority(cache, monkeypatch):
+    started, naps = [], []
+    locks = [precompile._take_lock()]  # The first helper has a low priority by now.
+
+    def start_helper(modules, lock):
+        started.append(modules)
+        locks.append(os.dup(lock))
+
     monkeypatch.setattr(precompile, "_needed", set())
-    monkeypatch.setattr(precompile, "_NAP_SECONDS", None)  # A nap would raise an error.
-    precompile.expect(TRICKLE, lines.append)
-    precompile.start([QSGD], [TRICKLE])
-    precompile.wait_for(TRICKLE.module)
-    os.close(lock)
-    assert len(lines) == 1
+    monkeypatch.setattr(precompile, "_start_helper", start_helper)
+    monkeypatch.setattr(precompile, "has_entry", lambda *_: len(naps) == 2)
+    monkeypatch.setattr(precompile, "time", SimpleNamespace(monotonic=lambda: 0, sleep=naps.append))
+    for _ in range(3):
+        naps.clear()
+        precompile.expect(TRICKLE, print)
+        precompile.wait_for(TRICKLE.module)
+        assert len(naps) == 2
+    for lock in locks:
+        os.close(lock)
+    assert started == [[TRICKLE.module, ""]]
 
 
 def helpers(cache):
