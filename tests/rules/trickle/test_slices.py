@@ -230,11 +230,11 @@ def test_a_worker_that_leaves_early_is_named(delay):
 @pytest.mark.parametrize(
     ("rule", "hosts", "one_in", "is_sliced"),
     [
-        ("trickle", "abcd", 90, True),
+        ("trickle", "abcd", 180, True),
         ("trickle", "abcd", 15, False),
-        ("trickle", "abc", 90, False),
-        ("trickle:one_in=90", "abcd", 90, False),
-        ("trickle:slices=off", "abcd", 90, False),
+        ("trickle", "abc", 180, False),
+        ("trickle:one_in=180", "abcd", 180, False),
+        ("trickle:slices=off", "abcd", 180, False),
     ],
 )
 def test_the_printed_choice_repeats_the_bits(rule, hosts, one_in, is_sliced, monkeypatch):
@@ -246,7 +246,9 @@ def test_the_printed_choice_repeats_the_bits(rule, hosts, one_in, is_sliced, mon
         return worker.resumed(text).train(3).end()
 
     monkeypatch.setattr(amount, "measure", lambda *_: Link(0.0, 1e6))
-    monkeypatch.setattr(amount, "choose", lambda link, *_: Amount(one_in // link.hops, link.hops))
+    monkeypatch.setattr(
+        amount, "choose", lambda link, *_: Amount(one_in // link.hops**2, link.hops)
+    )
     chosen = on_hosts(lambda comm: work(comm, rule), hosts)
     assert (printed[0] == "trickle:one_in=45,delay=2,slices=on") == is_sliced
     assert torch.equal(chosen, on_hosts(lambda comm: work(comm, printed[0]), hosts))

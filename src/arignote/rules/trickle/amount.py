@@ -27,10 +27,12 @@ _STEEP_FROM = 63
 _STEEPNESS = 2.0
 _DELAY_HARM = 1.05
 """It is a little more than that of half of the elements, so that no two amounts are as harmful."""
+_SLICES_HARM = 2.5
+"""What a slice's owner has not sent yet is in no worker's weights, so the mean arrives late. With a
+simulated GPT, eight senders did as well with direct messages of one in 31 as with slices of one in
+10."""
 # No recorded measurement set the following. `test_amount.py` checks the amounts that result.
 _SLICED_SENDERS = 4
-_SLICES_HARM = 0.5
-"""Slices compress twice, and their owners have more to compute."""
 _CPU_BYTES_PER_SECOND = 25e6
 _GPU_BYTES_PER_SECOND = 250e6
 """A worker has time for so many bytes of dense messages. With a GPU, the host only moves them."""
