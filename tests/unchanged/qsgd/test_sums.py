@@ -17,6 +17,7 @@ from torch.overrides import TorchFunctionMode
 from arignote.base import accelerator
 from arignote.unchanged.qsgd import over_gloo
 from arignote.unchanged.qsgd.route import Route
+from arignote.unchanged.qsgd.start import cap_for
 from arignote.unchanged.qsgd.sums import Sums
 from arignote.unchanged.qsgd.timer import Timer
 
@@ -115,6 +116,12 @@ def test_no_worker_sends_to_itself_between_the_hosts(hosts):
         assert calls and not any(sent[rank] for _, sent in calls)
 
 
+def test_more_than_two_hosts_get_half_as_many_buckets():
+    assert [cap_for(120, hosts) for hosts in (2, 3, 8)] == [10, 20, 20]
+    assert [cap_for(1, hosts) for hosts in (2, 3)] == [0.25, 0.5]
+    assert [cap_for(240, hosts) for hosts in (2, 3)] == [20, None]
+
+
 def waits_within_the_pass(sums, member):
     for length in BUCKETS:
         sums.begin(gradients(length, member.rank()), 4)
@@ -211,14 +218,49 @@ def test_gloos_single_messages_give_the_bits_of_the_release(over_real_gloo, host
     assert "qsgd" not in {thread.name for thread in threading.enumerate()}
 
 
+@pytest.mark.parametrize("head_bytes", [2, 68, 70, 1000])
+@pytest.mark.parametrize("hosts", ["ab", "abc"])
+def test_a_head_may_end_anywhere_in_a_message(over_real_gloo, monkeypatch, hosts, head_bytes):
+    monkeypatch.setattr(over_gloo, "_HEAD_BYTES", head_bytes)
+    monkeypatch.setattr(over_gloo, "_AHEAD", 2)
+    assert {digest for digest, _ in over_real_gloo(hosts, two_passes)} == {RELEASED[hosts]}
+
+
+def test_the_open_receives_of_a_route_take_no_message_of_a_later_one(over_real_gloo):
+    def work(sums, group):
+        two_passes(sums, group)
+        return two_passes(Sums(Route(group, "ab"), Timer(None, CPU)), group)[0]
+
+    assert over_real_gloo("ab", work, seconds=10) == [RELEASED["ab"]] * 2
+
+
+def test_under_gloo_a_short_message_leaves_before_its_receiver_has_come(over_real_gloo):
+    has_left = threading.Event()
+
+    def work(_, group):
+        channel = over_gloo.connect(group, [1 - group.rank()], CPU)
+        arriving = torch.zeros(1, 5)
+        if group.rank():
+            assert has_left.wait(10)
+            channel.exchange(torch.ones(1, 5), arriving).wait()
+        else:
+            group.send([torch.ones(5)], 1, channel._tag).wait()
+            has_left.set()
+            channel._heads[0][0].work.wait()
+        return arriving.sum().item()
+
+    assert over_real_gloo("ab", work)[1] == 5
+
+
 def test_under_gloo_all_receives_are_posted_before_the_first_send():
     calls, done = [], SimpleNamespace(wait=lambda: True)
     group = SimpleNamespace(
-        recv=lambda _, peer, tag: calls.append(("recv", peer)) or done,
-        send=lambda _, peer, tag: calls.append(("send", peer)) or done,
+        recv=lambda *_: calls.append("recv") or done, send=lambda *_: calls.append("send") or done
     )
-    over_gloo.Exchange(group, *torch.zeros(2, 2, 1), [0, 2], None).wait()
-    assert calls == [("recv", 0), ("recv", 2), ("send", 0), ("send", 2)]
+    channel = over_gloo.Channel(group, [0, 2], tag=0)
+    calls.clear()
+    channel.exchange(*torch.zeros(2, 2, over_gloo._HEAD_BYTES)).wait()
+    assert calls == ["recv"] * 4 + ["send"] * 4
 
 
 def test_under_gloo_what_has_arrived_is_decoded_and_freed_in_the_pass(over_real_gloo):
@@ -227,7 +269,7 @@ def test_under_gloo_what_has_arrived_is_decoded_and_freed_in_the_pass(over_real_
         with Memory(buckets) as memory:
             for bucket in buckets:
                 sums.begin(bucket, 4)
-                sums._route._last_exchange.join()
+                sums._route._channel._last.join()
             sums.finish()
         return memory.per_given_float
 
@@ -246,5 +288,5 @@ def test_under_gloo_a_message_that_never_comes_ends_with_the_groups_timeout(over
 
 def test_a_cpu_keeps_to_all_to_alls_if_another_host_has_a_gpu(monkeypatch):
     monkeypatch.setattr(dist, "get_backend_config", lambda _: "cpu:gloo,cuda:gloo")
-    monkeypatch.setattr(dist, "all_reduce", lambda on_cpus, *_: on_cpus.zero_())
+    monkeypatch.setattr(dist, "all_reduce", lambda has_gpu, *_: has_gpu.fill_(1))
     assert {digest for digest, _ in on_hosts("ab", two_passes)} == {RELEASED["ab"]}

@@ -3,54 +3,111 @@
 gloo only sends a message after the receiver has announced its receive. Its all-to-all sends first,
 so the later worker's announcement queues behind its own message, and the two directions of the
 link take turns. Here a worker announces its receives before it sends.
+
+An announcement also crosses the link, which would double the latency of a pass's last message, and
+no computation hides that one. So the *head* of each message goes into a receive that was announced
+many messages earlier, as in MPI's eager protocol. The rest is announced while the head travels.
 """
 
 from __future__ import annotations
 
 import threading
+from collections import deque
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
-_TAG = int.from_bytes(b"qsgd", "big")
-"""This tag keeps our messages apart from the script's. With one tag, they arrive in order."""
+from arignote.base.internals import unprofiled
+
+_HEAD_BYTES = 1 << 20
+"""The heads for all peers together. At 300 Mbit/s, they last for a latency of 28 ms."""
+_AHEAD = 16
+"""The receives for so many heads are open, which is more than a pass usually has buckets."""
+_free_tag = int.from_bytes(b"qsgd", "big")
+"""Our tags lie apart from the script's. gloo cannot cancel a receive, so none is used again."""
 
 
-def suits(group: Any, device: torch.device) -> bool:
-    """Return whether `group` is gloo's, and all members send from CPUs; collective under gloo."""
+def connect(group: Any, peers: Sequence[int], device: torch.device) -> Channel | None:
+    """Return a channel if `group` is gloo's and all send from CPUs; collective under gloo."""
+    global _free_tag
     if f"{device.type}:gloo" not in dist.get_backend_config(group):
-        return False
+        return None
     # gloo's `send` cannot read a GPU's memory, and only some of the hosts may have GPUs.
-    on_cpus = torch.tensor([device.type == "cpu"], dtype=torch.int32, device=device)
-    dist.all_reduce(on_cpus, dist.ReduceOp.MIN, group)
-    return bool(on_cpus)
+    most = torch.tensor([device.type != "cpu", _free_tag], dtype=torch.int32, device=device)
+    dist.all_reduce(most, dist.ReduceOp.MAX, group)
+    has_gpu, tag = most.tolist()
+    _free_tag = max(_free_tag, tag + 2)
+    return None if has_gpu else Channel(group, peers, tag)
+
+
+class _Head(NamedTuple):
+    """An open receive. gloo accepts a message that is shorter than its buffer."""
+
+    work: Any
+    buffer: Tensor
+
+
+class Channel:
+    """The messages of a route. The heads have `tag` and the rests the next one, each in order."""
+
+    def __init__(self, group: Any, peers: Sequence[int], tag: int) -> None:
+        self._group = group
+        self._peers = peers
+        self._tag = tag
+        self._head_bytes = _HEAD_BYTES // max(len(peers), 1)
+        self._heads = deque(self._receive_heads() for _ in range(_AHEAD))
+        self._last: Exchange | None = None
+
+    def _receive_heads(self) -> list[_Head]:
+        heads = []
+        for peer in self._peers:
+            buffer = torch.from_numpy(np.empty(self._head_bytes, np.uint8))
+            # The receive may outlast a script's profile.
+            heads.append(_Head(unprofiled(self._group.recv, [buffer], peer, self._tag), buffer))
+        return heads
+
+    def exchange(self, leaving: Tensor, arriving: Tensor) -> Exchange:
+        """Start to send one part of `leaving` to each peer, and to fill one of `arriving`."""
+        group, size = self._group, self._head_bytes
+        self._heads.append(self._receive_heads())
+        works, copies = [], []
+        for peer, head, part in zip(self._peers, self._heads.popleft(), arriving, strict=True):
+            target = part.view(-1).view(torch.uint8)
+            works.append(head.work)
+            copies.append((target.numpy()[:size], head.buffer.numpy()))
+            if len(target) > size:
+                works.append(group.recv([target[size:]], peer, self._tag + 1))
+        for peer, part in zip(self._peers, leaving, strict=True):
+            source = part.view(-1).view(torch.uint8)
+            works.append(group.send([source[:size]], peer, self._tag))
+            if len(source) > size:
+                works.append(group.send([source[size:]], peer, self._tag + 1))
+        self._last = Exchange(works, copies, self._last)
+        return self._last
 
 
 class Exchange(threading.Thread):
-    """Starts to send one part to each peer and to receive one from each, and acts as their `Work`.
+    """Acts as the `Work` of one message to each peer, and one from each.
 
     gloo's works of single messages are never complete before their `wait`, so this thread waits
     for them. It starts no message. It is no daemon, because a daemon that returns from torch while
     Python shuts down aborts the process.
 
     Args:
+        copies: where each head belongs, and the buffer in which it arrives.
         earlier: the previous exchange. The group's timeout only counts from its end.
     """
 
     def __init__(
-        self,
-        group: Any,
-        leaving: Tensor,
-        arriving: Tensor,
-        peers: Sequence[int],
-        earlier: Exchange | None,
+        self, works: list[Any], copies: list[tuple[Any, Any]], earlier: Exchange | None
     ) -> None:
         super().__init__(name="qsgd", daemon=False)
-        self._works = [group.recv([arriving[n]], peer, _TAG) for n, peer in enumerate(peers)]
-        self._works += [group.send([leaving[n]], peer, _TAG) for n, peer in enumerate(peers)]
+        self._works = works
+        self._copies = copies
         self._earlier = earlier
         self._error: Exception | None = None
         self.start()
@@ -62,9 +119,11 @@ class Exchange(threading.Thread):
                 self._earlier.wait()
             for work in self._works:
                 work.wait()
+            for target, buffer in self._copies:
+                target[:] = buffer[: len(target)]
         except Exception as error:
             self._error = error
-        self._works, self._earlier = [], None
+        self._works, self._copies, self._earlier = [], [], None
 
     def is_completed(self) -> bool:
         """Return whether `wait` would return or raise at once."""

@@ -28,9 +28,10 @@ from arignote.base import accelerator
 from arignote.base.accelerator import SideStream
 from arignote.unchanged.qsgd.route import Pause, Route, Sum
 
-_LAG = 2
+_LAG = 1
 """A sum sends its second message when this many later sums have begun. With gloo, it must then wait
-for its first message. That has usually arrived, and the later sums keep the link busy meanwhile."""
+for its first message. That has usually arrived, and the later sum keeps the link busy meanwhile.
+A longer lag would leave more messages for the end of the pass, where nothing hides them."""
 
 
 class _Paused(NamedTuple):

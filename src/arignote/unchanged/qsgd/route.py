@@ -69,9 +69,9 @@ class Route:
         self._others = [rank for rank in self._peers if rank != self.rank]
         self._place = self._peers.index(self.rank) if self._carries else 0
         self._neighbors = neighbors if host_group is None else list(range(len(neighbors)))
-        self._is_over_gloo: bool | None = None
-        """Whether `over_gloo` suits, on which the workers agree before their first message."""
-        self._last_exchange: over_gloo.Exchange | None = None
+        self._is_connected = False
+        self._channel: over_gloo.Channel | None = None
+        """The workers agree before their first message whether `over_gloo` suits."""
 
     def all_reduce_(self, values: Tensor) -> Sum:
         """Sum `values` without rounding them, with one all-reduce as DDP does."""
@@ -161,13 +161,12 @@ class Route:
 
     def _start_between_hosts(self, leaving: Tensor, arriving: Tensor) -> Any:
         group, others = self.group, self._others
-        if self._is_over_gloo is None:
-            self._is_over_gloo = over_gloo.suits(group, leaving.device)
-        if not self._is_over_gloo:
+        if not self._is_connected:
+            self._channel = over_gloo.connect(group, others, leaving.device)
+            self._is_connected = True
+        if self._channel is None:
             return _start_all_to_all(group, leaving, arriving, others, others)
-        earlier = self._last_exchange
-        self._last_exchange = over_gloo.Exchange(group, leaving, arriving, others, earlier)
-        return self._last_exchange
+        return self._channel.exchange(leaving, arriving)
 
 
 def _decoded(code: Code, messages: Tensor) -> Tensor:

@@ -13,18 +13,27 @@ from torch.nn.parameter import is_lazy
 from arignote.base.checksums import checksum_of
 from arignote.base.internals.reducer import averaged_parameters
 
-_BUCKETS = 12
-"""We aim at this many buckets. The last one should be small, because no computation hides its
-message. But each bucket takes a round trip."""
+_MESSAGES = 12
+"""We aim at this many messages to each other host in a pass. The last one should be small, because
+no computation hides it. But each one takes time, and may wait for the link's latency."""
 _LEAST_MB = 0.25
 _MB_OF_DDP = 25
 
 
 def bucket_megabytes(module: nn.Module) -> float | None:
     """Return a `bucket_cap_mb` with which the module overlaps; None if DDP's default does."""
+    from arignote.session.process import process
+
     trained = (one for one in averaged_parameters(module) if not is_lazy(one))
-    size = sum(one.numel() * one.element_size() for one in trained) / 2**20 / _BUCKETS
-    return max(size, _LEAST_MB) if size < _MB_OF_DDP else None
+    megabytes = sum(one.numel() * one.element_size() for one in trained) / 2**20
+    return cap_for(megabytes, process().groups.workers.host_count)
+
+
+def cap_for(megabytes: float, hosts: int) -> float | None:
+    """Return the `bucket_cap_mb` for gradients of this size. No timing may change it."""
+    # From three hosts on, a bucket takes two messages, one after the other.
+    size = max(megabytes / _MESSAGES, _LEAST_MB) * (2 if hosts > 2 else 1)
+    return size if size < _MB_OF_DDP else None
 
 
 def differing(tensors: Sequence[Tensor], group: Any) -> list[Tensor]:
