@@ -91,16 +91,16 @@ def two_passes(sums, member):
 
 RELEASED = {
     "ab": "05f001346eaf",
-    "abc": "27325a590f12",
-    "abcd": "6e5f6c40ddf5",
+    "abc": "3c48833ab63b",
+    "abcd": "8694bbd35045",
     "aab": "f1df2b269a3b",
     "abab": "56fc255ef325",
     "aabbb": "4a118aea2bce",
-    "abcc": "a91795bb2f04",
-    "aabbcc": "b91a1b9d0980",
-    "abcdabcd": "f233269f59c1",
+    "abcc": "e231dd4e27f0",
+    "aabbcc": "39f124f90b7c",
+    "abcdabcd": "9cf4489af1ff",
 }
-"""What `two_passes` gives with the code of 0.6.0."""
+"""What `two_passes` gives. With two hosts, that is as in 0.6.0, and with more as in 0.7.0."""
 
 
 @pytest.mark.parametrize("hosts", RELEASED)
