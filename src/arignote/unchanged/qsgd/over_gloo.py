@@ -70,20 +70,27 @@ class Channel:
             heads.append(_Head(unprofiled(self._group.recv, [buffer], peer, self._tag), buffer))
         return heads
 
-    def exchange(self, leaving: Tensor, arriving: Tensor) -> Exchange:
-        """Start to send one part of `leaving` to each peer, and to fill one of `arriving`."""
-        group, size = self._group, self._head_bytes
-        self._heads.append(self._receive_heads())
+    def exchange(self, leaving: Tensor, arriving: Tensor, *, is_eager: bool = True) -> Exchange:
+        """Start to send one part of `leaving` to each peer, and to fill one of `arriving`.
+
+        Args:
+            is_eager: whether the messages have heads; it must be the same for all peers.
+        """
+        group, size = self._group, self._head_bytes * is_eager
+        targets = [part.view(-1).view(torch.uint8) for part in arriving]
         works, copies = [], []
-        for peer, head, part in zip(self._peers, self._heads.popleft(), arriving, strict=True):
-            target = part.view(-1).view(torch.uint8)
-            works.append(head.work)
-            copies.append((target.numpy()[:size], head.buffer.numpy()))
+        if is_eager:
+            self._heads.append(self._receive_heads())
+            for head, target in zip(self._heads.popleft(), targets, strict=True):
+                works.append(head.work)
+                copies.append((target.numpy()[:size], head.buffer.numpy()))
+        for peer, target in zip(self._peers, targets, strict=True):
             if len(target) > size:
                 works.append(group.recv([target[size:]], peer, self._tag + 1))
         for peer, part in zip(self._peers, leaving, strict=True):
             source = part.view(-1).view(torch.uint8)
-            works.append(group.send([source[:size]], peer, self._tag))
+            if is_eager:
+                works.append(group.send([source[:size]], peer, self._tag))
             if len(source) > size:
                 works.append(group.send([source[size:]], peer, self._tag + 1))
         self._last = Exchange(works, copies, self._last)

@@ -69,6 +69,8 @@ class Route:
         self._others = [rank for rank in self._peers if rank != self.rank]
         self._place = self._peers.index(self.rank) if self._carries else 0
         self._neighbors = neighbors if host_group is None else list(range(len(neighbors)))
+        self.is_eager = False
+        """Whether a message may leave before its receiver has come; see `over_gloo.py`."""
         self._is_connected = False
         self._channel: over_gloo.Channel | None = None
         """The workers agree before their first message whether `over_gloo` suits."""
@@ -166,7 +168,7 @@ class Route:
             self._is_connected = True
         if self._channel is None:
             return _start_all_to_all(group, leaving, arriving, others, others)
-        return self._channel.exchange(leaving, arriving)
+        return self._channel.exchange(leaving, arriving, is_eager=self.is_eager)
 
 
 def _decoded(code: Code, messages: Tensor) -> Tensor:
