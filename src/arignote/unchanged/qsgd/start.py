@@ -20,13 +20,11 @@ _LEAST_MB = 0.25
 _MB_OF_DDP = 25
 
 
-def bucket_megabytes(module: nn.Module) -> float | None:
+def bucket_megabytes(module: nn.Module, hosts: int = 2) -> float | None:
     """Return a `bucket_cap_mb` with which the module overlaps; None if DDP's default does."""
-    from arignote.session.process import process
-
     trained = (one for one in averaged_parameters(module) if not is_lazy(one))
     megabytes = sum(one.numel() * one.element_size() for one in trained) / 2**20
-    return cap_for(megabytes, process().groups.workers.host_count)
+    return cap_for(megabytes, hosts)
 
 
 def cap_for(megabytes: float, hosts: int) -> float | None:
