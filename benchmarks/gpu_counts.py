@@ -26,7 +26,7 @@ from arignote.replica import module_replica
 from arignote.replica.torch_replica import plain_vector
 from arignote.rules.trickle import weights as trickle_weights
 from arignote.rules.trickle.amount import Amount
-from arignote.rules.trickle.coefficients import coefficients_for
+from arignote.rules.trickle.coefficients import Coefficients
 from arignote.rules.trickle.passes import with_triton
 from arignote.rules.trickle.passes.with_torch import TorchPass
 from arignote.rules.trickle.transport import Transport
@@ -82,7 +82,7 @@ def count_step(shapes, kind, device, dtype=torch.float32):
         weights = trickle_weights.Weights(replica, transport)
     weights.allocate_messages(AMOUNT)
     transport.in_flight.append(transport.next_gather())
-    coefficients = coefficients_for(AMOUNT.one_in, 1.2, 0.5)
+    coefficients = Coefficients(1.2, 0.05, 4.0)
     for is_due in (False, True):
         counts.clear()
         with Device(), patch.object(accelerator.Mark, "wait", lambda _: counts.update(["waits"])):

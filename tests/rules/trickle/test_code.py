@@ -7,12 +7,10 @@ import pytest
 import torch
 
 from arignote.rules.trickle.code import COLUMNS, Code, Rows
-from arignote.rules.trickle.coefficients import Coefficients
+from arignote.rules.trickle.coefficients import PLAIN
 from arignote.rules.trickle.origins import Origins
 from arignote.rules.trickle.passes.base import Messages, Step, Vector
 from arignote.rules.trickle.passes.fastest import FastestPass
-
-PLAIN = Coefficients(1.0, 0.0, 1.0)
 
 
 def encoded(values, height, dtype=torch.float32):

@@ -42,7 +42,7 @@ def drawn_steps(count, dtypes):
             shapes,
             shares,
             int(random.integers(bool(shares), 4)),
-            Coefficients(stretch, 0.4 * random.random(), 1.0 if seed % 4 == 2 else 1.6),
+            Coefficients(stretch, 0.4 * random.random(), 9 * random.random(5) * (seed % 4 != 2)),
             seed % 9 == 6,
             seed,
             *spoiled.get(seed % 9, ()),

@@ -5,7 +5,7 @@ With means over the workers j, the rule then computes
 
     u_i     <- u_i + e_i - w(t) x_i + w(t - D) z
     u_i     <- u_i + s d_i - clip(k u_i, -4 |d_i|, 4 |d_i|)
-    q_i(t)  <- c Q(u_i)                       sent to all, while the next steps compute
+    q_i(t)  <- Q(u_i + l s d_i)               sent to all, while the next steps compute
     u_i     <- u_i - q_i(t)
     z       <- z - w(t - D) z + mean_j q_j(t - D)
     x_i     <- z + u_i + q_i(t - D + 1) + ... + q_i(t)
@@ -19,13 +19,16 @@ With means over the workers j, the rule then computes
     r    mean_j |d_j|^2 / |mean_j d_j|^2: 1 if the n steps are equal, and at most n
     g    that ratio before Adam's momentum: (m + n (r - 1)) / (m + r - 1), m = (1 - b)^(1/U) (n - r)
     U    D with two senders, and infinite with more
-    b    Adam's beta_1; 0 for other optimizers, so that g = r
+    b    the optimizer's momentum, or 0; in m only Adam's beta_1 counts, so others have g = r
     s    the stretch: g^min(1/2, 8 / D^2)
     k    the residual decay: 0.4 / sqrt(G) * max(0, 1 - 15 / (G U)) * min(1, 2 a)^2
     a    the disagreement: (r - 1) / (n - 1), with the r of the whole model
-    c    the overshoot: 2 - 2 / sqrt(G), at least 1; an element that has grown will grow on
+    l    the look-ahead: min(b / (1 - b), D + G / 6); with slices, only one hop counts for D
 
-These s, k and c are for optimizers like Adam and Muon. SGD has s = 1, k = 0 and c <= 1.5.
+These s and k are for optimizers like Adam and Muon; SGD has s = 1 and k = 0. Only Adam has G / 6.
+
+A step reaches the others late, but the momentum already knows the next steps. So a message carries
+l of them ahead. The residual takes them back, so they do not change the mean of the x_i.
 
 The steps of Adam have about the same length for any batch. The mean of the workers' steps is
 shorter, by up to sqrt(n) if they are all noise, and s gives it that length back. Each tensor has
@@ -43,7 +46,7 @@ decays with SGD, or with dense messages and a small U. What the workers agree on
 - Weight decay shrinks z as well as x_i, so it does not collect in u_i.
 
 The mean weighs the workers alike, unless they have shares. The first steps are timed in order to
-choose G and D; they have G = 127, D = 1, c = 1 and k = 0. That is so with fixed options too.
+choose G and D; they have G = 127, D = 1, l = 0 and k = 0. That is so with fixed options too.
 Later, G and D follow the link and the steps (`follower.py`), unless they are fixed. At a change,
 all messages in flight are added at once. Many senders compress the mean too (`slices.py`).
 

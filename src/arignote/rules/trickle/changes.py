@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from arignote.rules.base import Rule
-from arignote.rules.trickle.coefficients import PLAIN, Coefficients, plain_coefficients
+from arignote.rules.trickle.coefficients import PLAIN, Coefficients
 from arignote.rules.trickle.messages import AllGather
 from arignote.rules.trickle.state import State
 
@@ -34,8 +34,7 @@ def advance(
     transport.background.wait()
     samples = first.samples[transport.sender].clone()
     switch(rule, state, replica)
-    plain = plain_coefficients(weights.amount.one_in)
-    gather = weights.advance(replica, plain, held, is_due=False)
+    gather = weights.advance(replica, PLAIN, held, is_due=False)
     transport.background.wait()
     gather.samples[transport.sender] = samples
     return stops, gather

@@ -11,9 +11,6 @@ message never makes a block longer. Zeros stay zeros.
 
 A byte can name at most 127 rows. A higher block is cut into equal *bands* of rows, and only the
 band with the block's largest element is sent. The lowest bits of the scale say which band that is.
-
-With an overshoot, an element is not sent again while it is in flight. Otherwise a weight that the
-script or a steep loss holds in place would swing between the workers, further each time.
 """
 
 from __future__ import annotations
@@ -167,9 +164,7 @@ class Code:
         places.clamp_(max=len(values) - 1)
         values.index_add_(0, places.flatten(), changes.flatten().to(values.dtype))
 
-    def _encode(
-        self, values: torch.Tensor, overshoot: float, scales: torch.Tensor, codes: torch.Tensor
-    ) -> None:
+    def _encode(self, values: torch.Tensor, scales: torch.Tensor, codes: torch.Tensor) -> None:
         """Write `scales` and `codes`, as `_encode_block` does for each block."""
         padding = -len(values) % self._block_elements
         padded = torch.nn.functional.pad(values.float(), (0, padding))
@@ -188,7 +183,7 @@ class Code:
         fitted = (multiples * sizes).sum(1) / multiples.square().sum(1).clamp(min=1)
         numbers = 2 * (rows % self.rows * self.levels + multiples) - 1 + (picked < 0)
         codes.copy_(numbers.mul_(multiples > 0).to(self.dtype))
-        scales.copy_(fitted * overshoot)
+        scales.copy_(fitted)
         if self.band_bits:
             scales.view(torch.int32).bitwise_and_(~self.band_bits).bitwise_or_(bands)
 
@@ -217,16 +212,6 @@ def _add(values: _Values, codes: _Integers, at: int, scale: Any, share: Any, sha
 
 
 @jit
-def _mask(values: _Values, codes: _Integers, at: int, scale: Any, shape: Shape) -> None:
-    """Set the elements to 0 that the block whose codes begin at `at` has sent."""
-    offsets = shape.offsets
-    start = _band_start(scale, shape)
-    for column in range(COLUMNS):
-        code = np.uint16(codes[np.uint64(at + column)])
-        values[np.uint64(start + offsets[code] + column)] *= np.float32(code == 0)
-
-
-@jit
 def _find_keys(values: _Values, keys: _Integers) -> None:
     """Write the key of the largest element of each column."""
     # A key has the magnitude in its high bits and the row in its low ones. So one maximum of
@@ -242,7 +227,7 @@ def _find_keys(values: _Values, keys: _Integers) -> None:
 
 @jit
 def _encode_block(
-    values: _Values, shape: Shape, overshoot: Any, keys: _Integers, picked: Floats, codes: _Integers
+    values: _Values, shape: Shape, keys: _Integers, picked: Floats, codes: _Integers
 ) -> Any:
     """Write the codes of a whole block, and return its scale; `keys` and `picked` are scratch."""
     levels = shape.levels
@@ -274,5 +259,5 @@ def _encode_block(
     for column in range(COLUMNS):
         products += np.float32(keys[column]) * abs(picked[column])
         squares += keys[column] * keys[column]
-    scale = np.float32(products / np.float32(max(squares, 1)) * np.float32(overshoot))
+    scale = np.float32(products / np.float32(max(squares, 1)))
     return np.int32(scale.view(np.int32) & ~shape.band_bits | band).view(np.float32)

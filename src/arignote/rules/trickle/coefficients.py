@@ -1,4 +1,4 @@
-"""The coefficients s, k and c of the formula in `__init__.py`, and what they are estimated from."""
+"""The coefficients s, k and l of the formula in `__init__.py`, and what they are estimated from."""
 
 from __future__ import annotations
 
@@ -23,35 +23,41 @@ _FADED = 1e-200
 """The sums of a tensor that no longer trains would fade into subnormal numbers."""
 _UNDAMPED = 15
 """Up to this product of `one_in` and the delay, two workers stay close without a decay."""
+_ELEMENTS_PER_STEP_AHEAD = 6
+"""An element waits for several steps to be sent. With 3, a tiny GPT suffered at a high rate."""
 
 
 class Coefficients(NamedTuple):
-    """s, k and c. The stretch has a value for each tensor, or one for all."""
+    """s, k and l s. The first and the last have a value for each tensor, or one for all."""
 
     stretch: float | _Doubles
     residual_decay: float
-    overshoot: float
+    ahead: float | _Doubles
+    """A message carries this multiple of the optimizer's step beyond the residual."""
+
+    def of_each(self, count: int, tensors: slice = slice(None)) -> Coefficients:
+        """Return the coefficients with a value for each of these of `count` tensors."""
+        both = np.empty((2, count))
+        both[0], both[1] = self.stretch, self.ahead
+        return Coefficients(both[0, tensors], self.residual_decay, both[1, tensors])
 
 
-PLAIN = Coefficients(stretch=1.0, residual_decay=0.0, overshoot=1.0)
+PLAIN = Coefficients(stretch=1.0, residual_decay=0.0, ahead=0.0)
 
 
-def coefficients_for(
-    one_in: int, stretch: float | _Doubles, disagreement: float, caution: float = math.inf
-) -> Coefficients:
-    """Return s, k and c for steps like Adam's. A search with a small GPT set the constants."""
-    root = math.sqrt(one_in)
+def residual_decay_for(one_in: int, disagreement: float, caution: float) -> float:
+    """Return k for steps like Adam's. A search with a small GPT set the constants."""
     # The decay takes work away, which acts like a lower learning rate than the script's.
     needed = max(0.0, 1 - _UNDAMPED / (one_in * caution))
-    residual_decay = 0.4 / root * needed * min(1.0, 2 * disagreement) ** 2
-    overshoot = max(1.0, 2 - 2 / root)
-    return Coefficients(stretch, residual_decay, overshoot)
+    return 0.4 / math.sqrt(one_in) * needed * min(1.0, 2 * disagreement) ** 2
 
 
-def plain_coefficients(one_in: int) -> Coefficients:
-    """Return s, k and c for steps that are neither stretched nor decay, as those of SGD."""
-    # Only the decay damps an overshoot near 2. The bound cost a simulated small CNN nothing.
-    return Coefficients(1.0, 0.0, min(coefficients_for(one_in, 1.0, 0.0).overshoot, 1.5))
+def look_ahead_for(momenta: Any, lag: int, one_in: int, is_adam: Any) -> Any:
+    """Return l for each beta: the steps that the momentum will make before the message counts."""
+    # An element with far larger steps than its neighbors is sent in every step. To look beyond the
+    # lag drives the workers apart there, and with SGD without a bound. Muon's steps turn too fast.
+    steps = lag + is_adam * one_in / _ELEMENTS_PER_STEP_AHEAD
+    return np.minimum(momenta / (1 - momenta), steps)
 
 
 def caution_for(senders: int, delay: int) -> float:

@@ -187,8 +187,6 @@ def _owners_pass(
             whole = padded
             whole[: len(values)] = values
             whole[len(values) :] = 0
-        scale = _encode_block(
-            whole, shape, np.float32(1), keys, picked, codes[-1, at : at + COLUMNS]
-        )
+        scale = _encode_block(whole, shape, keys, picked, codes[-1, at : at + COLUMNS])
         scales[-1, scale_at] = scale
         _add(values, codes[-1], at, scale, np.float32(-1), shape)

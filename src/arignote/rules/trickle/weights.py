@@ -218,8 +218,6 @@ class Weights:
             origins = self._origins.after_step(replica, tensors, layouts)
         else:
             origins = Origins.of_no_step(count)
-        stretch = np.empty(count)
-        stretch[:] = coefficients.stretch
         buffers = self._mirrored(rows.arrived) if self._devices else {}
         readings = []
         for one, members in zip(self._passes, self._members, strict=True):
@@ -230,7 +228,7 @@ class Weights:
                 tensors[members],
                 origins.part(members),
                 1 - mean_rates[members],
-                Coefficients(stretch[members], *coefficients[1:]),
+                coefficients.of_each(count, members),
                 numbers,
             )
             buffer = buffers.get(one.vector.device, transport.buffer)

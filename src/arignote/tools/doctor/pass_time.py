@@ -10,7 +10,7 @@ import torch
 
 from arignote.base import accelerator
 from arignote.rules.trickle.code import Code, Rows
-from arignote.rules.trickle.coefficients import coefficients_for
+from arignote.rules.trickle.coefficients import Coefficients
 from arignote.rules.trickle.origins import Origins, Terms
 from arignote.rules.trickle.passes.base import Messages, Step, Vector
 from arignote.rules.trickle.passes.fastest import FastestPass, has_kernel
@@ -53,7 +53,7 @@ def _pass_after(optimizer: torch.optim.AdamW, count: int) -> Callable[[], None]:
     moments = ([state[name] for state in states] for name in ("exp_avg", "exp_avg_sq"))
     terms = np.array([Terms(group["lr"], group["eps"], is_adam=True)] * _TENSORS)
     origins = Origins(terms, next(moments), next(moments), [None] * _TENSORS)
-    step = Step(tensors, origins, np.full(_TENSORS, 0.999), coefficients_for(_ONE_IN, 1.2, 0.5))
+    step = Step(tensors, origins, np.full(_TENSORS, 0.999), Coefficients(1.2, 0.05, 4.0))
     chosen = FastestPass(vector)
     chosen.plan(tensors)
     chosen.advance(step, messages)

@@ -21,7 +21,7 @@ from arignote.rules.trickle.passes.with_torch import TorchPass
 from arignote.rules.trickle.slices import Slices
 
 _CPU = torch.device("cpu")
-_COEFFICIENTS = Coefficients(np.array([1.3, 1.1, 1, 1.2]), 0.2, 1.5)
+_COEFFICIENTS = Coefficients(np.array([1.3, 1.1, 1, 1.2]), 0.2, np.array([2.5, 0, 9, 1]))
 _HEIGHTS = 18, 130
 """The second has two bands."""
 Results = dict[str, Tensor]
@@ -69,7 +69,7 @@ class Example:
         for message in buffer[:new]:
             for number, elements in segments.items():
                 parts = code._parts(message, number, slice(0, len(elements)))
-                code._encode(self._draw([len(elements)]), 1.0, *parts)
+                code._encode(self._draw([len(elements)]), *parts)
         rows = Rows(list(range(self.delay)), list(range(self.delay, new)), new)
         return Messages(code, buffer.to(device), rows, self.shares)
 

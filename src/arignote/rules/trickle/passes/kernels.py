@@ -153,7 +153,7 @@ def _decode(
     rows: tl.tensor,
     shape: tl.tensor,
 ) -> Any:
-    """Return which elements of a tile a message adds to, what it adds, and which codes are 0."""
+    """Return which elements of a tile a message adds to, and what it adds."""
     found = tl.load(codes + slot_at + tl.arange(0, _COLUMNS)[None, :]).to(tl.int32)
     factor = tl.load(_shifted(scale, slot_at))
     band = factor.to(tl.int32, bitcast=True) & tl.load(shape + tables.BAND_BITS)
@@ -163,7 +163,7 @@ def _decode(
     rest = tl.maximum(found - 1, 0)
     multiple = tl.where(found == 0, 0, (rest // 2 % levels + 1) * (1 - 2 * (rest % 2)))
     added = multiple.to(tl.float32) * (factor * share)
-    return rows == first_row + rest // 2 // levels, added, found == 0
+    return rows == first_row + rest // 2 // levels, added
 
 
 @triton.jit
@@ -186,12 +186,7 @@ def _keep_band(key: tl.tensor, picked: tl.tensor, keys: tl.tensor, largest: tl.t
 
 @triton.jit
 def _encode(
-    key: tl.tensor,
-    picked: tl.tensor,
-    scale: tl.tensor,
-    codes: tl.tensor,
-    shape: tl.tensor,
-    overshoot: tl.tensor,
+    key: tl.tensor, picked: tl.tensor, scale: tl.tensor, codes: tl.tensor, shape: tl.tensor
 ) -> Any:
     """Write a block of a message; return the row that each column sends, and what is left there."""
     band_rows = tl.load(shape + tables.BAND_ROWS)
@@ -205,7 +200,7 @@ def _encode(
     found = tl.where(multiple > 0, 2 * (row % band_rows * levels + multiple) - 1 + is_negative, 0)
     tl.store(codes + tl.arange(0, _COLUMNS), found.to(tl.uint8))
     squares = tl.maximum(tl.sum(multiple * multiple, 0), 1)
-    fitted = tl.sum(multiple * tl.abs(picked), 0) / squares * overshoot
+    fitted = tl.sum(multiple * tl.abs(picked), 0) / squares
     band = (_MOST_HEIGHT - (tl.max(key, 0) & _MOST_HEIGHT)) // band_rows
     bits = fitted.to(tl.int32, bitcast=True)
     bits += band - (bits & tl.load(shape + tables.BAND_BITS))
@@ -230,30 +225,27 @@ def _formula(
     shape: tl.tensor,
 ) -> Any:
     """Return what may be sent of a tile, its new z, and the change of its weights."""
-    is_free = tl.full((_ROWS, _COLUMNS), 1.0, tl.float32)
     for number in range(own):
         at = tl.load(slots + number)
-        is_hit, added, is_empty = _decode(scale, codes, at, -1.0, rows, shape)
+        is_hit, added = _decode(scale, codes, at, -1.0, rows, shape)
         residual = tl.where(is_hit, residual + added, residual)
-        is_free = tl.where(is_hit, is_free * is_empty.to(tl.float32), is_free)
     extra_stretch = tl.load(numbers + tables.STRETCH) - 1
-    rate = tl.load(factors + 1)
+    rate = tl.load(factors)
     limit = tl.abs(step) * _DECAY_LIMIT
     decay = tl.minimum(tl.maximum(rate * residual, -limit), limit)
     # These drop a NaN, which must reach the weights as it does on CPUs.
     decay = tl.where(_magnitude(rate * residual) > _INFINITY_BITS, rate * residual, decay)
     change = extra_stretch * step - decay
-    residual = residual + step + change
-    residual = tl.where(tl.load(factors) > 1, residual * is_free, residual)
+    residual = residual + step + change + tl.load(numbers + tables.AHEAD) * step
     for number in range(arrived):
         at = tl.load(slots + own + number)
-        share = tl.load(factors + 2 + number)
-        is_hit, added, _ = _decode(scale, codes, at, share, rows, shape)
+        share = tl.load(factors + 1 + number)
+        is_hit, added = _decode(scale, codes, at, share, rows, shape)
         common = tl.where(is_hit, common + added, common)
         change = tl.where(is_hit, change + added, change)
     if arrived > 0:
         at = tl.load(slots)
-        is_hit, added, _ = _decode(scale, codes, at, -1.0, rows, shape)
+        is_hit, added = _decode(scale, codes, at, -1.0, rows, shape)
         change = tl.where(is_hit, change + added, change)
     return residual, common, change
 
@@ -282,7 +274,7 @@ def advance(
 
     Args:
         slots: the first byte of the `own` messages, of those that have `arrived`, and of the new.
-        factors: c and k, and then the share of each message that has arrived.
+        factors: k, and then the share of each message that has arrived.
         shape: that of the code, from `tables.shape_of`.
         all_scales: the messages as float32; `all_codes` is the same memory.
     """
@@ -362,8 +354,7 @@ def advance(
                     tl.store(lower_bits + start + place, left, inside)
         key, picked = _keep_band(key, picked, keys, largest)
     new = tl.load(slots + own + arrived)
-    overshoot = tl.load(factors)
-    _encode(key, picked, _shifted(scale, new), codes + new, shape, overshoot)
+    _encode(key, picked, _shifted(scale, new), codes + new, shape)
 
 
 @triton.jit(do_not_specialize=["blocks", "senders"])
@@ -399,14 +390,14 @@ def reduce(
                 at = sender * blocks + block
                 codes = all_codes + at * _COLUMNS
                 share = tl.load(shares + sender)
-                is_hit, added, _ = _decode(all_scales + at, codes, 0, share, rows, shape)
+                is_hit, added = _decode(all_scales + at, codes, 0, share, rows, shape)
                 values = tl.where(is_hit, values + added, values)
             tl.store(memory + place, values, place < band_stop)
             keys, largest = _keep_largest(keys, largest, values, rows, place < band_stop)
         key, picked = _keep_band(key, picked, keys, largest)
     own_codes = mean_codes + block * _COLUMNS
     scale = mean_scales + block
-    row, left = _encode(key, picked, scale, own_codes, shape, 1.0)
+    row, left = _encode(key, picked, scale, own_codes, shape)
     # Other threads have stored these elements above.
     tl.debug_barrier()
     sent = row * _COLUMNS + tl.arange(0, _COLUMNS)

@@ -18,7 +18,7 @@ Table = npt.NDArray[np.int64]
 
 WEIGHTS, CHANNELS, PIXELS, IS_HELD, FIRST, SECOND, IS_ADAM, STEPS, ADDRESS_COLUMNS = range(9)
 """The columns of `addresses_of`. A missing tensor has the address 0."""
-A, B, C, BETA1, BETA2, KEPT, STRETCH, NUMBER_COLUMNS = range(8)
+A, B, C, BETA1, BETA2, KEPT, STRETCH, AHEAD, NUMBER_COLUMNS = range(9)
 """The columns of `numbers_of`."""
 START, STOP, SCALES_AT, CODES_AT, FIRST_BLOCK, SEGMENT_COLUMNS = range(6)
 """The columns of `segments_of`."""
@@ -73,11 +73,12 @@ def addresses_of(step: Step, of_weights: Table) -> Table:
 
 
 def numbers_of(step: Step, dtype: npt.DTypeLike) -> npt.NDArray[Any]:
-    """Return a row for each tensor, with its stretch and the factors of its origin and of z."""
+    """Return a row for each tensor, with s, l s, and the factors of its origin and of z."""
     table = np.empty((len(step.tensors), NUMBER_COLUMNS), dtype)
     table[:, :KEPT] = step.origins.terms[:, :KEPT]
     table[:, KEPT] = step.kept
     table[:, STRETCH] = step.coefficients.stretch
+    table[:, AHEAD] = step.coefficients.ahead
     return table
 
 

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from arignote.base import precompile
 from arignote.base.jit import Floats, jit
-from arignote.rules.trickle.code import COLUMNS, Code, Shape, _add, _encode_block, _mask
+from arignote.rules.trickle.code import COLUMNS, Code, Shape, _add, _encode_block
 from arignote.rules.trickle.passes import check, tables
 from arignote.rules.trickle.passes.base import (
     DECAY_LIMIT,
@@ -81,7 +81,6 @@ class NumbaPass(Pass):
             np.array(rows.arrived, np.int64),
             rows.new,
             np.float32(step.coefficients.residual_decay),
-            np.float32(step.coefficients.overshoot),
             np.array(shares, np.float32),
             code.shape,
         )
@@ -217,15 +216,16 @@ def _end_piece(row: Table, start: int, change: _Values) -> None:
 
 
 @jit
-def _stretch(residual: _Values, change: _Values, stretch: Any, residual_decay: Any) -> None:
-    """Stretch the step, which `change` holds at first, and let the residual decay."""
-    extra_stretch = np.float32(stretch) - np.float32(1)
+def _stretch(residual: _Values, change: _Values, numbers: _Values, residual_decay: Any) -> None:
+    """Stretch the step, which `change` holds at first, and make `residual` what may be sent."""
+    extra_stretch = np.float32(numbers[tables.STRETCH]) - np.float32(1)
+    ahead = np.float32(numbers[tables.AHEAD])
     for i in range(len(change)):
         step = change[i]
         limit = np.float32(DECAY_LIMIT) * abs(step)
         decay = min(max(residual_decay * residual[i], -limit), limit)
         change[i] = extra_stretch * step - decay
-        residual[i] = residual[i] + step + change[i]
+        residual[i] = residual[i] + step + change[i] + ahead * step
 
 
 @jit
@@ -241,7 +241,6 @@ def _one_pass(
     arrived: Table,
     new: int,
     residual_decay: Any,
-    overshoot: Any,
     shares: Floats,
     shape: Shape,
 ) -> None:
@@ -279,14 +278,10 @@ def _one_pass(
             for tensor in range(first, last + 1):
                 low = max(bounds[tensor] - start, 0)
                 piece = slice(low, min(bounds[tensor + 1] - start, length))
-                stretch = numbers[tensor, tables.STRETCH]
-                _stretch(residual[piece], change[piece], stretch, residual_decay)
+                _stretch(residual[piece], change[piece], numbers[tensor], residual_decay)
             residual[length:] = 0  # The last block may be short.
-            if overshoot > 1:
-                for row in own:
-                    _mask(residual, codes[row], at, scales[row, scale_at], shape)
             new_codes = codes[new, at : at + COLUMNS]
-            scale = _encode_block(residual, shape, overshoot, keys, picked, new_codes)
+            scale = _encode_block(residual, shape, keys, picked, new_codes)
             scales[new, scale_at] = scale
 
             # The mean of the messages that have arrived takes the place of this worker's own.

@@ -168,8 +168,7 @@ class TorchPass(Pass):
         if messages.code is not self._code:
             self._code = messages.code
             self._chunks = [chunk for chunk in self._cut(messages.code) if chunk.length]
-        stretch = np.full(len(step.tensors), step.coefficients.stretch)
-        coefficients = step.coefficients._replace(stretch=stretch)
+        coefficients = step.coefficients.of_each(len(step.tensors))
         step = step._replace(origins=step.origins.corrected(), coefficients=coefficients)
         samples = self.vector.samples
         samples[NEW] = self._probes.read(step.tensors, step.tensors[0])
@@ -253,18 +252,11 @@ class Blocks:
             # The atomic sums of `index_add_` would flush subnormal numbers to 0 on a GPU.
             values.scatter_(0, places, values.gather(0, places).add_(changes.view(-1)))
 
-    def mask_(self, row: int, values: Tensor) -> None:
-        """Set the elements to 0 that a message has sent."""
-        number = self._read.index(row)
-        places = self._places[number].view(-1)
-        is_free = self._multiples[number].view(-1) == 0
-        values.scatter_(0, places, values.gather(0, places).mul_(is_free))
-
-    def encode(self, values: Tensor, overshoot: float) -> None:
+    def encode(self, values: Tensor) -> None:
         """Write the new message."""
         new = self.messages.rows.new
         codes = self._codes[new].view(-1, COLUMNS)
-        self.messages.code._encode(values, overshoot, self._scales[new], codes)
+        self.messages.code._encode(values, self._scales[new], codes)
 
 
 def change_of(
@@ -283,13 +275,11 @@ def change_of(
     limit = step.abs().mul_(DECAY_LIMIT)
     decay = (residual * coefficients.residual_decay).clamp_(-limit, limit)
     residual += step
+    ahead = chunk.scale_(limit.copy_(step), np.asarray(coefficients.ahead, np.float32))
     change = chunk.scale_(step, extra_stretch).sub_(decay)
-    del limit, decay  # The encoding needs the memory.
-    residual += change
-    if coefficients.overshoot > 1:
-        for row in rows.own:
-            blocks.mask_(row, residual)
-    blocks.encode(residual, coefficients.overshoot)
+    residual.add_(change).add_(ahead)
+    del limit, decay, ahead  # The encoding needs the memory.
+    blocks.encode(residual)
     if rows.arrived:
         for row, share in zip(rows.arrived, blocks.messages.shares, strict=True):
             blocks.add_(row, share, common, change)

@@ -54,7 +54,6 @@ class TritonPass(Pass):
     def advance(self, step: Step, messages: Messages) -> None:
         vector = self.vector
         code, buffer, rows, shares = messages
-        _, residual_decay, overshoot = step.coefficients
         if code is not self._code:
             self._code = code
             segments, self._blocks = tables.segments_of(vector.segments, code)
@@ -65,7 +64,7 @@ class TritonPass(Pass):
             tables.numbers_of(step, np.float32),
             np.zeros(1, np.int32),
             np.array([*rows.own, *rows.arrived, rows.new], np.int64) * buffer.stride(0),
-            np.array([overshoot, residual_decay, *shares], np.float32),
+            np.array([step.coefficients.residual_decay, *shares], np.float32),
         )
         self._sample(*of_step, is_after_step=True)
         launch(

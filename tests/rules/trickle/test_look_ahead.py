@@ -1,0 +1,96 @@
+"""A message of trickle carries steps that the momentum has yet to make."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import numpy as np
+import pytest
+import torch
+from attached_run import attach_to, flat, on_workers
+from torch import nn
+
+from arignote.config.rule_spec import rule_spec
+from arignote.exchange.exchange import open_exchange
+from arignote.recorder.phases import Recorder
+from arignote.rules.trickle import step
+from arignote.rules.trickle.coefficients import look_ahead_for
+
+ADAM = partial(torch.optim.Adam, lr=0.01)
+SGD = partial(torch.optim.SGD, lr=0.001, momentum=0.9)
+WEIGHTS = 4096
+
+
+def train(comm, rule, make_optimizer, loss_at, steps, size=WEIGHTS):
+    """Return the own weights and the consensus."""
+    module = nn.Embedding.from_pretrained(torch.zeros(1, size), freeze=False)
+    optimizer, spec = make_optimizer(module.parameters()), rule_spec(rule)
+    opened = spec.type(spec.options, comm, open_exchange("asa", comm), Recorder())
+    replica = attach_to(module, (optimizer,), opened, spec.name)
+    for number in range(steps):
+        optimizer.zero_grad()
+        loss_at(module(torch.tensor(0)), number, optimizer.param_groups[0]).backward()
+        optimizer.step()
+    own = flat(module)
+    with replica.consensus():
+        agreed = flat(module)
+    opened.finish(replica._session.replica)
+    return torch.stack([own, agreed])
+
+
+def noise(comm, number):
+    return torch.randn(WEIGHTS, generator=torch.Generator().manual_seed(2 * number + comm.rank))
+
+
+def test_only_adam_looks_beyond_the_lag_and_never_beyond_its_momentum():
+    betas = np.array([0.9, 0.9, 0.5, 0.0])
+    is_adam = np.array([True, False, True, False])
+    assert look_ahead_for(betas, 2, 18, is_adam) == pytest.approx([5, 2, 1, 0])
+    assert look_ahead_for(betas, 1, 127, is_adam) == pytest.approx([9, 1, 1, 0])
+
+
+@pytest.mark.parametrize("kind", [ADAM, SGD])
+def test_it_brings_the_workers_and_the_consensus_closer(kind, monkeypatch):
+    def distances():
+        def work(comm):
+            def loss_at(weights, number, _):
+                return weights @ (0.3 + noise(comm, number))
+
+            return train(comm, "trickle:one_in=15,delay=2", kind, loss_at, 60)
+
+        (first, agreed), (second, _) = on_workers(work, 2)
+        return torch.stack([(first - second).norm(), (agreed - (first + second) / 2).norm()])
+
+    ahead = distances()
+    monkeypatch.setattr(step, "look_ahead_for", lambda *_, **__: 0.0)
+    assert (ahead < 0.85 * distances()).all()
+
+
+@pytest.mark.parametrize("kind", [ADAM, SGD])
+def test_steps_that_never_come_are_taken_back(kind):
+    def work(comm, steps):
+        def loss_at(weights, number, group):
+            if number == 30:
+                group["lr"] = 0.0
+            return weights @ (1 + noise(comm, number))
+
+        return train(comm, "trickle:one_in=7,delay=2", kind, loss_at, steps)
+
+    at_the_fall = on_workers(partial(work, steps=30), 2)[:, 0].mean(0)
+    later = on_workers(partial(work, steps=90), 2)
+    assert at_the_fall.abs().mean() > 0.1
+    torch.testing.assert_close(later, at_the_fall.expand_as(later), rtol=0, atol=1e-4)
+
+
+@pytest.mark.parametrize("nesterov", [False, True])
+@pytest.mark.parametrize(("delay", "curvature"), [(1, 0.4), (2, 0.18)])
+def test_sgd_stays_stable_on_a_steep_loss(delay, curvature, nesterov):
+    # So few weights are all sent in every step, whatever `one_in` is.
+    def work(comm):
+        def loss_at(weights, *_):
+            return curvature / 2 * (weights - comm.rank).square().sum()
+
+        sgd = partial(SGD, lr=1.0, nesterov=nesterov)
+        return train(comm, f"trickle:one_in=63,delay={delay}", sgd, loss_at, 200, size=1)
+
+    assert (on_workers(work, 2) - 0.5).abs().max() < 0.6
