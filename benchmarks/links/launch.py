@@ -82,7 +82,7 @@ def _command(run: Run, host: int, data: Path, folder: Path) -> list[str]:
     }
     if run.task.name == plan.DISTILGPT2.name:
         variables["GLIBC_TUNABLES"] = _FEW_PAGE_FAULTS
-    if run.method in (*plan.RULES, *plan.SPARSE):
+    if run.method.partition(":")[0] in plan.RULES:
         variables["ARIGNOTE_RULE"] = run.method
     torchrun = ["-m", "torch.distributed.run"]
     if run.part == plan.CURVE:
@@ -92,7 +92,8 @@ def _command(run: Run, host: int, data: Path, folder: Path) -> list[str]:
     elif run.method in (plan.ONE, plan.HALF):
         program = ["-m", "links.train"]
     elif run.ratio == plan.LOOPBACK:
-        program = [*torchrun, "--nproc-per-node=2", "--master-addr=127.0.0.1", "-m", "links.train"]
+        program = [*torchrun, f"--nproc-per-node={run.workers}", "--master-addr=127.0.0.1"]
+        program += ["-m", "links.train"]
     else:
         program = [*torchrun, "--nnodes=2", f"--node-rank={host}", "--master-addr=h0"]
         program += ["-m", "links.train"]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -13,7 +13,7 @@ Result = dict[str, Any]
 
 @dataclass(frozen=True)
 class Task:
-    """A model of `train.py`, and how two workers train it."""
+    """A model of `train.py`, and how two workers train it. More workers share their samples."""
 
     name: str
     batch: int
@@ -33,6 +33,10 @@ class Task:
 GPT = Task("gpt", 8, 660, 1e-3, 1_829_441, 0.32, 25 / 498)
 CNN = Task("cnn", 48, 400, 0.04, 1_886_122, 0.3, 25 / 102)
 DISTILGPT2 = Task("distilgpt2", 2, 40, 1e-4, 81_912_576, 1.7, 0)
+SHORT_GPT = replace(GPT, steps=495)
+"""Its loss tells what a step is worth, which turns a higher loss into further steps."""
+HASTY = tuple(replace(one, learning_rate=4 * one.learning_rate) for one in (CNN, DISTILGPT2))
+"""These tasks have four times the learning rate."""
 
 SEEDS = (0, 1, 2)
 CURVE_ROUNDS = {0.2: 7, 1: 7, 3: 5, 10: 5, 30: 5, 100: 5}
@@ -50,8 +54,15 @@ COPY = "copy"
 """Both hosts train, each for itself."""
 DDP, FP16, POWERSGD = OF_TORCH = "ddp", "fp16", "powersgd"
 QSGD, TRICKLE, AUTO = RULES = "qsgd", "trickle", "auto"
+WARMED_UP = "powersgd with its warm-up"
+WARM_UP = 0.1
+"""Torch advises that PowerSGD sends whole gradients for this part of the steps."""
+CHOSEN = {2: "trickle:one_in=15,delay=1", 4: "trickle:one_in=15,delay=1"}
+CHOSEN[8] = "trickle:one_in=31,delay=2"
+"""What `auto` chooses for so many hosts at R = 10. With fixed options, the result of `trickle` does
+not depend on the link."""
 SPARSE = tuple(f"trickle:one_in={one_in},delay=2" for one_in in (127, 508))
-"""These show the limit of `trickle`. With fixed options, its result does not depend on the link."""
+"""These show the limit of `trickle`."""
 IN_TURNS = "turns"
 """The method of a run of the curve, which has all of `CURVE_METHODS`."""
 CURVE_METHODS = (COPY, *OF_TORCH, *RULES)
@@ -71,11 +82,16 @@ class Run:
     """R: the time that the link needs for the fp32 gradients, divided by that of a step."""
     seed: int = 0
     rounds: int = 0
+    workers: int = 2
 
     @property
     def name(self) -> str:
         """A path whose beginnings select runs on the command line."""
-        return f"{self.part}/{self.task.name}/{self.ratio:g}/{self.method}/{self.seed}"
+        task = (
+            self.task.name + "-hasty" * (self.task in HASTY) + "-short" * (self.task == SHORT_GPT)
+        )
+        method = self.method + f"-of-{self.workers}" * (self.workers != 2)
+        return f"{self.part}/{task}/{self.ratio:g}/{method}/{self.seed}"
 
     @property
     def mbit(self) -> float:
@@ -102,16 +118,21 @@ def runs() -> list[Run]:
         in_turns = (DDP, LOOPBACK), (AUTO, FAR), (ONE, LOOPBACK), (AUTO, NEAR)
         found += [Run(WHOLE, GPT, *one, seed) for one in in_turns]
     found += [Run(WHOLE, GPT, HALF)]
-    hooks = (POWERSGD, LOOPBACK), (FP16, LOOPBACK)
-    for part, task, methods in (
-        (LOSS, CNN, [(DDP, LOOPBACK), (AUTO, FAR)]),
-        (LOSS, DISTILGPT2, [(DDP, LOOPBACK), (AUTO, FAR)]),
-        (MORE, GPT, [(AUTO, FARTHEST), *hooks]),
-        (MORE, CNN, [(AUTO, NEAR), *hooks]),
-        (MORE, DISTILGPT2, [(AUTO, NEAR), *hooks]),
+    dense, fp16 = (CHOSEN[2], LOOPBACK), (FP16, LOOPBACK)
+    for part, tasks, methods in (
+        (LOSS, [GPT], [dense, (AUTO, FARTHEST), (SPARSE[0], LOOPBACK)]),
+        (LOSS, [CNN, DISTILGPT2, *HASTY], [(DDP, LOOPBACK), dense]),
+        (MORE, [GPT], [fp16]),
+        (MORE, [CNN, DISTILGPT2], [(AUTO, NEAR), fp16]),
     ):
-        found += [Run(part, task, *one, seed) for seed in SEEDS for one in methods]
-    found += [Run(MORE, GPT, method) for method in (*SPARSE, COPY)]
+        found += [
+            Run(part, task, *one, seed) for task in tasks for seed in SEEDS for one in methods
+        ]
+    # The formula was tuned with another model, but one earlier trial had this GPT with seed 0.
+    found += [Run(LOSS, GPT, CHOSEN[workers], seed=1, workers=workers) for workers in (4, 8)]
+    found += [Run(LOSS, SHORT_GPT, ONE)]
+    found += [Run(MORE, task, POWERSGD) for task in (GPT, CNN, DISTILGPT2)]
+    found += [Run(MORE, GPT, method) for method in (SPARSE[1], COPY)]
     return found
 
 
@@ -171,4 +192,5 @@ def expected_seconds(run: Run) -> float:
             seconds += steps * expected_step(run, method)
         return seconds
     step = 2 * task.step_seconds if run.method in (ONE, HALF) else expected_step(run, run.method)
+    step *= 1 + run.workers // 8
     return start + 10 + task.steps * step + (choice if run.method == AUTO else 0)

@@ -3,7 +3,7 @@
     torchrun --nproc-per-node 2 -m links.train RUN DATA FOLDER
 
 RUN has the settings of a `plan.Run` as JSON. A seed fixes the first weights and the samples of each
-step, for one worker as for two. The learning rate rises during the first twentieth of the steps,
+step, for any number of workers. The learning rate rises during the first twentieth of the steps,
 and then falls to 0 in a line. Worker 0 validates its own weights. Each worker writes its result
 to FOLDER/RANK.json.
 """
@@ -186,13 +186,13 @@ def distilgpt2(data: Path, learning_rate: float) -> Job:
     return Job(model, optimizer, len(rows), lambda m, at: loss_of(m, rows[at]), validate, True)
 
 
-def add_powersgd(wrapper: DistributedDataParallel) -> None:
-    """Compress with rank 4 from the first step on, while the backward pass goes on."""
+def add_powersgd(wrapper: DistributedDataParallel, warm_up: int) -> None:
+    """Compress with rank 4 after so many steps, while the backward pass goes on."""
     from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook as powersgd
 
     state = powersgd.PowerSGDState(None, matrix_approximation_rank=4, start_powerSGD_iter=2)
-    # Torch would send two steps whole, because DDP rebuilds its buckets after the first.
-    state.start_powerSGD_iter = 0
+    # Torch would send at least two steps whole, because DDP rebuilds its buckets after the first.
+    state.start_powerSGD_iter = warm_up
     # The hook starts collectives in callbacks, whose order over gloo differs between the workers.
     in_order = ThreadPoolExecutor(1)
 
@@ -240,7 +240,7 @@ class Training:
         elif method == plan.HALF:
             self._order = order.view(-1, 1, task.batch)
         else:
-            self._order = order[:, int(os.environ["RANK"]), None]
+            self._order = order.view(task.steps, run.workers, -1)[:, int(os.environ["RANK"]), None]
         if method not in (plan.ONE, plan.HALF, plan.COPY):
             self._wrap(run, method)
 
@@ -257,7 +257,9 @@ class Training:
         if method == plan.FP16:
             self.wrapper.register_comm_hook(None, fp16_compress_hook)
         if method == plan.POWERSGD:
-            add_powersgd(self.wrapper)
+            # The curve times the steps of the warm-up as DDP's.
+            warm_up = 0 if run.part == plan.CURVE else round(plan.WARM_UP * run.task.steps)
+            add_powersgd(self.wrapper, warm_up)
 
     def steps(self) -> Iterator[None]:
         """Train, and yield after each step."""
