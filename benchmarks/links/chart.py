@@ -15,6 +15,7 @@ _STYLES = {
     plan.DDP: ("#444444", "s"),
     plan.FP16: ("#999999", "D"),
     plan.POWERSGD: ("#b08a5a", "^"),
+    plan.WARMED_UP: ("#dcc7a8", "^"),
     plan.QSGD: ("#2e9c6a", "v"),
     plan.TRICKLE: ("#d9730d", "x"),
     plan.AUTO: ("#1f6fd0", "o"),
@@ -68,7 +69,7 @@ def draw(results: Results, path: Path) -> None:
         axes.set_xlabel("R: the link's time for the gradients, over a step's")
         _mark_gpu_jobs(below)
     panels[0].set(ylabel="samples a second, over one machine's", ylim=(0, None))
-    figure.legend(*panels[0].get_legend_handles_labels(), loc="outside upper center", ncols=6)
+    figure.legend(*panels[0].get_legend_handles_labels(), loc="outside upper center", ncols=7)
     note = "Two emulated hosts with CPUs. ▲ Published GPU jobs at 1 Gbit/s, as calculated."
     figure.supxlabel(note, fontsize=9)
     figure.savefig(path, dpi=110)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from statistics import mean, median
+from typing import NamedTuple
 
 from links import plan
 from links.plan import Result, Run, Task
@@ -11,6 +13,7 @@ from links.plan import Result, Run, Task
 Results = dict[Run, Result]
 TASK_TITLES = {"gpt": "GPT", "cnn": "CNN", "distilgpt2": "distilgpt2"}
 TITLES = {plan.DDP: "DDP", plan.FP16: "fp16 hook", plan.POWERSGD: "PowerSGD"}
+TITLES[plan.WARMED_UP] = "with its warm-up"
 TITLES |= {rule: f"`{rule}`" for rule in plan.RULES}
 
 
@@ -23,6 +26,9 @@ class Link:
 
     def seconds(self, method: str) -> list[float]:
         """Return the step of each round: that of the slower host, but the mean of two copies."""
+        if method == plan.WARMED_UP:
+            whole = plan.WARM_UP * median(self.seconds(plan.DDP))
+            return [whole + (1 - plan.WARM_UP) * one for one in self.seconds(plan.POWERSGD)]
         of_both = mean if method == plan.COPY else max
         return [of_both(hosts) for hosts in self.result["methods"][method]["step_seconds"]]
 
@@ -50,12 +56,26 @@ def links_of(results: Results, task: Task) -> list[Link]:
     return [Link(run, one) for run, one in found if run.part == plan.CURVE and run.task == task]
 
 
-def by_seed(results: Results, task: Task, method: str, ratio: float) -> dict[int, Result]:
+class Kind(NamedTuple):
+    """The runs that differ only in their seeds."""
+
+    task: Task
+    method: str
+    ratio: float = plan.LOOPBACK
+    workers: int = 2
+
+    @staticmethod
+    def of(run: Run) -> Kind:
+        """Return the kind of a run."""
+        return Kind(run.task, run.method, run.ratio, run.workers)
+
+
+def by_seed(results: Results, kind: Kind) -> dict[int, Result]:
     """Return the runs of one kind that have trained to the end."""
     return {
         run.seed: result
         for run, result in results.items()
-        if (run.task, run.method, run.ratio) == (task, method, ratio) and "loss" in result
+        if Kind.of(run) == kind and "loss" in result
     }
 
 
@@ -64,21 +84,34 @@ def score_of(result: Result) -> float:
     return result.get("accuracy", result["loss"])
 
 
-def beside_ddp(results: Results, task: Task, method: str, ratio: float) -> list[float]:
+def beside_ddp(results: Results, kind: Kind) -> list[float]:
     """Return the difference from DDP for each seed: in points of accuracy, or in % of the loss."""
-    ddp = by_seed(results, task, plan.DDP, plan.LOOPBACK)
+    ddp = by_seed(results, Kind(kind.task, plan.DDP))
     return [
         own["accuracy"] - ddp[seed]["accuracy"]
         if "accuracy" in own
         else 100 * (own["loss"] / ddp[seed]["loss"] - 1)
-        for seed, own in by_seed(results, task, method, ratio).items()
+        for seed, own in by_seed(results, kind).items()
         if seed in ddp
     ]
 
 
+def further_steps(results: Results, harm: float) -> float | None:
+    """Return the part of its steps that the GPT needs to make up for `harm` % of its loss.
+
+    That is calculated from DDP's loss after two numbers of steps, as a line over their logarithm.
+    """
+    ddp = by_seed(results, Kind(plan.GPT, plan.DDP)).get(0)
+    short = by_seed(results, Kind(plan.SHORT_GPT, plan.ONE)).get(0)
+    if ddp is None or short is None:
+        return None
+    of_short = 100 * (short["loss"] / ddp["loss"] - 1)
+    return math.pow(plan.GPT.steps / plan.SHORT_GPT.steps, harm / of_short) - 1
+
+
 def unit_of(task: Task) -> str:
     """Return the unit of `beside_ddp`."""
-    return "points" if task == plan.CNN else "%"
+    return "points" if task.name == plan.CNN.name else "%"
 
 
 def whole_over(results: Results, method: str, ratio: float, other: str) -> list[float]:
@@ -86,11 +119,11 @@ def whole_over(results: Results, method: str, ratio: float, other: str) -> list[
 
     A run is compared with that of its own seed, which is nearest in time, if there is one.
     """
-    theirs = by_seed(results, plan.GPT, other, plan.LOOPBACK)
+    theirs = by_seed(results, Kind(plan.GPT, other))
     if not theirs:
         return []
     first = next(iter(theirs.values()))
     return [
         theirs.get(seed, first)["last_step_ended"] / own["last_step_ended"]
-        for seed, own in by_seed(results, plan.GPT, method, ratio).items()
+        for seed, own in by_seed(results, Kind(plan.GPT, method, ratio)).items()
     ]

@@ -10,9 +10,11 @@ from links.choices import choice_in
 from links.figures import (
     TASK_TITLES,
     TITLES,
+    Kind,
     Results,
     beside_ddp,
     by_seed,
+    further_steps,
     links_of,
     score_of,
     unit_of,
@@ -21,7 +23,7 @@ from links.figures import (
 from links.plan import AUTO, CNN, DDP, FAR, GPT, LOOPBACK, NEAR, ONE, Result, Task
 
 Row = Sequence[str]
-_WITH_LOSS = TITLES | {rule: f"`{rule}`" for rule in plan.SPARSE}
+_WITH_LOSS = TITLES | {rule: f"`{rule}`" for rule in (*plan.CHOSEN.values(), *plan.SPARSE)}
 _WITH_LOSS[plan.COPY] = "no second worker"
 _OF_BEST = 0.95
 _ON_SLOW_LINKS = 1.8
@@ -97,31 +99,46 @@ def ceiling(results: Results) -> str:
     return f"Two copies that waited for each other would have {_spread(speeds)}." if speeds else ""
 
 
-def _kinds(parts: Sequence[str]) -> list[tuple[Task, str, float]]:
-    """Return the kinds of runs of two workers, with each task's DDP first."""
-    runs = (run for run in plan.runs() if run.part in parts and run.method in _WITH_LOSS)
-    kinds = {(run.task, run.method, run.ratio) for run in runs}
+def _kinds() -> list[Kind]:
+    """Return the kinds of runs whose loss is compared, with each task's DDP first."""
+    runs = (run for run in plan.runs() if run.part in (plan.WHOLE, plan.LOSS, plan.MORE))
+    # The whole runs at R = 10 have an earlier formula of trickle.
+    kinds = {Kind.of(run) for run in runs if run.method in _WITH_LOSS} - {Kind(GPT, AUTO, FAR)}
     tasks, methods = list(TASK_TITLES), list(_WITH_LOSS)
-    return sorted(kinds, key=lambda one: (tasks.index(one[0].name), methods.index(one[1]), one[2]))
+
+    def place(kind: Kind) -> tuple[float, ...]:
+        task = tasks.index(kind.task.name), kind.task.learning_rate
+        return *task, kind.workers, methods.index(kind.method), kind.ratio
+
+    return sorted(kinds, key=place)
 
 
-def _title(method: str, ratio: float) -> str:
-    return _WITH_LOSS[method] + (f" at R = {ratio:g}" if ratio else "")
+def _title(method: str, ratio: float, workers: int = 2) -> str:
+    hosts = f", {workers} hosts" if workers != 2 else ""
+    return _WITH_LOSS[method] + (f" at R = {ratio:g}" if ratio else "") + hosts
+
+
+def _task_title(task: Task) -> str:
+    return TASK_TITLES[task.name] + (", 4 times the rate" if task in plan.HASTY else "")
 
 
 def loss(results: Results) -> str:
     """The quality after equal samples."""
     rows = []
-    for task, method, ratio in _kinds([plan.WHOLE, plan.LOSS, plan.MORE]):
-        if not (runs := by_seed(results, task, method, ratio).values()):
+    for kind in _kinds():
+        if not (runs := by_seed(results, kind).values()):
             continue
-        scores = ", ".join(f"{score_of(one):.{2 if task == CNN else 3}f}" for one in runs)
-        apart = [] if method == DDP else beside_ddp(results, task, method, ratio)
+        task, digits = kind.task, 2 if kind.task.name == CNN.name else 3
+        scores = ", ".join(f"{score_of(one):.{digits}f}" for one in runs)
+        apart = [] if kind.method == DDP else beside_ddp(results, kind)
         beside = f"{mean(apart):+.2f} {unit_of(task)}" if apart else ""
-        title = _title(method, ratio) + (f": {_choices(runs)}" if method == AUTO else "")
-        rows.append([TASK_TITLES[task.name], title, scores, beside])
-    headings = "task", "method", "loss, or accuracy in %, by seed", "beside DDP"
-    return _table(headings, rows)
+        further = further_steps(results, mean(apart)) if apart and task == GPT else None
+        steps = "" if further is None or further < 0.005 else f"{100 * further:.0f} %"
+        title = _title(*kind[1:]) + (f": {_choices(runs)}" if kind.method == AUTO else "")
+        version = ", ".join(dict.fromkeys(one["version"] for one in runs))
+        rows.append([_task_title(task), title, scores, beside, steps, version])
+    scores = "loss, or accuracy in %, by seed"
+    return _table(["task", "method", scores, "beside DDP", "further steps", "version"], rows)
 
 
 def whole(results: Results) -> str:
@@ -134,7 +151,7 @@ def whole(results: Results) -> str:
         (_title(AUTO, FAR), AUTO, FAR),
         ("one machine, half the batch, twice the steps", plan.HALF, LOOPBACK),
     ):
-        if not (runs := by_seed(results, GPT, method, ratio).values()):
+        if not (runs := by_seed(results, Kind(GPT, method, ratio)).values()):
             continue
         times = [_spread([one["last_step_ended"] for one in runs], ".0f")]
         times += [f"{median(one['first_step_ended'] for one in runs):.0f}"]
@@ -169,10 +186,12 @@ def _curve_goals(results: Results, task: Task) -> Iterator[Row]:
 
 
 def _loss_goals(results: Results) -> Iterator[Row]:
-    for task, method, ratio in _kinds([plan.WHOLE, plan.LOSS, plan.MORE]):
-        if method == AUTO and (apart := beside_ddp(results, task, method, ratio)):
-            harm, unit = -mean(apart) if task == CNN else mean(apart), unit_of(task)
-            what = f"{TASK_TITLES[task.name]}: {_title(method, ratio)} beside DDP"
+    for kind in _kinds():
+        is_chosen = kind.method == AUTO or kind.method in plan.CHOSEN.values()
+        if is_chosen and (apart := beside_ddp(results, kind)):
+            harm = -mean(apart) if kind.task.name == CNN.name else mean(apart)
+            what = f"{_task_title(kind.task)}: {_title(*kind[1:])} beside DDP"
+            unit = unit_of(kind.task)
             verdict = _verdict(harm <= _LOSS_MARGIN, len(apart), len(plan.SEEDS))
             yield (
                 what,
@@ -188,7 +207,7 @@ def _whole_goals(results: Results) -> Iterator[Row]:
         ("DDP on loopback", DDP, _WHOLE_OF_DDP),
     ):
         if speeds := whole_over(results, AUTO, FAR, other):
-            count = len(beside_ddp(results, GPT, AUTO, FAR) if other == DDP else speeds)
+            count = len(beside_ddp(results, Kind(GPT, AUTO, FAR)) if other == DDP else speeds)
             verdict = _verdict(median(speeds) >= least, count, len(plan.SEEDS))
             title = f"whole runs at R = {FAR} over {what}"
             yield title, f"{least} or more", f"{median(speeds):.3f}", verdict
@@ -248,7 +267,8 @@ def headline(results: Results) -> str:
         f"machine, and at least {over_ddp} times as fast as DDP.**"
     )
     speeds = whole_over(results, AUTO, FAR, ONE)
-    harms = [beside_ddp(results, GPT, AUTO, ratio) for ratio in (FAR, plan.FARTHEST)]
+    kinds = Kind(GPT, plan.CHOSEN[2]), Kind(GPT, AUTO, plan.FARTHEST)
+    harms = [beside_ddp(results, kind) for kind in kinds]
     # A single whole run can be off by a third.
     if min(map(len, [speeds, *harms])) < len(plan.SEEDS):
         return text
