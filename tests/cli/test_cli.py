@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -55,6 +56,21 @@ def test_help_of_all(call):
     # Before 8.2, click prints the help itself and exits with 0.
     assert code == (2 if hasattr(click.exceptions, "NoArgsIsHelpError") else 0)
     assert "Usage: arignote" in out + err
+
+
+@pytest.mark.parametrize("words", [["--help"], ["run", "--help"]])
+def test_the_help_leads_with_the_command_of_the_readme(call, words):
+    command = "arignote run --hosts localhost,b --rule auto train.py"
+    assert command in (Path(__file__).parents[2] / "README.md").read_text()
+    out = call(*words)[1]
+    assert out.index("ssh") < out.index(command) < out.index("MPI")
+
+
+def test_the_options_of_mpi_come_last(call):
+    first, _, last = call("run", "--help")[1].partition("Only over MPI:")
+    assert re.findall(r"(?m)^  (--\S+)", last) == ["--servers", "--spares", "--min-workers"]
+    assert re.findall(r"(?m)^  (--\S+)", first)[:2] == ["--hosts", "--rule"]
+    assert "--exchange" in first and "--help" in first
 
 
 def test_version(call):

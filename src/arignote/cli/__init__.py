@@ -38,15 +38,16 @@ _NO_ARGUMENTS: Any = getattr(click.exceptions, "NoArgsIsHelpError", ())
 @click.version_option(__version__, prog_name="arignote")
 @click.pass_context
 def arignote(context: click.Context) -> None:
-    """Run unchanged DDP, Hugging Face Trainer, Accelerate and Lightning scripts over slow links,
-    under MPI or torchrun:
+    """Train a PyTorch script on several machines, which need only ssh between them:
 
     \b
-        arignote run --hosts a:1,b:1 --rule auto train.py
-        ARIGNOTE_RULE=auto torchrun ... train.py
+        arignote run --hosts localhost,b --rule auto train.py
 
-    `run` also starts a plain PyTorch loop that calls arignote.attach. If you have only a model,
-    `train` supplies the loop.
+    The script may use DDP, FSDP2, the Hugging Face Trainer, Accelerate or Lightning, and stays as
+    it is. The rule auto compresses what crosses a slow link. `doctor` checks the machines.
+
+    Over MPI, `run` also starts a loop that calls arignote.attach, and `train` supplies the loop for
+    a model. Most other commands serve those runs.
     """
     if context.invoked_subcommand not in _ON_ANY_SYSTEM:
         require_linux()

@@ -50,8 +50,8 @@ _hosts_options = combined(
     click.option(
         "--servers", type=int, metavar="K", help="Number of parameter servers (easgd, asgd)."
     ),
-    click.option("--hosts", metavar="A:4,B:4", help="Hosts, and the number of workers on each."),
-    click.option("--hostfile", metavar="FILE", help="The same in a file."),
+    click.option("--hosts", metavar="A,B", help="The hosts; B:4 starts four workers on B."),
+    click.option("--hostfile", metavar="FILE", help="A file with a host in each line."),
 )
 
 where_options = combined(
@@ -98,8 +98,8 @@ torchrun_placement_options = combined(
     ),
     _hosts_options,
     _start_options,
-    click.option("--standalone", is_flag=True, help="As for torchrun: use one host."),
-    click.option("--nnodes", metavar="1", help="The same."),
+    click.option("--standalone", is_flag=True, help="Use one host."),
+    click.option("--nnodes", metavar="1", help="Use one host; for more, give --hosts."),
     click.option(
         "--master-port",
         "--master_port",

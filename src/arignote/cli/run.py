@@ -20,6 +20,7 @@ from arignote.cli.options import (
     shares_option,
     torchrun_placement_options,
 )
+from arignote.cli.sections import Sectioned
 from arignote.cli.train import new_run_folder
 
 if TYPE_CHECKING:
@@ -28,17 +29,25 @@ if TYPE_CHECKING:
 
 
 @click.command(
+    cls=Sectioned,
+    sections={
+        "Options": ["hosts", "rule", "shares", "restarts", "dry_run", "assignments", "config"],
+        "As for torchrun": ["per_node", "standalone", "nnodes", "master_port", "module"],
+        "Only over MPI": ["servers", "spares", "min_workers"],
+    },
     context_settings={"ignore_unknown_options": True, "allow_interspersed_args": False},
-    short_help="Start a DDP script, or a loop of your own, as workers.",
+    short_help="Train a script on several hosts, over ssh or MPI.",
 )
 @torchrun_placement_options
 @devices_option
 @click.option(
     "--rule",
     metavar="RULE[:K=V,...]",
-    help="A synchronous rule that takes over the exchange of the script's DDP modules.",
+    help="What crosses the link: auto chooses between qsgd, which rounds the gradients, and "
+    "trickle, which does not wait for it. bsp averages exactly. Without a rule, the script "
+    "exchanges as it always does.",
 )
-@click.option("--exchange", metavar="auto|ROUTE[:CODEC]", help="How that rule exchanges vectors.")
+@click.option("--exchange", metavar="auto|ROUTE[:CODEC]", help="How bsp, or a periodic rule, exchanges vectors.")
 @shares_option
 @click.option("--out", metavar="DIR", help="Record the run there, for watch, report and plot.")
 @click.option("--log", metavar="tensorboard|wandb|mlflow", help="Show curves there during the run.")
@@ -46,11 +55,19 @@ if TYPE_CHECKING:
 @click.argument("script")
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
 def run(script: str, arguments: tuple[str, ...], dry_run: bool, module: bool, **given: Any) -> int:
-    """Start SCRIPT as workers: a Python file that was written for torchrun, or calls
-    arignote.attach or hvd.init. SCRIPT may also be any command that trains, such as
-    `trl sft`, `accelerate launch train.py` or a shell script.
+    """Train SCRIPT on this machine and on b, if `ssh b` works:
 
-    Everything after SCRIPT goes to the script.
+    \b
+        arignote run --hosts localhost,b --rule auto train.py
+
+    b gets a copy of the current folder, of the data that the command names and, if it lacks
+    Arignote, of this Python. The results come back. With auto or qsgd, each GPU gets a worker.
+
+    SCRIPT is a Python file that was written for torchrun, or any command that trains, such as
+    `trl sft`, `accelerate launch train.py` or a shell script. Everything after it goes to it.
+
+    Other rules start over MPI if that is installed, and so does a script that calls
+    arignote.attach or hvd.init.
     """
     from arignote.base.control import RULE_VARIABLE, RUN_VARIABLE, SHARES_VARIABLE
     from arignote.launch.run_folder import claim_folder

@@ -1,0 +1,29 @@
+"""A command whose help lists its options under headings."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import click
+
+
+class Sectioned(click.Command):
+    """A command with `sections`: each heading, with the names of its options in their order.
+
+    An option that no section names follows those of the first one.
+    """
+
+    def __init__(
+        self, *arguments: Any, sections: Mapping[str, Sequence[str]], **options: Any
+    ) -> None:
+        super().__init__(*arguments, **options)
+        self._sections = sections
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        records = {one.name: one.get_help_record(ctx) for one in self.get_params(ctx)}
+        rows = [[records.pop(name) for name in names] for names in self._sections.values()]
+        rows[0] += records.values()
+        for heading, found in zip(self._sections, rows, strict=True):
+            with formatter.section(heading):
+                formatter.write_dl([row for row in found if row is not None])
