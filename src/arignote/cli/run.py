@@ -47,7 +47,11 @@ if TYPE_CHECKING:
     "trickle, which does not wait for it. bsp averages exactly. Without a rule, the script "
     "exchanges as it always does.",
 )
-@click.option("--exchange", metavar="auto|ROUTE[:CODEC]", help="How bsp, or a periodic rule, exchanges vectors.")
+@click.option(
+    "--exchange",
+    metavar="auto|ROUTE[:CODEC]",
+    help="How bsp, or a periodic rule, exchanges vectors.",
+)
 @shares_option
 @click.option("--out", metavar="DIR", help="Record the run there, for watch, report and plot.")
 @click.option("--log", metavar="tensorboard|wandb|mlflow", help="Show curves there during the run.")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
-from numbers import Real
 from typing import Any
 
 import numpy as np
@@ -64,22 +63,19 @@ class Groups:
         self._contents = self.contents(listed, parameters)
         self.ids = list(map(id, self._contents))
 
-    def momenta(self) -> npt.NDArray[np.float64]:
-        """Return two rows with an item for each tensor: beta, and the noise that is left.
+    def noise_left(self) -> npt.NDArray[np.float64]:
+        """Return 1 - beta_1 for each tensor of Adam, and 1 for those of other optimizers.
 
-        beta is Adam's beta_1, or a group's `momentum`, or 0. The second row has the part of the
-        gradient's variance that Adam's momentum leaves, times 1 + beta_1. It is 1 for other
-        optimizers, since Muon and Lion normalize what their momentum has left.
+        That is the part of the gradient's variance that the momentum leaves, times 1 + beta_1.
+        Muon and Lion normalize what their momentum has left.
         """
-        rows = np.zeros((2, len(self.groups) + 1))
-        rows[1] = 1
+        left = np.ones(len(self.groups) + 1)
         for number, group in enumerate(self.groups):
             # A schedule may change the betas in any step.
             betas = group.get("betas") if self._are_of_adam[number] else None
-            beta = group.get("momentum") if betas is None else betas[0]
-            if isinstance(beta, Real | Tensor) and 0 < (beta := float(beta)) < 1:
-                rows[:, number] = beta, 1.0 if betas is None else 1 - beta
-        of_tensors: npt.NDArray[np.float64] = rows[:, self.indexes]
+            if betas is not None and 0 < (beta := float(betas[0] or 0)) < 1:
+                left[number] -= beta
+        of_tensors: npt.NDArray[np.float64] = left[self.indexes]
         return of_tensors
 
     def contents(self, listed: Sequence[Optimizer], parameters: Iterable[Tensor]) -> list[Any]:

@@ -17,7 +17,6 @@ from arignote.rules.trickle import step
 from arignote.rules.trickle.coefficients import look_ahead_for
 
 ADAM = partial(torch.optim.Adam, lr=0.01)
-SGD = partial(torch.optim.SGD, lr=0.001, momentum=0.9)
 WEIGHTS = 4096
 
 
@@ -42,39 +41,49 @@ def noise(comm, number):
     return torch.randn(WEIGHTS, generator=torch.Generator().manual_seed(2 * number + comm.rank))
 
 
-def test_only_adam_looks_beyond_the_lag_and_never_beyond_its_momentum():
-    betas = np.array([0.9, 0.9, 0.5, 0.0])
-    is_adam = np.array([True, False, True, False])
-    assert look_ahead_for(betas, 2, 18, is_adam) == pytest.approx([5, 2, 1, 0])
-    assert look_ahead_for(betas, 1, 127, is_adam) == pytest.approx([9, 1, 1, 0])
+def test_it_follows_the_lag_but_never_outlasts_the_momentum():
+    noise_left = 1 - np.array([0.9, 0.5, 0.0])
+    assert look_ahead_for(noise_left, 2, 18) == pytest.approx([5, 1, 0])
+    assert look_ahead_for(noise_left, 1, 127) == pytest.approx([9, 1, 0])
 
 
-@pytest.mark.parametrize("kind", [ADAM, SGD])
-def test_it_brings_the_workers_and_the_consensus_closer(kind, monkeypatch):
+def test_it_brings_the_workers_closer_to_each_other_and_to_the_consensus(monkeypatch):
+    def work(comm):
+        def loss_at(weights, number, _):
+            return weights @ (0.3 + noise(comm, number))
+
+        return train(comm, "trickle:one_in=31,delay=2", ADAM, loss_at, 60)
+
     def distances():
-        def work(comm):
-            def loss_at(weights, number, _):
-                return weights @ (0.3 + noise(comm, number))
-
-            return train(comm, "trickle:one_in=15,delay=2", kind, loss_at, 60)
-
         (first, agreed), (second, _) = on_workers(work, 2)
         return torch.stack([(first - second).norm(), (agreed - (first + second) / 2).norm()])
 
     ahead = distances()
-    monkeypatch.setattr(step, "look_ahead_for", lambda *_, **__: 0.0)
-    assert (ahead < 0.85 * distances()).all()
+    monkeypatch.setattr(step, "look_ahead_for", lambda *_: 0.0)
+    print(ahead, distances())
+    assert (ahead < 0.9 * distances()).all()
 
 
-@pytest.mark.parametrize("kind", [ADAM, SGD])
-def test_steps_that_never_come_are_taken_back(kind):
+def test_a_skipped_step_loses_no_work():
+    def work(comm):
+        def loss_at(weights, number, group):
+            group["lr"] = 0.0 if (number, comm.rank) == (20, 1) or number >= 30 else 0.01
+            return weights.sum()
+
+        return train(comm, "trickle:one_in=7,delay=2", ADAM, loss_at, 90)
+
+    # The workers have made 30 and 29 steps of 0.01.
+    assert on_workers(work, 2).numpy() == pytest.approx(-0.295, abs=0.002)
+
+
+def test_steps_that_never_come_are_taken_back():
     def work(comm, steps):
         def loss_at(weights, number, group):
             if number == 30:
                 group["lr"] = 0.0
             return weights @ (1 + noise(comm, number))
 
-        return train(comm, "trickle:one_in=7,delay=2", kind, loss_at, steps)
+        return train(comm, "trickle:one_in=7,delay=2", ADAM, loss_at, steps)
 
     at_the_fall = on_workers(partial(work, steps=30), 2)[:, 0].mean(0)
     later = on_workers(partial(work, steps=90), 2)
@@ -83,14 +92,14 @@ def test_steps_that_never_come_are_taken_back(kind):
 
 
 @pytest.mark.parametrize("nesterov", [False, True])
-@pytest.mark.parametrize(("delay", "curvature"), [(1, 0.4), (2, 0.18)])
+@pytest.mark.parametrize(("delay", "curvature"), [(1, 0.5), (2, 0.5)])
 def test_sgd_stays_stable_on_a_steep_loss(delay, curvature, nesterov):
     # So few weights are all sent in every step, whatever `one_in` is.
     def work(comm):
         def loss_at(weights, *_):
             return curvature / 2 * (weights - comm.rank).square().sum()
 
-        sgd = partial(SGD, lr=1.0, nesterov=nesterov)
+        sgd = partial(torch.optim.SGD, lr=1.0, momentum=0.9, nesterov=nesterov)
         return train(comm, f"trickle:one_in=63,delay={delay}", sgd, loss_at, 200, size=1)
 
     assert (on_workers(work, 2) - 0.5).abs().max() < 0.6

@@ -63,7 +63,7 @@ def test_the_formula(workers, one_in, delay, is_stretched, monkeypatch):
 
     monkeypatch.setattr(TorchReplica, "normalizes_steps", is_stretched)
     betas = np.array([0.9, 0.0])
-    monkeypatch.setattr(Groups, "momenta", lambda _: (betas, 1 - betas))
+    monkeypatch.setattr(Groups, "noise_left", lambda _: 1 - betas)
     own, common = on_workers(work, workers).unbind(1)
 
     z, u, sums = rule_setup.FIRST.copy(), np.zeros((workers, 49)), np.zeros((2, 49))
@@ -93,7 +93,7 @@ def test_the_formula(workers, one_in, delay, is_stretched, monkeypatch):
         k = 0 if is_trial else 0.4 / math.sqrt(one_in) * min(1, 2 * a) ** 2
         k *= max(0, 1 - 15 / (one_in * delay)) if workers == 2 else 1
         k *= is_stretched
-        ahead = 0 if is_trial else np.repeat([min(9, delay + one_in / 6), 0], [42, 7])
+        ahead = np.repeat([min(9, delay + one_in / 6), 0], [42, 7]) * is_stretched * (not is_trial)
         if is_due:
             z, u = z - w.mean() * z, u + w.mean() * z
         u = u - w * x
@@ -165,14 +165,12 @@ def test_only_the_momentum_of_adam_hides_the_noise_of_the_gradients():
     lion = type("Lion", (torch.optim.Optimizer,), {})(parameters[2:3], {"betas": (0.9, 0.99)})
     optimizers = torch.optim.AdamW(groups), lion, torch.optim.RMSprop(parameters[3:4])
     found = Groups(optimizers, parameters)
-    assert found.momenta()[1] == pytest.approx([0.1, 0.5, 1, 1, 1])
-    optimizers[2].param_groups[0]["momentum"] = 0.6
-    assert found.momenta() == pytest.approx(np.array([[0.9, 0.5, 0, 0.6, 0], [0.1, 0.5, 1, 1, 1]]))
+    assert found.noise_left() == pytest.approx([0.1, 0.5, 1, 1, 1])
     groups[0]["betas"] = 0.8, 0.99
-    assert found.momenta()[:, 0] == pytest.approx([0.8, 0.2])
+    assert found.noise_left()[0] == pytest.approx(0.2)
     for betas in None, (None, 0.99), (1.0, 0.99):
         groups[0]["betas"] = betas
-        assert found.momenta()[:, 0].tolist() == [0, 1]
+        assert found.noise_left()[0] == 1
 
 
 def test_a_replica_without_parameter_groups_may_say_that_it_normalizes(monkeypatch):

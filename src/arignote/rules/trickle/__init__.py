@@ -19,16 +19,16 @@ With means over the workers j, the rule then computes
     r    mean_j |d_j|^2 / |mean_j d_j|^2: 1 if the n steps are equal, and at most n
     g    that ratio before Adam's momentum: (m + n (r - 1)) / (m + r - 1), m = (1 - b)^(1/U) (n - r)
     U    D with two senders, and infinite with more
-    b    the optimizer's momentum, or 0; in m only Adam's beta_1 counts, so others have g = r
+    b    Adam's beta_1; 0 for other optimizers, so that g = r and l = 0
     s    the stretch: g^min(1/2, 8 / D^2)
     k    the residual decay: 0.4 / sqrt(G) * max(0, 1 - 15 / (G U)) * min(1, 2 a)^2
     a    the disagreement: (r - 1) / (n - 1), with the r of the whole model
     l    the look-ahead: min(b / (1 - b), D + G / 6); with slices, only one hop counts for D
 
-These s and k are for optimizers like Adam and Muon; SGD has s = 1 and k = 0. Only Adam has G / 6.
+These s and k are for optimizers like Adam and Muon; SGD has s = 1 and k = 0.
 
-A step reaches the others late, but the momentum already knows the next steps. So a message carries
-l of them ahead. The residual takes them back, so they do not change the mean of the x_i.
+A step reaches the others late, but Adam's momentum already knows the next steps. So a message
+carries l of them ahead. The residual takes them back, so they do not change the mean of the x_i.
 
 The steps of Adam have about the same length for any batch. The mean of the workers' steps is
 shorter, by up to sqrt(n) if they are all noise, and s gives it that length back. Each tensor has

@@ -24,7 +24,7 @@ _FADED = 1e-200
 _UNDAMPED = 15
 """Up to this product of `one_in` and the delay, two workers stay close without a decay."""
 _ELEMENTS_PER_STEP_AHEAD = 6
-"""An element waits for several steps to be sent. With 3, a tiny GPT suffered at a high rate."""
+"""An element waits for its turn. With 4, eight workers of a tiny GPT suffered at a high rate."""
 
 
 class Coefficients(NamedTuple):
@@ -52,12 +52,11 @@ def residual_decay_for(one_in: int, disagreement: float, caution: float) -> floa
     return 0.4 / math.sqrt(one_in) * needed * min(1.0, 2 * disagreement) ** 2
 
 
-def look_ahead_for(momenta: Any, lag: int, one_in: int, is_adam: Any) -> Any:
-    """Return l for each beta: the steps that the momentum will make before the message counts."""
-    # An element with far larger steps than its neighbors is sent in every step. To look beyond the
-    # lag drives the workers apart there, and with SGD without a bound. Muon's steps turn too fast.
-    steps = lag + is_adam * one_in / _ELEMENTS_PER_STEP_AHEAD
-    return np.minimum(momenta / (1 - momenta), steps)
+def look_ahead_for(noise_left: Any, lag: int, one_in: int) -> Any:
+    """Return l for each 1 - b: the steps that the momentum will make until a message counts."""
+    # To look further than an element lags drives the workers apart. SGD would then diverge on a
+    # steep loss, and neither SGD nor Muon gained from a look-ahead in simulations.
+    return np.minimum(1 / noise_left - 1, lag + one_in / _ELEMENTS_PER_STEP_AHEAD)
 
 
 def caution_for(senders: int, delay: int) -> float:

@@ -107,26 +107,26 @@ def step(rule: Rule, state: State, replica: Replica, step_input: StepInput) -> S
 def coefficients_of(rule: Rule, state: State, replica: Replica, *, is_due: bool) -> Coefficients:
     """Note the samples of the due messages, and return this step's factors (`coefficients.py`)."""
     one_in, delay = state.weights.amount
-    groups = replica._groups(is_in_step=True)
-    # A user's own `Replica` class reports no parameter groups.
-    momenta, noise_left = groups.momenta() if len(groups.indexes) else (0.0, 1.0)
-    look_ahead = look_ahead_for(momenta, state.weights.lag, one_in, is_adam=noise_left < 1)
     if not replica.normalizes_steps:
         if not state.has_named_optimizer and state.choice.amount is not None:
             _name_unknown_optimizer(rule, state, replica)
-        return PLAIN._replace(ahead=look_ahead)
+        return PLAIN
     ratios = state.ratios
     shares = state.transport.shares
     if is_due:
         # A bfloat16 is the upper half of a float32.
         bits = state.transport.in_flight[0].sample_bits.astype(np.uint32) << 16
         ratios.note(bits.view(np.float32), shares)
+    groups = replica._groups(is_in_step=True)
+    # A user's own `Replica` class reports no parameter groups.
+    noise_left = groups.noise_left() if len(groups.indexes) else 1.0
     caution = caution_for(len(shares), delay)
     of_gradients = before_momentum(ratios.estimate(shares), noise_left, shares, caution)
     stretch = stretch_for(of_gradients, delay)
     rule.recorder.note("stretch", float(np.sort(stretch)[len(stretch) // 2]))
     disagreement = disagreement_for(ratios.of_model(shares), shares)
     decay = residual_decay_for(one_in, disagreement, caution)
+    look_ahead = look_ahead_for(noise_left, state.weights.lag, one_in)
     return Coefficients(stretch, decay, look_ahead * stretch)
 
 
