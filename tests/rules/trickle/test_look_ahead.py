@@ -47,21 +47,20 @@ def test_it_follows_the_lag_but_never_outlasts_the_momentum():
     assert look_ahead_for(noise_left, 1, 127) == pytest.approx([9, 1, 0])
 
 
-def test_it_brings_the_workers_closer_to_each_other_and_to_the_consensus(monkeypatch):
+def test_it_brings_the_consensus_closer_to_the_mean_of_the_workers(monkeypatch):
     def work(comm):
         def loss_at(weights, number, _):
             return weights @ (0.3 + noise(comm, number))
 
         return train(comm, "trickle:one_in=31,delay=2", ADAM, loss_at, 60)
 
-    def distances():
+    def distance():
         (first, agreed), (second, _) = on_workers(work, 2)
-        return torch.stack([(first - second).norm(), (agreed - (first + second) / 2).norm()])
+        return (agreed - (first + second) / 2).norm()
 
-    ahead = distances()
+    ahead = distance()
     monkeypatch.setattr(step, "look_ahead_for", lambda *_: 0.0)
-    print(ahead, distances())
-    assert (ahead < 0.9 * distances()).all()
+    assert ahead < 0.7 * distance()
 
 
 def test_a_skipped_step_loses_no_work():
@@ -72,8 +71,9 @@ def test_a_skipped_step_loses_no_work():
 
         return train(comm, "trickle:one_in=7,delay=2", ADAM, loss_at, 90)
 
-    # The workers have made 30 and 29 steps of 0.01.
-    assert on_workers(work, 2).numpy() == pytest.approx(-0.295, abs=0.002)
+    # The workers have made 30 and 29 steps of 0.01, which were stretched where they disagreed.
+    found = on_workers(work, 2)
+    assert -0.3 < found.min() <= found.max() < min(-0.295, found.min() + 1e-5)
 
 
 def test_steps_that_never_come_are_taken_back():

@@ -24,7 +24,7 @@ _FADED = 1e-200
 _UNDAMPED = 15
 """Up to this product of `one_in` and the delay, two workers stay close without a decay."""
 _ELEMENTS_PER_STEP_AHEAD = 6
-"""An element waits for its turn. With 4, eight workers of a tiny GPT suffered at a high rate."""
+"""An element waits for its turn. With 4.4, eight workers of a tiny GPT suffered at a high rate."""
 
 
 class Coefficients(NamedTuple):
