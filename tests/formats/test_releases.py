@@ -72,7 +72,7 @@ def test_the_stored_runs_of_trickle_have_a_stretch_and_messages_in_flight(unpack
     assert [len(messages) for messages in state["flights"]] == [senders] * delay
 
 
-@pytest.mark.parametrize("version", ["3-0.3.0", "3-0.4.0", "3-0.5.0"])
+@pytest.mark.parametrize("version", ["3-0.3.0", "3-0.4.0", "3-0.5.0", "3-0.6.0"])
 @pytest.mark.parametrize("name", ["trickle", "trickle-adamw", "trickle-three"])
 def test_a_stored_run_of_trickle_goes_on_by_todays_formula(release, name, version):
     run = Path("stopped", name)
@@ -81,13 +81,11 @@ def test_a_stored_run_of_trickle_goes_on_by_todays_formula(release, name, versio
     assert resume(run, releases.cases(version)[name].get("hosts", "")) == (stored.STOP, [])
     now = stored.final_weights(run)["1.weight"] - stopped
     then = expected(name, version)["1.weight"] - stopped
-    if (name, version) == ("trickle", "3-0.3.0"):
+    if name != "trickle" or version == "3-0.3.0":
+        # With AdamW, the consensus now looks ahead by about as many steps as this run has left.
         # With SGD, 0.3.0 let most of this run's residual decay. Now it reaches the weights.
         assert torch.cosine_similarity(now.flatten(), then.flatten(), 0) > 0.5
         assert 1 < now.norm() / then.norm() < 3
-    elif version == "3-0.5.0" and name != "trickle-adamw":
-        # Only the formula for two workers with optimizers like Adam has changed since.
-        assert (now - then).norm() / then.norm() < 1e-3
     else:
         assert 0 < (now - then).norm() / then.norm() < 0.5
 

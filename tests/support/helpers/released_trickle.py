@@ -121,7 +121,10 @@ def _change_of(residual, step, common, blocks, chunk, coefficients, *, is_first)
         for row in rows.own:
             number = blocks._read.index(row)
             candidates[blocks._places[number][blocks._multiples[number] != 0]] = 0
-    blocks.encode(overshoot * candidates)
+    blocks.encode(candidates)
+    scales, band_bits = blocks._scales[rows.new], blocks.messages.code.band_bits
+    bands = scales.view(torch.int32) & band_bits
+    scales.mul_(overshoot).view(torch.int32).bitwise_and_(~band_bits).bitwise_or_(bands)
     if rows.arrived:
         for row, share in zip(rows.arrived, blocks.messages.shares, strict=True):
             blocks.add_(row, share, common, change)
