@@ -20,7 +20,7 @@ ADAM = partial(torch.optim.Adam, lr=0.01)
 WEIGHTS = 4096
 
 
-def train(comm, rule, make_optimizer, loss_at, steps, size=WEIGHTS):
+def train(comm, rule, make_optimizer, loss_at, steps, size=WEIGHTS, skipped=None):
     """Return the own weights and the consensus."""
     module = nn.Embedding.from_pretrained(torch.zeros(1, size), freeze=False)
     optimizer, spec = make_optimizer(module.parameters()), rule_spec(rule)
@@ -29,6 +29,8 @@ def train(comm, rule, make_optimizer, loss_at, steps, size=WEIGHTS):
     for number in range(steps):
         optimizer.zero_grad()
         loss_at(module(torch.tensor(0)), number, optimizer.param_groups[0]).backward()
+        if (number, comm.rank) == skipped:
+            optimizer.zero_grad()
         optimizer.step()
     own = flat(module)
     with replica.consensus():
@@ -66,10 +68,10 @@ def test_it_brings_the_consensus_closer_to_the_mean_of_the_workers(monkeypatch):
 def test_a_skipped_step_loses_no_work():
     def work(comm):
         def loss_at(weights, number, group):
-            group["lr"] = 0.0 if (number, comm.rank) == (20, 1) or number >= 30 else 0.01
+            group["lr"] = 0.01 * (number < 30)
             return weights.sum()
 
-        return train(comm, "trickle:one_in=7,delay=2", ADAM, loss_at, 90)
+        return train(comm, "trickle:one_in=7,delay=2", ADAM, loss_at, 90, skipped=(20, 1))
 
     # The workers have made 30 and 29 steps of 0.01, which were stretched where they disagreed.
     found = on_workers(work, 2)

@@ -171,6 +171,35 @@ class OptimizerGoesOn(SecondStage):
         self.model = self.wrap()
 
 
+class OptimizerGoesOnSecond(OptimizerGoesOn):
+    """Another wrapper makes the first backward pass, as a GAN's discriminator does."""
+
+    def second(self):
+        super().second()
+        DistributedDataParallel(nn.Linear(2, 1))(torch.ones(2)).backward()
+
+
+class ScalerGoesOn(SecondStage):
+    """Under trickle, one worker has halved its scale alone."""
+
+    def __init__(self):
+        super().__init__()
+        self.scaler, self.count = torch.amp.GradScaler("cpu", init_scale=4.0), 0
+
+    def second(self):
+        assert self.scaler.get_scale() == (4, 2)[self.rank]
+        pretend_link(0.05)
+        self.model = self.wrap()
+
+    def step(self, step):
+        self.count += 1
+        self.net.zero_grad()
+        overflows = (self.count, self.rank) == (LATER - 2, 1)
+        self.scaler.scale(self.loss() * (torch.inf if overflows else 1)).backward()
+        self.scaler.step(self.optimizer)
+        self.scaler.update()
+
+
 class SecondPlainStage(SecondStage):
     def second(self):
         Plain.__init__(self)

@@ -2,6 +2,7 @@
 
 import copy
 import os
+from functools import partial
 from unittest.mock import patch
 
 import auto_habits
@@ -92,6 +93,8 @@ def handed_over():
 
 with patch.dict(os.environ, ARIGNOTE_RULE="qsgd:bits=32"):
     cases = [(DDP, nn.SyncBatchNorm), (lambda net: copy.deepcopy(DDP(net)),)]
+    options = "find_unused_parameters", "static_graph", "gradient_as_bucket_view"
+    cases += [(partial(DDP, **{option: True}),) for option in options]
     for case in [(DDP,), (with_own_hook,), (wrapped_twice,), (in_two_wrappers,), *cases]:
         together = train(*case)
         IS_ALONE = True
@@ -102,4 +105,8 @@ with patch.dict(os.environ, ARIGNOTE_RULE="qsgd:bits=32"):
         joining(next(iter(loader())))
     del joining
 handed_over()
+layer = nn.Linear(5, 1)
+delayed = {"delay_all_reduce_named_params": [("bias", layer.bias)]}
+with pytest.raises(UserError, match="delay_all_reduce_named_params"):
+    DDP(layer, **delayed, param_to_hook_all_reduce=layer.weight)
 dist.destroy_process_group()

@@ -37,6 +37,12 @@ def test_the_gain_is_over_the_first_host(reports, hosts, gain):
     assert gain_of(reports, hosts) == pytest.approx(gain)
 
 
+def test_a_script_may_give_each_worker_a_batch_size_of_its_own():
+    reports = [Report(1.0, weight=size, batch=size, samples=size) for size in (64, 32)]
+    line = verdict(reports, "ab", Remedies())
+    assert "1.5 times as fast" in line and line.endswith("48 samples instead of 32")
+
+
 def test_a_good_gain_names_no_cause():
     assert verdict([GOOD] * 2, "ab", Remedies()) == (
         "2 hosts train 1.9 times as fast as this one alone would (estimated); a step has 64 "

@@ -128,6 +128,7 @@ def test_other_habits_stay_with_qsgd(cli, overwrites):
 @pytest.mark.slow
 def test_a_new_wrapper_is_judged_anew(cli):
     stay = ["SecondStage", "SecondStageOfTheSameModule", "SecondStageWithJoin", "OptimizerGoesOn"]
+    stay += ["OptimizerGoesOnSecond", "ScalerGoesOn"]
     follow = ["SecondPlainStage", "LoadAndWrapAgain", "FirstModelTrainsOn"]
     for name, one in run_jobs(cli, "ab", stay + follow).items():
         choices = ["hands", "keeps" if name in stay else "hands"]

@@ -166,11 +166,16 @@ def feature_of_reducer(ddp: Any) -> str:
 
     Within its hook this would hang, because the reducer holds the lock of its logger.
     """
-    if uses_python_reducer(ddp) or ddp._delay_all_reduce_params:
+    if uses_python_reducer(ddp) or delays_all_reduce(ddp):
         return "a delayed or compiled all_reduce"
     if ddp._get_ddp_logging_data().get("comm_hook") or hasattr(ddp, "buffer_hook"):
         return "a communication hook"
     return "join()" if has_joined(ddp) else ""
+
+
+def delays_all_reduce(ddp: Any) -> bool:
+    """Return whether the wrapper averages some gradients outside of its reducer."""
+    return bool(ddp._delay_all_reduce_params)
 
 
 def uses_python_reducer(ddp: Any) -> bool:

@@ -10,6 +10,7 @@ so the least time that any worker spends in one of these two is what it really c
 from __future__ import annotations
 
 from collections.abc import Sequence
+from statistics import fmean
 from typing import NamedTuple
 
 from arignote.base import wording
@@ -39,7 +40,7 @@ class Report(NamedTuple):
     """The size of this worker's batch; only its ratio to those of the others counts."""
     batch: int = 0
     samples: int = 0
-    """Those of all workers in one batch each, and in a whole step; 0 if they are unknown."""
+    """The samples of one batch and of a whole step, if all workers had this one's loader; or 0."""
 
     @property
     def busy(self) -> float:
@@ -71,8 +72,9 @@ def verdict(
     reports: Sequence[Report], hosts: Sequence[str], remedies: Remedies, *, has_ended: bool = False
 ) -> str:
     """Return the line for the user, from the report and the host of each worker."""
-    gain, samples = gain_of(reports, hosts), reports[0].samples
-    alone = round(samples * hosts.count(hosts[0]) / len(hosts))
+    gain = gain_of(reports, hosts)
+    samples = round(fmean(one.samples for one in reports)) * all(one.samples for one in reports)
+    alone = round(reports[0].samples * hosts.count(hosts[0]) / len(hosts))
     cause = _cause(reports, hosts, remedies, gain)
     return wording.gain(len(set(hosts)), gain, (samples, alone), cause, has_ended=has_ended)
 

@@ -13,6 +13,7 @@ from weakref import WeakSet
 
 import torch
 from torch import Tensor, nn
+from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
 from arignote.base import control, failure
@@ -24,12 +25,13 @@ from arignote.unchanged.ddp.refusals import sharding
 _WHAT = "the state of the optimizers that trickle has left"
 _left: WeakSet[Optimizer] = WeakSet()
 """The optimizers of the sessions that we have ended. Their states differ between the workers."""
-_is_state_due = False
+_has_left = False
+"""Whether we have ended a session. Unlike `_left`, this is alike on all workers."""
 
 
 def before_wrapper(module: nn.Module, group: Any) -> None:
     """Go back to qsgd for the wrapper that the script is building; collective."""
-    global _is_state_due
+    global _has_left
     from arignote.session.start import detach, end_dropped
 
     here = process()
@@ -45,11 +47,28 @@ def before_wrapper(module: nn.Module, group: Any) -> None:
     for session in here.sessions:
         if not own.isdisjoint(map(id, session.replica.trained)):
             _left.update(session.optimizers)
-            _is_state_due = True
+            _has_left = True
             detach(session, keeps_buffers=True)
+    _level_scalers()
     control.go_back()
     failure.advice = ""
-    trainer.count_tokens_together()
+    trainer.count_tokens_together(module)
+
+
+def _level_scalers() -> None:
+    """Give all GradScalers the least scale, if a worker has lowered its own alone; collective.
+
+    Under qsgd, each worker divides the same gradients by its scale.
+    """
+    # A scaler registers nowhere. `isinstance` would wake up lazy modules.
+    found = (one for one in gc.get_objects() if issubclass(type(one), GradScaler))
+    states = {one: state for one in found if (state := one.state_dict())}
+    own = sorted([state["scale"], state["_growth_tracker"]] for state in states.values())
+    of_all = process().groups.workers.allgather_object(own, _WHAT)
+    if any(theirs != of_all[0] for theirs in of_all):
+        least = min(scale for theirs in of_all for scale, _ in theirs)
+        for scaler, state in states.items():
+            scaler.load_state_dict(state | {"scale": least, "_growth_tracker": 0})
 
 
 def before_first_pass(parameters: list[nn.Parameter]) -> None:
@@ -58,12 +77,10 @@ def before_first_pass(parameters: list[nn.Parameter]) -> None:
     By now the script has dropped the optimizers that it has replaced, so their state stays off the
     link.
     """
-    global _is_state_due
-    if not _is_state_due:
+    if not _has_left:
         return
     from arignote.rules.first_values import broadcast_differing_
 
-    _is_state_due = False
     gc.collect()
     own = set(map(id, parameters))
     used = [one for one in list(optimizers.created) if one in _left and own & parameter_ids(one)]
@@ -74,7 +91,7 @@ def before_first_pass(parameters: list[nn.Parameter]) -> None:
     if tensors and all(one == sizes[0] for one in sizes):
         with torch.no_grad():
             broadcast_differing_(tensors, comm, _WHAT)
-    _left.clear()
+    _left.difference_update(used)
 
 
 def _state_of(optimizer: Optimizer) -> list[Tensor]:

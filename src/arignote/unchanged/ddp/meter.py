@@ -156,7 +156,8 @@ class Meter:
     def note_batch(self, batch_sampler: Any) -> None:
         """Count a batch of a DataLoader, if it trains and we know those of the other workers."""
         source, steps = self._source, self._steps
-        if not (self.is_timing and torch.is_grad_enabled()):
+        # A thread of the script may read the loader while `after_step` ends a window.
+        if not (self.is_timing and steps and torch.is_grad_enabled()):
             return
         batches = global_batches(batch_sampler, self._workers.size)
         if batches is not None and source is not None and source.is_training():
@@ -238,7 +239,8 @@ class Meter:
         whole, exchange, script = map(fmean, zip(*usual, strict=True))
         link = min(source.link_seconds(exchange), exchange)
         changed = changed_batches.current
-        weight = changed.own_samples if changed and changed.own_samples else 1
+        # Without shares, a script may still give each worker a batch size of its own.
+        weight = changed.own_samples if changed and changed.own_samples else self._batch or 1
         samples = median_low(step.samples for step in steps)
         return Report(whole, exchange, link, script, weight, samples and self._batch, samples)
 

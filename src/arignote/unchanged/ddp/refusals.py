@@ -59,9 +59,9 @@ def refuse_without_reducer(feature: str) -> NoReturn:
 
 
 def _needs_reducer(feature: str) -> Obstacle:
-    # qsgd serves shares only where all workers take part in every step.
-    is_partial = feature in ("join()", _OVER_A_PART)
-    shares = ", without shares" if is_partial and os.environ.get(SHARES_VARIABLE) else ""
+    # `weighted_gradients.py` refuses these.
+    lacks_shares = feature in ("join()", _OVER_A_PART, "a delayed or compiled all_reduce")
+    shares = ", without shares" if lacks_shares and os.environ.get(SHARES_VARIABLE) else ""
     return Obstacle(feature, f"use {rule_option('qsgd')}{shares}")
 
 

@@ -5,9 +5,12 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from traceback import walk_stack
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from arignote.base.internals.trainer import before_logging
+
+if TYPE_CHECKING:
+    from torch import nn
 
 _counting_alone: list[Any] = []
 """The `TrainingArguments` that `count_tokens_alone` has changed."""
@@ -24,10 +27,17 @@ def count_tokens_alone() -> None:
         trainer.args.average_tokens_across_devices = False
 
 
-def count_tokens_together() -> None:
-    """Undo `count_tokens_alone`, since a later Trainer may get the same arguments."""
-    while _counting_alone:
-        _counting_alone.pop().average_tokens_across_devices = True
+def count_tokens_together(wrapped: nn.Module) -> None:
+    """Undo `count_tokens_alone`, since a later Trainer may get the same arguments.
+
+    A running Trainer goes on as it is if one of its callbacks wraps another module.
+    """
+    own = set(map(id, wrapped.parameters()))
+    others = (one for one in _calling_trainers() if own.isdisjoint(map(id, one.model.parameters())))
+    running = {id(one.args) for one in others}
+    for arguments in _counting_alone:
+        arguments.average_tokens_across_devices = id(arguments) not in running
+    _counting_alone[:] = [one for one in _counting_alone if id(one) in running]
 
 
 def weigh_tokens(share_of: Callable[[Any], float]) -> None:

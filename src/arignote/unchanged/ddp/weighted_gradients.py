@@ -1,7 +1,7 @@
 """With shares under qsgd, multiply this worker's gradients by the share of its batch.
 
 That happens as autograd accumulates each gradient, and so before the reducer sees it. So it is also
-right for an accumulation that ends in a short batch, and for a wrapper that qsgd leaves to DDP.
+right for an accumulation that ends in a short batch, and for a wrapper with a hook of its own.
 `shares.py` follows the batches, as it does for the other rules.
 """
 
@@ -105,6 +105,9 @@ def _begin(ddp: Any, *, is_new: bool) -> WeightedGradients | None:
         _refuse("wraps a module for a part of the workers", "wrap it for all")
     if reducer.uses_python_reducer(ddp):
         _refuse("lets torch.compile use the Python reducer", "leave optimize_ddp as it is")
+    # These accumulate some gradients where no hook of ours lasts.
+    if reducer.delays_all_reduce(ddp) or ddp.mixed_precision is not None:
+        _refuse("gives DDP mixed_precision or delay_all_reduce_named_params", "leave that out")
     steps = WeightedSteps(ddp.module, Weighting(division, workers))
     _of_wrapper[ddp] = WeightedGradients(ddp, steps)
     _watch_forward_passes()

@@ -48,11 +48,13 @@ class Report:
         return wording.with_bits(line, bits, advises_auto=advises_auto)
 
     def _size(self, bits: int) -> str:
-        """Return the megabytes that a host sends in a step with `bits` bits, without padding."""
+        """Return what a host sends in a step with `bits` bits, without padding."""
         message = sum(
             elements / BLOCK * code_for(bits, dtype, device).row_bytes
             for elements, dtype, device in self._buckets
         )
         hosts = self._route.hosts
         megabytes = message * 2 * (hosts - 1) / hosts / 1e6
+        if megabytes < 0.01:
+            return f"{1e3 * megabytes:.2g} kB"
         return f"{megabytes:,.0f} MB" if megabytes >= 10 else f"{megabytes:.2g} MB"
