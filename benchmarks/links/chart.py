@@ -48,8 +48,10 @@ def _draw_task(axes: Axes, links: list[Link]) -> None:
 def _mark_gpu_jobs(axes: Axes) -> None:
     for name, (weights, step_seconds) in _GPU_JOBS.items():
         ratio = 32 * weights / _GPU_BITS_PER_SECOND / step_seconds
-        axes.plot(ratio, 0.94, marker="^", color="#555555", ms=5)
-        axes.text(ratio, 0.84, name, rotation=25, ha="right", va="top", size=8)
+        axes.plot(ratio, 0.88, marker="^", color="#555555", ms=5)
+        axes.text(ratio, 0.78, name, rotation=25, ha="right", va="top", size=8)
+    caption = "Not measured: the calculated R of published GPU jobs at 1 Gbit/s"
+    axes.text(0.5, 1.0, caption, transform=axes.transAxes, ha="center", size=8, style="italic")
     axes.set(ylim=(0, 1))
     axes.set_axis_off()
 
@@ -70,6 +72,6 @@ def draw(results: Results, path: Path) -> None:
         _mark_gpu_jobs(below)
     panels[0].set(ylabel="samples a second, over one machine's", ylim=(0, None))
     figure.legend(*panels[0].get_legend_handles_labels(), loc="outside upper center", ncols=7)
-    note = "Two emulated hosts with CPUs. ▲ Published GPU jobs at 1 Gbit/s, as calculated."
+    note = "The curves were measured on two emulated hosts with CPUs."
     figure.supxlabel(note, fontsize=9)
     figure.savefig(path, dpi=110)

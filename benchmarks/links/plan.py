@@ -58,9 +58,11 @@ WARMED_UP = "powersgd with its warm-up"
 WARM_UP = 0.1
 """Torch advises that PowerSGD sends whole gradients for this part of the steps."""
 CHOSEN = {2: "trickle:one_in=15,delay=1", 4: "trickle:one_in=15,delay=1"}
-CHOSEN[8] = "trickle:one_in=31,delay=2"
+CHOSEN[8] = "trickle:one_in=42,delay=1"
 """What `auto` chooses for so many hosts at R = 10. With fixed options, the result of `trickle` does
 not depend on the link."""
+LATER_OF_8 = "trickle:one_in=31,delay=2"
+"""The link of eight hosts also carries these options."""
 SPARSE = tuple(f"trickle:one_in={one_in},delay=2" for one_in in (127, 508))
 """These show the limit of `trickle`."""
 IN_TURNS = "turns"
@@ -130,7 +132,7 @@ def runs() -> list[Run]:
         ]
     # The formula was tuned with another model, but one earlier trial had this GPT with seed 0.
     found += [Run(LOSS, GPT, CHOSEN[workers], seed=1, workers=workers) for workers in (4, 8)]
-    found += [Run(LOSS, SHORT_GPT, ONE)]
+    found += [Run(LOSS, GPT, LATER_OF_8, seed=1, workers=8), Run(LOSS, SHORT_GPT, ONE)]
     found += [Run(MORE, task, POWERSGD) for task in (GPT, CNN, DISTILGPT2)]
     found += [Run(MORE, GPT, method) for method in (SPARSE[1], COPY)]
     return found

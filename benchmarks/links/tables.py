@@ -23,7 +23,9 @@ from links.figures import (
 from links.plan import AUTO, CNN, DDP, FAR, GPT, LOOPBACK, NEAR, ONE, Result, Task
 
 Row = Sequence[str]
-_WITH_LOSS = TITLES | {rule: f"`{rule}`" for rule in (*plan.CHOSEN.values(), *plan.SPARSE)}
+_WITH_LOSS = TITLES | {
+    rule: f"`{rule}`" for rule in (*plan.CHOSEN.values(), plan.LATER_OF_8, *plan.SPARSE)
+}
 _WITH_LOSS[plan.COPY] = "no second worker"
 _OF_BEST = 0.95
 _ON_SLOW_LINKS = 1.8
@@ -262,21 +264,21 @@ def headline(results: Results) -> str:
     over_one = median(median(link.over(AUTO)) for link in links)
     over_ddp = int(min(min(link.over(AUTO, DDP)) for link in links))
     text = (
-        f"**If the link needs {_ratio(links[0].ratio)} to {_ratio(links[-1].ratio)} steps for the "
-        f"gradients, two hosts train a small GPT {over_one:.1f} times as fast as one "
-        f"machine, and at least {over_ddp} times as fast as DDP.**"
+        f"**If sending the gradients takes {_ratio(links[0].ratio)} to {_ratio(links[-1].ratio)} "
+        f"times as long as a training step, two hosts train a small GPT {over_one:.1f} times as "
+        f"fast as one machine, and at least {over_ddp} times as fast as DDP.**"
     )
-    speeds = whole_over(results, AUTO, FAR, ONE)
     kinds = Kind(GPT, plan.CHOSEN[2]), Kind(GPT, AUTO, plan.FARTHEST)
-    harms = [beside_ddp(results, kind) for kind in kinds]
+    if all(harms := [beside_ddp(results, kind) for kind in kinds]):
+        least, most = map(mean, harms)
+        text += f"\nIts loss beside DDP's goes from {least:+.1f} % to {most:+.1f} % in that range."
+    speeds = [whole_over(results, AUTO, ratio, ONE) for ratio in (NEAR, FAR)]
     # A single whole run can be off by a third.
-    if min(map(len, [speeds, *harms])) < len(plan.SEEDS):
-        return text
-    return (
-        f"{text}\nIts loss beside DDP's is {mean(harms[0]):+.1f} % on the fastest of these links, "
-        f"and {mean(harms[1]):+.1f} % on the slowest.\nOn the fastest, a whole run with its start "
-        f"is {median(speeds):.1f} times as fast as on one idle machine."
-    )
+    if min(map(len, speeds)) == len(plan.SEEDS):
+        least, most = sorted(map(median, speeds))
+        text += f"\nWhole runs, with their start, were {least:.1f} to {most:.1f} times as fast as "
+        text += "on one idle machine."
+    return text
 
 
 def tables_of(results: Results) -> dict[str, str]:

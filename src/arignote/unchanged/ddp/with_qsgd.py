@@ -66,7 +66,8 @@ class _Qsgd:
         has_size = arguments.get("bucket_cap_mb") is not None or arguments.get("bucket_cap_mb_list")
         group = reducer.group_among(arguments)
         if dist.is_initialized() and not has_size and _spans_hosts(group):
-            arguments["bucket_cap_mb"] = bucket_megabytes(arguments["module"])
+            hosts = len(set(_hosts_of(group)))
+            arguments["bucket_cap_mb"] = bucket_megabytes(arguments["module"], hosts)
 
     def after_constructor(self, wrapper: Wrapper) -> None:
         if control.is_auto(control.running_rule()) and _spans_hosts(wrapper.group):

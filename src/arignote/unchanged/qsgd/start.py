@@ -20,7 +20,7 @@ _LEAST_MB = 0.25
 _MB_OF_DDP = 25
 
 
-def bucket_megabytes(module: nn.Module, hosts: int = 2) -> float | None:
+def bucket_megabytes(module: nn.Module, hosts: int) -> float | None:
     """Return a `bucket_cap_mb` with which the module overlaps; None if DDP's default does."""
     trained = (one for one in averaged_parameters(module) if not is_lazy(one))
     megabytes = sum(one.numel() * one.element_size() for one in trained) / 2**20
