@@ -3,7 +3,8 @@
     python benchmarks/ssh_files.py training --beside PYTHON_OF_ANOTHER_VERSION
     python benchmarks/ssh_files.py start --files 250000 --files 1000000
 
-Two emulated hosts have own disks, and a firewall that only admits ssh.
+Two emulated hosts have own disks, and a firewall that only admits ssh. Many small files take
+long on a real disk, so let TMPDIR name a tmpfs with four million inodes for `start`.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ from links.plan import Result, Run, Task
 Results = dict[Run, Result]
 TASK_TITLES = {"gpt": "GPT", "cnn": "CNN", "distilgpt2": "distilgpt2"}
 TITLES = {plan.DDP: "DDP", plan.FP16: "fp16 hook", plan.POWERSGD: "PowerSGD"}
-TITLES[plan.WARMED_UP] = "with its warm-up"
+TITLES[plan.WARMED_UP] = "with warm-up (calculated)"
 TITLES |= {rule: f"`{rule}`" for rule in plan.RULES}
 
 
