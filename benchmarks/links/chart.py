@@ -71,7 +71,9 @@ def draw(results: Results, path: Path) -> None:
         axes.set_xlabel("R: the link's time for the gradients, over a step's")
         _mark_gpu_jobs(below)
     panels[0].set(ylabel="samples a second, over one machine's", ylim=(0, None))
-    figure.legend(*panels[0].get_legend_handles_labels(), loc="outside upper center", ncols=7, columnspacing=1)
+    figure.legend(
+        *panels[0].get_legend_handles_labels(), loc="outside upper center", ncols=7, columnspacing=1
+    )
     note = "The curves are from two emulated hosts with CPUs."
     figure.supxlabel(note, fontsize=9)
     figure.savefig(path, dpi=110)

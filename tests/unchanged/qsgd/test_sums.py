@@ -195,8 +195,13 @@ def over_real_gloo(monkeypatch):
     monkeypatch.setattr(dist, "all_to_all_single", within_host)
     monkeypatch.setattr(dist, "get_backend_config", lambda _: "cpu:gloo,cuda:gloo")
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
-    # The second pass has eager messages.
-    monkeypatch.setattr("arignote.unchanged.qsgd.sums._PASSES_IN_STEP", 1)
+    finish = Sums.finish
+
+    def finish_and_become_eager(sums):
+        finish(sums)
+        sums._route.is_eager = True
+
+    monkeypatch.setattr(Sums, "finish", finish_and_become_eager)
 
     def run_all(hosts, work, seconds=60):
         store, size = dist.HashStore(), len(hosts)

@@ -106,6 +106,7 @@ class Link:
         """Rarely, the workers compare their timings, and may choose other bits; collective."""
         if self.timer.passes >= self.choice.passes:
             self.choice.observe(self.timer.agree())
+            self._route.is_eager = self.choice.settled is not None
 
     def report(self, name: str) -> None:
         """Let worker 0 print the bits and the bytes, if they are new."""

@@ -91,6 +91,7 @@ class Hook:
         is_deciding = self._auto_is_deciding is not None and self._auto_is_deciding(self._timer)
         if not is_deciding and self._timer.passes >= self.choice.passes:
             self.choice.observe(self._timer.agree())
+            self._route.is_eager = self.choice.settled is not None
         self._report.end_pass(self.choice)
 
     def _count_workers(self) -> int:

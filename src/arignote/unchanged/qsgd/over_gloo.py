@@ -7,6 +7,8 @@ link take turns. Here a worker announces its receives before it sends.
 An announcement also crosses the link, which would double the latency of a pass's last message, and
 no computation hides that one. So the *head* of each message goes into a receive that was announced
 many messages earlier, as in MPI's eager protocol. The rest is announced while the head travels.
+A head blocks the connection if its channel is gone, so the workers must not drop a wrapper after a
+backward pass that has failed at different buckets.
 """
 
 from __future__ import annotations

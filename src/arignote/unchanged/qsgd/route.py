@@ -70,7 +70,10 @@ class Route:
         self._place = self._peers.index(self.rank) if self._carries else 0
         self._neighbors = neighbors if host_group is None else list(range(len(neighbors)))
         self.is_eager = False
-        """Whether a message may leave before its receiver has come; see `over_gloo.py`."""
+        """Whether a message may leave before its receiver has come (`over_gloo.py`); all workers
+        must change this in the same pass. It lets them take turns in waiting for the latency, which
+        the least wait of a pass does not show. So it is off while the rule or the bits are chosen.
+        """
         self._is_connected = False
         self._channel: over_gloo.Channel | None = None
         """The workers agree before their first message whether `over_gloo` suits."""

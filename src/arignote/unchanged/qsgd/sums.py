@@ -6,7 +6,6 @@ import torch
 import xxhash
 from torch import Tensor
 
-from arignote.unchanged.qsgd.choice import BITS, TRIAL_PASSES
 from arignote.unchanged.qsgd.code import Exact
 from arignote.unchanged.qsgd.fastest import code_for
 from arignote.unchanged.qsgd.pipeline import Pipeline
@@ -15,9 +14,6 @@ from arignote.unchanged.qsgd.timer import Timer
 
 _PIECE_ELEMENTS = 1 << 23
 """A bucket may hold the whole model, so we code it in pieces, which bounds the temporaries."""
-_PASSES_IN_STEP = 1 + len(BITS) * TRIAL_PASSES
-"""Eager messages let two workers take turns in waiting for the latency, which the least wait of a
-pass does not show. So they begin after the passes that choose the rule and the bits."""
 
 
 class Sums:
@@ -31,7 +27,6 @@ class Sums:
         self._timer = timer
         self._pipeline = Pipeline(route)
         self._roundings = 0
-        self._passes = 0
 
     def begin(self, gradients: Tensor, bits: int) -> None:
         """Start to replace `gradients` by their sum."""
@@ -49,8 +44,6 @@ class Sums:
     def finish(self) -> None:
         """End all sums, and let the current stream follow them."""
         self._pipeline.finish()
-        self._passes += 1
-        self._route.is_eager = self._passes >= _PASSES_IN_STEP
 
     def _next_seed(self) -> int:
         """Return a new seed for each message of each worker, so that the errors cancel."""
