@@ -36,7 +36,10 @@ def result_of(run: Run, data: Path) -> Result:
         launched = float((folder / "launched").read_text())
         for moment in "first_step_ended", "last_step_ended":
             first[moment] = max(one[moment] for one in (first, *others)) - launched
-        return first | {"lines": lines_of_rules((folder / "run.log").read_text())}
+        lines = lines_of_rules((folder / "run.log").read_text())
+        if run.method.partition(":")[0] in plan.RULES and not lines:
+            raise RunError(f"{run.name} has trained without its rule: install Arignote again")
+        return first | {"lines": lines}
 
 
 def _launch(run: Run, data: Path, folder: Path) -> None:

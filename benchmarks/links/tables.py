@@ -49,7 +49,7 @@ def _spread(values: Sequence[float], form: str = ".2f") -> str:
     """Return the median, and in brackets the range."""
     if len(values) < 2:
         return "".join(f"{value:{form}}" for value in values)
-    return f"{median(values):{form}} ({min(values):{form}} to {max(values):{form}})"
+    return f"{median(values):{form}} ({min(values):{form}}\N{EN DASH}{max(values):{form}})"
 
 
 def _ratio(ratio: float) -> str:

@@ -8,6 +8,7 @@ trial sees that, and hands over too (`auto.py`).
 from __future__ import annotations
 
 import gc
+from operator import itemgetter
 from typing import Any
 from weakref import WeakSet
 
@@ -56,19 +57,19 @@ def before_wrapper(module: nn.Module, group: Any) -> None:
 
 
 def _level_scalers() -> None:
-    """Give all GradScalers the least scale, if a worker has lowered its own alone; collective.
+    """Give all GradScalers the state with the least scale, if the workers differ; collective.
 
     Under qsgd, each worker divides the same gradients by its scale.
     """
     # A scaler registers nowhere. `isinstance` would wake up lazy modules.
     found = (one for one in gc.get_objects() if issubclass(type(one), GradScaler))
     states = {one: state for one in found if (state := one.state_dict())}
-    own = sorted([state["scale"], state["_growth_tracker"]] for state in states.values())
-    of_all = process().groups.workers.allgather_object(own, _WHAT)
+    of_all = process().groups.workers.allgather_object(sorted(states.values(), key=str), _WHAT)
     if any(theirs != of_all[0] for theirs in of_all):
-        least = min(scale for theirs in of_all for scale, _ in theirs)
-        for scaler, state in states.items():
-            scaler.load_state_dict(state | {"scale": least, "_growth_tracker": 0})
+        # The state also counts the steps until the scale grows, so it is taken whole.
+        least = min((state for theirs in of_all for state in theirs), key=itemgetter("scale"))
+        for scaler in states:
+            scaler.load_state_dict(least)
 
 
 def before_first_pass(parameters: list[nn.Parameter]) -> None:
