@@ -36,7 +36,14 @@ def timing_of(monkeypatch):
 
 @pytest.mark.parametrize(
     ("hosts", "link", "pays"),
-    [(2, 0.08, False), (2, 0.12, True), (4, 0.12, False), (4, 0.25, True), (8, 0.25, False)],
+    [
+        (2, 0.08, False),
+        (2, 0.1, True),
+        (4, 0.12, False),
+        (4, 0.14, True),
+        (8, 0.2, False),
+        (8, 0.22, True),
+    ],
 )
 def test_more_hosts_need_a_longer_wait(hosts, link, pays):
     assert trickle_pays(Timing(link, 1 + link), hosts) is pays

@@ -3,7 +3,7 @@
 `trickle` saves the wait for the link, and its own pass takes about as long as the coding. But it
 needs more steps for the same loss. So it pays if
 
-    step / (step - wait for the link) > 1 + EXTRA_STEPS_PER_HOST * hosts
+    step / (step - wait for the link) > 1 + EXTRA_STEPS_PER_HOST * hosts + _BY_CHANCE
 
 Busy cores delay the messages too, and `trickle` does nothing against that. So only the part of the
 wait counts that the bytes and the round trips can explain.
@@ -16,10 +16,11 @@ from typing import NamedTuple
 
 from arignote.unchanged.qsgd.choice import TRIAL_PASSES, Timing
 
-EXTRA_STEPS_PER_HOST = 0.05
-"""With the amounts that such links carry, a tiny GPT ended 0.009 to 0.019 above DDP's loss with two
-workers, and 0.038 with four, while twice the samples were worth 0.11. That is 6 to 13 % more steps,
-and 27 %, so about 5 % for each host."""
+EXTRA_STEPS_PER_HOST = 0.02
+"""At R = 10, a small GPT needed 4 % more steps with four hosts, and 12 % with eight. See "The loss"
+in docs/benchmarks/across-hosts.md."""
+_BY_CHANCE = 0.05
+"""So few passes may wait this much longer than the later ones. A hand-over must gain beyond it."""
 FIRST_LOOK = 2
 """Passes on a very slow link are expensive, so `auto` first looks after this many timed ones."""
 _FAR = 4
@@ -54,7 +55,7 @@ def trickle_pays(
     Args:
         explained: the longest wait that the link can cause.
     """
-    price = EXTRA_STEPS_PER_HOST * hosts * timing.step_without_link
+    price = (EXTRA_STEPS_PER_HOST * hosts + _BY_CHANCE) * timing.step_without_link
     saved = min(timing.link, explained)
     if passes >= TRIAL_PASSES:
         return saved > price
