@@ -87,8 +87,8 @@ def hardly_waits(share: float) -> str:
 def link_is_not_the_cause(share: float) -> str:
     """Return another such reason."""
     return (
-        f"the link is too fast to explain that {share:.0%} of a step waits, which short steps or "
-        "busy cores may cause"
+        f"{share:.0%} of a step waits, but probably for busy cores or because the steps are short, "
+        "since the link is fast"
     )
 
 
@@ -152,8 +152,8 @@ def shares_would_help(option: str, factor: float, fast: str, *, knows_loader: bo
     """Return the advice for `is_slower`; `factor` is the gain with the shares."""
     needs = "" if knows_loader else ", and the script a DataLoader with a DistributedSampler"
     return (
-        f"{option} would divide the batches to match, for up to {_times(factor)}, but {fast} then "
-        f"needs more memory{needs}"
+        f"{option} would divide the batches to match, and raise the gain to as much as "
+        f"{_times(factor)}, but {fast} then needs more memory{needs}"
     )
 
 

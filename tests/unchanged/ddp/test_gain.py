@@ -153,3 +153,11 @@ def test_a_new_choice_gets_a_new_line(run):
     run.begin()
     run.steps(9)
     assert run.gains() == ["1.0", "2.0"]
+
+
+def test_a_short_last_stage_does_not_take_the_line_at_the_end_away(run):
+    run.steps(9, wait=1.0)
+    run.begin()
+    run.steps(2)
+    run.meters[0].at_end()
+    assert run.gains() == ["1.0", "1.0"] and "have trained" in run.lines[1]

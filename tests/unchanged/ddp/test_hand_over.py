@@ -36,7 +36,7 @@ STEPS_BEFORE = {
 """The habits that are handed over, with the steps that their wrapper has made by then."""
 REASONS = {
     "FastLink": "only 5% of a step waits",
-    "BusyCores": "too fast to explain that 90% of a step waits",
+    "BusyCores": "90% of a step waits, but probably for busy cores",
     "Join": r"uses join\(\)",
     "Subclass": "does not know the optimizer SGD",
     "Lookahead": "does not know the optimizer Slow",

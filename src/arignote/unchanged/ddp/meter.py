@@ -90,6 +90,8 @@ class Meter:
         self._is_on_gpu = False
         self._batch = 0
         self._times_waits = False
+        self._earlier_line = ""
+        """The line for the end if the last stage of the training is too short for its own."""
         self._reset()
 
     def _reset(self) -> None:
@@ -107,6 +109,7 @@ class Meter:
 
     def begin(self, source: Source) -> None:
         """Start anew, because a rule has made its choice; all workers must call this."""
+        self._earlier_line = self._line(has_ended=True) or self._earlier_line
         self._reset()
         self._stage += 1
         self._source = source
@@ -184,14 +187,16 @@ class Meter:
             self._send_reports(self._source)
         if self._arrived:
             self._receive()
-            if not self._has_spoken:
-                self._has_spoken = self._say(has_ended=False)
+            if not self._has_spoken and (line := self._line(has_ended=False)):
+                self._has_spoken = True
+                say(line)
 
     def at_end(self) -> None:
         """Say what the whole training has gained, without waiting for anything."""
         if self._arrived:
             self._receive()
-        self._say(has_ended=True)
+        if line := self._line(has_ended=True) or self._earlier_line:
+            say(line)
 
     def _ends_for_graph(self) -> bool:
         """Stop if a CUDA graph is being captured, because we could not time its replays."""
@@ -264,13 +269,12 @@ class Meter:
             self._totals = [_mixed(*pair, part) for pair in zip(self._totals, reports, strict=True)]
         self._covered = end
 
-    def _say(self, *, has_ended: bool) -> bool:
+    def _line(self, *, has_ended: bool) -> str:
         source, totals = self._source, self._totals
         if source is None or not totals or self._covered * totals[0].step < _LEAST_SECONDS:
-            return False
+            return ""
         hosts = [peer.host for peer in self._workers.peers]
-        say(gain.verdict(totals, hosts, source.remedies, has_ended=has_ended))
-        return True
+        return gain.verdict(totals, hosts, source.remedies, has_ended=has_ended)
 
 
 def _mixed(old: Report, new: Report, part: float) -> Report:
