@@ -126,13 +126,17 @@ def _results(vector: Vector, tensors: Sequence[Tensor], messages: Messages) -> R
 
 def difference(found: Results, wanted: Results) -> str:
     """Return what differs, or an empty string. Only the common weights must be equal exactly."""
+    has_other_origin = False
     for name, values in wanted.items():
         tolerance = 0.0 if name == "common weights" else 2e-4
-        is_close = torch.isclose(found[name], values, tolerance, tolerance, equal_nan=True)
+        # The look-ahead multiplies an origin's last bit of 16, which may move a block's scale.
+        relative = 0.01 if name == "messages" and has_other_origin else tolerance
+        is_close = torch.isclose(found[name], values, relative, tolerance, equal_nan=True)
         is_close |= ~(found[name].isfinite() | values.isfinite())
         # A GPU divides less exactly, so a rare element may be rounded to the other side.
         if int((~is_close).sum()) > (2 if tolerance else 0):
             return f"its {name} differ from those of the CPU"
+        has_other_origin |= name == "weights" and not is_close.all()
     return ""
 
 
