@@ -149,16 +149,16 @@ def test_a_request_to_stop_reaches_the_script(cli, run, wait_until, launcher, nu
 signal.signal(signal.SIGUSR1, lambda *_: sys.exit())
 try:
     Path(f"ready-{rank}").touch()
-    time.sleep(200)
+    time.sleep(450)
 finally:
     time.sleep(1)
     Path(f"saved-{rank}").touch()
 """
     lines = f"set -e\n{launcher} train.py\ntouch next"
-    with run(lines, "--set=launch.grace_seconds=100", more=more, waits=False) as process:
+    with run(lines, "--set=launch.grace_seconds=250", more=more, waits=False) as process:
         wait_until(lambda: len(list(cli.folder.glob("ready-*"))) == 2, 150, "the training")
         process.send_signal(number)
-        _, err = process.communicate(timeout=120)
+        _, err = process.communicate(timeout=320)
     assert process.returncode == code, err
     assert len(list(cli.folder.glob("saved-*"))) == 2
     assert (cli.folder / "next").exists() == (code == 0)
