@@ -71,6 +71,7 @@ def test_the_options_of_mpi_come_last(call):
     assert re.findall(r"(?m)^  (--\S+)", last) == ["--servers", "--spares", "--min-workers"]
     assert re.findall(r"(?m)^  (--\S+)", first)[:2] == ["--hosts", "--rule"]
     assert "--exchange" in first and "--help" in first
+    assert not re.findall(r"(?m)^  [^- ].*", first.partition("Options:")[2])
 
 
 def test_version(call):

@@ -21,7 +21,8 @@ class Sectioned(click.Command):
         self._sections = sections
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        records = {one.name: one.get_help_record(ctx) for one in self.get_params(ctx)}
+        options = [one for one in self.get_params(ctx) if isinstance(one, click.Option)]
+        records = {one.name: one.get_help_record(ctx) for one in options}
         rows = [[records.pop(name) for name in names] for names in self._sections.values()]
         rows[0] += records.values()
         for heading, found in zip(self._sections, rows, strict=True):
