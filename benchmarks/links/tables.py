@@ -249,7 +249,7 @@ def flaws(results: Results) -> Iterator[str]:
 def machine(results: Results) -> str:
     """The sentence about the software and the hardware."""
     sentences = (
-        f"Arignote {one['version']} measured this on {one['cores']} cores ({one['processor']}), "
+        f"Version {one['version']} ran on {one['cores']} cores ({one['processor']}), "
         f"with PyTorch {one['torch']}."
         for one in results.values()
     )
@@ -276,8 +276,8 @@ def headline(results: Results) -> str:
     # A single whole run can be off by a third.
     if min(map(len, speeds)) == len(plan.SEEDS):
         least, most = sorted(map(median, speeds))
-        text += f"\nWhole runs, with their start, were {least:.1f} to {most:.1f} times as fast as "
-        text += "on one idle machine."
+        text += f"\nIf it takes {NEAR} to {FAR} times as long, whole runs with their start are "
+        text += f"{least:.1f} to {most:.1f} times as fast as on one idle machine."
     return text
 
 

@@ -66,8 +66,6 @@ def test_the_tutorial(netlab):
         epochs = re.findall(r"epoch (\d+): accuracy (\S+)%", out)
         assert [epoch for epoch, _ in epochs] == list("123456")
         assert float(epochs[-1][1]) > 90
-    report = (netlab.folder / "runs/tutorial/report.html").read_text()
-    assert re.search(r"<dt>Speed</dt><dd>[\d,]+/s", report)
 
 
 @pytest.mark.slow

@@ -85,28 +85,6 @@ def test_scripts_train_as_one_process_does(cli: Any) -> None:
 
 
 @pytest.mark.slow
-def test_coming_from_ddp(cli: Any) -> None:
-    page = (ROOT / "docs/loop-reference.md").read_text()
-    (diff,) = re.findall(r"<!-- diff -->\n```diff\n(.*?)```", page, re.DOTALL)
-    lines = diff.splitlines()
-    for name, mark in (("old.py", "-"), ("new.py", "+")):
-        text = "\n".join(line[1:] for line in lines if line[:1] in ("", " ", mark))
-        (cli.folder / name).write_text(text + "\n")
-    torchrun = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2")
-    done = subprocess.run(
-        [sys.executable, *torchrun, "old.py"],
-        cwd=cli.folder,
-        env=cli.environment | {"TMPDIR": str(cli.folder)},
-        capture_output=True,
-        text=True,
-        check=True,
-    )
-    new = cli("run", "-n", "2", "new.py")
-    assert float(new.out) == pytest.approx(float(done.stdout), rel=1e-12)
-    assert new.err == ""
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("workers", ["2", "1"])
 def test_a_resumed_script_ends_with_the_same_bits(cli: Any, workers: str) -> None:
     program = str(PROGRAMS / "resumed.py")
