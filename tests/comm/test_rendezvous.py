@@ -122,6 +122,17 @@ def test_each_start_has_new_keys_and_names_who_is_missing():
                 one.result()
 
 
+@pytest.mark.parametrize("restarts", ["0", "1"])
+def test_under_our_launcher_nobody_is_sent_to_check_its_work(monkeypatch, tmp_path, restarts):
+    monkeypatch.setenv("ARIGNOTE_CONTROL", str(tmp_path))
+    monkeypatch.setenv("ARIGNOTE_RULE", "auto")
+    monkeypatch.setenv("TORCHELASTIC_RESTART_COUNT", restarts)
+    (one,) = start(dist.HashStore(), [0], 0.1)
+    with pytest.raises(LostWorkerError, match="a host may still be starting") as raised:
+        one.result()
+    assert "torchrun" not in str(raised.value) and "ARIGNOTE_" not in str(raised.value)
+
+
 def test_a_store_that_cannot_be_used(monkeypatch):
     with pytest.raises(UserError, match="got rank 3 among 3 workers"):
         wait_for_workers(Rendezvous(3, 3), 1.0)

@@ -23,7 +23,7 @@ from typing import Any
 from urllib.parse import parse_qsl, urlencode, urlparse
 
 import arignote
-from arignote.base.control import CONNECT_VARIABLE
+from arignote.base.control import CONNECT_VARIABLE, CONTROL_VARIABLE
 from arignote.base.errors import LostWorkerError, UserError
 from arignote.base.internals.ddp import default_store
 from arignote.base.lazy import LazyModule
@@ -248,6 +248,12 @@ def _rule_setting() -> str:
 
 
 def _advice_for_absence(size: int) -> str:
+    if os.environ.get(CONTROL_VARIABLE):
+        # Our launcher has started all workers with equal variables, and notices a lost host.
+        return (
+            "a host may still be starting or loading; otherwise check that all workers get to "
+            "init_process_group, or to the first call of arignote"
+        )
     if advice := advice_after_restart():
         return advice
     if rule := _rule_setting():
