@@ -186,7 +186,7 @@ IB0 = "ip link add ib0 type bridge; ip address add 172.17.$N.1/24 dev ib0; ip li
     ids=["one direction", "one direction and ib0", "versions"],
 )
 def test_auto_takes_the_master_port_if_nccl_cannot_work(netlab, prefix, setup, cause):
-    gpu = SCRIPTS.parents[1] / "gpu"
+    gpu = Path(__file__).parents[1] / "gpu"
     command = f"PYTHONPATH={gpu}/simulated:$PYTHONPATH {WORKER} {gpu}/programs/own_group.py plain"
     for out in on_hosts(netlab, f"{prefix} {command}", setup):
         assert f"{FORWARDED}, because {cause}" in out
