@@ -43,7 +43,7 @@ mkdir home/project; cp train.py home/project; cd home/project
 
 
 class Run(NamedTuple):
-    """`way` is near for a link without latency, and otherwise direct or ssh."""
+    """`way` is direct or ssh with latency; otherwise near, or cold if Numba must compile."""
 
     hosts: int
     ratio: int
@@ -61,6 +61,8 @@ class Run(NamedTuple):
         if self.method not in RULES:
             # DDP rebuilds its buckets in the second step. At R = 10, a step takes up to 20 s.
             return (2, 4) if self.ratio == 1 else (2, 1)
+        if self in START:
+            return 40, 10
         if self.seconds < 0.5:
             return 40, 40
         return (16, 10) if self.ratio == 1 else (24, 10)
@@ -81,6 +83,7 @@ FAR = [
     [Run(2, 1, seconds, way, method) for method in RULES]
     for seconds, way in product((0.5, 0.075), ("direct", "ssh"))
 ]
+START = [Run(8, 10, 0.64, way, "auto") for way in ("near", "cold")]
 ALONE = [Run(1, 1, seconds, "near", "DDP") for seconds in (1.0, 0.5, 0.075)]
 
 
@@ -93,6 +96,7 @@ def commands(run: Run, folder: str) -> str:
     variables = ["OMP_NUM_THREADS=1", "GLOO_SOCKET_IFNAME=eth0", f"WORLD_SIZE={run.hosts}"]
     variables += ["MASTER_ADDR=h0", "MASTER_PORT=29500", "LOCAL_RANK=0", "LOCAL_WORLD_SIZE=1"]
     variables += [f"ARIGNOTE_RULE={run.method}"] * (run.method in RULES)
+    variables += [f"NUMBA_CACHE_DIR={folder}/numba"] * (run.way == "cold")
     lines = []
     for rank in range(run.hosts):
         worker = ["env", "-C", folder, *variables, f"RANK={rank}", sys.executable, *run.arguments]
@@ -103,7 +107,7 @@ def commands(run: Run, folder: str) -> str:
 def measure(run: Run) -> dict:
     """Make a run, and return the ends of its steps and the lines of its rule."""
     link = [str(run.hosts), f"{GRADIENT_MBIT / run.ratio / run.seconds:.2f}mbit"]
-    link += [] if run.way == "near" else ["--delay", str(ROUND_TRIP_MS)]
+    link += ["--delay", str(ROUND_TRIP_MS)] * (run.way in ("direct", "ssh"))
     with TemporaryDirectory() as folder:
         Path(folder, "setup.sh").write_text(obstacles.OWN_MACHINE)
         shutil.copy(ROOT / "benchmarks/sleeping_ddp.py", Path(folder, "train.py"))
@@ -142,6 +146,8 @@ def echo_tables(results: dict[str, dict]) -> None:
         cells = (cell(run, results) for run in row for cell in (speed, chosen))
         echo_row(f"{1e3 * row[0].seconds:.0f}", row[0].way, *cells)
     click.echo()
+    for run in filter(lambda run: run.name in results, START):
+        click.echo(f"All steps of {run.name} took {results[run.name]['ends'][-1]:.0f} s")
     for run in ALONE:
         click.echo(f"One host with steps of {run.seconds} s: {speed(run, results)}")
 
@@ -155,7 +161,7 @@ def main(patterns: tuple[str, ...], path: Path, jobs: int) -> None:
     results = {one["run"]: one for one in map(json.loads, path.read_text().splitlines())}
     lacking = [
         run
-        for row in (*NEAR, *FAR, ALONE)
+        for row in (*NEAR, *FAR, START, ALONE)
         for run in row
         if run.name not in results and any(fnmatch(run.name, one) for one in patterns or "*")
     ]
