@@ -15,6 +15,7 @@ import pytest
 
 from arignote.base.errors import failed
 from arignote.engine.faults import KINDS, POINTS, TWO, VARIABLE
+from arignote.recorder.events import append_event
 from arignote.tools.chaos import chaos, make_plan, miscount
 
 REFERENCE: Any = SimpleNamespace(workers=3, steps=100)
@@ -52,6 +53,24 @@ def test_a_run_that_fails_shows_its_faults(
     monkeypatch.setattr("arignote.tools.chaos.one_fork_server", lambda: nullcontext({}))
     assert not chaos([], faults=1, seed=1, runs=1, kinds=["exit"])
     assert re.match(r"the run failed: no room\n +0.00 s  exit of worker 0", capsys.readouterr().out)
+
+
+def test_the_disturbed_run_gets_the_link_rate_of_the_undisturbed_one(monkeypatch) -> None:
+    given = []
+
+    def train(arguments, out, variables, is_script=False):
+        given.append(arguments)
+        if out.parent.name != "reference":
+            Path(variables[VARIABLE], "fault-0").touch()
+            raise failed("enough")
+        out.mkdir()
+        append_event(out, "traffic", link_mbit=100)
+        return SimpleNamespace(workers=1, steps=100, rule="bsp")
+
+    monkeypatch.setattr("arignote.tools.chaos.train", train)
+    monkeypatch.setattr("arignote.tools.chaos.one_fork_server", lambda: nullcontext({}))
+    chaos(["digits-cnn"], faults=1, seed=1, runs=1, kinds=["exit"])
+    assert given[1] == ["--set", "launch.link_mbit=100", *given[0]]
 
 
 def begin(epoch: int, step: int) -> dict[str, Any]:

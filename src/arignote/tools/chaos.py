@@ -84,7 +84,11 @@ def chaos(
             return train(arguments, folder / RUN, variables, is_script=is_script)
 
         reference = run(Path(name, "reference"), [])
-        samples = [] if is_script else counted(read_events(Path(name, "reference", RUN)))[1]
+        events = read_events(Path(name, "reference", RUN))
+        samples = [] if is_script else counted(events)[1]
+        # The link's rate decides how sums are rounded, and a second measurement may differ.
+        if mbit := next((event["link_mbit"] for event in events if "link_mbit" in event), 0):
+            arguments = ["--set", f"launch.link_mbit={mbit}", *arguments]
         asynchronous = RuleSpec(reference.rule).options.asynchronous
         for number in range(seed, seed + runs):
             folder = Path(name, str(number))
