@@ -55,7 +55,7 @@ class Net(torch.nn.Linear):
 
 class Watch(transformers.TrainerCallback):
     def on_train_begin(self, args, state, control, **_):
-        print("begins at", state.global_step, flush=True)
+        print("worker", rank, "begins at", state.global_step, flush=True)
     def on_step_end(self, args, state, control, **_):
         if state.global_step == 8 and rank and is_first:
             os.kill(os.getpid(), signal.SIGKILL)
