@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from math import ceil
 from statistics import mean, median
 
 from links import plan
@@ -270,8 +271,8 @@ def headline(results: Results) -> str:
     )
     kinds = Kind(GPT, plan.CHOSEN[2]), Kind(GPT, AUTO, plan.FARTHEST)
     if all(harms := [beside_ddp(results, kind) for kind in kinds]):
-        least, most = map(mean, harms)
-        text += f"\nIts loss beside DDP's goes from {least:+.1f} % to {most:+.1f} % in that range."
+        most = ceil(10 * max(abs(mean(harm)) for harm in harms)) / 10
+        text += f"\nAt both ends of that range, its mean loss is within {most} % of DDP's."
     speeds = [whole_over(results, AUTO, ratio, ONE) for ratio in (NEAR, FAR)]
     # A single whole run can be off by a third.
     if min(map(len, speeds)) == len(plan.SEEDS):
