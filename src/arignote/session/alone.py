@@ -97,7 +97,7 @@ def _after_step(*_: object) -> None:
     may_wait = _had_other_group and time.monotonic() < _first_step + _SECONDS_WITH_GROUP
     if of_process.steps >= _STEPS and not may_wait:
         _has_looked = True
-        if _is_alone():
+        if _is_alone() and not of_process.has_warned:
             _say()
 
 
@@ -105,7 +105,7 @@ def _at_end() -> None:
     if _is_alone():
         control.mark(control.ALONE)
         # Over ssh, the launcher has the last line.
-        if not (_said and "TORCHELASTIC_RUN_ID" in os.environ):
+        if not (of_process.has_warned and "TORCHELASTIC_RUN_ID" in os.environ):
             _say()
 
 
@@ -117,6 +117,7 @@ def _is_alone() -> bool:
 
 def _say() -> None:
     global _said
+    of_process.has_warned = True
     if _has_joined or "ARIGNOTE_JOINED" in os.environ:
         _said = wording.NOT_ATTACHED
     _said = _said or (wording.NO_WRAPPER if _had_other_group else why_no_group())

@@ -87,6 +87,7 @@ def _watch_steps(line: str, rank: int) -> None:
             if of_process.needs_wrapper:
                 _stop(line, rank)
             say(line)
+            of_process.has_warned = True
             control.mark(control.ALONE)
 
     register_optimizer_step_pre_hook(before_step)
