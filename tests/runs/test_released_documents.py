@@ -46,6 +46,7 @@ ONLY_CHECKED = {
 NOT_RUN = {
     "pyarrow.parquet.write_table": "only calls pyarrow",
     "scipy.io.loadmat": "needs ImageNet's development kit, and only calls SciPy",
+    "trainer.train(resume_from_checkpoint": "only calls the Hugging Face Trainer",
     "datasets.CIFAR10": "needs torchvision and CIFAR-10's files",
 }
 """Examples in Python that cannot run here, with the reason. They are only compiled."""
