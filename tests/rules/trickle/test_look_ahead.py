@@ -105,3 +105,25 @@ def test_sgd_stays_stable_on_a_steep_loss(delay, curvature, nesterov):
         return train(comm, f"trickle:one_in=63,delay={delay}", sgd, loss_at, 200, size=1)
 
     assert (on_workers(work, 2) - 0.5).abs().max() < 0.6
+
+
+@pytest.mark.parametrize("one_in", [15, 63])
+def test_adam_does_not_swing_on_a_product_of_two_matrices(one_in):
+    """As with LoRA at a high learning rate. Elements with large steps hardly lag."""
+    generator = torch.Generator().manual_seed(0)
+    truth, start = torch.randn(4, 24, generator=generator), torch.randn(8, 24, generator=generator)
+
+    def error_of(weights):
+        return weights[:32].view(4, 8) @ (start / 4 + weights[32:].view(8, 24)) - truth
+
+    def work(comm):
+        own = torch.Generator().manual_seed(1 + comm.rank)
+
+        def loss_at(weights, *_):
+            return (error_of(weights) @ torch.randn(24, 64, generator=own)).square().mean()
+
+        adam = partial(torch.optim.Adam, lr=0.05)
+        return train(comm, f"trickle:one_in={one_in},delay=1", adam, loss_at, 150, size=224)
+
+    for weights, _ in on_workers(work, 2):
+        assert error_of(weights).square().sum() < 0.02 * truth.square().sum()

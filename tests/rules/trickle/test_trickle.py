@@ -93,13 +93,15 @@ def test_the_formula(workers, one_in, delay, is_stretched, monkeypatch):
         k = 0 if is_trial else 0.4 / math.sqrt(one_in) * min(1, 2 * a) ** 2
         k *= max(0, 1 - 15 / (one_in * delay)) if workers == 2 else 1
         k *= is_stretched
-        ahead = np.repeat([min(9, delay + one_in / 6), 0], [42, 7]) * is_stretched * (not is_trial)
+        # These 49 weights are one row of a block.
+        ahead = np.repeat([delay + 1 / 6, 0], [42, 7]) * is_stretched * (not is_trial)
         if is_due:
             z, u = z - w.mean() * z, u + w.mean() * z
         u = u - w * x
         u = u - np.clip(k * u, -4 * np.abs(d), 4 * np.abs(d)) + s * d
         levels = 1 if is_trial else 127 // one_in
-        messages.append(np.array([quantized(values, levels) for values in u + ahead * s * d]))
+        sendable = u + np.clip(ahead * s * d, -2 * abs(u), 2 * abs(u))
+        messages.append(np.array([quantized(values, levels) for values in sendable]))
         squares.append(squares_of(d))
         u = u - messages[-1]
         if is_due:

@@ -5,7 +5,7 @@ With means over the workers j, the rule then computes
 
     u_i     <- u_i + e_i - w(t) x_i + w(t - D) z
     u_i     <- u_i + s d_i - clip(k u_i, -4 |d_i|, 4 |d_i|)
-    q_i(t)  <- Q(u_i + l s d_i)               sent to all, while the next steps compute
+    q_i(t)  <- Q(u_i + clip(l s d_i, -2 |u_i|, 2 |u_i|))  sent while the next steps compute
     u_i     <- u_i - q_i(t)
     z       <- z - w(t - D) z + mean_j q_j(t - D)
     x_i     <- z + u_i + q_i(t - D + 1) + ... + q_i(t)
@@ -23,13 +23,16 @@ With means over the workers j, the rule then computes
     s    the stretch: g^min(1/2, 8 / D^2)
     k    the residual decay: 0.4 / sqrt(G) * max(0, 1 - 15 / (G U)) * min(1, 2 a)^2
     a    the disagreement: (r - 1) / (n - 1), with the r of the whole model
-    l    the look-ahead: min(b / (1 - b), D + G / 6); with slices, only one hop counts for D
+    l    the look-ahead: min(b / (1 - b), D + G / 6); with slices, only one hop counts for D,
+         and G counts at most the rows that the model fills
 
 These s and k are for optimizers like Adam and Muon; SGD has s = 1 and k = 0.
 
 A step reaches the others late, but Adam's momentum already knows the next steps. So a message
 carries l of them ahead. The residual takes them back, so only its decay lets them move the mean
-of the x_i. The consensus lies a little ahead of that mean if the messages are dense.
+of the x_i. The consensus lies a little ahead of that mean if the messages are dense. An element
+with large steps is sent at once, and so hardly lags. The clip keeps its look-ahead short, because
+the weights would otherwise swing at a high learning rate.
 
 The steps of Adam have about the same length for any batch. The mean of the workers' steps is
 shorter, by up to sqrt(n) if they are all noise, and s gives it that length back. Each tensor has

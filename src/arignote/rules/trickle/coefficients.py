@@ -33,7 +33,7 @@ class Coefficients(NamedTuple):
     stretch: float | _Doubles
     residual_decay: float
     ahead: float | _Doubles
-    """A message carries this multiple of the optimizer's step beyond the residual."""
+    """A message carries at most this multiple of the optimizer's step beyond the residual."""
 
     def of_each(self, count: int, tensors: slice = slice(None)) -> Coefficients:
         """Return the coefficients with a value for each of these of `count` tensors."""

@@ -22,6 +22,7 @@ from arignote.base.log import session_logger
 from arignote.recorder.phases import Clock
 from arignote.rules.base import Rule, StepInput, StepResult
 from arignote.rules.trickle import changes, loads, skips, trial
+from arignote.rules.trickle.code import COLUMNS
 from arignote.rules.trickle.coefficients import (
     PLAIN,
     Coefficients,
@@ -126,7 +127,9 @@ def coefficients_of(rule: Rule, state: State, replica: Replica, *, is_due: bool)
     rule.recorder.note("stretch", float(np.sort(stretch)[len(stretch) // 2]))
     disagreement = disagreement_for(ratios.of_model(shares), shares)
     decay = residual_decay_for(one_in, disagreement, caution)
-    look_ahead = look_ahead_for(noise_left, state.weights.lag, one_in)
+    # A model that fills no block has fewer rows, so its elements wait less.
+    rows = math.ceil(max(map(len, state.weights.common)) / COLUMNS)
+    look_ahead = look_ahead_for(noise_left, state.weights.lag, min(one_in, rows))
     return Coefficients(stretch, decay, look_ahead * stretch)
 
 

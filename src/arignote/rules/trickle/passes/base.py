@@ -35,6 +35,9 @@ from arignote.rules.trickle.origins import Origins
 
 DECAY_LIMIT = 4.0
 """An element of the residual decays by at most so many times the size of its step."""
+AHEAD_LIMIT = 2.0
+"""An element looks ahead by at most so many times the size of its residual. With 1, eight senders
+ended a simulated GPT 1 to 2 % higher."""
 OLD, NEW, ORIGIN = range(3)
 """The rows of `Vector.samples`: the weights before the step, those after it, and their origin."""
 

@@ -23,6 +23,7 @@ _ROWS = tl.constexpr(16)
 _COLUMNS = tl.constexpr(code.COLUMNS)
 _MOST_HEIGHT = tl.constexpr(code.MOST_HEIGHT)
 _ROUNDING_MARGIN = tl.constexpr(code._ROUNDING_MARGIN)
+_AHEAD_LIMIT = tl.constexpr(base.AHEAD_LIMIT)
 _DECAY_LIMIT = tl.constexpr(base.DECAY_LIMIT)
 _INFINITY_BITS = tl.constexpr(0x7F800000)
 _SKIPPED = tl.constexpr(1)
@@ -236,7 +237,9 @@ def _formula(
     # These drop a NaN, which must reach the weights as it does on CPUs.
     decay = tl.where(_magnitude(rate * residual) > _INFINITY_BITS, rate * residual, decay)
     change = extra_stretch * step - decay
-    residual = residual + step + change + tl.load(numbers + tables.AHEAD) * step
+    residual = residual + step + change
+    limit = tl.abs(residual) * _AHEAD_LIMIT
+    residual += tl.minimum(tl.maximum(tl.load(numbers + tables.AHEAD) * step, -limit), limit)
     for number in range(arrived):
         at = tl.load(slots + own + number)
         share = tl.load(factors + 1 + number)

@@ -17,6 +17,7 @@ from arignote.base.jit import Floats, jit
 from arignote.rules.trickle.code import COLUMNS, Code, Shape, _add, _encode_block
 from arignote.rules.trickle.passes import check, tables
 from arignote.rules.trickle.passes.base import (
+    AHEAD_LIMIT,
     DECAY_LIMIT,
     NEW,
     OLD,
@@ -225,7 +226,9 @@ def _stretch(residual: _Values, change: _Values, numbers: _Values, residual_deca
         limit = np.float32(DECAY_LIMIT) * abs(step)
         decay = min(max(residual_decay * residual[i], -limit), limit)
         change[i] = extra_stretch * step - decay
-        residual[i] = residual[i] + step + change[i] + ahead * step
+        unsent = residual[i] + step + change[i]
+        limit = np.float32(AHEAD_LIMIT) * abs(unsent)
+        residual[i] = unsent + min(max(ahead * step, -limit), limit)
 
 
 @jit

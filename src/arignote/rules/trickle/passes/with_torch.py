@@ -20,6 +20,7 @@ from arignote.rules.trickle.code import COLUMNS, Code, divide_up
 from arignote.rules.trickle.coefficients import Coefficients
 from arignote.rules.trickle.origins import Terms
 from arignote.rules.trickle.passes.base import (
+    AHEAD_LIMIT,
     DECAY_LIMIT,
     NEW,
     OLD,
@@ -277,7 +278,8 @@ def change_of(
     residual += step
     ahead = chunk.scale_(limit.copy_(step), np.asarray(coefficients.ahead, np.float32))
     change = chunk.scale_(step, extra_stretch).sub_(decay)
-    residual.add_(change).add_(ahead)
+    torch.abs(residual.add_(change), out=decay).mul_(AHEAD_LIMIT)
+    residual += ahead.clamp_(max=decay).clamp_(min=decay.neg_())
     del limit, decay, ahead  # The encoding needs the memory.
     blocks.encode(residual)
     if rows.arrived:
