@@ -60,3 +60,12 @@ def test_deepspeed_is_refused_before_accelerate_starts_it(cli):
     for ended in run_workers(cli, 2, "train.py", code=2, **variables):
         (line,) = ended.stderr.splitlines()
         assert "cannot take over a script that uses DeepSpeed" in line
+
+
+@pytest.mark.slow
+def test_a_refusal_names_no_rule_if_none_was_given(cli):
+    call = "torch.distributed.init_process_group('gloo', rank=0, world_size=1)"
+    (cli.folder / "train.py").write_text(f"import torch\n{call}")
+    said = cli("run", "-n", "2", "--set", "launch.launcher=ssh", "train.py", code=2).err
+    assert "cannot connect the workers of a script that uses world_size 1 where" in said
+    assert "--rule" not in said and "Traceback" not in said

@@ -13,7 +13,7 @@ import os
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress
 from datetime import timedelta
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 
@@ -25,7 +25,7 @@ from arignote.base.internals.rendezvous import patches_of_default_device, patche
 from arignote.comm import waiting
 from arignote.session.record import of_process
 from arignote.unchanged.ddp import accelerate
-from arignote.unchanged.ddp.refusals import refuse
+from arignote.unchanged.ddp.refusals import refuse, stop
 
 timeout = timedelta(minutes=30)
 """The timeout of the script's process group; gloo's default unless the script gives one."""
@@ -79,7 +79,7 @@ def init_process_group(original: Callable[..., None], *arguments: Any, **options
     _check_number(given, "world_size", workers.size)
     _check_number(given, "rank", workers.rank)
     if not internals.can_replace_reducer():
-        refuse(f"the DDP of torch {torch.__version__}", "upgrade Arignote, or use an older torch")
+        _refuse(f"the DDP of torch {torch.__version__}", "upgrade Arignote, or use an older torch")
     of_process.rank = workers.rank
     if workers.local_rank == 0:
         accelerate.mention_unused_accelerator()
@@ -116,12 +116,19 @@ def _prepare_nccl(workers: Any, uses_nccl: bool, *, starts: bool) -> AbstractCon
     return waiting.notice(f"worker {workers.rank} waits for NCCL in init_process_group: {advice}")
 
 
+def _refuse(feature: str, advice: str) -> NoReturn:
+    """Stop the run. Without a rule, we only create the group in order to connect the workers."""
+    if of_process.needs_wrapper:
+        refuse(feature, advice)
+    stop(f"Arignote cannot connect the workers of a script that uses {feature}: {advice}")
+
+
 def _refuse_unknown_size(given: Mapping[str, Any]) -> None:
     url = given.get("init_method")
     has_size = given.get("world_size") not in (-1, None) or "WORLD_SIZE" in os.environ
     if not has_size and url not in (None, "env://", "mpi://"):
         # A rendezvous handler of the script's own may know of other workers.
-        refuse(f"{url} without a world_size", "pass rank and world_size to init_process_group")
+        _refuse(f"{url} without a world_size", "pass rank and world_size to init_process_group")
 
 
 def _check_number(given: Mapping[str, Any], name: str, ours: int) -> None:
@@ -130,8 +137,8 @@ def _check_number(given: Mapping[str, Any], name: str, ours: int) -> None:
     if theirs in (-1, None):
         theirs = int(os.environ.get(name.upper(), ours))
     if theirs != ours:
-        advice = "let `arignote run -n N` or torchrun start the workers"
-        refuse(f"{name} {theirs} where the run has {ours}", advice)
+        advice = "pass the RANK and WORLD_SIZE that `arignote run -n N` or torchrun sets"
+        _refuse(f"{name} {theirs} where the run has {ours}", advice)
 
 
 def _refuse_spawned_worker() -> None:
