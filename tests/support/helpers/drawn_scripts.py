@@ -104,6 +104,10 @@ class Net(nn.Module):
             self.register_buffer("counter", torch.tensor(0.0 if script.has("float_counter") else 0))
 
     def forward(self, inputs, tokens):
+        if inputs.ndim == 3:
+            # A loader's samples are equal. The mean over all of them would round by their number,
+            # and trickle's workers would sooner or later send different elements because of that.
+            inputs, tokens = inputs[0], tokens[0]
         self.note_counters()
         if self.script.has("codebook") and not self.codebook.any():
             # Each worker has its own seed, so they choose other rows even of the same batch.
@@ -262,12 +266,12 @@ class Training:
 
     def next_batch(self):
         """With a loader, each sample stands for the same rows, so that equal data stays equal."""
-        batch = self.batch(self.rank)
+        inputs, tokens, targets = self.batch(self.rank)
         if self.loader is None:
-            return batch
+            return inputs, tokens, targets
         samples = len(next(self.loader))
         assert (samples != 5) == bool(self.script.rule)
-        return [torch.cat([part] * samples) for part in batch]
+        return torch.stack([inputs] * samples), torch.stack([tokens] * samples), targets
 
     def is_damaged(self, step):
         """Return whether this worker's gradient of that step is not finite."""

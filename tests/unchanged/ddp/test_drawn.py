@@ -136,8 +136,7 @@ def faults_of_any_data(script, results):
         if not script.has("no_set_rows"):
             rows, wanted = result["weights"]["table.weight"][script.set_rows], result["new_rows"]
             change = float((rows - wanted).norm() / wanted.norm())
-            # The last bits of a set row wait in trickle's residual behind the steps of other rows.
-            if not change < (2e-3 if script.has("float32") else 0.01):
+            if not change < (1e-3 if script.has("float32") else 0.01):
                 yield f"the rows that worker {rank} has set have changed by {change:.2%}"
         if (result["counts"].diff(dim=0) < 0).any():
             yield f"a counter of worker {rank} went backward"
