@@ -107,23 +107,39 @@ def test_sgd_stays_stable_on_a_steep_loss(delay, curvature, nesterov):
     assert (on_workers(work, 2) - 0.5).abs().max() < 0.6
 
 
-@pytest.mark.parametrize("one_in", [15, 63])
-def test_adam_does_not_swing_on_a_product_of_two_matrices(one_in):
-    """As with LoRA at a high learning rate. Elements with large steps hardly lag."""
+@pytest.mark.parametrize(("one_in", "outputs"), [(15, 4), (63, 4), (63, 32)])
+def test_adam_does_not_swing_on_a_product_of_two_matrices(one_in, outputs):
+    """As with LoRA at a high learning rate. Only the larger model fills a block."""
+    rank, inputs = 2 * outputs, 6 * outputs
     generator = torch.Generator().manual_seed(0)
-    truth, start = torch.randn(4, 24, generator=generator), torch.randn(8, 24, generator=generator)
+    truth = torch.randn(outputs, inputs, generator=generator)
+    start = torch.randn(rank, inputs, generator=generator) / (2 * outputs**0.5)
+    sizes = outputs * rank, rank * inputs
 
     def error_of(weights):
-        return weights[:32].view(4, 8) @ (start / 4 + weights[32:].view(8, 24)) - truth
+        up, down = weights.split(sizes)
+        return up.view(outputs, rank) @ (start + down.view_as(start)) - truth
 
     def work(comm):
         own = torch.Generator().manual_seed(1 + comm.rank)
 
         def loss_at(weights, *_):
-            return (error_of(weights) @ torch.randn(24, 64, generator=own)).square().mean()
+            return (error_of(weights) @ torch.randn(inputs, 64, generator=own)).square().mean()
 
         adam = partial(torch.optim.Adam, lr=0.05)
-        return train(comm, f"trickle:one_in={one_in},delay=1", adam, loss_at, 150, size=224)
+        return train(comm, f"trickle:one_in={one_in},delay=1", adam, loss_at, 150, sum(sizes))
 
     for weights, _ in on_workers(work, 2):
         assert error_of(weights).square().sum() < 0.02 * truth.square().sum()
+
+
+@pytest.mark.parametrize(("size", "rows"), [(100, 2), (WEIGHTS, 31)])
+def test_an_element_waits_for_no_more_rows_than_the_model_fills(size, rows, monkeypatch):
+    asked = set()
+    monkeypatch.setattr(step, "look_ahead_for", lambda _, *rest: asked.add(rest) or 0.0)
+
+    def work(comm):
+        return train(comm, "trickle:one_in=31,delay=2", ADAM, lambda x, *_: x.sum(), 12, size)
+
+    on_workers(work, 2)
+    assert (2, rows) in asked

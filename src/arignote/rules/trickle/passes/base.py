@@ -6,7 +6,8 @@ A pass works on the tensors of one vector, which stay where they are. For each e
     d         = x - origin                                   (`origins.py`)
     u         = origin + lower bits - z - own messages in flight
     change    = (s - 1) d - clip(k u, -4 |d|, 4 |d|)
-    message   = Q(u + d + change + l s d)                    (`code.py`)
+    unsent    = u + d + change
+    message   = Q(unsent + clip(l s d, -2 |unsent|, 2 |unsent|))                (`code.py`)
     z        <- z + the mean of the messages that have arrived
     x        <- x + change + that mean - this worker's message in it
 
