@@ -78,8 +78,8 @@ def init_process_group(original: Callable[..., None], *arguments: Any, **options
         workers = process(rendezvous_for(given, timeout, uses_nccl=uses_nccl)).groups.workers
     _check_number(given, "world_size", workers.size)
     _check_number(given, "rank", workers.rank)
-    if not internals.can_replace_reducer():
-        _refuse(f"the DDP of torch {torch.__version__}", "upgrade Arignote, or use an older torch")
+    if of_process.needs_wrapper and not internals.can_replace_reducer():
+        refuse(f"the DDP of torch {torch.__version__}", "upgrade Arignote, or use an older torch")
     of_process.rank = workers.rank
     if workers.local_rank == 0:
         accelerate.mention_unused_accelerator()
