@@ -31,8 +31,8 @@ These s and k are for optimizers like Adam and Muon; SGD has s = 1 and k = 0.
 A step reaches the others late, but Adam's momentum already knows the next steps. So a message
 carries l of them ahead. The residual takes them back, so only its decay lets them move the mean
 of the x_i. The consensus lies a little ahead of that mean if the messages are dense. An element
-with large steps is sent at once, and so hardly lags. Its residual is small, so the clip shortens its
-look-ahead. Without that, the weights swung at a high learning rate.
+with large steps is sent at once, and so hardly lags. Its residual is small, so the clip shortens
+its look-ahead. Without that, the weights swung at a high learning rate.
 
 The steps of Adam have about the same length for any batch. The mean of the workers' steps is
 shorter, by up to sqrt(n) if they are all noise, and s gives it that length back. Each tensor has
