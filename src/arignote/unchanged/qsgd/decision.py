@@ -17,7 +17,7 @@ from typing import NamedTuple
 from arignote.unchanged.qsgd.choice import TRIAL_PASSES, Timing
 
 EXTRA_STEPS_PER_HOST = 0.02
-"""At R = 10, a small GPT needed 4 % more steps with four hosts, and 11 % with eight. See "The loss"
+"""At R = 10, a small GPT needed 7 % more steps with four hosts, and 14 % with eight. See "The loss"
 in docs/benchmarks/across-hosts.md."""
 _BY_CHANCE = 0.05
 """So few passes may wait this much longer than the later ones. A hand-over must gain beyond it."""
