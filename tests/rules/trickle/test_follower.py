@@ -10,7 +10,7 @@ import pytest
 
 from arignote.rules.trickle.amount import LADDER, Amount, Link, choose
 from arignote.rules.trickle.code import Code
-from arignote.rules.trickle.follower import Baseline, Follower, Timing
+from arignote.rules.trickle.follower import Baseline, Follower, Timing, reconsider
 
 OPEN = Amount(0, 0)
 LATENCY = 0.025
@@ -141,6 +141,16 @@ def test_a_link_that_recovers_just_after_a_change_is_followed():
     changes = changes_in((World(), 30), (World(rate=1.25e5), 14), (World(), 36))
     assert len(changes) == 3
     assert rungs_between(changes[-1][1], World().best()) <= 1
+
+
+@pytest.mark.parametrize("steps_halfway", [0, 10, 13, 16, 19, 30])
+def test_a_link_that_recovers_in_two_stages_is_followed_to_the_end(steps_halfway):
+    """The messages are so small that a burst would explain any rate."""
+    fast = World(rate=2.5e6, work=0.15, weights=4_000_000)
+    slow, halfway = replace(fast, rate=1.25e5), replace(fast, rate=2.5e5)
+    changes = changes_in((fast, 30), (slow, 30), (halfway, steps_halfway), (fast, 100))
+    last = changes[-1][1]
+    assert reconsider(last, Link(LATENCY, fast.rate), fast.work, fast.bytes_for, OPEN) == last
 
 
 @pytest.mark.parametrize("fixed", [Amount(100, 0), Amount(0, 3)])

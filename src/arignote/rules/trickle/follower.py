@@ -182,8 +182,10 @@ class Follower:
         self._earlier_rate = link.bytes_per_second
         known_rate = self.link.bytes_per_second
         has_collapsed = _COLLAPSE_FACTOR * link.bytes_per_second < known_rate < math.inf
+        # While the messages grow, none has shown yet where the link ends.
+        is_recovering = direction > 0 and math.isinf(known_rate)
         self.link = link
-        if has_collapsed and not self._has_guessed:
+        if is_recovering or (has_collapsed and not self._has_guessed):
             self._forget_rate()
         self._change(self._carefully(wanted) if is_guess else wanted, is_guess=is_guess)
         return link, seconds
