@@ -50,5 +50,5 @@ def test_without_a_rule_a_script_hears_what_it_sends(netlab):
     (netlab.folder / "loop.py").write_text(SCRIPT.replace("200, 200, 3", "200, 1250, 3"))
     command = f"{ARIGNOTE} run {HOSTS} loop.py ddp"
     ended = netlab("2", "1gbit", "--", *shlex.split(command), timeout=280)
-    assert ended.err.count("DDP averages 3 MB of gradients between the hosts in each step") == 1
-    assert "takes 24 ms or more at 1 Gbit/s; with `--rule auto`" in ended.err
+    assert ended.err.count("DDP averages 3 MB of gradients between the hosts") == 1
+    assert "for 24 ms or more at 1 Gbit/s" in ended.err and "add --rule auto" in ended.err
