@@ -15,6 +15,7 @@ DOCS = Path(__file__).parents[2] / "docs"
 NAMES = {
     "node1:4": "h1:1",
     "node2:4": "h2:1",
+    "localhost,b": "localhost,h1",
     "/shared/": "",
     "--partition=gpu --gres=gpu:4": "--partition=lab --wait",
     "my_model.py:MyNet": "net.py:Net --steps 4",
