@@ -99,7 +99,8 @@ def buckets_left_to_ddp():
     DDP._set_params_and_buffers_to_ignore_for_model(net, ["own.weight"])
     model = train(DDP(net, find_unused_parameters=True), 2)
     buckets = len(model.reducer._get_zeros_like_grad_buckets())
-    assert buckets >= 7 if SPANS_HOSTS else buckets <= 3, buckets
+    # From three hosts on, the buckets are twice as large.
+    assert buckets >= (7 if HOSTS == 2 else 6) if SPANS_HOSTS else buckets <= 3, buckets
     return model
 
 
@@ -373,7 +374,8 @@ def check(function, *, members=range(SIZE), is_rounded=True, rounding=1e-4, nois
             assert 0 < distance < noise, (rule, distance)
 
 
-SPANS_HOSTS = len(set(with_qsgd._hosts_of(None))) > 1
+HOSTS = len(set(with_qsgd._hosts_of(None)))
+SPANS_HOSTS = HOSTS > 1
 count, *names = sys.argv[1:]
 usual = [name for name, (_, checks) in HABITS.items() if checks.get("is_usual", True)]
 chosen = {name: HABITS[name] for name in names or usual}

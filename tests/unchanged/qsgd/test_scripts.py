@@ -131,7 +131,7 @@ def test_fixed_bits_repeat_and_get_one_line(cli, script):
 @pytest.mark.slow
 def test_a_slow_worker_is_no_reason_for_fewer_bits(cli, script):
     first, _ = run(cli, "ab", script, "slow worker")
-    assert "as they are" in first.stderr and "the rule auto" not in first.stderr
+    assert "travel unchanged" in first.stderr and "the rule auto" not in first.stderr
 
 
 @pytest.mark.parametrize(
