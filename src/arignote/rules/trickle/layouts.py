@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Sequence
-from itertools import compress
-from operator import attrgetter, is_, methodcaller
+from itertools import compress, repeat
+from operator import attrgetter, is_, is_not, methodcaller
 from typing import Any
 
 import torch
@@ -46,8 +46,8 @@ class Layouts:
         Args:
             name: the next step will probably bring the same tensors under this name.
         """
-        places = [0 if one is None else id(one) for one in column]
-        present = list(compress(column, places))
+        places = list(map(id, column))
+        present = list(compress(column, map(is_not, column, repeat(None))))
         if name in self._fitting:
             known_places, known, addresses = self._fitting.pop(name)
             # Another tensor may have got the id of a dead one.

@@ -10,6 +10,8 @@ from __future__ import annotations
 import functools
 import re
 from collections.abc import Mapping
+from itertools import repeat
+from operator import attrgetter, is_
 from typing import Any
 
 import numpy as np
@@ -26,9 +28,10 @@ def decay_rates(groups: Groups) -> npt.NDArray[np.float64]:
     """Return the fraction that the next step takes from each of the replica's tensors."""
     rates = np.array([*map(rate_of, groups.owners, groups.groups), 0.0])
     # Optimizers leave a parameter without a gradient as it is.
-    has_gradient = np.array([one.grad is not None for one in groups.parameters])
+    gradients = map(attrgetter("grad"), groups.parameters)
+    has_none = np.fromiter(map(is_, gradients, repeat(None)), bool)
     of_tensors: npt.NDArray[np.float64] = rates[groups.indexes]
-    of_tensors[~has_gradient] = 0
+    of_tensors[has_none] = 0
     return of_tensors
 
 

@@ -66,8 +66,8 @@ def addresses_of(step: Step, of_weights: Table) -> Table:
     terms, firsts, seconds, counters = step.origins
     if step.held:
         table[list(step.held), IS_HELD] = 1
-    for column, tensors in ((FIRST, firsts), (SECOND, seconds), (STEPS, counters)):
-        table[:, column] = [0 if one is None else one.data_ptr() for one in tensors]
+    addresses = [0 if one is None else one.data_ptr() for one in (*firsts, *seconds, *counters)]
+    table.T[[FIRST, SECOND, STEPS]] = np.array(addresses, np.int64).reshape(3, len(table))
     table[:, IS_ADAM] = terms[:, -1]
     return table
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import accumulate
 from typing import Any
 
 import numpy as np
@@ -126,8 +125,9 @@ def launch(kernel: Any, programs: int, *arguments: Any) -> None:
 
 def upload(device: torch.device, *arrays: npt.NDArray[Any]) -> list[Tensor]:
     """Return the flattened arrays on `device`, with one copy and without a wait."""
-    sizes = [array.nbytes + -array.nbytes % _ALIGNMENT for array in arrays]
-    starts = list(accumulate(sizes, initial=0))
+    starts = [0]
+    for array in arrays:
+        starts.append(starts[-1] + array.nbytes + -array.nbytes % _ALIGNMENT)
     # Torch does not reuse pinned memory before a copy from it has ended.
     pinned = accelerator.host_memory(starts.pop(), torch.uint8, device)
     memory = pinned.numpy()
