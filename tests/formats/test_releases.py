@@ -25,7 +25,7 @@ from arignote.tools.views.history import read_histories
 
 ALL = [(version, name) for version in (1, 2) for name in stored.cases(version) if name != "pair"]
 # Other tests resume today's format all the time, so only the heavy checks repeat these cases.
-OF_FORMAT_3 = (3, "3-0.2.0", "3-0.3.0", "3-0.4.0", "3-0.5.0", "3-0.6.0")
+OF_FORMAT_3 = (3, "3-0.2.0", "3-0.3.0", "3-0.4.0", "3-0.5.0", "3-0.6.0", "3-0.7.0")
 ALL += [pytest.param(v, n, marks=pytest.mark.slow) for v in OF_FORMAT_3 for n in stored.cases(3)]
 ALL += [(v, n) for v in OF_FORMAT_3[1:] for n in ("logical", "sparseloco", "best-accuracy")]
 TRICKLE = ("trickle", "two-level-trickle", "trickle-adamw", "trickle-three")
@@ -109,14 +109,8 @@ def expected(name, version):
     [
         ("3-0.2.0", "muon-regression", [(8, 16), (4, 8), (2, 4)]),
         ("3-0.2.0", "muon-bottleneck", [(8, 16)]),
-        ("3-0.3.0", "muon-regression", [(8, 16), (4, 8)]),
-        ("3-0.3.0", "muon-bottleneck", [(8, 16), (3, 8)]),
-        ("3-0.4.0", "muon-regression", [(8, 16), (4, 8)]),
-        ("3-0.4.0", "muon-bottleneck", [(8, 16), (3, 8)]),
-        ("3-0.5.0", "muon-regression", [(8, 16), (4, 8)]),
-        ("3-0.5.0", "muon-bottleneck", [(8, 16), (3, 8)]),
-        ("3-0.6.0", "muon-regression", [(8, 16), (4, 8)]),
-        ("3-0.6.0", "muon-bottleneck", [(8, 16), (3, 8)]),
+        *((version, "muon-regression", [(8, 16), (4, 8)]) for version in OF_FORMAT_3[2:]),
+        *((version, "muon-bottleneck", [(8, 16), (3, 8)]) for version in OF_FORMAT_3[2:]),
     ],
 )
 def test_a_stored_run_keeps_its_division_between_muon_and_adamw(release, version, name, matrices):

@@ -16,7 +16,7 @@ with released_trickle.formula({version!r}):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("version", "loops"),
-    [("3-0.2.0", 4), ("3-0.3.0", 5), ("3-0.4.0", 5), ("3-0.5.0", 5), ("3-0.6.0", 5)],
+    [("3-0.2.0", 4), *((f"3-0.{minor}.0", 5) for minor in range(3, 8))],
 )
 def test_an_own_loop_resumes_to_the_weights_of_the_release(cli, version, loops):
     stored.unpack(version, cli.folder)

@@ -1,4 +1,4 @@
-"""The second promise, for what a release has left in a host's mirror and in `.arignote/aside`."""
+"""The second promise, for what a release has left in a host's mirror and in `.arignote`."""
 
 import json
 import re
@@ -20,12 +20,12 @@ def texts(folder):
 
 
 @pytest.mark.parametrize("program", ["rsync", "tar"])
-@pytest.mark.parametrize("version", ["0.6.0"])
+@pytest.mark.parametrize("version", ["0.6.0", "0.7.0"])
 def test_a_run_goes_on_with_the_mirror_of_a_release(site, version, program):
     if not (site.bin / program).exists():
         pytest.skip(f"{program} is not installed")
     (site.bin / ("tar" if program == "rsync" else "rsync")).unlink(missing_ok=True)
-    stored_mirror.restore(site, version)
+    stored_mirror.restore(site, f"mirror-{version}")
     mirror = stored_mirror.places(site)["mirror"]
     work = mirror / "work" / site.project.name
     asides = mirror / "aside", site.project / ".arignote/aside"
@@ -58,3 +58,13 @@ def test_a_run_goes_on_with_the_mirror_of_a_release(site, version, program):
     assert (site.project / "out/model").read_text() == "today" and "half written" not in err
     for folder, before in zip(asides, earlier, strict=True):
         assert before and before.items() < texts(folder).items()
+
+
+@pytest.mark.parametrize("version", ["0.7.0"])
+def test_a_run_undoes_the_placeholders_that_a_release_has_left_in_a_power_cut(site, version):
+    stored_mirror.restore(site, f"placeholders-{version}")
+    for name in ("model", "new"):
+        assert (site.project / name).is_symlink() and not (site.project / name).exists()
+    site.run("assert Path('model').read_text() == 'first' and not os.path.lexists('new')")
+    assert site.files() == {"model": "first"}
+    assert not list(site.project.glob(".arignote/awaited-*"))
