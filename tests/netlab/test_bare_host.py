@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 import small_python
+from unlike_hosts import GUEST_HOME
 
 import arignote
 
@@ -83,8 +84,6 @@ PACKAGES = (*small_python.OF_LAUNCHER, "torch", "numba", "safetensors", "cloudpi
 @pytest.fixture
 def bare(lab):
     """Return a function that runs shell lines, in which `$RUN` starts a run from `prefix`."""
-    if "overlay" not in Path("/proc/filesystems").read_text():
-        pytest.skip("needs overlayfs")
     top = lab.top
     # In an overlay, such a device hides the file of its name.
     for path in (path for pattern in HIDDEN for path in Path("/usr").glob(pattern)):
@@ -101,24 +100,22 @@ def bare(lab):
         hide = [f"mount -t overlay overlay -o lowerdir={top}/hiding:/usr /usr"]
         hide += [f"mount -t tmpfs tmpfs {one}" for one in sorted(places)[::-1] if one != "/usr"]
         setup = f"""
-            mkdir $TOP/guest; printf 'Host b\\nUser guest\\n' >> $TOP/ssh_config
-            {{ echo "guest:*:0:0::$TOP/guest:/bin/sh"; cat /etc/passwd; }} > $TOP/passwd
-            $ON h1 'mount --bind {top}/passwd /etc/passwd && {" && ".join(hide)}' || exit
+            $ON h1 '{" && ".join(hide)}' || exit
             unset PYTHONPATH; PATH="{prefix}/bin:$PATH"
             RUN="python -m arignote run --hosts localhost,b --rule auto --restarts 1"
         """
-        lab(setup + lines, FACTS + script, sshd="-oSetEnv=TMPDIR=/dev/shm")
+        lab(setup + lines, FACTS + script, has_compiler=True)
         text, facts = lab.log("run"), json.loads((lab.project / "facts.json").read_text())
         assert text.count("starts again") == 1 and "Traceback" not in text, text
         assert not re.search("the program reads|lacks", text), text
         assert (facts["user"], facts["rsync"]) == ("guest", None) and facts["certificates"] > 0
-        assert facts["prefix"].startswith(f"{top}/guest/.cache/arignote/pythons/")
-        assert facts["hello"].startswith(f"{top}/guest/.cache/arignote/")
+        assert facts["prefix"].startswith(f"{GUEST_HOME}/.cache/arignote/pythons/")
+        assert facts["hello"].startswith(f"{GUEST_HOME}/.cache/arignote/")
         assert "Python.h" not in facts["compiler"]
         return text
 
     yield run
-    for folder in ("guest", "env", "hiding"):
+    for folder in ("disk1", "env", "hiding"):
         shutil.rmtree(top / folder, ignore_errors=True)
 
 
@@ -133,8 +130,8 @@ def test_a_small_environment_trains_after_a_full_disk(lab, bare):
     add_command(prefix, small_python.make(prefix, packages=PACKAGES))
     # The disk has room for all bytes, so it only turns out to be full during the copy.
     lines = """
-        $ON h1 mount -t tmpfs -o size=20g,nr_inodes=6000 tmpfs $TOP/guest; note full $RUN train.py
-        $ON h1 "! ls $TOP/guest/.cache/arignote/pythons/*/start && umount -l $TOP/guest" || exit
+        $ON h1 mount -t tmpfs -o size=20g,nr_inodes=6000 tmpfs $GUEST_HOME; note full $RUN train.py
+        $ON h1 "! ls $GUEST_HOME/.cache/arignote/pythons/*/start && umount -l $GUEST_HOME" || exit
         note doctor python -m arignote doctor --hosts localhost,b
         note run $RUN train.py"""
     assert "Python environment" not in bare(prefix, lines, LOOP)

@@ -1,65 +1,48 @@
-"""`arignote doctor --hosts` over a real sshd, between emulated hosts with disks of their own."""
+"""`arignote doctor --hosts` over a real sshd, between unlike emulated hosts."""
 
 from __future__ import annotations
 
 import json
 import shlex
-import shutil
 import sys
-from pathlib import Path
 
 import pytest
-from obstacles import OWN_MACHINE, SSHD
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.timeout(600),
-    pytest.mark.skipif(not all(map(shutil.which, ("nft", SSHD))), reason="needs nft and sshd"),
-]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 DOCTOR = shlex.join([sys.executable, "-m", "arignote", "doctor"])
-LEFT = "grep -lsE 'arignote.ss[h]|keeper.p[y]|doctor.prob[e]|BatchMod[e]' /proc/[0-9]*/cmdline"
 
 
 @pytest.fixture
-def doctor(netlab):
-    """Run doctor in the home folder of h0. Only port 22 is open, unless `is_open`."""
-    top = netlab.folder
-    (top / "disk0").mkdir()
+def doctor(lab):
+    """Run doctor in the home of h0. Only the ports 22 and 4000 are open, unless `is_open`."""
+    top = lab.top
     (top / "disk0/private.txt").write_text("not for other hosts")
 
-    def run(options, *, code=0, has_mpi=False, is_open=False, rate="100mbit", variables=""):
-        setup = [f"set -e; cd {top}", OWN_MACHINE, "nft delete table inet wall" * is_open]
-        if "--master-port 4000" in options:
-            setup.append("nft insert rule inet wall in tcp dport 4000 accept")
-        for program in [] if has_mpi else Path(sys.prefix).glob("bin/mpi[re][ux]*"):
-            setup.append(f"mount --bind /dev/null {program}")
-        (top / "setup.sh").write_text("\n".join(setup))
-        (top / "lines.sh").write_text(
-            # Until PATH changes, ssh is that of netlab, which passes every firewall.
-            f"""for n in 0 1; do ssh h$n N=$n sh {top}/setup.sh || exit 9; done
-            export PATH={top}/bin:$PATH HOME={top}/home TMPDIR=/dev/shm OMP_NUM_THREADS=1
-            unset XDG_CACHE_HOME; cd
-            {variables} {DOCTOR} {options} > {top}/out; code=$?; cat {top}/out
-            for _ in $(seq 200); do [ -z "$({LEFT})" ] && exit $code; sleep 0.2; done
-            cat $({LEFT}); exit 9"""
+    def run(options, *, code=0, is_open=False, rate="100mbit", variables="", **hosts):
+        change = "flush ruleset" if is_open else "insert rule inet wall in tcp dport 4000 accept"
+        printed = lab(
+            f"""for n in 0 1; do $ON h$n nft {change}; done; cd
+            {variables} {DOCTOR} {options} 2>&1 > $TOP/out; echo exit $?""",
+            rate=rate,
+            **hosts,
         )
-        netlab("2", rate, "--", "sh", f"{top}/lines.sh", code=code, timeout=500)
-        assert not list((top / "disk1").rglob("private.txt"))
         out = (top / "out").read_text()
+        assert printed.endswith(f"exit {code}\n"), out + printed
+        assert not list((top / "disk1").rglob("private.txt"))
         return json.loads(out) if "--json" in options else out
 
     return run
 
 
 def test_through_the_tunnel_without_mpi(doctor):
-    found = doctor("--hosts localhost,ssh://root@b:22 --json", rate="20mbit")
-    there = found["hosts"]["ssh://root@b:22"]
-    assert (there["node"], there["user"], there["executable"]) == ("h1", "root", sys.executable)
-    assert there["c_compiler"]
+    found = doctor("--hosts localhost,ssh://guest@b:22 --json", rate="20mbit")
+    there = found["hosts"]["ssh://guest@b:22"]
+    assert (there["node"], there["user"], there["executable"]) == ("h1", "guest", sys.executable)
+    assert there["c_compiler"] == "unusable (there is neither gcc nor clang)"
     assert "ssh tunnel" in found["way"]
     [link] = found["links"]
-    assert (link["first"], link["second"]) == ("localhost", "ssh://root@b:22")
+    assert (link["first"], link["second"]) == ("localhost", "ssh://guest@b:22")
     # The shaper lets no more pass, however fast this machine is.
     assert 0 < link["there_mbit"] < 40
     assert [one["host"] for one in found["workers"]] == list(found["hosts"])
@@ -70,7 +53,7 @@ def test_through_the_tunnel_without_mpi(doctor):
 def test_an_mpi_behind_the_firewall_is_only_tried_here(doctor):
     lines = doctor("--hosts localhost:2,b", has_mpi=True).splitlines()
     assert lines[-1] == "nothing is wrong"
-    assert {"MPI job", "  login          root on h1"} <= set(lines)
+    assert {"MPI job", "  login          guest on h1"} <= set(lines)
     assert sum(line.startswith("  worker ") for line in lines) == 3
     for start in ("link localhost - b: ", "note: MPI was not tried between the hosts"):
         assert any(line.startswith(start) for line in lines)
@@ -114,15 +97,15 @@ def test_a_failed_login_is_named_beside_the_hosts_that_answer(doctor):
 
 
 @pytest.mark.parametrize(
-    ("hosts", "lab", "rule", "note"),
+    ("hosts", "setup", "rule", "note"),
     [
         ("localhost,b", {"rate": "1mbit"}, "trickle", "ssh tunnel"),
         ("localhost:2,b:2", {"is_open": True, "rate": "1gbit"}, "bsp/trickle", "directly"),
         ("h0,h1", {"is_open": True, "has_mpi": True}, "trickle", "MPI has not trained"),
     ],
 )
-def test_auto_trains_through_a_hand_over(doctor, netlab, hosts, lab, rule, note):
-    found = doctor(f"--train --hosts {hosts} --json", **lab)
+def test_auto_trains_through_a_hand_over(doctor, netlab, hosts, setup, rule, note):
+    found = doctor(f"--train --hosts {hosts} --json", **setup)
     runs = found["runs"]
     assert (found["problems"], found["routes"]) == ([], {})
     for host in hosts.split(","):

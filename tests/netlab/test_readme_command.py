@@ -10,6 +10,7 @@ import sysconfig
 from pathlib import Path
 
 import pytest
+from unlike_hosts import GUEST_HOME
 
 pytestmark = [pytest.mark.cold, pytest.mark.timeout(600)]
 
@@ -47,13 +48,6 @@ with open(f"result-{rank}.json", "w") as file:
 dist.destroy_process_group()
 """
 NO_FIREWALL = "for n in 0 1; do $ON h$n nft flush ruleset; done"
-GUEST = """
-mkdir $TOP/guest; { echo "guest:*:0:0::$TOP/guest:/bin/sh"; cat /etc/passwd; } > $TOP/passwd
-$ON h1 mount --bind $TOP/passwd /etc/passwd; printf 'Host b\\nUser guest\\n' >> $TOP/ssh_config
-"""
-"""On b, the account has another name and home. It keeps root's id, to read this Python's files."""
-OWN_HOME = "-oSetEnv=TMPDIR=/dev/shm"
-"""This option of sshd replaces the one by which all hosts have the same home."""
 
 
 def arignote(python=sys.executable):
@@ -76,11 +70,11 @@ def test_this_is_the_command_of_the_readme():
 @pytest.mark.parametrize("way", ["directly", "through an ssh tunnel"])
 def test_it_trains(lab, way):
     firewall = NO_FIREWALL if way == "directly" else ""
-    lab(f"{GUEST}{firewall}\nnote run {arignote()} {COMMAND} train.py", SCRIPT, sshd=OWN_HOME)
+    lab(f"{firewall}\nnote run {arignote()} {COMMAND} train.py", SCRIPT)
     assert f"they connect {way}" in lab.log("run") and "Traceback" not in lab.log("run")
     here, there = results(lab)
     assert there["user"] == "guest" != here["user"]
-    assert there["folder"].startswith(f"{lab.top}/guest/.cache/arignote/mirrors/")
+    assert there["folder"].startswith(f"{GUEST_HOME}/.cache/arignote/mirrors/")
 
 
 @pytest.fixture(scope="module", params=["conda-forge", "Debian"])
@@ -124,6 +118,7 @@ def test_the_source_uses_no_name_that_another_python_lacks(python):
 
 @pytest.mark.slow
 def test_another_python_trains(lab, python):
+    lab.installed.append(python.parents[1])
     lab(f"{NO_FIREWALL}\nnote run {arignote(python)} {COMMAND} train.py", SCRIPT)
     assert "they connect directly" in lab.log("run") and "Warning" not in lab.log("run")
     assert {one["python"] for one in results(lab)} == {str(python.parents[1])}
@@ -131,6 +126,7 @@ def test_another_python_trains(lab, python):
 
 @pytest.mark.slow
 def test_another_python_restarts_through_the_tunnel(lab, python):
+    lab.installed.append(python.parents[1])
     lab(f"note run {arignote(python)} {COMMAND} --restarts 1 train.py dies", SCRIPT)
     assert re.search("tunnel.*worker 1 on b was killed by SIGKILL", lab.log("run"), re.DOTALL)
     assert {(one["python"], one["first"]) for one in results(lab)} == {(str(python.parents[1]), 21)}
@@ -138,5 +134,6 @@ def test_another_python_restarts_through_the_tunnel(lab, python):
 
 @pytest.mark.slow
 def test_another_python_passes_the_doctor(lab, python):
+    lab.installed.append(python.parents[1])
     lab(f"note doctor {arignote(python)} doctor --hosts localhost,b --train")
     assert "Traceback" not in lab.log("doctor") and "trickle" in lab.log("doctor")

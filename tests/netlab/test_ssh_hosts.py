@@ -90,7 +90,7 @@ def test_the_weights_are_those_of_two_torchruns_by_hand(lab):
     lab(f"""
         note ours {RUN} --hosts localhost,b {FIXED} train.py listeners
         ssh -ntt -R 29500:localhost:29500 b sleep infinity > /dev/null 2>&1 & tunnel=$!
-        cp train.py $TOP; $ON h1 {by_hand} --node-rank=1 $TOP/train.py > /dev/null &
+        cp train.py $TOP; ssh b {by_hand} --node-rank=1 $TOP/train.py > /dev/null &
         note hand {by_hand} --node-rank=0 train.py; kill $tunnel""")
     ours = lab.log("ours")
     assert digests(ours) == digests(lab.log("hand")) * 2 != []
@@ -140,7 +140,7 @@ FROM_OUTSIDE = {
         kill -KILL $(for one in /proc/[0-9]*; do
             [ "$(readlink $one/ns/net)" = $net ] && ! grep -q ^sleep $one/comm && echo ${one#/proc/}
         done)
-        sleep 5; $ON h1 N=1 sh $TOP/setup.sh""",
+        sleep 5; $ON h1 N=1 sh $TOP/sshd.sh""",
 }
 _undisturbed = []
 
@@ -192,14 +192,16 @@ def test_no_process_stays_and_the_files_of_the_user_are_unchanged(lab, fault, co
     stubborn = "import subprocess; subprocess.Popen(['setsid', 'sh', '-c', 'sleep 999 # train.py'])"
     lab(
         f"""
+        list() {{ for n in 0 1; do $ON h$n ls -AI "torchinductor*" /tmp /dev/shm; done; }}
+        list > $TOP/before
         {RUN} --hosts localhost,b {FIXED} train.py endless > $TOP/run.log 2>&1 & run=$!
         until [ -e training-2 ]; do kill -0 $run || exit; sleep 0.1; done
         {fault}; note gone gone; wait $run; echo "exit $?" >> $TOP/run.log
-        for n in 0 1; do $ON h$n ls -I "torchinductor*" /dev/shm; done > $TOP/temporary""",
+        list > $TOP/after""",
         f"{stubborn}\n{PLAIN}",
     )
     assert "torch.distributed.elastic" not in lab.log("run", code)
-    assert (lab.top / "temporary").read_text() == ""
+    assert (lab.top / "after").read_text() == (lab.top / "before").read_text()
     assert {one.name: one.read_text() for one in theirs.iterdir()} == {"train.py": "theirs"}
     assert {one.name for one in lab.project.iterdir()} == {"train.py", "notes.txt", "training-2"}
     assert (lab.project / "notes.txt").read_text() == "mine"
@@ -218,9 +220,9 @@ def test_each_mistake_takes_one_line(lab):
         note version {run} localhost,b --set launch.python={sys.executable} train.py
         : > $TOP/disk1/.bashrc
         truncate -s 3G data; note huge {run} localhost,b train.py
-        truncate -s 3M data; $ON h1 mount -t tmpfs -o size=1m tmpfs $HOME
+        truncate -s 3M data; $ON h1 mount -t tmpfs -o size=1m tmpfs $GUEST_HOME
         note disk {run} localhost,b train.py
-        $ON h1 "cat /dev/zero > $HOME/all"; rm data; note full {run} localhost,b train.py
+        $ON h1 "cat /dev/zero > $GUEST_HOME/all"; rm data; note full {run} localhost,b train.py
         $ON h1 mount -t tmpfs tmpfs {sys.prefix}
         note python {run} localhost,b --set launch.python={sys.executable} train.py""")
     for name, pattern in {

@@ -1,17 +1,9 @@
 """The tunnels that we open or advise, with a real ssh and sshd."""
 
 import shlex
-import shutil
 import sys
 
-import pytest
-from obstacles import OWN_MACHINE, SSHD
-
 from arignote.comm.connect_mode import tunnel_command
-
-pytestmark = pytest.mark.skipif(
-    not all(map(shutil.which, ("nft", SSHD))), reason="needs nft and sshd"
-)
 
 USE = """
 import subprocess, sys, time
@@ -44,28 +36,23 @@ until("the command ends", lambda: not commands())
 """
 
 
-def use_tunnel(netlab, config="", command=""):
+def use_tunnel(lab, config="", command=""):
     """Return the log of b's sshd."""
-    top = netlab.folder
-    setup = f'cd {top}; SSHD_OPTIONS="-E {top}/log$N -o LogLevel=DEBUG2"\n{OWN_MACHINE}'
-    (top / "setup.sh").write_text(setup)
-    (top / "use.py").write_text(USE)
-    (top / "config").write_text(config)
-    lines = f"""for n in 0 1; do ssh h$n N=$n sh -e {top}/setup.sh; done
-        cat config ssh_config > both; mv both ssh_config
-        PATH={top}/bin:$PATH {shlex.quote(sys.executable)} use.py {command}; echo done"""
-    assert netlab("2", "1gbit", "--", "sh", "-ec", lines, timeout=120).out.endswith("done\n")
-    return (top / "log1").read_text()
+    (lab.top / "config").write_text(config)
+    lines = f"""cd $TOP; cat config ssh_config > both; mv both ssh_config
+        {shlex.quote(sys.executable)} "$OLDPWD/train.py" {command} || exit"""
+    lab(lines, USE, sshd=f"-E {lab.top}/log$N -o LogLevel=DEBUG2", timeout=120)
+    return (lab.top / "log1").read_text()
 
 
-def test_our_tunnel_with_a_configuration_from_a_mac(netlab):
-    log = use_tunnel(netlab, "IgnoreUnknown UseKeychain\nUseKeychain yes\nCompression yes\n")
+def test_our_tunnel_with_a_configuration_from_a_mac(lab):
+    log = use_tunnel(lab, "IgnoreUnknown UseKeychain\nUseKeychain yes\nCompression yes\n")
     assert "cipher: aes128-gcm@openssh.com MAC: <implicit> compression: none" in log
 
 
-def test_our_tunnel_takes_no_cipher_that_the_user_has_ruled_out(netlab):
-    assert "cipher: aes256-ctr" in use_tunnel(netlab, "Ciphers aes256-ctr,aes128-ctr\n")
+def test_our_tunnel_takes_no_cipher_that_the_user_has_ruled_out(lab):
+    assert "cipher: aes256-ctr" in use_tunnel(lab, "Ciphers aes256-ctr,aes128-ctr\n")
 
 
-def test_the_tunnel_that_we_advise(netlab):
-    use_tunnel(netlab, command=tunnel_command("b", 29500, 22))
+def test_the_tunnel_that_we_advise(lab):
+    use_tunnel(lab, command=tunnel_command("b", 29500, 22))

@@ -49,23 +49,31 @@ fi
 """
 """A real sshd on the first host, and a tunnel from each other one."""
 
-OWN_MACHINE = f"""
-if [ $N = 0 ]; then
-    ssh-keygen -q -t ed25519 -N '' -f key; echo "lab $(cat key.pub)" > known; mkdir -p bin home
+SSH_CLIENT = """
+if [ ! -e key ]; then
+    ssh-keygen -q -t ed25519 -N '' -f key; echo "lab $(cat key.pub)" > known; mkdir -p bin
     printf '%s\\n' "IdentityFile $PWD/key" "UserKnownHostsFile $PWD/known" "HostKeyAlias lab" \\
         "Host b" "HostName h1" "Host c" "HostName h2" "ProxyJump b" > ssh_config
     printf '#!/bin/sh\\nexec /usr/bin/ssh -F %s "$@"\\n' $PWD/ssh_config > bin/ssh; chmod +x bin/ssh
 fi
-mkdir -p disk$N; mount --bind disk$N home
-echo 'echo Welcome; printf "no newline"; echo Welcome >&2' > home/.bashrc
-mount -t tmpfs tmpfs /run; mkdir /run/sshd
+"""
+"""`bin/ssh` is the real ssh, for which `b` is h1, and `c` is h2 behind the jump host `b`."""
+
+
+def ssh_server(options="", prefix=""):
+    """Start an sshd behind a firewall that only admits port 22. Each login prints a greeting."""
+    return f"""
+echo 'echo Welcome; printf "no newline"; echo Welcome >&2' > disk$N/.bashrc
+mkdir -p /run/sshd
 nft 'table inet wall {{ chain in {{ type filter hook input priority 0
     tcp dport 22 accept; iifname eth0 tcp flags & (syn | ack) == syn drop; }}; }}'
-{SSHD} -f /dev/null -h $PWD/key -o AuthorizedKeysFile=$PWD/key.pub -o StrictModes=no \\
-    $SSHD_OPTIONS -o "SetEnv HOME=$PWD/home TMPDIR=/dev/shm" -o PidFile=$PWD/sshd$N
+{prefix} {SSHD} -f /dev/null -h $PWD/key -o AuthorizedKeysFile=$PWD/key.pub -o StrictModes=no \\
+    {options} -o PidFile=$PWD/sshd$N
 until ss -Hltn | grep -q :22; do sleep 0.1; done
 """
-"""Each host has a real sshd, a firewall that only admits port 22, and its `diskN` as `home`.
 
-`bin/ssh` is the real ssh, for which `b` is h1, and `c` is h2 behind the jump host `b`.
-"""
+
+OWN_MACHINE = f"""{SSH_CLIENT}
+mkdir -p home disk$N; mount --bind disk$N home; mount -t tmpfs tmpfs /run
+{ssh_server('$SSHD_OPTIONS -o "SetEnv HOME=$PWD/home TMPDIR=/dev/shm"')}"""
+"""For benchmarks: equal hosts, each with an sshd and its `diskN` as `home`. Tests use `ssh_lab`."""

@@ -1,35 +1,85 @@
-"""Emulated hosts that each have a real sshd, their own disk, and a firewall."""
+"""Emulated hosts, each with a real sshd and a firewall. `unlike_hosts` says how they differ."""
 
-import shlex
+import shutil
 import sys
 from pathlib import Path
 
-from obstacles import OWN_MACHINE
+import unlike_hosts
+from emulated_hosts import cannot_run, require_netlab
+from obstacles import SSH_CLIENT, SSHD, ssh_server
+from unlike_hosts import GUEST, GUEST_HOME, HOME, OTHER_UPTIME
 
 PLAIN = (Path(__file__).parents[2] / "unchanged/ddp/user_scripts/far_apart.py").read_text()
-LEFT = "grep -lsE 'arignote.ss[h]|keeper.p[y]|train.p[y]|comm.rela[y]|BatchMod[e]' /proc/[0-9]*/cmdline"  # noqa: E501
+LEFT = "grep -lsE 'arignote.ss[h]|keeper.p[y]|train.p[y]|comm.rela[y]|doctor.prob[e]|BatchMod[e]' /proc/[0-9]*/cmdline"  # noqa: E501
+
+
+def require_ssh():
+    """Skip the test if this machine cannot have unlike hosts with a real ssh."""
+    require_netlab()
+    missing = [name for name in ("nft", "/usr/bin/ssh", SSHD, "cc") if not shutil.which(name)]
+    if "overlay" not in Path("/proc/filesystems").read_text():
+        missing.append("overlayfs")
+    if missing:
+        cannot_run(f"needs {', '.join(missing)}")
 
 
 class Lab:
-    """Runs shell lines on h0, in the folder `home/my project`, which only that host has."""
+    """Runs shell lines on h0, in the folder `~/my project`, which only that host has.
+
+    Attributes:
+        top: the test's folder, $TOP. It has each host's home as `diskN`, and its /tmp as `tmpN`.
+        project: where the test finds the working folder.
+        installed: more paths that all hosts can read, such as another Python.
+    """
 
     def __init__(self, netlab):
-        self.netlab, self.top = netlab, netlab.folder
+        require_ssh()
+        self.netlab, self.top, self.installed = netlab, netlab.folder, []
         self.project = self.top / "disk0/my project"
         self.project.mkdir(parents=True)
 
-    def __call__(self, lines, script=PLAIN, *, hosts=2, sshd="", has_mpi=False):
+    def __call__(
+        self,
+        lines,
+        script=PLAIN,
+        *,
+        hosts=2,
+        rate="1gbit",
+        timeout=500,
+        sshd="",
+        has_mpi=False,
+        **differences,
+    ):
+        """Start the hosts with the disks of the last call, and return what the lines print.
+
+        `note NAME COMMAND` keeps a command's output for `log`. `$ON h1 COMMAND` runs as root and
+        passes every firewall, while `ssh b COMMAND` logs in as the guest.
+
+        Args:
+            script: the text of train.py.
+            sshd: more options of sshd.
+            differences: `has_compiler` and `ahead_seconds`, as `unlike_hosts.command` takes them.
+        """
         (self.project / "train.py").write_text(script)
         top, mpis = self.top, [] if has_mpi else Path(sys.prefix).glob("bin/mpi[re][ux]*")
-        setup = [f"set -e; cd {top}; SSHD_OPTIONS={shlex.quote(sshd)}", OWN_MACHINE]
-        setup += [f"mount --bind /dev/null {program}" for program in mpis]
+        home = f"$([ $N != 0 ] || echo -oSetEnv=HOME={HOME})"
+        (top / "sshd.sh").write_text(
+            f"set -e; cd {top}{ssh_server(f'{sshd} {home}', OTHER_UPTIME)}"
+        )
+        environment = self.netlab.environment
+        setup = [
+            unlike_hosts.command(top, environment, installed=self.installed, **differences),
+            *(f"mount --bind /dev/null {program}" for program in mpis),
+            f"sh {top}/sshd.sh",
+        ]
         (top / "setup.sh").write_text("\n".join(setup))
         (top / "lines.sh").write_text(
-            # ON is netlab's own ssh, which passes every firewall.
-            f"""ON=$(command -v ssh); TOP={top}
-            for n in $(seq 0 {hosts - 1}); do $ON h$n N=$n sh {top}/setup.sh || exit; done
-            export PATH={top}/bin:$PATH HOME={top}/home TMPDIR=/dev/shm OMP_NUM_THREADS=1
-            unset XDG_CACHE_HOME; cd "$HOME/my project"
+            f"""ON=$(command -v ssh); TOP={top}; GUEST_HOME={GUEST_HOME}
+            {SSH_CLIENT}
+            printf 'Host * !h0 !localhost\\nUser {GUEST}\\n' >> ssh_config
+            for n in $(seq 0 {hosts - 1}); do $ON h$n N=$n sh -e {top}/setup.sh || exit; done
+            export PATH={top}/bin:$PATH HOME={HOME} OMP_NUM_THREADS=1
+            unset XDG_CACHE_HOME TMPDIR TZ CC; cd "$HOME/my project"
             note() {{ log=$TOP/$1.log; shift; begun=$(date +%s)
                 "$@" > $log 2>&1; echo "exit $?" >> $log
                 echo $(($(date +%s) - begun)) > $log.seconds
@@ -41,7 +91,7 @@ class Lab:
             {lines}
             gone"""
         )
-        return self.netlab(str(hosts), "1gbit", "--", "sh", f"{top}/lines.sh", timeout=500).out
+        return self.netlab(str(hosts), rate, "--", "sh", f"{top}/lines.sh", timeout=timeout).out
 
     def log(self, name, code=0):
         text = (self.top / f"{name}.log").read_text()

@@ -1,0 +1,84 @@
+"""`scripts/netlab` for tests, where this machine permits it."""
+
+from __future__ import annotations
+
+import functools
+import os
+import re
+import subprocess
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+SCRIPT = Path(__file__).parents[3] / "scripts" / "netlab"
+TESTS = Path(__file__).parents[2]
+REFUSALS = (
+    "only root|no program '(ip|tc|mount|unshare|nsenter)'|permits no namespaces|"
+    "not permitted|ermission denied|Unknown device type|qdisc kind is unknown"
+)
+
+
+@dataclass
+class Ended:
+    """How a netlab ended."""
+
+    code: int
+    out: str
+    err: str
+
+
+class Netlab:
+    """Runs `netlab ...` in a folder."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.environment = {k: v for k, v in os.environ.items() if not k.startswith("ARIGNOTE_")}
+        # By this a test session knows its own worker processes.
+        self.environment["ARIGNOTE_TEST"] = str(os.getpid())
+        before = self.environment.get("PYTHONPATH", "")
+        self.environment["PYTHONPATH"] = os.pathsep.join(
+            filter(None, [str(TESTS / "support/lean"), before])
+        )
+
+    def start(self, *arguments: str) -> subprocess.Popen[str]:
+        """Start it and return at once."""
+        return subprocess.Popen(
+            [sys.executable, str(SCRIPT), *arguments],
+            cwd=self.folder,
+            env=self.environment,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            text=True,
+        )
+
+    def __call__(self, *arguments: str, code: int = 0, timeout: float = 100) -> Ended:
+        """Run it to its end, which must come with exit code `code`."""
+        process = self.start(*arguments)
+        try:
+            out, err = process.communicate(timeout=timeout)
+        except subprocess.TimeoutExpired:
+            process.kill()
+            out, err = process.communicate()
+            raise AssertionError(f"still running after {timeout} s: {out}\n{err}") from None
+        assert process.returncode == code, f"exit code {process.returncode}\n{out}\n{err}"
+        return Ended(process.returncode, out, err)
+
+
+@functools.cache
+def _refusal() -> str:
+    error = Netlab(TESTS).start("2", "1gbit", "--", "true").communicate(timeout=60)[1].strip()
+    return error if re.search(REFUSALS, error) else ""
+
+
+def require_netlab() -> None:
+    """Skip the test if this machine does not permit netlab."""
+    if _refusal():
+        cannot_run(_refusal())
+
+
+def cannot_run(reason: str) -> None:
+    """Skip the test, unless CI has found that this machine can emulate hosts."""
+    (pytest.fail if os.environ.get("TESTS_NEED_HOSTS") else pytest.skip)(reason)
