@@ -24,8 +24,11 @@ KNOW_THE_WORD = {
     "base/topology.py",  # the name in torch's version.py
     "base/internals/tensors.py",  # private names of torch
     "launch/variables.py",  # the settings of the driver that other hosts get
-    *("ssh/host/keeper.py", "ssh/python/program.py"),  # the driver's variables, without torch
-    *("ssh/python/fitness.py", "ssh/python/libraries.py"),  # the driver's files, without torch
+    *("ssh/worker/wrapper.py", "ssh/python/program.py"),  # the driver's variables, without torch
+    *(
+        "ssh/python/compatibility.py",
+        "ssh/python/libraries.py",
+    ),  # the driver's files, without torch
     "unchanged/ddp/first_start.py",  # the name in torch's version.py
     "unchanged/ddp/accelerate.py",  # the name in torch's version.py
     "compat/torch_backend/__init__.py",  # runs inside `import torch`, so it imports nothing else

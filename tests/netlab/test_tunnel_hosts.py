@@ -10,7 +10,7 @@ import subprocess, sys, time
 from pathlib import Path
 import psutil
 from arignote.ssh.host.ports import dial
-from arignote.ssh.way import Tunnel
+from arignote.ssh.tunnels import Tunnel
 
 def until(what, condition):
     deadline = time.monotonic() + 30

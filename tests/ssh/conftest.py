@@ -65,9 +65,9 @@ def meet(name, workers=2):
     while len(list(Path(os.environ["HOMES"]).glob(f"{name}{start}-*"))) < workers:
         time.sleep(0.002)
 def barrier(members=None, has_trained=True, counts={}):
-    from arignote.ssh.worker import agent
+    from arignote.ssh.worker import agent_client
     members = members or list(range(int(os.environ["ARIGNOTE_WORKERS"])))
-    group, found = str(members), agent.find()
+    group, found = str(members), agent_client.find()
     counts[group] = counts.get(group, 0) + 1
     number = found and found.ask("enter", group=group, members=members, rank=rank)
     meet(f"barrier{'-'.join(map(str, members))}.{counts[group]}.", len(members))

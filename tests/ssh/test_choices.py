@@ -11,12 +11,12 @@ from arignote.base.failure import Report
 from arignote.cli import main
 from arignote.config.settings import Launch
 from arignote.launch.hosts import Host, parse_host
-from arignote.ssh import job, login, way
+from arignote.ssh import job, login, tunnels
 from arignote.ssh.attempt import _error_in
-from arignote.ssh.cause import Failure, How, first_cause
+from arignote.ssh.cause import Failure, FailureKind, first_cause
 from arignote.ssh.checks import ask_and_check
-from arignote.ssh.host.facts import collect
-from arignote.ssh.screen import Screen
+from arignote.ssh.console import Console
+from arignote.ssh.facts import collect
 
 TWO = {"hosts": ["a", "b"], "workers": 2}
 
@@ -114,20 +114,26 @@ def test_other_software_is_refused_unless_the_user_allows_it(facts, said):
 
 def test_public_addresses():
     private = ["127.0.0.1", "10.1.2.3", "192.168.0.2", "100.101.1.2", "fe80::1", "fd00::1"]
-    assert not way.is_public(private)
-    assert way.is_public([*private, "1.2.3.4"]) and way.is_public([*private, "2a01::1"])
+    assert not tunnels.is_public(private)
+    assert tunnels.is_public([*private, "1.2.3.4"]) and tunnels.is_public([*private, "2a01::1"])
 
 
 def reported(host, rank, *, may_pass):
     report = Report(
         rank=rank, host=host, exit_code=1, message="", expected=False, may_pass=may_pass
     )
-    return [Failure(host, How.REPORTED, 1, rank, report), Failure(host, How.ENDED, 1, rank)]
+    return [
+        Failure(host, FailureKind.REPORTED, 1, rank, report),
+        Failure(host, FailureKind.ENDED, 1, rank),
+    ]
 
 
 EFFECT, ERROR = reported("a", 0, may_pass=True), reported("b", 2, may_pass=False)
-KILLED, BROKE = Failure("b", How.ENDED, -signal.SIGKILL, 3), Failure("b", How.BROKE)
-ABORTED, CALLED = Failure("a", How.ENDED, -signal.SIGABRT, 1), Failure("b", How.CALLED_EXIT, 3)
+KILLED, BROKE = Failure("b", FailureKind.ENDED, -signal.SIGKILL, 3), Failure("b", FailureKind.BROKE)
+ABORTED, CALLED = (
+    Failure("a", FailureKind.ENDED, -signal.SIGABRT, 1),
+    Failure("b", FailureKind.CALLED_EXIT, 3),
+)
 
 
 @pytest.mark.parametrize(
@@ -135,7 +141,7 @@ ABORTED, CALLED = Failure("a", How.ENDED, -signal.SIGABRT, 1), Failure("b", How.
     [
         ([*EFFECT, KILLED], KILLED, True),
         ([*ERROR, BROKE], BROKE, True),
-        ([*EFFECT, Failure("a", How.ENDED, 1, 1), *ERROR], ERROR[0], False),
+        ([*EFFECT, Failure("a", FailureKind.ENDED, 1, 1), *ERROR], ERROR[0], False),
         ([*ERROR, ABORTED], ERROR[0], False),
         ([CALLED, *reported("a", 0, may_pass=False)], CALLED, False),
         (EFFECT, EFFECT[0], True),
@@ -145,27 +151,27 @@ def test_the_first_cause(failures, cause, may_pass):
     assert first_cause(failures) == cause and cause.may_pass == may_pass
 
 
-def test_a_killed_keeper_is_read_from_the_report_of_torchrun():
+def test_a_killed_wrapper_is_read_from_the_report_of_torchrun():
     from torch.distributed.elastic.multiprocessing.errors import ChildFailedError, ProcessFailure
 
     first, later = (ProcessFailure(rank, 1, code, "none") for rank, code in enumerate((-9, -15)))
     later.timestamp += 1
-    report = ChildFailedError("keeper.py", {0: first, 1: later})
+    report = ChildFailedError("wrapper.py", {0: first, 1: later})
     assert _error_in(str(report)) == "the parent of a worker was killed by signal 9"
     assert _error_in("the end\n======\n") == "the end"
 
 
 def test_other_workers_neither_split_a_line_of_worker_0_nor_repeat_it(capsys):
     now = [0.0]
-    screen = Screen(lambda: now[0])
-    screen.printed("a", 0, 1, b"loss")
-    screen.printed("b", 1, 1, b"10%\r100%\n")
-    screen.refresh()
-    screen.printed("a", 0, 1, b" 0.5\n")
+    console = Console(lambda: now[0])
+    console.printed("a", 0, 1, b"loss")
+    console.printed("b", 1, 1, b"10%\r100%\n")
+    console.refresh()
+    console.printed("a", 0, 1, b" 0.5\n")
     for rank in range(2):
-        screen.printed("b", rank, 2, b"warning\n")
+        console.printed("b", rank, 2, b"warning\n")
     now[0] = 60.0
-    screen.refresh()
-    screen.printed("b", 1, 2, b"an effect\n")
-    screen.finish(lambda host, rank: False)
+    console.refresh()
+    console.printed("b", 1, 2, b"an effect\n")
+    console.finish(lambda host, rank: False)
     assert capsys.readouterr() == ("loss 0.5\n[worker 1 on b] 100%\n", "warning\n")

@@ -9,12 +9,12 @@ import zipfile
 import pytest
 
 from arignote.base.errors import UserError
+from arignote.ssh.disk.listing import entry_at, stays_inside, why_it_stays
+from arignote.ssh.disk.tree import Scan, digest, unpacked
 from arignote.ssh.files import caches
 from arignote.ssh.files.checkpoints import half_written, remove_remains
-from arignote.ssh.files.listing import entry_at, stays_inside, why_it_stays
 from arignote.ssh.files.mirror import Mirror
 from arignote.ssh.files.refusals import check_folder, list_within
-from arignote.ssh.files.tree import Scan, digest, unpacked
 
 
 def make(root, files):

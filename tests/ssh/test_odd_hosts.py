@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from arignote.ssh import login
-from arignote.ssh.crashes import crashes_in
 from arignote.ssh.host import environment
+from arignote.ssh.tracebacks import crashes_in
 
 ON_HOST = """
 import os, sys
@@ -58,15 +58,15 @@ def test_our_own_crash_shows_its_traceback(site, when, host):
 
 
 @pytest.mark.parametrize("function", ["fork", "setpgid"])
-def test_a_crash_of_the_keeper_shows_its_traceback(site, function):
+def test_a_crash_of_the_wrapper_shows_its_traceback(site, function):
     torchrun = site.project.parent / "modules/torch/distributed/run.py"
-    # The keeper reads no sitecustomize.py.
+    # The wrapper reads no sitecustomize.py.
     program = (
         f"import os, runpy, sys; del os.{function}; runpy.run_path(sys.argv[1], {{}}, '__main__')"
     )
     torchrun.write_text(f"import sys; sys.argv[-1:-1] = '-c', {program!r}\n{torchrun.read_text()}")
     _, err = site.run("", code=1)
-    assert re.search(f"Traceback.*keeper.py.*no attribute '{function}'", err, re.DOTALL), err
+    assert re.search(f"Traceback.*wrapper.py.*no attribute '{function}'", err, re.DOTALL), err
 
 
 def test_a_crash_that_leaves_torchrun_waiting_is_shown_at_once(site):
@@ -89,7 +89,7 @@ def test_a_segmentation_fault_of_the_agent_shows_where_it_was(site):
 
 
 def test_the_errors_of_torchrun_itself_are_no_crashes():
-    ours = 'Traceback (most recent call last):\n  File "keeper.py"\nKeyError: 1'
+    ours = 'Traceback (most recent call last):\n  File "wrapper.py"\nKeyError: 1'
     theirs = 'Traceback (most recent call last):\n  File "run.py"\ntorch.distributed.DistError: x'
     assert crashes_in(f"a warning\n{ours}\n{theirs}\n") == {"KeyError: 1": ours}
 

@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from arignote.ssh.files import hub_cache, refusals
-from arignote.ssh.files.named import paths_in, rewritten
-from arignote.ssh.files.places import PlaceScan, one_place
+from arignote.ssh.disk import hub_cache
+from arignote.ssh.files import refusals
+from arignote.ssh.files.argument_paths import paths_in, rewritten
+from arignote.ssh.files.external_roots import ExternalScan, one_place
 
 OTHER_DISK = """
 if os.path.exists(os.path.expanduser("~/own-disk")):
@@ -267,7 +268,7 @@ def test_no_link_in_the_working_folder_is_followed_for_a_folder_above_it(tmp_pat
     (project / ".arignote/aside/planted").symlink_to(tmp_path / "private")
     (project / "planted").symlink_to(".arignote/aside/planted")
     (project.parent / "mine").symlink_to(tmp_path / "private")
-    found = dict(PlaceScan(one_place([project.parent])).folders())
+    found = dict(ExternalScan(one_place([project.parent])).folders())
     assert sorted(found) == ["", "mine/", "project/"]
 
 

@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from arignote.ssh.cause import Failure, How, first_cause
-from arignote.ssh.last_words import error_in
-from arignote.ssh.screen import Screen
+from arignote.ssh.cause import Failure, FailureKind, first_cause
+from arignote.ssh.console import Console
+from arignote.ssh.tracebacks import error_in
 
 
 def traceback(error, prefix=""):
@@ -17,14 +17,14 @@ def traceback(error, prefix=""):
 def shown(capsys, descriptor, *events):
     """Each event is a rank with its text, or the seconds that pass."""
     now = [0.0]
-    screen = Screen(lambda: now[0])
+    console = Console(lambda: now[0])
     for event in events:
         if isinstance(event, tuple):
-            screen.printed("b", event[0], descriptor, event[1].encode())
+            console.printed("b", event[0], descriptor, event[1].encode())
         else:
             now[0] += event
-        screen.refresh()
-    screen.finish(lambda host, rank: True)
+        console.refresh()
+    console.finish(lambda host, rank: True)
     return "".join(capsys.readouterr()).replace(" on b", "")
 
 
@@ -68,8 +68,10 @@ def test_the_error_in_a_workers_last_words(text, error):
 
 
 def test_a_lost_connection_is_no_cause_although_it_comes_first_with_the_same_code():
-    effect = Failure("a", How.ENDED, 1, 0, why="RuntimeError: [gloo/pair.cc] Connection closed by")
-    cause = Failure("b", How.ENDED, 1, 1, why="KeyError: 1")
+    effect = Failure(
+        "a", FailureKind.ENDED, 1, 0, why="RuntimeError: [gloo/pair.cc] Connection closed by"
+    )
+    cause = Failure("b", FailureKind.ENDED, 1, 1, why="KeyError: 1")
     assert first_cause([effect, cause], "ab") == cause
 
 

@@ -4,12 +4,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from arignote.ssh import way
+from arignote.ssh import tunnels
 
 
 def described(monkeypatch, asked="auto", *, own=(), seen=(), is_blocked=False):
     """Host b has the addresses `own`, and its sshd has `seen` these."""
-    monkeypatch.setattr(way, "Tunnel", lambda host, *_: SimpleNamespace(host=host, close=list))
+    monkeypatch.setattr(tunnels, "Tunnel", lambda host, *_: SimpleNamespace(host=host, close=list))
 
     def call(name, addresses=(), **_):
         if name == "dial" and (addresses == ["127.0.0.1"] or not is_blocked):
@@ -24,7 +24,7 @@ def described(monkeypatch, asked="auto", *, own=(), seen=(), is_blocked=False):
         return {one.name: job(one) for one in links if one.name in names}
 
     links = [link("localhost", ["10.0.0.1"], ()), link("b", ["10.0.0.2", *own], seen)]
-    chosen = way.Way(SimpleNamespace(links=links, each=each), asked, 0)
+    chosen = tunnels.ConnectionPlan(SimpleNamespace(links=links, each=each), asked, 0)
     chosen.open()
     words = chosen.describe()
     chosen.close()
@@ -66,8 +66,8 @@ def test_the_users_own_choice_needs_no_reason(monkeypatch):
 def test_only_sshs_own_words_refuse_a_tunnel(monkeypatch, wait_until, line, is_refusal):
     """During a slow login, a banner is all that ssh has said."""
     says = ["sh", "-c", 'echo "$0" >&2', line]
-    monkeypatch.setattr(way, "ssh_command", lambda *_: says)
-    tunnel = way.Tunnel("b", "-R", 4000, 4000)
+    monkeypatch.setattr(tunnels, "ssh_command", lambda *_: says)
+    tunnel = tunnels.Tunnel("b", "-R", 4000, 4000)
     wait_until(lambda: tunnel._process.poll() == 0, 30, "the stand-in for ssh has not ended")
     refusal = tunnel.refusal()
     tunnel.close()

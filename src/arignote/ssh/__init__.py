@@ -1,11 +1,11 @@
 """The launcher of `arignote run --hosts localhost,b --rule auto train.py`, which uses ssh.
 
-    launcher --- ssh's stdin and stdout ---> agent ---> torchrun ---> keeper ---> worker
+    launcher --- ssh's stdin and stdout ---> agent ---> torchrun ---> wrapper ---> worker
     (run.py)        (channel.py)                       (host/)
 
 1. `hosts.py` logs in, and starts one agent on each host, also on the launcher's own.
 2. `files/` copies the working folder through the agents' channels.
-3. `way.py` finds out whether the workers connect directly, and otherwise opens ssh tunnels.
+3. `tunnels.py` finds out whether the workers connect directly, and otherwise opens ssh tunnels.
 4. `attempt.py` starts torchrun on each host. In the workers, `arignote.unchanged` takes over.
 5. After a failure, `cause.py` finds the first cause, and `run.py` may start the workers again.
 

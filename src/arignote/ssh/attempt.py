@@ -18,20 +18,19 @@ from arignote.base import control
 from arignote.base.failure import FAILURE_FILE, Report
 from arignote.launch.hosts import Host
 from arignote.recorder.events import OUT_VARIABLE
-from arignote.ssh.cause import Failure, How, first_cause, is_only_effect
+from arignote.ssh.cause import Failure, FailureKind, first_cause, is_only_effect
 from arignote.ssh.channel import Kind
-from arignote.ssh.crashes import crashes_in
-from arignote.ssh.files.folders import Folders
+from arignote.ssh.connection import AgentConnection, Event, LostHostError
+from arignote.ssh.console import Console, Terminal
+from arignote.ssh.folders import Folders
 from arignote.ssh.host.environment import INTERFACE_VARIABLES
-from arignote.ssh.host.keeper import ENDED, LAUNCHED
 from arignote.ssh.host.torchrun import TORCHRUN_ENDED
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.job import Job, moved, torchrun_options
-from arignote.ssh.last_words import error_in
-from arignote.ssh.link import Event, Link, LostHostError
 from arignote.ssh.python import program
-from arignote.ssh.screen import Screen, Terminal
-from arignote.ssh.way import Way
+from arignote.ssh.tracebacks import crashes_in, error_in
+from arignote.ssh.tunnels import ConnectionPlan
+from arignote.ssh.worker.wrapper import ENDED, LAUNCHED
 
 _LOOK_SECONDS = 0.05
 _SETTLE_SECONDS = 1.0
@@ -56,10 +55,10 @@ class Attempt:
     """
 
     def __init__(
-        self, job: Job, placed: Sequence[Host], hosts: Hosts, folders: Folders, screen: Screen
+        self, job: Job, placed: Sequence[Host], hosts: Hosts, folders: Folders, console: Console
     ) -> None:
         self._job, self._placed, self._hosts = job, placed, hosts
-        self._folders, self._screen = folders, screen
+        self._folders, self._console = folders, console
         self._workers = sum(host.slots for host in placed)
         self._terminal = Terminal.find()
         self._reads_keyboard = 0 in self._terminal.descriptors
@@ -75,18 +74,18 @@ class Attempt:
     def has_succeeded(self) -> bool:
         """Whether all workers have ended with the code 0, and none has reported an error."""
         # A shell script may go on after a failed training, whose traceback only we have.
-        if any(one.how is How.REPORTED for one in self._failures):
+        if any(one.how is FailureKind.REPORTED for one in self._failures):
             return False
         return len(self._codes) == self._workers and not any(self._codes.values())
 
-    def run(self, way: Way, run: str, restarts: int, asked: list[int]) -> None:
+    def run(self, way: ConnectionPlan, run: str, restarts: int, asked: list[int]) -> None:
         """Start the workers, and return when no process is left on the hosts that answer."""
         with suppress(LostHostError):  # `_watch` finds that host.
             lacking = self._hosts.each(lambda link: self._start(link, way, run, restarts))
             for name, variables in lacking.items():
                 for variable in variables if not restarts else ():
                     what = "interface" if variable in INTERFACE_VARIABLES else "path"
-                    self._screen.say(f"{name} lacks the {what} in {variable}, which is left out")
+                    self._console.say(f"{name} lacks the {what} in {variable}, which is left out")
         self._watch(way, asked)
         if self._failures and not self.has_succeeded:
             self.cause = first_cause(self._failures, [one.name for one in self._placed])
@@ -95,7 +94,7 @@ class Attempt:
         patience = self._job.settings.grace_seconds if self.has_succeeded else 0
         self._hosts.tell_all("stop", patience_seconds=patience)
         self._hosts.poll()
-        self._screen.finish(lambda host, rank: self._shows_errors_of(host, rank, bool(asked)))
+        self._console.finish(lambda host, rank: self._shows_errors_of(host, rank, bool(asked)))
 
     def on_event(self, event: Event) -> None:
         """Show or record an event that an agent has sent."""
@@ -106,15 +105,15 @@ class Attempt:
             self._logs[host] = (self._logs[host] + fields["text"])[-100_000:]
             # After a crash in a thread or in the relay, torchrun may go on waiting for minutes.
             whole_lines = self._logs[host].rpartition("\n")[0]
-            self._screen.show_crashes(host, crashes_in(whole_lines).values())
+            self._console.show_crashes(host, crashes_in(whole_lines).values())
             for line in fields["text"].splitlines():
                 if line.startswith("arignote: waiting"):
-                    self._screen.say(f"{host} is still waiting for the other hosts' torchrun")
+                    self._console.say(f"{host} is still waiting for the other hosts' torchrun")
         elif name == "mark":
             self.marks.add(fields["mark"])
             self._failures += self._failure_in(host, fields["mark"], fields.get("text", ""))
             # The parent of a spawned process answers that line with a traceback.
-            self._screen.holds_errors |= any(one.is_alone for one in self._failures)
+            self._console.holds_errors |= any(one.is_alone for one in self._failures)
             self._mention_lone_launcher()
 
     def _mention_lone_launcher(self) -> None:
@@ -124,14 +123,14 @@ class Attempt:
         fewest = min((launches[str(rank)] for rank in ended), default=math.inf)
         if not self._has_lone_launcher and max(launches.values(), default=0) > fewest:
             self._has_lone_launcher = True
-            self._screen.say(
+            self._console.say(
                 "some workers have ended without the last torchrun or accelerate launch of the "
                 "others, whose program will wait for them if it creates a process group: start a "
                 "program for one worker with plain python"
             )
 
     def _show(self, host: str, rank: int, descriptor: int, data: bytes) -> None:
-        # The screen names the worker itself, unless it is worker 0.
+        # The console names the worker itself, unless it is worker 0.
         data = _NO_NAME.sub(b"", data).replace(b"arignote: worker %d: " % rank, b"arignote: ")
         if descriptor == 2:
             self._folders.note_error(host, data)
@@ -139,9 +138,11 @@ class Attempt:
         if descriptor == 2 or (rank == 0 and self._terminal.merged):
             self._last_words[rank] = (self._last_words[rank] + local)[-_LAST_BYTES:]
         # So the same traceback has the same text on all hosts.
-        self._screen.printed(host, rank, descriptor, local if rank and descriptor == 2 else data)
+        self._console.printed(host, rank, descriptor, local if rank and descriptor == 2 else data)
 
-    def _start(self, link: Link, way: Way, run: str, restarts: int) -> list[str]:
+    def _start(
+        self, link: AgentConnection, way: ConnectionPlan, run: str, restarts: int
+    ) -> list[str]:
         index = [host.name for host in self._placed].index(link.name)
         first, count = sum(host.slots for host in self._placed[:index]), self._placed[index].slots
         root, paths = str(self._folders.root), self._folders.paths
@@ -175,7 +176,7 @@ class Attempt:
         )
         return [name for name in lacking if name not in variables]
 
-    def _watch(self, way: Way, asked: list[int]) -> None:
+    def _watch(self, way: ConnectionPlan, asked: list[int]) -> None:
         """Return when the workers have ended, or must be ended."""
         failed_at = asked_at = reported_at = None
         while len(self._codes) < self._workers:
@@ -185,7 +186,7 @@ class Attempt:
                 asked_at, self._hosts.obeyed = now, len(asked)
                 # As under MPI, any other request than Ctrl-C asks the script to save.
                 number = signal.SIGINT if asked[0] == signal.SIGINT else signal.SIGUSR1
-                self._screen.holds_errors = True
+                self._console.holds_errors = True
                 if not any(self._hosts.tell_all("signal", number=number)):
                     return
             if asked_at is not None:
@@ -197,13 +198,16 @@ class Attempt:
                 continue
             self._follow_terminal()
             self._failures += [one for one in self._breaks(way) if one not in self._failures]
-            if any(one.how is How.REPORTED for one in self._failures):
+            if any(one.how is FailureKind.REPORTED for one in self._failures):
                 # A thread or NCCL may keep that worker from ever ending.
                 reported_at = reported_at or now
                 if now - reported_at > _REPORTED_GRACES * self._job.settings.grace_seconds:
                     return
-            if any(one.how not in (How.CALLED_EXIT, How.REPORTED) for one in self._failures):
-                failed_at, self._screen.holds_errors = failed_at or now, True
+            if any(
+                one.how not in (FailureKind.CALLED_EXIT, FailureKind.REPORTED)
+                for one in self._failures
+            ):
+                failed_at, self._console.holds_errors = failed_at or now, True
                 if now - failed_at > self._seconds_to_settle():
                     return
 
@@ -216,12 +220,12 @@ class Attempt:
         has_silent_host = set(hosts) - {one.host for one in self._failures}
         return _SAME_ERROR_SECONDS if is_open and has_silent_host else _SETTLE_SECONDS
 
-    def _breaks(self, way: Way) -> Iterator[Failure]:
+    def _breaks(self, way: ConnectionPlan) -> Iterator[Failure]:
         for link in (*self._hosts.links, *[self._hosts.helper] * bool(self._folders.mirrored)):
             if not link.is_open:
-                yield Failure(link.name, How.BROKE, why=link.why_closed)
+                yield Failure(link.name, FailureKind.BROKE, why=link.why_closed)
         for host in (tunnel.host for tunnel in way.tunnels if tunnel.has_broken):
-            yield Failure(host, How.BROKE, why=f"the ssh tunnel to {host} has broken")
+            yield Failure(host, FailureKind.BROKE, why=f"the ssh tunnel to {host} has broken")
 
     def _follow_terminal(self) -> None:
         """Pass a new size of the window and typed text on to worker 0."""
@@ -243,18 +247,20 @@ class Attempt:
             rank, code = map(int, mark.removeprefix(ENDED).split("_"))
             self._codes[rank] = code
             why = error_in(self._last_words[rank].decode(errors="replace")) if code > 0 else ""
-            return [Failure(host, How.ENDED, code, rank, why=why)] if code else []
+            return [Failure(host, FailureKind.ENDED, code, rank, why=why)] if code else []
         if mark.startswith(control.STATUS):
-            return [Failure(host, How.CALLED_EXIT, int(mark.removeprefix(control.STATUS)))]
+            return [Failure(host, FailureKind.CALLED_EXIT, int(mark.removeprefix(control.STATUS)))]
         if mark == FAILURE_FILE:
             report = Report(**json.loads(text) | {"host": host})
-            failure = Failure(host, How.REPORTED, report.exit_code, report.rank, report)
+            failure = Failure(host, FailureKind.REPORTED, report.exit_code, report.rank, report)
             # So the same error has the same text on all hosts.
             error = failure.error.replace(self._folders.paths[host], str(self._folders.root))
             return [replace(failure, why=error)]
         if mark.startswith(TORCHRUN_ENDED):
             code = int(mark.removeprefix(TORCHRUN_ENDED))
-            return [Failure(host, How.TORCHRUN_ENDED, code, why=_error_in(self._logs[host]))]
+            return [
+                Failure(host, FailureKind.TORCHRUN_ENDED, code, why=_error_in(self._logs[host]))
+            ]
         return []
 
     def _shows_errors_of(self, host: str, rank: int, was_asked: bool) -> bool:
@@ -266,12 +272,12 @@ class Attempt:
         # If we know no error, only some worker's text can tell why all have ended.
         first = next((one for one in self._failures if one.rank is not None), self.cause)
         is_culprit |= not self.cause.error and (first.host, first.rank) == (host, rank)
-        return is_culprit and self.cause.how is not How.BROKE and not was_asked
+        return is_culprit and self.cause.how is not FailureKind.BROKE and not was_asked
 
 
 def _error_in(log: str) -> str:
     """Return the line of torchrun's output that says most about its end."""
-    # Its report about killed keepers has the first of them last.
+    # Its report about killed wrappers has the first of them last.
     if signals := re.findall(r"exitcode +: -(\d+)", log):
         return f"the parent of a worker was killed by signal {signals[-1]}"
     lines = [line.strip() for line in log.splitlines() if any(map(str.isalnum, line))]

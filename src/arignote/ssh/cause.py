@@ -14,13 +14,13 @@ from enum import Enum, auto
 from arignote.base import wording
 from arignote.base.failure import Report
 from arignote.launch.signals import killed_by
-from arignote.ssh.last_words import error_in
+from arignote.ssh.tracebacks import error_in
 
 _LOST_PEER = re.compile(r"Connection (closed|reset)|remote process exited|DistNetworkError")
 _TRANSPORT = re.compile(r"gloo|NCCL|torch\.distributed\.Dist")
 
 
-class How(Enum):
+class FailureKind(Enum):
     """The kinds of failure."""
 
     BROKE = auto()
@@ -39,7 +39,7 @@ class Failure:
     """One failure on one host, which may be the cause or only an effect."""
 
     host: str
-    how: How
+    how: FailureKind
     code: int = 1
     """The process's exit code, or the negative number of the signal that has killed it."""
     rank: int | None = None
@@ -68,29 +68,29 @@ class Failure:
         if self.report is not None:
             return self.report.may_pass
         is_lost = _LOST_PEER.search(self.why) and _TRANSPORT.search(self.why)
-        return self.how is How.ENDED and bool(is_lost)
+        return self.how is FailureKind.ENDED and bool(is_lost)
 
     @property
     def may_pass(self) -> bool:
         """Whether a restart can help. After an error of the script, it cannot."""
         if self.report is not None:
             return self.report.may_pass
-        return self.how in (How.BROKE, How.TORCHRUN_ENDED) or self.code < 0
+        return self.how in (FailureKind.BROKE, FailureKind.TORCHRUN_ENDED) or self.code < 0
 
     @property
     def exit_code(self) -> int:
         """The launcher's exit code, which is the script's own, or else 1."""
-        return self.code if self.code > 0 and self.how is not How.TORCHRUN_ENDED else 1
+        return self.code if self.code > 0 and self.how is not FailureKind.TORCHRUN_ENDED else 1
 
     def line(self) -> str:
         """Describe the failure in one line."""
         if self.report is not None:
             where = f" (worker {self.rank} on {self.host})"
             return self.error if self.is_common else self.error + where
-        if self.how is How.BROKE:
+        if self.how is FailureKind.BROKE:
             return self.why
         name = "a worker" if self.rank is None else f"worker {self.rank}"
-        name = f"{'torchrun' if self.how is How.TORCHRUN_ENDED else name} on {self.host}"
+        name = f"{'torchrun' if self.how is FailureKind.TORCHRUN_ENDED else name} on {self.host}"
         name = "the workers of every host" if self.is_common else name
         if self.code > 0:
             ended = f"{'have' if self.is_common else 'has'} ended with the exit code {self.code}"
@@ -112,11 +112,11 @@ def first_cause(failures: Sequence[Failure], hosts: Collection[str] = ()) -> Fai
         return replace(cause, is_common=True)
     alike = [one for one in failures if _is_alike(one, cause, failures)]
     # The same exit code alone may be the answer of one host to the error of another.
-    errors = {one.error for one in alike if one.how is not How.CALLED_EXIT}
+    errors = {one.error for one in alike if one.how is not FailureKind.CALLED_EXIT}
     is_everywhere = len(hosts) > 1 and {one.host for one in alike} == set(hosts)
     is_common = is_everywhere and len(errors) == 1
-    if cause.how is How.CALLED_EXIT and not is_common:
-        own = [one for one in alike if one.host == cause.host and one.how is How.ENDED]
+    if cause.how is FailureKind.CALLED_EXIT and not is_common:
+        own = [one for one in alike if one.host == cause.host and one.how is FailureKind.ENDED]
         return replace(cause, rank=own[0].rank, why=own[0].why) if len(own) == 1 else cause
     # Worker 0's text has been shown already, so it stands for the others.
     first = next((one for one in alike if one.rank == 0), cause)
@@ -126,9 +126,11 @@ def first_cause(failures: Sequence[Failure], hosts: Collection[str] = ()) -> Fai
 def _is_alike(one: Failure, cause: Failure, failures: Sequence[Failure]) -> bool:
     if one.code != cause.code or one.is_effect:
         return False
-    if cause.how is How.CALLED_EXIT:
-        return one.how in (How.CALLED_EXIT, How.ENDED) and not _is_told(one, failures)
-    is_own = one.how is How.REPORTED or not _is_told(one, failures)
+    if cause.how is FailureKind.CALLED_EXIT:
+        return one.how in (FailureKind.CALLED_EXIT, FailureKind.ENDED) and not _is_told(
+            one, failures
+        )
+    is_own = one.how is FailureKind.REPORTED or not _is_told(one, failures)
     return one.how is cause.how and is_own and one.error == cause.error
 
 
@@ -139,12 +141,12 @@ def is_only_effect(failures: Sequence[Failure]) -> bool:
 
 def _weight(failure: Failure, earlier: Sequence[Failure]) -> int:
     """Return 0 for a failure that no other one can cause, and more for a likelier effect."""
-    if failure.how is How.BROKE:
+    if failure.how is FailureKind.BROKE:
         return 0
     # gloo and NCCL abort when a peer is gone.
     if failure.code < 0 and failure.code != -signal.SIGABRT:
         return 0
-    if failure.how is How.ENDED and _is_told(failure, earlier):
+    if failure.how is FailureKind.ENDED and _is_told(failure, earlier):
         return 3
     return 2 if failure.is_effect else 1
 
@@ -154,4 +156,4 @@ def _is_told(end: Failure, failures: Sequence[Failure]) -> bool:
 
     A host only keeps the first report of its workers, which stands for the later ones.
     """
-    return any(one.host == end.host and one.how is How.REPORTED for one in failures)
+    return any(one.host == end.host and one.how is FailureKind.REPORTED for one in failures)

@@ -31,7 +31,7 @@ class Kind(IntEnum):
     KEYBOARD = 0xF8
     """What the user has typed for worker 0."""
     FILES = 0xF9
-    """A request or an answer of `sync/calls.py`."""
+    """A request or an answer of `rpc.py`."""
 
 
 class Channel:

@@ -8,12 +8,12 @@ import arignote
 from arignote.base.errors import UserError
 from arignote.config.settings import Launch
 from arignote.launch.software import NOT_INSTALLED, code_hash, version_of
-from arignote.ssh.host.facts import Facts
-from arignote.ssh.link import CrashError, Link
+from arignote.ssh.connection import AgentConnection, CrashError
+from arignote.ssh.facts import Facts
 from arignote.ssh.login import TAKE_COPY, destination
 
 
-def ask_and_check(link: Link, settings: Launch, *, counts_gpus: bool) -> None:
+def ask_and_check(link: AgentConnection, settings: Launch, *, counts_gpus: bool) -> None:
     """Set `link.facts`; raise a UserError if the host's software differs from ours."""
     name, version = link.name, arignote.__version__
     if not link.version:

@@ -15,11 +15,11 @@ from arignote.config.settings import Launch
 from arignote.launch.software import code_hash, version_of
 from arignote.ssh import login
 from arignote.ssh.checks import ask_and_check
-from arignote.ssh.link import Event, Events, Link, LostHostError
+from arignote.ssh.connection import AgentConnection, Event, Events, LostHostError
+from arignote.ssh.console import Console
 from arignote.ssh.python import program
 from arignote.ssh.python.choice import Pythons
 from arignote.ssh.python.differences import Differences
-from arignote.ssh.screen import Screen
 
 T = TypeVar("T")
 U = TypeVar("U")
@@ -31,7 +31,7 @@ class StoppedError(Exception):
     """A signal has asked the launcher to stop while it waited."""
 
 
-def _skip(_: Link) -> Any:
+def _skip(_: AgentConnection) -> Any:
     return None
 
 
@@ -43,21 +43,21 @@ class Hosts:
     """
 
     def __init__(
-        self, names: Sequence[str], settings: Launch, screen: Screen, asked: list[int]
+        self, names: Sequence[str], settings: Launch, console: Console, asked: list[int]
     ) -> None:
-        self._settings, self._screen, self._asked = settings, screen, asked
+        self._settings, self._console, self._asked = settings, console, asked
         self.events: Events = queue.SimpleQueue()
-        self.by_name = {name: Link(name, self.events) for name in names}
-        self.helper = Link("localhost", self.events)
+        self.by_name = {name: AgentConnection(name, self.events) for name in names}
+        self.helper = AgentConnection("localhost", self.events)
         """The agent of the user's folder, which has no workers of its own; see `add_helper`."""
         self.on_event: Callable[[Event], None] = lambda _: None
-        self._pythons, self._misses = Pythons(settings, screen), program.Misses(settings, screen)
+        self._pythons, self._misses = Pythons(settings, console), program.Misses(settings, console)
         self.differences = Differences()
         self.obeyed = 0
         """How many of the signals in `asked` have been dealt with."""
 
     @property
-    def links(self) -> list[Link]:
+    def links(self) -> list[AgentConnection]:
         """The links to all hosts, whether open or not."""
         return list(self.by_name.values())
 
@@ -66,7 +66,7 @@ class Hosts:
         """The names of the hosts whose agents are alive."""
         return [name for name, link in self.by_name.items() if link.is_open]
 
-    def connect(self, counted: Collection[str], then: Callable[[Link], None]) -> None:
+    def connect(self, counted: Collection[str], then: Callable[[AgentConnection], None]) -> None:
         """Start and check all agents; the hosts in `counted` also count their GPUs.
 
         Args:
@@ -80,13 +80,13 @@ class Hosts:
         found = self._open_all(self.by_name, counted, then)
         if problems := list(dict.fromkeys(found.values())):
             for line in problems[:-1]:
-                self._screen.say(f"error: {line}")
+                self._console.say(f"error: {line}")
             raise UserError(problems[-1])
         for link in self.links:
             if link.is_remote and link.name not in self._pythons.copied:
                 self.differences.compare(link.name, link.facts.packages)
         for line in self.differences.lines():
-            self._screen.remark(line)
+            self._console.remark(line)
 
     def add_helper(self) -> None:
         """Start the `helper`. As a process of its own, it tidies up even if we are killed."""
@@ -99,7 +99,7 @@ class Hosts:
         deadline = time.monotonic() + seconds
         lost = [name for name in self.by_name if name not in self.answering]
         if lost:
-            self._screen.say(f"waiting up to {seconds:g} s for {', '.join(lost)}")
+            self._console.say(f"waiting up to {seconds:g} s for {', '.join(lost)}")
         while lost:
             self._renew(lost)
             # After a reboot, Python's disk may come later than sshd, so any problem may pass.
@@ -112,7 +112,7 @@ class Hosts:
             self.each(lambda _: time.sleep(_RETRY_SECONDS), lost)
 
     def each(
-        self, function: Callable[[Link], T], names: Collection[str] | None = None
+        self, function: Callable[[AgentConnection], T], names: Collection[str] | None = None
     ) -> dict[str, T]:
         """Call `function` for these hosts or for all at once, and handle the events meanwhile.
 
@@ -124,7 +124,7 @@ class Hosts:
     def beside(
         self,
         own: Callable[[], U],
-        function: Callable[[Link], T] = _skip,
+        function: Callable[[AgentConnection], T] = _skip,
         names: Collection[str] = (),
     ) -> tuple[U, dict[str, T]]:
         """Like `each`, but also call `own` in a thread, and return its result first."""
@@ -156,7 +156,7 @@ class Hosts:
     def tell_all(self, request: str, **fields: object) -> list[object]:
         """Return the answers of the hosts that still answer."""
 
-        def call(link: Link) -> object:
+        def call(link: AgentConnection) -> object:
             with suppress(LostHostError):
                 return link.call(request, **fields)
             return None
@@ -170,7 +170,7 @@ class Hosts:
             for _ in range(self.events.qsize()):
                 self._handle(self.events.get_nowait())
         self._show_crashes()
-        self._screen.refresh()
+        self._console.refresh()
 
     def _handle(self, event: Event) -> None:
         self.differences.hear(event)
@@ -179,21 +179,21 @@ class Hosts:
 
     def _show_crashes(self) -> None:
         for link in (*self.links, self.helper):
-            self._screen.show_crashes(link.name, link.crashes.values())
+            self._console.show_crashes(link.name, link.crashes.values())
 
     def _renew(self, names: Collection[str]) -> None:
-        self.each(Link.close, names)
-        self.by_name |= {name: Link(name, self.events) for name in names}
+        self.each(AgentConnection.close, names)
+        self.by_name |= {name: AgentConnection(name, self.events) for name in names}
 
     def _open_all(
         self,
         names: Collection[str],
         counted: Collection[str] = (),
-        then: Callable[[Link], None] = _skip,
+        then: Callable[[AgentConnection], None] = _skip,
     ) -> dict[str, str]:
         """Start and check these hosts' agents; return the problems of those that have failed."""
 
-        def open_one(link: Link) -> str | None:
+        def open_one(link: AgentConnection) -> str | None:
             """Return the problem or an empty text; None if the host first needs our Python."""
             try:
                 if not self._pythons.start_agent(link):

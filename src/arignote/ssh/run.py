@@ -21,12 +21,12 @@ from arignote.recorder.events import OUT_VARIABLE, append_event
 from arignote.ssh.attempt import Attempt
 from arignote.ssh.cause import Failure
 from arignote.ssh.channel import SILENT_SECONDS
-from arignote.ssh.files.folders import Folders
+from arignote.ssh.connection import AgentConnection, CrashError, Event, LostHostError
+from arignote.ssh.console import Console
+from arignote.ssh.folders import Folders
 from arignote.ssh.hosts import Hosts, StoppedError
 from arignote.ssh.job import Job
-from arignote.ssh.link import CrashError, Event, Link, LostHostError
-from arignote.ssh.screen import Screen
-from arignote.ssh.way import Way
+from arignote.ssh.tunnels import ConnectionPlan
 
 _MOST_TRIES = 3
 """How often a host may be lost again during one recovery."""
@@ -54,10 +54,10 @@ class Run:
     def __init__(self, job: Job, asked: list[int]) -> None:
         self._job, self._asked = job, asked
         self._mode = connect_mode.mode()
-        self._screen = Screen()
-        self._hosts = Hosts([host.name for host in job.hosts], job.settings, self._screen, asked)
+        self._console = Console()
+        self._hosts = Hosts([host.name for host in job.hosts], job.settings, self._console, asked)
         self._hosts.on_event = self._on_event
-        self._folders = Folders(self._hosts, self._screen, job)
+        self._folders = Folders(self._hosts, self._console, job)
         self._placed: tuple[Host, ...] = ()
         self._attempt: Attempt | None = None
         self._marks: set[str] = set()
@@ -81,7 +81,7 @@ class Run:
                 break
             restarts += 1
             has_trainer = control.HAS_TRAINER in attempt.marks
-            self._screen.say(
+            self._console.say(
                 wording.restarting(cause.line(), restarts, most, has_trainer=has_trainer)
             )
             way = self._recover(cause)
@@ -91,7 +91,7 @@ class Run:
         if self._asked:
             if cause and cause.report and self._asked[0] != signal.SIGINT and not cause.may_pass:
                 # This error may be the reason why nothing was saved.
-                self._screen.say(cause.line())
+                self._console.say(cause.line())
             # 0: the script has noticed the request, and has stopped by itself.
             return 0 if attempt.has_succeeded and is_whole else 128 + self._asked[0]
         if cause is not None:
@@ -103,16 +103,16 @@ class Run:
         )
         if control.ALONE in self._marks:
             # Without a rule, that may be what the user wants, as in a sweep.
-            self._screen.say(wording.HAVE_TRAINED_ALONE)
+            self._console.say(wording.HAVE_TRAINED_ALONE)
         return 0 if is_whole else 1
 
     def close(self) -> None:
         """End all agents, and say where files have stayed."""
         self._hosts.close()
         if self._asked:
-            self._screen.say(f"the run was stopped by {signal.Signals(self._asked[0]).name}")
+            self._console.say(f"the run was stopped by {signal.Signals(self._asked[0]).name}")
         for name in sorted(self._folders.unreturned):
-            self._screen.say(
+            self._console.say(
                 f"what the run has written on {name} has not come back: it is in "
                 f"{name}:{self._folders.paths[name]}, and the next run keeps it aside"
             )
@@ -125,7 +125,7 @@ class Run:
             hosts.by_name.pop(name).close()
         left = secrets_left(os.environ, job.settings.environment)
         if left and any(link.is_remote for link in hosts.links):
-            self._screen.remark(about_secrets(left, job.settings.environment))
+            self._console.remark(about_secrets(left, job.settings.environment))
         self._folders.choose()
         self._folders.enter()
         self._folders.send(is_first=True)
@@ -144,17 +144,17 @@ class Run:
         if missing := [name for name in found if not found[name]]:
             raise job.missing_on(missing[0])
         if line := job.about_shell(self._placed):
-            self._screen.remark(line)
+            self._console.remark(line)
 
-    def _warm_up(self, link: Link) -> None:
+    def _warm_up(self, link: AgentConnection) -> None:
         link.call(
             "warm_up",
             offered=self._job.offered() if link.is_remote else {},
             variables=self._job.required(1, is_remote=link.is_remote),
         )
 
-    def _open_way(self) -> Way:
-        way = Way(self._hosts, self._mode, self._job.port)
+    def _open_way(self) -> ConnectionPlan:
+        way = ConnectionPlan(self._hosts, self._mode, self._job.port)
         try:
             way.open()
         except BaseException:
@@ -162,13 +162,13 @@ class Run:
             raise
         return way
 
-    def _run_workers(self, way: Way, restarts: int) -> Attempt:
-        self._screen.flush_remarks()
+    def _run_workers(self, way: ConnectionPlan, restarts: int) -> Attempt:
+        self._console.flush_remarks()
         # A restart opens another port, which the user must know, but a tunnel is no news.
         if (how := way.describe()) and not (restarts and way.tunnels):
-            self._screen.say(wording.starting({one.name: one.slots for one in self._placed}, how))
+            self._console.say(wording.starting({one.name: one.slots for one in self._placed}, how))
         self._folders.begin(self._placed)
-        attempt = Attempt(self._job, self._placed, self._hosts, self._folders, self._screen)
+        attempt = Attempt(self._job, self._placed, self._hosts, self._folders, self._console)
         self._attempt = attempt
         try:
             attempt.run(way, self._name, restarts, self._asked)
@@ -177,7 +177,7 @@ class Run:
         self._marks |= attempt.marks
         return attempt
 
-    def _recover(self, cause: Failure) -> Way:
+    def _recover(self, cause: Failure) -> ConnectionPlan:
         """Bring all hosts and their folders to one state, and return the way for a new start."""
         tries_left = _MOST_TRIES
         restart = {"reason": cause.line(), "ended_at": time.time()}
@@ -200,7 +200,7 @@ class Run:
             except LostHostError as error:
                 if not (tries_left := tries_left - 1):
                     raise
-                self._screen.say(str(error))
+                self._console.say(str(error))
 
     def _collect(self, *, has_succeeded: bool, is_last: bool) -> None:
         self._folders.bring_back(may_be_torn=not has_succeeded, is_last=is_last)
@@ -217,7 +217,7 @@ class Run:
         if event.name == "saving":
             self._folders.note_save(event.host, event.fields)
         elif event.name == "said":
-            self._screen.say(event.fields["line"])
+            self._console.say(event.fields["line"])
         elif self._attempt is not None:
             self._attempt.on_event(event)
 

@@ -153,7 +153,7 @@ with open("results", "a") as file:
 def test_changes_appear_only_at_their_barrier_or_at_an_open_that_would_fail(site):
     (site.project / "old").write_text("old")
     script = """
-from arignote.ssh.worker.agent import find
+from arignote.ssh.worker.agent_client import find
 def enter():
     return find().ask("enter", group="g", members=[0, 1], rank=rank)
 def leave(number):

@@ -79,7 +79,7 @@ with open("rows.csv", "a") as file:
 def test_a_database_a_module_and_plain_descriptors_work_on_awaited_files(site):
     script = """
 import sqlite3
-from arignote.ssh.worker.files import patch_sqlite
+from arignote.ssh.worker.file_patches import patch_sqlite
 patch_sqlite()
 if rank == 0:
     (database := sqlite3.connect("a.db")).execute("create table rows as select 7")

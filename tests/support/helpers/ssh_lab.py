@@ -10,7 +10,7 @@ from obstacles import SSH_CLIENT, SSHD, ssh_server
 from unlike_hosts import GUEST, GUEST_HOME, HOME, OTHER_UPTIME
 
 PLAIN = (Path(__file__).parents[2] / "unchanged/ddp/user_scripts/far_apart.py").read_text()
-LEFT = "grep -lsE 'arignote.ss[h]|keeper.p[y]|train.p[y]|comm.rela[y]|doctor.prob[e]|BatchMod[e]' /proc/[0-9]*/cmdline"  # noqa: E501
+LEFT = "grep -lsE 'arignote.ss[h]|wrapper.p[y]|train.p[y]|comm.rela[y]|doctor.prob[e]|BatchMod[e]' /proc/[0-9]*/cmdline"  # noqa: E501
 
 
 def require_ssh():

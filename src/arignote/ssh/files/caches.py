@@ -14,7 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from arignote.ssh.files.listing import is_gone
+from arignote.ssh.disk.listing import is_gone
 
 _MOST_PATHS = 10_000
 _SELF_CHECKING = "__pycache__"

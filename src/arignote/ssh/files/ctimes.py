@@ -12,8 +12,8 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from arignote.ssh.files.listing import Listing, Type, parent_of
-from arignote.ssh.files.tree import Tree, totals, unpacked
+from arignote.ssh.disk.listing import Listing, Type, parent_of
+from arignote.ssh.disk.tree import Tree, totals, unpacked
 
 _MOST_LOOKED_AT = 20_000
 _MOST_ORDERED = 100

@@ -10,13 +10,14 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from arignote.base.errors import UserError
-from arignote.ssh.files import hub_cache, refusals, tree
-from arignote.ssh.files.copies import send_files
-from arignote.ssh.files.listing import Type, why_it_stays
-from arignote.ssh.files.places import Amount, Place, PlaceScan
+from arignote.ssh.connection import AgentConnection
+from arignote.ssh.console import Console
+from arignote.ssh.disk import hub_cache, tree
+from arignote.ssh.disk.listing import Type, why_it_stays
+from arignote.ssh.files import refusals
+from arignote.ssh.files.external_roots import Amount, ExternalRoot, ExternalScan
+from arignote.ssh.files.mirror_set import send_files
 from arignote.ssh.hosts import Hosts
-from arignote.ssh.link import Link
-from arignote.ssh.screen import Screen
 
 
 class HubCopies:
@@ -30,12 +31,12 @@ class HubCopies:
     def __init__(
         self,
         hosts: Hosts,
-        screen: Screen,
+        console: Console,
         words: Sequence[str],
         variables: Callable[[str], Mapping[str, Any]],
         most_gb: float,
     ) -> None:
-        self._hosts, self._screen, self._variables = hosts, screen, variables
+        self._hosts, self._console, self._variables = hosts, console, variables
         self._words, self._most_gb = words, most_gb
         self._ids: set[str] | None = None
         self._said: set[str] = set()
@@ -59,7 +60,7 @@ class HubCopies:
             *refs.values(),
             *(one.name for one in root.glob("snapshots/*") if one.name in (self._ids or ())),
         }
-        listed = dict(PlaceScan(Place([root], root)).folders())
+        listed = dict(ExternalScan(ExternalRoot([root], root)).folders())
         # A link that has stayed one leads to a blob of this entry.
         sizes = {
             path: (root / path).stat().st_size
@@ -70,7 +71,7 @@ class HubCopies:
             and not why_it_stays(root, path, one)
         }
 
-        def ask(link: Link) -> Any:
+        def ask(link: AgentConnection) -> Any:
             fields = {"cache": cache, "entry": entry, "paths": list(sizes), "refs": refs}
             return link.call("lacks_in_hub", **fields, **self._variables(link.name))
 
@@ -94,10 +95,10 @@ class HubCopies:
             stages = self._hosts.each(
                 lambda link: link.call("stage_for_hub", paths=list(files[link.name])), files
             )
-            send_files(self._hosts, self._screen, root, files, stages, title)
+            send_files(self._hosts, self._console, root, files, stages, title)
             self._hosts.each(lambda link: link.call("add_to_hub"), files)
 
     def _say(self, line: str) -> None:
         if line not in self._said:
             self._said.add(line)
-            self._screen.remark(line)
+            self._console.remark(line)

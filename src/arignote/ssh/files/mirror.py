@@ -30,9 +30,9 @@ from typing import Any
 
 from arignote.base.errors import UserError
 from arignote.ssh.channel import SILENT_SECONDS
-from arignote.ssh.files import caches, ctimes, tree
-from arignote.ssh.files.aside import Aside
-from arignote.ssh.files.listing import (
+from arignote.ssh.disk import tree
+from arignote.ssh.disk.backups import Aside
+from arignote.ssh.disk.listing import (
     Entry,
     Listing,
     Type,
@@ -43,7 +43,8 @@ from arignote.ssh.files.listing import (
     listing_in,
     parent_of,
 )
-from arignote.ssh.files.tree import Scan, Tree, unpacked
+from arignote.ssh.disk.tree import Scan, Tree, unpacked
+from arignote.ssh.files import caches, ctimes
 from arignote.ssh.sync.journal import received_in
 from arignote.ssh.worker.placeholders import is_placeholder
 

@@ -9,10 +9,10 @@ from operator import methodcaller
 from pathlib import Path
 
 from arignote.base.errors import shorten
+from arignote.ssh.connection import AgentConnection
 from arignote.ssh.files import refusals
-from arignote.ssh.files.named import paths_in, real_path
+from arignote.ssh.files.argument_paths import paths_in, real_path
 from arignote.ssh.hosts import Hosts
-from arignote.ssh.link import Link
 
 _PATH = re.compile(r"'([^'\n]+)'|\"([^\"\n]+)\"|(?<=: )(/[^:\n]+)$|([^\s'\"(]*/[^\s'\",:)]*[\w/])")
 _MOST_LINES = 5
@@ -40,7 +40,11 @@ def about_arguments(
 
 
 def about_error(
-    link: Link, error: str, root: Path, folder: str, around: Callable[[Path], Path | None]
+    link: AgentConnection,
+    error: str,
+    root: Path,
+    folder: str,
+    around: Callable[[Path], Path | None],
 ) -> str:
     """Return the advice for a worker's `error` that names a path which only its host lacks.
 

@@ -14,8 +14,8 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from arignote.base.errors import UserError
-from arignote.ssh.files import hub_cache
-from arignote.ssh.files.listing import (
+from arignote.ssh.disk import hub_cache
+from arignote.ssh.disk.listing import (
     CACHES,
     LOOKS_SECRET,
     entry_at,
@@ -23,8 +23,8 @@ from arignote.ssh.files.listing import (
     is_secret,
     why_it_stays,
 )
-from arignote.ssh.files.named import is_folder, real_path
-from arignote.ssh.files.tree import Scan, Tree, totals
+from arignote.ssh.disk.tree import Scan, Tree, totals
+from arignote.ssh.files.argument_paths import is_folder, real_path
 
 NO_COPY = "to run in the same path on all hosts without a copy, add --set launch.copy_gb=0"
 FILES_PER_GB = 50_000

@@ -20,7 +20,7 @@ from arignote.ssh.channel import CHUNK_BYTES, Channel, Kind, write_all
 from arignote.ssh.files import rsh
 
 if TYPE_CHECKING:
-    from arignote.ssh.link import Link
+    from arignote.ssh.connection import AgentConnection
 
 _RSYNC = ["rsync", "--perms", "--times", "--ignore-times", "--from0", "--ignore-missing-args"]
 # Only the POSIX format has the fractions of a second.
@@ -33,7 +33,7 @@ _START_SECONDS = _END_SECONDS = 60.0
 _TRIAL_SECONDS = 1.0
 
 
-class FarEnd:
+class Receiver:
     """The program that receives the files on the agent's host."""
 
     def __init__(self, channel: Channel) -> None:
@@ -63,8 +63,8 @@ class FarEnd:
             _deliver(self._input, data)
 
 
-def carry(
-    link: Link,
+def upload(
+    link: AgentConnection,
     program: str,
     paths: Sequence[str],
     folder: Path,
@@ -122,7 +122,7 @@ def carry(
         )
 
 
-def seconds_for(link: Link, size: int) -> float:
+def seconds_for(link: AgentConnection, size: int) -> float:
     """Return how long so many bytes would take, from short trials that the agent throws away."""
     data = os.urandom(CHUNK_BYTES)
 

@@ -14,11 +14,12 @@ from contextlib import suppress
 from typing import Any, NoReturn
 
 from arignote.base.errors import UserError, require_linux
+from arignote.ssh import facts
 from arignote.ssh.channel import Channel, Kind, message_in
-from arignote.ssh.files.transfer import FarEnd
-from arignote.ssh.host import facts, ports
-from arignote.ssh.host.family import adopt_orphans, end_descendants
+from arignote.ssh.files.transfer import Receiver
+from arignote.ssh.host import ports
 from arignote.ssh.host.files import Files
+from arignote.ssh.host.process_tree import adopt_orphans, end_descendants
 from arignote.ssh.host.torchrun import Torchrun
 
 
@@ -29,7 +30,7 @@ class Agent:
         self._channel = channel
         self._requests: queue.SimpleQueue[bytes] = queue.SimpleQueue()
         self._files, self._port = Files(channel), ports.Port()
-        self._transfer, self._torchrun = FarEnd(channel), Torchrun(channel, self._files)
+        self._transfer, self._torchrun = Receiver(channel), Torchrun(channel, self._files)
         self._handlers: dict[str, Callable[..., Any]] = {
             "facts": facts.collect,
             "exists": lambda path: os.path.lexists(path),

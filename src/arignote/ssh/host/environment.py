@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from arignote.base.network import interface_addresses
-from arignote.ssh.python.within import pointed_at_copy
+from arignote.ssh.python.relocated import pointed_at_copy
 
 INTERFACE_VARIABLES = ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME")
 _SEARCH_PATHS = ("PATH", "LD_LIBRARY_PATH", "PYTHONPATH")

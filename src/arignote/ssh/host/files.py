@@ -13,17 +13,17 @@ from pathlib import Path
 from typing import Any
 
 from arignote.ssh.channel import Channel, Kind
-from arignote.ssh.files import tree
-from arignote.ssh.files.aside import Aside
-from arignote.ssh.files.listing import OURS, entry_at
+from arignote.ssh.disk import tree
+from arignote.ssh.disk.backups import Aside
+from arignote.ssh.disk.listing import OURS, entry_at
 from arignote.ssh.files.mirror import Mirror
-from arignote.ssh.host.outside import Outside
+from arignote.ssh.host.external_paths import ExternalPaths
+from arignote.ssh.rpc import Calls
 from arignote.ssh.sync import serving
-from arignote.ssh.sync.calls import Calls
+from arignote.ssh.sync.absolute_writes import FirstPath
 from arignote.ssh.sync.disk import Disk, file_time_ns
 from arignote.ssh.sync.ending import Ending
-from arignote.ssh.sync.first_path import FirstPath
-from arignote.ssh.sync.folder import Folder
+from arignote.ssh.sync.endpoint import Folder
 from arignote.ssh.sync.listener import WorkerSocket
 from arignote.ssh.sync.placeholders import AWAITED, Placeholders
 from arignote.ssh.sync.service import Service
@@ -51,7 +51,7 @@ class Files:
         """By the launcher's paths of their folders."""
         self._started: Service | None = None
         self._begun_ns = 0
-        self._outside = Outside(channel, self.mirrors)
+        self._outside = ExternalPaths(channel, self.mirrors)
         self.handlers: dict[str, Callable[..., Any]] = {
             **self._outside.handlers,
             "open_mirror": self._open_mirror,

@@ -12,17 +12,17 @@ from contextlib import suppress
 from pathlib import Path
 
 from arignote.ssh.channel import CHUNK_BYTES
-from arignote.ssh.host.keeper import stream_file
+from arignote.ssh.worker.wrapper import stream_file
 
 _MOST_READS = 32
 """This many reads empty a terminal, which gives 4 KiB at a time."""
 
 
 class Streams:
-    """The workers' standard streams, as files in the control folder that the keepers open.
+    """The workers' standard streams, as files in the control folder that the wrappers open.
 
     Args:
-        terminal: the fields of `screen.Terminal`, which worker 0's streams imitate.
+        terminal: the fields of `console.Terminal`, which worker 0's streams imitate.
     """
 
     def __init__(self, folder: Path, ranks: list[int], terminal: dict[str, list[int]]) -> None:

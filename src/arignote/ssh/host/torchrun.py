@@ -15,14 +15,15 @@ from typing import Any
 
 from arignote.base import control
 from arignote.ssh.channel import Channel
-from arignote.ssh.host import command, keeper
+from arignote.ssh.host import command
 from arignote.ssh.host.environment import with_offered
-from arignote.ssh.host.family import end_descendants
 from arignote.ssh.host.files import Files
+from arignote.ssh.host.process_tree import end_descendants
 from arignote.ssh.host.saves import SAVES
 from arignote.ssh.host.standby import Standby
 from arignote.ssh.host.streams import Streams
-from arignote.ssh.worker.agent import SETUP
+from arignote.ssh.worker import wrapper
+from arignote.ssh.worker.agent_client import SETUP
 from arignote.ssh.worker.program import PROGRAM, UNSET
 
 TORCHRUN_ENDED = "torchrun_"
@@ -108,13 +109,13 @@ class Torchrun:
             overrides["PYTHONPATH"] = os.pathsep.join(search_path)
         # If the script has been deleted since the check, Python says so.
         arguments = command.find(words, path) or [sys.executable, *words]
-        (folder / keeper.JOB).write_text(json.dumps([arguments, overrides, is_command]))
+        (folder / wrapper.JOB).write_text(json.dumps([arguments, overrides, is_command]))
         standby, self._standby = self._standby, None
         if standby is not None and not standby.suits(environment):
             standby.dismiss()
             standby = None
         standby = standby or Standby(environment)
-        worker = [sys.executable, "-SI", keeper.__file__]
+        worker = [sys.executable, "-SI", wrapper.__file__]
         standby.go([*options, f"--log-dir={folder}/logs", "--no-python", *worker], environment)
         self._is_over.clear()
         watched = standby, folder, self._streams
@@ -124,9 +125,9 @@ class Torchrun:
 
     def signal(self, number: int) -> int:
         """Send the workers a signal; return how many have got it."""
-        marks = list(self._folder.glob(f"{keeper.PROCESS}*")) if self._folder else []
+        marks = list(self._folder.glob(f"{wrapper.PROCESS}*")) if self._folder else []
         for mark in marks:
-            first = int(mark.name.removeprefix(keeper.PROCESS))
+            first = int(mark.name.removeprefix(wrapper.PROCESS))
             with suppress(OSError):
                 training = _training_process(mark) or first
                 if number != signal.SIGINT:
@@ -209,14 +210,14 @@ class Torchrun:
 def _training_process(folder: Path) -> int | None:
     """Return the id of the process that trains within a worker's command, if one is known."""
     pids = [
-        *keeper.numbers(str(folder), keeper.RUNNING),
-        *keeper.numbers(str(folder), keeper.GROUP),
+        *wrapper.numbers(str(folder), wrapper.RUNNING),
+        *wrapper.numbers(str(folder), wrapper.GROUP),
     ]
-    return next(filter(keeper.is_alive, reversed(pids)), None)
+    return next(filter(wrapper.is_alive, reversed(pids)), None)
 
 
 def _time_of(mark: Path) -> tuple[int, bool]:
     """Return a mark's sort key. Within one tick of the kernel's clock, a worker's end is last."""
     with suppress(OSError):
-        return mark.lstat().st_mtime_ns, mark.name.startswith(keeper.ENDED)
+        return mark.lstat().st_mtime_ns, mark.name.startswith(wrapper.ENDED)
     return 0, False

@@ -4,9 +4,9 @@ A copy has the files that are installed here, at their own paths below a folder 
 It is named after a digest of their listing and never changes, so any number of runs can use it.
 
 1. `contents.py` lists the files, and `installed.py` tells it what Python can import here.
-2. If the host has no copy of that name, `parcel.py` adds what the files need at another path.
-3. `fitness.py` asks the host's `sh` whether they can run there.
-4. `delivery.py` sends a bare interpreter with tar, in which `receiver.py` takes the rest.
+2. If the host has no copy of that name, `bundle.py` adds what the files need at another path.
+3. `compatibility.py` asks the host's `sh` whether they can run there.
+4. `upload.py` sends a bare interpreter with tar, in which `receiver.py` takes the rest.
 
 `choice.py` leads through these steps, and `differences.py` says what a host's own Python lacks.
 """

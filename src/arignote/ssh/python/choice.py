@@ -10,13 +10,13 @@ from arignote.base.errors import UserError, quantity, shorten
 from arignote.config.settings import Launch
 from arignote.launch.software import code_hash
 from arignote.ssh import login
-from arignote.ssh.link import Link
+from arignote.ssh.connection import AgentConnection
+from arignote.ssh.console import Console, duration
 from arignote.ssh.python.contents import Contents
-from arignote.ssh.screen import Screen, duration
 
 if TYPE_CHECKING:
     from arignote.ssh.hosts import Hosts
-    from arignote.ssh.python.delivery import Delivery
+    from arignote.ssh.python.upload import Upload
 
 _MOST_TRIES = 3
 _USUAL_MBIT = 1000.0
@@ -29,15 +29,15 @@ class Pythons:
         copied: the hosts that run a copy, or wait for one.
     """
 
-    def __init__(self, settings: Launch, screen: Screen) -> None:
-        self._settings, self._screen = settings, screen
+    def __init__(self, settings: Launch, console: Console) -> None:
+        self._settings, self._console = settings, console
         self.copied: set[str] = set()
         self._own: set[str] = set()
         self._contents: Contents | None = None
         self._listing = threading.Lock()
-        self._deliveries: dict[str, Delivery] = {}
+        self._deliveries: dict[str, Upload] = {}
 
-    def start_agent(self, link: Link) -> bool:
+    def start_agent(self, link: AgentConnection) -> bool:
         """Log in and try to start the agent; return False if the host needs `bring` first."""
         named = self._settings.python
         link.log_in()
@@ -57,7 +57,7 @@ class Pythons:
     def bring(self, hosts: Hosts, names: Sequence[str]) -> None:
         """Give these hosts the copy; raise an ArignoteError if one cannot have it."""
         # Most runs need none of these modules.
-        from arignote.ssh.python.delivery import ChangedError
+        from arignote.ssh.python.upload import ChangedError
 
         for tries_left in reversed(range(_MOST_TRIES)):
             try:
@@ -84,20 +84,20 @@ class Pythons:
             return self._contents
 
     def _deliver(self, hosts: Hosts, names: Sequence[str]) -> None:
-        from arignote.ssh.python.delivery import Delivery
-        from arignote.ssh.python.parcel import Parcel
+        from arignote.ssh.python.bundle import Bundle
+        from arignote.ssh.python.upload import Upload
 
-        parcel, _ = hosts.beside(lambda: Parcel(self._listed()))
-        deliveries = {name: Delivery(name, parcel, self._settings, hosts.events) for name in names}
+        bundle, _ = hosts.beside(lambda: Bundle(self._listed()))
+        deliveries = {name: Upload(name, bundle, self._settings, hosts.events) for name in names}
         self._deliveries = deliveries
         missing = hosts.each(lambda link: deliveries[link.name].prepare(), names).values()
-        if left_out := [f"{path} ({why})" for path, why in sorted(parcel.left_out.items())]:
-            self._screen.remark(f"the copy of this Python leaves out {shorten(left_out)}")
+        if left_out := [f"{path} ({why})" for path, why in sorted(bundle.left_out.items())]:
+            self._console.remark(f"the copy of this Python leaves out {shorten(left_out)}")
         size, mbit = sum(size for _, size in missing), self._settings.link_mbit or _USUAL_MBIT
         title = (
             f"sending {quantity(max(files for files, _ in missing), 'file')} of this Python "
             f"environment to {shorten(names)}, about {duration(8e-6 * size / mbit)} at "
             f"{mbit:,g} Mbit/s"
         )
-        with self._screen.progress(title, size) as count:
+        with self._console.progress(title, size) as count:
             hosts.each(lambda link: deliveries[link.name].send(count), names)

@@ -16,7 +16,7 @@ from pathlib import Path
 import xxhash
 
 import arignote
-from arignote.ssh.files import listing, tree
+from arignote.ssh.disk import listing, tree
 from arignote.ssh.python import installed
 from arignote.ssh.python.installed import in_working_folder, is_in_site, names_in
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
 from arignote.base.errors import shorten
-from arignote.ssh.link import Event
+from arignote.ssh.connection import Event
 from arignote.ssh.login import TAKE_COPY
 from arignote.ssh.python import installed
 

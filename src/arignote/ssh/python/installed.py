@@ -12,7 +12,7 @@ from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
-from arignote.ssh.files.listing import is_cache
+from arignote.ssh.disk.listing import is_cache
 
 _SITES = frozenset({"site-packages", "dist-packages"})
 _MOST_FOLDERS = 5000

@@ -11,9 +11,9 @@ from typing import Any
 
 from arignote.config.settings import Launch
 from arignote.launch.variables import for_other_hosts, secrets_left
-from arignote.ssh.link import Event
+from arignote.ssh.connection import Event
+from arignote.ssh.console import Console
 from arignote.ssh.python.installed import working_modules
-from arignote.ssh.screen import Screen
 from arignote.ssh.worker.program import UNSET
 
 _OF_EACH_HOST = re.compile(
@@ -39,8 +39,8 @@ _OF_EACH_HOST = re.compile(
 class Misses:
     """Says once for each variable that the program has looked for it in vain on another host."""
 
-    def __init__(self, settings: Launch, screen: Screen) -> None:
-        self._screen, self._names = screen, list(settings.environment)
+    def __init__(self, settings: Launch, console: Console) -> None:
+        self._console, self._names = console, list(settings.environment)
 
     def hear(self, event: Event) -> None:
         """Print the line if a worker has left the mark for a variable."""
@@ -48,7 +48,7 @@ class Misses:
         if is_miss and name in setup()["variables"] and name not in self._names:
             self._names.append(name)
             setting = shlex.quote(f"launch.environment={json.dumps(self._names)}")
-            self._screen.say(
+            self._console.say(
                 f"the program reads {name}, which is set here but not on {event.host}; to send "
                 f"it, add --set {setting}"
             )

@@ -5,15 +5,15 @@ barrier, and large files when they are used. The exception is a path that a host
 keeps its own version until the end, when the first host's wins.
 
     worker --- socket ---> agent --- ssh ---> launcher <--- pipes --- agent <--- socket --- worker
-    (ssh/worker/)       (service.py)          (hub.py)          of the user's folder
+    (ssh/worker/)       (service.py)          (broker.py)          of the user's folder
 
     watch.py, disk.py   what has changed on this disk, without a walk through the folder
     changes.py          which version of a path a host shows; it touches no file
-    folder.py           records this host's changes, and applies those of the others
+    endpoint.py           records this host's changes, and applies those of the others
     placeholders.py     the links that stand for files which have not arrived
     fetching.py         brings their contents, which `serving.py` reads on the other host
     ending.py           at the end, makes the user's folder whole
     stale.py            finds the files that a worker has read after they were replaced
-    first_path.py       what a worker writes under the first host's path
+    absolute_writes.py       what a worker writes under the first host's path
     journal.py          lets a new agent go on after a lost connection
 """

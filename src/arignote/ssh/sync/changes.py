@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
-from arignote.ssh.files.listing import Entry, Type
+from arignote.ssh.disk.listing import Entry, Type
 
 FOLDER = "folder"
 """The token of all folders."""

@@ -11,7 +11,7 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
-from arignote.ssh.files.listing import (
+from arignote.ssh.disk.listing import (
     CACHES,
     Entry,
     Listing,
@@ -21,7 +21,7 @@ from arignote.ssh.files.listing import (
     is_gone,
     parent_of,
 )
-from arignote.ssh.files.tree import Scan, Tree, names_in, unpacked
+from arignote.ssh.disk.tree import Scan, Tree, names_in, unpacked
 from arignote.ssh.sync.watch import Reads, Writes
 
 _COARSE_CLOCK = 5

@@ -6,10 +6,10 @@ import os
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from arignote.ssh.files.listing import Type, is_log, stays_inside
+from arignote.ssh.disk.listing import Type, is_log, stays_inside
 from arignote.ssh.sync.changes import FOLDER, Change, writer_of
+from arignote.ssh.sync.endpoint import Folder
 from arignote.ssh.sync.fetching import Fetcher
-from arignote.ssh.sync.folder import Folder
 from arignote.ssh.sync.placeholders import remove_empty_folders
 
 

@@ -18,11 +18,11 @@ from pathlib import Path
 from typing import Any
 
 from arignote.base.errors import shorten
-from arignote.ssh.files.listing import is_log
+from arignote.ssh.disk.listing import is_log
+from arignote.ssh.rpc import Calls, text_of
 from arignote.ssh.sync import serving
-from arignote.ssh.sync.calls import Calls, text_of
 from arignote.ssh.sync.changes import Change, writer_of
-from arignote.ssh.sync.folder import Folder
+from arignote.ssh.sync.endpoint import Folder
 from arignote.ssh.sync.serving import BUSY, GONE
 
 _PIECE_BYTES = 1 << 19

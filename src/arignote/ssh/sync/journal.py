@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from arignote.ssh.files.listing import Entry, Listing
+from arignote.ssh.disk.listing import Entry, Listing
 from arignote.ssh.sync.changes import Change, change_in
 
 Line = tuple[Change, Entry | None, bool]

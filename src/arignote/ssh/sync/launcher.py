@@ -12,14 +12,14 @@ from typing import Any
 from arignote.base.errors import ArignoteError, quantity, shorten
 from arignote.base.files import memory_file
 from arignote.launch.hosts import Host
-from arignote.ssh.files import tree
-from arignote.ssh.files.copies import Copies
-from arignote.ssh.files.listing import entry_at, is_log, is_plain, is_same, listing_in
+from arignote.ssh.connection import AgentConnection, Event, LostHostError
+from arignote.ssh.console import Console
+from arignote.ssh.disk import tree
+from arignote.ssh.disk.listing import entry_at, is_log, is_plain, is_same, listing_in
+from arignote.ssh.files.mirror_set import MirrorSet
 from arignote.ssh.files.refusals import rsync_command
 from arignote.ssh.hosts import Hosts
-from arignote.ssh.link import Event, Link, LostHostError
-from arignote.ssh.screen import Screen
-from arignote.ssh.sync.hub import Hub
+from arignote.ssh.sync.broker import Hub
 
 _LINES = {
     "conflicts": "two hosts, or a host and you, have written {}; the other version is in {}",
@@ -45,13 +45,13 @@ class Sync:
     def __init__(
         self,
         hosts: Hosts,
-        screen: Screen,
+        console: Console,
         placed: Sequence[Host],
-        copies: Copies,
+        copies: MirrorSet,
         paths: Mapping[str, str],
         outside: Mapping[str, Mapping[str, str]],
     ) -> None:
-        self._hosts, self._screen, self._copies, self._paths = hosts, screen, copies, paths
+        self._hosts, self._console, self._copies, self._paths = hosts, console, copies, paths
         self._root, self._first = str(copies.root), paths[placed[0].name]
         sharing = [host.name for host in placed if host.name not in copies.names]
         # If no worker uses the user's folder, its changes are the user's, and win.
@@ -67,7 +67,7 @@ class Sync:
         originals = {self._root, *(path for some in outside.values() for path in some.values())}
         self._hub = Hub(self._disks, self._disks.index(self._user), originals, self._say)
         self._hub.is_watched = not any(hosts.by_name[name].is_remote for name in sharing)
-        self._connected: dict[str, Link] = {}
+        self._connected: dict[str, AgentConnection] = {}
         self.setups: dict[str, dict[str, Any]] = {}
 
     def begin(self) -> None:
@@ -89,12 +89,12 @@ class Sync:
         name = host if host in self._copies.names else self._user
         with suppress(LostHostError, KeyError):
             if paths := [path for path in links[name].call("awaited") if not is_log(path)]:
-                self._screen.say(
+                self._console.say(
                     f"{name} had not fetched {shorten(paths)} yet; if compiled code has missed "
                     "one of these files, call os.path.exists on it first"
                 )
         if self._hub.withheld:
-            self._screen.say(
+            self._console.say(
                 f"a worker has missed {shorten(list(self._hub.withheld))}, which another host has "
                 "in a cache or as a secret: let each host write its own, or use another name"
             )
@@ -110,7 +110,7 @@ class Sync:
         lacking = {self._disks[host] for host, *_ in report["lacking"]}
         tokens = [token for _, token, *_ in report["lacking"]]
 
-        def settle(link: Link) -> bool:
+        def settle(link: AgentConnection) -> bool:
             with suppress(LostHostError):
                 if answered[link.name] is not None:
                     contested = report["contested"]
@@ -145,7 +145,7 @@ class Sync:
                 first=self._first if self._first != self._root else "",
             )
 
-    def _begin_on(self, link: Link) -> bool:
+    def _begin_on(self, link: AgentConnection) -> bool:
         """Return False if the host is lost, or has lost its mirror."""
         name, root = link.name, self._paths[link.name]
         first = self._first if self._first != root else ""
@@ -165,7 +165,7 @@ class Sync:
                 self._connected[name] = link
         return self._connected.get(name) is link
 
-    def _publish(self, link: Link) -> dict[str, Any] | None:
+    def _publish(self, link: AgentConnection) -> dict[str, Any] | None:
         """Get a mirror's last changes; return the files that it has under the first host's path."""
         with suppress(LostHostError):
             if self._connected.get(link.name) is link or self._begin_on(link):
@@ -183,7 +183,7 @@ class Sync:
             return self._hosts.beside(fetch)[0]
         writers = [self._disks[host] for host in sorted({host for host, _ in files})]
         title = f"fetching {quantity(len(files), 'file')} from {shorten(writers)}"
-        with self._screen.progress(title, sum(size for _, size in files)) as self._hub.count:
+        with self._console.progress(title, sum(size for _, size in files)) as self._hub.count:
             return self._hosts.beside(fetch)[0]
 
     def _tell(self, report: Mapping[str, Any], elsewhere: Mapping[str, Any]) -> None:
@@ -191,35 +191,35 @@ class Sync:
         for kind, paths in report["lines"].items():
             if paths:
                 place = os.path.relpath(report["aside"], self._root)
-                self._screen.say(_LINES[kind].format(shorten(paths), place))
+                self._console.say(_LINES[kind].format(shorten(paths), place))
         if lacking := report["lacking"]:
             problem = lacking[0][3].replace("gone", "its host no longer has it, or cannot read it")
             paths = sorted({path for _, _, path, _ in lacking})
-            self._screen.say(f"{shorten(paths)} could not be fetched ({problem})")
+            self._console.say(f"{shorten(paths)} could not be fetched ({problem})")
         for name, found in elsewhere.items():
             entries = {p: one for p, one in listing_in(found or {}).items() if is_plain(p)}
             ours = {path: entry_at(Path(self._root), path) for path in entries}
             if paths := [path for path, one in entries.items() if not is_same(one, ours[path])]:
                 there = f"{self._first}/{paths[0]}"
                 command = rsync_command(Path(self._root, paths[0]), name, there, is_back=True)
-                self._screen.say(
+                self._console.say(
                     f"{name} has written {shorten(paths)} in its own {self._first}, outside the "
                     f"copy, so that has not come back: get it with {command}"
                 )
 
 
-def _check_reads(link: Link) -> None:
+def _check_reads(link: AgentConnection) -> None:
     """Let a mirror say which files its workers have read after they were replaced."""
     with suppress(ArignoteError):
         link.call("check_reads")
 
 
-def _end(link: Link) -> None:
+def _end(link: AgentConnection) -> None:
     with suppress(LostHostError):
         link.call("end_sync")
 
 
-def _clock_ahead(link: Link) -> float:
+def _clock_ahead(link: AgentConnection) -> float:
     """Return how far a host's clock is ahead of ours, from the fastest of a few round trips."""
     trials = []
     for _ in range(_CLOCK_TRIALS):

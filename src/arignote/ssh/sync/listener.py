@@ -1,4 +1,4 @@
-"""The socket on which an agent answers the workers of its user; see `worker/agent.py`."""
+"""The socket on which an agent answers the workers of its user; see `worker/agent_client.py`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from arignote.ssh.sync.calls import text_of
+from arignote.ssh.rpc import text_of
 
 _CREDENTIALS = struct.Struct("iII")
 

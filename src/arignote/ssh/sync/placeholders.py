@@ -17,9 +17,9 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
-from arignote.ssh.files.aside import Aside
-from arignote.ssh.files.listing import OURS, Entry
-from arignote.ssh.files.tree import Scan
+from arignote.ssh.disk.backups import Aside
+from arignote.ssh.disk.listing import OURS, Entry
+from arignote.ssh.disk.tree import Scan
 from arignote.ssh.worker.placeholders import is_placeholder, name_for
 
 AWAITED = "awaited-"

@@ -9,15 +9,15 @@ from pathlib import Path
 from typing import Any
 
 from arignote.base.errors import shorten
-from arignote.ssh.files.listing import entry_at, is_cache, is_log, is_plain
-from arignote.ssh.files.tree import Tree, names_in
+from arignote.ssh.disk.listing import entry_at, is_cache, is_log, is_plain
+from arignote.ssh.disk.tree import Tree, names_in
+from arignote.ssh.rpc import Calls
+from arignote.ssh.sync.absolute_writes import FirstPath
 from arignote.ssh.sync.barriers import Barriers
-from arignote.ssh.sync.calls import Calls
 from arignote.ssh.sync.changes import Change, change_in
+from arignote.ssh.sync.endpoint import Folder
 from arignote.ssh.sync.fetching import Fetcher
-from arignote.ssh.sync.first_path import FirstPath
-from arignote.ssh.sync.folder import Folder
-from arignote.ssh.sync.orders import in_order
+from arignote.ssh.sync.listing_order import in_order
 from arignote.ssh.sync.serving import BUSY, GONE
 from arignote.ssh.sync.stale import StaleReads
 

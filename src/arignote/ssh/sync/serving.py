@@ -9,10 +9,10 @@ from typing import Any
 
 import xxhash
 
-from arignote.ssh.files.listing import entry_of, has_only_folders_above, is_plain, why_it_stays
-from arignote.ssh.sync.calls import Answer
+from arignote.ssh.disk.listing import entry_of, has_only_folders_above, is_plain, why_it_stays
+from arignote.ssh.rpc import Answer
 from arignote.ssh.sync.disk import is_being_written
-from arignote.ssh.sync.folder import Folder
+from arignote.ssh.sync.endpoint import Folder
 
 GONE, BUSY = "gone", "busy"
 """The answers for a file that this host does not have, and for one that is being written."""

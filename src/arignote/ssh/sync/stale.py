@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from arignote.ssh.files.listing import is_log
+from arignote.ssh.disk.listing import is_log
 from arignote.ssh.sync.changes import Change
+from arignote.ssh.sync.endpoint import Folder
 from arignote.ssh.sync.fetching import Fetcher
-from arignote.ssh.sync.folder import Folder
 
 
 class StaleReads:

@@ -14,7 +14,7 @@ import torch.distributed as dist
 from arignote.base import internals
 from arignote.base.internals.ddp import Collective, patches_of_barriers, patches_of_process_group
 from arignote.base.internals.imports import after_import
-from arignote.ssh.worker.files import noting_write, patch_safetensors, patch_sqlite, paths
+from arignote.ssh.worker.file_patches import noting_write, patch_safetensors, patch_sqlite, paths
 
 _has_trained = False
 

@@ -18,8 +18,7 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 from arignote.base.control import PLACE_VARIABLE, die_with_parent, mark
-from arignote.ssh.host import keeper
-from arignote.ssh.worker import place as places
+from arignote.ssh.worker import rank_env, wrapper
 
 _PASSED_ON = (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1)
 
@@ -32,14 +31,14 @@ def start(
     Raises:
         SystemExit: the program has failed, and has said why.
     """
-    if (place := places.find()) is None:
+    if (place := rank_env.find()) is None:
         return {}
     _remove_log_folder(config)
     place.mention_options()
-    variables = {name: value for name in keeper.PLACE if (value := place.variables[name])}
-    variables |= places.enough_gpus(place)
+    variables = {name: value for name in wrapper.PLACE if (value := place.variables[name])}
+    variables |= rank_env.enough_gpus(place)
     rank, local_rank = int(variables["RANK"]), variables.get("LOCAL_RANK", "0")
-    mark(f"{keeper.LAUNCHED}{rank}_{time.time_ns()}")
+    mark(f"{wrapper.LAUNCHED}{rank}_{time.time_ns()}")
     # `torch.distributed.launch` passes the local rank as an argument.
     arguments = [
         one.replace("${local_rank}", local_rank) if isinstance(one, str) else one
@@ -51,7 +50,7 @@ def start(
     variables[PLACE_VARIABLE] = json.dumps(place._replace(is_passed_on=True))
     code = _run([entrypoint, *map(str, arguments)], {**os.environ, **variables})
     if code < 0:
-        place.mark(f"{keeper.KILLED}{-code}")
+        place.mark(f"{wrapper.KILLED}{-code}")
     if code == -signal.SIGINT:
         # A shell only leaves its script after Ctrl-C if its command has died of that signal.
         with suppress(ValueError):

@@ -10,8 +10,8 @@ from posix import lstat, mkdir, mknod, readlink, unlink
 from posix import stat as real_stat
 from typing import Any
 
-from arignote.ssh.worker.agent import Agent
-from arignote.ssh.worker.elsewhere import Elsewhere
+from arignote.ssh.worker.agent_client import Agent
+from arignote.ssh.worker.external_writes import ExternalWrites
 from arignote.ssh.worker.placeholders import is_placeholder, properties_in
 
 _CHUNK_BYTES = 1 << 20
@@ -21,11 +21,11 @@ _MOST_MISSES = 100
 
 
 class Paths:
-    """The slow paths of the patches in `files.py`."""
+    """The slow paths of the patches in `file_patches.py`."""
 
     def __init__(self, agent: Agent) -> None:
         self.agent = agent
-        self.elsewhere = Elsewhere(agent)
+        self.elsewhere = ExternalWrites(agent)
         self.misses: Counter[str] = Counter()
 
     def placeholder_at(self, path: Any, dir_fd: int | None = None) -> str:

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import xxhash
 
-from arignote.ssh.files import listing
+from arignote.ssh.disk import listing
 from arignote.ssh.python import receiver
 from arignote.ssh.python.contents import Contents, File, interpreter, version_in
 from arignote.ssh.python.installed import is_in_site, search_path
@@ -33,7 +33,7 @@ _CERTIFICATES = ("/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bu
 _LOADED = "; print(*(getattr(m, '__file__', '') for m in sys.modules.values()), sep='\\n')"
 
 
-class Parcel:
+class Bundle:
     """A copy as `receiver.py` builds it. Its paths are relative to the copy's folder.
 
     Attributes:

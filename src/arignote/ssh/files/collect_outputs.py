@@ -11,8 +11,10 @@ from pathlib import Path
 from typing import TypeVar
 
 from arignote.base.errors import quantity, shorten
-from arignote.ssh.files.aside import Aside
-from arignote.ssh.files.listing import (
+from arignote.ssh.connection import AgentConnection
+from arignote.ssh.console import Console
+from arignote.ssh.disk.backups import Aside
+from arignote.ssh.disk.listing import (
     OURS,
     Entry,
     Listing,
@@ -24,25 +26,23 @@ from arignote.ssh.files.listing import (
     is_same,
     listing_in,
 )
-from arignote.ssh.files.places import Place
+from arignote.ssh.files.external_roots import ExternalRoot
 from arignote.ssh.hosts import Hosts
-from arignote.ssh.link import Link
-from arignote.ssh.screen import Screen
 from arignote.ssh.sync.placeholders import move
 
 T = TypeVar("T")
 
 
-class Returns:
+class OutputCollector:
     """New files go to their place, and all others to `.arignote/aside` of the working folder."""
 
-    def __init__(self, hosts: Hosts, screen: Screen, working: Path) -> None:
-        self._hosts, self._screen, self._working = hosts, screen, working
+    def __init__(self, hosts: Hosts, console: Console, working: Path) -> None:
+        self._hosts, self._console, self._working = hosts, console, working
         self._aside = Aside(working / OURS / "aside")
         self._brought: dict[Path, tuple[str, Entry | None]] = {}
         """After a restart, the host that has written one of these files may write it again."""
 
-    def bring(self, place: Place, name: str, copy: str) -> None:
+    def bring(self, place: ExternalRoot, name: str, copy: str) -> None:
         """Fetch what a host has written in its `copy` of a place.
 
         Raises:
@@ -70,15 +70,15 @@ class Returns:
             fields = {"written": settled, "rejected": kept}
             self._ask(name, lambda link: link.call("settle_mirror", original=original, **fields))
         if named := [path for path in kept if not is_log(path)]:
-            self._screen.say(
+            self._console.say(
                 f"{name} has written {shorten(named)} in its copy of {place.root}; outside this "
                 "folder we only add files to the folders that you have named, so its version is in "
                 f"{os.path.relpath(self._aside.folder, self._working)}"
             )
         if stayed:
-            self._screen.say(f"{shorten(stayed)} cannot come back from {name}:{copy}")
+            self._console.say(f"{shorten(stayed)} cannot come back from {name}:{copy}")
 
-    def _fetch(self, place: Place, name: str, files: Listing, folder: Path) -> list[str]:
+    def _fetch(self, place: ExternalRoot, name: str, files: Listing, folder: Path) -> list[str]:
         """Write the files into `folder` under their numbers; return those that are not whole."""
         number, paths, failed = 0, list(files), list[str]()
 
@@ -92,7 +92,7 @@ class Returns:
                 failed.extend(paths[number : number + 1])
             number += not data
 
-        def fetch(link: Link) -> Sequence[str]:
+        def fetch(link: AgentConnection) -> Sequence[str]:
             link.on_transfer = receive
             try:
                 return list(link.call("send_back", original=str(place.root), paths=paths))
@@ -100,11 +100,11 @@ class Returns:
                 link.on_transfer = lambda _: None
 
         title = f"fetching {quantity(len(files), 'file')} of {place.root} from {name}"
-        with self._screen.progress(title, sum(one.size for one in files.values())) as advance:
+        with self._console.progress(title, sum(one.size for one in files.values())) as advance:
             unread = self._ask(name, fetch)
         return sorted({*unread, *failed, *paths[number:]})
 
-    def _put(self, place: Place, name: str, path: str, entry: Entry, source: Path) -> bool:
+    def _put(self, place: ExternalRoot, name: str, path: str, entry: Entry, source: Path) -> bool:
         """Give a file its place; return False if it had to go aside."""
         target = place.root / path
         with suppress(OSError):
@@ -125,5 +125,5 @@ class Returns:
         self._aside.keep(source, f"{label}{target}")
         return False
 
-    def _ask(self, name: str, function: Callable[[Link], T]) -> T:
+    def _ask(self, name: str, function: Callable[[AgentConnection], T]) -> T:
         return self._hosts.each(function, [name])[name]

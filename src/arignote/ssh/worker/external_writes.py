@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 
-from arignote.ssh.worker.agent import Agent
+from arignote.ssh.worker.agent_client import Agent
 
 _NO_RESULT = re.compile(
     r"^/(dev|proc|sys|run)/|\.(lock|log)$|tfevents"
@@ -16,17 +16,19 @@ _MOST_FOLDERS, _MOST_FILES = 50, 4
 """We note some files in each folder, since the first may be a temporary one."""
 
 
-class Elsewhere:
+class ExternalWrites:
     """Tells the agent of a few such files."""
 
     def __init__(self, agent: Agent) -> None:
         self._agent = agent
+        self._control = os.path.realpath(os.environ["ARIGNOTE_CONTROL"])
+        """The folder of our own marks, of which each host has its own."""
         self._noted: dict[str, set[str]] = {}
 
     def note(self, path: str) -> None:
         """The worker is about to write this file, whose folder is given without links."""
         root, first = self._agent.root, self._agent.first
-        if path.startswith((f"{root}/", f"{first or root}/")):
+        if path.startswith((f"{root}/", f"{first or root}/", f"{self._control}/")):
             return
         # Our mirrors lie in a cache, and a path such as ../runs leads to a folder beside one.
         if _NO_RESULT.search(path.rpartition("/arignote/mirrors")[2]):

@@ -2,7 +2,7 @@
 
 A command may be a chain, such as a shell, `accelerate launch` and a script. Each Python in it takes
 the place from its parent, until one creates a process group. The children of that one are not the
-worker. The processes leave marks in the worker's folder, which `host/keeper.py` describes.
+worker. The processes leave marks in the worker's folder, which `worker/wrapper.py` describes.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from typing import NamedTuple
 from arignote.base.control import PLACE_VARIABLE
 from arignote.base.internals import launchers
 from arignote.base.internals.imports import after_import
-from arignote.ssh.host import keeper
+from arignote.ssh.worker import wrapper
 
 _STARTED = "ARIGNOTE_STARTED"
 _ADDRESS = ("MASTER_ADDR", "MASTER_PORT")
@@ -28,7 +28,7 @@ _SAID = "said"
 
 
 class Place(NamedTuple):
-    """What the keeper has told the worker's processes."""
+    """What the wrapper has told the worker's processes."""
 
     folder: str
     variables: dict[str, str | None]
@@ -64,7 +64,7 @@ def find() -> Place | None:
         return None
     place = Place(*json.loads(os.environ[PLACE_VARIABLE]))
     # A script may have copied its variables before it created its group.
-    is_taken = any(map(keeper.is_alive, keeper.numbers(place.folder, keeper.GROUP)))
+    is_taken = any(map(wrapper.is_alive, wrapper.numbers(place.folder, wrapper.GROUP)))
     return None if is_taken or not os.path.isdir(place.folder) else place
 
 
@@ -113,7 +113,7 @@ def _undo_launcher(place: Place) -> None:
 def enough_gpus(place: Place) -> dict[str, str]:
     """Return the variables that give each worker a GPU, if the command has listed too few."""
     workers, restored = int(place.variables["LOCAL_WORLD_SIZE"] or 1), {}
-    for name in keeper.VISIBLE:
+    for name in wrapper.VISIBLE:
         listed, ours = os.environ.get(name, ""), place.variables[name]
         # A list that hides all GPUs asks for the CPU.
         if listed not in ("", "-1", ours) and len(listed.split(",")) < workers:
@@ -129,18 +129,18 @@ def enough_gpus(place: Place) -> dict[str, str]:
 def _note_processes(place: Place) -> None:
     """Let the launcher find this process, and learn if a signal kills a child that trains."""
     pid = os.getpid()
-    place.mark(f"{keeper.RUNNING}{pid}")
+    place.mark(f"{wrapper.RUNNING}{pid}")
 
     @atexit.register
     def unmark() -> None:
         if os.getpid() == pid:
             with suppress(OSError):
-                os.unlink(f"{place.folder}/{keeper.RUNNING}{pid}")
+                os.unlink(f"{place.folder}/{wrapper.RUNNING}{pid}")
 
     def ended(child: int, code: int) -> None:
         # A launcher would turn the signal into the exit code 1, after which we do not restart.
-        if code < 0 and child in keeper.numbers(place.folder, keeper.GROUP):
-            place.mark(f"{keeper.KILLED}{-code}")
+        if code < 0 and child in wrapper.numbers(place.folder, wrapper.GROUP):
+            place.mark(f"{wrapper.KILLED}{-code}")
 
     launchers.patch_of_wait(lambda: subprocess.Popen, ended).hold()
     after_import("psutil", launchers.patch_of_wait(_process_of_psutil, ended).hold)
@@ -154,12 +154,12 @@ def _watch_groups(place: Place) -> None:
     def created(size: int) -> None:
         _keep(size)
         if os.environ.get(_STARTED) == str(os.getpid()):
-            place.mark(f"{keeper.GROUP}{os.getpid()}")
+            place.mark(f"{wrapper.GROUP}{os.getpid()}")
         if str(size) == place.variables["WORLD_SIZE"]:
-            place.mark(f"{keeper.TRAINING}{earlier}")
+            place.mark(f"{wrapper.TRAINING}{earlier}")
 
     # torchrun's store outlives a training, and gloo would find the earlier one's addresses there.
-    if earlier := len(keeper.numbers(place.folder, keeper.TRAINING)):
+    if earlier := len(wrapper.numbers(place.folder, wrapper.TRAINING)):
         launchers.patch_of_group_keys(f"training-{earlier}").hold()
     launchers.patch_of_default_group(created).hold()
 

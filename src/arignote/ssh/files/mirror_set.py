@@ -11,19 +11,20 @@ from pathlib import Path
 from typing import Any
 
 from arignote.base.errors import UserError, quantity, shorten
-from arignote.ssh.files import caches, refusals, tree
-from arignote.ssh.files.listing import LEADS_OUTSIDE, parent_of, why_it_stays
-from arignote.ssh.files.transfer import carry, seconds_for
-from arignote.ssh.files.tree import Scan, Tree
+from arignote.ssh.connection import AgentConnection
+from arignote.ssh.console import Console, duration
+from arignote.ssh.disk import tree
+from arignote.ssh.disk.listing import LEADS_OUTSIDE, parent_of, why_it_stays
+from arignote.ssh.disk.tree import Scan, Tree
+from arignote.ssh.files import caches, refusals
+from arignote.ssh.files.transfer import seconds_for, upload
 from arignote.ssh.hosts import Hosts
-from arignote.ssh.link import Link
-from arignote.ssh.screen import Screen, duration
 
 Relink = Callable[[Mapping[str, str]], Mapping[str, Mapping[str, str]]]
 """Given the targets of the links that lead outside, returns those that each host gets."""
 
 
-class Copies:
+class MirrorSet:
     """The mirrors of the folder `root` on the hosts with these `names`.
 
     Attributes:
@@ -33,9 +34,9 @@ class Copies:
     """
 
     def __init__(
-        self, hosts: Hosts, screen: Screen, root: Path, names: Sequence[str], run: str
+        self, hosts: Hosts, console: Console, root: Path, names: Sequence[str], run: str
     ) -> None:
-        self._hosts, self._screen, self._run = hosts, screen, run
+        self._hosts, self._console, self._run = hosts, console, run
         self.root, self.names = root, names
         self.paths: dict[str, str] = {}
         self.tree: Tree = {}
@@ -45,7 +46,7 @@ class Copies:
         """The sizes of the files that each host needs."""
         self._withheld: dict[str, list[str]] = {}
 
-    def open(self, link: Link) -> None:
+    def open(self, link: AgentConnection) -> None:
         """Let a new agent lock its mirror."""
         # Hosts that share a home folder, and launchers on several machines, get their own.
         digest = hashlib.sha256(ascii([platform.node(), str(self.root), link.name]).encode())
@@ -81,7 +82,7 @@ class Copies:
         self.tree = tree.relinked(whole, used.links, common)
         self.left_out = used.left_out | dict.fromkeys(used.links.keys() - common, LEADS_OUTSIDE)
 
-        def prepare(link: Link) -> str:
+        def prepare(link: AgentConnection) -> str:
             its = tree.relinked(whole, used.links, targets[link.name])
             digests = {folder: tree.digest(packed) for folder, packed in its.items()}
             differing = filter(its.__contains__, self._call(link, "compare", digests=digests))
@@ -96,12 +97,12 @@ class Copies:
             )
 
         for line in filter(None, self._hosts.each(prepare, self.names).values()):
-            self._screen.say(line)
+            self._console.say(line)
 
     def send(self, outside: str = "") -> None:
         """Send the files that `compare` has found; see `send_files` for `outside`."""
         if files := {name: some for name, some in self._files.items() if some}:
-            send_files(self._hosts, self._screen, self.root, files, self.paths, outside)
+            send_files(self._hosts, self._console, self.root, files, self.paths, outside)
         self._hosts.each(
             lambda link: self._call(link, "commit", withheld=self._withheld[link.name]), self.names
         )
@@ -118,13 +119,13 @@ class Copies:
             else:
                 self._files[name][path] = entries[path].size
 
-    def _call(self, link: Link, method: str, **fields: object) -> Any:
+    def _call(self, link: AgentConnection, method: str, **fields: object) -> Any:
         return link.call("mirror", original=str(self.root), method=method, fields=fields)
 
 
 def send_files(
     hosts: Hosts,
-    screen: Screen,
+    console: Console,
     root: Path,
     files: Mapping[str, Mapping[str, int]],
     folders: Mapping[str, str],
@@ -143,14 +144,14 @@ def send_files(
         trials = hosts.each(lambda link: seconds_for(link, sizes[link.name]), files)
         title += f", in about {duration(max(trials.values()))}"
 
-    def send(link: Link) -> None:
+    def send(link: AgentConnection) -> None:
         if (program := next(filter(shutil.which, link.facts.programs), None)) is None:
             raise UserError(
                 f"this host and {link.name} have neither rsync nor tar in common: run `sudo "
                 f"apt install rsync` on both; {refusals.NO_COPY}"
             )
         paths, there = list(files[link.name]), folders[link.name]
-        carry(link, program, paths, root, there, advance, follows_links=bool(outside))
+        upload(link, program, paths, root, there, advance, follows_links=bool(outside))
 
-    with screen.progress(title, sum(sizes.values())) as advance:
+    with console.progress(title, sum(sizes.values())) as advance:
         hosts.each(send, files)

@@ -21,9 +21,9 @@ from arignote.base.errors import ArignoteError, UserError
 from arignote.launch.hosts import is_here
 from arignote.ssh import login
 from arignote.ssh.channel import SILENT_SECONDS, Channel, Kind, message_in
-from arignote.ssh.crashes import crashes_in
-from arignote.ssh.host.facts import Facts
-from arignote.ssh.sync.calls import Calls
+from arignote.ssh.facts import Facts
+from arignote.ssh.rpc import Calls
+from arignote.ssh.tracebacks import crashes_in
 
 _LOGIN_SECONDS = 60.0
 _ANSWER_SECONDS = 600.0
@@ -56,7 +56,7 @@ class Event(NamedTuple):
 Events = queue.SimpleQueue[Event]
 
 
-class Link:
+class AgentConnection:
     """The connection to one host, on which `sh` runs until an agent replaces it.
 
     Call `log_in` first; `close` may be called at any time.

@@ -17,10 +17,10 @@ from typing import Any
 from arignote.base.errors import UserError
 from arignote.config.settings import Launch
 from arignote.ssh import login
-from arignote.ssh.link import Event, Events, Link, LostHostError, with_advice
-from arignote.ssh.python import fitness
+from arignote.ssh.connection import AgentConnection, Event, Events, LostHostError, with_advice
+from arignote.ssh.python import compatibility
+from arignote.ssh.python.bundle import Bundle, receiver_source
 from arignote.ssh.python.contents import File, interpreter, version_in
-from arignote.ssh.python.parcel import Parcel, receiver_source
 from arignote.ssh.python.receiver import LIBRARIES, ROOT
 
 _CHUNK_BYTES = 1 << 20
@@ -33,12 +33,12 @@ class ChangedError(Exception):
     """A file has changed since it was listed. The argument is its path."""
 
 
-class Delivery:
-    """The way of one parcel to one host: call `prepare`, then `send`, and `close` at any time."""
+class Upload:
+    """The way of one bundle to one host: call `prepare`, then `send`, and `close` at any time."""
 
-    def __init__(self, name: str, parcel: Parcel, settings: Launch, events: Events) -> None:
-        self._name, self._parcel, self._settings, self._events = name, parcel, settings, events
-        self._link = Link(name, events)
+    def __init__(self, name: str, bundle: Bundle, settings: Launch, events: Events) -> None:
+        self._name, self._bundle, self._settings, self._events = name, bundle, settings, events
+        self._link = AgentConnection(name, events)
         self._is_closed = False
         self._moved_at = time.monotonic()
 
@@ -85,13 +85,13 @@ class Delivery:
         self._link.close()
         if self._is_closed:
             raise LostHostError(self._link.why_closed)
-        self._link = Link(self._name, self._events)
+        self._link = AgentConnection(self._name, self._events)
         self._link.log_in()
 
     def _ask(self, *lines: str) -> str:
         python = f'"$starter"/{ROOT}{shlex.quote(interpreter())} -SIB -Xutf8'
         shared = (
-            f'cache={login.COPIES}; starter="$cache"/starter-{self._parcel.starter_name}',
+            f'cache={login.COPIES}; starter="$cache"/starter-{self._bundle.starter_name}',
             f'run() {{ LD_LIBRARY_PATH="$starter/{LIBRARIES}:$LD_LIBRARY_PATH" {python} "$@"; }}',
         )
         return self._link.ask(login.script(*shared, *lines))
@@ -107,13 +107,13 @@ class Delivery:
             f"{{ set -f; echo; echo {login.GREETING} $said; }}; exit",
         )
         self._checked(answer)
-        self._write(len(self._parcel.order).to_bytes(8, "big") + self._parcel.order)
+        self._write(len(self._bundle.order).to_bytes(8, "big") + self._bundle.order)
         _, files, size = self._answer()
         return files, size
 
     def _examine(self) -> bool:
         """Raise a UserError if the host is unfit; return whether it has the starter."""
-        questions = [f"$({{ {one}; }} 2>&1 || echo FAILED) '|'" for one in fitness.QUESTIONS]
+        questions = [f"$({{ {one}; }} 2>&1 || echo FAILED) '|'" for one in compatibility.QUESTIONS]
         *answers, has_starter = self._ask(
             '(umask 077; mkdir -p "$cache"); set -f; echo',
             """run -c 'import ctypes' </dev/null >/dev/null 2>&1 || rm -rf "$starter" """,
@@ -121,24 +121,24 @@ class Delivery:
         ).split("|")
         # musl's ldd fails after it has said its name.
         answers = ["" if "FAILED" in one and "musl" not in one else one.strip() for one in answers]
-        machine = fitness.Machine(*answers)
+        machine = compatibility.Machine(*answers)
         is_strict = self._settings.check_hosts
         # Only a few files may need that glibc, and a container may make up for an old driver.
-        glibc = self._parcel.glibc if is_strict else ((), "")
+        glibc = self._bundle.glibc if is_strict else ((), "")
         may_use_gpus = is_strict and self._settings.devices != ["cpu"]
         if why := machine.why_unfit(glibc, may_use_gpus=may_use_gpus):
-            raise fitness.unfit(self._name, why)
+            raise compatibility.unfit(self._name, why)
         # With a starter, the host may have most files, and only the receiver can tell.
-        files = *self._parcel.files.values(), *self._parcel.starter.values()
+        files = *self._bundle.files.values(), *self._bundle.starter.values()
         if not has_starter and (size := sum(one[0] for _, one in files)) > machine.free_bytes:
-            raise fitness.too_full(self._name, machine.free_bytes, size)
+            raise compatibility.too_full(self._name, machine.free_bytes, size)
         return bool(has_starter)
 
     def _send_starter(self) -> None:
         """Unpack the starter under another name first. tar reads until the connection ends."""
         archive = io.BytesIO()
         with tarfile.open(fileobj=archive, mode="w", format=tarfile.GNU_FORMAT) as tar:
-            for path, (source, file) in self._parcel.starter.items():
+            for path, (source, file) in self._bundle.starter.items():
                 member = tarfile.TarInfo(path)
                 member.size, member.mode = file[0], 0o755
                 tar.addfile(member, io.BytesIO(b"".join(_chunks(source, file, 0))))
@@ -164,7 +164,7 @@ class Delivery:
             self._say(f"waiting for another copy to {self._name} to end")
         while answer == ["waiting"]:
             answer = self._answer()
-        files, waiting = list(self._parcel.files.values()), bytearray()
+        files, waiting = list(self._bundle.files.values()), bytearray()
 
         def flush() -> None:
             self._write(bytes(waiting))
@@ -196,12 +196,12 @@ class Delivery:
     def _checked(self, text: str) -> list[Any]:
         """Decode an answer of the receiver; any other text is the last words of its Python."""
         if not text.startswith('["'):
-            raise fitness.unfit(self._name, text[-200:] or "Python was killed")
+            raise compatibility.unfit(self._name, text[-200:] or "Python was killed")
         kind, *fields = answer = json.loads(text)
         if kind == "full":
-            raise fitness.too_full(self._name, *fields)
+            raise compatibility.too_full(self._name, *fields)
         if kind == "unfit":
-            raise fitness.unfit(self._name, *fields)
+            raise compatibility.unfit(self._name, *fields)
         if kind == "error":
             raise self._failure(*fields)
         return list(answer)

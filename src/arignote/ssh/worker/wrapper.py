@@ -1,9 +1,9 @@
 """What torchrun starts in a worker's place: it runs the command, and notes how that ends.
 
-    python keeper.py
+    python wrapper.py
 
 torchrun would mix the workers' output, read the script's arguments as its own, and report an end
-only after it has killed the other workers. So the keeper always exits with 0, and the launcher
+only after it has killed the other workers. So the wrapper always exits with 0, and the launcher
 decides when the others end. It runs before every worker, so it only imports what starts quickly.
 """
 
@@ -75,7 +75,7 @@ def _mark(name: str) -> None:
 def _become_worker(folder: str, rank: int) -> None:
     _die_with_parent()
     os.setpgid(0, 0)
-    with open(f"{folder}/{JOB}", "rb") as file:  # noqa: PTH123
+    with open(f"{folder}/{JOB}", "rb") as file:
         arguments, variables, is_command = json.load(file)
     for descriptor, mode in enumerate((os.O_RDONLY, os.O_WRONLY, os.O_WRONLY)):
         stream = os.open(f"{folder}/{stream_file(rank, descriptor)}", mode | os.O_NOCTTY)
@@ -86,7 +86,7 @@ def _become_worker(folder: str, rank: int) -> None:
     for number in (signal.SIGPIPE, signal.SIGXFSZ):
         signal.signal(number, signal.SIG_DFL)
     own = f"{folder}/{PROCESS}{os.getpid()}"
-    os.mkdir(own)  # noqa: PTH102
+    os.mkdir(own)
     environment = {**os.environ, **variables, "ARIGNOTE_STARTED": str(os.getpid())}
     place = {name: environment.get(name) for name in (*PLACE, *VISIBLE, "ACCELERATE_USE_CPU")}
     environment["ARIGNOTE_PLACE"] = json.dumps([own, place, is_command])
@@ -118,7 +118,7 @@ def main() -> None:
     _mark(f"{folder}/{ENDED}{rank}_{_code_of_training(own, code)}")
     # Another process may get the worker's id.
     with suppress(FileNotFoundError):
-        os.rename(own, f"{folder}/former-{rank}")  # noqa: PTH104
+        os.rename(own, f"{folder}/former-{rank}")
 
 
 if __name__ == "__main__":

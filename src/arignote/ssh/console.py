@@ -16,7 +16,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 
 from arignote.base.wording import ALONE
-from arignote.ssh.repeats import Repeats, continues
+from arignote.ssh.log_dedup import Repeats, continues
 
 _HOLD_SECONDS = 3.0
 """Other workers' lines wait so long, since they may turn out to repeat or to follow a failure."""
@@ -71,7 +71,7 @@ class _Source:
         return taken
 
 
-class Screen:
+class Console:
     """The launcher's stdout and stderr. Only the main thread calls these methods."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:

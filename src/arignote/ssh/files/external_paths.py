@@ -17,9 +17,10 @@ from pathlib import Path
 from typing import Any
 
 from arignote.base.errors import UserError, shorten
-from arignote.ssh.files import refusals, tree
-from arignote.ssh.files.copies import Copies
-from arignote.ssh.files.listing import (
+from arignote.ssh.connection import AgentConnection, LostHostError
+from arignote.ssh.console import Console
+from arignote.ssh.disk import tree
+from arignote.ssh.disk.listing import (
     Type,
     entry_at,
     is_log,
@@ -28,12 +29,18 @@ from arignote.ssh.files.listing import (
     listing_in,
     parent_of,
 )
-from arignote.ssh.files.named import Named, is_folder, paths_in, rewritten
-from arignote.ssh.files.places import Amount, Place, PlaceScan, measure, places_for
-from arignote.ssh.files.returns import Returns
+from arignote.ssh.files import refusals
+from arignote.ssh.files.argument_paths import Named, is_folder, paths_in, rewritten
+from arignote.ssh.files.collect_outputs import OutputCollector
+from arignote.ssh.files.external_roots import (
+    Amount,
+    ExternalRoot,
+    ExternalScan,
+    measure,
+    places_for,
+)
+from arignote.ssh.files.mirror_set import MirrorSet
 from arignote.ssh.hosts import Hosts
-from arignote.ssh.link import Link, LostHostError
-from arignote.ssh.screen import Screen
 
 
 @dataclass
@@ -45,10 +52,10 @@ class _Host:
     """The named paths that it has itself, each with its form without links there."""
     spellings: set[str] = field(default_factory=set)
     """The paths that it has as the user has written them."""
-    copied: list[tuple[Place, Copies]] = field(default_factory=list)
+    copied: list[tuple[ExternalRoot, MirrorSet]] = field(default_factory=list)
 
 
-class Outside:
+class ExternalPaths:
     """The outside paths of a run whose working folder `root` has mirrors on the hosts in `names`.
 
     The first start chooses them. Only the main thread calls these methods, except for `open`.
@@ -57,14 +64,14 @@ class Outside:
     def __init__(
         self,
         hosts: Hosts,
-        screen: Screen,
+        console: Console,
         root: Path,
         words: Sequence[str],
         names: Sequence[str],
         run: str,
         most_gb: float,
     ) -> None:
-        self._hosts, self._screen, self._root, self._words = hosts, screen, root, words
+        self._hosts, self._console, self._root, self._words = hosts, console, root, words
         self._run, self._most_gb = run, most_gb
         self._of = {name: _Host() for name in names}
         self._named = [list(paths_in(word, root)) if names else [] for word in words]
@@ -76,10 +83,10 @@ class Outside:
         """The named paths, each with the reason why it is never copied, or an empty text."""
         self._absent: set[Path] = set()
         """The named paths that this host has lacked so far."""
-        self._copied: list[tuple[Place, Copies]] = []
-        self._returns = Returns(hosts, screen, root)
+        self._copied: list[tuple[ExternalRoot, MirrorSet]] = []
+        self._returns = OutputCollector(hosts, console, root)
 
-    def open(self, link: Link) -> None:
+    def open(self, link: AgentConnection) -> None:
         """Let a new agent lock its mirrors."""
         for _, copies in self._of[link.name].copied:
             copies.open(link)
@@ -97,7 +104,7 @@ class Outside:
             self._choose()
         else:
             for place, copies in self._copied:
-                copies.compare(lambda scan: dict(scan.folders()), scan=PlaceScan(place))
+                copies.compare(lambda scan: dict(scan.folders()), scan=ExternalScan(place))
             # The run may have created its folder for checkpoints, which all hosts now need.
             appeared = [path for path in self._absent if os.access(path, os.F_OK)]
             self._absent -= set(appeared)
@@ -196,7 +203,7 @@ class Outside:
                     if isinstance(error, LostHostError) and not is_last:
                         raise
                     failed.add(name)
-                    self._screen.say(
+                    self._console.say(
                         f"what the run has written in {name}:{copies.paths[name]} has not come "
                         f"back ({error})"
                     )
@@ -244,20 +251,20 @@ class Outside:
             lacking = [name for name, host in self._of.items() if path not in host.own]
             if why and lacking and (why != refusals.SYSTEM or is_folder(path)):
                 advice = f"copy it with {refusals.rsync_command(path, lacking[0])}"
-                self._screen.remark(
+                self._console.remark(
                     f"{path} is not copied ({why}), and is missing on {shorten(lacking)}: if the "
                     "script reads it there, "
                     + ("name a folder within it" if why == refusals.HOME else advice)
                 )
 
-    def _choose_for(self, place: Place) -> None:
+    def _choose_for(self, place: ExternalRoot) -> None:
         """Decide for each host whether it uses its own files, gets a copy, or must do without."""
         names = [n for n in self._of if not all(self._in_copy(n, path) for path in place.paths)]
         if not names:
             return
-        scan = PlaceScan(place)
+        scan = ExternalScan(place)
 
-        def ask(link: Link) -> Any:
+        def ask(link: AgentConnection) -> Any:
             paths = [self._of[link.name].own.get(path) for path in place.paths]
             return link.call("measure", paths=paths) if all(paths) else None
 
@@ -271,11 +278,11 @@ class Outside:
             if not theirs or (ours.files and not theirs.files and found is not None):
                 lacking.append(name)
             elif not (ours.is_whole and theirs.is_whole):
-                self._screen.remark(f"{name} uses its own {place}, which is too large to compare")
+                self._console.remark(f"{name} uses its own {place}, which is too large to compare")
             elif theirs != ours:
                 own = self._of[name].own
                 path = next(iter(place.paths)) if len(place.paths) == 1 else place.root
-                self._screen.remark(
+                self._console.remark(
                     f"{name} uses its own {place}, whose files differ: {theirs} there, and {ours} "
                     "here; if the script reads them there, make them equal with "
                     f"{refusals.rsync_command(path, name, own.get(path, ''))}, and delete the rest"
@@ -294,14 +301,16 @@ class Outside:
         else:
             return
         path = next(iter(place.paths)) if len(place.paths) == 1 else place.root
-        self._screen.remark(
+        self._console.remark(
             f"{place} is not copied ({why}), and is missing on {shorten(lacking)}: if the script "
             f"reads it there, {advice}copy it with {refusals.rsync_command(path, lacking[0])}"
         )
 
-    def _copy(self, place: Place, names: list[str], scan: PlaceScan, found: tree.Tree) -> str:
+    def _copy(
+        self, place: ExternalRoot, names: list[str], scan: ExternalScan, found: tree.Tree
+    ) -> str:
         """Prepare the mirrors of a place; return the problem, such as a full disk, if any."""
-        copies = Copies(self._hosts, self._screen, place.root, names, self._run)
+        copies = MirrorSet(self._hosts, self._console, place.root, names, self._run)
         try:
             self._hosts.each(copies.open, names)
             copies.compare(lambda _: found, scan=scan)
@@ -312,7 +321,7 @@ class Outside:
             self._of[name].copied.append((place, copies))
             for path in place.paths:
                 self._of[name].own.pop(path, None)
-        self._screen.remark(
+        self._console.remark(
             f"{place} is missing on {shorten(names)}, so the script gets a copy of it there"
         )
         return ""
@@ -332,9 +341,9 @@ class Outside:
         copy = None if self._paths.get(path) else self._in_copy(name, path)
         return copy or self._of[name].own.get(path)
 
-    def _name_changed(self, place: Place, copies: Copies) -> None:
+    def _name_changed(self, place: ExternalRoot, copies: MirrorSet) -> None:
         """A worker that has read one of these files in a copy has silently got an old version."""
-        now, _ = self._hosts.beside(lambda: dict(PlaceScan(place).folders()))
+        now, _ = self._hosts.beside(lambda: dict(ExternalScan(place).folders()))
         folders = [folder for folder, packed in copies.tree.items() if now.get(folder) != packed]
         new = tree.unpacked(now, folders)
         if paths := [
@@ -342,7 +351,7 @@ class Outside:
             for path, old in tree.unpacked(copies.tree, folders).items()
             if old.type == Type.FILE and not (is_same(old, new.get(path, old)) or is_log(path))
         ]:
-            self._screen.say(
+            self._console.say(
                 f"{shorten(sorted(paths))} in {place.root} changed here during the run, but not in "
                 f"the copy on {shorten(copies.names)}: if the script reads what it has written, "
                 "let it write into the working folder"
@@ -370,7 +379,7 @@ class Outside:
             ]:
                 real = self._hosts.each(methodcaller("call", "real_paths", paths=[there]), [name])
                 command = refusals.rsync_command(here, name, real[name][0], is_back=True)
-                self._screen.say(
+                self._console.say(
                     f"{name} has written {shorten(files)} in its own {there}, so that has not come "
                     f"back: get it with {command}"
                 )

@@ -16,7 +16,7 @@ from contextlib import suppress
 from functools import cache, partial, wraps
 from typing import Any
 
-from arignote.ssh.worker import agent
+from arignote.ssh.worker import agent_client
 from arignote.ssh.worker.listings import Listings
 from arignote.ssh.worker.paths import Paths, status_of, with_time_of_writing
 from arignote.ssh.worker.placeholders import is_placeholder
@@ -32,7 +32,7 @@ _ARRIVAL_NS = 1_000_000
 @cache
 def paths() -> Paths:
     """Return the process's only `Paths`."""
-    found = agent.find()
+    found = agent_client.find()
     assert found is not None
     return Paths(found)
 

@@ -24,8 +24,8 @@ from typing import IO
 
 import xxhash
 
-from arignote.ssh.files import hub_cache, listing
-from arignote.ssh.files.listing import CACHES, Listing, entry_of
+from arignote.ssh.disk import hub_cache, listing
+from arignote.ssh.disk.listing import CACHES, Listing, entry_of
 from arignote.ssh.worker.placeholders import is_placeholder
 
 Tree = dict[str, bytes]

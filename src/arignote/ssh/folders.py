@@ -14,17 +14,17 @@ from typing import Any
 
 from arignote.base.errors import ArignoteError, UserError, shorten
 from arignote.launch.hosts import Host
+from arignote.ssh.connection import AgentConnection
+from arignote.ssh.console import Console
+from arignote.ssh.disk.backups import Aside
+from arignote.ssh.disk.listing import OURS
+from arignote.ssh.disk.tree import Scan, Tree
 from arignote.ssh.files import checkpoints, missing, refusals
-from arignote.ssh.files.aside import Aside
-from arignote.ssh.files.copies import Copies
+from arignote.ssh.files.external_paths import ExternalPaths
 from arignote.ssh.files.hub_copies import HubCopies
-from arignote.ssh.files.listing import OURS
-from arignote.ssh.files.outside import Outside
-from arignote.ssh.files.tree import Scan, Tree
+from arignote.ssh.files.mirror_set import MirrorSet
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.job import Job, moved
-from arignote.ssh.link import Link
-from arignote.ssh.screen import Screen
 from arignote.ssh.sync.launcher import Sync
 from arignote.ssh.sync.placeholders import repair
 
@@ -35,8 +35,8 @@ _MOST_ERROR_BYTES = 8192
 class Folders:
     """The working folder of each host: the user's own, a mirror, or that with the same path."""
 
-    def __init__(self, hosts: Hosts, screen: Screen, job: Job) -> None:
-        self._hosts, self._screen, self._job = hosts, screen, job
+    def __init__(self, hosts: Hosts, console: Console, job: Job) -> None:
+        self._hosts, self._console, self._job = hosts, console, job
         self._most_gb = job.settings.copy_gb
         self.root = Path.cwd()
         self.paths: dict[str, str] = {}
@@ -47,13 +47,13 @@ class Folders:
         """Whether files have stayed in a copy of a path outside the working folder."""
         self._sharing: list[str] = []
         self._run = uuid.uuid4().hex
-        self._copies = Copies(hosts, screen, self.root, [], self._run)
+        self._copies = MirrorSet(hosts, console, self.root, [], self._run)
         self._outside = self._outside_for([])
-        self._hub = HubCopies(hosts, screen, job.words, self._variables_for, self._most_gb)
+        self._hub = HubCopies(hosts, console, job.words, self._variables_for, self._most_gb)
         self._errors: dict[str, bytes] = {}
         """The end of what the workers of each host have printed to stderr."""
         self._sync: Sync | None = None
-        self._entered: dict[str, Link] = {}
+        self._entered: dict[str, AgentConnection] = {}
         self._saves: set[Path] = set()
         self._begun_at = 0.0
 
@@ -77,7 +77,9 @@ class Folders:
         self._sharing = [name for name in sees if sees[name]]
         others = [name for name in sees if not sees[name]]
         if others and not self._most_gb:
-            self._screen.say(f"no files are copied to or from {shorten(others)}, as you have asked")
+            self._console.say(
+                f"no files are copied to or from {shorten(others)}, as you have asked"
+            )
         elif problem:
             raise UserError(
                 f"{self.root} cannot take the files that come back from {others[0]} ({problem}): "
@@ -85,7 +87,7 @@ class Folders:
             )
         elif others:
             refusals.check_folder(self.root, others[0])
-            self._copies = Copies(self._hosts, self._screen, self.root, others, self._run)
+            self._copies = MirrorSet(self._hosts, self._console, self.root, others, self._run)
             self._outside = self._outside_for(others)
             self._hosts.add_helper()
 
@@ -100,7 +102,7 @@ class Folders:
         ]
         if is_first and plain:
             for line in missing.about_arguments(self._hosts, plain, self.root, self._job.words[1:]):
-                self._screen.remark(line)
+                self._console.remark(line)
         if not self.mirrored:
             return
 
@@ -111,7 +113,7 @@ class Folders:
             return dict(scan.folders())
 
         if is_first:
-            self._screen.remark(
+            self._console.remark(
                 f"this folder is copied to {shorten(self.mirrored)}, and what the run writes in it "
                 "comes back"
             )
@@ -139,7 +141,7 @@ class Folders:
         self.unreturned = set(self.mirrored)
         if self.mirrored:
             outside = {name: self._outside.originals(name) for name in self.mirrored}
-            self._sync = Sync(self._hosts, self._screen, placed, self._copies, self.paths, outside)
+            self._sync = Sync(self._hosts, self._console, placed, self._copies, self.paths, outside)
             self._sync.begin()
 
     def setup_for(self, name: str) -> dict[str, Any] | None:
@@ -213,14 +215,16 @@ class Folders:
         for path in found:
             top = self.root if path.is_relative_to(self.root) else path.parent
             kept = Aside(top / OURS / "aside").keep(path, str(path.relative_to(top)))
-            self._screen.say(
+            self._console.say(
                 f"the Trainer has left {os.path.relpath(path)} half written; it is now in "
                 f"{os.path.relpath(kept.parent)}"
             )
 
-    def _outside_for(self, names: Sequence[str]) -> Outside:
+    def _outside_for(self, names: Sequence[str]) -> ExternalPaths:
         words = self._job.words
-        return Outside(self._hosts, self._screen, self.root, words, names, self._run, self._most_gb)
+        return ExternalPaths(
+            self._hosts, self._console, self.root, words, names, self._run, self._most_gb
+        )
 
     def _variables_for(self, name: str) -> dict[str, dict[str, str]]:
         given = {"offered": self._job.offered(), "variables": self._job.required(1, is_remote=True)}
@@ -229,7 +233,7 @@ class Folders:
     def _name_left_out(self) -> None:
         if left_out := sorted((self._copies.left_out | self._outside.left_out()).items()):
             more = len(left_out) - _MOST_NAMED
-            self._screen.remark(
+            self._console.remark(
                 "the copy leaves out "
                 + ", ".join(f"{path} ({why})" for path, why in left_out[:_MOST_NAMED])
                 + (f" and {more:,} more" if more > 0 else "")
@@ -237,7 +241,7 @@ class Folders:
                 "that is the same on all hosts, and let the script read that"
             )
 
-    def _enter(self, link: Link) -> None:
+    def _enter(self, link: AgentConnection) -> None:
         name = link.name
         if self._entered.get(name) is link:
             return

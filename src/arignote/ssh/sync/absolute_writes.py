@@ -14,8 +14,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from arignote.ssh.files import tree
-from arignote.ssh.files.listing import (
+from arignote.ssh.disk import tree
+from arignote.ssh.disk.listing import (
     Entry,
     Listing,
     Type,

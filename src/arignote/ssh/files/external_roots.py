@@ -11,16 +11,17 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from arignote.ssh.files import refusals, tree
-from arignote.ssh.files.listing import parent_of
-from arignote.ssh.files.tree import Scan, Tree
+from arignote.ssh.disk import tree
+from arignote.ssh.disk.listing import parent_of
+from arignote.ssh.disk.tree import Scan, Tree
+from arignote.ssh.files import refusals
 
 _MOST_PLACES = 16
 _COUNT_SECONDS = 10.0
 """A listing that serves no copy ends after this time."""
 
 
-class Place:
+class ExternalRoot:
     """The files and folders at these `paths`, and the folder `root` that has them all."""
 
     def __init__(self, paths: Iterable[Path], root: Path) -> None:
@@ -36,21 +37,23 @@ class Place:
         return any(one in self.paths for one in (path, *path.parents))
 
 
-def one_place(paths: Sequence[Path]) -> Place:
+def one_place(paths: Sequence[Path]) -> ExternalRoot:
     """Return the smallest place with these paths, none of which lies in another."""
     is_whole = len(paths) == 1 and paths[0].is_dir()
-    return Place(paths, Path(os.path.commonpath([p if is_whole else p.parent for p in paths])))
+    return ExternalRoot(
+        paths, Path(os.path.commonpath([p if is_whole else p.parent for p in paths]))
+    )
 
 
-def places_for(paths: Collection[Path]) -> list[Place]:
+def places_for(paths: Collection[Path]) -> list[ExternalRoot]:
     """Return one place for each folder, and one for the files of a folder; outer ones first."""
     folders = {path for path in paths if path.is_dir()}
     files = defaultdict(list)
     for path in paths:
         if path not in folders:
             files[path.parent].append(path)
-    found = [Place([path], path) for path in folders]
-    found += [Place(some, parent) for parent, some in files.items()]
+    found = [ExternalRoot([path], path) for path in folders]
+    found += [ExternalRoot(some, parent) for parent, some in files.items()]
     if len(found) > _MOST_PLACES:
         # Each place costs several round trips, and a subset of a data set may be many links.
         outer = [path for path in paths if folders.isdisjoint(path.parents)]
@@ -58,10 +61,10 @@ def places_for(paths: Collection[Path]) -> list[Place]:
     return sorted(found, key=lambda place: place.root)
 
 
-class PlaceScan(Scan):
+class ExternalScan(Scan):
     """Lists a place through the filter. A link that leaves it stands for what it leads to."""
 
-    def __init__(self, place: Place) -> None:
+    def __init__(self, place: ExternalRoot) -> None:
         super().__init__(place.root, is_filtered=True)
         self._only: dict[str, dict[str, None]] = defaultdict(dict)
         """The names in the folders that are not listed whole."""

@@ -13,11 +13,11 @@ from typing import Any, NamedTuple
 
 from arignote.base.errors import shorten
 from arignote.ssh.channel import Kind
-from arignote.ssh.files.listing import is_plain, is_secret
-from arignote.ssh.link import Link
-from arignote.ssh.sync.calls import Answer, Calls
+from arignote.ssh.connection import AgentConnection
+from arignote.ssh.disk.listing import is_plain, is_secret
+from arignote.ssh.rpc import Answer, Calls
 from arignote.ssh.sync.changes import Change, change_in
-from arignote.ssh.sync.orders import Orders
+from arignote.ssh.sync.listing_order import Orders
 from arignote.ssh.sync.serving import BUSY, GONE
 
 
@@ -62,7 +62,7 @@ class Hub:
         self.is_watched = True
         """Whether inotify can see all writers of the user's folder."""
 
-    def connect(self, link: Link, host: int | None) -> None:
+    def connect(self, link: AgentConnection, host: int | None) -> None:
         """Serve an agent. Without a `host`, its workers use the user's folder through a mount."""
         handlers: dict[str, Callable[..., Any]] = {"forward": self._forward}
         if host is not None:

@@ -17,9 +17,9 @@ from arignote.base.control import CONNECT_VARIABLE, die_with_parent
 from arignote.base.errors import UserError
 from arignote.base.files import memory_file
 from arignote.comm.connect_mode import AUTO, DIRECT, TUNNEL
+from arignote.ssh.connection import AgentConnection, LostHostError
 from arignote.ssh.host.ports import LOOPBACK, Port
 from arignote.ssh.hosts import Hosts
-from arignote.ssh.link import Link, LostHostError
 from arignote.ssh.login import destination, ssh_command, ssh_environment
 
 _DIRECT_SECONDS = 0.5
@@ -50,7 +50,7 @@ def is_public(addresses: Iterable[str]) -> bool:
     return any(ip_address(one).is_global for one in addresses)
 
 
-def why_no_open_port(links: Sequence[Link]) -> str:
+def why_no_open_port(links: Sequence[AgentConnection]) -> str:
     """Return which public address speaks against an open master port; empty if there is none."""
     owners = [(f"{link.name} has", link.facts.addresses) for link in links]
     # A cloud's machine only knows its private address, but ssh comes from a public one.
@@ -66,7 +66,7 @@ def why_no_open_port(links: Sequence[Link]) -> str:
     return ""
 
 
-def addresses_to_try(links: Sequence[Link]) -> list[str]:
+def addresses_to_try(links: Sequence[AgentConnection]) -> list[str]:
     """Return the first host's addresses, and those under which ssh has seen it."""
     first = links[0]
     if first.is_remote:
@@ -153,7 +153,7 @@ class Tunnel:
             subprocess.run(command, stdin=quiet, stdout=quiet, stderr=quiet, timeout=3, check=False)
 
 
-class Way:
+class ConnectionPlan:
     """How the workers reach the master port. Each start or restart of the workers has its own way.
 
     Args:
@@ -214,7 +214,9 @@ class Way:
             self.tunnels.pop().close()
         self._between.close()
 
-    def _go_directly(self, first: Link, others: list[Link], port: int) -> bool:
+    def _go_directly(
+        self, first: AgentConnection, others: list[AgentConnection], port: int
+    ) -> bool:
         addresses = addresses_to_try([first, *others])
         seconds = _DIRECT_SECONDS if self.mode == AUTO else _ASKED_SECONDS
         trial = {"addresses": addresses, "port": port, "word": self._word, "seconds": seconds}
@@ -237,7 +239,9 @@ class Way:
         self.masters = {name: Master(address, port) for name, address in found.items()}
         return True
 
-    def _open_tunnels(self, first: Link, others: list[Link], ports: dict[str, int]) -> None:
+    def _open_tunnels(
+        self, first: AgentConnection, others: list[AgentConnection], ports: dict[str, int]
+    ) -> None:
         here = ports[first.name]
         if first.is_remote and others:
             # The hosts may not reach each other, so their tunnels meet on the launcher's host.
@@ -251,7 +255,7 @@ class Way:
                 ports[link.name] = here
         self.masters = {name: Master(LOOPBACK, port) for name, port in ports.items()}
 
-    def _try_tunnel(self, link: Link) -> None:
+    def _try_tunnel(self, link: AgentConnection) -> None:
         port = self.masters[link.name].port
         trial = {"addresses": [LOOPBACK], "port": port, "word": self._word}
         used = [one for one in self.tunnels if one.host in (link.name, self._hosts.links[0].name)]

@@ -1,4 +1,4 @@
-"""An agent's answers about paths outside the working folder; see `files/outside.py`."""
+"""An agent's answers about paths outside the working folder; see `files/external_paths.py`."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from pathlib import Path
 from typing import Any
 
 from arignote.ssh.channel import CHUNK_BYTES, Channel, Kind
-from arignote.ssh.files import hub_cache, tree
-from arignote.ssh.files.listing import Listing, Type, entry_at, listing_in
+from arignote.ssh.disk import hub_cache, tree
+from arignote.ssh.disk.listing import Listing, Type, entry_at, listing_in
+from arignote.ssh.files.argument_paths import real_path
+from arignote.ssh.files.external_roots import ExternalScan, measure, one_place
 from arignote.ssh.files.mirror import Mirror
-from arignote.ssh.files.named import real_path
-from arignote.ssh.files.places import PlaceScan, measure, one_place
 from arignote.ssh.host.environment import with_offered
 from arignote.ssh.sync.disk import file_time_ns
 
@@ -24,7 +24,7 @@ _SEARCH_SECONDS, _MOST_NAMED = 10.0, 1000
 _TAG = "Signature: 8a477f597d28d172789f06886806bc55\n"
 
 
-class Outside:
+class ExternalPaths:
     """`handlers` has the launcher's requests; `mirrors` has this host's by the launcher's paths."""
 
     def __init__(self, channel: Channel, mirrors: Mapping[str, Mirror]) -> None:
@@ -35,7 +35,7 @@ class Outside:
         self.handlers: dict[str, Callable[..., Any]] = {
             "file_time": file_time_ns,
             "real_paths": lambda paths: [_real(path) for path in paths],
-            "measure": lambda paths: measure(PlaceScan(one_place([*map(Path, paths)])), 0)[0],
+            "measure": lambda paths: measure(ExternalScan(one_place([*map(Path, paths)])), 0)[0],
             "written_at": _written_at,
             "written_in_mirror": lambda original: mirrors[original].written(),
             "settle_mirror": lambda original, written, rejected: mirrors[original].keep(

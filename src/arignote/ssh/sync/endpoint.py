@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from arignote.ssh.files.listing import (
+from arignote.ssh.disk.listing import (
     Entry,
     Type,
     entry_at,

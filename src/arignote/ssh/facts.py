@@ -12,7 +12,7 @@ from typing import Any
 from arignote.base.network import interface_addresses
 from arignote.base.topology import count_gpus
 from arignote.launch.software import code_hash, version_of
-from arignote.ssh.python import installed, within
+from arignote.ssh.python import installed, relocated
 
 _ASK_TORCH = "import torch; print(torch.accelerator.device_count())"
 _TORCH_SECONDS = 120
@@ -40,7 +40,7 @@ class Facts:
 
 def collect(*, counts_gpus: bool, is_remote: bool) -> dict[str, Any]:
     """Return the fields of `Facts` for this host."""
-    within.hold()
+    relocated.hold()
     packages = installed.distributions() if is_remote else {}
     connection = os.environ.get("SSH_CONNECTION", "").split() if is_remote else []
     facts = Facts(
