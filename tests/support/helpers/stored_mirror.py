@@ -1,7 +1,8 @@
 """What a release leaves in a host's mirror and in the working folder, stored as JSON files.
 
 To store a release's, run this file with a Python that has a clone of that release installed with
-`pip install --editable`. The runs use the stand-in for ssh in that clone's tests.
+`pip install --editable`. The runs use the stand-in for ssh in that clone's tests. Files that are
+already stored stay as they are.
 """
 
 import base64
@@ -10,12 +11,16 @@ import json
 import os
 import platform
 import runpy
+import shutil
 import signal
 import sys
 import time
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
+
+import psutil
 
 RELEASES = Path(__file__).parents[2] / "formats/releases"
 SCRIPT = """
@@ -34,14 +39,59 @@ for name in ("model", "new") if rank else ():
 barrier(), rank or print("written"), time.sleep(100)
 """
 """These files are so large that the first host only gets placeholders for them."""
+INTERRUPTED = """
+step, outside = sys.argv[1], Path(sys.argv[2])
+host = "b" if Path.home().name == "b" else "here"
+def save(path):
+    write(path, f"{Path(path).name} of step {step}".ljust(300_000))
+save(f"last/shard-{host}")
+if step == "1":
+    host == "b" and write(outside / "returned", "returned of step 1")
+    sys.exit()
+if host == "b":
+    save("model"), save("new/only"), save("draft"), os.remove("deleted")
+    write("small", "small of step 2"), write("b.log", "b.log of step 2")
+else:
+    save("fetched"), save("unfetched")
+barrier()
+Path("fetched").read_text() if host == "b" else os.rename("draft", "best")
+barrier()
+if host == "b":
+    save("late"), save(outside / "results/result"), write(outside / "labels", "labels of step 2")
+meet("written"), rank or print("written"), time.sleep(100)
+"""
+"""The first step is a whole run. The second is interrupted while files are on their way."""
+OUTSIDE = "only here"
+WITHOUT_OUTSIDE = f"""
+if os.path.exists(os.path.expanduser("~/own-disk")):
+    def hiding(look):
+        is_hidden = lambda path: "/{OUTSIDE}" in str(path) and "/mirrors/" not in str(path)
+        return lambda path, *rest, **more: not is_hidden(path) and look(path, *rest, **more)
+    os.path.lexists, os.access = hiding(os.path.lexists), hiding(os.access)
+"""
+"""With this code in `sitecustomize`, b does not find the outside folder."""
+INTERRUPTIONS = {
+    "power-cut": ("localhost,me@b", lambda process, run: True),
+    "power-cut-b-first": ("me@b,localhost", lambda process, run: True),
+    "killed-command": ("localhost,me@b", lambda process, run: process.pid == run.pid),
+    "lost-host": ("localhost,me@b", lambda process, run: process.environ()["HOME"].endswith("/b")),
+}
+"""The hosts of a run, and which of its processes are killed."""
 
 
 def places(site):
-    """Return the working folder, and the folder in which a release keeps its mirror on `me@b`."""
-    key = hashlib.sha256(ascii([platform.node(), str(site.project), "me@b"]).encode()).hexdigest()
+    """Return the working folder and an outside one, and their mirrors' folders on `me@b`."""
+
+    def mirror_of(folder):
+        key = hashlib.sha256(ascii([platform.node(), str(folder), "me@b"]).encode()).hexdigest()
+        return site.homes / f"b/.cache/arignote/mirrors/{key[:10]}-1"
+
+    outside = site.project.with_name(OUTSIDE)
     return {
         "project": site.project,
-        "mirror": site.homes / f"b/.cache/arignote/mirrors/{key[:10]}-1",
+        "mirror": mirror_of(site.project),
+        "outside": outside,
+        "outside mirror": mirror_of(outside),
     }
 
 
@@ -58,12 +108,34 @@ def restore(site, stem):
             if "base64" in entry:
                 (top / name).write_bytes(base64.b64decode(entry["base64"]))
             elif "text" in entry:
-                (top / name).write_text(entry["text"].replace("{top}", str(top)))
+                text = entry["text"].replace("{top}", str(top))
+                (top / name).write_text(text + " " * entry.get("spaces", 0))
             else:
                 (top / name).mkdir()
             (top / name).chmod(entry["mode"])
         for name, entry in stored[place].items():
             os.utime(top / name, ns=(entry["mtime_ns"],) * 2, follow_symlinks=False)
+
+
+def replay(site, clone, interruption):
+    """Let the release in `clone` leave its files in the site, which so keep inodes and ctimes."""
+    top = site.project.with_name("release")
+    released = _site_of(clone, top)
+    (top / "modules/arignote").symlink_to(clone / "src/arignote")
+    released.project, released.homes = site.project, site.homes
+    released.environment |= {name: site.environment[name] for name in ("HOME", "HOMES")}
+    _interrupt(released, interruption)
+    shutil.rmtree(top)
+    # The workers of the next run must not take these for their own meetings.
+    for mark in site.homes.glob("*0-[01]"):
+        mark.unlink()
+
+
+def _site_of(clone, top):
+    [conftest] = clone.glob("tests/**/ssh/conftest.py")
+    site = runpy.run_path(str(conftest))["Site"](top)
+    site.customize(WITHOUT_OUTSIDE)
+    return site
 
 
 def _entry(path, top):
@@ -74,9 +146,19 @@ def _entry(path, top):
     if not path.is_file():
         return entry
     try:
-        return entry | {"text": path.read_text().replace(str(top), "{top}")}
+        whole = path.read_text().replace(str(top), "{top}")
     except UnicodeDecodeError:
         return entry | {"base64": base64.b64encode(path.read_bytes()).decode()}
+    text = whole.rstrip(" ")
+    return entry | {"text": text} | ({} if text == whole else {"spaces": len(whole) - len(text)})
+
+
+def _kill(processes):
+    """As in a power cut, no process may clean up after another one."""
+    for number in (signal.SIGSTOP, signal.SIGKILL):
+        for process in processes:
+            with suppress(psutil.NoSuchProcess):
+                process.send_signal(number)
 
 
 def _leave_mirror(site):
@@ -101,32 +183,52 @@ def _leave_placeholders(site):
     (site.project / "model").write_text("first")
     with site.start(AWAITING) as run:
         assert run.stdout.readline() == "written\n"
-        # As in a power cut, no process may clean up after another one.
-        processes = site.processes()
-        for number in (signal.SIGSTOP, signal.SIGKILL):
-            for process in processes:
-                with suppress(ProcessLookupError):
-                    os.kill(process.pid, number)
+        _kill(site.processes())
     assert (site.project / "model").is_symlink()
     return {"project": site.project}
+
+
+def _interrupt(site, interruption):
+    hosts, is_killed = INTERRUPTIONS[interruption]
+    (outside := places(site)["outside"]).mkdir()
+    for path in (
+        site.project / "model",
+        site.project / "deleted",
+        outside / "data",
+        outside / "labels",
+    ):
+        path.write_text(f"{path.name} of the user")
+    site.run(INTERRUPTED, hosts=hosts, arguments=["1", str(outside)])
+    with site.start(INTERRUPTED, hosts=hosts, arguments=["2", str(outside)]) as run:
+        assert run.stdout.readline() == "written\n", run.communicate()
+        _kill([process for process in site.processes() if is_killed(process, run)])
+        run.communicate()
+    while site.processes():
+        time.sleep(0.1)
+    return places(site)
 
 
 def _write(kind, leave, top):
     import arignote
 
-    [conftest] = Path(arignote.__file__).parents[2].glob("tests/**/ssh/conftest.py")
+    if (file := RELEASES / f"{kind}-{arignote.__version__}.json").exists():
+        return
     stored = {
         place: {
-            str(one.relative_to(folder)): _entry(one, folder) for one in sorted(folder.rglob("*"))
+            str(path.relative_to(folder)): _entry(path, folder)
+            for path in sorted(folder.rglob("*"))
         }
-        for place, folder in leave(runpy.run_path(str(conftest))["Site"](top)).items()
+        for place, folder in leave(_site_of(Path(arignote.__file__).parents[2], top)).items()
+        if folder.exists()
     }
     text = json.dumps(stored, indent=1)
     assert str(top) not in text and sys.prefix not in text
-    (RELEASES / f"{kind}-{arignote.__version__}.json").write_text(f"{text}\n")
+    file.write_text(f"{text}\n")
 
 
 if __name__ == "__main__":
-    for kind, leave in {"mirror": _leave_mirror, "placeholders": _leave_placeholders}.items():
+    kinds = {"mirror": _leave_mirror, "placeholders": _leave_placeholders}
+    kinds |= {name: partial(_interrupt, interruption=name) for name in INTERRUPTIONS}
+    for kind, leave in kinds.items():
         with TemporaryDirectory() as folder:
             _write(kind, leave, Path(folder).resolve())
