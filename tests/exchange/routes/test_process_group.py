@@ -6,6 +6,7 @@ import os
 import socket
 import threading
 from collections.abc import Callable
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -51,7 +52,7 @@ class Gloo(NCCL):
     def _open(self, store: Any, address: str, device: torch.device) -> Any:
         options = dist.ProcessGroupGloo._Options()
         options._devices = [dist.ProcessGroupGloo.create_device(hostname=address)]
-        options._timeout = self._timeout()
+        options._timeout = timedelta(seconds=self.comm.timeout_seconds)
         return dist.ProcessGroupGloo(store, self.comm.rank, self.comm.size, options)
 
 
@@ -63,13 +64,20 @@ def noise(elements: int, seed: int) -> torch.Tensor:
     return torch.randn(elements, generator=torch.Generator().manual_seed(seed))
 
 
+OPEN_BACKEND = "arignote.exchange.routes.nccl.open_backend"
+
+
+def open_gloo(store: Any, rank: int, size: int, seconds: float, device: torch.device) -> Any:
+    return dist.ProcessGroupGloo(store, rank, size, timedelta(seconds=seconds))
+
+
 @pytest.fixture
 def fake_nccl(monkeypatch: pytest.MonkeyPatch) -> None:
     """A machine that has CUDA and NCCL, as far as the routes ask; gloo does NCCL's work."""
     monkeypatch.setattr(torch.version, "cuda", "12.8")
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(dist, "is_nccl_available", lambda: True)
-    monkeypatch.setattr(dist, "ProcessGroupNCCL", dist.ProcessGroupGloo, raising=False)
+    monkeypatch.setattr(OPEN_BACKEND, open_gloo)
     monkeypatch.setattr(accelerator, "nccl_version", lambda: "2.27.3")
     monkeypatch.setenv("NCCL_SOCKET_IFNAME", "lo")
     count = iter(range(100))
@@ -272,9 +280,9 @@ def test_nccl_chooses_its_interface_itself(monkeypatch: pytest.MonkeyPatch) -> N
 
     def group(*arguments: Any) -> Any:
         heard.append(os.environ.get("NCCL_SOCKET_IFNAME"))
-        return dist.ProcessGroupGloo(*arguments)
+        return open_gloo(*arguments)
 
-    monkeypatch.setattr(dist, "ProcessGroupNCCL", group)
+    monkeypatch.setattr(OPEN_BACKEND, group)
 
     def work(comm: Communicator) -> None:
         route = OnCPU(comm)

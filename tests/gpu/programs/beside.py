@@ -4,7 +4,6 @@ No worker makes its GPU the current one. The simulated NCCL fails where a real o
 """
 
 import sys
-from datetime import timedelta
 from pathlib import Path
 from unittest.mock import patch
 
@@ -14,6 +13,7 @@ from torch import nn
 
 import arignote
 from arignote.base import accelerator
+from arignote.base.internals.nccl import open_backend
 from arignote.exchange.overlap import Overlap
 from common import difference, report, simulation
 
@@ -156,7 +156,7 @@ def torchs_backend():
     group = dist.group.WORLD
     if simulation:
         store = dist.PrefixStore("own", group.get_group_store())
-        group = dist.ProcessGroupNCCL(store, RANK, SIZE, timedelta(seconds=30))
+        group = open_backend(store, RANK, SIZE, 30, DEVICE)
 
     def start_sum(ones):
         work = group.allreduce([ones])

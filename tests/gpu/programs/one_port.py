@@ -17,9 +17,9 @@ sizes = []
 construct = dist.ProcessGroupNCCL.__init__
 
 
-def note_size(group, store, rank, size, timeout):
+def note_size(group, store, rank, size, options):
     sizes.append(size)
-    construct(group, store, rank, size, timeout)
+    construct(group, store, rank, size, options)
 
 
 def train(model, batches):

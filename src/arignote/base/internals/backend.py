@@ -73,7 +73,10 @@ def set_description(group: Any, description: str) -> None:
 
 def set_timeout(backend: Any, timeout: timedelta) -> None:
     """Change the timeout of one of torch's own backends."""
-    backend._set_default_timeout(timeout)
+    if hasattr(backend, "set_timeout"):
+        backend.set_timeout(timeout)
+    else:
+        backend._set_default_timeout(timeout)
 
 
 def options_like_gloo(backend: str, name: str, timeout: timedelta) -> SimpleNamespace:

@@ -17,6 +17,7 @@ from torch import Tensor
 from arignote.base import accelerator, internals, nccl_order
 from arignote.base.internals import tree_leaves, tree_map_only
 from arignote.base.internals.backend import below_autograd, c10d, set_timeout
+from arignote.base.internals.nccl import open_backend
 from arignote.compat.torch_backend.work import Completed
 
 dist: Any = torch.distributed
@@ -96,7 +97,7 @@ class OnGPUs:
         if len({store.get(f"gpu/{rank}") for rank in ranks}) < self._size:
             return None
         nccl_store = c10d.PrefixStore("nccl", store)
-        return dist.ProcessGroupNCCL(nccl_store, self._rank, self._size, timedelta(seconds=seconds))
+        return open_backend(nccl_store, self._rank, self._size, seconds, device)
 
     def close(self, *, abort: bool) -> None:
         """End the backend after its last operation, or at once with `abort`."""

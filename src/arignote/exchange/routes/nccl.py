@@ -24,13 +24,13 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Sequence
-from datetime import timedelta
 from operator import methodcaller
 from typing import Any
 
 from arignote.base import accelerator, internals, nccl_order
 from arignote.base.devices import ACCELERATOR
 from arignote.base.errors import ArignoteError, LostWorkerError, UserError
+from arignote.base.internals.nccl import open_backend
 from arignote.base.lazy import LazyModule, torch
 from arignote.comm import nccl_setup, waiting
 from arignote.comm.base import Communicator
@@ -199,15 +199,13 @@ class NCCL(Route):
     def _open(self, store: Any, address: str, device: torch.device) -> Any:
         """Open the group, and run a first all-reduce so that NCCL connects now."""
         nccl_order.follow_all()
-        group = dist.ProcessGroupNCCL(store, self.comm.rank, self.comm.size, self._timeout())
+        comm = self.comm
+        group = open_backend(store, comm.rank, comm.size, comm.timeout_seconds, device)
         one = torch.ones(1, device=device)
         group.allreduce([one]).wait()
         if one.item() != self.comm.size:
             raise RuntimeError(f"its sum of {self.comm.size} ones is {one.item():g}")
         return group
-
-    def _timeout(self) -> timedelta:
-        return timedelta(seconds=self.comm.timeout_seconds)
 
     def close(self) -> None:
         """Shut down the group on all workers, then the store on worker 0."""

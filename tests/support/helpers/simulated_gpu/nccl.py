@@ -74,9 +74,11 @@ def _reduce(parts, options):
 
 
 class ProcessGroupNCCL:
-    def __init__(self, store, rank, size, timeout):
+    Options = SimpleNamespace
+
+    def __init__(self, store, rank, size, options):
         self._store, self._rank, self._size = store, rank, size
-        self._seconds, self._calls, self._streams = timeout.total_seconds(), 0, {}
+        self._seconds, self._calls, self._streams = options._timeout.total_seconds(), 0, {}
         self._name = store.compare_set("name", "", uuid.uuid4().hex).decode()
         _groups[self._name] = self
         machine.nccl_groups += 1
@@ -228,7 +230,7 @@ class ScriptGroup(dist.ProcessGroup):
 
     def __init__(self, store, rank, size, options):
         super().__init__(rank, size)
-        self._backend = ProcessGroupNCCL(store, rank, size, options._timeout)
+        self._backend = ProcessGroupNCCL(store, rank, size, options)
 
     def allreduce(self, tensors, opts=None):
         return self._backend.allreduce(tensors, opts)
