@@ -7,6 +7,7 @@ DOCS   := $(VENV)/.ready-docs
 ALL    := $(VENV)/.ready-all
 LOWEST := .venv-lowest
 NEWEST := .venv-newest
+PYTHONS := .venv-python
 OTHERS ?= .venv-programs
 
 # uv installs several times faster than pip, but pip installs torch: it follows the site's
@@ -17,7 +18,7 @@ UV  := -m uv pip install --quiet --no-cache
 COMPILE := tests/support/helpers/compile_imports.py
 PINNED := --constraint constraints.txt
 
-.PHONY: setup train lint types style imports collect pytest test test-rest test-all test-lowest test-newest test-programs docs clean
+.PHONY: setup train lint types style imports collect pytest test test-rest test-all test-lowest setup-newest test-newest test-cuda test-programs docs clean
 
 setup: $(READY)
 
@@ -103,9 +104,19 @@ test-lowest: $(LOWEST)/.ready
 	$(LOWEST)/bin/python tests/support/versions/lowest.py $(EXTRAS)
 	$(call check,$(LOWEST))
 
-test-newest: $(NEWEST)/.ready
-	@$(NEWEST)/bin/python -m pip list | grep '^torch '
+setup-newest: $(NEWEST)/.ready
+	@$(NEWEST)/bin/python --version
+	@$(BIN)/python -m uv pip freeze --quiet --python $(NEWEST)/bin/python | grep '^torch=='
+
+test-newest: setup-newest
 	$(call check,$(NEWEST))
+
+# Torch's CUDA build on tests/support/cuda_stand_in. CI runs the main cases: CASES='not slow'.
+test-cuda: TESTS = tests/cuda tests/gpu $(wildcard tests/base/test_assumptions.py)
+test-cuda: setup-newest
+	$(NEWEST)/bin/python tests/support/cuda_stand_in/install.py
+	export PYTORCH_STAND_IN_GPUS=2; \
+	  $(call check,$(NEWEST)) --cold -m 'not simulated_gpu$(if $(CASES), and ($(CASES)))'
 
 $(LOWEST)/.ready: pyproject.toml
 	@echo "setting up $(LOWEST) (a few minutes, 9 GB)"
@@ -116,12 +127,13 @@ $(LOWEST)/.ready: pyproject.toml
 	@$(@D)/bin/python $(COMPILE)
 	@touch $@
 
-$(NEWEST)/.ready: pyproject.toml
+# uv installs torch too, because the site's configuration of pip may hold it back.
+$(NEWEST)/.ready: pyproject.toml | $(READY)
 	@echo "setting up $(NEWEST) (a few minutes, 8 GB)"
-	@test -x $(NEWEST)/bin/python || $(PYTHON) -m venv $(NEWEST)
-	@$(NEWEST)/bin/python $(PIP) --upgrade uv torch
-	@$(NEWEST)/bin/python $(UV) --editable '.[$(EXTRAS),test]' expecttest
-	@$(@D)/bin/python $(COMPILE)
+	@$(BIN)/python tests/support/versions/newest.py $(NEWEST) $(PYTHONS) \
+	  --editable '.[$(EXTRAS),test]' expecttest transformers nvidia-cuda-crt
+	@# The user of a second emulated host may not write what it compiles.
+	@$(@D)/bin/python $(COMPILE) lightning transformers.trainer torch.distributed.run
 	@touch $@
 
 # Published programs on two emulated hosts. Their versions of other packages conflict, so each has
@@ -158,4 +170,4 @@ docs: $(DOCS)
 	@$(BIN)/zensical build --strict
 
 clean:
-	rm -rf $(VENV) $(LOWEST) $(NEWEST) .venv-programs runs build .cache
+	rm -rf $(VENV) $(LOWEST) $(NEWEST) $(PYTHONS) .venv-programs runs build .cache

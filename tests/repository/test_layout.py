@@ -8,7 +8,18 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 TESTS, SOURCE = ROOT / "tests", ROOT / "src/arignote"
 CROSS_CUTTING = (
-    *("common", "runs", "habits", "surface", "formats", "gpu", "netlab", "cluster", "repository"),
+    *(
+        "common",
+        "runs",
+        "habits",
+        "surface",
+        "formats",
+        "cuda",
+        "gpu",
+        "netlab",
+        "cluster",
+        "repository",
+    ),
     *("support", "unchanged/ddp/user_scripts", "compat/horovod/user_scripts"),
 )
 """Folders that mirror nothing, with all that is in them. tests/README.md describes them."""

@@ -1,0 +1,47 @@
+"""Let Triton's interpreter run the kernels that a program launches, in the device's memory.
+
+TRITON_INTERPRET would not do: a program can see it, and the interpreter then works on copies of
+the arguments, so a kernel could not follow a table of addresses. The launching thread interprets
+after the stream's earlier work, so these kernels are never late.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+import threading
+from typing import Any
+
+from triton import JITFunction
+from triton.runtime.interpreter import GridExecutor, InterpretedFunction
+
+from cuda_stand_in import runtime
+
+# The interpreter keeps the running program's index in a global variable.
+ONE_AT_A_TIME = threading.Lock()
+
+
+def launch(kernel: JITFunction, *arguments: Any, **options: Any) -> None:
+    torch = sys.modules["torch"]
+    # On a GPU, Triton builds its launcher first.
+    if not (os.environ.get("CC") or shutil.which("gcc") or shutil.which("clang")):
+        raise RuntimeError("Failed to find C compiler. Please specify via CC environment variable.")
+    stream = torch.cuda.current_stream()
+    for value in (*arguments, *options.values()):
+        if torch.is_tensor(value) and value.device != stream.device and not value.is_pinned():
+            raise ValueError(f"a kernel on {stream.device} got a tensor on {value.device}")
+    runtime().stand_in_begin_kernel(stream.cuda_stream)
+    with ONE_AT_A_TIME:
+        InterpretedFunction(kernel.fn).run(*arguments, **options)
+
+
+def call_within_kernel(function: JITFunction, *arguments: Any, **options: Any) -> Any:
+    return InterpretedFunction(function.fn)(*arguments, **options)
+
+
+def install() -> None:
+    JITFunction.run = launch
+    JITFunction.__call__ = call_within_kernel
+    GridExecutor._init_args_hst = lambda _, arguments, options: (arguments, options)
+    GridExecutor._restore_args_dev = lambda *_: None
