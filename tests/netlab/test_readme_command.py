@@ -16,10 +16,11 @@ pytestmark = [pytest.mark.cold, pytest.mark.timeout(600)]
 
 COMMAND = "run --hosts localhost,b --rule auto"
 SCRIPT = """
-import getpass, json, os, signal, sys, time, torch, torch.distributed as dist
+import builtins, getpass, json, os, signal, sys, time, torch, torch.distributed as dist
 
 dist.init_process_group("gloo")
 rank = dist.get_rank()
+builtins.print = lambda *words, plain=print, **options: rank or plain(*words, **options)
 torch.manual_seed(0)
 model = torch.nn.Linear(64, 2, bias=False)
 first = 0
@@ -47,6 +48,11 @@ with open(f"result-{rank}.json", "w") as file:
     json.dump({**facts, "weights": model.weight.flatten().tolist()}, file)
 dist.destroy_process_group()
 """
+NEWS = (
+    r"(\[worker 1 on b\] )?(\[Gloo\] Rank|arignote: (this folder is copied|(send|fetch)ing \d"
+    r"|starting 2|this step waits for Numba|2 hosts have trained|.*(qsgd|trickle|--shares)))"
+)
+"""All that a good run may say: what travels, how the workers connect, and what `auto` finds."""
 NO_FIREWALL = "for n in 0 1; do $ON h$n nft flush ruleset; done"
 
 
@@ -72,6 +78,7 @@ def test_it_trains(lab, way):
     firewall = NO_FIREWALL if way == "directly" else ""
     lab(f"{firewall}\nnote run {arignote()} {COMMAND} train.py", SCRIPT)
     assert f"they connect {way}" in lab.log("run") and "Traceback" not in lab.log("run")
+    assert [line for line in lab.log("run").splitlines() if not re.match(NEWS, line)] == []
     here, there = results(lab)
     assert there["user"] == "guest" != here["user"]
     assert there["folder"].startswith(f"{GUEST_HOME}/.cache/arignote/mirrors/")

@@ -15,6 +15,8 @@ from importlib.util import find_spec
 from types import ModuleType
 from typing import Any
 
+from arignote.base.own_builtins import own_builtins
+
 _TABLE = """
     accelerator         base.accelerator
     bench               tools.bench
@@ -88,18 +90,20 @@ def _offer_submodules(package: ModuleType) -> None:
     vars(package).setdefault("__getattr__", partial(submodule, package.__name__))
 
 
-class _PackageLoader(SourceFileLoader):
-    """Loads one of our packages, whose modules are then imported when they are asked for."""
+class _Loader(SourceFileLoader):
+    """Loads one of our modules. Those of a package are then imported when they are asked for."""
 
     def exec_module(self, module: ModuleType) -> None:
-        super().exec_module(module)
-        _offer_submodules(module)
+        with own_builtins():
+            super().exec_module(module)
+        if self.is_package(self.name):
+            _offer_submodules(module)
 
 
 class _Finder:
     """Lets the import of an alias return the real module, so that no class exists twice.
 
-    It also gives our packages their loader.
+    It also gives our modules their loader.
     """
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
@@ -109,8 +113,8 @@ class _Finder:
         if real_name(name) != name:
             return ModuleSpec(name, loader)
         spec = PathFinder.find_spec(name, path)
-        if spec and spec.submodule_search_locations and isinstance(spec.loader, SourceFileLoader):
-            spec.loader = _PackageLoader(name, spec.loader.path)
+        if spec and isinstance(spec.loader, SourceFileLoader):
+            spec.loader = _Loader(name, spec.loader.path)
             return spec
         return None
 

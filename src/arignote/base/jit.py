@@ -19,6 +19,7 @@ import numpy as np
 import numpy.typing as npt
 
 from arignote.base.internals.numba_cache import check_entries, load_without_compiler
+from arignote.base.own_builtins import own_builtins
 
 Floats = npt.NDArray[np.float32]
 
@@ -40,6 +41,13 @@ class Loop:
 
     @functools.cached_property
     def _compiled(self) -> Any:
+        with own_builtins():
+            compiled = self._dispatcher()
+        # Numba imports most of itself, and looks up a loop's builtins, when it meets new types.
+        compiled.compile = own_builtins()(compiled.compile)
+        return compiled
+
+    def _dispatcher(self) -> Any:
         import numba
 
         # Numba only checks its cache against the function's own file, although it compiles in the
