@@ -3,22 +3,21 @@
 from __future__ import annotations
 
 import shlex
-import shutil
 import sys
 from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 import torch
-from obstacles import SSH, SSHD, firewall
+import unlike_hosts
+from obstacles import SSH, firewall
 from safetensors.torch import load_file
+from ssh_lab import require_ssh
 
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.timeout(900),
-    pytest.mark.skipif(shutil.which("nft") is None, reason="nftables is not installed"),
     pytest.mark.skipif(find_spec("peft") is None, reason="`make test-all` installs peft"),
-    pytest.mark.skipif(shutil.which(SSHD) is None, reason="sshd is not installed"),
 ]
 
 SCRIPT = Path(__file__).parents[1] / "support/worker_checks/lora_trainer.py"
@@ -28,12 +27,14 @@ KINDS = "FULL", "SHARDED"
 
 def on_hosts(netlab, folder, command, setup="true"):
     """Run a command on both hosts, in a folder that they share; return their outputs."""
+    require_ssh()
     folder.mkdir()
+    setup = f"{unlike_hosts.command(netlab.folder, netlab.environment)}; {setup}"
     path = shlex.quote(netlab.environment["PYTHONPATH"])
-    enter = f"set -e; cd {folder}; export TMPDIR=/dev/shm OMP_NUM_THREADS=1 PYTHONPATH={path}"
+    enter = f"set -e; cd {folder}; export OMP_NUM_THREADS=1 PYTHONPATH={path}"
     lines = [f"ssh h{n} {shlex.quote(f'{enter} N={n}; {setup}')}" for n in range(2)]
     for n in range(2):
-        whole = shlex.quote(f"{enter} N={n}; {command}; echo finished")
+        whole = shlex.quote(f"{enter} N={n}; {unlike_hosts.typed_on(n, command)}; echo finished")
         lines.append(f"ssh h{n} {whole} > {folder}/out{n} 2>&1 &")
     netlab("2", "1gbit", "--", "sh", "-ec", "\n".join([*lines, "wait"]), timeout=500)
     outs = [(folder / f"out{n}").read_text() for n in range(2)]

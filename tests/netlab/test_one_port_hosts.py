@@ -11,7 +11,9 @@ from pathlib import Path
 
 import pytest
 import torch
-from obstacles import IN_CONTAINER, IPV6, NAT, SSH, SSHD, UBUNTU, firewall
+import unlike_hosts
+from obstacles import IN_CONTAINER, IPV6, NAT, SSH, UBUNTU, firewall
+from ssh_lab import require_ssh
 from torch_launch import hide_mpi
 from unchanged_runs import DRIVER, names
 
@@ -20,7 +22,6 @@ pytestmark = [
     pytest.mark.skipif(shutil.which("nft") is None, reason="nftables is not installed"),
 ]
 slow = pytest.mark.slow
-needs_sshd = pytest.mark.skipif(shutil.which(SSHD) is None, reason="sshd is not installed")
 
 SCRIPTS = Path(__file__).parents[1] / "unchanged/ddp/user_scripts"
 SCRIPT = shlex.quote(str(SCRIPTS / "far_apart.py"))
@@ -50,9 +51,13 @@ def on_hosts(netlab, command, setup="true", *, hosts=2, then="wait", code=0):
     variables = f"HOSTS={hosts} MASTER=h0 TMPDIR=/dev/shm PYTHONPATH={path} OMP_NUM_THREADS=1"
     enter = f"cd {folder}; export {variables} ARIGNOTE_RULE=bsp ARIGNOTE_LINK_MBIT=1000"
     lines = [f"cd {folder}"]
+    if is_over_ssh := SSH in setup:
+        require_ssh()
+        setup = f"{unlike_hosts.command(netlab.folder, netlab.environment)}; {setup}"
     lines += [f"ssh h{n} {shlex.quote(f'set -e; {enter} N={n}; {setup}')}" for n in range(hosts)]
     for n in range(hosts):
-        whole = shlex.quote(f"{enter} N={n}; {command}; echo exit $?")
+        typed = unlike_hosts.typed_on(n, command) if is_over_ssh else command
+        whole = shlex.quote(f"{enter} N={n}; {typed}; echo exit $?")
         lines.append(f"ssh h{n} {whole} > out{n} 2>&1 &")
     lines += [then, f'while [ -n "$({RELAYS})" ]; do sleep 0.1; done']
     netlab(str(hosts), "1gbit", "--", "sh", "-ec", "\n".join(lines), timeout=400)
@@ -105,7 +110,7 @@ def weights_of_jobs(netlab, prefix, setup):
 @slow
 @pytest.mark.parametrize(
     ("prefix", "setup"),
-    [("", firewall()), (IN_CONTAINER, NAT), pytest.param(TUNNEL, ONLY_SSH, marks=needs_sshd)],
+    [("", firewall()), (IN_CONTAINER, NAT), pytest.param(TUNNEL, ONLY_SSH)],
     ids=["firewall", "NAT", "ssh"],
 )
 def test_ddp_the_trainer_and_lightning(netlab, prefix, setup):
@@ -231,7 +236,7 @@ if __name__ == "__main__":
     dcp.load(both := {f"of {n}": torch.tensor(0) for n in range(2)}, checkpoint_id="second")
     print("loaded", *map(int, both.values()))
 """
-TUNNELED = pytest.param(TUNNEL, ONLY_SSH, marks=needs_sshd, id="ssh")
+TUNNELED = pytest.param(TUNNEL, ONLY_SSH, id="ssh")
 
 
 @slow
@@ -279,7 +284,6 @@ def test_a_late_host_and_a_firewall_that_gloo_does_not_meet_stay_direct(netlab):
 
 
 @slow
-@needs_sshd
 @pytest.mark.parametrize("launcher", [STATIC, C10D], ids=["static", "c10d"])
 def test_a_tunnel_listens_only_on_loopback(netlab, launcher):
     command = f"{TUNNEL} GLOO_SOCKET_IFNAME=eth0 {launcher} --nproc-per-node=2 {SCRIPT} listeners"
@@ -290,7 +294,6 @@ def test_a_tunnel_listens_only_on_loopback(netlab, launcher):
 
 
 @slow
-@needs_sshd
 def test_a_broken_tunnel_is_named(netlab):
     then = f"{once('training-2')}; kill -9 $(cat tunnel1); wait"
     first, second = on_hosts(netlab, f"{TUNNEL} {STATIC} {SCRIPT} endless", SSH, then=then, code=1)
@@ -299,7 +302,6 @@ def test_a_broken_tunnel_is_named(netlab):
 
 
 @slow
-@needs_sshd
 @pytest.mark.cold
 def test_a_broken_tunnel_is_named_after_a_restart(netlab):
     then = f"{once('training-2')}; kill -9 $(cat tunnel1)\n"
@@ -313,7 +315,6 @@ def test_a_broken_tunnel_is_named_after_a_restart(netlab):
 
 
 @slow
-@needs_sshd
 def test_a_finished_worker_names_a_host_that_vanishes_behind_a_tunnel(netlab):
     # In a recorded run, it waits for the others without a deadline.
     command = f"{TUNNEL} ARIGNOTE_OUT=run {WORKER} {SCRIPT} impatient saves-long"
@@ -334,7 +335,7 @@ def test_a_host_without_arignote_is_named(netlab):
     ("prefix", "setup", "mode"),
     [
         ("", firewall(), "one-port"),
-        pytest.param("MASTER=localhost;", ONLY_SSH, "tunnel", marks=needs_sshd),
+        pytest.param("MASTER=localhost;", ONLY_SSH, "tunnel"),
     ],
     ids=["firewall", "ssh"],
 )

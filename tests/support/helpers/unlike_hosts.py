@@ -28,11 +28,6 @@ OTHER_UPTIME = (
     "unshare --time --monotonic $((N * 90000))" if Path("/proc/self/ns/time").exists() else ""
 )
 """The start of a command whose monotonic clock is that of the host $N."""
-AS_GUEST = (
-    f"{OTHER_UPTIME} setpriv --reuid={GUEST} --regid={GUEST} --clear-groups "
-    f"env HOME={GUEST_HOME} USER={GUEST}"
-)
-"""The start of a command that the guest types on the host $N."""
 _COMPILERS = r"(.*-)?(cc|c\+\+|c[89]9|gcc|g\+\+|clang|clang\+\+|nvcc)(-[\d.]+)?"
 _SEARCH_PATHS = "PYTHONPATH", "LD_LIBRARY_PATH", "LD_PRELOAD"
 _MS_BIND, _MS_REC = 0x1000, 0x4000
@@ -64,6 +59,13 @@ def command(top, environment, *, installed=(), has_compiler=False, ahead_seconds
     }
     (top / "hosts.json").write_text(json.dumps(plan))
     return f"{shlex.join([sys.executable, '-ISB', __file__, str(top / 'hosts.json')])} $N"
+
+
+def typed_on(number, lines):
+    """Return the command by which root lets a host's user run shell lines in a shared folder."""
+    guest = f"setpriv --reuid={GUEST} --regid={GUEST} --clear-groups env USER={GUEST}"
+    user = f"{OTHER_UPTIME} {guest} HOME={GUEST_HOME}" if number else f"env HOME={HOME}"
+    return f"chmod 777 .; umask 0; unset TMPDIR; {user} sh -c {shlex.quote(lines)}"
 
 
 def _parts_of_python():
