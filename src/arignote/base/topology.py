@@ -173,6 +173,15 @@ def nvidia_gpus() -> list[dict[str, Any]]:
     return found
 
 
+def driver_version() -> str:
+    """Return the version of NVIDIA's driver, such as 580.65.06, or an empty text."""
+    with _nvml() as nvml:
+        if nvml is not None:
+            with suppress(nvml.NVMLError):
+                return str(nvml.nvmlSystemGetDriverVersion())
+    return ""
+
+
 def _count(nvml: Any) -> int:
     """Return the number of GPUs that the driver knows; 0 if it does not answer."""
     if nvml is not None:

@@ -33,6 +33,7 @@ from arignote.base.errors import UserError, shorten
 from arignote.base.limits import free_memory_bytes
 from arignote.base.topology import count_cores, describe_topology, has_gpu, nvidia_gpus
 from arignote.config.settings import Launch
+from arignote.launch import c_compiler
 from arignote.launch.command import prepare
 from arignote.launch.hosts import find_allocation, is_here, named_hosts
 from arignote.launch.network_check import interface_to
@@ -148,18 +149,10 @@ def _user() -> str:
 
 
 def find_c_compiler() -> str:
-    """Return the C compiler that Triton would use, or `unusable (REASON)`.
-
-    Triton compiles a small module for Python before its first kernel, so it also needs Python.h.
-    """
-    named = os.environ.get("CC")
-    compiler = shutil.which(named) if named else shutil.which("gcc") or shutil.which("clang")
-    if compiler is None:
-        cause = f"CC={named} is no program" if named else "there is neither gcc nor clang"
-        return f"unusable ({cause})"
-    headers = sysconfig.get_path("include")
-    if not Path(headers, "Python.h").is_file():
-        return f"unusable ({headers} has no Python.h)"
+    """Return the C compiler that Triton would use, after a trial, or `unusable (REASON)`."""
+    if problem := c_compiler.problem(os.environ):
+        return f"unusable ({problem})"
+    compiler, headers = str(c_compiler.find(os.environ)), sysconfig.get_path("include")
     options = ["-fsyntax-only", f"-I{headers}", "-include", "Python.h", "-xc", os.devnull]
     if run_child([compiler, *options]).startswith("unusable"):
         return f"unusable ({compiler} cannot compile Python.h)"

@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import os
 import shlex
+from collections.abc import Iterator
 
 import arignote
 from arignote.base.errors import UserError
 from arignote.config.settings import Launch
+from arignote.launch import c_compiler
 from arignote.launch.software import NOT_INSTALLED, code_hash, version_of
+from arignote.launch.variables import for_other_hosts
 from arignote.ssh.connection import AgentConnection, CrashError
 from arignote.ssh.facts import Facts
 from arignote.ssh.login import TAKE_COPY, destination
+from arignote.ssh.python import compatibility
 
 
 def ask_and_check(link: AgentConnection, settings: Launch, *, counts_gpus: bool) -> None:
@@ -26,8 +31,12 @@ def ask_and_check(link: AgentConnection, settings: Launch, *, counts_gpus: bool)
     install = f"run `{pip} .` there in a copy of this host's clone; or {TAKE_COPY}"
     if link.version != version:
         raise UserError(f"{name} has Arignote {link.version}, and this host {version}: {install}")
+    forwarded = for_other_hosts(os.environ, settings.environment)
+    offered = {key: forwarded[key] for key in forwarded.keys() & {"PATH", "CC"}}
     try:
-        link.facts = Facts(**link.call("facts", counts_gpus=counts_gpus, is_remote=link.is_remote))
+        link.facts = Facts(
+            **link.call("facts", counts_gpus=counts_gpus, is_remote=link.is_remote, offered=offered)
+        )
     except CrashError:
         error = [*link.crashes][-1]
         if not error.startswith(("ImportError", "ModuleNotFoundError")):
@@ -45,6 +54,15 @@ def ask_and_check(link: AgentConnection, settings: Launch, *, counts_gpus: bool)
             f"torch is {theirs} on {name}, and {ours} on this host: run `{shlex.join(command)}`, "
             f"or allow that with --set launch.check_hosts=false; or {TAKE_COPY}"
         )
+
+
+def about_gpus(link: AgentConnection, *, runs_copy: bool) -> Iterator[str]:
+    """Yield what may stop a script on a host's GPUs. It is no error, since not all need them."""
+    facts = link.facts
+    if old := compatibility.old_driver(facts.driver, facts.cuda):
+        yield f"torch will probably find no GPU on {link.name}, because {old.why}: {old.advice}"
+    if facts.compiler_problem:
+        yield c_compiler.warning(link.name, facts.compiler_problem, runs_copy=runs_copy)
 
 
 def _release(version: str) -> list[str]:

@@ -7,10 +7,12 @@ import shutil
 import subprocess
 import sys
 from dataclasses import asdict, dataclass
+from pathlib import Path
 from typing import Any
 
 from arignote.base.network import interface_addresses
-from arignote.base.topology import count_gpus
+from arignote.base.topology import count_gpus, driver_version, torch_build
+from arignote.launch import c_compiler
 from arignote.launch.software import code_hash, version_of
 from arignote.ssh.python import installed, relocated
 
@@ -36,13 +38,25 @@ class Facts:
     """The addresses of the client and of the server in the ssh connection to this host."""
     programs: list[str]
     """The installed programs that can carry files, the best first."""
+    home: str
+    """The home folder of the account."""
+    cuda: str
+    """The version of CUDA that torch is built for. It is empty on the launcher's own host."""
+    driver: str
+    """The version of NVIDIA's driver, if `cuda` is not empty and the host has one."""
+    compiler_problem: str
+    """What Triton misses, if this is another host than the launcher's and it has GPUs."""
 
 
-def collect(*, counts_gpus: bool, is_remote: bool) -> dict[str, Any]:
-    """Return the fields of `Facts` for this host."""
+def collect(
+    *, counts_gpus: bool, is_remote: bool, offered: dict[str, str] | None = None
+) -> dict[str, Any]:
+    """Return the fields of `Facts` for this host; the `offered` variables may name a compiler."""
     relocated.hold()
     packages = installed.distributions() if is_remote else {}
     connection = os.environ.get("SSH_CONNECTION", "").split() if is_remote else []
+    cuda = torch_build().cuda if is_remote else ""
+    problem = _compiler_problem(offered or {}) if is_remote else ""
     facts = Facts(
         code=code_hash() if is_remote else "",
         torch=version_of("torch") if is_remote else "",
@@ -51,8 +65,19 @@ def collect(*, counts_gpus: bool, is_remote: bool) -> dict[str, Any]:
         addresses=[one for its in interface_addresses().values() for one in its],
         ssh_addresses=[one.partition("%")[0] for one in connection[::2]],
         programs=[name for name in ("rsync", "tar") if shutil.which(name)],
+        home=os.path.expanduser("~"),  # noqa: PTH111
+        cuda=cuda,
+        driver=driver_version() if cuda else "",
+        compiler_problem=problem if problem and count_gpus() != 0 else "",
     )
     return asdict(facts)
+
+
+def _compiler_problem(offered: dict[str, str]) -> str:
+    """Workers find programs beside their Python, and on the launcher's PATH as well as on ours."""
+    offered = relocated.pointed_at_copy(offered)
+    folders = str(Path(sys.executable).parent), offered.get("PATH"), os.environ.get("PATH")
+    return c_compiler.problem({**os.environ, **offered, "PATH": ":".join(filter(None, folders))})
 
 
 def _count_gpus() -> int:

@@ -14,7 +14,7 @@ from arignote.base.errors import ArignoteError, UserError
 from arignote.config.settings import Launch
 from arignote.launch.software import code_hash, version_of
 from arignote.ssh import login
-from arignote.ssh.checks import ask_and_check
+from arignote.ssh.checks import about_gpus, ask_and_check
 from arignote.ssh.connection import AgentConnection, Event, Events, LostHostError
 from arignote.ssh.console import Console
 from arignote.ssh.python import program
@@ -83,7 +83,10 @@ class Hosts:
                 self._console.say(f"error: {line}")
             raise UserError(problems[-1])
         for link in self.links:
-            if link.is_remote and link.name not in self._pythons.copied:
+            runs_copy = link.name in self._pythons.copied
+            for line in about_gpus(link, runs_copy=runs_copy):
+                self._pythons.warn_of_gpus(line)
+            if link.is_remote and not runs_copy:
                 self.differences.compare(link.name, link.facts.packages)
         for line in self.differences.lines():
             self._console.remark(line)

@@ -168,9 +168,13 @@ import email.mime.text
 @pytest.mark.parametrize(
     ("program", "prints", "said"),
     [
-        ("uname", "Linux riscv64", r"it is Linux riscv64, and this host Linux .*python3-venv"),
-        ("getconf", "glibc 2.2", r"it has glibc 2.2, but \S+ needs 2\.\d+.*python3-venv"),
-        ("cat", "NVRM version: Kernel Module  470.256.02", "driver is 470.*CUDA 12.*needs 525"),
+        ("uname", "Linux riscv64", r"it is Linux riscv64, and this host Linux .*uv venv"),
+        ("getconf", "glibc 2.2", r"it has glibc 2.2, but \S+ needs 2\.\d+.*glibc 2.28 or newer"),
+        (
+            "cat",
+            "NVRM version: Kernel Module  470.256.02",
+            "driver is 470.*CUDA 12.*needs 525.*update",
+        ),
         ("df", "/dev/a 9000 8000 1000 90% /", r"its disk has 1.0 MB free, but .* needs \d+"),
         ("tar", "tar: x: Cannot write: No space left on device", "its disk is full"),
     ],

@@ -8,6 +8,8 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from arignote.base.network import interface_addresses
+from arignote.base.topology import torch_build
+from arignote.launch import c_compiler
 from arignote.ssh.python.relocated import pointed_at_copy
 
 INTERFACE_VARIABLES = ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME")
@@ -46,6 +48,9 @@ def with_offered(
         elif name not in _ENVIRONMENTS:
             lacking.append(name)
     new = {name: offered[name] for name in lacking if _gets_cache(name, offered[name], environment)}
+    if c_compiler.problem(environment) and torch_build().cuda:
+        # Otherwise torch sends some of its own operators to Triton, which then raises an error.
+        environment.setdefault("TORCH_DISABLE_NATIVE_JIT", "1")
     return environment | new, [name for name in lacking if name not in new]
 
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from arignote.base.errors import UserError, quantity, shorten
 from arignote.config.settings import Launch
+from arignote.launch import c_compiler
 from arignote.launch.software import code_hash
 from arignote.ssh import login
 from arignote.ssh.connection import AgentConnection
@@ -36,6 +37,7 @@ class Pythons:
         self._contents: Contents | None = None
         self._listing = threading.Lock()
         self._deliveries: dict[str, Upload] = {}
+        self._warnings: set[str] = set()
 
     def start_agent(self, link: AgentConnection) -> bool:
         """Log in and try to start the agent; return False if the host needs `bring` first."""
@@ -73,6 +75,12 @@ class Pythons:
             finally:
                 self.close()
 
+    def warn_of_gpus(self, line: str) -> None:
+        """Print a line once, although a host's `sh` and its agent may both give cause for it."""
+        if line not in self._warnings and self._settings.devices != ["cpu"]:
+            self._warnings.add(line)
+            self._console.remark(line)
+
     def close(self) -> None:
         """End all deliveries."""
         for delivery in self._deliveries.values():
@@ -91,6 +99,9 @@ class Pythons:
         deliveries = {name: Upload(name, bundle, self._settings, hosts.events) for name in names}
         self._deliveries = deliveries
         missing = hosts.each(lambda link: deliveries[link.name].prepare(), names).values()
+        # The user can install a compiler while the copy travels.
+        for name in (name for name in names if deliveries[name].lacks_compiler):
+            self.warn_of_gpus(c_compiler.warning(name, c_compiler.NONE_FOUND, runs_copy=True))
         if left_out := [f"{path} ({why})" for path, why in sorted(bundle.left_out.items())]:
             self._console.remark(f"the copy of this Python leaves out {shorten(left_out)}")
         size, mbit = sum(size for _, size in missing), self._settings.link_mbit or _USUAL_MBIT

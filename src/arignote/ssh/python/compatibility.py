@@ -5,12 +5,13 @@ from __future__ import annotations
 import platform
 import re
 from pathlib import Path
+from sysconfig import get_python_version
 from typing import NamedTuple
 
 from arignote.base.errors import UserError
 from arignote.launch.software import NOT_INSTALLED, version_of
 from arignote.ssh.login import OWN_VENV
-from arignote.ssh.python.installed import search_path, text_of
+from arignote.ssh.python.installed import is_in_site, search_path, text_of
 
 QUESTIONS = (
     "uname -sm",
@@ -18,10 +19,20 @@ QUESTIONS = (
     "cat /proc/driver/nvidia/version",
     'df -Pk "$cache"',
     "command -v tar",
+    'echo "$CC"; command -v gcc || command -v clang || true',
 )
 """The commands whose outputs are the fields of `Machine`."""
-_LEAST_DRIVERS = {11: 450, 12: 525, 13: 580}
+_LEAST_DRIVERS = {"11": 450, "12": 525, "13": 580}
 """The oldest driver for each major version of CUDA."""
+_GLIBC_OF_TORCH = 2, 28
+_OTHER_SYSTEM = "use a Linux or a container with glibc 2.28 or newer there, as torch's wheels need"
+
+
+class Obstacle(NamedTuple):
+    """Why a host is unfit, and what helps. Without advice, it needs an environment of its own."""
+
+    why: str
+    advice: str = ""
 
 
 class Machine(NamedTuple):
@@ -32,6 +43,12 @@ class Machine(NamedTuple):
     driver: str
     disk: str
     tar: str
+    compiler: str = ""
+
+    @property
+    def has_gpu(self) -> bool:
+        """Whether the host has a driver for the GPUs that our torch is built for."""
+        return bool(self.driver and _cuda_of_torch())
 
     @property
     def free_bytes(self) -> float:
@@ -39,37 +56,68 @@ class Machine(NamedTuple):
         found = re.search(r" (\d+) +\d+% ", self.disk)
         return 1024 * int(found[1]) if found else float("inf")
 
-    def why_unfit(self, glibc: tuple[tuple[int, ...], str], *, may_use_gpus: bool) -> str:
+    def why_unfit(
+        self, glibc: tuple[tuple[int, ...], str], *, may_use_gpus: bool
+    ) -> Obstacle | None:
         """Return why a copy cannot run here; `glibc` is the version that a named file needs."""
         ours = f"{platform.system()} {platform.machine()}"
         if self.system and self.system != ours:
-            return f"it is {self.system}, and this host {ours}"
+            advice = "" if self.system.startswith("Linux") else "Arignote needs Linux on all hosts"
+            return Obstacle(f"it is {self.system}, and this host {ours}", advice)
         needed, file = glibc
         found = re.search(r"(?i)(?:glibc|GNU libc)\D.*?(\d+)\.(\d+)", self.libc)
         if needed and "musl" in self.libc:
-            return "it has musl instead of glibc"
-        if found and (int(found[1]), int(found[2])) < needed:
-            return (
+            return Obstacle("it has musl instead of glibc", _OTHER_SYSTEM)
+        if found and (version := (int(found[1]), int(found[2]))) < needed:
+            return Obstacle(
                 f"it has glibc {found[1]}.{found[2]}, but {Path(file).name} needs "
-                f"{'.'.join(map(str, needed))}"
+                f"{'.'.join(map(str, needed))}",
+                _OTHER_SYSTEM if version < _GLIBC_OF_TORCH else _for_older_glibc(file),
             )
-        driver, cuda = re.search(r" (\d{3,})\.\d+", self.driver), _cuda_of_torch()
-        if may_use_gpus and driver and int(driver[1]) < _LEAST_DRIVERS.get(cuda, 0):
-            return (
-                f"its NVIDIA driver is {driver[1]}, but this torch is built for CUDA {cuda}, "
-                f"which needs {_LEAST_DRIVERS[cuda]}"
-            )
-        return "" if self.tar else "it has no tar"
+        if may_use_gpus and (old := old_driver(self.driver, _cuda_of_torch())):
+            return old
+        return None if self.tar else Obstacle("it has no tar", "install tar there")
 
 
-def unfit(host: str, why: str) -> UserError:
-    """Return the error for a host that needs an environment of its own."""
+def old_driver(driver: str, cuda: str) -> Obstacle | None:
+    """Return the obstacle if the driver that a text names is too old for this version of CUDA."""
+    found, major = re.search(r"(?:^| )(\d{3,})\.\d+", driver), cuda.partition(".")[0]
+    if not found or int(found[1]) >= (least := _LEAST_DRIVERS.get(major, 0)):
+        return None
+    return Obstacle(
+        f"its NVIDIA driver is {found[1]}, but torch is built for CUDA {major}, "
+        f"which needs {least}",
+        "update the driver there, or train with a torch that is built for an older CUDA",
+    )
+
+
+def unfit(host: str, why: str, advice: str = "") -> UserError:
+    """Return the error for a host with this `Obstacle`."""
+    return UserError(
+        f"a copy of this Python cannot run on {host} ({why}): {advice or _own_environment()}"
+    )
+
+
+def _for_older_glibc(file: str) -> str:
+    if is_in_site(file):
+        return (
+            "if the script does not load that file, add --set launch.check_hosts=false; "
+            f"otherwise, {_own_environment()}"
+        )
+    return (
+        "the Pythons of uv and conda also run on older systems, so make your environment on this "
+        f"host again, with `uv venv --managed-python --python {get_python_version()}` or conda"
+    )
+
+
+def _own_environment() -> str:
+    """Advise our version of Python, because the host's own may be too old for our packages."""
     torch = version_of("torch").partition("+")[0]
     packages = "." if torch == NOT_INSTALLED else f". torch=={torch}"
-    return UserError(
-        f"a copy of this Python cannot run on {host} ({why}): there, in a copy of this host's "
-        "clone of Arignote, run `sudo apt update && sudo apt install python3-venv && python3 -m "
-        f"venv {OWN_VENV} && {OWN_VENV}/bin/pip install {packages}` with your script's packages"
+    return (
+        "install uv there, and in a copy of this host's clone of Arignote, run `uv venv --seed "
+        f"--python {get_python_version()} {OWN_VENV} && {OWN_VENV}/bin/pip install {packages}` "
+        "with your script's packages"
     )
 
 
@@ -81,7 +129,7 @@ def too_full(host: str, free: float, size: float) -> UserError:
     )
 
 
-def _cuda_of_torch() -> int:
+def _cuda_of_torch() -> str:
     texts = (text_of(Path(folder, "torch", "version.py")) for folder in search_path())
     found = re.search(r"(?m)^cuda\b.*= *['\"](\d+)", next(filter(None, texts), ""))
-    return int(found[1]) if found else 0
+    return found[1] if found else ""

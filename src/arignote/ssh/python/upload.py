@@ -39,6 +39,8 @@ class Upload:
     def __init__(self, name: str, bundle: Bundle, settings: Launch, events: Events) -> None:
         self._name, self._bundle, self._settings, self._events = name, bundle, settings, events
         self._link = AgentConnection(name, events)
+        self.lacks_compiler = False
+        """Whether `prepare` has found that Triton will have no compiler for the host's GPUs."""
         self._is_closed = False
         self._moved_at = time.monotonic()
 
@@ -126,8 +128,13 @@ class Upload:
         # Only a few files may need that glibc, and a container may make up for an old driver.
         glibc = self._bundle.glibc if is_strict else ((), "")
         may_use_gpus = is_strict and self._settings.devices != ["cpu"]
-        if why := machine.why_unfit(glibc, may_use_gpus=may_use_gpus):
-            raise compatibility.unfit(self._name, why)
+        if obstacle := machine.why_unfit(glibc, may_use_gpus=may_use_gpus):
+            raise compatibility.unfit(self._name, *obstacle)
+        # An environment of conda may bring its own.
+        brings_one = any(
+            path.endswith(("/bin/gcc", "-gcc", "/bin/clang")) for path in self._bundle.files
+        )
+        self.lacks_compiler = machine.has_gpu and not (machine.compiler or brings_one)
         # With a starter, the host may have most files, and only the receiver can tell.
         files = *self._bundle.files.values(), *self._bundle.starter.values()
         if not has_starter and (size := sum(one[0] for _, one in files)) > machine.free_bytes:

@@ -13,6 +13,7 @@ from pydantic import BaseModel
 
 from arignote.base.errors import UserError
 from arignote.config.settings import Launch
+from arignote.launch import c_compiler
 from arignote.launch.command import NO_MPI, find_launcher, prepare
 from arignote.launch.hostcheck import HostFacts, ask_hosts, differences, run_child, shortages
 from arignote.launch.hosts import find_allocation
@@ -152,10 +153,8 @@ def missing_compilers(hosts: Mapping[str, HostFacts]) -> Iterator[str]:
     """Yield a line for each host whose GPUs work, but cannot get Triton's kernels."""
     for host, facts in hosts.items():
         if not facts.gpu_problem and facts.c_compiler.startswith("unusable"):
-            yield (
-                f"{host}: the C compiler for Triton is {facts.c_compiler}, so qsgd and trickle "
-                "are slower on its GPUs: run `sudo apt install gcc python3-dev` there"
-            )
+            why = facts.c_compiler.removeprefix("unusable (").removesuffix(")")
+            yield c_compiler.warning(host, why, runs_copy="/arignote/pythons/" in facts.executable)
 
 
 def _mismatches(
