@@ -5,6 +5,7 @@ import shlex
 import sys
 
 import pytest
+from unlike_hosts import GUEST, HOME
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -27,22 +28,23 @@ def test_data_and_a_model_come_along_and_the_last_advice_works(lab):
     here, there, entry = lab.top / "disk0", lab.top / "disk1", "models--example--gated"
     hub = here / ".cache/huggingface/hub"
     files = {here / f"data sets/{number}/x": str(number) for number in range(20)}
-    files |= {disk / "labels/x": "label" for disk in (here, there)}
-    files |= {here / "labels/y": "", here / "unnamed files/x": "", hub.parent / "token": "secret"}
+    files |= {lab.top / f"tmp{number}/labels/x": "label" for number in range(2)}
+    files |= {lab.top / "tmp0/labels/y": ""}
+    files |= {here / "unnamed files/x": "", hub.parent / "token": "secret"}
     files |= {hub / "blobs/00/0": "model", hub / entry / "refs/main": "a" * 40}
     for path, text in files.items():
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text)
     (snapshot := hub / entry / "snapshots" / ("a" * 40)).mkdir(parents=True)
     (snapshot / "weights").symlink_to("../../../blobs/00/0")
-    (lab.project / "labels").symlink_to("../labels")
+    (lab.project / "labels").symlink_to("/tmp/labels")
     lab(
         # rsync cannot get past a login script that prints.
         f"""mkdir ../first ../last; rm $TOP/disk1/.bashrc
         unset HF_HOME HF_HUB_CACHE
         note first {RUN} train.py "../data sets" $HOME/first more
         eval "$(sed -n 's/.*lacks .*`\\(rsync .*\\)`$/\\1/p' $TOP/first.log)"
-        cp -a $TOP/disk0/labels/y $TOP/disk1/labels
+        cp -a /tmp/labels/y $TOP/tmp1/labels
         note last {RUN} train.py "../data sets" $HOME/last more""",
         SCRIPT,
     )
@@ -53,3 +55,14 @@ def test_data_and_a_model_come_along_and_the_last_advice_works(lab):
     seen = (here / "last/1").read_text()
     assert seen == (here / "last/0").read_text() and seen.startswith("[['3', 'label', 'model']")
     assert not (there / ".cache/huggingface/token").exists()
+
+
+def test_the_advice_for_a_path_in_our_home_works_under_another_user_name(lab):
+    (lab.top / "disk0/data").mkdir()
+    (lab.top / "disk0/data/x").write_text("data")
+    script = f"open('{HOME}/data/x').close()"
+    lab(f"note first {RUN} train.py", script)
+    copy, as_root = re.findall("`(.*?)`", lab.log("first", code=1).splitlines()[-1])
+    as_root = shlex.quote(f"USER={GUEST}; {as_root.replace('sudo ', '')}")
+    lab(f"rm $TOP/disk1/.bashrc; $ON h1 {as_root}; {copy}; note last {RUN} train.py", script)
+    lab.log("last")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 from collections.abc import Callable, Sequence
 from operator import methodcaller
 from pathlib import Path
@@ -34,7 +35,7 @@ def about_arguments(
                 lines.append(
                     f"the argument {text!r} lies outside this folder, and is missing on "
                     f"{shorten(missing)}: if the script reads it there, copy it with "
-                    f"{refusals.rsync_command(path, missing[0])}"
+                    f"{how_to_copy(path, hosts.by_name[missing[0]])}"
                 )
     return lines
 
@@ -60,6 +61,8 @@ def about_error(
         written = os.path.normpath(Path(folder, text))
         if Path(written).is_relative_to(folder):
             text = os.path.relpath(written, folder)
+        elif text.startswith("/") and not os.access(text, os.F_OK):
+            text = _in_our_home(written, link)
         path = real_path(text, root)
         if not os.access(path, os.F_OK) or path.is_relative_to(root):
             continue
@@ -67,15 +70,33 @@ def about_error(
         if why in (refusals.HOME, refusals.SYSTEM) or link.call("exists", path=written):
             continue
         if not why and (named := around(path)):
-            command = refusals.rsync_command(named, link.name)
+            command = how_to_copy(named, link)
         elif text.startswith(("/", "../")):
             source, there = Path(os.path.normpath(root / text)), Path(written)
             # A script that has missed one file of a folder would next miss the others.
             is_alone = why or refusals.why_never(path.parent) or root.is_relative_to(path.parent)
             if not (is_alone or path.is_dir() or link.call("exists", path=str(there.parent))):
                 source, there = source.parent, there.parent
-            command = refusals.rsync_command(source, link.name, str(there))
+            command = how_to_copy(source, link, there)
         else:
             continue
         return f"{link.name} lacks {path}, which this host has: copy it with {command}"
     return ""
+
+
+def how_to_copy(path: Path, link: AgentConnection, there: Path | None = None) -> str:
+    """Return the commands that copy a path to the same one on a host, or to `there`."""
+    there, home = there or path, Path(os.path.expanduser("~"))  # noqa: PTH111
+    command = refusals.rsync_command(path, link.name, str(there))
+    is_its_own = there.is_relative_to(link.facts.home) or link.facts.home == "/root"
+    if is_its_own or not there.is_relative_to(home):
+        return command
+    # Under another user name, only root can create our home's path.
+    folder = shlex.quote(str(there if path.is_dir() else there.parent))
+    return f'{command}, after `sudo mkdir -p {folder} && sudo chown "$USER" {folder}` there'
+
+
+def _in_our_home(path: str, link: AgentConnection) -> str:
+    """Return what a script that has expanded `~` to this path on a host has got here."""
+    home = f"{link.facts.home}/"
+    return os.path.expanduser(f"~/{path.removeprefix(home)}") if path.startswith(home) else path  # noqa: PTH111
