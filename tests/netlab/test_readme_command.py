@@ -50,7 +50,8 @@ dist.destroy_process_group()
 """
 NEWS = (
     r"(\[worker 1 on b\] )?(\[Gloo\] Rank|arignote: (this folder is copied|(send|fetch)ing \d"
-    r"|starting 2|this step waits for Numba|2 hosts have trained|.*(qsgd|trickle|--shares)))"
+    r"|starting 2|this step waits for Numba|waiting for worker . to join|2 hosts have trained"
+    r"|(?!.*Triton).*(qsgd|trickle|--shares)))"
 )
 """All that a good run may say: what travels, how the workers connect, and what `auto` finds."""
 NO_FIREWALL = "for n in 0 1; do $ON h$n nft flush ruleset; done"
