@@ -216,7 +216,7 @@ def test_each_mistake_takes_one_line(lab):
     lab(f"""
         note name {run} localhost,nobody train.py
         note down {run} localhost,10.77.0.99 train.py
-        note password {run} localhost,nobody@b train.py
+        note password {run} localhost,stranger@b train.py
         echo "export PYTHONPATH=$TOP/old" > $TOP/disk1/.bashrc
         note version {run} localhost,b --set launch.python={sys.executable} train.py
         : > $TOP/disk1/.bashrc
@@ -229,7 +229,7 @@ def test_each_mistake_takes_one_line(lab):
     for name, pattern in {
         "name": "cannot log in to nobody .*check the name",
         "down": "cannot log in to 10.77.0.99 .*ssh -v",
-        "password": "password.*ssh-copy-id nobody@b",
+        "password": "password.*ssh-copy-id stranger@b",
         "version": "b has Arignote 0.4.0.*pip install",
         "huge": "more than 2 GB.*launch.copy_gb=0",
         "disk": "b: its disk has .* MB free",

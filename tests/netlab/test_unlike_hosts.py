@@ -10,7 +10,6 @@ PYTHON = shlex.quote(sys.executable)
 FACTS = f"""
 import getpass, json, multiprocessing, os, shutil, socket, subprocess, tempfile, threading, time
 from pathlib import Path
-import arignote
 
 def printed(*command):
     return int(subprocess.check_output(command))
@@ -29,7 +28,7 @@ facts = dict(
     sees_first_home=os.path.exists("{HOME}"), may_add_home=os.access("/home", os.W_OK),
     marks=list(map(str, Path("/tmp").glob("mark-*"))), zone=time.localtime().tm_gmtoff,
     compilers=[name for name in ("cc", "gcc", "g++", "clang") if shutil.which(name)],
-    kept_time=os.stat("copy").st_mtime, installed=os.stat(arignote.__file__).st_mtime,
+    kept_time=os.stat("copy").st_mtime, installed=os.stat({__file__!r}).st_mtime,
 )
 print("\\n" + json.dumps([facts, times, time.monotonic()]))
 """
