@@ -11,7 +11,7 @@ import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Literal, Protocol
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, Protocol
 
 if TYPE_CHECKING:
     import numpy as np
@@ -116,6 +116,8 @@ class Communicator(ABC):
     """Whether the hosts only reach each other through the master port."""
     timeout_seconds: float
     """How long to wait for others before raising an error that names the missing workers."""
+    seconds_for_files: ClassVar[float] = 0.0
+    """In a run over ssh, a wait may take this much longer, since a worker may be fetching files."""
     timeout_name: str = "train.timeout_seconds"
     """Name of the setting for `timeout_seconds`, for error messages."""
     step_seconds: Callable[[], float] = staticmethod(lambda: 0.0)
@@ -128,6 +130,11 @@ class Communicator(ABC):
     """Whether several threads may call MPI at once (MPI_THREAD_MULTIPLE)."""
     link_rate: LinkRate | None = None
     """The rate between the hosts, once `find_link_rate` has found it."""
+
+    @property
+    def longest_wait_seconds(self) -> float:
+        """The timeout, with the time that is allowed for files."""
+        return self.timeout_seconds + self.seconds_for_files
 
     def __deepcopy__(self, memo: object) -> Communicator:
         """Return itself, so that a copied module uses the same communicator."""

@@ -292,7 +292,7 @@ class GlooCommunicator(Diagnosing):
                 self._tell_observers(what, begun)
                 self._name_gone(what)
             peers = [request.peer for request in pending]
-            if time.monotonic() - begun > self.timeout_seconds:
+            if time.monotonic() - begun > self.longest_wait_seconds:
                 return set(peers)
             if time.monotonic() - begun > CHECK_SECONDS:
                 for peer in set(peers):
@@ -344,9 +344,9 @@ class GlooCommunicator(Diagnosing):
         """End the connections, if this is the communicator that has opened them."""
         if self.store is None:
             return
-        silent = self._messages.close(self.timeout_seconds)
+        silent = self._messages.close(self.longest_wait_seconds)
         if self.messages_of_script is not None:
-            late = self.messages_of_script.close(0 if silent else self.timeout_seconds)
+            late = self.messages_of_script.close(0 if silent else self.longest_wait_seconds)
             silent = silent or late
         if silent:
             raise LostWorkerError(

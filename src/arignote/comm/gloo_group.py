@@ -31,6 +31,8 @@ class GlooGroup(GroupCommunicator, GlooCommunicator):
     """Some workers of the run; the arguments are those of `GlooCommunicator`."""
 
     is_forwarded = True
+    seconds_for_files = 0.0
+    """The timeout of the process group already includes them."""
 
     def __init__(
         self,

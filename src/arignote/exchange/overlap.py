@@ -147,7 +147,7 @@ class BackgroundExchange:
         try:
             with self.hurried():
                 # The job has deadlines of its own; this one only catches a dead thread.
-                return future.result(timeout=2 * self._main.timeout_seconds + 60)
+                return future.result(timeout=2 * self._main.longest_wait_seconds + 60)
         except TimeoutError:
             raise LostWorkerError("an exchange in the background did not end") from None
 

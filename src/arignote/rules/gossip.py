@@ -231,7 +231,7 @@ class Gossip(PeerToPeer):
         while not signals.request.done():
             self._receive_all(box)
             waited = time.monotonic() - begun
-            if waited > self.comm.timeout_seconds:
+            if waited > self.comm.longest_wait_seconds:
                 break  # The wait below reports who is missing.
             self.comm.still_waiting(what, begun)
             time.sleep(0 if waited < _YIELD_SECONDS else _NAP_SECONDS)

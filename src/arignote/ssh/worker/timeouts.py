@@ -1,0 +1,30 @@
+"""Keep the wait for files out of the timeouts.
+
+While a worker fetches a checkpoint, the others may already wait for it in a collective. A timeout
+cannot change once its collective has begun, so all workers allow for such a fetch beforehand.
+"""
+
+from __future__ import annotations
+
+import math
+from datetime import timedelta
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from arignote.base.internals.timeouts import Extension
+
+_extension: Extension | None = None
+_allowed_seconds = 0
+
+
+def allow_for_files(seconds: float) -> None:
+    """Until the next call, let each wait for other workers last `seconds` beyond its timeout."""
+    global _extension, _allowed_seconds
+    if not (seconds or _allowed_seconds):
+        return
+    from arignote.base.internals.timeouts import Extension
+    from arignote.comm.base import Communicator
+
+    Communicator.seconds_for_files = _allowed_seconds = math.ceil(seconds)
+    _extension = _extension or Extension()
+    _extension.change_to(timedelta(seconds=_allowed_seconds))
