@@ -12,6 +12,7 @@ import torch
 from attached_run import Run
 from thread_communicator import run_threads, thread_comms
 
+from arignote.base.file_traffic import FileTraffic
 from arignote.comm.gathers import Gathers
 from arignote.rules import trickle
 from arignote.rules.base import StepInput
@@ -35,6 +36,7 @@ class Simulated(threading.local):
 
     now = 0.0
     transfer_seconds = 0.1
+    sees_files = False
 
 
 @pytest.fixture
@@ -88,6 +90,24 @@ def test_all_workers_follow_what_one_has_measured(rule, hosts, simulated, caplog
     assert rule_setup.same_bits(common, [common[0]] * len(hosts))
     (step,) = re.findall(r"from step (\d+), for steps of 1,000 ms and.*delay=2", caplog.text)
     assert amounts[0].index(amounts[0][-1]) + 1 == int(step)
+
+
+@pytest.mark.parametrize(("rule", "hosts"), [("trickle", "abc"), ("bsp/trickle", "aabb")])
+def test_the_link_is_not_judged_while_files_fill_it(rule, hosts, simulated, monkeypatch):
+    monkeypatch.setattr(FileTraffic, "has_disturbed", lambda _: simulated.sees_files)
+
+    def work(comm):
+        run, delays = Run(comm, rule), []
+        for has_files, seconds in [(True, 0.9), (False, 0.1), (True, 0.9), (False, 0.9)]:
+            simulated.sees_files = has_files and comm.rank == 2
+            simulated.transfer_seconds = seconds
+            last = train(run, simulated, 20)[-1]
+            delays.append(last and last.delay)
+        return delays, run.end()[1]
+
+    delays, common = zip(*on_hosts(work, hosts), strict=True)
+    assert all(own == [None, 1, 1, 2] for own in delays)
+    assert rule_setup.same_bits(common, [common[0]] * len(hosts))
 
 
 @pytest.mark.parametrize(

@@ -131,6 +131,17 @@ def test_one_line_comes_soon_and_one_at_the_end_for_the_whole_run(run):
     assert run.gains() == ["2.0", "1.0"] and "have trained" in run.lines[1]
 
 
+@pytest.mark.parametrize("steps", [5, 40])
+def test_steps_in_which_files_fill_the_link_are_left_out(run, monkeypatch, steps):
+    run.steps(1)
+    with monkeypatch.context() as patch:
+        patch.setattr(meters.FileTraffic, "has_disturbed", lambda _: True)
+        run.steps(steps, wait=1.0)
+    run.steps(70)
+    run.meters[0].at_end()
+    assert run.gains() == ["2.0", "2.0"]
+
+
 def test_a_short_run_gets_no_line(run):
     run.steps(200, busy=0.01)
     run.meters[0].at_end()

@@ -34,6 +34,13 @@ def timing_of(monkeypatch):
     return timing_of
 
 
+@pytest.mark.parametrize(("calm", "timing"), [(3, None), (4, Timing(1.0, 2.0))])
+def test_passes_in_which_files_fill_the_link_are_left_out(timing_of, monkeypatch, calm, timing):
+    answers = iter([True] * 11 + [False] * calm)  # The first is for the timer's creation.
+    monkeypatch.setattr(timers.FileTraffic, "has_disturbed", lambda _: next(answers))
+    assert timing_of(*[(1, 0, 9)] * 10, *[(1, 0, 1)] * calm) == timing
+
+
 @pytest.mark.parametrize(
     ("hosts", "link", "pays"),
     [

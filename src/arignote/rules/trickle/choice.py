@@ -105,12 +105,18 @@ class Choice:
         """Whether a step was timed, if one is needed. A process may resume after each step."""
         return (math.isfinite(self._fastest_seconds) or all(self._given)) and not self._is_led
 
-    def choose(self, comm: Communicator) -> Amount:
-        """Fill in the options that the user has left open, alike on all workers; collective."""
+    def choose(self, comm: Communicator) -> Amount | None:
+        """Fill in the options that the user has left open, alike on all workers; collective.
+
+        While files fill the link, it cannot be measured. Then the trial begins anew.
+        """
         transport = self._transport
         given = self._given
         if all(given):
             return self._use(given, "as set")
+        if any(comm.allgather_object(transport.file_traffic.has_disturbed(), "trickle's choice")):
+            self.trial_steps = 0
+            return None
         own_link = None
         if transport.uses_network:
             most_bytes = self._bytes_for(given.one_in or amount.DENSE)

@@ -74,8 +74,8 @@ def step(rule: Rule, state: State, replica: Replica, step_input: StepInput) -> S
         return result
     if phase is Phase.CHOOSING:
         trial.choose(rule, state)
-        phase = Phase.STEADY
-    elif phase is Phase.TRIAL:
+        phase = state.phase
+    if phase is Phase.TRIAL:
         trial_begun = state.clock()
 
     # The due messages carry samples for the coefficients, and timings that may change the amount.

@@ -14,6 +14,7 @@ import numpy as np
 
 from arignote.base import accelerator
 from arignote.base.errors import UserError
+from arignote.base.file_traffic import FileTraffic
 from arignote.base.lazy import torch
 from arignote.comm.base import Communicator
 from arignote.comm.gathers import Gathers, Plan
@@ -74,6 +75,7 @@ class Transport:
         """With slices, those of the current code, on the workers that use the network."""
         self.shared_link: SharedLink | None = None
         self.is_timed = False
+        self.file_traffic = FileTraffic()
         self._transfer_seconds = 0.0
         """How long the last message was arriving; 0 if that is unknown, or was already sent."""
 
@@ -164,6 +166,9 @@ class Transport:
             timing = Timing(step_seconds, self._transfer_seconds)
             if self.shared_link is not None:
                 timing = self.shared_link.pooled(timing)
+            if self.file_traffic.has_disturbed():
+                # All workers leave out a step for which one of them has no time.
+                timing = Timing(step_seconds, 0.0)
             gather.timings[self.sender] = timing
             self._transfer_seconds = 0.0
             self.gathers.poll_every(step_seconds / _POLLS_IN_A_STEP)

@@ -28,6 +28,7 @@ def end_step(state: State, seconds: float, begun: float) -> None:
 
 
 def choose(rule: Rule, state: State) -> None:
-    """End the trial; collective. What its messages have in flight returns to the residuals."""
-    state.use_amount(rule, state.choice.choose(rule.comm))
+    """End the trial if the link is free; collective. What is in flight returns to the residuals."""
+    if chosen := state.choice.choose(rule.comm):
+        state.use_amount(rule, chosen)
     rule.recorder.end("sync")

@@ -157,8 +157,12 @@ class Trial:
         if self._phase is not _Phase.TIMING:
             self._follow(self._vote())
         elif timer.passes in (decision.FIRST_LOOK, TRIAL_PASSES):
-            self._timing = timer.agree(keeps_passes=True)
-            self._judge_timing(self._vote(), timer.passes)
+            if timing := timer.agree(keeps_passes=True):
+                self._timing = timing
+                self._judge_timing(self._vote(), timer.passes)
+            else:
+                # Files have filled the link. Such passes must not use up the trial.
+                self._passes = timer.passes
         return self in open_trials
 
     def after_step(self) -> None:

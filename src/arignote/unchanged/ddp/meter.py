@@ -24,6 +24,7 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from arignote.base import accelerator, internals
+from arignote.base.file_traffic import FileTraffic
 from arignote.base.internals.ddp import ISEND, Collective, patch_of_waits
 from arignote.base.internals.loaders import patches_of_batches
 from arignote.comm.base import Communicator
@@ -45,6 +46,8 @@ _LEAST_SECONDS = 3.0
 """A shorter training says little, and nobody minds its speed."""
 _UNUSUAL = 2.5
 """A step that takes this many times the median has probably had an evaluation or a checkpoint."""
+_NO_STEPS = Report(step=-1.0)
+"""The report of a window in which files have filled the link all the time."""
 
 
 @dataclass
@@ -67,6 +70,8 @@ class _Step:
     ended: Any = None
     spans: list[tuple[Kind, Any, Any]] = field(default_factory=list)
     samples: int = 0
+    is_disturbed: bool = False
+    """Whether files have filled the link."""
 
 
 @internals.not_compiled
@@ -87,6 +92,7 @@ class Meter:
         """Worker 0's incomplete sets of reports, by their stage and the end of their window."""
         self._entered: Any = None
         self._clock: Clock = HostClock()
+        self._traffic = FileTraffic()
         self._is_on_gpu = False
         self._batch = 0
         self._times_waits = False
@@ -176,6 +182,8 @@ class Meter:
         elif first is not owner:
             return
         self._count += 1
+        if self._traffic.has_disturbed() and self._steps:
+            self._steps[-1].is_disturbed = True
         is_due = self.is_timing or self._count == self._next_window
         if not (is_due or self._windows or self._arrived):
             return
@@ -231,6 +239,9 @@ class Meter:
 
     def _report(self, steps: list[_Step], source: Source) -> Report | None:
         """Return the mean of the usual steps, or None if the GPU has not finished them."""
+        if not (steps := [step for step in steps if not step.is_disturbed]):
+            source.link_seconds(0.0)
+            return _NO_STEPS
         rows = []
         for step in reversed(steps):
             row = {"step": 0.0, "exchange": 0.0, "script": 0.0}
@@ -262,6 +273,8 @@ class Meter:
 
     def _add(self, reports: list[Report], end: int) -> None:
         """Add a window to the means, for all steps since the last one."""
+        if _NO_STEPS in reports:
+            return
         if not self._totals or [one.weight for one in reports] != [t.weight for t in self._totals]:
             self._totals = reports
         else:

@@ -104,8 +104,8 @@ class Link:
 
     def choose_bits(self) -> None:
         """Rarely, the workers compare their timings, and may choose other bits; collective."""
-        if self.timer.passes >= self.choice.passes:
-            self.choice.observe(self.timer.agree())
+        if self.timer.passes >= self.choice.passes and (timing := self.timer.agree()):
+            self.choice.observe(timing)
             self._route.is_eager = self.choice.settled is not None
 
     def report(self, name: str) -> None:

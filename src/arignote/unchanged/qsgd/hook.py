@@ -89,8 +89,9 @@ class Hook:
         """End the timing of the last pass, and choose the bits anew if that is due; collective."""
         self._timer.end_pass()
         is_deciding = self._auto_is_deciding is not None and self._auto_is_deciding(self._timer)
-        if not is_deciding and self._timer.passes >= self.choice.passes:
-            self.choice.observe(self._timer.agree())
+        is_due = not is_deciding and self._timer.passes >= self.choice.passes
+        if is_due and (timing := self._timer.agree()):
+            self.choice.observe(timing)
             self._route.is_eager = self.choice.settled is not None
         self._report.end_pass(self.choice)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from itertools import compress
 from statistics import median_low
 from typing import Any, NamedTuple
 
@@ -12,12 +13,15 @@ import torch
 from torch import Tensor
 
 from arignote.base import accelerator
+from arignote.base.file_traffic import FileTraffic
 from arignote.recorder.phases import Clock, HostClock
-from arignote.unchanged.qsgd.choice import STEADY_PASSES, Timing
+from arignote.unchanged.qsgd.choice import STEADY_PASSES, TRIAL_PASSES, Timing
 from arignote.unchanged.qsgd.code import Code
 
 _Spans = list[tuple[Any, Any]]
 """The readings of a clock at the start and at the end of some intervals."""
+_DISTURBED = [-1.0, -1.0, -1.0]
+"""The times that stand for a pass that does not count. They win the minimum over the workers."""
 
 
 class _Pass(NamedTuple):
@@ -25,6 +29,8 @@ class _Pass(NamedTuple):
     """The clock's reading at the end of the previous pass."""
     waits: _Spans
     codings: _Spans
+    is_disturbed: bool
+    """Whether files have filled the link."""
 
 
 class Timer:
@@ -42,6 +48,7 @@ class Timer:
         self._clock: Clock = HostClock()
         if accelerator.is_gpu(device):
             self._clock = accelerator.DeviceClock(device)
+        self._traffic = FileTraffic()
         self._last_end: Any = None
         self._waits: _Spans = []
         self._codings: _Spans = []
@@ -72,26 +79,38 @@ class Timer:
 
     def end_pass(self) -> None:
         """End a pass. The first is not timed, because it compiles, and DDP gives it one bucket."""
+        is_disturbed = self._traffic.has_disturbed()
         if self._last_end is not None:
-            self._passes.append(_Pass(self._last_end, self._waits, self._codings))
+            self._passes.append(_Pass(self._last_end, self._waits, self._codings, is_disturbed))
         self._last_end = self._waits[-1][1]
         self._waits = []
         self._codings = []
 
-    def agree(self, *, keeps_passes: bool = False) -> Timing:
-        """Return the median timing of the recorded passes, alike on all workers; collective."""
+    def agree(self, *, keeps_passes: bool = False) -> Timing | None:
+        """Return the median timing of the recorded passes, alike on all workers; collective.
+
+        All workers forget a pass in which any has seen files fill the link. If too few passes are
+        left, they are kept for the next call, and the result is None.
+        """
         rows = []
-        for begun, waits, codings in self._passes:
+        for begun, waits, codings, is_disturbed in self._passes:
             wait = self._seconds(waits)
             step = self._seconds([(begun, waits[-1][1])])
-            rows.append([wait, step, max(wait - self._seconds(codings), 0.0)])
-        if not keeps_passes:
-            self._passes.clear()
+            link = max(wait - self._seconds(codings), 0.0)
+            rows.append(_DISTURBED if is_disturbed else [wait, step, link])
         seconds = torch.tensor(rows, dtype=torch.float32, device=self._device)
         # Take the minimum: the slowest worker waits only for the link, and the others also for it.
         self._least(seconds)
+        rows = seconds.tolist()
+        are_valid = [row != _DISTURBED for row in rows]
+        valid = list(compress(rows, are_valid))
+        self._passes = deque(compress(self._passes, are_valid), maxlen=STEADY_PASSES)
+        if len(valid) < min(len(rows), TRIAL_PASSES):
+            return None
+        if not keeps_passes:
+            self._passes.clear()
         # The median ignores a pass that follows an evaluation or a checkpoint.
-        wait, step, link = map(median_low, zip(*seconds.tolist(), strict=True))
+        wait, step, link = map(median_low, zip(*valid, strict=True))
         return Timing(wait, step, coding=wait - link)
 
     def _seconds(self, spans: _Spans) -> float:

@@ -1,0 +1,41 @@
+"""Whether files have filled the link of a run over ssh, so that a timing would mislead a rule."""
+
+from __future__ import annotations
+
+import math
+from contextlib import suppress
+from time import monotonic
+
+from arignote.base import control
+
+_QUIET_SECONDS = 0.6
+"""A transfer has ended if its mark has missed two renewals. Many steps may lie between two."""
+LASTING_SECONDS = 600.0
+"""Traffic that lasts longer is the usual state of the link, with which the rules must live."""
+
+
+class FileTraffic:
+    """Watches this host's mark `control.TRANSFER`. Hosts differ, so workers must still agree."""
+
+    def __init__(self) -> None:
+        folder = control.folder()
+        self._mark = folder and folder / control.TRANSFER
+        self._renewal: int | None = None
+        self._quiet_from = -math.inf
+        self._busy_since = math.inf
+        self.has_disturbed()
+
+    def has_disturbed(self) -> bool:
+        """Return whether to leave out what was timed since the last call; call it in each step."""
+        if self._mark is None:
+            return False
+        now = monotonic()
+        with suppress(OSError):
+            # The file system may have another clock, so only a change of the time counts.
+            if (renewal := self._mark.stat().st_mtime_ns) != self._renewal:
+                self._renewal, self._quiet_from = renewal, now + _QUIET_SECONDS
+        if now >= self._quiet_from:
+            self._busy_since = math.inf
+            return False
+        self._busy_since = min(self._busy_since, now)
+        return now - self._busy_since < LASTING_SECONDS

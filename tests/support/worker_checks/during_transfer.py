@@ -1,0 +1,34 @@
+"""A DDP script in whose first steps files fill the link, as only worker 1 is told.
+
+during_transfer.py STEPS_OF_THE_TRANSFER
+"""
+
+import os
+import sys
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+
+from arignote.base import control, file_traffic
+from arignote.unchanged.ddp import auto
+from arignote.unchanged.qsgd import decision
+
+step, steps = 0, int(sys.argv[1])
+file_traffic.monotonic = lambda: step
+decision.trickle_pays = lambda *_: True
+auto._MOST_PASSES = steps
+dist.init_process_group("gloo")
+(folder := Path(f"control-{dist.get_rank()}")).mkdir()
+os.environ[control.CONTROL_VARIABLE] = str(folder)
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 8))
+optimizer = torch.optim.AdamW(model.parameters())
+for step in range(steps + 20):
+    if step < steps and dist.get_rank() == 1:
+        control.mark(control.TRANSFER)
+        os.utime(folder / control.TRANSFER, (step, step))
+    elif step == steps:
+        print("the transfer has ended", file=sys.stderr, flush=True)
+    optimizer.zero_grad()
+    model(torch.randn(4, 8)).square().mean().backward()
+    optimizer.step()
