@@ -24,7 +24,6 @@ from arignote.base.internals import backend
 from arignote.comm.gloo import join_gloo
 from arignote.comm.rendezvous import Rendezvous
 from arignote.replica.buffers import buffers_of
-from arignote.replica.gradients import products
 from arignote.replica.gradients.passes import OwnPasses
 
 SOURCE = Path(arignote.__file__).parent
@@ -173,7 +172,7 @@ def test_each_kind_is_found(find, source, wanted):
 
 
 @pytest.mark.cold
-def test_all_assumptions_hold_and_are_tried_without_the_compiler():
+def test_the_common_assumptions_are_tried_without_the_compiler():
     script = (
         "import sys\n"
         "from arignote.base import internals\n"
@@ -190,17 +189,13 @@ def test_all_assumptions_hold_and_are_tried_without_the_compiler():
 def change(monkeypatch):
     """Change torch, and forget what was tried."""
 
-    def forget():
-        internals.works.cache_clear()
-        products._can_delay.cache_clear()
-
     def change(*arguments):
         monkeypatch.setattr(*arguments, raising=False)
-        forget()
+        internals.works.cache_clear()
 
     yield change
     monkeypatch.undo()
-    forget()
+    internals.works.cache_clear()
 
 
 def attach(rule="bsp"):
@@ -291,7 +286,7 @@ SLOWER = {
 def test_without_an_assumption_gradients_are_still_exact(name, change):
     wanted = trained("bsp:factors=off")
     change(*SLOWER[name])
-    assert not (products._can_delay() if name == "products" else internals.works(name))
+    assert not internals.works(name)
     torch.testing.assert_close(trained("bsp:factors=on"), wanted)
 
 

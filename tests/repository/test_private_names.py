@@ -3,14 +3,10 @@
 from __future__ import annotations
 
 import ast
-import inspect
 import re
 from pathlib import Path
 
 import pytest
-from torch.nn.parallel import distributed
-
-from arignote.base.internals import ddp
 
 PACKAGE = Path(__file__).parents[2] / "src/arignote/unchanged/ddp"
 DOCUMENTED = {"_exit", "_replace", "_fields", "_asdict"}
@@ -53,10 +49,3 @@ def test_only_the_rules_use_private_names_of_a_rule_or_write_its_fields():
 )
 def test_the_check_finds_them(source):
     assert private_names(source) == {"_a"}
-
-
-def test_every_call_of_ddp_to_its_reducer_is_known():
-    calls = set(re.findall(r"\.(?:reducer|logger)\.(\w+)\(", inspect.getsource(distributed)))
-    assert "prepare_for_backward" in calls
-    known = {*ddp.NEEDLESS_CALLS, *ddp.UNSUPPORTED_CALLS, *vars(ddp._StandIn)}
-    assert calls - known == set()

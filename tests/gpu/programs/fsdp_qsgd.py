@@ -55,6 +55,7 @@ def holder(length):
     return SimpleNamespace(
         fsdp_placement=SimpleNamespace(dim=0),
         sharded_size=(length // GRID.host.size,),
+        padded_sharded_param_size=torch.Size([length // GRID.host.size]),
         contiguous_sharded_stride=(1,),
         sharded_param=SimpleNamespace(grad=None),
         offload_to_cpu=False,

@@ -26,7 +26,8 @@ def is_for_chosen_inputs() -> bool:
 
 def at_end_of_pass(callback: Callable[[], None]) -> None:
     """Run `callback` when the running backward pass ends, which may be an inner one."""
-    torch.autograd.Variable._execution_engine.queue_callback(callback)
+    public = getattr(torch.autograd.graph, "queue_callback", None)
+    (public or torch.autograd.Variable._execution_engine.queue_callback)(callback)
 
 
 def will_run(node: Any) -> bool:

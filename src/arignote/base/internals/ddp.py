@@ -28,6 +28,7 @@ NEEDLESS_CALLS = (
     "_delay_all_reduce",
     "_rebuild_buckets",
     "_reset_state",
+    "_set_manual_finalization_required",
     "_set_sparse_metadata",
     "_set_static_graph",
     "prepare_for_forward",
@@ -64,6 +65,7 @@ SAVE = "the save of a checkpoint"
 """Our name for the collectives within that module."""
 _COLLECTIVES = (
     "all_gather",
+    "all_gather_coalesced",
     "all_gather_into_tensor",
     "all_gather_object",
     "all_gather_single",
@@ -76,7 +78,9 @@ _COLLECTIVES = (
     "broadcast_object_list",
     "destroy_process_group",
     "gather",
+    "gather_into_tensor",
     "gather_object",
+    "gather_single",
     "monitored_barrier",
     "reduce",
     "reduce_scatter",
@@ -97,10 +101,13 @@ _FUNCTIONAL = (
     "all_reduce_coalesced",
     "all_to_all_single",
     "broadcast",
+    "gather",
+    "reduce",
     "reduce_scatter_single",
     "reduce_scatter_single_coalesced",
     "reduce_scatter_tensor",
     "reduce_scatter_tensor_coalesced",
+    "scatter",
 )
 
 
@@ -163,6 +170,14 @@ class _StandIn:
 
     def _set_forward_pass_work_handle(self, *_: object) -> None:
         self.ours.refuse_join()
+
+    def _should_finalize_after_backward(self) -> bool:
+        return True
+
+    def _finalize_backward_manual(self) -> None:
+        # A rule completes the gradients when the pass ends, so only an earlier call misses them.
+        if is_in_backward():
+            _warn_of_call("finalize_backward() within a backward pass")
 
     def _get_ddp_logging_data(self) -> Any:
         return SimpleNamespace(strs_map={}, ints_map={})

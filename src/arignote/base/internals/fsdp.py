@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 from arignote.base.internals.assumptions import assumption, works
 from arignote.base.internals.dtensor import LOCAL_TENSOR, has_names, spec_like, unwatched_reads
 from arignote.base.internals.imports import after_import
+from arignote.base.internals.tensors import for_each
 from arignote.base.lazy import torch
 
 Around = Callable[..., Any]
@@ -189,7 +190,7 @@ class State:
             one._dp_dim_indices = frozenset(range(spec.mesh.ndim))
 
     def set_hook(self, hook: Callable[[torch.Tensor], None]) -> None:
-        """Do what torch's own `set_all_reduce_hook` does."""
+        """Do what `set_all_reduce_hook` does, which refuses a unit with several groups."""
         for group in self._groups:
             group._all_reduce_hook = hook
 
@@ -224,21 +225,26 @@ class Reduction(NamedTuple):
 
     Attributes:
         holders: those of the parameters that have a gradient in it, in order.
-        lengths: their elements in it, with the padding.
         divisor: what FSDP is yet to divide it by.
     """
 
     holders: Sequence[Any]
-    lengths: Sequence[int]
     divisor: float
 
     def add(self, values: torch.Tensor) -> None:
         """Do the same with a further vector, once FSDP has set the parameters' gradients."""
-        gradients = local_tensors([sharded_parameter(one).grad for one in self.holders])
-        padded = values.to(gradients[0].dtype).split_with_sizes(self.lengths)
-        pairs = zip(padded, gradients, strict=True)
-        parts = [part[: gradient.numel()].view(gradient.shape) for part, gradient in pairs]
-        torch._foreach_add_(gradients, parts, alpha=1 / self.divisor)
+        gradients = local_tensors([sharded_parameter(holder).grad for holder in self.holders])
+        shapes = [holder.padded_sharded_param_size for holder in self.holders]
+        lengths = [shape.numel() for shape in shapes]
+        # In torch 2.16, a unit may have several dtypes, and padding along any dimension.
+        for dtype in {gradient.dtype for gradient in gradients}:
+            padded = values.to(dtype).split_with_sizes(lengths)
+            targets, parts = [], []
+            for gradient, part, shape in zip(gradients, padded, shapes, strict=True):
+                if gradient.dtype == dtype and gradient.numel():
+                    targets.append(gradient)
+                    parts.append(part.view(shape)[tuple(map(slice, gradient.shape))])
+            for_each("add_", targets, parts, alpha=1 / self.divisor)
 
 
 def running_reduction() -> Reduction | None:
@@ -249,9 +255,7 @@ def running_reduction() -> Reduction | None:
     for frame, _ in walk_stack(sys._getframe()):
         if frame.f_code.co_name == "foreach_reduce":
             known = frame.f_locals
-            sizes = known["padded_unsharded_sizes"]
-            lengths = [size.numel() // known["world_size"] for size in sizes]
-            return Reduction(known["fsdp_params"], lengths, known["postdivide_factor"] or 1)
+            return Reduction(known["fsdp_params"], known["postdivide_factor"] or 1)
     return None
 
 
@@ -275,11 +279,6 @@ def local_tensors(sharded: Sequence[torch.Tensor]) -> list[torch.Tensor]:
 def has_gradient_hooks(parameter: torch.Tensor) -> bool:
     """Return whether `register_post_accumulate_grad_hook` was called on it."""
     return bool(parameter._post_accumulate_grad_hooks)
-
-
-def default_device_type() -> str:
-    """Return that of the mesh which `fully_shard` builds if it gets none."""
-    return torch._C._get_accelerator().type
 
 
 def root_of(mesh: Any) -> Any:
@@ -315,10 +314,11 @@ def _has_known_names() -> bool:
 def _reduces_as_known() -> bool:
     source = inspect.getsource(import_module(f"{_PRIVATE}._fsdp_collectives").foreach_reduce)
     after_hook = source.partition("all_reduce_hook(reduce_output)")[2]
-    expected = (
-        "_div_if_needed(reduce_output, postdivide_factor)",
-        "padded_unsharded_sizes, fsdp_params",
-        "padded_unsharded_size.numel() // world_size",
-        "fsdp_param.offload_to_cpu",
+    expected = "_div_if_needed(reduce_output, postdivide_factor)", "fsdp_param.offload_to_cpu"
+    # Either phrase shows that the padded shards lie in the order of the parameters.
+    layouts = "padded_unsharded_sizes, fsdp_params", "fsdp_params, padded_sharded_numels"
+    return (
+        all(words in after_hook for words in expected)
+        and any(words in after_hook for words in layouts)
+        and has_names({"fsdp._fully_shard._fsdp_param": "self.padded_sharded_param_size"})
     )
-    return all(words in after_hook for words in expected)

@@ -21,6 +21,8 @@ _EQUAL = {
     "all_reduce_coalesced": "tensors",
     "broadcast": "tensor",
     "gather": "tensor",
+    "gather_into_tensor": "tensor",
+    "gather_single": "tensor",
     "reduce": "tensor",
     "reduce_scatter": "input_list",
     "reduce_scatter_single": "input",

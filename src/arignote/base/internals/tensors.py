@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import cache
 from typing import Any, TypeVar
 
 from arignote.base.internals.assumptions import assumption, small_parameter
@@ -75,14 +76,23 @@ def concatenated(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
 
 def copy_parts(vector: torch.Tensor, tensors: list[torch.Tensor]) -> None:
     """Invert `concatenated`, in place."""
-    torch._foreach_copy_(tensors, _utils._unflatten_dense_tensors(vector, tensors))
+    _for_lists("copy_")(tensors, _utils._unflatten_dense_tensors(vector, tensors))
 
 
-def for_each(operation: str, tensors: Sequence[torch.Tensor], *arguments: Sequence[Any]) -> None:
+def for_each(
+    operation: str, tensors: Sequence[torch.Tensor], *arguments: Sequence[Any], **options: Any
+) -> None:
     """Apply an operation such as `mul_` to each tensor; a GPU needs few launches for all."""
     if tensors:
         with torch.no_grad():
-            getattr(torch, f"_foreach_{operation}")(tensors, *arguments)
+            _for_lists(operation)(tensors, *arguments, **options)
+
+
+@cache
+def _for_lists(operation: str) -> Any:
+    if hasattr(torch, "foreach"):
+        return getattr(torch.foreach, operation)
+    return getattr(torch, f"_foreach_{operation}")
 
 
 def gpus_in_use() -> list[int]:

@@ -277,7 +277,7 @@ def nodes_below(first: Iterable[Any]) -> set[Any]:
 
 def delay(roots: Any) -> list[Any]:
     """Put hooks on the products with weights below `roots`; the caller removes them afterwards."""
-    if not (recorders or direct_places) or not _can_delay():
+    if not (recorders or direct_places) or not internals.works("products"):
         return []
     hooks: list[Any] = []
     direct: dict[Any, Tensor] = {}
@@ -351,11 +351,10 @@ def _write(weight: Tensor, place: Tensor, gradients: Sequence[Any]) -> tuple[Ten
     return (torch.mm(*gradient.pairs[0], out=place.detach()),)
 
 
-@functools.cache
+@internals.assumption("products")
 def _can_delay() -> bool:
     """Return whether this torch lets us delay a product; otherwise whole gradients are sent."""
-
-    def check() -> bool:
+    with torch.autocast("cpu", enabled=False):
         weight = torch.ones(2, 3, device="cpu", requires_grad=True)
         inputs = torch.arange(12.0, device="cpu").view(4, 3)
         bias = torch.ones(2, device="cpu")
@@ -364,6 +363,3 @@ def _can_delay() -> bool:
         (gradient,) = torch.autograd.grad(outputs, weight, torch.ones_like(outputs))
         is_delayed = has_rows(gradient) and type(outputs.grad_fn).__name__ in _PRODUCTS
         return is_delayed and torch.equal(_plain(gradient), inputs.sum(0).expand(2, 3))
-
-    with torch.autocast("cpu", enabled=False):
-        return internals.holds(check)

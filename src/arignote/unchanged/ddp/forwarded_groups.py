@@ -27,7 +27,12 @@ _patch = Holder()
 def libraries_of(backend: str | None) -> set[str]:
     """Return the libraries in a backend such as "cpu:gloo,cuda:nccl", or in torch's default."""
     config = dist.BackendConfig(dist.Backend(backend or dist.Backend.UNDEFINED))
-    return set(config.get_device_backend_map().values())
+    return set(map(library_of, config.get_device_backend_map().values()))
+
+
+def library_of(backend: str) -> str:
+    """Return the library behind one device's backend; NCCL also has "nccl2" and "nccl-lazy"."""
+    return "nccl" if backend.startswith("nccl") else backend
 
 
 def would_use_nccl(backend: str | None) -> bool:

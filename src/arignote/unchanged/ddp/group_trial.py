@@ -17,6 +17,7 @@ from arignote.base import accelerator, nccl_order
 from arignote.comm import nccl_setup, waiting
 from arignote.comm.base import Communicator
 from arignote.comm.rendezvous import dist
+from arignote.unchanged.ddp.forwarded_groups import library_of
 
 _AFTER_FAILURE_SECONDS = 120.0
 """How long a worker whose collective has failed waits for the others to leave theirs. It is twice
@@ -64,7 +65,7 @@ def _backend(group: Any, device: torch.device) -> str:
     backend: str = dict(pairs).get(device.type, "")
     if backend == "arignote":
         return "nccl" if accelerator.is_gpu(device) and accelerator.nccl_version() else ""
-    return backend
+    return library_of(backend)
 
 
 def _misplaced(comm: Communicator, backends: Sequence[str], gpus: Sequence[str]) -> Iterator[str]:

@@ -52,7 +52,7 @@ def payload_of(collective: Collective, workers: int) -> Payload | None:
     elements = sum(one.numel() for one in written or inputs)
     if name in ("broadcast", "scatter"):
         written = [] if collective.is_functional else inputs
-        if name == "scatter":
+        if name == "scatter" and not collective.is_functional:
             given = _tensors(arguments, ("scatter_list",))
             elements *= workers
         elif not _is_source(collective):

@@ -95,7 +95,8 @@ def init_process_group(original: Callable[..., None], *arguments: Any, **options
         original(**given | place | forwarded_groups.prepare(workers, given))
         _stands_for_nccl = forwarded_groups.is_only_for_gpus(backend)
         return
-    with _prepare_nccl(workers, uses_nccl, starts=forwarded_groups.gpu_of(given) is not None):
+    starts = forwarded_groups.gpu_of(given) is not None or hasattr(dist, "ProcessGroupNCCL2")
+    with _prepare_nccl(workers, uses_nccl, starts=starts):
         original(**given | place)
 
 
@@ -103,7 +104,8 @@ def _prepare_nccl(workers: Any, uses_nccl: bool, *, starts: bool) -> AbstractCon
     """Choose NCCL's interface, and return the context in which to create the group; collective.
 
     Args:
-        starts: whether NCCL connects within `init_process_group`, as it does with a `device_id`.
+        starts: whether NCCL connects within `init_process_group`. Torch's first backend for it does
+            so with a `device_id`, and the second one always.
     """
     from arignote.comm import nccl_setup
 

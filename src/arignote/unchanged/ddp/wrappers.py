@@ -35,7 +35,9 @@ class LiveWrapper:
 
     def has_spare_buckets(self) -> bool:
         """See `auto.Model.has_spare_buckets`."""
-        return not self._wrapper.ddp.gradient_as_bucket_view
+        ddp = self._wrapper.ddp
+        # Lazy buckets are gone after the pass, so the peak of a step may not include them.
+        return not (ddp.gradient_as_bucket_view or getattr(ddp, "lazy_bucket_allocation", False))
 
     def hand_over(self, rule: str) -> None:
         """See `auto.Model.hand_over`."""

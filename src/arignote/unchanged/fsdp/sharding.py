@@ -9,7 +9,6 @@ import torch
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 
-from arignote.base.internals import fsdp as internals
 from arignote.base.internals.dtensor import mesh_of
 from arignote.comm.rendezvous import dist
 from arignote.session.record import of_process
@@ -80,7 +79,8 @@ def fully_shard(original: Any, module: Any, *, mesh: Any = None, **options: Any)
 @functools.lru_cache(maxsize=1)
 def _default_mesh(world: Any) -> Any:
     """Return the mesh that torch would build, which also chooses this worker's GPU."""
-    return init_device_mesh(internals.default_device_type(), (world.size(),))
+    device = torch.accelerator.current_accelerator() or torch.device("cpu")
+    return init_device_mesh(device.type, (world.size(),))
 
 
 @functools.lru_cache(maxsize=1)
