@@ -150,6 +150,8 @@ class Attempt:
         variables = moved(required, root, paths[link.name]) | {control.CONNECT_VARIABLE: way.mode}
         if self._job.settings.restarts:
             variables[control.RESTARTABLE_VARIABLE] = run
+        if link.facts.compiler_problem:
+            variables[control.NO_COMPILER_VARIABLE] = "1"
         if OUT_VARIABLE in required:
             # Only worker 0 uses it, and the workers would remark on a difference.
             variables[OUT_VARIABLE] = moved(required, root, paths[self._placed[0].name])[

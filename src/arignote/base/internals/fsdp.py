@@ -236,7 +236,7 @@ class Reduction(NamedTuple):
         gradients = local_tensors([sharded_parameter(holder).grad for holder in self.holders])
         shapes = [holder.padded_sharded_param_size for holder in self.holders]
         lengths = [shape.numel() for shape in shapes]
-        # In torch 2.16, a unit may have several dtypes, and padding along any dimension.
+        # In torch 2.16, the gradients may have several dtypes, and padding along any dimension.
         for dtype in {gradient.dtype for gradient in gradients}:
             padded = values.to(dtype).split_with_sizes(lengths)
             targets, parts = [], []

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import os
 from functools import cache
 
 import torch
 
 from arignote.base import accelerator
+from arignote.base.control import NO_COMPILER_VARIABLE
 from arignote.base.log import logger
 from arignote.unchanged.qsgd.code import BLOCK, DTYPES, Code, Exact, Rounded
 from arignote.unchanged.qsgd.with_numba import NumbaCode
@@ -39,7 +41,8 @@ def has_kernels(device: torch.device) -> bool:
         # Triton may be missing, lack a C compiler, or not know this GPU.
         last_line = str(error).strip().rpartition("\n")[2]
         fault = f"{type(error).__name__}: {last_line}"
-    logger.warning(
+    say = logger.info if NO_COMPILER_VARIABLE in os.environ else logger.warning
+    say(
         f"qsgd cannot use its Triton kernels on {device} ({fault}), so it uses torch's "
         "operations, which are slower"
     )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Sequence
 from functools import cache
 from typing import Any
@@ -10,6 +11,7 @@ import torch
 from torch import Tensor
 
 from arignote.base import accelerator
+from arignote.base.control import NO_COMPILER_VARIABLE
 from arignote.base.log import session_logger
 from arignote.rules.trickle.passes import check, tables
 from arignote.rules.trickle.passes.base import Messages, Pass, Step, Vector
@@ -53,9 +55,8 @@ def _is_right(find_fault: Callable[[], str], device: torch.device, instead: str)
         last_line = str(error).strip().rpartition("\n")[2]
         fault = f"{type(error).__name__}: {last_line}"
     if fault:
-        session_logger.warning(
-            f"trickle cannot use its Triton kernel on {device} ({fault}), so it uses {instead}"
-        )
+        say = session_logger.info if NO_COMPILER_VARIABLE in os.environ else session_logger.warning
+        say(f"trickle cannot use its Triton kernel on {device} ({fault}), so it uses {instead}")
     return not fault
 
 
