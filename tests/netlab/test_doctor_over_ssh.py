@@ -7,6 +7,7 @@ import shlex
 import sys
 
 import pytest
+from unlike_hosts import AHEAD_SECONDS
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -21,8 +22,10 @@ def doctor(lab):
 
     def run(options, *, code=0, is_open=False, rate="100mbit", variables="", **hosts):
         change = "flush ruleset" if is_open else "insert rule inet wall in tcp dport 4000 accept"
+        # MPI only starts if each host has a folder with this path.
+        folder = "$ON h1 mkdir $HOME" if hosts.get("has_mpi") else ""
         printed = lab(
-            f"""for n in 0 1; do $ON h$n nft {change}; done; cd
+            f"""for n in 0 1; do $ON h$n nft {change}; done; cd; {folder}
             {variables} {DOCTOR} {options} 2>&1 > $TOP/out; echo exit $?""",
             rate=rate,
             **hosts,
@@ -71,7 +74,7 @@ def test_directly_with_mpi(doctor):
     assert found["way"].startswith("directly")
     assert (found["mpi"]["processes"], found["advice"]) == (2, [])
     assert "h1 CPUs" in found["mpi"]["binding"]
-    assert found["hosts"]["h1"]["clock_seconds"] is not None
+    assert found["hosts"]["h1"]["clock_seconds"] == pytest.approx(AHEAD_SECONDS, rel=0.2)
 
 
 @pytest.mark.parametrize(

@@ -230,3 +230,10 @@ def test_the_c_compiler(monkeypatch, tmp_path):
         assert find_c_compiler() == found
     monkeypatch.setenv("CC", "other")
     assert find_c_compiler() == "unusable (CC=other is no program)"
+
+
+def test_an_mpi_that_does_not_start_says_what_it_needs(lab, with_mpi, monkeypatch):
+    failure = {}, ["unusable (exit code 181)"]
+    monkeypatch.setattr("arignote.tools.doctor.checks.run_job", lambda *_: failure)
+    code, found = lab.doctor("--hosts", "a,b")
+    assert code == 0 and "181); MPI needs this folder" in found["notes"][-1]
