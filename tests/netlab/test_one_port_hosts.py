@@ -110,7 +110,7 @@ def weights_of_jobs(netlab, prefix, setup):
 @slow
 @pytest.mark.parametrize(
     ("prefix", "setup"),
-    [("", firewall()), (IN_CONTAINER, NAT), pytest.param(TUNNEL, ONLY_SSH)],
+    [("", firewall()), (IN_CONTAINER, NAT), (TUNNEL, ONLY_SSH)],
     ids=["firewall", "NAT", "ssh"],
 )
 def test_ddp_the_trainer_and_lightning(netlab, prefix, setup):
@@ -335,7 +335,7 @@ def test_a_host_without_arignote_is_named(netlab):
     ("prefix", "setup", "mode"),
     [
         ("", firewall(), "one-port"),
-        pytest.param("MASTER=localhost;", ONLY_SSH, "tunnel"),
+        ("MASTER=localhost;", ONLY_SSH, "tunnel"),
     ],
     ids=["firewall", "ssh"],
 )

@@ -4,7 +4,7 @@ import json
 import shlex
 import sys
 
-from unlike_hosts import AHEAD_SECONDS, GUEST_HOME, HOME, OTHER_UPTIME, ZONE_SECONDS
+from unlike_hosts import AHEAD_SECONDS, GUEST_HOME, HOME, OTHER_UPTIME, ZONE_SECONDS, typed_on
 
 PYTHON = shlex.quote(sys.executable)
 FACTS = f"""
@@ -61,3 +61,10 @@ def test_users_folders_clocks_and_compilers_differ(lab):
 def test_a_test_can_give_a_compiler_and_the_disks_outlast_a_call(lab):
     lab("ssh b 'cat > /tmp/seven.c' < train.py", "int main(void) { return 7; }")
     assert lab("ssh b 'cc /tmp/seven.c && ./a.out'; echo $?", has_compiler=True).endswith("7\n")
+
+
+def test_a_guest_who_types_in_a_shared_folder_reads_the_first_hosts_files(lab):
+    (lab.top / "weights").write_text("saved by root\n")
+    (lab.top / "weights").chmod(0o600)
+    typed = f"N=1; cd {lab.top}; {typed_on(1, 'cp weights copy; cat copy; whoami')}"
+    assert lab(f"$ON h1 {shlex.quote(typed)}") == "saved by root\nguest\n"

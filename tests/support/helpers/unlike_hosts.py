@@ -63,7 +63,9 @@ def command(top, environment, *, installed=(), has_compiler=False, ahead_seconds
 
 def typed_on(number, lines):
     """Return the command by which root lets a host's user run shell lines in a shared folder."""
-    guest = f"setpriv --reuid={GUEST} --regid={GUEST} --clear-groups env USER={GUEST}"
+    # On a real shared disk both users have one id, and safetensors lets only the owner read a file.
+    reads_all = "--inh-caps=+dac_read_search --ambient-caps=+dac_read_search"
+    guest = f"setpriv --reuid={GUEST} --regid={GUEST} --clear-groups {reads_all} env USER={GUEST}"
     user = f"{OTHER_UPTIME} {guest} HOME={GUEST_HOME}" if number else f"env HOME={HOME}"
     return f"chmod 777 .; umask 0; unset TMPDIR; {user} sh -c {shlex.quote(lines)}"
 
