@@ -145,7 +145,6 @@ FROM_OUTSIDE = {
 _undisturbed = []
 
 
-@pytest.mark.xfail(reason="folders get the times of b's clock, by which the Trainer rotates them")
 @pytest.mark.parametrize(
     ("fault", "hosts", "cause"),
     [

@@ -64,15 +64,14 @@ def meet(name, workers=2):
     Path(os.environ["HOMES"], f"{name}{start}-{rank}").touch()
     while len(list(Path(os.environ["HOMES"]).glob(f"{name}{start}-*"))) < workers:
         time.sleep(0.002)
-def barrier(members=None, has_trained=True, counts={}):
-    from arignote.ssh.worker import agent_client
+def barrier(members=None, counts={}):
+    from arignote.ssh.worker import agent_client, paths
     members = members or list(range(int(os.environ["ARIGNOTE_WORKERS"])))
     group, found = str(members), agent_client.find()
     counts[group] = counts.get(group, 0) + 1
-    number = found and found.ask("enter", group=group, members=members, rank=rank)
+    is_shared = found and paths.paths().enter_barrier(members, rank)
     meet(f"barrier{'-'.join(map(str, members))}.{counts[group]}.", len(members))
-    if number:
-        found.ask("leave", group=group, number=number, has_trained=has_trained)
+    is_shared and found.ask("leave")
 def write(path, text=""):
     Path(path).parent.mkdir(parents=True, exist_ok=True)
     Path(path).write_text(text)
@@ -158,11 +157,11 @@ class Site:
         """Return the texts by their paths; all that is kept aside lies in `aside/`."""
         found = {}
         for top, _, names in os.walk(folder := folder or self.project):
-            for name in set(names) - {"train.py"}:
+            for name in set(names) - {"train.py", ".gitignore"}:
                 path = folder.joinpath(top, name)
                 parts = path.relative_to(folder).parts
                 parts = ("aside", *parts[3:]) if parts[0] == ".arignote" else parts
-                found["/".join(parts)] = path.read_text()
+                found["/".join(parts)] = path.read_text(errors="replace")
         return found
 
     def mirror(self, host="b"):

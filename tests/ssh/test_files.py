@@ -1,6 +1,7 @@
 """What is copied, what comes back, and what is never touched."""
 
 import base64
+import fcntl
 import os
 import shutil
 import time
@@ -9,11 +10,15 @@ import zipfile
 import pytest
 
 from arignote.base.errors import UserError
-from arignote.ssh.disk.listing import entry_at, stays_inside, why_it_stays
+from arignote.ssh.disk.journal import UNKNOWN, Journal
+from arignote.ssh.disk.listing import entry_at, stays_inside
+from arignote.ssh.disk.privacy import why_it_stays
+from arignote.ssh.disk.staging import digest_at
 from arignote.ssh.disk.tree import Scan, digest, unpacked
 from arignote.ssh.files import caches
-from arignote.ssh.files.checkpoints import half_written, remove_remains
+from arignote.ssh.files.checkpoints import half_written
 from arignote.ssh.files.mirror import Mirror
+from arignote.ssh.files.mirror_store import open_mirror, prune
 from arignote.ssh.files.refusals import check_folder, list_within
 
 
@@ -69,7 +74,7 @@ def test_a_home_folder_and_a_large_one_are_refused(tmp_path, monkeypatch):
 @pytest.fixture
 def mirror(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    return Mirror("name", "project", "run", None)
+    return open_mirror("name", "project", "run", None)[1]
 
 
 def prepare(mirror, source):
@@ -77,11 +82,14 @@ def prepare(mirror, source):
     found, outdated = dict(Scan(source, is_filtered=True).folders()), mirror.scan()
     differing = mirror.compare({folder: digest(packed) for folder, packed in found.items()})
     folders = {one: base64.b64encode(found[one]).decode() for one in differing if one in found}
-    return mirror.prepare(folders, caches.outdated(source, **outdated)) | {"asked": set(folders)}
+    return mirror.prepare(folders, caches.outdated(source, **outdated["caches"]), []) | {
+        "asked": set(folders)
+    }
 
 
 def send(mirror, source):
     answer = prepare(mirror, source)
+    answer["files"] += [p for p, old in answer["doubtful"].items() if old != digest_at(source / p)]
     for path in answer["files"]:
         shutil.copy2(source / path, mirror.work / path)
     mirror.commit([])
@@ -107,7 +115,7 @@ def test_a_mirror_never_deletes_or_writes_through_a_link(tmp_path, mirror, then,
     shutil.rmtree(mirror.work / "link"), shutil.rmtree(source / "link")
     (mirror.work / "link").symlink_to(outside)
     if has_come_back:
-        mirror.settle({"link": entry_at(mirror.work, "link")}, [])
+        mirror.keep({"link": entry_at(mirror.work, "link")}, [])
     send(mirror, make(source, then))
     assert texts(outside) == {"file": "sacred"} and texts(mirror.work) == then
 
@@ -138,7 +146,7 @@ def test_the_newest_file_by_ctime_is_the_same_one(tmp_path, mirror):
 def test_a_cache_loses_what_the_user_has_deleted_or_rebuilt(tmp_path, mirror):
     cached = dict.fromkeys([".cache/kept", ".cache/a/deleted", ".cache/rebuilt", "b/.cache/x"], "")
     send(mirror, source := make(tmp_path / "source", cached))
-    make(mirror.work, cached), time.sleep(0.02), mirror.settle({}, []), time.sleep(0.02)
+    make(mirror.work, cached), time.sleep(0.02), mirror.keep({}, []), time.sleep(0.02)
     shutil.rmtree(source / ".cache/a"), shutil.rmtree(source / "b/.cache")
     send(mirror, make(source, {".cache/rebuilt": "new"}))
     assert list(texts(mirror.work)) == [".cache/kept"]
@@ -173,18 +181,26 @@ def test_the_state_of_an_earlier_save_does_not_make_new_weights_whole(tmp_path):
     assert not list(half_written([folder], 2, state.stat().st_ctime - 1))
 
 
-def test_the_random_states_of_a_deleted_checkpoint_do_not_bring_it_back(tmp_path):
-    begun = [checkpoint(tmp_path, step, ranks=[1]) for step in (1, 2, 3, 4)]
-    for folder in (begun[0], begun[1], begun[3]):
-        (folder / "trainer_state.json").unlink()
-    make(begun[1], {"notes.txt": "mine"})
-    remove_remains(begun)
-    assert sorted(tmp_path.iterdir()) == begun[1:]
-
-
 def test_a_file_that_has_lost_is_sent_even_with_the_size_and_time_of_the_winner(tmp_path, mirror):
     send(mirror, source := make(tmp_path / "source", {"a": ""}))
     for root, text in ((source, "first"), (mirror.work, "other")):
         os.utime(make(root, {"log": text}) / "log", (1, 1))
-    mirror.settle({"log": entry_at(mirror.work, "log")}, ["log"])
+    journal = Journal(mirror.journal)
+    journal.add("synced", "log", entry_at(mirror.work, "log"), UNKNOWN), journal.save()
     assert send(mirror, source)["files"] == ["log"]
+
+
+def test_only_old_mirrors_without_an_only_copy_are_pruned(tmp_path):
+    source, mirrors = make(tmp_path / "source", {"a": ""}), tmp_path / "mirrors"
+    extras = {"result": "work/p/new", "beside": "work/out/a", "loser": "held/1/own/a"}
+    extras |= {"old": "aside/1/a", "recent": "lock", "locked": "lock", "damaged": "record.json"}
+    for name, extra in extras.items():
+        send(Mirror(make(mirrors / name, {"lock": ""}), "p", "run"), source)
+        make(mirrors / name, {extra: ""})
+        used_at = time.time() - (29 if name == "recent" else 31) * 86400
+        os.utime(mirrors / name / "record.json", (used_at, used_at))
+    with (mirrors / "locked/lock").open() as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        prune(mirrors)
+    assert [name for name in extras if not (mirrors / name / "work/p/a").exists()] == ["old"]
+    assert (mirrors / "old/aside/1/a").exists()

@@ -156,7 +156,6 @@ def test_no_file_is_lost_if_the_release_itself_has_just_run(site, release, inter
     go_on(site, interruption)
 
 
-@pytest.mark.xfail(reason="a start keeps these files aside on b, and deletes `best`", strict=True)
 @pytest.mark.parametrize("interruption", stored_mirror.INTERRUPTIONS)
 def test_what_a_release_has_left_on_b_is_back_before_the_workers_start(site, release, interruption):
     """Otherwise they would resume from shards of two steps."""

@@ -31,8 +31,9 @@ def test_the_folder_goes_there_and_what_the_run_wrote_comes_back(site, program):
 if rank == 1:
     print(sorted(os.listdir()), sys.argv[1:], os.readlink("inside"))
 if sys.argv[1:]:
-    write("same", "equal"), write("log", f"of {{rank}}"), write(f"out/{{rank}}" + {ODD!r}, "x")
-    write("edited", "theirs") if rank else write({str(site.project / "edited")!r}, "the user's")
+    write("same", "equal"), write(f"out/{{rank}}" + {ODD!r}, "x")
+    with open("edited", "w") as file:
+        meet("opened"), file.write("theirs" if rank else "the user's")
     rank and write("outside/file", "b")
 """
     arguments = ["a b", "it's", '"$HOME"', "--nnodes=3", "${local_rank}", ""]
@@ -48,8 +49,6 @@ if sys.argv[1:]:
         **dict.fromkeys(("edited", "inside"), "the user's"),
         **dict.fromkeys((f"out/0{ODD}", f"out/1{ODD}"), "x"),
         "same": "equal",
-        "log": "of 0",
-        "aside/me@b/log": "of 1",
         "aside/me@b/edited": "theirs",
         "aside/me@b/outside/file": "b",
     }
@@ -57,9 +56,8 @@ if sys.argv[1:]:
         (site.project / name).unlink()
     (site.mirror() / "never back").write_text("kept")
     out, err = site.run(script)
-    assert "stale" not in out and "never" not in out and "sending 3 files" in err
-    kept = re.findall(r"has not brought back 1 file from me@b; see me@b:(.*)", err)[0]
-    assert site.files(site.homes / kept) == {"never back": "kept"}
+    assert "stale" not in out and "never back" in out and "has left never back on me@b" in err
+    assert site.files()["never back"] == "kept" and "same" not in site.files()
 
 
 @pytest.mark.parametrize("hosts", ["localhost,me@b", "me@b,me@c", "me@b,me@shared"])
@@ -137,7 +135,8 @@ def test_a_file_that_does_not_arrive_is_kept_on_its_host(site):
     )
     script = "rank and sys.argv[1:] and (write('closed'), write('open'))"
     assert "has not come back" in site.run(script, arguments=["write"], code=1)[1]
-    assert "has not brought back 1 file" in site.run(script)[1]
+    assert "that cannot come back" in site.run(script, code=2)[1]
+    assert (site.mirror() / "closed").exists() and "open" in site.files()
 
 
 SAVE = """

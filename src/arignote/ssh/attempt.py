@@ -223,7 +223,7 @@ class Attempt:
         return _SAME_ERROR_SECONDS if is_open and has_silent_host else _SETTLE_SECONDS
 
     def _breaks(self, way: ConnectionPlan) -> Iterator[Failure]:
-        for link in (*self._hosts.links, *[self._hosts.helper] * bool(self._folders.mirrored)):
+        for link in self._hosts.links:
             if not link.is_open:
                 yield Failure(link.name, FailureKind.BROKE, why=link.why_closed)
         for host in (tunnel.host for tunnel in way.tunnels if tunnel.has_broken):

@@ -14,16 +14,18 @@ import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from typing import IO, Any, NamedTuple, cast
+from typing import IO, TYPE_CHECKING, Any, NamedTuple, cast
 
 from arignote import __version__
 from arignote.base.errors import ArignoteError, UserError
 from arignote.launch.hosts import is_here
 from arignote.ssh import login
 from arignote.ssh.channel import SILENT_SECONDS, Channel, Kind, message_in
-from arignote.ssh.facts import Facts
 from arignote.ssh.rpc import Calls
 from arignote.ssh.tracebacks import crashes_in
+
+if TYPE_CHECKING:
+    from arignote.ssh.facts import Facts
 
 _LOGIN_SECONDS = 60.0
 _ANSWER_SECONDS = 600.0
@@ -78,7 +80,7 @@ class AgentConnection:
         self.crashes: dict[str, str] = {}
         """The agent's tracebacks, as `crashes_in` returns them, once the link has closed."""
         self.on_transfer: Callable[[bytes], None] = lambda _: None
-        self.calls: Calls | None = None
+        self.calls = Calls(lambda data: self.channel.send(Kind.FILES, data), name, {}, ["publish"])
         """The requests that keep the working folder alike on all hosts, if it has mirrors."""
         self._answers: queue.SimpleQueue[dict[str, Any]] = queue.SimpleQueue()
         self._process: subprocess.Popen[bytes] | None = None
@@ -250,7 +252,7 @@ class AgentConnection:
                     self._active_at = time.monotonic()
                     self.on_transfer(data)
                     continue
-                if kind is Kind.FILES and self.calls is not None:
+                if kind is Kind.FILES:
                     self._active_at = time.monotonic()
                     self.calls.receive(data)
                     continue
@@ -275,9 +277,8 @@ class AgentConnection:
             self.why_closed = f"the ssh connection to {self.name} has broken"
         else:
             self.why_closed = f"our process on {self.name} was killed"
+        self.calls.close(self.why_closed)
         self.is_open = False
-        if self.calls is not None:
-            self.calls.close(self.why_closed)
 
 
 def with_advice(error: str) -> str:

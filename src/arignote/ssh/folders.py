@@ -2,31 +2,38 @@
 
 from __future__ import annotations
 
+import math
 import os
 import tempfile
 import time
 import uuid
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from arignote.base.errors import ArignoteError, UserError, shorten
 from arignote.launch.hosts import Host
-from arignote.ssh.connection import AgentConnection
+from arignote.ssh.connection import AgentConnection, LostHostError
 from arignote.ssh.console import Console
 from arignote.ssh.disk.backups import Aside
-from arignote.ssh.disk.listing import OURS
+from arignote.ssh.disk.listing import OURS, Listing
+from arignote.ssh.disk.old_placeholders import repair
 from arignote.ssh.disk.tree import Scan, Tree
-from arignote.ssh.files import checkpoints, missing, refusals
+from arignote.ssh.files import checkpoints, missing, refusals, shards
 from arignote.ssh.files.external_paths import ExternalPaths
 from arignote.ssh.files.hub_copies import HubCopies
 from arignote.ssh.files.mirror_set import MirrorSet
+from arignote.ssh.host import command
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.job import Job, moved
-from arignote.ssh.sync.launcher import Sync
-from arignote.ssh.sync.placeholders import repair
+from arignote.ssh.sync.final_merge import FinalMerge
+from arignote.ssh.sync.notices import MOUNTED
+from arignote.ssh.sync.recovery import recover
+from arignote.ssh.sync.scanner import Scanner
+from arignote.ssh.sync.session import Session
+from arignote.ssh.sync.watch import Writes
 
 _MOST_NAMED = 20
 _MOST_ERROR_BYTES = 8192
@@ -52,7 +59,10 @@ class Folders:
         self._hub = HubCopies(hosts, console, job.words, self._variables_for, self._most_gb)
         self._errors: dict[str, bytes] = {}
         """The end of what the workers of each host have printed to stderr."""
-        self._sync: Sync | None = None
+        self._session: Session | None = None
+        self._watch: Writes | None = None
+        self._lazy: Listing = {}
+        self._hard_linked: set[str] = set()
         self._entered: dict[str, AgentConnection] = {}
         self._saves: set[Path] = set()
         self._begun_at = 0.0
@@ -89,7 +99,6 @@ class Folders:
             refusals.check_folder(self.root, others[0])
             self._copies = MirrorSet(self._hosts, self._console, self.root, others, self._run)
             self._outside = self._outside_for(others)
-            self._hosts.add_helper()
 
     def enter(self) -> None:
         """Let each new agent enter its folder."""
@@ -103,22 +112,30 @@ class Folders:
         if is_first and plain:
             for line in missing.about_arguments(self._hosts, plain, self.root, self._job.words[1:]):
                 self._console.remark(line)
+        repair(self.root)
         if not self.mirrored:
+            shards.check(self.root)
             return
-
-        def listed(scan: Scan) -> Tree:
-            repair(self.root)
-            if is_first:
-                return refusals.list_within(scan, self._most_gb, self.mirrored[0])
-            return dict(scan.folders())
-
         if is_first:
             self._console.remark(
                 f"this folder is copied to {shorten(self.mirrored)}, and what the run writes in it "
                 "comes back"
             )
+        if names := self._scan(is_first=is_first):
+            if left := sorted(set(names) - recover(self._hosts, self._console, self.root, names)):
+                raise UserError(
+                    f"an interrupted run has left files in {left[0]}:{self.paths[left[0]]} that "
+                    "cannot come back: copy or delete them yourself, and start again"
+                )
+            self._note_saves_on(names)
+            self.move_half_written(0)
+            self._scan(is_first=is_first)
+        shards.check(self.root)
         self._copies.compare(
-            listed, has_own_caches=bool(self._sharing), relink=self._outside.compare
+            has_own_caches=bool(self._sharing),
+            relink=self._outside.compare,
+            # A shell asks for no file.
+            lazy=() if command.is_shell_script(self._job.words) else self._lazy,
         )
         if is_first:
             self._name_left_out()
@@ -139,14 +156,23 @@ class Folders:
         self._errors.clear()
         self._begun_at = time.time()
         self.unreturned = set(self.mirrored)
-        if self.mirrored:
-            outside = {name: self._outside.originals(name) for name in self.mirrored}
-            self._sync = Sync(self._hosts, self._console, placed, self._copies, self.paths, outside)
-            self._sync.begin()
+        if self._watch is None:
+            return
+        home = next((host.name for host in placed if host.name not in self.mirrored), "this host")
+        ranks: dict[str, list[int]] = {name: [] for name in (home, *self.mirrored)}
+        for rank, name in enumerate(host.name for host in placed for _ in range(host.slots)):
+            ranks[name if name in self.mirrored else home].append(rank)
+        self._session = Session(self._hosts, Scanner(self._watch, self._copies.tree), ranks)
+        self._session.serve_workers(
+            {host.name: self.paths[host.name] for host in placed},
+            {name: self._outside.originals(name) for name in self.mirrored},
+            self._lazy,
+            self._hard_linked,
+        )
 
     def setup_for(self, name: str) -> dict[str, Any] | None:
         """Return what a host's workers need to reach their agent; None if they need none."""
-        return self._sync.setups.get(name) if self._sync else None
+        return self._session.setups.get(name) if self._session else None
 
     def note_save(self, host: str, fields: Mapping[str, Any]) -> None:
         """Take note of a checkpoint that the Trainer has begun."""
@@ -177,32 +203,55 @@ class Folders:
             return self._hosts.each(ask, [host])[host] or self._outside.about_error(host, error)
         return ""
 
-    def name_missing_files(self, host: str) -> None:
+    def name_missing_files(self, host: str, message: str) -> None:
         """After a worker has failed, name the files that its host did not have."""
-        if self._sync is not None:
-            self._sync.name_missing_files(host)
+        if self._session is None:
+            return
+        error = self._errors.get(host, b"").decode(errors="replace") + message
+        with suppress(ArignoteError):
+            lazy = self._hosts.by_name[host].call("lazy") if host in self.mirrored else []
+            if paths := [path for path in lazy if Path(path).name in error]:
+                self._console.say(
+                    f"{host} had not fetched {shorten(paths)} yet; if compiled code has missed "
+                    "one of these files, call os.path.exists on it first"
+                )
+        if missed := list(self._session.notices.missed):
+            self._console.say(
+                f"a worker has missed {shorten(missed)}, which another host has in a cache or as a "
+                "secret: let each host write its own, or use another name"
+            )
 
-    def bring_back(self, *, may_be_torn: bool, is_last: bool) -> None:
+    def bring_back(self, *, has_succeeded: bool, is_last: bool) -> None:
         """Bring what the run has written on the hosts that still answer into the user's folder.
 
         Raises:
             LostHostError: a host is lost, and this is not the last try.
         """
-        if self._sync is None:
-            return
+        if self._session is not None:
+            with closing(self._session) as session:
+                self._session = None
+                merge = FinalMerge(session, self._hosts, self._console)
+                merge.hear_mirrors(has_succeeded=has_succeeded)
+                self.unreturned -= merge.run(has_succeeded=has_succeeded)
         links = self._hosts.by_name
         names = [n for n in self.mirrored if links[n].is_open and self._entered.get(n) is links[n]]
-        saves = self._hosts.each(lambda link: link.call("saves", original=str(self.root)), names)
-        for name, paths in saves.items():
-            for path in paths:
-                self.note_save(name, {"path": path})
-        failed = self._outside.bring_back(names, is_last=is_last)
-        self.unreturned -= self._sync.end(names, may_be_torn=may_be_torn, is_last=is_last)
-        self.has_outside_left = bool(failed)
-        self._sync = None
-        checkpoints.remove_remains(
-            one for one in self._saves if one.is_relative_to(self.root) or self._outside.covers(one)
-        )
+        self._hosts.each(lambda link: link.call("end_sync"), names)
+        self._hosts.poll()
+        if not is_last and (lost := [name for name in self.mirrored if name not in names]):
+            raise LostHostError(links[lost[0]].why_closed)
+        if not is_last and self.unreturned:
+            self.unreturned -= recover(
+                self._hosts, self._console, self.root, sorted(self.unreturned)
+            )
+        self._note_saves_on(names)
+        self.has_outside_left = bool(self._outside.bring_back(names, is_last=is_last))
+
+    def close(self) -> None:
+        """Stop following the user's folder."""
+        if self._session is not None:
+            self._session.close()
+        if self._watch is not None:
+            self._watch.close()
 
     def move_half_written(self, workers: int) -> None:
         """Move the checkpoints that the Trainer has not finished out of the script's sight."""
@@ -219,6 +268,28 @@ class Folders:
                 f"the Trainer has left {os.path.relpath(path)} half written; it is now in "
                 f"{os.path.relpath(kept.parent)}"
             )
+
+    def _scan(self, *, is_first: bool) -> list[str]:
+        """List the user's folder and the mirrors; return the hosts that have leftovers."""
+        self.close()
+        is_mounted = any(self._hosts.by_name[name].is_remote for name in self._sharing)
+        self._watch = Writes(self.root, MOUNTED if is_mounted else "")
+        scan = Scan(self.root, is_filtered=True, keeps_links=True)
+        # Each folder is watched before it is listed, so no edit falls between the two.
+        scan.before_reading, self._hard_linked = self._watch.follow, scan.hard_linked
+
+        def listed(scan: Scan) -> Tree:
+            most_gb = self._most_gb if is_first else math.inf
+            found, self._lazy = refusals.list_within(scan, most_gb, self.mirrored[0])
+            return found
+
+        return self._copies.scan(listed, scan)
+
+    def _note_saves_on(self, names: Sequence[str]) -> None:
+        saves = self._hosts.each(lambda link: link.call("saves", original=str(self.root)), names)
+        for name, paths in saves.items():
+            for path in paths:
+                self.note_save(name, {"path": path})
 
     def _outside_for(self, names: Sequence[str]) -> ExternalPaths:
         words = self._job.words

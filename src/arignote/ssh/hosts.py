@@ -13,7 +13,6 @@ from typing import Any, TypeVar
 from arignote.base.errors import ArignoteError, UserError
 from arignote.config.settings import Launch
 from arignote.launch.software import code_hash, version_of
-from arignote.ssh import login
 from arignote.ssh.checks import about_gpus, ask_and_check
 from arignote.ssh.connection import AgentConnection, Event, Events, LostHostError
 from arignote.ssh.console import Console
@@ -48,8 +47,6 @@ class Hosts:
         self._settings, self._console, self._asked = settings, console, asked
         self.events: Events = queue.SimpleQueue()
         self.by_name = {name: AgentConnection(name, self.events) for name in names}
-        self.helper = AgentConnection("localhost", self.events)
-        """The agent of the user's folder, which has no workers of its own; see `add_helper`."""
         self.on_event: Callable[[Event], None] = lambda _: None
         self._pythons, self._misses = Pythons(settings, console), program.Misses(settings, console)
         self.differences = Differences()
@@ -90,11 +87,6 @@ class Hosts:
                 self.differences.compare(link.name, link.facts.packages)
         for line in self.differences.lines():
             self._console.remark(line)
-
-    def add_helper(self) -> None:
-        """Start the `helper`. As a process of its own, it tidies up even if we are killed."""
-        self.helper.log_in()
-        self.helper.start_agent(login.own_script())
 
     def reconnect(self) -> None:
         """Give each lost host a new agent; raise an ArignoteError if one does not come back."""
@@ -181,7 +173,7 @@ class Hosts:
         self.on_event(event)
 
     def _show_crashes(self) -> None:
-        for link in (*self.links, self.helper):
+        for link in self.links:
             self._console.show_crashes(link.name, link.crashes.values())
 
     def _renew(self, names: Collection[str]) -> None:
@@ -226,7 +218,7 @@ class Hosts:
 
     def close(self) -> None:
         """End all agents."""
-        ends = [link.close for link in (*self.links, self.helper)] + [self._pythons.close]
+        ends = [link.close for link in self.links] + [self._pythons.close]
         threads = [threading.Thread(target=end, daemon=True) for end in ends]
         for thread in threads:
             thread.start()

@@ -22,7 +22,7 @@ class Answer(NamedTuple):
 
 
 class Calls:
-    """One end. A frame is a line of JSON, and then the bytes of an answer.
+    """One end. A frame is a line of JSON, and then any bytes.
 
     Args:
         send: sends a frame to the other end.
@@ -37,20 +37,21 @@ class Calls:
         handlers: Mapping[str, Callable[..., Any]],
         quick: Collection[str] = (),
     ) -> None:
-        self._send, self._peer, self._handlers, self._quick = send, peer, handlers, quick
+        self._send, self._peer, self.handlers, self._quick = send, peer, handlers, quick
         self._numbers = itertools.count()
         self._waiting: dict[int, queue.SimpleQueue[tuple[dict[str, Any], bytes]]] = {}
-        self._why_closed = ""
+        self.why_closed = ""
+        self.deadline_seconds: float | None = _ANSWER_SECONDS
 
-    def call(self, request: str, /, **fields: Any) -> Answer:
+    def call(self, request: str, /, data: bytes = b"", **fields: Any) -> Answer:
         """Return the other end's answer; raise an OSError if it fails or is lost."""
         number = next(self._numbers)
         answers = self._waiting[number] = queue.SimpleQueue()
         try:
-            if self._why_closed:
-                raise OSError(errno.EIO, self._why_closed)
-            self._send(_frame({"number": number, "request": request, "fields": fields}))
-            head, data = answers.get(timeout=_ANSWER_SECONDS)
+            if self.why_closed:
+                raise OSError(errno.EIO, self.why_closed)
+            self._send(_frame({"number": number, "request": request, "fields": fields}) + data)
+            head, data = answers.get(timeout=self.deadline_seconds)
         except queue.Empty:
             problem = f"{self._peer} has not answered for {_ANSWER_SECONDS:g} s: check its disks"
             raise OSError(errno.EIO, problem) from None
@@ -67,14 +68,17 @@ class Calls:
         if "request" not in head:
             if (answers := self._waiting.get(head["number"])) is not None:
                 answers.put((head, data))
-        elif head["request"] in self._quick:
+            return
+        if data:
+            head["fields"]["data"] = data
+        if head["request"] in self._quick:
             self._answer(**head)
         else:
             threading.Thread(target=self._answer, kwargs=head, daemon=True).start()
 
     def close(self, why: str) -> None:
         """End all waits with this error, since the other end is gone."""
-        self._why_closed = why
+        self.why_closed = why
         for answers in list(self._waiting.values()):
             answers.put(({"error": why}, b""))
 
@@ -82,13 +86,25 @@ class Calls:
         head = {"number": number, "error": f"our code has crashed in the request {request!r}"}
         data = b""
         try:
-            found = self._handlers[request](**fields)
+            found = self.handlers[request](**fields)
             value, data = found if isinstance(found, Answer) else (found, b"")
             head = {"number": number, "value": value}
         except OSError as error:
             head["error"] = text_of(error)
         finally:
             self._send(_frame(head) + data)
+
+
+class LocalCalls(Calls):
+    """The same interface for handlers in this process."""
+
+    def __init__(self, handlers: Mapping[str, Callable[..., Any]]) -> None:
+        super().__init__(lambda _: None, "this host", handlers)
+
+    def call(self, request: str, /, data: bytes = b"", **fields: Any) -> Answer:
+        """Return the handler's answer."""
+        found = self.handlers[request](**fields, **({"data": data} if data else {}))
+        return found if isinstance(found, Answer) else Answer(found)
 
 
 def text_of(error: OSError) -> str:

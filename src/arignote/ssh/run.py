@@ -86,7 +86,7 @@ class Run:
             )
             way = self._recover(cause)
         if cause is not None and not self._asked:
-            self._folders.name_missing_files(cause.host)
+            self._folders.name_missing_files(cause.host, cause.error)
         is_whole = self._collect_at_end(has_succeeded=attempt.has_succeeded)
         if self._asked:
             if cause and cause.report and self._asked[0] != signal.SIGINT and not cause.may_pass:
@@ -109,12 +109,13 @@ class Run:
     def close(self) -> None:
         """End all agents, and say where files have stayed."""
         self._hosts.close()
+        self._folders.close()
         if self._asked:
             self._console.say(f"the run was stopped by {signal.Signals(self._asked[0]).name}")
         for name in sorted(self._folders.unreturned):
             self._console.say(
-                f"what the run has written on {name} has not come back: it is in "
-                f"{name}:{self._folders.paths[name]}, and the next run keeps it aside"
+                f"what the run has last written on {name} has not come back, if anything: it is in "
+                f"{name}:{self._folders.paths[name]}, and the next run fetches it"
             )
 
     def _prepare(self) -> None:
@@ -203,7 +204,7 @@ class Run:
                 self._console.say(str(error))
 
     def _collect(self, *, has_succeeded: bool, is_last: bool) -> None:
-        self._folders.bring_back(may_be_torn=not has_succeeded, is_last=is_last)
+        self._folders.bring_back(has_succeeded=has_succeeded, is_last=is_last)
         if not has_succeeded:
             self._folders.move_half_written(sum(host.slots for host in self._placed))
 

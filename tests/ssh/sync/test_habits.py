@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 
-PRELUDE = 'LARGE = "x" * 300_000\n'
+PRELUDE = 'LARGE = "x" * 1_100_000\n'
 
 
 def run(site, script, **given):
@@ -36,16 +36,15 @@ for name in "ab":
 
 def test_an_awaited_file_arrives_before_it_is_moved_out_of_sight(site):
     script = """
-rank and (write("model", LARGE), write("out/model", LARGE))
+rank or (write("a.pt", LARGE), write("out/a.pt", LARGE))
 barrier()
-if rank == 0:
-    os.mkdir(".cache"), os.rename("model", ".cache/model"), os.rename("out", "../archive")
+if rank:
+    os.mkdir(".cache"), os.rename("a.pt", ".cache/a.pt"), os.rename("out", "../archive")
 barrier()
 """
     run(site, script)
-    for path in (".cache/model", "../archive/model"):
-        assert not (site.project / path).is_symlink()
-        assert (site.project / path).stat().st_size == 300_000
+    for path in (".cache/a.pt", "../archive/a.pt"):
+        assert (site.mirror() / path).lstat().st_size == 1_100_000
 
 
 def test_an_open_that_would_fail_gets_no_half_of_another_hosts_file(site):
@@ -65,31 +64,31 @@ else:
 
 def test_all_workers_can_append_to_a_file_that_worker_0_has_begun(site):
     script = """
-rank or write("rows.csv", LARGE)
+rank or write("rows.csv", LARGE + "\\n")
 barrier()
 rank and meet("opened")
 with open("rows.csv", "a") as file:
-    file.write(str(rank)), file.flush(), rank or meet("opened"), barrier()
+    print(rank, file=file), file.flush(), rank or meet("opened"), barrier()
 """
     run(site, script)
-    ends = {path: text[299_999:] for path, text in site.files().items()}
-    assert ends == {"rows.csv": "x0", "aside/me@b/rows.csv": "x1"}
+    ends = {path: sorted(text.split()[1:]) for path, text in site.files().items()}
+    assert ends == {"rows.csv": ["0", "1"]}
 
 
 def test_a_database_a_module_and_plain_descriptors_work_on_awaited_files(site):
     script = """
 import sqlite3
-from arignote.ssh.worker.file_patches import patch_sqlite
+from arignote.ssh.worker.compiled_io import patch_sqlite
 patch_sqlite()
 if rank == 0:
     (database := sqlite3.connect("a.db")).execute("create table rows as select 7")
-    database.commit(), write("made.py", f"TEXT = {LARGE!r}"), write("a", LARGE)
+    database.commit(), write("made.py", f"TEXT = {LARGE!r}"), write("a.pt", LARGE)
 barrier()
 import made
 assert sqlite3.connect("a.db").execute("select * from rows").fetchall() == [(7,)]
-rank and os.close(os.open("a", os.O_WRONLY | os.O_TRUNC | os.O_NOFOLLOW))
-assert os.path.getsize("a") == len(made.TEXT) * (rank == 0)
+rank and os.close(os.open("a.pt", os.O_WRONLY | os.O_TRUNC | os.O_NOFOLLOW))
 barrier()
+assert os.path.getsize("a.pt") == 0 and made.TEXT == LARGE
 """
     run(site, script)
 
@@ -97,11 +96,11 @@ barrier()
 def test_the_newest_file_by_ctime_is_not_the_last_to_arrive(site):
     script = """
 for name in "123" if rank == 0 else "":
-    write(f"out/{name}", LARGE), time.sleep(0.02)
+    write(f"out/{name}.pt", LARGE), time.sleep(0.02)
 barrier()
-open("out/3").close(), time.sleep(0.02), open("out/1").close()
+open("out/3.pt").close(), time.sleep(0.02), open("out/1.pt").close()
 for ctime in (os.path.getctime, lambda path: path.stat().st_ctime_ns):
-    assert max(Path("out").iterdir(), key=ctime).name == "3"
+    assert max(Path("out").iterdir(), key=ctime).name == "3.pt"
 barrier()
 """
     run(site, script)
@@ -151,6 +150,10 @@ else:
 barrier()
 assert (first / "best/model").read_text() == LARGE and os.listdir(first / "best") == ["model"]
 assert Path("out/settings").read_text() == "run 1"
+import posix
+assert posix.listdir(first / "best") == ["model"]
+shutil.copytree(first / "best", f"{os.environ['HOMES']}/copy{rank}")
+assert next(os.fwalk(first / "best"))[2] == ["model"]
 rank and os.remove(first / "temporary")
 barrier()
 assert not (first / "temporary").exists()
@@ -170,7 +173,11 @@ if rank:
     with open(first / "results", "a") as file:
         file.write(", new")
     os.write(posix.open(first / "notes", os.O_WRONLY), b"OLD")
+    os.write(handle := posix.open(first / "compiled", os.O_WRONLY | os.O_CREAT), b"new")
+    os.close(handle)
 """
     _, err = run(site, script)
-    assert set(site.files().values()) == {"mine"} and len(list(own_path.iterdir())) == 3
-    assert "me@b has written" in err and "results" in err and "notes" in err and "rsync -a" in err
+    mine = dict.fromkeys(("settings", "notes"), "mine")
+    assert site.files() == {**mine, "results": "mine, new", "compiled": "new"}
+    assert (own_path / "results").read_text() == "old clone"
+    assert "me@b has written notes in" in err and "rsync -a" in err

@@ -6,8 +6,11 @@ import itertools
 import os
 import shutil
 import time
+from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
+
+from arignote.ssh.disk.listing import OURS
 
 
 class Aside:
@@ -19,7 +22,7 @@ class Aside:
     @cached_property
     def folder(self) -> Path:
         """It has the time as its name."""
-        self._parent.mkdir(parents=True, exist_ok=True)
+        make_folder(self._parent)
         now = time.strftime("%Y%m%d-%H%M%S")
         for name in itertools.chain([now], (f"{now}-{n}" for n in itertools.count(2))):
             try:
@@ -40,6 +43,31 @@ class Aside:
                 target = target.with_name(f"{target.name}~")
         names = itertools.chain([name], (f"{name}~{number}" for number in itertools.count(2)))
         target = next(target / one for one in names if not os.path.lexists(target / one))
-        target.parent.mkdir(parents=True, exist_ok=True)
+        make_folder(target.parent)
         shutil.move(source, target)
         return target
+
+
+def make_folder(folder: Path) -> None:
+    """Create a folder of ours, which the user may have deleted. Git ignores it in `.arignote`."""
+    folder.mkdir(parents=True, exist_ok=True)
+    if ours := next((above for above in (folder, *folder.parents) if above.name == OURS), None):
+        with suppress(FileExistsError), (ours / ".gitignore").open("x") as file:
+            file.write("*\n")
+
+
+def remove_empty_folders(folder: Path) -> None:
+    """Remove a folder of ours and those above it, up to `.arignote`, as far as they are empty."""
+    with suppress(OSError):
+        for above in (folder, *folder.parents):
+            if above.name == OURS and [file.name for file in above.iterdir()] == [".gitignore"]:
+                (above / ".gitignore").unlink()
+            with suppress(FileNotFoundError):
+                above.rmdir()
+            if above.name == OURS:
+                return
+
+
+def label_of(host: str) -> str:
+    """Return the name of the folder for a host's files that are kept aside."""
+    return host.removeprefix("ssh://").replace("/", "_")

@@ -1,11 +1,12 @@
-"""What we know of one path, and the filter that says which paths may reach another host."""
+"""What we know of one path without reading its contents."""
 
 from __future__ import annotations
 
 import os
 import re
 import stat
-from collections.abc import Mapping
+import time
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from enum import IntEnum
 from pathlib import Path
@@ -22,20 +23,9 @@ CACHES = frozenset(
 """The names of folders that are never copied."""
 MARKS_OF_CACHES = ("pyvenv.cfg", "conda-meta", "CACHEDIR.TAG")
 """A folder that has one of these names is never copied either."""
-_SECRET_ENDS = (".env", ".pem", ".key", ".p12", ".pfx", ".ppk")
-_SECRET = re.compile(
-    r"\.env(rc|\.(?!(example|sample|template)$).*)|id_(rsa|dsa|ecdsa|ed25519).*|kaggle\.json"
-    r"|\.(ssh|aws|gnupg|kube|netrc|pypirc|git-credentials)"
-)
-SECRET_PARTS = (*_SECRET_ENDS, "/.", "/id_", "/kaggle")
-"""Each secret name has one of these texts, if a slash precedes it. They are quick to search for."""
-_KEY = re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY.{0,200}?[A-Za-z0-9+/]{40}", re.DOTALL)
-"""A private key. Without the Base64 text, the file may be a program that reads keys."""
-_DATA = (".jpg", ".jpeg", ".png", ".webp", ".wav", ".flac", ".mp3", ".npy", ".npz", ".pt")
-"""The ends of files that we do not search for keys, because a data set has too many of them."""
-_MOST_KEY_BYTES = 16384
-_LOG = re.compile(r".*(\.log(\.\d+)?|/log(\.txt)?|/events\.out\.tfevents[^/]*|/\.hydra/[^/]*)")
-LOOKS_SECRET, LEADS_OUTSIDE = "looks secret", "leads outside"
+_LOG = re.compile(r".*(\.log(\.\d+)?|/log(\.txt)?|/events\.out\.tfevents[^/]*)")
+_COARSE_CLOCK = 5
+"""CLOCK_REALTIME_COARSE, from which files get their times."""
 
 
 class Type(IntEnum):
@@ -167,25 +157,23 @@ def is_cache(path: Path) -> bool:
 
 
 def is_log(path: str) -> bool:
-    """Return whether a path names a log, of which each host may have its own."""
+    """Return whether a path names a log, to which several hosts may add lines."""
     return _LOG.fullmatch(f"/{path}") is not None
 
 
-def is_secret(name: str) -> bool:
-    """Return whether a file or a folder with this name usually has passwords or keys."""
-    return name.endswith(_SECRET_ENDS) or _SECRET.fullmatch(name) is not None
+def identity(entry: Entry | None) -> tuple[object, ...] | None:
+    """Return what stays the same if a file is renamed, and changes if it is written."""
+    if entry is None or entry.type != Type.FILE:
+        return entry and (entry.type, entry.target)
+    return (*entry[:5], entry.inode)
 
 
-def why_it_stays(root: Path, path: str, entry: Entry) -> str:
-    """Return why a path must not reach another host, or an empty text. This reads small files."""
-    if any(map(is_secret, path.split("/"))):
-        return LOOKS_SECRET
-    if entry.type == Type.LINK:
-        return "" if stays_inside(path, entry.target) else LEADS_OUTSIDE
-    whole = f"{root}/{path}"
-    if not os.access(whole, os.R_OK) and os.path.lexists(whole):
-        return "cannot be read"
-    if 0 < entry.size <= _MOST_KEY_BYTES and not path.lower().endswith(_DATA):
-        with suppress(OSError), open(whole, "rb", 0) as file:  # noqa: PTH123
-            return "has a private key" if _KEY.search(file.read(_MOST_KEY_BYTES)) else ""
-    return ""
+def file_time_ns() -> int:
+    """Return the earliest time that a file can get if it is written now."""
+    return time.clock_gettime_ns(_COARSE_CLOCK)
+
+
+def ancestors(path: str) -> Iterator[str]:
+    """Yield the folders above a relative path, from the nearest, and without the top."""
+    while path := path.rpartition("/")[0]:
+        yield path

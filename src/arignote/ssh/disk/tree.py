@@ -16,7 +16,7 @@ import os
 import re
 import stat
 import struct
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from operator import attrgetter
 from pathlib import Path
@@ -24,12 +24,14 @@ from typing import IO
 
 import xxhash
 
-from arignote.ssh.disk import hub_cache, listing
+from arignote.ssh.disk import listing, privacy
 from arignote.ssh.disk.listing import CACHES, Listing, entry_of
 from arignote.ssh.worker.placeholders import is_placeholder
 
 Tree = dict[str, bytes]
 """The packed folders by their relative paths, which end with a slash. That of the top is empty."""
+MOST_HARD_LINKED = 100
+"""Each barrier looks at about so many files with several names. More of them are a data set."""
 _FIELDS = attrgetter("st_mode", "st_size", "st_mtime_ns", "st_ctime_ns", "st_ino")
 _ROW = struct.Struct("<qqqqQ")
 _NO_FILE = re.compile(rb"[^\x80-\x8f]")
@@ -41,22 +43,24 @@ class Scan:
 
     Args:
         is_filtered: whether to leave out secret names, and links that lead outside. What only a
-            file's contents can show is left to `listing.why_it_stays`.
+            file's contents can show is left to `privacy.why_it_stays`.
         keeps_links: whether to list the links that lead outside all the same.
 
     Attributes:
         left_out: the paths that the filter has left out, each with the reason.
         caches: the paths of the caches, which no listing has.
         links: the targets of the links that lead outside, and were kept.
+        hard_linked: some of the files that have several names.
+        before_reading: is called with each folder, which lets a watch begin in time.
     """
 
     def __init__(self, root: Path, *, is_filtered: bool, keeps_links: bool = False) -> None:
         self.root, self._is_filtered, self._keeps_links = root, is_filtered, keeps_links
-        tokens = hub_cache.token_files() if is_filtered else ()
-        self._tokens = [str(one.relative_to(root)) for one in tokens if root in one.parents]
         self.links: dict[str, str] = {}
         self.left_out: dict[str, str] = {}
         self.caches: list[str] = []
+        self.hard_linked: set[str] = set()
+        self.before_reading: Callable[[str], None] = lambda _: None
 
     def folders(self) -> Iterator[tuple[str, bytes]]:
         """Yield the items of the tree, each folder before those in it."""
@@ -67,15 +71,12 @@ class Scan:
 
     def pack(self, folder: str, subfolders: list[str]) -> bytes:
         """Return one folder, and append those in it to `subfolders`."""
+        self.before_reading(folder)
         names, rows = self._read(folder)
         targets, dropped = {}, set()
-        if self._is_filtered and any(map(f"/{'/'.join(names)}".__contains__, listing.SECRET_PARTS)):
-            dropped = set(filter(listing.is_secret, names))
-            self.left_out |= {folder + name: listing.LOOKS_SECRET for name in sorted(dropped)}
-        for path in self._tokens:
-            if listing.parent_of(path) == folder and path[len(folder) :] in names:
-                dropped.add(path[len(folder) :])
-                self.left_out[path] = listing.LOOKS_SECRET
+        if self._is_filtered:
+            dropped = privacy.secrets_in(f"{self.root}/{folder}", names)
+            self.left_out |= {folder + name: privacy.LOOKS_SECRET for name in sorted(dropped)}
         for found in _NO_FILE.finditer(b"".join(rows)[1 :: _ROW.size]):
             name, mode = names[found.start()], _ROW.unpack(rows[found.start()])[0]
             if name in dropped:
@@ -102,13 +103,19 @@ class Scan:
             return [], []
         try:
             names, lstat, pack = os.listdir(handle), os.lstat, _ROW.pack  # noqa: PTH208
-            with suppress(OSError):
-                return names, [pack(*_FIELDS(lstat(name, dir_fd=handle))) for name in names]
-            # A file has vanished meanwhile.
+            if len(names) > MOST_HARD_LINKED or len(self.hard_linked) >= MOST_HARD_LINKED:
+                # This quick way fails if a file has vanished meanwhile.
+                with suppress(OSError):
+                    return names, [pack(*_FIELDS(lstat(name, dir_fd=handle))) for name in names]
             rows = {}
             for name in names:
-                with suppress(OSError):
-                    rows[name] = pack(*_FIELDS(lstat(name, dir_fd=handle)))
+                try:
+                    status = lstat(name, dir_fd=handle)
+                except OSError:
+                    continue
+                rows[name] = pack(*_FIELDS(status))
+                if status.st_nlink > 1 and stat.S_ISREG(status.st_mode):
+                    self.hard_linked.add(folder + name)
             return list(rows), list(rows.values())
         finally:
             os.close(handle)
@@ -122,7 +129,7 @@ class Scan:
             if self._keeps_links and not is_placeholder(target):
                 self.links[path] = target
                 return target
-            self.left_out[path] = listing.LEADS_OUTSIDE
+            self.left_out[path] = privacy.LEADS_OUTSIDE
         return ""
 
 
@@ -167,6 +174,11 @@ def totals(packed: bytes) -> tuple[int, int, int]:
     """Return the number of a packed folder's entries, their bytes, and their latest ctime."""
     numbers = memoryview(packed.split(b"\0", 2)[2]).cast("q")
     return len(numbers) // 5, sum(numbers[1::5]), max(numbers[3::5], default=0)
+
+
+def largest(packed: bytes) -> int:
+    """Return the size of a packed folder's largest entry."""
+    return max(memoryview(packed.split(b"\0", 2)[2]).cast("q")[1::5], default=0)
 
 
 def unpacked(tree: Mapping[str, bytes], folders: Iterable[str]) -> Listing:

@@ -8,9 +8,8 @@ from __future__ import annotations
 
 import json
 import re
-import shutil
 import zipfile
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 
 
@@ -29,18 +28,6 @@ def half_written(begun: Collection[Path], workers: int, since: float) -> Iterato
         else:
             # The Trainer can do without a random state, but not load a part of one.
             yield from (one for one in _random_states(folder) if not zipfile.is_zipfile(one))
-
-
-def remove_remains(begun: Iterable[Path]) -> None:
-    """Remove the checkpoints that worker 0 has deleted without seeing other hosts' random states.
-
-    The Trainer has no barrier between saving one checkpoint and deleting an older one.
-    """
-    for folder in sorted(one for one in begun if one.is_dir() and _step(one) is not None):
-        states = _random_states(folder)
-        steps = [_step(one) or 0 for one in folder.parent.iterdir() if _has_state(one)]
-        if states == sorted(folder.iterdir()) and max(steps, default=0) > (_step(folder) or 0):
-            shutil.rmtree(folder, ignore_errors=True)
 
 
 def _step(folder: Path) -> int | None:

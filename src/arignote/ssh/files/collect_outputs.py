@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import filecmp
 import os
-import tempfile
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable
+from contextlib import closing, suppress
+from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
 from arignote.base.errors import quantity, shorten
 from arignote.ssh.connection import AgentConnection
 from arignote.ssh.console import Console
-from arignote.ssh.disk.backups import Aside
+from arignote.ssh.disk.backups import Aside, label_of
 from arignote.ssh.disk.listing import (
     OURS,
     Entry,
@@ -26,9 +26,11 @@ from arignote.ssh.disk.listing import (
     is_same,
     listing_in,
 )
+from arignote.ssh.disk.staging import Staging, move
 from arignote.ssh.files.external_roots import ExternalRoot
+from arignote.ssh.files.pieces import Carrier, Piece
 from arignote.ssh.hosts import Hosts
-from arignote.ssh.sync.placeholders import move
+from arignote.ssh.rpc import LocalCalls
 
 T = TypeVar("T")
 
@@ -58,11 +60,12 @@ class OutputCollector:
         if files:
             is_ours = place.root in place.paths and os.access(place.root, os.W_OK)
             near = place.root if is_ours else self._working
-            with tempfile.TemporaryDirectory(dir=near, prefix=f"{OURS}-") as folder:
-                stayed += self._fetch(place, name, files, Path(folder))
-                for number, (path, entry) in enumerate(files.items()):
-                    source = Path(folder, str(number))
-                    if path not in stayed and not self._put(place, name, path, entry, source):
+            with closing(Staging(near / OURS)) as staging:
+                self._fetch(place, name, files, staging)
+                for path, entry in files.items():
+                    if (source := staging.take(path)) is None:
+                        stayed.append(path)
+                    elif not self._put(place, name, path, entry, source):
                         kept.append(path)
         if written:
             settled = {path: one for path, one in written.items() if path not in stayed}
@@ -78,31 +81,14 @@ class OutputCollector:
         if stayed:
             self._console.say(f"{shorten(stayed)} cannot come back from {name}:{copy}")
 
-    def _fetch(self, place: ExternalRoot, name: str, files: Listing, folder: Path) -> list[str]:
-        """Write the files into `folder` under their numbers; return those that are not whole."""
-        number, paths, failed = 0, list(files), list[str]()
-
-        def receive(data: bytes) -> None:
-            nonlocal number
-            advance(len(data))
-            try:
-                with (folder / str(number)).open("ab") as file:
-                    file.write(data)
-            except OSError:
-                failed.extend(paths[number : number + 1])
-            number += not data
-
-        def fetch(link: AgentConnection) -> Sequence[str]:
-            link.on_transfer = receive
-            try:
-                return list(link.call("send_back", original=str(place.root), paths=paths))
-            finally:
-                link.on_transfer = lambda _: None
-
+    def _fetch(self, place: ExternalRoot, name: str, files: Listing, staging: Staging) -> None:
+        calls = self._hosts.by_name[name].calls
+        read = partial(calls.call, "read_mirror", original=str(place.root))
+        ends = LocalCalls({"read": read, "stage": staging.write})
+        pieces = [Piece(path, 0, entry.size, entry.size) for path, entry in files.items()]
         title = f"fetching {quantity(len(files), 'file')} of {place.root} from {name}"
-        with self._console.progress(title, sum(one.size for one in files.values())) as advance:
-            unread = self._ask(name, fetch)
-        return sorted({*unread, *failed, *paths[number:]})
+        with self._console.progress(title, sum(piece.size for piece in pieces)) as advance:
+            self._hosts.beside(lambda: Carrier(ends, ends, advance).carry(pieces))
 
     def _put(self, place: ExternalRoot, name: str, path: str, entry: Entry, source: Path) -> bool:
         """Give a file its place; return False if it had to go aside."""
@@ -121,8 +107,7 @@ class OutputCollector:
                     return True
             if target.is_file() and filecmp.cmp(source, target, shallow=False):
                 return True
-        label = name.removeprefix("ssh://").replace("/", "_")
-        self._aside.keep(source, f"{label}{target}")
+        self._aside.keep(source, f"{label_of(name)}{target}")
         return False
 
     def _ask(self, name: str, function: Callable[[AgentConnection], T]) -> T:

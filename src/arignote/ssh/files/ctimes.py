@@ -61,5 +61,6 @@ def _of_newest_folders(tree: Tree) -> Listing:
 
 def _ctime(path: Path) -> int:
     with suppress(OSError):
-        return path.lstat().st_ctime_ns
+        # A placeholder leads nowhere, and so has none.
+        return path.stat().st_ctime_ns
     return 0

@@ -1,4 +1,4 @@
-"""Let the paths outside the working folder that arguments and links name hold on other hosts.
+"""Copy external paths to the hosts that lack them, and rewrite the arguments and links to them.
 
 A host that has such a path uses its own. The others get a mirror of it, to which their arguments
 and links then lead. Unlike the working folder, it is only brought up to date between two starts.
@@ -19,7 +19,7 @@ from typing import Any
 from arignote.base.errors import UserError, shorten
 from arignote.ssh.connection import AgentConnection, LostHostError
 from arignote.ssh.console import Console
-from arignote.ssh.disk import tree
+from arignote.ssh.disk import privacy, tree
 from arignote.ssh.disk.listing import (
     Type,
     entry_at,
@@ -29,7 +29,7 @@ from arignote.ssh.disk.listing import (
     listing_in,
     parent_of,
 )
-from arignote.ssh.files import refusals
+from arignote.ssh.files import missing, refusals
 from arignote.ssh.files.argument_paths import Named, is_folder, paths_in, rewritten
 from arignote.ssh.files.collect_outputs import OutputCollector
 from arignote.ssh.files.external_roots import (
@@ -99,12 +99,13 @@ class ExternalPaths:
             self._links = {
                 link: real
                 for link, real in reals.items()
-                if not (is_log(link[0]) or refusals.why_never(real) == refusals.HOME)
+                if not (is_log(link[0]) or privacy.why_never(real) == privacy.HOME)
             }
             self._choose()
         else:
             for place, copies in self._copied:
-                copies.compare(lambda scan: dict(scan.folders()), scan=ExternalScan(place))
+                copies.scan(lambda scan: dict(scan.folders()), ExternalScan(place))
+                copies.compare()
             # The run may have created its folder for checkpoints, which all hosts now need.
             appeared = [path for path in self._absent if os.access(path, os.F_OK)]
             self._absent -= set(appeared)
@@ -130,10 +131,6 @@ class ExternalPaths:
             for _, copies in self._copied
             for path, why in copies.left_out.items()
         }
-
-    def covers(self, path: Path) -> bool:
-        """Return whether a path lies in a place that has a copy."""
-        return any(place.covers(path) for place, _ in self._copied)
 
     def folder_around(self, path: Path) -> Path | None:
         """Return the outermost named path that `path` lies in."""
@@ -223,14 +220,14 @@ class ExternalPaths:
         for word, named in zip(self._words, self._named, strict=True):
             for one in named:
                 text = absolute(word[one.start : one.end] or "/")
-                if one.matches and not refusals.why_never(one.path):
+                if one.matches and not privacy.why_never(one.path):
                     yield from ((f"{text}/{path.name}", path) for path in one.matches)
                 else:
                     yield text, one.path
 
     def _choose(self) -> None:
         named = {text: p for text, p in self._spellings() if not p.is_relative_to(self._root)}
-        self._paths = {path: refusals.why_never(path) for path in named.values()}
+        self._paths = {path: privacy.why_never(path) for path in named.values()}
         if not named:
             return
         # A link on the way to a path may lead elsewhere on each host.
@@ -249,12 +246,12 @@ class ExternalPaths:
             self._choose_for(place)
         for path, why in existing.items():
             lacking = [name for name, host in self._of.items() if path not in host.own]
-            if why and lacking and (why != refusals.SYSTEM or is_folder(path)):
-                advice = f"copy it with {refusals.rsync_command(path, lacking[0])}"
+            if why and lacking and (why != privacy.SYSTEM or is_folder(path)):
+                advice = f"copy it with {self._how_to_copy(path, lacking[0])}"
                 self._console.remark(
                     f"{path} is not copied ({why}), and is missing on {shorten(lacking)}: if the "
                     "script reads it there, "
-                    + ("name a folder within it" if why == refusals.HOME else advice)
+                    + ("name a folder within it" if why == privacy.HOME else advice)
                 )
 
     def _choose_for(self, place: ExternalRoot) -> None:
@@ -303,8 +300,11 @@ class ExternalPaths:
         path = next(iter(place.paths)) if len(place.paths) == 1 else place.root
         self._console.remark(
             f"{place} is not copied ({why}), and is missing on {shorten(lacking)}: if the script "
-            f"reads it there, {advice}copy it with {refusals.rsync_command(path, lacking[0])}"
+            f"reads it there, {advice}copy it with {self._how_to_copy(path, lacking[0])}"
         )
+
+    def _how_to_copy(self, path: Path, name: str) -> str:
+        return missing.how_to_copy(path, self._hosts.by_name[name])
 
     def _copy(
         self, place: ExternalRoot, names: list[str], scan: ExternalScan, found: tree.Tree
@@ -313,7 +313,8 @@ class ExternalPaths:
         copies = MirrorSet(self._hosts, self._console, place.root, names, self._run)
         try:
             self._hosts.each(copies.open, names)
-            copies.compare(lambda _: found, scan=scan)
+            copies.scan(lambda _: found, scan)
+            copies.compare()
         except UserError as error:
             return str(error)
         self._copied.append((place, copies))

@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from arignote.ssh.disk import tree
+from arignote.ssh.disk import privacy, tree
 from arignote.ssh.disk.listing import parent_of
 from arignote.ssh.disk.tree import Scan, Tree
 from arignote.ssh.files import refusals
@@ -84,7 +84,7 @@ class ExternalScan(Scan):
         for name in [name for name, row in rows.items() if stat.S_ISLNK(row[1] << 8)]:
             with suppress(OSError):
                 real = Path(os.path.realpath(self.root / folder / name, strict=True))
-                if why := refusals.why_never(real):
+                if why := privacy.why_never(real):
                     self.left_out[folder + name] = why
                     del rows[name]
                 elif self._must_follow(folder, real):

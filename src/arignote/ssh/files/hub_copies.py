@@ -13,7 +13,8 @@ from arignote.base.errors import UserError
 from arignote.ssh.connection import AgentConnection
 from arignote.ssh.console import Console
 from arignote.ssh.disk import hub_cache, tree
-from arignote.ssh.disk.listing import Type, why_it_stays
+from arignote.ssh.disk.listing import Type
+from arignote.ssh.disk.privacy import why_it_stays
 from arignote.ssh.files import refusals
 from arignote.ssh.files.external_roots import Amount, ExternalRoot, ExternalScan
 from arignote.ssh.files.mirror_set import send_files

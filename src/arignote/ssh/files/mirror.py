@@ -4,11 +4,12 @@
         lock            the agent of a run holds it
         trees           the launcher's listing and the mirror's, as of the last transfer
         record.json     the paths that have changed on both sides since, and those under way
-        journal         what has changed during the last start of the workers; see `sync/journal.py`
-        awaited/        where the placeholders lead; see `worker/placeholders.py`
+        journal         what has changed during the last start of the workers; see `disk/journal.py`
+        awaited/        files on their way, the placeholders' targets, and the workers' sentinels
+        held/TIME/      versions that have lost a conflict, until the launcher has fetched them
         saves/          the checkpoints that the Trainer has begun; see `host/saves.py`
         work/FOLDER/    the mirror
-        aside/TIME/     what an earlier run wrote, and did not bring back
+        aside/TIME/     what we cannot bring back, since no record says where it belongs
 
 We only delete below that folder, and never through a link.
 """
@@ -17,25 +18,23 @@ from __future__ import annotations
 
 import base64
 import ctypes
-import fcntl
-import itertools
 import json
 import os
 import shutil
-import time
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from arignote.base.errors import UserError
-from arignote.ssh.channel import SILENT_SECONDS
 from arignote.ssh.disk import tree
 from arignote.ssh.disk.backups import Aside
+from arignote.ssh.disk.journal import ABSENT, UNKNOWN, Journal
 from arignote.ssh.disk.listing import (
     Entry,
     Listing,
     Type,
+    ancestors,
     changed,
     entry_at,
     has_only_folders_above,
@@ -43,42 +42,45 @@ from arignote.ssh.disk.listing import (
     listing_in,
     parent_of,
 )
+from arignote.ssh.disk.staging import digest_at
 from arignote.ssh.disk.tree import Scan, Tree, unpacked
 from arignote.ssh.files import caches, ctimes
-from arignote.ssh.sync.journal import received_in
-from arignote.ssh.worker.placeholders import is_placeholder
+from arignote.ssh.worker.placeholders import has_placeholders, is_placeholder, name_for
 
-_LOCK_SECONDS = 3 * SILENT_SECONDS
-_RECORD, _TREES = "record.json", "trees"
-_UNKNOWN = Entry(Type.FILE, 0, size=-1)
-"""It equals no file of the launcher."""
+RECORD, _TREES = "record.json", "trees"
+
+
+class Leftover(NamedTuple):
+    """A file that a run has written in a mirror, and that has not come back."""
+
+    entry: Entry
+    state: str
+    """It is "closed", "open", or "unknown" if the agent has ended before it saw the file."""
+    bases: list[Entry]
+    """What the launcher's folder has at its path, unless the user has changed that."""
+    folder: str
+    """The nearest folder above it that the launcher's folder had."""
 
 
 class Mirror:
     """For each transfer to this host, the launcher calls `scan`, `compare`, `prepare` and `commit`.
 
     Args:
-        name: tells the mirrored folder from others.
+        root: the folder with our records, which this process has locked.
         run: tells this run from others.
-        number: that of this run's mirror, if it has one; otherwise we take the first free one.
 
     Attributes:
-        root: the folder with our records.
         work: the mirror itself.
+        lazy: the paths that got a placeholder in the last transfer.
         theirs: the launcher's tree at the last transfer.
         ours: the mirror's tree after that transfer.
     """
 
-    def __init__(self, name: str, folder: str, run: str, number: int | None) -> None:
-        cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
-        mirrors = (cache / "arignote" / "mirrors").resolve()
-        mirrors.mkdir(mode=0o700, parents=True, exist_ok=True)
-        if number is None:
-            number = next(n for n in itertools.count(1) if _lock(mirrors / f"{name}-{n}", 0))
-        # This run's last agent may not have noticed yet that its connection is gone.
-        elif not _lock(mirrors / f"{name}-{number}", _LOCK_SECONDS):
-            raise UserError(f"another run has taken {mirrors}/{name}-{number}: start again")
-        self.number, self.root, self._run = number, mirrors / f"{name}-{number}", run
+    def __init__(self, root: Path, folder: str, run: str) -> None:
+        self.root, self._run = root, run
+        self.awaited, self.held = root / "awaited", root / "held"
+        self.targets = self.awaited / "targets"
+        self.lazy: set[str] = set()
         self.work = self.root / "work" / folder
         self.saves, self.journal = self.root / "saves", self.root / "journal"
         if self.work.resolve() != self.work:
@@ -104,11 +106,50 @@ class Mirror:
         """Whether this run has begun to fill the mirror."""
         return self._last_run == self._run
 
+    @property
+    def has_record(self) -> bool:
+        """Whether we know which of the mirror's files are copies."""
+        return bool(self._last_run)
+
     def scan(self) -> dict[str, Any]:
-        """List the mirror; return what `caches.outdated` needs to know of its caches."""
+        """List the mirror; return whether it has leftovers, and what `caches.outdated` needs."""
         scan = Scan(self.work, is_filtered=False)
         self._now = dict(scan.folders())
-        return caches.describe(self.work, scan.caches, self.root / _RECORD)
+        return {
+            "caches": caches.describe(self.work, scan.caches, self.root / RECORD),
+            "has_leftovers": bool(self.leftovers() or self.held_files()),
+        }
+
+    def leftovers(self) -> dict[str, Leftover]:
+        """Return the files that only this mirror had at the last `scan`."""
+        folders = [f for f, packed in self._now.items() if packed != self.ours.get(f)]
+        if not (folders and self.has_record):
+            return {}
+        journal, pending, found = Journal(self.journal), set(self._pending), {}
+        ours, theirs = self._records(folders, journal)
+        for path, entry in changed(unpacked(self._now, folders), ours).items():
+            if entry.type == Type.FOLDER or path in pending or is_placeholder(entry.target):
+                continue
+            written = journal.written.get(path, UNKNOWN)
+            state = "closed" if is_same(written, entry) else "unknown" if written else "open"
+            known = (
+                folder
+                for folder in ancestors(path)
+                if f"{folder}/" in self.theirs or theirs.get(folder, ABSENT).type == Type.FOLDER
+            )
+            bases = [theirs.get(path, ABSENT), *journal.earlier[path]]
+            found[path] = Leftover(entry, state, bases, next(known, ""))
+        return found
+
+    def held_files(self) -> dict[Path, str]:
+        """Return the files in `held`, each with its path in the folder."""
+        files = (file for file in self.held.glob("*/*/**/*") if not file.is_symlink())
+        return {f: "/".join(f.relative_to(self.held).parts[2:]) for f in files if f.is_file()}
+
+    def note_use(self) -> None:
+        """Note that the workers have used the mirror and its caches until now."""
+        with suppress(OSError):
+            os.utime(self.root / RECORD)
 
     def compare(self, digests: dict[str, str]) -> list[str]:
         """Return the folders that have changed on either side, given the launcher's digests."""
@@ -118,23 +159,26 @@ class Mirror:
             for folder in {*digests, *old, *self._now}
             if digests.get(folder) != old.get(folder)
             or self._now.get(folder) != self.ours.get(folder)
+            or has_placeholders(self._now.get(folder, b""))
         } | set(map(parent_of, [*self._pending, *self._our_changes]))
         return list(self._differing)
 
-    def prepare(self, folders: dict[str, str], outdated: list[str]) -> dict[str, Any]:
+    def prepare(
+        self, folders: dict[str, str], outdated: list[str], lazy: list[str]
+    ) -> dict[str, Any]:
         """Make the mirror equal to the launcher's folder, except for the files that must be sent.
 
-        Returns those files, and how many were kept aside and where.
+        Returns those files, and how many were kept aside and where. It also returns the hashes of
+        the files whose originals have the same size and time as before, but another ctime or inode.
 
         Args:
             folders: those of `compare` that the launcher has, packed and in Base64.
             outdated: the paths in caches that must go.
+            lazy: the files for which a placeholder will do.
         """
         self._wanted = {folder: base64.b64decode(text) for folder, text in folders.items()}
         wanted, now = unpacked(self._wanted, folders), unpacked(self._now, self._differing)
-        received = received_in(self.journal)
-        ours = unpacked(self.ours, self._differing) | self._our_changes | received
-        theirs = unpacked(self.theirs, self._differing) | self._their_changes | received
+        ours, theirs = self._records(self._differing, Journal(self.journal))
         written, pending = changed(now, ours), set(self._pending)
         kept, aside = 0, Aside(self.root / "aside")
         for path, entry in written.items():
@@ -143,9 +187,16 @@ class Mirror:
                 aside.keep(self.work / path, path)
                 del now[path]
                 kept += 1
-        usable = now.keys() - written.keys() - pending
-        needed = changed(wanted, {path: theirs[path] for path in usable & theirs.keys()})
-        self._pending = sorted(needed.keys() | now.keys() - wanted.keys())
+        usable = (now.keys() & theirs.keys()) - written.keys() - pending
+        usable = {path for path in usable if not is_placeholder(now[path].target)}
+        needed = changed(wanted, {path: theirs[path] for path in usable})
+        doubtful = {
+            path
+            for path, entry in wanted.items()
+            if entry.type == Type.FILE and path not in needed and entry != theirs[path]
+        }
+        self.lazy = (needed.keys() | doubtful) & set(lazy)
+        self._pending = sorted(needed.keys() | doubtful | now.keys() - wanted.keys())
         self._save()
         for path in outdated:
             _remove(self.work, path)
@@ -154,11 +205,9 @@ class Mirror:
         for path in filter(now.__contains__, self._pending):
             new, old = wanted.get(path), now[path]
             # rsync sends only the differences from an old file.
-            if new is None or new.type != old.type or old.type == Type.LINK:
+            if new is None or new.type != old.type or old.type == Type.LINK or path in self.lazy:
                 _remove(self.work, path)
-        files = [
-            path for path in self._pending if path in needed and needed[path].type == Type.FILE
-        ]
+        files = sorted(p for p in needed.keys() - self.lazy if needed[p].type == Type.FILE)
         self._check_room(sum(needed[p].size - (now[p].size if p in now else 0) for p in files))
         # A folder comes before its contents, so no link is left on the way to a path.
         for path in filter(needed.__contains__, self._pending):
@@ -166,10 +215,20 @@ class Mirror:
                 (self.work / path).mkdir(exist_ok=True)
             elif needed[path].type == Type.LINK:
                 (self.work / path).symlink_to(needed[path].target)
-        return {"files": files, "kept": kept, "aside": str(aside.folder) if kept else ""}
+        shutil.rmtree(self.awaited, ignore_errors=True)
+        for path in self.lazy:
+            name = name_for(wanted[path].size, wanted[path].mtime_ns, wanted[path].mode)
+            (self.work / path).symlink_to(self.targets / name)
+        return {
+            "files": files,
+            "doubtful": {path: digest_at(self.work / path) for path in doubtful - self.lazy},
+            "kept": kept,
+            "aside": str(aside.folder) if kept else "",
+        }
 
     def commit(self, withheld: list[str]) -> None:
         """Note that the files have arrived, except for those that the launcher has `withheld`."""
+        self.lazy.difference_update(withheld)
         for path in withheld:
             _remove(self.work, path)
         if self._differing:
@@ -196,7 +255,7 @@ class Mirror:
                 tree.write(self.ours, file)
             (self.root / f"{_TREES}.new").replace(self.root / _TREES)
         # The launcher looks at the withheld files again at its next start.
-        self._their_changes = dict.fromkeys(withheld, _UNKNOWN)
+        self._their_changes = dict.fromkeys(withheld, UNKNOWN)
         self._our_changes = dict(self._their_changes)
         self._pending, self._now, self._wanted = [], {}, {}
         self._save()
@@ -205,26 +264,21 @@ class Mirror:
         """Return what this run has written in a mirror that no agent has followed."""
         if not self.is_of_this_run:
             return {}
-        now = dict(Scan(self.work, is_filtered=False).folders())
-        folders = [folder for folder, packed in now.items() if packed != self.ours.get(folder)]
-        found = changed(unpacked(now, folders), unpacked(self.ours, folders) | self._our_changes)
-        return {path: found[path] for path in sorted(found.keys() - set(self._pending))}
-
-    def settle(self, written: Listing, contested: Collection[str]) -> None:
-        """Note that the launcher has dealt with these files, so that they are not kept aside.
-
-        Args:
-            contested: it may have another version of these, even with the same size and time.
-        """
-        self._our_changes |= written
-        self._their_changes |= written | {path: _UNKNOWN for path in contested if path in written}
-        self._save()
+        self._now = dict(Scan(self.work, is_filtered=False).folders())
+        return {path: leftover.entry for path, leftover in sorted(self.leftovers().items())}
 
     def keep(self, written: Listing, rejected: Collection[str]) -> None:
-        """Like `settle`, but the `rejected` files stay until the launcher's versions change."""
+        """Note that these files have come back. The `rejected` stay until the originals change."""
         self._our_changes |= written
         self._their_changes |= {path: one for path, one in written.items() if path not in rejected}
         self._save()
+
+    def _records(self, folders: Collection[str], journal: Journal) -> tuple[Listing, Listing]:
+        """Return what the mirror and the launcher's folder had when they last agreed."""
+        return (
+            unpacked(self.ours, folders) | self._our_changes | journal.ours,
+            unpacked(self.theirs, folders) | self._their_changes | journal.theirs,
+        )
 
     def _set_times_of_folders(self, folders: Iterable[str]) -> None:
         """The Trainer deletes the checkpoint whose folder is the oldest, so these times matter."""
@@ -246,7 +300,7 @@ class Mirror:
     def _load(self) -> None:
         # Without a record, all files count as written by an earlier run, and so are kept.
         with suppress(OSError, ValueError, TypeError, AttributeError):
-            run, theirs, ours, pending = json.loads((self.root / _RECORD).read_bytes())
+            run, theirs, ours, pending = json.loads((self.root / RECORD).read_bytes())
             self._their_changes, self._our_changes = listing_in(theirs), listing_in(ours)
             self._last_run, self._pending = run, pending
             # Release 0.6.0 has written no trees, and had all paths in the record.
@@ -255,25 +309,10 @@ class Mirror:
 
     def _save(self) -> None:
         self._last_run = self._run
-        new = self.root / f"{_RECORD}.new"
+        new = self.root / f"{RECORD}.new"
         record = [self._run, self._their_changes, self._our_changes, self._pending]
         new.write_text(json.dumps(record))
-        new.replace(self.root / _RECORD)
-
-
-def _lock(root: Path, seconds: float) -> bool:
-    """Lock a mirror until this process ends; return False if another one keeps it for so long."""
-    root.mkdir(exist_ok=True)
-    handle = os.open(root / "lock", os.O_RDWR | os.O_CREAT, 0o600)
-    deadline = time.monotonic() + seconds
-    while True:
-        with suppress(BlockingIOError):
-            fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            return True
-        if time.monotonic() >= deadline:
-            os.close(handle)
-            return False
-        time.sleep(0.1)
+        new.replace(self.root / RECORD)
 
 
 def _remove(root: Path, path: str) -> None:

@@ -6,7 +6,7 @@ import base64
 import hashlib
 import platform
 import shutil
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +14,9 @@ from arignote.base.errors import UserError, quantity, shorten
 from arignote.ssh.connection import AgentConnection
 from arignote.ssh.console import Console, duration
 from arignote.ssh.disk import tree
-from arignote.ssh.disk.listing import LEADS_OUTSIDE, parent_of, why_it_stays
+from arignote.ssh.disk.listing import parent_of
+from arignote.ssh.disk.privacy import LEADS_OUTSIDE, why_it_stays
+from arignote.ssh.disk.staging import digest_at
 from arignote.ssh.disk.tree import Scan, Tree
 from arignote.ssh.files import caches, refusals
 from arignote.ssh.files.transfer import seconds_for, upload
@@ -58,25 +60,32 @@ class MirrorSet:
             number=self._numbers.get(link.name),
         )
 
+    def scan(self, listed: Callable[[Scan], Tree], scan: Scan) -> list[str]:
+        """List the folder and its mirrors; return the hosts on which a run has left files.
+
+        Args:
+            listed: returns the tree of `scan`, or raises a UserError if it is too large.
+        """
+        self._scan = scan
+        self.tree, self._found = self._hosts.beside(
+            lambda: listed(scan), lambda link: self._call(link, "scan"), self.names
+        )
+        return [name for name in self.names if self._found[name]["has_leftovers"]]
+
     def compare(
         self,
-        listed: Callable[[Scan], Tree],
         *,
         has_own_caches: bool = False,
-        scan: Scan | None = None,
         relink: Relink | None = None,
+        lazy: Collection[str] = (),
     ) -> None:
         """Find out what the mirrors lack, and remove from them what the folder no longer has.
 
         Args:
-            listed: returns the tree of a scan, or raises a UserError if it is too large.
             has_own_caches: whether workers use the folder itself, and so fill its caches.
-            scan: replaces the plain scan of the whole folder.
+            lazy: the files that only travel if a worker asks for them.
         """
-        used = scan or Scan(self.root, is_filtered=True, keeps_links=relink is not None)
-        whole, found = self._hosts.beside(
-            lambda: listed(used), lambda link: self._call(link, "scan"), self.names
-        )
+        used, whole, found = self._scan, self.tree, self._found
         targets = relink(used.links) if relink else dict.fromkeys(self.names, used.links)
         common = {p: to for p, to in used.links.items() if all(p in t for t in targets.values())}
         self.tree = tree.relinked(whole, used.links, common)
@@ -87,9 +96,13 @@ class MirrorSet:
             digests = {folder: tree.digest(packed) for folder, packed in its.items()}
             differing = filter(its.__contains__, self._call(link, "compare", digests=digests))
             folders = {one: base64.b64encode(its[one]).decode() for one in differing}
-            outdated = caches.outdated(self.root, **found[link.name]) if has_own_caches else []
-            answer = self._call(link, "prepare", folders=folders, outdated=outdated)
-            self._choose_files(link.name, answer["files"])
+            outdated = (
+                caches.outdated(self.root, **found[link.name]["caches"]) if has_own_caches else []
+            )
+            answer = self._call(
+                link, "prepare", folders=folders, outdated=outdated, lazy=list(lazy)
+            )
+            self._choose_files(link.name, answer["files"], answer["doubtful"])
             kept = quantity(answer["kept"], "file")
             return answer["aside"] and (
                 f"an earlier run has not brought back {kept} from {link.name}; "
@@ -108,15 +121,16 @@ class MirrorSet:
         )
         self._files.clear()
 
-    def _choose_files(self, name: str, asked: Sequence[str]) -> None:
+    def _choose_files(self, name: str, asked: Sequence[str], doubtful: Mapping[str, str]) -> None:
         """A host only gets files of the tree. Only now do we read them, to look for keys."""
+        asked = [*asked, *doubtful]
         entries = tree.unpacked(self.tree, set(map(parent_of, asked)))
         self._files[name], self._withheld[name] = {}, []
         for path in filter(entries.__contains__, asked):
             if why := why_it_stays(self.root, path, entries[path]):
                 self.left_out[path] = why
                 self._withheld[name].append(path)
-            else:
+            elif not doubtful.get(path) or doubtful[path] != digest_at(self.root / path):
                 self._files[name][path] = entries[path].size
 
     def _call(self, link: AgentConnection, method: str, **fields: object) -> Any:

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from arignote.base.errors import shorten
 from arignote.ssh.connection import AgentConnection
+from arignote.ssh.disk import privacy
 from arignote.ssh.files import refusals
 from arignote.ssh.files.argument_paths import paths_in, real_path
 from arignote.ssh.hosts import Hosts
@@ -66,15 +67,15 @@ def about_error(
         path = real_path(text, root)
         if not os.access(path, os.F_OK) or path.is_relative_to(root):
             continue
-        why = refusals.why_never(path)
-        if why in (refusals.HOME, refusals.SYSTEM) or link.call("exists", path=written):
+        why = privacy.why_never(path)
+        if why in (privacy.HOME, privacy.SYSTEM) or link.call("exists", path=written):
             continue
         if not why and (named := around(path)):
             command = how_to_copy(named, link)
         elif text.startswith(("/", "../")):
             source, there = Path(os.path.normpath(root / text)), Path(written)
             # A script that has missed one file of a folder would next miss the others.
-            is_alone = why or refusals.why_never(path.parent) or root.is_relative_to(path.parent)
+            is_alone = why or privacy.why_never(path.parent) or root.is_relative_to(path.parent)
             if not (is_alone or path.is_dir() or link.call("exists", path=str(there.parent))):
                 source, there = source.parent, there.parent
             command = how_to_copy(source, link, there)

@@ -11,14 +11,14 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from arignote.ssh.channel import CHUNK_BYTES, Channel, Kind
 from arignote.ssh.disk import hub_cache, tree
-from arignote.ssh.disk.listing import Listing, Type, entry_at, listing_in
+from arignote.ssh.disk.listing import Listing, Type, entry_at, file_time_ns, listing_in
 from arignote.ssh.files.argument_paths import real_path
 from arignote.ssh.files.external_roots import ExternalScan, measure, one_place
 from arignote.ssh.files.mirror import Mirror
+from arignote.ssh.files.pieces import STALE
 from arignote.ssh.host.environment import with_offered
-from arignote.ssh.sync.disk import file_time_ns
+from arignote.ssh.rpc import Answer
 
 _SEARCH_SECONDS, _MOST_NAMED = 10.0, 1000
 _TAG = "Signature: 8a477f597d28d172789f06886806bc55\n"
@@ -27,8 +27,8 @@ _TAG = "Signature: 8a477f597d28d172789f06886806bc55\n"
 class ExternalPaths:
     """`handlers` has the launcher's requests; `mirrors` has this host's by the launcher's paths."""
 
-    def __init__(self, channel: Channel, mirrors: Mapping[str, Mirror]) -> None:
-        self._channel, self._mirrors = channel, mirrors
+    def __init__(self, mirrors: Mapping[str, Mirror]) -> None:
+        self._mirrors = mirrors
         self._entry = Path()
         """The folder in a Hugging Face cache that the launcher has last asked about."""
         self._stage: Path | None = None
@@ -41,7 +41,6 @@ class ExternalPaths:
             "settle_mirror": lambda original, written, rejected: mirrors[original].keep(
                 listing_in(written), set(rejected)
             ),
-            "send_back": self._send_back,
             "lacks_in_hub": self._lacks_in_hub,
             "stage_for_hub": self._stage_for_hub,
             "add_to_hub": self._add_to_hub,
@@ -53,18 +52,16 @@ class ExternalPaths:
             shutil.rmtree(self._stage, ignore_errors=True)
             self._stage = None
 
-    def _send_back(self, original: str, paths: list[str]) -> list[str]:
-        """Send these files, each with an empty frame at its end; return the unreadable ones."""
-        unread = []
-        for path in paths:
-            try:
-                with (self._mirrors[original].work / path).open("rb", 0) as file:
-                    while data := file.read(CHUNK_BYTES):
-                        self._channel.send(Kind.TRANSFER, data)
-            except OSError:
-                unread.append(path)
-            self._channel.send(Kind.TRANSFER, b"")
-        return unread
+    def read(self, original: str, pieces: list[Any]) -> Answer:
+        """Return the problems by path, and the bytes of all other pieces of a mirror's files."""
+        problems, parts = {}, []
+        for path, offset, size, _ in pieces:
+            problems[path] = STALE
+            with suppress(OSError), (self._mirrors[original].work / path).open("rb", 0) as file:
+                if len(data := os.pread(file.fileno(), size, offset)) == size:
+                    parts.append(data)
+                    del problems[path]
+        return Answer(problems, b"".join(parts))
 
     def _lacks_in_hub(
         self,

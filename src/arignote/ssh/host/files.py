@@ -1,10 +1,10 @@
-"""An agent's mirrors, and its part in keeping the working folder alike on all hosts."""
+"""An agent's mirrors, and its end of the cycle in `ssh/sync/`."""
 
 from __future__ import annotations
 
 import errno
-import os
 import shutil
+import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -12,180 +12,148 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
+from arignote.base import control
 from arignote.ssh.channel import Channel, Kind
-from arignote.ssh.disk import tree
 from arignote.ssh.disk.backups import Aside
-from arignote.ssh.disk.listing import OURS, entry_at
+from arignote.ssh.disk.journal import Journal
+from arignote.ssh.disk.listing import entry_at
+from arignote.ssh.disk.staging import Staging
 from arignote.ssh.files.mirror import Mirror
+from arignote.ssh.files.mirror_store import open_mirror, prune
 from arignote.ssh.host.external_paths import ExternalPaths
 from arignote.ssh.rpc import Calls
-from arignote.ssh.sync import serving
-from arignote.ssh.sync.absolute_writes import FirstPath
-from arignote.ssh.sync.disk import Disk, file_time_ns
-from arignote.ssh.sync.ending import Ending
-from arignote.ssh.sync.endpoint import Folder
+from arignote.ssh.sync.changes import Change
+from arignote.ssh.sync.endpoint import Endpoint
+from arignote.ssh.sync.for_workers import ForWorkers
 from arignote.ssh.sync.listener import WorkerSocket
-from arignote.ssh.sync.placeholders import AWAITED, Placeholders
-from arignote.ssh.sync.service import Service
+from arignote.ssh.sync.scanner import Scanner
+from arignote.ssh.sync.service import REQUESTS, Service
+from arignote.ssh.sync.tails import Tails
+from arignote.ssh.sync.watch import Writes
 
-_CLOSE_SECONDS = 2.0
 _METHODS = ("scan", "compare", "prepare", "commit")
 
 
 class Files:
-    """`handlers` has the launcher's requests, which come one after the other."""
+    """`handlers` has the launcher's requests that come in turn, and `calls` the rest."""
 
     def __init__(self, channel: Channel) -> None:
-        self.calls = Calls(
-            partial(channel.send, Kind.FILES),
-            "the launcher",
-            {
-                "read": lambda **fields: serving.read(self._service.folder, **fields),
-                "digests": lambda **fields: serving.digests(self._service.folder, **fields),
-                "lacks_new": self._lacks_new,
-                "find": lambda path: self._service.find(path),
-                "for_worker": lambda name, fields: self._service.for_workers[name](**fields),
-            },
-        )
         self.mirrors: dict[str, Mirror] = {}
         """By the launcher's paths of their folders."""
-        self._started: Service | None = None
-        self._begun_ns = 0
-        self._outside = ExternalPaths(channel, self.mirrors)
+        self.control_folder: Path | None = None
+        self._service: Service | None = None
+        self._workers: ForWorkers | None = None
+        self._outside = ExternalPaths(self.mirrors)
+        concurrent: dict[str, Callable[..., Any]] = {
+            **{request: partial(self._serve, request) for request in REQUESTS},
+            "clock": time.time,
+            "note_transfer": self._note_transfer,
+            "read_mirror": self._outside.read,
+        }
+        self.calls = Calls(partial(channel.send, Kind.FILES), "the launcher", concurrent)
+        # A checkpoint may take hours, and each of the launcher's own steps has a deadline.
+        self.calls.deadline_seconds = None
         self.handlers: dict[str, Callable[..., Any]] = {
             **self._outside.handlers,
             "open_mirror": self._open_mirror,
             "mirror": self._call_mirror,
+            "inode": lambda path: Path(path).stat().st_ino,
             "saves": lambda original: [
                 str(link.readlink()) for link in self.mirrors[original].saves.iterdir()
             ],
             "sync_mirror": self._sync_mirror,
-            "sync_original": self._sync_original,
+            "recover_mirror": self._recover_mirror,
             "forward_files": lambda: self._listener.address,
-            "publish_all": self._publish_all,
-            "check_reads": lambda: self._service.pull("", 0, applies=False),
-            "awaited": lambda: sorted(self._service.folder.awaited),
-            "plan_return": self._plan_return,
-            "return_files": lambda may_be_torn: self._ending.carry_out(may_be_torn),
-            "settle": self._settle,
+            "lazy": lambda: sorted(self._service.endpoint.lazy) if self._service else [],
             "end_sync": self.close,
         }
 
     @property
     def saves(self) -> Path | None:
         """Where the workers note their checkpoints if the current folder is a mirror."""
-        return next((one.saves for one in self.mirrors.values() if one.work == Path.cwd()), None)
+        return next((m.saves for m in self.mirrors.values() if m.work == Path.cwd()), None)
 
     def close(self) -> None:
-        """Remove the placeholders, and give the user's folder what they have displaced."""
+        """Stop following the mirror, and remove what was on its way."""
         self._outside.close()
-        if (service := self._started) is None:
-            return
-        self._started, folder = None, service.folder
-        # The lock is never released, so no thread changes the folder anymore.
-        folder.lock.acquire(timeout=_CLOSE_SECONDS)
-        if service.first_path is not None:
-            service.first_path.close()
-        folder.close()
-        for path in (f"{OURS}/aside", OURS):
-            with suppress(OSError):
-                (folder.root / path).rmdir()
-
-    @property
-    def _service(self) -> Service:
-        if self._started is None:
-            raise OSError(errno.EIO, "the workers of this run have ended")
-        return self._started
+        if (service := self._service) is not None:
+            service.close()
+            for mirror in self.mirrors.values() if self._workers else ():
+                mirror.note_use()
+                shutil.rmtree(mirror.awaited, ignore_errors=True)
+            self._service = self._workers = None
 
     @cached_property
     def _listener(self) -> WorkerSocket:
         return WorkerSocket(self._answer_worker)
 
+    def _serve(self, request: str, **fields: Any) -> Any:
+        if (service := self._service) is None:
+            raise OSError(errno.EIO, "the workers of this run have ended")
+        if request == "finish" and self._workers:
+            # Nobody would look for a result beside the mirror.
+            self._workers.mention_elsewhere(f"{service.endpoint.root.parent}/")
+        return service.handlers[request](**fields)
+
     def _answer_worker(self, request: str, fields: dict[str, Any]) -> Any:
-        if self._started is None:
-            # This host mounts the user's folder, which has its agent on the launcher's host.
+        if self._workers is None:
+            # This host mounts the user's folder, which the launcher serves.
             return self.calls.call("forward", request=request, fields=fields).value
-        return self._started.for_workers[request](**fields)
+        return self._workers.answer(request, fields)
+
+    def _note_transfer(self) -> None:
+        with suppress(OSError):
+            if self.control_folder is not None:
+                (self.control_folder / control.TRANSFER).touch()
 
     def _open_mirror(self, original: str, name: str, run: str, number: int | None) -> Any:
-        mirror = self.mirrors[original] = Mirror(name, Path(original).name, run, number)
-        return mirror.number, str(mirror.work)
+        number, self.mirrors[original] = open_mirror(name, Path(original).name, run, number)
+        return number, str(self.mirrors[original].work)
 
     def _call_mirror(self, original: str, method: str, fields: dict[str, Any]) -> Any:
         assert method in _METHODS
+        self.close()
         return getattr(self.mirrors[original], method)(**fields)
 
+    def _begin(self, mirror: Mirror, scanner: Scanner, host: int, ahead: float) -> Service:
+        endpoint = Endpoint(scanner, host, Journal(mirror.journal), mirror.targets)
+        endpoint.clock.ahead_seconds = ahead
+        self._service = Service(endpoint, Staging(mirror.awaited), Aside(mirror.held), "own")
+        self._service.launcher = self.calls
+        return self._service
+
     def _sync_mirror(
-        self, original: str, host: int, ranks: list[int], first: str, ahead_seconds: float
-    ) -> dict[str, Any] | None:
-        """Begin to follow the mirror of the working folder, or go on after a lost agent.
-
-        Returns None if the mirror has been lost too, as in a container that was replaced.
-        """
-        self.close()
-        if not (mirror := self.mirrors[original]).is_of_this_run:
-            return None
-        awaited = mirror.root / "awaited"
-        if not mirror.journal.exists():
-            shutil.rmtree(awaited, ignore_errors=True)
-        placeholders = Placeholders(mirror.work, awaited, Aside(awaited / "aside"), "old")
-        disk = Disk(mirror.work, mirror.ours, is_watched=True)
-        folder = Folder(disk, placeholders, host, ahead_seconds, mirror.journal)
-        return self._start(folder, ranks, original, first)
-
-    def _sync_original(
-        self,
-        root: str,
-        listing: str,
-        host: int,
-        ranks: list[int],
-        label: str,
-        is_watched: bool,
-        first: str,
+        self, original: str, host: int, ahead: float, ranks: list[int], aliases: dict[str, int]
     ) -> dict[str, Any]:
-        """Begin to follow the user's folder, whose tree is in the file `listing`."""
-        self.close()
-        with Path(listing).open("rb") as file:
-            disk = Disk(Path(root), tree.read(file), is_watched=is_watched)
-        ours = Path(root, OURS)
-        awaited = ours / f"{AWAITED}{os.getpid()}-{time.time_ns()}"
-        placeholders = Placeholders(Path(root), awaited, Aside(ours / "aside"), label)
-        folder = Folder(disk, placeholders, host, 0.0, None)
-        return self._start(folder, ranks, root, first)
+        """Begin to follow the mirror of the working folder; return what its workers must know."""
+        mirror = self.mirrors[original]
+        # By now, this run has locked all the mirrors that it needs.
+        prune(mirror.root.parent)
+        sentinels, watch = mirror.awaited / "sentinels", Writes(mirror.work)
+        for folder in (mirror.targets, sentinels):
+            folder.mkdir(parents=True, exist_ok=True)
+        for path in (f"{sentinels}/", f"{mirror.targets}/", *mirror.ours):
+            watch.follow(path)
+        service = self._begin(mirror, Scanner(watch, mirror.ours), host, ahead)
+        service.endpoint.lazy.update(mirror.lazy)
+        service.endpoint.tails = Tails(mirror.work)
+        service.absolute.add(aliases)
+        orders = {path: other.theirs for path, other in self.mirrors.items()}
+        self._workers = ForWorkers(service, ranks, original, orders)
+        threading.Thread(target=service.follow, daemon=True).start()
+        return {"address": self._listener.address, "sentinels": str(sentinels)}
 
-    def _start(self, folder: Folder, ranks: list[int], original: str, first: str) -> dict[str, Any]:
-        begun_ns, first_path = file_time_ns(), None
-        if first:
-            first_path = FirstPath(Path(first), folder.root, begun_ns, folder.placeholders)
-        self._begun_ns = begun_ns
-        orders = {path: one.theirs for path, one in self.mirrors.items()}
-        self._started = Service(folder, self.calls, ranks, original, orders, first_path)
-        return {"address": self._listener.address, "begun_ns": begun_ns}
-
-    def _publish_all(self, is_thorough: bool) -> dict[str, Any]:
-        """Send the last changes; return what else has been written under the first host's path."""
-        service = self._service
-        service.publish({}, is_thorough=is_thorough)
-        if is_thorough:
-            # Nobody would look for a result beside the mirror.
-            service.mention_elsewhere(f"{service.folder.root.parent}/")
-        return service.first_path.others() if service.first_path else {}
-
-    def _lacks_new(self, paths: list[str]) -> list[str]:
-        """Return those of these absolute paths at which the run has written nothing here."""
-        entries = {path: entry_at(Path("/"), path[1:]) for path in paths}
-        return [path for path, one in entries.items() if not one or one.ctime_ns < self._begun_ns]
-
-    def _plan_return(self, labels: list[str]) -> list[tuple[int, int]]:
-        self._service.pull("", 0)
-        self._ending = Ending(self._service.folder, self._service.fetcher, labels)
-        return self._ending.plan()
-
-    def _settle(self, original: str, lacking: list[str], contested: list[str]) -> None:
-        """Note which files have come back: all but those with the `lacking` tokens."""
-        folder, left = self._service.folder, set(lacking)
-        with folder.lock:
-            versions = filter(None, map(folder.shown, list(folder.versions.living)))
-            paths = [one.path for one in versions if one.token not in left]
-            written = {path: entry for path in paths if (entry := folder.disk.get(path))}
-        self.mirrors[original].settle(written, contested)
+    def _recover_mirror(self, original: str, host: int, ahead: float) -> list[Any]:
+        """Offer a mirror's leftovers; return each one's version and the rest of its `Leftover`."""
+        mirror = self.mirrors[original]
+        mirror.scan()
+        scanner = Scanner(Writes(mirror.work, why_blind="no worker runs"), {})
+        service, found = self._begin(mirror, scanner, host, ahead), list[Any]()
+        service.endpoint.clock.begun_ns = 0
+        for path, leftover in mirror.leftovers().items():
+            found.append([service.endpoint.adopt(path, leftover.entry), *leftover[1:]])
+        for number, (file, path) in enumerate(mirror.held_files().items()):
+            version = Change(path, entry_at(file.parent, file.name), f"{host}.held.{number}")
+            service.contents.held[version.content_id] = file, version
+            found.append([version, "closed", [], ""])
+        return found

@@ -83,6 +83,7 @@ class Torchrun:
             # TMPDIR shows another owner, as on NFS with root_squash.
             folder.rmdir()
             folder = self._folder = Path(tempfile.mkdtemp(prefix="arignote-", dir="/tmp"))
+        self._files.control_folder = folder
         if files is not None:
             (folder / SETUP).write_text(json.dumps(files))
         if program is not None:

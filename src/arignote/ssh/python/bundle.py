@@ -17,7 +17,7 @@ from pathlib import Path
 
 import xxhash
 
-from arignote.ssh.disk import listing
+from arignote.ssh.disk import listing, privacy
 from arignote.ssh.python import receiver
 from arignote.ssh.python.contents import Contents, File, interpreter, version_in
 from arignote.ssh.python.installed import is_in_site, search_path
@@ -78,7 +78,7 @@ class Bundle:
     def _withhold(self) -> None:
         for path in self._contents.unread:
             entry = listing.Entry(listing.Type.FILE, 0, self._contents.files[path][0])
-            if why := listing.why_it_stays(Path(path).parent, Path(path).name, entry):
+            if why := privacy.why_it_stays(Path(path).parent, Path(path).name, entry):
                 self.left_out[path] = why
                 self.files.pop(ROOT + path, None)
         # The system's packages have a few files that only root may read.

@@ -16,7 +16,7 @@ from pathlib import Path
 import xxhash
 
 import arignote
-from arignote.ssh.disk import listing, tree
+from arignote.ssh.disk import listing, privacy, tree
 from arignote.ssh.python import installed
 from arignote.ssh.python.installed import in_working_folder, is_in_site, names_in
 
@@ -192,7 +192,7 @@ class Contents:
                 self.unread.append(f"{path}/{name}")
         for name, why in scan.left_out.items():
             # A strict editable installation consists of links to modules.
-            if why == listing.LEADS_OUTSIDE and name.endswith(_MODULES):
+            if why == privacy.LEADS_OUTSIDE and name.endswith(_MODULES):
                 self._add_own(f"{path}/{name}")
             else:
                 self.left_out[f"{path}/{name}"] = why
@@ -225,7 +225,7 @@ class Contents:
                 path = f"{folder}/{name}"
                 if name in _NEVER or path in self._skipped:
                     continue
-                if is_trusted or not listing.is_secret(name):
+                if is_trusted or not privacy.is_secret(name):
                     self._add(path, name, handle)
         finally:
             os.close(handle)

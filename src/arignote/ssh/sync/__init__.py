@@ -1,19 +1,16 @@
-"""While the workers run, keep the copies of the working folder alike, as if there were one disk.
+"""The user's folder is the disk, and each other host has a cache of it, its mirror.
 
-After a barrier, every worker sees what any worker did in the folder before it. Names travel at the
-barrier, and large files when they are used. The exception is a path that a host has written: it
-keeps its own version until the end, when the first host's wins.
+    worker --- socket ---> agent --- ssh ---> launcher <--- socket --- worker
+    (ssh/worker/)        a mirror         the user's folder
 
-    worker --- socket ---> agent --- ssh ---> launcher <--- pipes --- agent <--- socket --- worker
-    (ssh/worker/)       (service.py)          (broker.py)          of the user's folder
+Both ends run a `service.py` on an `endpoint.py`. One cycle moves every change, in either direction:
 
-    watch.py, disk.py   what has changed on this disk, without a walk through the folder
-    changes.py          which version of a path a host shows; it touches no file
-    endpoint.py           records this host's changes, and applies those of the others
-    placeholders.py     the links that stand for files which have not arrived
-    fetching.py         brings their contents, which `serving.py` reads on the other host
-    ending.py           at the end, makes the user's folder whole
-    stale.py            finds the files that a worker has read after they were replaced
-    absolute_writes.py       what a worker writes under the first host's path
-    journal.py          lets a new agent go on after a lost connection
+    scan      watch.py and scanner.py find what differs; endpoint.py records the closed files
+    decide    reconcile.py has the invariant and the rules; broker.py applies them in one order
+    stage     flow.py carries the bytes that contents.py reads, out of sight
+    rename    transition.py puts whole files into place, unless the path has changed meanwhile
+
+The cycle runs all the time, and barriers only wait for it (`requests.py`). `session.py` sets it
+up: for the workers, and before them for what a killed run has left. `final_merge.py` ends it.
+The one exception is `logs.py`, whose lines are appended in place.
 """

@@ -1,8 +1,9 @@
-"""What workers write on this host under the first host's path of the working folder.
+"""Let compiled code use the path that the working folder has on another host.
 
-Scripts broadcast absolute paths, and we redirect no write. So we copy such files into the mirror,
-from where they travel like any other. This host may also have an unrelated folder at that path, so
-we only take the files and folders that a worker has opened or created.
+Scripts broadcast absolute paths, and settings name them. The workers' patches lead Python from such
+an *alias* to this host's folder, and tell us of the folders that it uses there. Where one is
+missing, we link it to ours if this user may. Where it exists, as in an old clone of the project, we
+take over the files that the run creates in it.
 """
 
 from __future__ import annotations
@@ -10,112 +11,104 @@ from __future__ import annotations
 import os
 import shutil
 import threading
-from collections.abc import Iterator
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
 from arignote.ssh.disk import tree
 from arignote.ssh.disk.listing import (
     Entry,
-    Listing,
     Type,
     entry_at,
+    file_time_ns,
     has_only_folders_above,
     is_plain,
-    is_same,
 )
-from arignote.ssh.sync.placeholders import Placeholders, move
+from arignote.ssh.disk.staging import Staging, move
+from arignote.ssh.disk.writers import is_being_written
 
 
-class FirstPath:
-    """The folder `first` on this host, whose mirror is `root`."""
+class AbsoluteWrites:
+    """The aliases of the folder `root` on this host."""
 
-    def __init__(self, first: Path, root: Path, begun_ns: int, placeholders: Placeholders) -> None:
-        self._first, self._root, self._begun_ns = first, root, begun_ns
-        self._placeholders = placeholders
-        self._was_there = os.path.lexists(first)
-        self._noted: set[str] = set()
-        self._unrelated: set[str] = set()
-        self._made: set[str] = set()
-        """The absolute paths that were missing before a worker wrote them."""
-        self._copied: Listing = {}
+    def __init__(self, root: Path, staging: Staging) -> None:
+        self._root, self._staging, self._begun_ns = root, staging, file_time_ns()
+        self._aliases: list[Path] = []
+        self._made: list[Path] = []
+        self._existing: dict[Path, tuple[str, int]] = {}
+        """For each real folder in an alias, its relative path, and its time at our last look."""
+        self._old_names: set[Path] = set()
+        self._taken: dict[Path, int] = {}
         self._lock = threading.Lock()
 
-    def note(self, path: str, is_unrelated: bool) -> None:
-        """A worker is about to write this path.
+    def add(self, aliases: Mapping[str, int]) -> None:
+        """Serve these aliases, which are given with the inode that each has on its own host."""
+        for alias, inode in aliases.items():
+            with suppress(OSError):
+                if Path(alias).stat().st_ino == inode:
+                    continue  # This host mounts that very folder, which has its own service.
+            self._aliases.append(Path(alias))
 
-        Args:
-            is_unrelated: whether it adds to an old file of this host, and not to the mirror's.
-        """
+    def note(self, alias: str, folder: str) -> None:
+        """A worker uses this folder within an alias."""
+        if Path(alias) not in self._aliases or (folder and not is_plain(folder)):
+            return
+        with self._lock, suppress(OSError):
+            for above in reversed(Path(alias).parents):
+                if not above.exists():
+                    above.mkdir()
+                    self._made.append(above)
+            for part in (*reversed(Path(folder).parents), Path(folder)):
+                there, ours = alias / part, self._root / part
+                if not os.path.lexists(there):
+                    there.symlink_to(ours)
+                if there.is_symlink() and there.readlink() == ours:
+                    self._made.append(there)
+                    return
+            # A link that leads elsewhere may be another run's.
+            if there.resolve() == there and there not in self._existing:
+                self._old_names.update(there.iterdir())
+                self._existing[there] = folder, 0
+
+    def adopt(self) -> None:
+        """Give our folder the files that compiled code has created in an alias's real folders."""
         with self._lock:
-            self._made.update([] if os.path.lexists(path) else [os.path.normpath(path)])
-            within = os.path.relpath(path, self._first)
-            if is_unrelated:
-                self._unrelated.add(within)
-            elif is_plain(within) or (within == "." and not self._was_there):
-                self._noted.add(within)
+            for there, (folder, looked_at) in self._existing.items():
+                with suppress(OSError):
+                    if there.stat().st_mtime_ns >= looked_at:
+                        self._existing[there] = folder, file_time_ns()
+                        for file in set(there.iterdir()) - self._old_names:
+                            self._taken.setdefault(file, 0)
+            for file, time_ns in self._taken.items():
+                entry = entry_at(file.parent, file.name)
+                if entry and entry.type == Type.FILE and entry.mtime_ns != time_ns:
+                    with suppress(OSError):
+                        self._take(file, entry)
 
-    def copy(self) -> None:
-        """Make the mirror follow what has happened at the noted paths."""
-        with self._lock:
-            now, taken = dict(self._written()), {}
-            for path, entry in self._copied.items():
-                if path not in now and is_same(entry_at(self._root, path), entry):
-                    (self._root / path).unlink()
-            for path, entry in now.items():
-                is_new = not is_same(entry, self._copied.get(path))
-                if is_new and has_only_folders_above(self._root, path):
-                    with suppress(FileNotFoundError, IsADirectoryError):
-                        self._copy(path)
-                        taken[path] = entry
-                elif not is_new:
-                    taken[path] = entry
-            self._copied = taken
-
-    def others(self) -> Listing:
-        """Return the files under that path that have changed during the run, and were not taken."""
-        found: Listing = {}
-        for folder, packed in tree.Scan(self._first, is_filtered=False).folders():
-            if tree.totals(packed)[2] >= self._begun_ns:
-                found |= tree.unpacked({folder: packed}, [folder])
-        return {p: one for p, one in found.items() if self._is_new(one) and p not in self._copied}
+    def others(self) -> list[tuple[str, str]]:
+        """Return the alias and the path of each file there that has changed and was not taken."""
+        found = []
+        for alias in self._aliases:
+            scan = tree.Scan(alias, is_filtered=False)
+            for folder, packed in scan.folders() if not alias.is_symlink() else ():
+                if tree.totals(packed)[2] >= self._begun_ns:
+                    for path, entry in tree.unpacked({folder: packed}, [folder]).items():
+                        is_new = entry.type == Type.FILE and entry.ctime_ns >= self._begun_ns
+                        if is_new and not self._taken.get(alias / path):
+                            found.append((str(alias), path))
+        return found
 
     def close(self) -> None:
-        """Remove what the run has created here and the mirror has, so no later run reads it."""
-        with suppress(OSError):
-            self.copy()
-            for file in (self._first / path for path in self._copied):
-                if not self._made.isdisjoint(map(str, (file, *file.parents))):
-                    file.unlink()
-        for path in sorted(self._made, reverse=True):
+        """Remove the links and the folders that we have made."""
+        for path in reversed(self._made):
             with suppress(OSError):
-                Path(path).rmdir()
+                (path.unlink if path.is_symlink() else path.rmdir)()
 
-    def _written(self) -> Iterator[tuple[str, Entry]]:
-        for noted in self._noted:
-            paths = [noted]
-            with suppress(OSError):
-                names = os.listdir(self._first / noted)  # noqa: PTH208
-                paths = [os.path.normpath(f"{noted}/{name}") for name in names]
-            for path in filter(is_plain, paths):
-                entry = None if path in self._unrelated else entry_at(self._first, path)
-                if entry and self._is_new(entry):
-                    yield path, entry
-
-    def _is_new(self, entry: Entry) -> bool:
-        return entry.type == Type.FILE and entry.ctime_ns >= self._begun_ns
-
-    def _copy(self, path: str) -> None:
-        copy = self._placeholders.new_file()
-        try:
-            # A second name takes no time, and shows whether the file is still being written.
-            os.link(self._first / path, copy)
-        except OSError:
-            shutil.copy2(self._first / path, copy)
+    def _take(self, file: Path, entry: Entry) -> None:
+        path = str(Path(self._existing[file.parent][0], file.name))
+        if is_being_written(file) or not has_only_folders_above(self._root, path):
+            return
+        shutil.copy2(file, copy := self._staging.new_path())
         (self._root / path).parent.mkdir(parents=True, exist_ok=True)
         move(copy, self._root / path)
-        if copy.exists():
-            # Both names were those of one file, which has changed in place.
-            copy.unlink()
-            status = (self._root / path).stat()
-            os.utime(self._root / path, ns=(status.st_atime_ns, status.st_mtime_ns))
+        self._taken[file] = entry.mtime_ns

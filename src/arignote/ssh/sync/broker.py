@@ -1,192 +1,208 @@
-"""The launcher's part: it keeps the hosts' changes, and passes their requests on to each other."""
+"""The launcher's record of the heads, and of the disks that still lack each one."""
 
 from __future__ import annotations
 
 import errno
+import itertools
 import threading
-from collections.abc import Callable, Collection, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
-from functools import partial
-from pathlib import Path
-from typing import Any, NamedTuple
+import time
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Any
 
-from arignote.base.errors import shorten
-from arignote.ssh.channel import Kind
-from arignote.ssh.connection import AgentConnection
-from arignote.ssh.disk.listing import is_plain, is_secret
-from arignote.ssh.rpc import Answer, Calls
-from arignote.ssh.sync.changes import Change, change_in
-from arignote.ssh.sync.listing_order import Orders
-from arignote.ssh.sync.serving import BUSY, GONE
+from arignote.ssh.disk.listing import ancestors, is_plain, parent_of
+from arignote.ssh.sync.changes import FOLDER, HOME, Change, Move, change_in
+from arignote.ssh.sync.endpoint import Endpoint
+from arignote.ssh.sync.reconcile import Outcome, decide, precedes
+
+_REMEMBERED_SECONDS = 30.0
+"""The news of an earlier write may come this long after a move. A slower host counts as lost."""
 
 
-class _Batch(NamedTuple):
-    """Changes of one host, which it has made after it had `passed` so many barriers of a group."""
+@dataclass(eq=False)
+class Task:
+    """A disk lacks the head of a path. A newer head gets a new task."""
 
-    position: int
-    passed: dict[str, int]
-    changes: list[Change]
+    number: int
+    """Its place in the order of all changes."""
+    since: int
+    """The number of the oldest task that it has replaced, for which a barrier may be waiting."""
+    problem: str = ""
+    """Why the last try has failed."""
+    retry_at: float = 0.0
 
 
-class Hub:
-    """It serves one start of the workers, in the threads of the links. A host here is a disk.
+class Broker:
+    """Puts the changes of all disks into one order. Callers hold `changed`.
 
     Args:
-        names: the name of each disk, in the order of the hosts.
-        user: the place of the user's own folder among them.
-        originals: the folders of this host whose order the workers may ask for.
-        say: prints a line.
+        home: the user's folder, whose lock `changed` shares.
+        ranks: the lowest rank on each disk.
 
     Attributes:
-        count: is called with the number of bytes of each piece of a file.
-        withheld: the paths that a worker has missed, and that the filter keeps on their hosts.
+        tasks: for each disk, the paths whose heads it lacks.
+        seen: for each disk, how many of its changes we know.
+        losers: the versions that go aside in the end, by their disks and paths.
+        paths: the latest path of each content id.
+        overwritten: for each path, the time of the file before its head.
+        lazy_bytes: for each folder, the size of the checkpoints that the run has saved in it.
+        waiters: how many requests of workers are waiting for files.
     """
 
-    def __init__(
-        self,
-        names: Sequence[str],
-        user: int,
-        originals: Collection[str],
-        say: Callable[[str], None],
+    def __init__(self, home: Endpoint, ranks: Sequence[int]) -> None:
+        self.home, self._ranks = home, ranks
+        self.changed = threading.Condition(home.lock)
+        self.heads: dict[str, Change] = {}
+        self.tasks: list[dict[str, Task]] = [{} for _ in ranks]
+        self.seen = [0] * len(ranks)
+        self.losers: dict[tuple[int, str], Change] = {}
+        self.paths: dict[str, str] = {}
+        self.overwritten: dict[str, int] = {}
+        self.lazy_bytes: Counter[str] = Counter()
+        self.numbers = itertools.count(1)
+        self.waiters = 0
+        self.why_closed = ""
+        self._moves: dict[str, tuple[int, Move]] = {}
+        self._orphans: set[str] = set()
+        """The losers that a deletion has overtaken."""
+
+    def head(self, path: str) -> Change:
+        """Return the head of a path."""
+        return self.heads.get(path) or self.home.shown(path)
+
+    def submit(
+        self, host: int, count: int, changes: list[Any], moves: list[Any], closed: list[str]
     ) -> None:
-        self._names, self._user, self._originals, self._say = names, user, originals, say
-        self._calls: dict[int, Calls] = {}
-        self._batches: list[list[_Batch]] = [[] for _ in names]
-        self._numbers = [0] * len(names)
-        self._lock = threading.Lock()
-        self._orders = Orders()
-        self._has_warned: set[int] = set()
-        self.count: Callable[[int], None] = lambda _: None
-        self.withheld: dict[str, None] = {}
-        self.is_watched = True
-        """Whether inotify can see all writers of the user's folder."""
+        """Take what a disk has recorded; see `Endpoint.take_news`."""
+        news = [self.checked(host, fields) for fields in changes]
+        # A rename's new name comes first, so that the losers can follow it.
+        for change in sorted(news, key=lambda change: change.entry is None):
+            self._decide(change)
+        self._note_moves(host, (Move(*fields) for fields in moves))
+        for path in filter(self.tasks[host].__contains__, closed):
+            self.assign(host, path)
+        self.seen[host] = count
+        self.changed.notify_all()
 
-    def connect(self, link: AgentConnection, host: int | None) -> None:
-        """Serve an agent. Without a `host`, its workers use the user's folder through a mount."""
-        handlers: dict[str, Callable[..., Any]] = {"forward": self._forward}
-        if host is not None:
-            own = self._publish, self._pull, self._read, self._digests, self._look_for, self._stale
-            handlers = {one.__name__[1:]: partial(one, host) for one in own}
-            handlers["elsewhere"] = partial(self._elsewhere, host)
-            handlers["order"] = self._order
-            handlers["say"] = lambda line: self._say(f"{self._names[host]} {line}")
-            handlers["unwatched"] = partial(self._unwatched, host)
-        send = partial(link.channel.send, Kind.FILES)
-        link.calls = Calls(send, link.name, handlers, quick=("publish", "pull"))
-        if not link.is_open:
-            link.calls.close(link.why_closed)
-        if host is not None:
-            self._calls[host] = link.calls
-
-    def _publish(self, host: int, changes: list[Any], passed: dict[str, int]) -> None:
-        checked = [self._checked(host, fields) for fields in changes]
-        with self._lock:
-            # An agent that replaces a lost one sends all changes again.
-            fresh = [one for one in checked if one.number > self._numbers[host]]
-            self._numbers[host] = max(self._numbers[host], *(one.number for one in checked))
-            position = sum(map(len, self._batches))
-            self._batches[host].append(_Batch(position, passed, fresh))
-
-    def _checked(self, host: int, fields: Sequence[Any]) -> Change:
+    def checked(self, host: int, fields: Sequence[Any]) -> Change:
+        """Return a disk's change; raise an OSError if its path is none that we would copy."""
         change = change_in(fields)
         if not is_plain(change.path):
-            raise OSError(errno.EINVAL, f"{self._names[host]} names files outside its folder")
-        is_private = change.is_private or any(map(is_secret, change.path.split("/")))
-        return change._replace(host=host, is_private=is_private)
+            raise OSError(errno.EINVAL, "another host names files outside its folder")
+        return change._replace(host=host, by_worker=change.by_worker or host != HOME)
 
-    def _pull(self, host: int, group: str, number: int, seen: dict[str, int]) -> list[Any]:
-        found = []
-        with self._lock:
-            for other, batches in enumerate(self._batches):
-                for index in range(seen.get(str(other), 0), len(batches) * (other != host)):
-                    if group and batches[index].passed.get(group, 0) >= number:
-                        break
-                    changes = self._for(host, batches[index].changes)
-                    found.append((batches[index].position, (other, index, changes)))
-        return [batch for _, batch in sorted(found, key=lambda one: one[0])]
+    def set_head(self, head: Change, holders: Iterable[int], since: int | None = None) -> None:
+        """Let all disks but the `holders` get a new head."""
+        self.lazy_bytes[parent_of(head.path)] += head.size if head.is_lazy else 0
+        if old := self.heads.get(head.path):
+            self.lazy_bytes[parent_of(head.path)] -= old.size if old.is_lazy and old.time else 0
+            if self.paths.get(old.content_id) == head.path:
+                del self.paths[old.content_id]
+            if old.entry and old.is_file and head.is_file:
+                self.overwritten[head.path] = old.entry.mtime_ns
+        self.heads[head.path], self.paths[head.content_id] = head, head.path
+        for host, tasks in enumerate(self.tasks):
+            if host in holders:
+                tasks.pop(head.path, None)
+            else:
+                self.assign(host, head.path, since)
 
-    def _for(self, host: int, changes: list[Change]) -> list[Change]:
-        """Not even the name of a secret reaches a mirror."""
-        return changes if host == self._user else [one for one in changes if not one.is_private]
-
-    def _read(self, host: int, hosts: list[int], pieces: list[Any]) -> Answer:
-        """Ask the `hosts` that should have these pieces first, and then all others."""
-        found: dict[int, tuple[Any, bytes]] = {}
-        lost = None
-        for other in filter(self._calls.__contains__, dict.fromkeys([*hosts, *self._calls])):
-            if not (left := [n for n in range(len(pieces)) if n not in found]):
-                break
-            asked = {"pieces": [pieces[n] for n in left], "is_for_user": host == self._user}
-            try:
-                states, data = self._calls[other].call("read", **asked)
-            except OSError as error:
-                lost = lost or error
-                continue
-            self.count(len(data))
-            start = 0
-            for n, state in zip(left, states, strict=True):
-                length = 0 if state in (GONE, BUSY) else state[3]
-                found |= {} if state == GONE else {n: (state, data[start : start + length])}
-                start += length
-        if lost is not None and len(found) < len(pieces):
-            raise lost
-        answers = [found.get(n, (GONE, b"")) for n in range(len(pieces))]
-        return Answer([state for state, _ in answers], b"".join(data for _, data in answers))
-
-    def _digests(self, asker: int, host: int, tokens: list[str]) -> Answer:
-        if host not in self._calls:
-            return Answer({})
-        return self._calls[host].call("digests", tokens=tokens, is_for_user=asker == self._user)
-
-    def _look_for(self, host: int, path: str) -> list[Change]:
-        def ask(other: int) -> Any:
-            with suppress(OSError):
-                return self._calls[other].call("find", path=path).value
-            return None
-
-        if path.startswith("/") or ".." in path.split("/"):
-            return []
-        others = [other for other in self._calls if other != host]
-        with ThreadPoolExecutor(max(len(others), 1)) as pool:
-            answers = dict(zip(others, pool.map(ask, others), strict=True))
-        found = [self._checked(n, one) for n, one in answers.items() if isinstance(one, list)]
-        allowed = self._for(host, [one for one in found if one.path == path])
-        if not allowed and any(answers.values()):
-            self.withheld[path] = None
-        return allowed
-
-    def _order(self, original: str, folder: str, names: list[str]) -> list[str]:
-        if original not in self._originals or (folder and not is_plain(folder[:-1])):
-            return names
-        return self._orders.of(Path(original, folder), names)
-
-    def _forward(self, request: str, fields: dict[str, Any]) -> Answer:
-        return self._calls[self._user].call("for_worker", name=request, fields=fields)
-
-    def _stale(self, reader: int, paths: list[str], host: int) -> None:
-        self._say(
-            f"a worker on {self._names[reader]} has read its own version of {shorten(paths)}, "
-            f"which {self._names[host]} had already replaced: a host keeps what it has written, "
-            "so let only one host write each file, and let the others read it after a barrier"
-        )
-
-    def _elsewhere(self, writer: int, paths: list[str]) -> None:
-        """Warn of files outside the folder, unless all hosts have them."""
-        for other in self._calls.keys() - {writer} if writer not in self._has_warned else ():
-            with suppress(OSError):
-                if missing := self._calls[other].call("lacks_new", paths=paths).value:
-                    self._has_warned.add(writer)
-                    self._say(
-                        f"other hosts do not see what {self._names[writer]} writes outside the "
-                        f"working folder, such as {missing[0]}: if a worker reads such a file, as "
-                        "for load_best_model_at_end, the result is wrong, so write into this folder"
-                    )
-                    return
-
-    def _unwatched(self, host: int) -> None:
-        if self.is_watched or host != self._user:
-            self._say(
-                f"{self._names[host]} cannot watch all folders, so each barrier looks at all "
-                "files: raise fs.inotify.max_user_watches and max_user_instances there, with sysctl"
+    def assign(self, host: int, path: str, since: int | None = None) -> None:
+        """Let a disk get the head of a path. Not even the name of a secret reaches a mirror."""
+        self.heads[path] = self.head(path)
+        self.paths.setdefault(self.heads[path].content_id, path)
+        old, number = self.tasks[host].pop(path, None), next(self.numbers)
+        if host == HOME or not self.heads[path].is_private:
+            self.tasks[host][path] = Task(
+                number, min(since or number, old.since if old else number)
             )
+
+    def give_up(self, path: str) -> None:
+        """The user's folder cannot take a head, so each disk keeps what it has."""
+        self.lose(self.heads.pop(path))
+        for tasks in self.tasks:
+            tasks.pop(path, None)
+
+    def lose(self, version: Change) -> None:
+        """Keep a version that is no head until the end."""
+        if version.entry and version.content_id != FOLDER:
+            self.losers[version.host, version.path] = version
+
+    def kept(self) -> list[str]:
+        """Return the content ids whose bytes no disk may delete, since they may be only there."""
+        under_way = (self.heads[path] for path in self.tasks[HOME])
+        return [version.content_id for version in (*self.losers.values(), *under_way)]
+
+    def is_orphan(self, loser: Change) -> bool:
+        """Return whether a version has lost to a deletion, and not to another version."""
+        return loser.content_id in self._orphans
+
+    def close(self, why: str) -> None:
+        """End all flows, and let all waits fail."""
+        with self.changed:
+            self.why_closed = self.why_closed or why
+            self.changed.notify_all()
+
+    def _decide(self, change: Change, *, is_there: bool = True, since: int | None = None) -> None:
+        """Apply `reconcile.decide`. Unless it `is_there`, even its own disk lacks the change."""
+        path, host = change.path, change.host
+        if is_there and (move := self._move_after(change)):
+            self.assign(host, path)
+            self._redirect(change, move)
+            return
+        # The user's folder already shows its own change, which then has no rival.
+        head = self.heads.get(path, Change(path)) if host == HOME else self.head(path)
+        self._drop_loser(host, path)
+        outcome = decide(head, change, self._ranks)
+        if outcome is Outcome.LOSES:
+            self.lose(change)
+            self.assign(host, path)
+            return
+        if outcome is Outcome.WINS:
+            self.lose(head)
+        before = self.paths.get(change.content_id, path) if change.is_file else path
+        for disk in range(len(self.tasks)):
+            if not change.entry:
+                self._drop_loser(disk, path)
+            elif before != path and (loser := self.losers.pop((disk, before), None)):
+                self.lose(loser._replace(path=path))
+        self.set_head(change, [host] if is_there else [], since)
+
+    def _drop_loser(self, host: int, path: str) -> None:
+        if (loser := self.losers.get((host, path))) and not self.is_orphan(loser):
+            del self.losers[host, path]
+
+    def _note_moves(self, host: int, moves: Iterable[Move]) -> None:
+        """Let a disk's renames and deletions act on the versions that are on their way to it."""
+        if not (fresh := {move.source: (host, move) for move in moves}):
+            return
+        oldest = time.time() - _REMEMBERED_SECONDS
+        self._moves = {p: item for p, item in self._moves.items() if item[1].time > oldest} | fresh
+        for path, task in list(self.tasks[host].items()):
+            head = self.heads[path]
+            if (move := self._move_after(head)) and fresh.get(move.source) == (host, move):
+                if move.target and path not in self.tasks[HOME]:
+                    # The bytes are at home, so both names change in one cycle of the mover's flow.
+                    head = head._replace(host=host)
+                self._redirect(head, move, task.since)
+                self.set_head(Change(path, host=host), [host])
+
+    def _move_after(self, version: Change) -> Move | None:
+        """Return another host's move that a version must follow."""
+        for source in (version.path, *ancestors(version.path)) if version.entry else ():
+            if source in self._moves:
+                host, move = self._moves[source]
+                if host != version.host and precedes(version, move):
+                    return move
+        return None
+
+    def _redirect(self, version: Change, move: Move, since: int | None = None) -> None:
+        path = move.target + version.path.removeprefix(move.source)
+        if move.target and is_plain(path):
+            self._decide(
+                version._replace(path=path, has_read_base=True), is_there=False, since=since
+            )
+        else:
+            self._orphans.add(version.content_id)
+            self.lose(version)

@@ -1,7 +1,8 @@
-"""The socket on which an agent answers the workers of its user; see `worker/agent_client.py`."""
+"""The socket on which a disk's service answers its user's workers; see `worker/agent_client.py`."""
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import socket
@@ -18,7 +19,7 @@ _CREDENTIALS = struct.Struct("iII")
 
 
 class WorkerSocket:
-    """It has no file, so nothing is left of it if the agent is killed.
+    """It has no file, so nothing is left of it if its process is killed.
 
     Args:
         answer: gets the name and the fields of a request.
@@ -32,9 +33,19 @@ class WorkerSocket:
         self._listener.listen(socket.SOMAXCONN)
         threading.Thread(target=self._accept, daemon=True).start()
 
+    def close(self) -> None:
+        """Accept no more workers."""
+        with suppress(OSError), self._listener:
+            self._listener.shutdown(socket.SHUT_RDWR)
+
     def _accept(self) -> None:
         while True:
-            connection, _ = self._listener.accept()
+            try:
+                connection, _ = self._listener.accept()
+            except OSError as error:
+                if error.errno in (errno.EINVAL, errno.EBADF):
+                    return
+                raise
             peer = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
             if _CREDENTIALS.unpack(peer)[1] == os.geteuid():
                 threading.Thread(target=self._serve, args=[connection], daemon=True).start()

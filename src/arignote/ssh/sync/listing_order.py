@@ -8,7 +8,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from arignote.ssh.disk.listing import CACHES, is_secret
+from arignote.ssh.disk.listing import CACHES
+from arignote.ssh.disk.privacy import is_secret
 
 
 def in_order(names: Sequence[str], order: Sequence[str]) -> list[str]:

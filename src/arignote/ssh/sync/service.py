@@ -1,213 +1,188 @@
-"""An agent's service for one start of the workers: it answers them, and the launcher."""
+"""What runs beside each copy of the working folder: it reports changes, and takes the others'."""
 
 from __future__ import annotations
 
-import errno
+import os
 import threading
-from collections.abc import Callable, Mapping, Sequence
+import time
+from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from arignote.base.errors import shorten
-from arignote.ssh.disk.listing import entry_at, is_cache, is_log, is_plain
-from arignote.ssh.disk.tree import Tree, names_in
+from arignote.ssh.disk.backups import Aside
+from arignote.ssh.disk.listing import Entry, entry_at, is_log
+from arignote.ssh.disk.staging import Staging
 from arignote.ssh.rpc import Calls
-from arignote.ssh.sync.absolute_writes import FirstPath
-from arignote.ssh.sync.barriers import Barriers
-from arignote.ssh.sync.changes import Change, change_in
-from arignote.ssh.sync.endpoint import Folder
-from arignote.ssh.sync.fetching import Fetcher
-from arignote.ssh.sync.listing_order import in_order
-from arignote.ssh.sync.serving import BUSY, GONE
-from arignote.ssh.sync.stale import StaleReads
+from arignote.ssh.sync.absolute_writes import AbsoluteWrites
+from arignote.ssh.sync.changes import LATER, Change, change_in
+from arignote.ssh.sync.contents import Contents
+from arignote.ssh.sync.endpoint import Endpoint
+from arignote.ssh.sync.tails import ends_with_line
+from arignote.ssh.sync.transition import Transition
 
-_SMALL_BYTES = 1 << 17
-_MOST_SMALL_BYTES = 1 << 24
-"""Small files travel at the barrier, up to this size together, for the sake of compiled readers."""
-_IMPORTED = (".py", ".so")
-"""Python's imports do not ask for a file either."""
+REQUESTS = (
+    *("read", "digest", "offer", "reuse", "stage", "unstage", "apply", "note_arrivals"),
+    *("look", "set_clock", "finish", "settle", "deliver", "lacks_new"),
+)
+"""The names in `Service.handlers`."""
+_IDLE_SECONDS = 0.5
+_CLOSE_SECONDS = 2.0
 
 
 class Service:
-    """The methods in `for_workers` and `find` run in several threads at once.
+    """Any thread may call these methods.
 
-    Args:
-        ranks: the workers that use this folder.
-        original: the path of the user's folder.
-        orders: for the launcher's folders that have a mirror here, the launcher's trees.
+    Attributes:
+        launcher: the requests of `requests.py`.
+        handlers: the launcher's requests.
+        open_at_barrier: the files that were still being written at the last barrier.
     """
 
-    def __init__(
-        self,
-        folder: Folder,
-        calls: Calls,
-        ranks: Sequence[int],
-        original: str,
-        orders: Mapping[str, Tree],
-        first_path: FirstPath | None,
-    ) -> None:
-        self.folder, self._calls, self.first_path = folder, calls, first_path
-        self._original, self._orders = original, orders
-        self.fetcher = Fetcher(folder, calls)
-        self._stale = StaleReads(folder, self.fetcher)
-        self._barriers = Barriers(ranks)
-        self._publishing, self._applying = threading.Lock(), threading.Lock()
-        self._seen: dict[str, int] = {}
-        """How many batches of each host we have applied."""
-        self._urgent: set[str] = set()
-        """The tokens that all workers of this host wait for before they leave a barrier."""
-        self._elsewhere: list[str] = []
-        """The files outside the folder that workers have written since the last barrier."""
-        self._has_advised = False
-        self.for_workers: dict[str, Callable[..., Any]] = {
-            "enter": self._enter,
-            "leave": self._leave,
-            "fetch": self._fetch,
-            "fetch_all": self._fetch_all,
-            "before_move": self._before_move,
-            "look_for": self._look_for,
-            "note_elsewhere": lambda path: self._elsewhere.append(path),
-            "order": self._order,
-            "note_write": first_path.note if first_path else lambda **_: None,
+    launcher: Calls
+
+    def __init__(self, endpoint: Endpoint, staging: Staging, aside: Aside, label: str) -> None:
+        self.endpoint, self.contents = endpoint, Contents(endpoint, staging)
+        self.transition = Transition(endpoint, self.contents, aside, label)
+        self.absolute = AbsoluteWrites(endpoint.root, staging)
+        self.open_at_barrier: set[str] = set()
+        self._publishing = threading.Lock()
+        self._is_over = threading.Event()
+        self.handlers: dict[str, Callable[..., Any]] = {
+            "read": self.contents.read,
+            "digest": self.contents.digest,
+            "offer": self.contents.offer,
+            "reuse": self.contents.reuse,
+            "stage": staging.write,
+            "unstage": staging.discard,
+            "apply": self.transition.apply,
+            "note_arrivals": self._note_arrivals,
+            "deliver": self._deliver,
+            "lacks_new": self._lacks_new,
+            "look": self.look,
+            "set_clock": lambda seconds: setattr(endpoint.clock, "ahead_seconds", seconds),
+            "finish": self._finish,
+            "settle": self._settle,
         }
 
-    def publish(self, passed: Mapping[str, int], *, is_thorough: bool = False) -> None:
-        """Send this host's changes, and return when the launcher has them.
+    def follow(self) -> None:
+        """Report this disk's changes as they happen, until the workers have ended."""
+        watch = self.endpoint.watch
+        while not self._is_over.is_set():
+            watch.has_events.clear()
+            begun = time.thread_time()
+            # The next barrier fails with the same error, and a lost launcher ends this process.
+            with suppress(OSError):
+                self.publish([""] if watch.why_blind else [])
+            # So the scans take at most a tenth of a core.
+            self._is_over.wait(9 * (time.thread_time() - begun))
+            watch.has_events.wait(_IDLE_SECONDS)
+
+    def publish(self, also: Iterable[str] = (), snapshots: Collection[str] = ()) -> None:
+        """Return when the broker has all changes so far; see `Endpoint.refresh`."""
+        endpoint, has_more = self.endpoint, True
+        with self._publishing:
+            self.absolute.adopt()
+            while has_more:
+                with endpoint.lock:
+                    endpoint.refresh(also, snapshots)
+                    news, count, unsent = endpoint.take_news(), endpoint.count, []
+                    if endpoint.tails:
+                        unsent, endpoint.tails.unsent = endpoint.tails.unsent, []
+                if not (news or unsent):
+                    return
+                lines = [(*some[:3], len(some.data)) for some in unsent]
+                data = b"".join(some.data for some in unsent)
+                self.launcher.call("publish", data, news=news, count=count, lines=lines)
+                has_more, also = any(some.is_cut for some in unsent), ()
+                with endpoint.lock:
+                    for some in unsent:
+                        if some.offset + len(some.data) == some.version.size:
+                            endpoint.note_synced(some.version)
+
+    def look(self, path: str, reads: bool) -> bool:
+        """Publish, since a worker needs a path; return whether this disk has anything there.
 
         Args:
-            is_thorough: whether to look at all files, and not only at those that inotify names.
+            reads: whether it opens the file. It then also gets a log, or a file that has stayed
+                open across a barrier, as that is now.
         """
-        if self.first_path is not None:
-            self.first_path.copy()
-        with self.folder.lock:
-            self.folder.refresh([""] if is_thorough or not self.folder.disk.is_complete else [])
-            changes, self.folder.outbox = self.folder.outbox, []
-            created, self.folder.created_blindly = self.folder.created_blindly, []
-        if created:
-            line = (
-                f"has created {shorten(created)} with compiled code, before another host's version "
-                "had arrived: if the script needs that one, call os.path.exists on it first"
-            )
-            self._calls.call("say", line=line)
-        if changes:
-            self._calls.call("publish", changes=changes, passed=passed)
+        takes_open = reads and (is_log(path) or path in self.open_at_barrier)
+        self.publish([path] if self.endpoint.watch.why_blind else [], [path] if takes_open else [])
+        return os.path.lexists(self.endpoint.root / path)
 
-    def pull(self, group: str, number: int, *, applies: bool = True) -> None:
-        """Get the changes that other hosts have made before this barrier; all for no `group`."""
-        batches = self._calls.call("pull", group=group, number=number, seen=dict(self._seen)).value
-        with self._applying:
-            # Another worker of this host may have asked at the same time.
-            batches = [one for one in batches if one[1] >= self._seen.get(str(one[0]), 0)]
-            changes = [change_in(fields) for _, _, some in batches for fields in some]
-            if changes:
-                with self.folder.lock:
-                    self.folder.refresh()
-            if stale := self._stale.find(changes):
-                self._calls.call("stale", paths=[one.path for one in stale], host=stale[0].host)
-            if changes and applies:
-                with self.folder.lock:
-                    self.folder.apply(changes)
-            self._seen |= {str(host): index + 1 for host, index, _ in batches}
+    def open_texts(self) -> list[str]:
+        """Return the texts that a worker keeps open, and whose last line is complete."""
+        endpoint = self.endpoint
+        with endpoint.lock:
+            texts = [
+                path for path in endpoint.unfinished if "b" not in endpoint.modes.get(path, "b")
+            ]
+        # An empty one is probably about to be written.
+        filled = (path for path in texts if (entry := entry_at(endpoint.root, path)) and entry.size)
+        return [
+            path for path in filled if not is_log(path) and ends_with_line(endpoint.root / path)
+        ]
 
-    def mention_elsewhere(self, below: str) -> None:
-        """Let the launcher warn of files outside the folder, below this path, that others lack."""
-        paths, self._elsewhere = self._elsewhere, []
-        if found := [one for one in paths if one.startswith(below) and Path(one).is_file()]:
-            self._calls.call("elsewhere", paths=found)
+    def close(self) -> None:
+        """Note the last changes in a mirror's journal, and remove what was on its way."""
+        self._is_over.set()
+        if self.endpoint.lock.acquire(timeout=_CLOSE_SECONDS):
+            with suppress(OSError):
+                self.absolute.adopt()
+                self.endpoint.refresh()
+            self.contents.staging.close()
+            self.endpoint.journal = None
+            self.endpoint.lock.release()
+        self.absolute.close()
+        self.endpoint.watch.close()
 
-    def find(self, path: str) -> Change | bool | None:
-        """Return this host's version of a file that another one lacks; True if it may not go."""
-        if not is_plain(path):
-            return entry_at(self.folder.root, path) is not None or None
-        with self.folder.lock:
-            self.folder.refresh([path])
-            own, entry = self.folder.versions.own_at(path), entry_at(self.folder.root, path)
-            if own is not None or entry is None:
-                return None if own is None or self.folder.is_open(path) else own
-            is_left_out = self.folder.shown(path) is None
-        return (is_left_out and self._is_in_cache(path)) or None
+    def _deliver(self, version: list[Any], seen: int) -> str:
+        """Replace a placeholder by its staged file; return the problem, if any."""
+        real = change_in(version)._replace(is_lazy=False)
+        with self.endpoint.lock:
+            problem = LATER if real.path in self.endpoint.lazy else ""
+            if problem and self.endpoint.shown(real.path).content_id == real.content_id:
+                problem = self.transition.apply([real], seen, None).get(real.path, "")
+            else:
+                self.contents.staging.discard([real.content_id])
+        return problem
 
-    def _enter(self, group: str, members: list[int], rank: int) -> int | None:
-        if self._barriers.is_local(members):
-            return None
-        with self._publishing:
-            self.publish(self._barriers.passed())
-            if not (self.folder.disk.is_complete or self._has_advised):
-                self._has_advised = True
-                self._calls.call("unwatched")
-            return self._barriers.enter(group, members, rank)
+    def _lacks_new(self, paths: list[str]) -> list[str]:
+        """Return those of these absolute paths at which the run has written nothing here."""
+        entries = {path: entry_at(Path("/"), path[1:]) for path in paths}
+        begun_ns = self.endpoint.clock.begun_ns
+        return [path for path, entry in entries.items() if not entry or entry.ctime_ns < begun_ns]
 
-    def _leave(self, group: str, number: int, has_trained: bool) -> None:
-        self.pull(group, number)
-        self.mention_elsewhere("/")
-        with self.folder.lock:
-            fresh, self.folder.fresh = self.folder.fresh, []
-            room = _MOST_SMALL_BYTES
-            for one in fresh:
-                size = one.entry.size if one.entry else 0
-                is_small = size <= min(_SMALL_BYTES, room) or one.path.endswith(_IMPORTED)
-                if not (one.is_open or is_log(one.path)) and (is_small or not has_trained):
-                    self._urgent.add(one.token)
-                    room = max(room - size, 0)
-            tokens = set(self._urgent)
-        if tokens:
-            self.fetcher.fetch(tokens, "looks")
-            with self.folder.lock:
-                self._urgent -= tokens
+    def _note_arrivals(self, arrivals: list[Any]) -> None:
+        with self.endpoint.lock:
+            for fields, theirs in arrivals:
+                version = change_in(fields)
+                # Another host's version may have come since.
+                if self.endpoint.shown(version.path).host == self.endpoint.host:
+                    self.endpoint.note_synced(version, theirs and Entry(*theirs))
+            self.endpoint.refresh()
 
-    def _fetch(self, target: str, how: str) -> None:
-        with self.folder.lock:
-            self.folder.refresh()
-            version = self.folder.version_behind(target)
-        if version is not None:
-            self._fetch_version(version, how)
+    def _finish(self, has_succeeded: bool) -> dict[str, Any]:
+        """Publish a mirror's last changes; return its torn files, and those outside of it."""
+        self._is_over.set()
+        endpoint = self.endpoint
+        self.publish([""])
+        with endpoint.lock:
+            whole = [path for path in endpoint.unfinished if has_succeeded or is_log(path)]
+        self.publish((), {*whole, *self.open_texts()})
+        with endpoint.lock:
+            entries = {path: entry_at(endpoint.root, path) for path in endpoint.unfinished}
+            torn = [endpoint.adopt(path, entry) for path, entry in entries.items() if entry]
+        return {"torn": torn, "outside": self.absolute.others()}
 
-    def _fetch_version(self, version: Change, how: str) -> None:
-        problems = self.fetcher.fetch([version.token], how)
-        for path, problem in problems.items():
-            if problem == BUSY and how != "looks":
-                raise OSError(errno.EBUSY, f"another host keeps writing {path}: add a barrier")
-            if problem not in (BUSY, GONE):
-                raise OSError(errno.EIO, f"{path} cannot be fetched from its host: {problem}")
-
-    def _fetch_all(self) -> None:
-        self.fetcher.fetch([one.token for one in self._awaited_below("")], "looks")
-
-    def _before_move(self, source: str, target: str) -> None:
-        """No file would arrive for a placeholder that has left the folder, or lies in a cache."""
-        if is_plain(target) and not self._is_in_cache(target):
-            return
-        for version in self._awaited_below(f"{source}/"):
-            self._fetch_version(version, "reads")
-        if left := self._awaited_below(f"{source}/"):
-            raise OSError(errno.ENOENT, f"another host has removed {left[0].path}")
-
-    def _awaited_below(self, start: str) -> list[Change]:
-        with self.folder.lock:
-            self.folder.refresh()
-            return [one for one in self.folder.awaited.values() if f"{one.path}/".startswith(start)]
-
-    def _is_in_cache(self, path: str) -> bool:
-        return any(map(is_cache, (self.folder.root / path).parents[: path.count("/")]))
-
-    def _look_for(self, path: str) -> bool:
-        found = map(change_in, self._calls.call("look_for", path=path).value)
-        with self._applying, self.folder.lock:
-            # A version that we know has been removed here.
-            self.folder.apply([one for one in found if self.folder.versions.is_new(one)])
-            version = self.folder.shown(path)
-        if version is not None:
-            self._fetch_version(version, "reads")
-        return version is not None
-
-    def _order(self, original: str, folder: str, names: list[str]) -> list[str]:
-        is_unchanged = True
-        if original == self._original:
-            with self.folder.lock:
-                self.folder.refresh()
-                is_unchanged = folder not in self.folder.changed_folders
-            if is_unchanged and original not in self._orders:
-                return names
-        if is_unchanged and (packed := self._orders.get(original, {}).get(folder)):
-            return in_order(names, names_in(packed))
-        return list(self._calls.call("order", original=original, folder=folder, names=names).value)
+    def _settle(self, lacking: list[str]) -> None:
+        """Note that all of a mirror's versions have been dealt with, except for these."""
+        endpoint, left = self.endpoint, set(lacking)
+        with endpoint.lock:
+            unsent: list[Change] = list(endpoint.unsent.values())
+            for version in unsent:
+                if version.content_id not in left:
+                    endpoint.note_synced(version)
+            self.transition.release(left)
+            endpoint.refresh()

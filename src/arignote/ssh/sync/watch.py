@@ -1,4 +1,4 @@
-"""Linux's inotify tells us which paths are written and read, whatever the size of the folder."""
+"""Linux's inotify tells us which paths are written, whatever the size of the folder."""
 
 from __future__ import annotations
 
@@ -7,32 +7,35 @@ import errno
 import os
 import select
 import struct
+import tempfile
 import threading
 import time
-from collections import Counter
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Collection, Iterator
+from contextlib import suppress
 from pathlib import Path
 
-_MODIFY, _ATTRIB, _CLOSE_WRITE, _CLOSE_READ = 0x2, 0x4, 0x8, 0x10
-_MOVED, _CREATE, _DELETE = 0xC0, 0x100, 0x200
+from arignote.ssh.disk.listing import OURS
+from arignote.ssh.sync.changes import Move
+from arignote.ssh.worker.placeholders import is_placeholder
+
+_MODIFY, _ATTRIB, _CLOSE_WRITE = 0x2, 0x4, 0x8
+_MOVED_FROM, _MOVED_TO, _CREATE, _DELETE = 0x40, 0x80, 0x100, 0x200
+_MASK = _MODIFY | _ATTRIB | _CLOSE_WRITE | _MOVED_FROM | _MOVED_TO | _CREATE | _DELETE
 _OVERFLOW, _IGNORED, _IS_FOLDER = 0x4000, 0x8000, 0x40000000
 _OPTIONS = 0x1000000 | 0x2000000 | 0x4000000
 """Watch only folders, follow no link, and ignore files that have been removed."""
 _EVENT = struct.Struct("iIII")
 _BUFFER_BYTES = 1 << 18
-_MOST_READS = 1000
-"""A folder in which more files are read is a data set. We stop watching, to spare the loaders."""
+_PAUSE_SECONDS = 0.02
+"""Meanwhile, the kernel merges the events of a large file that is being written."""
+_DYING_SECONDS = 2.0
 
 
 class _Inotify:
     """A queue of events, which a thread empties so that it does not overflow."""
 
-    _MASK = 0
-    _PAUSE_SECONDS = 0.0
-
     def __init__(self, root: Path) -> None:
-        self._root, self._library = root, ctypes.CDLL(None, use_errno=True)
+        self.root, self._library = root, ctypes.CDLL(None, use_errno=True)
         self._handle = self._library.inotify_init1(os.O_CLOEXEC | os.O_NONBLOCK)
         self._folders: dict[int, str] = {}
         self._lock = threading.Lock()
@@ -45,8 +48,8 @@ class _Inotify:
         with self._lock:
             if self._is_closed:
                 return False
-            path = os.fsencode(f"{self._root}/{folder}".rstrip("/"))
-            watch = self._library.inotify_add_watch(self._handle, path, self._MASK | _OPTIONS)
+            path = os.fsencode(self.root / folder)
+            watch = self._library.inotify_add_watch(self._handle, path, _MASK | _OPTIONS)
             self._folders[watch] = folder
             return watch >= 0 or ctypes.get_errno() not in (errno.ENOSPC, errno.ENOMEM)
 
@@ -62,32 +65,50 @@ class _Inotify:
             waiting.poll(500)
             with self._lock:
                 self._drain()
-            time.sleep(self._PAUSE_SECONDS)
+            time.sleep(_PAUSE_SECONDS)
         os.close(self._handle)
 
     def _drain(self) -> None:
         with suppress(BlockingIOError):
             while not self._is_closed:
-                for watch, mask, name in _parse(os.read(self._handle, _BUFFER_BYTES)):
+                for watch, mask, cookie, name in _parse(os.read(self._handle, _BUFFER_BYTES)):
                     if mask & _IGNORED:
                         self._folders.pop(watch, None)
                     else:
-                        self._note(watch, mask, self._folders.get(watch, "") + name if name else "")
+                        self._note(
+                            mask, cookie, self._folders.get(watch, "") + name if name else ""
+                        )
 
-    def _note(self, watch: int, mask: int, path: str) -> None:
+    def _note(self, mask: int, cookie: int, path: str) -> None:
         raise NotImplementedError
 
 
 class Writes(_Inotify):
-    """The paths that may have changed."""
+    """The paths that may have changed.
 
-    _MASK = _MODIFY | _ATTRIB | _CLOSE_WRITE | _MOVED | _CREATE | _DELETE
-    _PAUSE_SECONDS = 0.02
-    """Meanwhile, the kernel merges the events of a large file that is being written."""
+    Attributes:
+        why_blind: why inotify misses changes, so that we must scan; it is empty if it misses none.
+        has_events: is set by each event.
+        unclosed: the files that were written and not closed since.
+        torn: the files that a process had open when it was killed; see `worker/sentinels.py`.
+    """
 
-    def __init__(self, root: Path) -> None:
+    def __init__(self, root: Path, why_blind: str = "") -> None:
         self._paths: dict[str, bool] = {}
+        self._moves: dict[object, Move] = {}
+        self._dying: dict[str, float] = {}
+        self.has_events = threading.Event()
+        self.unclosed: set[str] = set()
+        self.torn: set[str] = set()
         super().__init__(root)
+        self.why_blind = why_blind
+        if not why_blind:
+            self._probe()
+
+    def follow(self, folder: str) -> None:
+        """Watch a folder. An absolute one has sentinels, or the targets of placeholders."""
+        if not (self.why_blind or self.add(folder)):
+            self.why_blind = "raise fs.inotify.max_user_watches and max_user_instances with sysctl"
 
     def take(self) -> dict[str, bool]:
         """Return the paths since the last call, each with whether its bytes were written.
@@ -99,54 +120,62 @@ class Writes(_Inotify):
             paths, self._paths = self._paths, {}
         return paths
 
-    def _note(self, watch: int, mask: int, path: str) -> None:
-        if mask & _OVERFLOW or (path and not (mask & _IS_FOLDER and mask & (_ATTRIB | _MODIFY))):
-            self._paths[path] = self._paths.get(path, False) or bool(mask & _MODIFY)
+    def take_moves(self) -> list[Move]:
+        """Return the deletions and renames since the last call, with this host's times."""
+        with self._lock:
+            moves, self._moves = self._moves, {}
+        return list(moves.values())
 
-
-class Reads(_Inotify):
-    """When the files were last read."""
-
-    _MASK = _CLOSE_READ
-
-    def __init__(self, root: Path) -> None:
-        self._times: dict[str, float] = {}
-        self._counts: Counter[int] = Counter()
-        self._ignored: list[str] = []
-        super().__init__(root)
-
-    def take(self) -> dict[str, float]:
-        """Return the reads since the last call, with this host's times."""
+    def forget_moves(self, sources: Collection[str]) -> None:
+        """We have just replaced or removed these paths ourselves, which is no news."""
         with self._lock:
             self._drain()
-            times, self._times = self._times, {}
-            self._counts.clear()
-        return times
+            self._moves = {key: m for key, m in self._moves.items() if m.source not in sources}
 
-    @contextmanager
-    def ignoring(self, path: str) -> Iterator[None]:
-        """In this block the agent reads a file, which must not count as a worker's read."""
+    def is_torn(self, path: str) -> bool:
+        """Return whether a file that is closed by now was closed by its writer's death."""
         with self._lock:
             self._drain()
-            self._ignored.append(path)
-        try:
-            yield
-        finally:
-            with self._lock:
-                self._drain()
-                self._ignored.remove(path)
+        return path in self.torn
 
-    def _note(self, watch: int, mask: int, path: str) -> None:
-        if path and not mask & _IS_FOLDER and path not in self._ignored:
-            self._times[path] = time.time()
-            self._counts[watch] += 1
-            if self._counts[watch] == _MOST_READS:
-                self._library.inotify_rm_watch(self._handle, watch)
+    def _probe(self) -> None:
+        """WSL2 accepts watches on the subfolders of /mnt/c, but never sends an event for them."""
+        with suppress(OSError), tempfile.TemporaryDirectory("", f"{OURS}-", self.root) as folder:
+            self.follow(f"{Path(folder).name}/")
+            Path(folder, "probe").touch()
+            if not (self.why_blind or self.take()):
+                self.why_blind = "use a folder on one of Linux's own file systems"
+
+    def _note(self, mask: int, cookie: int, path: str) -> None:
+        if path.startswith("/"):
+            process = path.rpartition(".")[0]
+            if is_placeholder(path):
+                self.has_events.set()
+            elif mask & _CLOSE_WRITE and self._dying.pop(process, None) is None:
+                self._dying[process] = time.monotonic() + _DYING_SECONDS
+            return
+        if not mask & _OVERFLOW and (
+            not path or (mask & _IS_FOLDER and mask & (_ATTRIB | _MODIFY))
+        ):
+            return
+        self._paths[path] = self._paths.get(path, False) or bool(mask & _MODIFY)
+        self.has_events.set()
+        if mask & _MODIFY:
+            self.unclosed.add(path)
+        elif not mask & _ATTRIB:
+            self.unclosed.discard(path)
+            self.torn.discard(path)
+        if mask & _CLOSE_WRITE and max(self._dying.values(), default=0) > time.monotonic():
+            self.torn.add(path)
+        if mask & (_MOVED_FROM | _DELETE) and f"{OURS}-" not in path:
+            self._moves[cookie or path] = Move(path, "", time.time())
+        elif mask & _MOVED_TO and cookie in self._moves:
+            self._moves[cookie] = self._moves[cookie]._replace(target=path)
 
 
-def _parse(data: bytes) -> Iterator[tuple[int, int, str]]:
+def _parse(data: bytes) -> Iterator[tuple[int, int, int, str]]:
     start = 0
     while start < len(data):
-        watch, mask, _, size = _EVENT.unpack_from(data, start)
+        watch, mask, cookie, size = _EVENT.unpack_from(data, start)
         start += _EVENT.size + size
-        yield watch, mask, os.fsdecode(data[start - size : start].rstrip(b"\0"))
+        yield watch, mask, cookie, os.fsdecode(data[start - size : start].rstrip(b"\0"))

@@ -20,17 +20,27 @@ class Agent:
 
     Attributes:
         root: this host's working folder.
-        first: the first host's working folder if it has another path; otherwise it is empty.
+        aliases: the paths that the user's folder and worker 0's have, where they differ from it.
         originals: for each folder on this host whose listings must have the launcher's order, the
             launcher's path of it.
-        begun_ns: the time at which the workers were started.
+        begun_ns: the time at which the workers were started, by the user's clock.
+        ctimes: in a mirror, those of the user's checkpoints, by their sizes and times.
+        sentinels: in a mirror, the folder for `sentinels.py`.
     """
 
     def __init__(
-        self, address: str, root: str, first: str, originals: dict[str, str], begun_ns: int
+        self,
+        address: str,
+        root: str,
+        aliases: list[str],
+        originals: dict[str, str],
+        begun_ns: int,
+        ctimes: dict[str, int] | None = None,
+        sentinels: str = "",
     ) -> None:
-        self._address = address
-        self.root, self.first, self.originals, self.begun_ns = root, first, originals, begun_ns
+        self._address, self.root, self.aliases = address, root, tuple(aliases)
+        self.originals, self.begun_ns = originals, begun_ns
+        self.ctimes, self.sentinels = ctimes or {}, sentinels
         self._local = threading.local()
 
     def ask(self, request: str, **fields: Any) -> Any:

@@ -1,11 +1,10 @@
-"""Tell the agent of each barrier: before it, changes leave this host, and after it they arrive."""
+"""Let each barrier also wait for the files that any worker has closed before it."""
 
 from __future__ import annotations
 
-import multiprocessing
 import os
 from collections.abc import Callable
-from functools import cache, partial
+from functools import cache
 from typing import Any
 
 import torch
@@ -14,14 +13,14 @@ import torch.distributed as dist
 from arignote.base import internals
 from arignote.base.internals.ddp import Collective, patches_of_barriers, patches_of_process_group
 from arignote.base.internals.imports import after_import
-from arignote.ssh.worker.file_patches import noting_write, patch_safetensors, patch_sqlite, paths
-
-_has_trained = False
+from arignote.ssh.worker.compiled_io import noting_write, patch_safetensors, patch_sqlite
+from arignote.ssh.worker.paths import paths
+from arignote.ssh.worker.timeouts import allow_for_files
 
 
 @cache
 def install() -> None:
-    """Replace the barriers, the collectives of objects and three compiled functions for good."""
+    """Replace the barriers, the collectives of objects and some compiled functions for good."""
     after_import("safetensors", patch_safetensors)
     after_import("sqlite3", patch_sqlite)
     internals.Patch(lambda: torch, "save", noting_write).hold()
@@ -30,33 +29,19 @@ def install() -> None:
     for patch in (*patches_of_barriers(_around), *patches_of_process_group(_around_start)):
         patch.hold()
 
-    def note_training(backward: Callable[..., None], *arguments: Any, **options: Any) -> None:
-        global _has_trained
-        _has_trained = True
-        first_pass.remove()
-        backward(*arguments, **options)
-
-    first_pass = internals.patch_of_backward(note_training).hold()
-
 
 def _around(call: Collective, run: Callable[[], Any]) -> Any:
     is_of_run = dist.is_initialized() and str(dist.get_world_size()) == os.getenv("WORLD_SIZE")
     if not is_of_run or dist.get_rank(call.group) < 0:
         return run()
     group: Any = call.group or dist.group.WORLD
-    members = dist.get_process_group_ranks(group)
-    # The children of the workers may have a group of their own, as with `async_save`.
-    name = f"{group.group_name} {members} {multiprocessing.parent_process() is None}"
-    agent = paths().agent
-    number = agent.ask("enter", group=name, members=members, rank=dist.get_rank())
+    is_shared = paths().enter_barrier(dist.get_process_group_ranks(group), dist.get_rank())
     result = run()
-    if number is None:
-        return result
-    leave = partial(_leave, name, number)
-    if call.blocks:
-        leave()
-        return result
-    return _Work(result, leave)
+    if is_shared and not call.blocks:
+        return _Work(result, _leave)
+    if is_shared:
+        _leave()
+    return result
 
 
 def _around_start(original: Callable[..., None], *arguments: Any, **options: Any) -> None:
@@ -66,15 +51,14 @@ def _around_start(original: Callable[..., None], *arguments: Any, **options: Any
         original(*arguments, **options)
         return
     rank, members = int(os.getenv("RANK", "0")), list(range(int(os.getenv("WORLD_SIZE", "1"))))
-    number = paths().agent.ask("enter", group="start", members=members, rank=rank)
+    is_shared = paths().enter_barrier(members, rank)
     original(*arguments, **options)
-    if number is not None:
-        _leave("start", number)
+    if is_shared:
+        _leave()
 
 
-def _leave(group: str, number: int) -> None:
-    paths().agent.ask("leave", group=group, number=number, has_trained=_has_trained)
-    paths().misses.clear()
+def _leave() -> None:
+    allow_for_files(paths().agent.ask("leave"))
 
 
 class _Work(dist.Work):

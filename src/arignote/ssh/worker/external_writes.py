@@ -27,8 +27,7 @@ class ExternalWrites:
 
     def note(self, path: str) -> None:
         """The worker is about to write this file, whose folder is given without links."""
-        root, first = self._agent.root, self._agent.first
-        if path.startswith((f"{root}/", f"{first or root}/", f"{self._control}/")):
+        if path.startswith(f"{self._control}/"):
             return
         # Our mirrors lie in a cache, and a path such as ../runs leads to a folder beside one.
         if _NO_RESULT.search(path.rpartition("/arignote/mirrors")[2]):

@@ -1,45 +1,44 @@
-"""Let Python's functions for files see through placeholders and the first host's path.
+"""Let Python's functions for files see the user's folder, and not only this host's cache of it.
 
-Each patch first tries what the script has asked for, and only does more if the file is missing.
-Compiled code asks for no file, but it usually follows an `exists` or an `isfile`, so these fetch.
+Most patches first try what the script has asked for, and only do more if the file is missing.
+Compiled code asks for no checkpoint, but it usually follows an `exists`, so that fetches one.
 """
 
 from __future__ import annotations
 
 import builtins
+import io
 import os
 import stat
-import subprocess
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from functools import cache, partial, wraps
+from functools import cache, partial
 from typing import Any
 
-from arignote.ssh.worker import agent_client
+from arignote.ssh.worker import compiled_io, removals, sentinels
 from arignote.ssh.worker.listings import Listings
-from arignote.ssh.worker.paths import Paths, status_of, with_time_of_writing
+from arignote.ssh.worker.paths import Paths, paths
 from arignote.ssh.worker.placeholders import is_placeholder
-from arignote.ssh.worker.replacing import replace
+from arignote.ssh.worker.replacing import imitation, replace
+from arignote.ssh.worker.status import status_of, with_ctime
 
 Function = Callable[..., Any]
 _READING = frozenset({"r", "rb", "rt", "br", "tr"})
 _BEFORE_READING = frozenset({"exists", "isfile", "is_file"})
 """These callers of `stat` mean that the script is probably about to read the file."""
 _ARRIVAL_NS = 1_000_000
-
-
-@cache
-def paths() -> Paths:
-    """Return the process's only `Paths`."""
-    found = agent_client.find()
-    assert found is not None
-    return Paths(found)
+_MOST_TRIES = 5
+"""A newer checkpoint may take the place of one that has just been fetched."""
+_ON_CONTENTS = ("chmod", "chown", "utime", "truncate", "link", "getxattr", "setxattr", "listxattr")
 
 
 @cache
 def install() -> None:
     """Replace the functions for good."""
+    if paths().is_worker and paths().agent.sentinels:
+        with suppress(OSError):
+            sentinels.open_in(paths().agent.sentinels)
     listings = Listings(paths())
     wrappers: dict[str, Callable[[Paths, Function], Function]] = {
         "open": _os_open,
@@ -47,71 +46,56 @@ def install() -> None:
         "lstat": _lstat,
         "access": _access,
         "mkdir": _mkdir,
-        **dict.fromkeys(("remove", "unlink"), _remove),
-        **dict.fromkeys(("chmod", "utime", "link", "truncate"), _after_fetching),
-        **dict.fromkeys(("rename", "replace"), _rename),
-        **dict.fromkeys(("system", "execv", "execve", "posix_spawn", "posix_spawnp"), _program),
+        **dict.fromkeys(filter(vars(os).__contains__, _ON_CONTENTS), _after_fetching),
+        **dict.fromkeys(("chdir", "readlink", "statvfs", "symlink"), _located),
     }
     for name, wrapper in wrappers.items():
         replace(os, name, partial(wrapper, paths()))
     replace(os, "listdir", listings.wrap_listdir)
     replace(os, "scandir", listings.wrap_scandir)
     replace(builtins, "open", partial(_open, paths()))
-    subprocess.Popen.__init__ = _program(paths(), subprocess.Popen.__init__)  # type: ignore[method-assign]
+    io.FileIO = imitation(io.FileIO, _open(paths(), io.FileIO))  # type: ignore[misc]
+    removals.install(paths())
+    compiled_io.patch_programs()
 
 
 def _open(paths: Paths, original: Function) -> Function:
-    has_first = bool(paths.agent.first)
-
     def open(file: Any, mode: str = "r", *arguments: Any, **options: Any) -> Any:
+        file = paths.located(file)
         if mode not in _READING:
-            _before_write(paths, file, None, truncates="w" in mode, is_new="x" in mode)
+            paths.before_write(file, None, str(mode))
             return original(file, mode, *arguments, **options)
-        try:
-            return original(paths.located(file) if has_first else file, mode, *arguments, **options)
-        except FileNotFoundError:
-            if not _obtain(paths, file, None):
-                raise
-        return original(paths.located(file), mode, *arguments, **options)
+        paths.before_read(file)
+        for tries in range(_MOST_TRIES):
+            try:
+                return original(file, mode, *arguments, **options)
+            except FileNotFoundError:
+                if not (paths.fetch(file) if tries else paths.obtain(file)):
+                    raise
+        return original(file, mode, *arguments, **options)
 
     return open
 
 
 def _os_open(paths: Paths, original: Function) -> Function:
+    letters = {os.O_EXCL: "x", os.O_TRUNC: "w", os.O_APPEND: "a", os.O_RDWR: "+"}
+
     def open(path: Any, flags: int, mode: int = 0o777, *, dir_fd: int | None = None) -> Any:
-        if flags & (os.O_WRONLY | os.O_RDWR | os.O_CREAT):
-            truncates, is_new = bool(flags & os.O_TRUNC), bool(flags & os.O_EXCL)
-            _before_write(paths, path, dir_fd, truncates=truncates, is_new=is_new)
-            return original(path, flags, mode, dir_fd=dir_fd)
-        if flags & os.O_DIRECTORY:
+        path = paths.located(path)
+        if flags & os.O_NOFOLLOW:
+            paths.fetch(path, dir_fd)
+        if flags & (os.O_WRONLY | os.O_RDWR | os.O_CREAT) and not flags & os.O_DIRECTORY:
+            how = "".join(letter for flag, letter in letters.items() if flags & flag)
+            paths.before_write(path, dir_fd, f"{how}b")
             return original(path, flags, mode, dir_fd=dir_fd)
         try:
-            return original(paths.located(path), flags, mode, dir_fd=dir_fd)
-        except OSError as error:
-            is_missing = isinstance(error, FileNotFoundError)
-            if not (_obtain(paths, path, dir_fd) if is_missing else paths.fetch(path, dir_fd)):
+            return original(path, flags, mode, dir_fd=dir_fd)
+        except FileNotFoundError:
+            if not paths.obtain(path, dir_fd):
                 raise
-        return original(paths.located(path), flags, mode, dir_fd=dir_fd)
+        return original(path, flags, mode, dir_fd=dir_fd)
 
     return open
-
-
-def _obtain(paths: Paths, path: Any, dir_fd: int | None) -> bool:
-    """A read has failed: return whether the file has come from another host."""
-    if isinstance(path, int):
-        return False
-    return paths.fetch(paths.located(path), dir_fd) or paths.look_for(path, dir_fd)
-
-
-def _before_write(
-    paths: Paths, path: Any, dir_fd: int | None, *, truncates: bool, is_new: bool = False
-) -> None:
-    paths.before_write(path, dir_fd, keeps=not (truncates or is_new))
-    if isinstance(path, str | os.PathLike):
-        parent, name = os.path.split(os.fsdecode(path))
-        paths.elsewhere.note(os.path.join(paths.real(parent, dir_fd), name))
-    if truncates and not is_new:
-        paths.drop_placeholder(path, dir_fd)
 
 
 def _stat(paths: Paths, original: Function) -> Function:
@@ -124,15 +108,18 @@ def _stat(paths: Paths, original: Function) -> Function:
         try:
             return _as_written(paths, path, dir_fd, original(path, dir_fd=dir_fd))
         except FileNotFoundError:
-            if not (target := paths.placeholder_at(path, dir_fd)):
+            if not (paths.placeholder_at(path, dir_fd) or paths.catch_up(path, dir_fd, "looks")):
                 raise
         caller = sys._getframe(1)
         names = {caller.f_code.co_name, caller.f_back and caller.f_back.f_code.co_name}
         if not _BEFORE_READING.isdisjoint(names):
-            paths.fetch(path, dir_fd, "looks")
-        with suppress(FileNotFoundError):
-            return original(path, dir_fd=dir_fd)
-        return status_of(target, original(path, dir_fd=dir_fd, follow_symlinks=False))
+            # `exists` would turn an error into False. The read that follows reports it.
+            with suppress(OSError):
+                paths.fetch(path, dir_fd, waits=False)
+        if target := paths.placeholder_at(path, dir_fd):
+            status = status_of(target, original(path, dir_fd=dir_fd, follow_symlinks=False))
+            return _as_written(paths, path, dir_fd, status)
+        return _as_written(paths, path, dir_fd, original(path, dir_fd=dir_fd))
 
     return stat
 
@@ -140,13 +127,19 @@ def _stat(paths: Paths, original: Function) -> Function:
 def _lstat(paths: Paths, original: Function) -> Function:
     def lstat(path: Any, *, dir_fd: int | None = None) -> Any:
         path = paths.located(path)
-        status = original(path, dir_fd=dir_fd)
+        try:
+            status = original(path, dir_fd=dir_fd)
+        except FileNotFoundError:
+            if not paths.catch_up(path, dir_fd, "looks"):
+                raise
+            status = None
+        status = status or original(path, dir_fd=dir_fd)
         if stat.S_ISLNK(status.st_mode):
             try:
-                target = os.readlink(path, dir_fd=dir_fd)
+                target = os.fsdecode(os.readlink(path, dir_fd=dir_fd))
             except OSError:
                 return original(path, dir_fd=dir_fd)  # The file has just arrived.
-            return status_of(target, status) if is_placeholder(target) else status
+            status = status_of(target, status) if is_placeholder(target) else status
         return _as_written(paths, path, dir_fd, status)
 
     return lstat
@@ -156,121 +149,63 @@ def _access(paths: Paths, original: Function) -> Function:
     def access(path: Any, mode: int, **options: Any) -> bool:
         if original(path := paths.located(path), mode, **options):
             return True
-        return paths.fetch(path, options.get("dir_fd"), "looks") and original(path, mode, **options)
+        paths.catch_up(path, options.get("dir_fd"), "looks")
+        paths.fetch(path, options.get("dir_fd"), waits=False)
+        return bool(original(path, mode, **options))
 
     return access
 
 
 def _as_written(paths: Paths, path: Any, dir_fd: int | None, status: os.stat_result) -> Any:
     """Another host's file gets its ctime when it arrives, and files arrive in any order."""
-    if paths.agent.begun_ns <= status.st_mtime_ns < status.st_ctime_ns - _ARRIVAL_NS:
-        # `realpath` would call us again.
-        is_relative = dir_fd is not None or isinstance(path, int)
-        if not is_relative and paths.in_folder(os.path.abspath(os.fsdecode(path))):
-            return with_time_of_writing(status)
+    agent, time_ns = paths.agent, status.st_mtime_ns
+    if time_ns < agent.begun_ns:
+        time_ns = agent.ctimes.get(f"{status.st_size} {time_ns}", 0) if agent.ctimes else 0
+    is_other = time_ns and abs(time_ns - status.st_ctime_ns) > _ARRIVAL_NS
+    if is_other and paths.within(paths.real(path, dir_fd)):
+        return with_ctime(status, time_ns)
     return status
 
 
-def _remove(paths: Paths, original: Function) -> Function:
-    def remove(path: Any, *, dir_fd: int | None = None) -> None:
-        if (ours := paths.in_mirror(path)) and os.path.lexists(ours):
-            original(ours)
-            with suppress(FileNotFoundError):
-                original(path)
-        else:
-            original(path, dir_fd=dir_fd)
-
-    return remove
-
-
 def _mkdir(paths: Paths, original: Function) -> Function:
-    def mkdir(path: Any, *arguments: Any, **options: Any) -> None:
-        paths.before_write(path, None, keeps=False)
-        original(path, *arguments, **options)
-        # The script may go on with a relative path.
-        if ours := paths.in_mirror(path):
-            with suppress(OSError):
-                os.makedirs(ours, exist_ok=True)
+    def mkdir(path: Any, mode: int = 0o777, *, dir_fd: int | None = None) -> None:
+        ours = paths.located(path)
+        try:
+            original(ours, mode, dir_fd=dir_fd)
+        except (FileNotFoundError, FileExistsError):
+            # Another host may have made the folder above, or have renamed this one.
+            if not paths.catch_up(ours, dir_fd, "looks"):
+                raise
+            is_made = False
+        else:
+            is_made = True
+        try:
+            if not is_made:
+                original(ours, mode, dir_fd=dir_fd)
+        except FileExistsError:
+            if not (os.path.isdir(paths.real(ours, dir_fd)) and paths.has_raced(ours, dir_fd)):
+                raise
+        finally:
+            # Within an alias, the new folder now gets its link.
+            paths.located(path)
 
     return mkdir
 
 
+def _located(paths: Paths, original: Function) -> Function:
+    def call(*arguments: Any, **options: Any) -> Any:
+        options = {name: paths.located(value) for name, value in options.items()}
+        return original(*map(paths.located, arguments), **options)
+
+    return call
+
+
 def _after_fetching(paths: Paths, original: Function) -> Function:
-    def change(*arguments: Any, **options: Any) -> Any:
+    located = _located(paths, original)
+
+    def call(*arguments: Any, **options: Any) -> Any:
         path = arguments[0] if arguments else options.get("path", options.get("src"))
-        paths.fetch(path, options.get("dir_fd", options.get("src_dir_fd")))
-        return original(*arguments, **options)
+        paths.fetch(paths.located(path), options.get("dir_fd", options.get("src_dir_fd")))
+        return located(*arguments, **options)
 
-    return change
-
-
-def _rename(paths: Paths, original: Function) -> Function:
-    def rename(src: Any, dst: Any, **folders: int | None) -> Any:
-        def within(path: Any, dir_fd: int | None) -> str:
-            parent, name = os.path.split(os.fsdecode(path).rstrip("/"))
-            whole, root = f"{paths.real(parent, dir_fd)}/{name}", f"{paths.agent.root}/"
-            return whole.removeprefix(root) if whole.startswith(root) else ""
-
-        if (ours := paths.in_mirror(dst)) and paths.located(src) is not src:
-            # Only the mirror has what the script has seen under the first host's path.
-            src, dst = paths.in_mirror(src), ours
-        if source := within(src, folders.get("src_dir_fd")):
-            target = within(dst, folders.get("dst_dir_fd"))
-            paths.agent.ask("before_move", source=source, target=target)
-        paths.before_write(dst, None, keeps=False)
-        return original(src, dst, **folders)
-
-    return rename
-
-
-def _program(paths: Paths, original: Function) -> Function:
-    """Another program may read any file, and does not ask for it."""
-
-    @wraps(original)
-    def start(*arguments: Any, **options: Any) -> Any:
-        paths.agent.ask("fetch_all")
-        return original(*arguments, **options)
-
-    return start
-
-
-def noting_write(save: Function) -> Function:
-    """Return a replacement for `torch.save`, whose writer is compiled."""
-
-    @wraps(save)
-    def noted(obj: Any, f: Any, *arguments: Any, **options: Any) -> Any:
-        _before_write(paths(), f, None, truncates=True)
-        return save(obj, f, *arguments, **options)
-
-    return noted
-
-
-def patch_sqlite() -> None:
-    """SQLite would take a file that has not arrived for an empty database."""
-    module: Any = sys.modules["sqlite3"]
-    original = module.connect
-
-    @wraps(original)
-    def connect(database: Any, *arguments: Any, **options: Any) -> Any:
-        for suffix in ("", "-wal"):
-            paths().fetch(os.fsdecode(database) + suffix, None, "appends")
-        return original(database, *arguments, **options)
-
-    module.connect = module.dbapi2.connect = connect
-
-
-def patch_safetensors() -> None:
-    """Scripts read these files without asking whether they exist, and the reader is compiled."""
-    module: Any = sys.modules["safetensors"]
-    original = module.safe_open
-
-    def new(_: type, filename: Any, *arguments: Any, **options: Any) -> Any:
-        if not os.path.exists(filename) or paths().placeholder_at(paths().located(filename)):
-            _obtain(paths(), filename, None)
-        return original(paths().located(filename), *arguments, **options)
-
-    class Imitation(type):
-        def __instancecheck__(cls, instance: object) -> bool:
-            return isinstance(instance, original)
-
-    module.safe_open = Imitation("safe_open", (), {"__new__": new, "__module__": module.__name__})
+    return call

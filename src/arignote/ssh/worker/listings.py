@@ -29,11 +29,11 @@ class Listings:
 
         def listdir(path: Any = None) -> Any:
             path = "." if path is None else path
-            if not (place := self._place_of(path)):
-                return original(path)
-            found = self._both(path, lambda one: {os.fsdecode(n): n for n in original(one)})
-            convert = os.fsencode if _is_bytes(path) else str
-            return list(map(convert, self._in_order(place, list(found))))
+            listed = self._paths.located(path)
+            if not (place := self._place_of(listed)):
+                return original(listed)
+            names = self._in_order(place, list(map(os.fsdecode, original(listed))))
+            return list(map(os.fsencode if _is_bytes(path) else str, names))
 
         return listdir
 
@@ -51,47 +51,30 @@ class Listings:
 
         def scandir(path: Any = None) -> Any:
             path = "." if path is None else path
-            if not (place := self._place_of(path)):
-                return original(path)
-            found = self._both(path, lambda one: entries_of(path, one))
+            listed = self._paths.located(path)
+            if not (place := self._place_of(listed)):
+                return original(listed)
+            found = entries_of(path, listed)
             return _Entries(map(found.__getitem__, self._in_order(place, list(found))))
 
         return scandir
 
     def _place_of(self, path: Any) -> tuple[str, str] | None:
-        """Return the launcher's folder of which `path` is a part, and the path within it."""
-        try:
-            # The kernel resolves the links much faster than `realpath`.
-            handle = path if isinstance(path, int) else os.open(path, os.O_PATH | os.O_DIRECTORY)
-        except (OSError, TypeError):
-            whole = ""
-        else:
-            whole = os.readlink(f"/proc/self/fd/{handle}")
-            if handle is not path:
-                os.close(handle)
-        with suppress(TypeError):
-            whole = os.path.normpath(self._paths.in_mirror(whole or path) or whole)
+        """Catch up on a folder; return the launcher's folder that has it, and its path in that."""
+        if not (whole := self._paths.real(path)):
+            return None
+        self._paths.catch_up(whole, None, "lists")
         for root, original in self._paths.agent.originals.items():
             if f"{whole}/".startswith(f"{root}/"):
                 return original, f"{whole}/"[len(root) + 1 :]
         return None
-
-    def _both(self, path: Any, read: Callable[[Any], dict[str, Any]]) -> dict[str, Any]:
-        """A folder under the first host's path also has what the mirror has."""
-        ours = self._paths.in_mirror(path)
-        if not (ours and os.path.isdir(ours)):
-            return read(path)
-        found = read(ours)
-        with suppress(FileNotFoundError, PermissionError):
-            found = read(path) | found
-        return found
 
     def _in_order(self, place: tuple[str, str], names: list[str]) -> list[str]:
         original, folder = place
         key = f"{original}/{folder}"
         known = self._orders.get(key)
         if known is None or known[0] != names:
-            shown = [name for name in names if name != _OURS]
+            shown = [name for name in names if name.partition("-")[0] != _OURS]
             order = self._paths.agent.ask("order", original=original, folder=folder, names=shown)
             if len(self._orders) >= _MOST_CACHED:
                 self._orders.clear()

@@ -1,156 +1,187 @@
-"""Find the file that a script means by a path, and fetch it if it has not arrived."""
+"""Find the file that a script means by a path, and ask the agent to bring it up to date."""
 
 from __future__ import annotations
 
 import os
+import posix
 import stat
-from collections import Counter
+import threading
+import time
+from collections import defaultdict
 from contextlib import suppress
-from posix import lstat, mkdir, mknod, readlink, unlink
-from posix import stat as real_stat
+from functools import cache
 from typing import Any
 
+from arignote.ssh.worker import agent_client
 from arignote.ssh.worker.agent_client import Agent
 from arignote.ssh.worker.external_writes import ExternalWrites
-from arignote.ssh.worker.placeholders import is_placeholder, properties_in
+from arignote.ssh.worker.mappings import Mappings
+from arignote.ssh.worker.placeholders import is_placeholder
 
-_CHUNK_BYTES = 1 << 20
 _MOST_LINKS = 40
-_MOST_MISSES = 100
-"""A loader may try a missing file for each sample. After so many, we stop asking for a folder."""
+_MUTED_SECONDS = 0.1
+_MOST_CHECKED = 8
+"""A process that reads more files of one kind is loading samples."""
+_UNCHECKED = (".py", ".pyc", ".jpg", ".jpeg", ".JPEG", ".png", ".webp", ".wav", ".flac", ".mp3")
 
 
 class Paths:
-    """The slow paths of the patches in `file_patches.py`."""
+    """The slow paths of the patches. Except for `located`, the methods take what it returns."""
 
     def __init__(self, agent: Agent) -> None:
         self.agent = agent
-        self.elsewhere = ExternalWrites(agent)
-        self.misses: Counter[str] = Counter()
+        self._elsewhere, self._mappings = ExternalWrites(agent), Mappings(agent.root)
+        self._muted: dict[tuple[str, str], float] = {}
+        self._read: dict[tuple[str, str], set[str]] = defaultdict(set)
+        self._noted: set[tuple[str, str]] = set()
+        self.is_worker = os.getenv("ARIGNOTE_STARTED") == str(os.getpid())
+        os.register_at_fork(after_in_child=lambda: setattr(self, "is_worker", False))
+
+    def enter_barrier(self, members: list[int], rank: int) -> bool:
+        """Report this host's changes; return whether the worker must ask to leave the barrier."""
+        self.is_worker = True
+        mapped = self._mappings.paths()
+        return bool(self.agent.ask("enter", members=members, rank=rank, mapped=mapped))
+
+    def located(self, path: Any) -> Any:
+        """Return this host's path for one in an alias of the working folder; otherwise `path`."""
+        aliases, root = self.agent.aliases, self.agent.root
+        if not aliases or not isinstance(path, str | bytes | os.PathLike):
+            return path
+        text = path if type(path) is str else os.fsdecode(path)
+        if not text.startswith(aliases) or text.startswith(f"{root}/"):
+            return path
+        for alias in aliases:
+            if f"{text}/".startswith(f"{alias}/"):
+                rest = os.path.normpath(f".{text[len(alias) :]}")
+                if rest.partition("/")[0] == "..":
+                    break
+                ours = root + text[len(alias) :]
+                self._note_alias(alias, rest if _is_folder(ours) else os.path.dirname(rest))
+                return os.fsencode(ours) if isinstance(path, bytes) else ours
+        return path
+
+    def real(self, path: Any, dir_fd: int | None = None, *, follows: bool = True) -> str:
+        """Return a path without links, up to a placeholder; it is empty if `path` is no path."""
+        with suppress(OSError, TypeError, ValueError):
+            if isinstance(path, int):
+                return posix.readlink(f"/proc/self/fd/{path}")
+            text = os.fsdecode(path)
+            if not text.startswith("/"):
+                text = f"{os.getcwd() if dir_fd is None else self.real(dir_fd)}/{text}"
+            for _ in range(_MOST_LINKS):
+                parent, name = os.path.split(text.rstrip("/") or "/")
+                text = os.path.normpath(os.path.join(_real_folder(parent), name))
+                if not (target := follows and _target(text)) or is_placeholder(target):
+                    break
+                text = os.path.join(os.path.dirname(text), target)
+            return text
+        return ""
+
+    def within(self, whole: str) -> str | None:
+        """Return a real path relative to the working folder; None if it lies outside."""
+        root = f"{self.agent.root}/"
+        return whole[len(root) :] if f"{whole}/".startswith(root) else None
 
     def placeholder_at(self, path: Any, dir_fd: int | None = None) -> str:
         """Return the target of the placeholder that `path` is or leads to, or an empty text."""
-        with suppress(OSError, TypeError, ValueError):
-            path = os.fsdecode(path)
-            for _ in range(_MOST_LINKS):
-                target = readlink(path, dir_fd=dir_fd)
-                if is_placeholder(target):
-                    return str(target)
-                path = os.path.join(os.path.dirname(path), target)
-        return ""
+        target = _target(path, dir_fd) and _target(self.real(path, dir_fd))
+        return target if is_placeholder(target) else ""
 
-    def fetch(self, path: Any, dir_fd: int | None = None, how: str = "reads") -> bool:
-        """Fetch the file at `path` if it is awaited; return whether it was.
+    def fetch(self, path: Any, dir_fd: int | None = None, *, waits: bool = True) -> bool:
+        """Fetch the file at `path` if it has a placeholder; return whether it had."""
+        if self.placeholder_at(path, dir_fd) and (own := self.within(self.real(path, dir_fd))):
+            self.agent.ask("fetch", path=own, waits=waits)
+            return True
+        return False
 
-        Args:
-            how: what the script does with it: "reads", "appends" or "looks".
-        """
-        if target := self.placeholder_at(path, dir_fd):
-            self.agent.ask("fetch", target=target, how=how)
-        return bool(target)
-
-    def look_for(self, path: Any, dir_fd: int | None = None) -> bool:
-        """Ask the other hosts for a file that is missing here; return whether it has arrived."""
-        whole = self.in_folder(self.real(path, dir_fd))
-        folder = os.path.dirname(whole)
-        if not whole or self.misses[folder] >= _MOST_MISSES:
+    def catch_up(self, path: Any, dir_fd: int | None, how: str) -> bool:
+        """Wait for other hosts' changes to a path; return whether it is in the working folder."""
+        if (own := self.within(self.real(path, dir_fd))) is None:
             return False
-        is_found = bool(self.agent.ask("look_for", path=whole))
-        self.misses[folder] = 0 if is_found else self.misses[folder] + 1
-        return is_found
+        kind = how, own.rpartition("/")[0].partition("/")[0]
+        is_muted = self._muted.get(kind, 0) > time.monotonic()
+        if not (is_muted or self.agent.ask("catch_up", path=own, how=how)):
+            self._muted[kind] = time.monotonic() + _MUTED_SECONDS
+        return True
 
-    def real(self, path: Any, dir_fd: int | None = None) -> str:
-        """Return a path without links, also for a descriptor."""
-        if isinstance(path, int):
-            return os.path.realpath(f"/proc/self/fd/{path}")
-        base = "" if dir_fd is None else f"/proc/self/fd/{dir_fd}"
-        return os.path.realpath(os.path.join(base, os.fsdecode(path)))
+    def before_read(self, path: Any) -> None:
+        """Catch up on a file that another host may just have replaced, but not on a sample."""
+        if not self.is_worker or not isinstance(path, str | bytes | os.PathLike):
+            return
+        text = os.fsdecode(path).removeprefix(f"{self.agent.root}/").removeprefix("./")
+        if text.endswith(_UNCHECKED) or text.startswith("/"):
+            return
+        known = self._read[text.rpartition("/")[0].partition("/")[0], os.path.splitext(text)[1]]
+        if len(known) <= _MOST_CHECKED and threading.current_thread() is threading.main_thread():
+            known.add(text)
+            self.catch_up(path, None, "reads")
 
-    def in_folder(self, whole: str) -> str:
-        """Return a path relative to the working folder, or the first host's, if it is in one."""
-        for root in filter(None, (self.agent.root, self.agent.first)):
-            if whole.startswith(f"{root}/"):
-                return whole[len(root) + 1 :]
+    def obtain(self, path: Any, dir_fd: int | None = None) -> bool:
+        """A read has failed: return whether another try may find the file."""
+        is_ours = not isinstance(path, int) and self.catch_up(path, dir_fd, "reads")
+        return self.fetch(path, dir_fd) or is_ours
+
+    def before_write(self, path: Any, dir_fd: int | None, mode: str) -> None:
+        """Prepare for an `open` in this mode."""
+        if isinstance(path, int) or not (whole := self.real(path, dir_fd)):
+            return
+        if (own := self.within(whole)) is None:
+            self._elsewhere.note(whole)
+            return
+        self.agent.ask("before_write", path=own, mode=mode)
+        self.find_folder(os.path.dirname(whole))
+        if "+" in mode:
+            self._mappings.forget()
+
+    def find_folder(self, whole: str) -> None:
+        """A file is to be created in this folder, which another host may have made or removed."""
+        is_ours = not _is_folder(whole) and self.catch_up(whole, None, "looks")
+        if is_ours and not _is_folder(whole) and self.has_raced(whole):
+            os.makedirs(whole, exist_ok=True)
+
+    def has_raced(self, path: Any, dir_fd: int | None = None, *, or_below: bool = False) -> bool:
+        """Return whether another host has changed this path since the last barrier."""
+        own = self.within(self.real(path, dir_fd, follows=False))
+        return bool(own and self.agent.ask("has_raced", path=own, or_below=or_below))
+
+    def _note_alias(self, alias: str, folder: str) -> None:
+        """Compiled code may use the same folder next."""
+        if (alias, folder) not in self._noted:
+            self._noted.add((alias, folder))
+            self.agent.ask("note_absolute", alias=alias, folder="" if folder == "." else folder)
+
+
+@cache
+def paths() -> Paths:
+    """Return the process's only `Paths`."""
+    found = agent_client.find()
+    assert found is not None
+    return Paths(found)
+
+
+def _target(path: Any, dir_fd: int | None = None) -> str:
+    try:
+        return os.fsdecode(posix.readlink(path, dir_fd=dir_fd))
+    except (OSError, TypeError, ValueError):
         return ""
 
-    def in_mirror(self, path: Any) -> str:
-        """Return this host's path for one in the first host's folder; otherwise an empty text."""
-        first, root = self.agent.first, self.agent.root
-        if not first or isinstance(path, int):
-            return ""
-        text = path if type(path) is str else os.fsdecode(path)
-        if not text.startswith(first) or text.startswith(root):
-            return ""
-        return root + text[len(first) :] if text[len(first) : len(first) + 1] in "/" else ""
 
-    def located(self, path: Any) -> Any:
-        """Return where to read `path`: in the mirror if only the first host's path lacks it."""
-        if not (ours := self.in_mirror(path)) or (mine := _status(ours)) is None:
-            return path
-        if (theirs := _status(path)) is None:
-            if stat.S_ISDIR(mine.st_mode):
-                self._make_folders(os.path.normpath(os.fsdecode(path)))
-            return ours
-        # This host may have an old copy of the project at that path.
-        is_old = theirs.st_ctime_ns < self.agent.begun_ns and not stat.S_ISDIR(theirs.st_mode)
-        return ours if is_old else path
-
-    def before_write(self, path: Any, dir_fd: int | None, *, keeps: bool) -> None:
-        """Prepare a write of a file or a folder. If it `keeps` the contents, they must be there."""
-        if not isinstance(path, str | bytes | os.PathLike):
-            return
-        source = self.located(path) if keeps else path
-        if keeps:
-            self.fetch(source, dir_fd, "appends")
-        if not self.in_mirror(path):
-            return
-        # Worker 0 may have created the folder above it, which then only the mirror has.
-        self.located(os.path.dirname(os.fsdecode(path)))
-        is_missing = _status(path) is None
-        is_unrelated = source is not path and not is_missing
-        self.agent.ask("note_write", path=os.fsdecode(path), is_unrelated=is_unrelated)
-        if source is not path and is_missing and os.path.isfile(source):
-            with open(source, "rb") as old, open(path, "xb") as new:
-                while data := old.read(_CHUNK_BYTES):
-                    new.write(data)
-
-    def drop_placeholder(self, path: Any, dir_fd: int | None) -> None:
-        """Replace the placeholder of a file that is about to be truncated by an empty file."""
-        with suppress(OSError, TypeError, ValueError):
-            if is_placeholder(target := os.fsdecode(readlink(path, dir_fd=dir_fd))):
-                unlink(path, dir_fd=dir_fd)
-                mknod(path, properties_in(target)[2] | stat.S_IFREG, dir_fd=dir_fd)
-
-    def _make_folders(self, path: str) -> None:
-        """A script that has seen a folder may save into it, also with compiled code."""
-        if _status(parent := os.path.dirname(path)) is None:
-            self._make_folders(parent)
-        with suppress(OSError):
-            self.agent.ask("note_write", path=path, is_unrelated=False)
-            mkdir(path)
+def _is_folder(path: str) -> bool:
+    try:
+        return stat.S_ISDIR(posix.stat(path).st_mode)
+    except (OSError, ValueError):
+        return False
 
 
-def status_of(target: str, link: os.stat_result) -> os.stat_result:
-    """Return what `stat` would show for the file that a placeholder stands for."""
-    with suppress(OSError):
-        # Compiled code has written through the link.
-        return real_stat(target)
-    size, time_ns, mode = properties_in(target)
-    times = {f"st_{kind}time": time_ns / 1e9 for kind in "amc"}
-    more = times | {f"{name}_ns": time_ns for name in times}
-    more |= {"st_blksize": link.st_blksize, "st_blocks": -(-size // 512), "st_rdev": 0}
-    return os.stat_result((stat.S_IFREG | mode, *link[1:6], size, *[time_ns // 10**9] * 3), more)
-
-
-def with_time_of_writing(status: os.stat_result) -> os.stat_result:
-    """Return a status whose ctime is its mtime."""
-    reduced: Any = status.__reduce__()
-    numbers, more = reduced[1]
-    more |= {"st_ctime": status.st_mtime, "st_ctime_ns": status.st_mtime_ns}
-    return os.stat_result((*numbers[:9], numbers[8]), more)
-
-
-def _status(path: Any) -> os.stat_result | None:
-    with suppress(OSError):
-        return lstat(path)
-    return None
+def _real_folder(path: str) -> str:
+    """The kernel resolves links much faster than `realpath`, and calls none of our patches."""
+    try:
+        handle = posix.open(path, os.O_PATH | os.O_DIRECTORY)
+    except OSError:
+        parent, name = os.path.split(path)
+        return os.path.join(_real_folder(parent), name) if name else path
+    try:
+        return posix.readlink(f"/proc/self/fd/{handle}").removesuffix(" (deleted)")
+    finally:
+        os.close(handle)

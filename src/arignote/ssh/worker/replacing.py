@@ -49,3 +49,30 @@ def replace(module: ModuleType, name: str, wrap: Callable[[Any], Callable[..., A
     for supported in (getattr(os, f"supports_{kind}") for kind in kinds):
         if original in supported:
             supported.add(replacement)
+
+
+def imitation(original: type, create: Callable[..., Any]) -> Any:
+    """Return a class that stands for a compiled one, but calls `create` for its instances."""
+
+    class Imitation(type):
+        def __new__(cls, name: str, bases: tuple[type, ...], members: Any, **options: Any) -> Any:
+            if not bases:
+                return super().__new__(cls, name, bases, members)
+            # A script's subclass derives from the real class.
+            real = tuple(original if isinstance(base, cls) else base for base in bases)
+            return type(name, real, members, **options)
+
+        def __call__(cls, *arguments: Any, **options: Any) -> Any:
+            return create(*arguments, **options)
+
+        def __getattr__(cls, name: str) -> Any:
+            return getattr(original, name)
+
+        def __instancecheck__(cls, instance: object) -> bool:
+            return isinstance(instance, original)
+
+        def __subclasscheck__(cls, subclass: type) -> bool:
+            return subclass is cls or issubclass(subclass, original)
+
+    members = {"__module__": original.__module__, "__init__": original.__init__}  # type: ignore[misc]
+    return Imitation(original.__name__, (), members)

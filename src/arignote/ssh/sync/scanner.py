@@ -2,48 +2,36 @@
 
 from __future__ import annotations
 
-import fcntl
-import os
-import signal
 import time
 from collections.abc import Iterable, Mapping
-from contextlib import suppress
 from functools import cache
-from pathlib import Path
 
 from arignote.ssh.disk.listing import (
     CACHES,
+    OURS,
     Entry,
     Listing,
     Type,
     entry_at,
+    file_time_ns,
+    identity,
     is_cache,
     is_gone,
     parent_of,
 )
 from arignote.ssh.disk.tree import Scan, Tree, names_in, unpacked
-from arignote.ssh.sync.watch import Reads, Writes
+from arignote.ssh.sync.watch import Writes
 
-_COARSE_CLOCK = 5
-"""CLOCK_REALTIME_COARSE, from which files get their times."""
 _MOST_TICK_NS = 10_000_000
+_MOST_LOOKS = 5
 
 
-class Disk:
-    """The entries of the folder `root`, beginning with those of `tree`.
+class Scanner:
+    """The entries of the folder that `watch` follows, beginning with those of `tree`."""
 
-    Args:
-        is_watched: whether all writers run on this host, so that inotify sees them.
-    """
-
-    def __init__(self, root: Path, tree: Tree, *, is_watched: bool) -> None:
-        self.root, self._tree, self._is_watched = root, tree, is_watched
+    def __init__(self, watch: Writes, tree: Tree) -> None:
+        self.watch, self.root, self._tree = watch, watch.root, tree
         self._listings: dict[str, Listing] = {}
-        self._writes, self.reads = Writes(root), Reads(root)
-        self.is_complete = is_watched and all(map(self._writes.add, tree))
-        """Whether inotify tells us of all changes. Otherwise each barrier must look at all."""
-        # These watches come last, since their number is limited and they only serve a warning.
-        all(map(self.reads.add, tree if self.is_complete else [""]))
 
     def get(self, path: str) -> Entry | None:
         """Return the entry that we know."""
@@ -56,14 +44,26 @@ class Disk:
             return
         self._listing(parent_of(path))[path] = entry
         if entry.type == Type.FOLDER:
-            self._watch(f"{path}/")
+            self.watch.follow(f"{path}/")
 
-    def differences(self, also: Iterable[str] = ()) -> dict[str, Entry | None]:
-        """Return the present entries that differ from ours. An empty path in `also` means all."""
-        events = self._writes.take()
-        if not (paths := {*events, *also}):
+    def differences(self, also: Iterable[str], written: Iterable[str]) -> dict[str, Entry | None]:
+        """Return the present entries that differ from ours.
+
+        Args:
+            also: the paths to look at besides those that inotify names. An empty one means all.
+            written: more such paths, which differ even if only their ctime does.
+        """
+        events = dict.fromkeys(also, False) | self.watch.take() | dict.fromkeys(written, True)
+        if not events:
             return {}
-        found = self._look_at(paths, events)
+        for _ in range(_MOST_LOOKS):
+            found = self._look_at(events, events)
+            # A rename during our look must not seem to be a deletion.
+            if all(found.values()) or not (more := self.watch.take()):
+                break
+            events |= {path: wrote or events.get(path, False) for path, wrote in more.items()}
+        else:
+            found = self._look_at(events, events)
         # A further write within the same tick of the clock would leave a file's time unchanged.
         now = file_time_ns()
         fresh = {p: e.ctime_ns for p, e in found.items() if e and e.type == Type.FILE}
@@ -73,20 +73,17 @@ class Disk:
             found |= {path: entry_at(self.root, path) or found[path] for path in fresh}
         return found
 
-    def close(self) -> None:
-        """Stop watching."""
-        self._writes.close()
-        self.reads.close()
+    def names_of(self, inode: int) -> list[str]:
+        """Return the known paths of a file that has several names."""
+        number = inode.to_bytes(8, "little")
+        folders = {*self._listings, *(f for f, packed in self._tree.items() if number in packed)}
+        entries = (item for folder in folders for item in self._listing(folder).items())
+        return [path for path, entry in entries if entry.inode == inode]
 
     def _listing(self, folder: str) -> Listing:
         if folder not in self._listings:
             self._listings[folder] = unpacked(self._tree, [folder])
         return self._listings[folder]
-
-    def _watch(self, folder: str) -> None:
-        if self.is_complete:
-            self.is_complete = self._writes.add(folder)
-            self.reads.add(folder)
 
     def _look_at(
         self, paths: Iterable[str], written: Mapping[str, bool]
@@ -112,7 +109,8 @@ class Disk:
             if not path:
                 waiting += self._children("", exists=True)
                 continue
-            if (above := state_of(parent_of(path))) is None or path.rpartition("/")[2] in CACHES:
+            name, above = path.rpartition("/")[2], state_of(parent_of(path))
+            if above is None or name in CACHES or name.startswith(f"{OURS}-"):
                 continue
             old, new = self.get(path), entry_at(self.root, path) if above else None
             is_folder = new is not None and new.type == Type.FOLDER
@@ -136,51 +134,9 @@ class Disk:
         """Return the paths in a folder that may have changed."""
         if not exists:
             return list(self._listing(folder))
-        self._watch(folder)
+        self.watch.follow(folder)
         subfolders: list[str] = []
         packed = Scan(self.root, is_filtered=False).pack(folder, subfolders)
         if folder not in self._listings and packed == self._tree.get(folder):
-            return [one[:-1] for one in subfolders]
+            return [subfolder[:-1] for subfolder in subfolders]
         return [*self._listing(folder), *(folder + name for name in names_in(packed))]
-
-
-def file_time_ns() -> int:
-    """Return the earliest time that a file can get if it is written now."""
-    return time.clock_gettime_ns(_COARSE_CLOCK)
-
-
-def identity(entry: Entry | None) -> tuple[object, ...] | None:
-    """Return what stays the same if a file is renamed, and changes if it is written."""
-    if entry is None or entry.type != Type.FILE:
-        return entry and (entry.type, entry.target)
-    return (*entry[:5], entry.inode)
-
-
-def is_being_written(handle: int) -> bool:
-    """Return whether any process has this file open for writing, or has mapped it so.
-
-    Linux gives no lease on such a file. For another user's file, we cannot tell.
-    """
-    with suppress(OSError):
-        # A writer that opens it right now makes the kernel send us a signal. This one is ignored.
-        fcntl.fcntl(handle, fcntl.F_SETSIG, signal.SIGURG)
-        try:
-            fcntl.fcntl(handle, fcntl.F_SETLEASE, fcntl.F_RDLCK)
-        except BlockingIOError:
-            return not _is_remote(handle)
-        fcntl.fcntl(handle, fcntl.F_SETLEASE, fcntl.F_UNLCK)
-    return False
-
-
-def _is_remote(handle: int) -> bool:
-    """NFS and other network file systems refuse leases, also on files that nobody writes."""
-    return _types_of_devices().get(os.fstat(handle).st_dev, "").startswith(("nfs", "cifs", "smb"))
-
-
-@cache
-def _types_of_devices() -> dict[int, str]:
-    lines = Path("/proc/self/mountinfo").read_text(errors="replace").splitlines()
-    return {
-        os.makedev(*map(int, line.split()[2].split(":"))): line.partition(" - ")[2]
-        for line in lines
-    }

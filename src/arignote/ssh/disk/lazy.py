@@ -1,0 +1,38 @@
+"""Recognize the checkpoints, which reach a mirror only when a worker there asks for them.
+
+That is only safe for files whose readers we patch: `torch.load`, safetensors, and torch's
+distributed checkpoints.
+"""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from pathlib import Path
+
+from arignote.ssh.disk import tree
+from arignote.ssh.disk.listing import Entry, Listing
+
+LARGE_BYTES = 1 << 20
+_SUFFIXES = (".pt", ".pth", ".ckpt", ".safetensors", ".distcp", ".pt.tar", ".pth.tar")
+_SNIFFED_BYTES = 8 << 20
+"""From this size on, we read the start of a file with any other name."""
+_START = re.compile(rb'PK\x03\x04.{26}[^/]*/data\.pkl|.{4}\0{4}\{"', re.DOTALL)
+
+
+def is_lazy(root: Path, path: str, entry: Entry) -> bool:
+    """Return whether a file is a large checkpoint."""
+    if path.endswith(_SUFFIXES):
+        return entry.size >= LARGE_BYTES
+    if entry.size >= _SNIFFED_BYTES:
+        with suppress(OSError), (root / path).open("rb", 0) as file:
+            return _START.match(file.read(512)) is not None
+    return False
+
+
+def lazy_in(root: Path, folder: str, packed: bytes) -> Listing:
+    """Return the lazy files of a packed folder."""
+    if tree.largest(packed) < LARGE_BYTES:
+        return {}
+    entries = tree.unpacked({folder: packed}, [folder])
+    return {path: entry for path, entry in entries.items() if is_lazy(root, path, entry)}

@@ -1,0 +1,124 @@
+"""The one filter that decides what may leave this host.
+
+`why_it_stays` judges each file whose bytes are about to be sent. `why_never` adds the reasons
+against copying a whole path outside the working folder.
+"""
+
+from __future__ import annotations
+
+import os
+import pwd
+import re
+import stat
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+
+from arignote.ssh.disk import hub_cache
+from arignote.ssh.disk.listing import CACHES, Entry, Type, entry_at, is_cache, stays_inside
+
+LOOKS_SECRET, LEADS_OUTSIDE = "looks secret", "leads outside"
+_SECRET_ENDS = (".env", ".pem", ".key", ".p12", ".pfx", ".ppk")
+_SECRET = re.compile(
+    r"\.env(rc|\.(?!(example|sample|template)$).*)|id_(rsa|dsa|ecdsa|ed25519).*|kaggle\.json"
+    r"|\.(ssh|aws|gnupg|kube|netrc|pypirc|git-credentials|npmrc|pgpass|huggingface|docker)"
+    r"|pip\.conf|credentials\.json|hf_token(\.txt)?"
+)
+_SECRET_PARTS = (*_SECRET_ENDS, "/.", "/id_", "/kaggle", "/pip.", "/credentials.", "/hf_token")
+"""Each secret name has one of these texts, if a slash precedes it. They are quick to search for."""
+_KEY = re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY.{0,200}?[A-Za-z0-9+/]{40}", re.DOTALL)
+"""A private key. Without the Base64 text, the file may be a program that reads keys."""
+_DATA = (".jpg", ".jpeg", ".png", ".webp", ".wav", ".flac", ".mp3", ".npy", ".npz", ".pt")
+"""The ends of files that we do not search for keys, because a data set has too many of them."""
+_MOST_KEY_BYTES = 16384
+HOME, SYSTEM = "we copy no home folder", "belongs to the system"
+_SYSTEM = re.compile(
+    r"/(var|var/lib|run/media)?|/(proc|sys|etc|boot|s?bin|lib\w*)(/.*)?"
+    r"|/(dev(?!/shm/)|run(?!/media/)|usr(?!/(src|share|local/share)/))(/.*)?"
+)
+_TOKEN = re.compile(
+    r"(.*[\W_])?(token|secrets?|credentials?|password|(api_?)?key)(\.\w+)?", re.IGNORECASE
+)
+"""The name of a single file with a token. Within a data set, such a name means something else."""
+_SECRET_FOLDER = re.compile(r"\.?(secrets?|credentials?)", re.IGNORECASE)
+_SETTINGS = ".config"
+"""Many programs keep their logins in this folder."""
+_MOST_TOKEN_BYTES = 16384
+
+
+def is_secret(name: str) -> bool:
+    """Return whether a file or a folder with this name usually has passwords or keys."""
+    return name.endswith(_SECRET_ENDS) or _SECRET.fullmatch(name) is not None
+
+
+def secrets_in(folder: str, names: list[str]) -> set[str]:
+    """Return those names in an absolute folder that are secret, whatever their contents are."""
+    folder = folder.rstrip("/")
+    tokens = _tokens(*map(os.environ.get, ("HOME", "HF_HOME", "HF_TOKEN_PATH")))
+    by_place = {name for parent, name in tokens if parent == folder}
+    if folder.endswith("/wandb"):
+        by_place.add("settings")
+    found = {name for name in by_place if name in names}
+    if any(map(f"/{'/'.join(names)}".__contains__, _SECRET_PARTS)):
+        found.update(filter(is_secret, names))
+    return found
+
+
+@cache
+def _tokens(*_: str | None) -> list[tuple[str, str]]:
+    """Return the folder and the name of each file with a Hugging Face token."""
+    return [os.path.split(file) for file in hub_cache.token_files()]
+
+
+def why_it_stays(root: Path, path: str, entry: Entry) -> str:
+    """Return why a path must not reach another host, or an empty text. This reads small files."""
+    whole = f"{root}/{path}"
+    folder, name = os.path.split(whole)
+    if any(map(is_secret, path.split("/"))) or secrets_in(folder, [name]):
+        return LOOKS_SECRET
+    if entry.type == Type.LINK:
+        return "" if stays_inside(path, entry.target) else LEADS_OUTSIDE
+    if not os.access(whole, os.R_OK) and os.path.lexists(whole):
+        return "cannot be read"
+    if 0 < entry.size <= _MOST_KEY_BYTES and not path.lower().endswith(_DATA):
+        with suppress(OSError), open(whole, "rb", 0) as file:  # noqa: PTH123
+            return "has a private key" if _KEY.search(file.read(_MOST_KEY_BYTES)) else ""
+    return ""
+
+
+def why_never(path: Path) -> str:
+    """Return why a path outside the working folder is not copied at any size, or an empty text."""
+    homes, caches, tokens = _known_paths(os.environ.get("HOME"), os.environ.get("HF_HOME"))
+    real, mode = Path(os.path.realpath(path)), stat.S_IFREG
+    with suppress(OSError):
+        mode = real.stat().st_mode
+    # All users write into a sticky folder, such as /tmp.
+    is_plain = stat.S_ISREG(mode) or (stat.S_ISDIR(mode) and not mode & stat.S_ISVTX)
+    if not is_plain or _SYSTEM.fullmatch(str(real)):
+        return SYSTEM
+    if real in homes or (stat.S_ISDIR(mode) and real.parent == Path("/home")):
+        return HOME
+    is_setting = _SETTINGS in real.parts or _SECRET_FOLDER.fullmatch(real.name)
+    if real in tokens or is_setting or any(map(is_secret, (*path.parts, *real.parts))):
+        return LOOKS_SECRET
+    if (
+        real in caches
+        or is_cache(real)
+        or not (CACHES - {".cache", ".arignote"}).isdisjoint(real.parts)
+    ):
+        return "a cache or an environment"
+    if stat.S_ISREG(mode) and (entry := entry_at(real.parent, real.name)):
+        is_token = _TOKEN.fullmatch(real.name) and entry.size < _MOST_TOKEN_BYTES
+        return LOOKS_SECRET if is_token else why_it_stays(real.parent, real.name, entry)
+    return ""
+
+
+@cache
+def _known_paths(*_: str | None) -> tuple[set[Path], set[Path], set[Path]]:
+    """Return the home folders with those above them, the caches, and the files with tokens."""
+    homes = [Path.home().resolve(), Path("/home/any")]
+    with suppress(KeyError):
+        homes.append(Path(pwd.getpwuid(os.getuid()).pw_dir).resolve())
+    settings = {home / ".local" for home in homes}
+    above = {one for home in homes for one in (home, *home.parents)}
+    return above, set(hub_cache.folders(os.environ).values()), hub_cache.token_files() | settings

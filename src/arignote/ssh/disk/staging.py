@@ -1,0 +1,225 @@
+"""Collect the pieces of arriving files out of sight, and put whole files into place at once."""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import fcntl
+import heapq
+import os
+import shutil
+import tempfile
+import threading
+import uuid
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import IO, Any
+
+import xxhash
+
+from arignote.ssh.disk.backups import make_folder, remove_empty_folders
+from arignote.ssh.disk.listing import OURS
+
+CHUNK_BYTES = 1 << 20
+_ARRIVING = "arriving-"
+_AT_FDCWD, _NO_REPLACE, _EXCHANGE = -100, 1, 2
+_LIBC = ctypes.CDLL(None, use_errno=True)
+
+
+class _Partial:
+    """A file whose pieces come in any order."""
+
+    def __init__(self, file: IO[bytes]) -> None:
+        self.file, self._end = file, 0
+        self._ahead: list[tuple[int, int]] = []
+
+    def write(self, offset: int, data: memoryview) -> int:
+        """Return how many bytes the file now has without a gap."""
+        self.file.seek(offset)
+        self.file.write(data)
+        heapq.heappush(self._ahead, (offset, offset + len(data)))
+        while self._ahead and self._ahead[0][0] <= self._end:
+            self._end = max(self._end, heapq.heappop(self._ahead)[1])
+        return self._end
+
+
+class Staging:
+    """A folder in `parent` for files on their way. A file has no name there until it is whole.
+
+    The user may delete the folder at any time. Its files then travel again.
+    """
+
+    def __init__(self, parent: Path) -> None:
+        self._folder = parent / f"{_ARRIVING}{uuid.uuid4().hex}"
+        self._partial: dict[str, _Partial] = {}
+        self._whole: dict[str, Path] = {}
+        self._lock = threading.RLock()
+        self._claims: list[int] = []
+        self._is_closed = False
+        for folder in filter(is_abandoned, parent.glob(f"{_ARRIVING}*")):
+            shutil.rmtree(folder, ignore_errors=True)
+
+    def new_path(self) -> Path:
+        """Return a free name in our folder."""
+        with self._lock:
+            if self._is_closed:
+                raise OSError(errno.EIO, "the workers of this run have ended")
+            if not self._folder.exists():
+                make_folder(self._folder)
+                self._claims.append(os.open(self._folder, os.O_RDONLY))
+                with suppress(OSError):
+                    fcntl.flock(self._claims[-1], fcntl.LOCK_SH | fcntl.LOCK_NB)
+        return self._folder / uuid.uuid4().hex
+
+    def write(self, pieces: Iterable[Sequence[Any]], data: bytes = b"") -> None:
+        """Store pieces, each given by its file's key, its offset and size, and the file's size."""
+        rest = memoryview(data)
+        for key, offset, size, total in pieces:
+            with self._lock:
+                part, rest = rest[:size], rest[size:]
+                if key not in self._partial:
+                    self._partial[key] = _Partial(self._unnamed())
+                if self._partial[key].write(offset, part) < total:
+                    continue
+                file = self._partial.pop(key).file
+            with file:
+                self.add(key, self._named(file, total))
+
+    def add(self, key: str, path: Path) -> None:
+        """Take over a whole file at a `new_path`."""
+        self.discard([key])
+        self._whole[key] = path
+
+    def has(self, key: str) -> bool:
+        """Return whether a file is whole."""
+        return os.path.lexists(self._whole.get(key, ""))
+
+    def take(self, key: str) -> Path | None:
+        """Return a whole file, which then is the caller's."""
+        return self._whole.pop(key, None) if self.has(key) else None
+
+    def discard(self, keys: Iterable[str]) -> None:
+        """Forget these files, whole or not."""
+        with self._lock:
+            for key in keys:
+                with suppress(KeyError, OSError):
+                    self._partial.pop(key).file.close()
+                with suppress(KeyError, OSError):
+                    self._whole.pop(key).unlink()
+
+    def close(self) -> None:
+        """Remove the folder."""
+        with self._lock:
+            self._is_closed = True
+            self.discard(list(self._partial))
+            shutil.rmtree(self._folder, ignore_errors=True)
+            remove_empty_folders(self._folder)
+            while self._claims:
+                os.close(self._claims.pop())
+
+    def _unnamed(self) -> IO[bytes]:
+        folder = self.new_path().parent
+        try:
+            return os.fdopen(os.open(folder, os.O_TMPFILE | os.O_RDWR, 0o600), "r+b")
+        except (OSError, AttributeError):
+            return tempfile.TemporaryFile(dir=folder)
+
+    def _named(self, file: IO[bytes], size: int) -> Path:
+        file.flush()
+        if size >= CHUNK_BYTES:
+            # Older checkpoints may be deleted next, so this one must outlast a power cut.
+            os.fdatasync(file)
+        path = self.new_path()
+        try:
+            # Python only follows this link if it is given some descriptor.
+            os.link(f"/proc/self/fd/{file.fileno()}", path, src_dir_fd=file.fileno())
+        except OSError:
+            file.seek(0)
+            with path.open("wb") as copy:
+                shutil.copyfileobj(file, copy, CHUNK_BYTES)
+        return path
+
+
+def is_abandoned(folder: Path) -> bool:
+    """Return whether no living run has locked this folder."""
+    try:
+        handle = os.open(folder, os.O_RDONLY)
+    except OSError:
+        return True
+    try:
+        fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError:
+        return False
+    finally:
+        os.close(handle)
+    return True
+
+
+def digest_of(handle: int, size: int) -> str:
+    """Return a hash of a file's first bytes."""
+    hashed = xxhash.xxh3_128()
+    for offset in range(0, size, CHUNK_BYTES):
+        hashed.update(os.pread(handle, min(CHUNK_BYTES, size - offset), offset))
+    return hashed.hexdigest()
+
+
+def digest_at(path: Path) -> str:
+    """Return a hash of a whole file; it is empty if the file cannot be read."""
+    with suppress(OSError), path.open("rb", 0) as file:
+        return digest_of(file.fileno(), os.fstat(file.fileno()).st_size)
+    return ""
+
+
+def link_or_copy(source: Path, target: Path) -> None:
+    """Give a file a second name, or copy it where the file system cannot do that."""
+    try:
+        os.link(source, target, follow_symlinks=False)
+    except OSError:
+        shutil.copy2(source, target, follow_symlinks=False)
+
+
+@contextmanager
+def beside(source: Path, target: Path) -> Iterator[Path]:
+    """Yield a hidden name next to `target`, which stands for `source` on another file system."""
+    near = target.with_name(f"{OURS}-{uuid.uuid4().hex}")
+    try:
+        if os.path.lexists(source):
+            shutil.move(source, near)
+        yield near
+    finally:
+        if os.path.lexists(near):
+            shutil.move(near, source)
+
+
+def move(source: Path, target: Path) -> None:
+    """Replace `target` at once, even if it lies on another file system."""
+    try:
+        source.replace(target)
+    except OSError as error:
+        if error.errno != errno.EXDEV:
+            raise
+        with beside(source, target) as near:
+            near.replace(target)
+
+
+def swap(ours: Path, theirs: Path) -> None:
+    """Exchange two names at once, of which either may be free. No file is ever overwritten."""
+    if not os.path.lexists(ours):
+        theirs.rename(ours)
+        return
+    flags = _EXCHANGE if os.path.lexists(theirs) else _NO_REPLACE
+    number = errno.ENOSYS
+    if hasattr(_LIBC, "renameat2"):
+        if not _LIBC.renameat2(_AT_FDCWD, bytes(ours), _AT_FDCWD, bytes(theirs), flags):
+            return
+        number = ctypes.get_errno()
+    if number not in (errno.ENOSYS, errno.EINVAL):
+        raise OSError(number, os.strerror(number), str(theirs))
+    # Network file systems lack that call.
+    old = ours.with_name(f"{ours.name}.old")
+    if flags == _EXCHANGE:
+        link_or_copy(theirs, old)
+    ours.replace(theirs)
+    if flags == _EXCHANGE:
+        old.rename(ours)

@@ -1,0 +1,105 @@
+"""Carry files between the launcher and an agent in pieces, which give way to the gradients.
+
+A few pieces are under way at once. Their size shrinks while they wait in the link's queue, and
+grows otherwise, as LEDBAT's window does (RFC 6817). So they fill an idle link, and take little of
+one that other connections keep full.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from typing import NamedTuple
+
+from arignote.ssh.rpc import Calls, text_of
+
+STALE = "it has changed meanwhile"
+_REQUESTS = 4
+_LEAST_BYTES, _FIRST_BYTES, _MOST_BYTES = 1 << 12, 1 << 16, 1 << 21
+_MOST_PIECES = 256
+_QUEUE_SECONDS = 0.02
+"""A request may take this much longer than the fastest one."""
+_URGENT_SECONDS = 0.2
+"""It may take this much longer if a worker waits for files."""
+
+
+class Piece(NamedTuple):
+    """A part of the file `key`, which has `total` bytes."""
+
+    key: str
+    offset: int
+    size: int
+    total: int
+
+
+class Carrier:
+    """Reads files with the request `read` of `source`, and stores them with `stage` of `target`.
+
+    Args:
+        count: is called with the number of bytes of each request.
+        is_urgent: returns whether somebody waits for files.
+    """
+
+    def __init__(
+        self,
+        source: Calls,
+        target: Calls,
+        count: Callable[[int], None],
+        is_urgent: Callable[[], bool] = lambda: True,
+    ) -> None:
+        self._source, self._target, self._count, self._is_urgent = source, target, count, is_urgent
+        self._size, self._fastest = _FIRST_BYTES, math.inf
+        self._lock = threading.Lock()
+
+    def carry(
+        self, parts: Iterable[Piece], is_wanted: Callable[[str], bool] = lambda _: True
+    ) -> dict[str, str]:
+        """Carry one part of each file; return the problem of each key that has not arrived."""
+        waiting, problems = deque(parts), dict[str, str]()
+
+        def work() -> None:
+            while pieces := self._cut(waiting, problems):
+                problems.update({p.key: STALE for p in pieces if not is_wanted(p.key)})
+                try:
+                    problems.update(self._request(pieces))
+                except OSError as error:
+                    problems.update({piece.key: text_of(error) for piece in pieces})
+
+        if len(waiting) <= _MOST_PIECES and sum(part.size for part in waiting) <= self._size:
+            work()
+        else:
+            with ThreadPoolExecutor(_REQUESTS) as pool:
+                for task in [pool.submit(work) for _ in range(_REQUESTS)]:
+                    task.result()
+        return problems
+
+    def _cut(self, waiting: deque[Piece], problems: dict[str, str]) -> list[Piece]:
+        pieces: list[Piece] = []
+        with self._lock:
+            room = self._size
+            while waiting and room > 0 and len(pieces) < _MOST_PIECES:
+                if (part := waiting.popleft()).key in problems:
+                    continue
+                if part.size > room:
+                    rest = part._replace(offset=part.offset + room, size=part.size - room)
+                    waiting.appendleft(rest)
+                pieces.append(part._replace(size=min(room, part.size)))
+                room -= part.size
+        return pieces
+
+    def _request(self, pieces: list[Piece]) -> dict[str, str]:
+        begun = time.monotonic()
+        problems, data = self._source.call("read", pieces=pieces)
+        self._target.call("stage", data, pieces=[p for p in pieces if p.key not in problems])
+        seconds = time.monotonic() - begun
+        self._count(len(data))
+        self._fastest = min(self._fastest, seconds)
+        if seconds > self._fastest + (_URGENT_SECONDS if self._is_urgent() else _QUEUE_SECONDS):
+            self._size = max(_LEAST_BYTES, int(0.9 * self._size))
+        elif 2 * len(data) >= self._size:
+            self._size = min(_MOST_BYTES, int(1.15 * self._size))
+        return dict(problems)

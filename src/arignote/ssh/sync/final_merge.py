@@ -1,0 +1,229 @@
+"""End a session: let the last files arrive, and put the versions that have no place aside."""
+
+from __future__ import annotations
+
+import os
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from arignote.base.errors import quantity, shorten
+from arignote.ssh.console import Console
+from arignote.ssh.disk.backups import label_of
+from arignote.ssh.disk.listing import Type, is_log, is_plain, stays_inside
+from arignote.ssh.disk.staging import digest_at
+from arignote.ssh.files import shards
+from arignote.ssh.files.pieces import STALE
+from arignote.ssh.files.refusals import rsync_command
+from arignote.ssh.hosts import Hosts
+from arignote.ssh.sync.changes import HOME, START, Change
+from arignote.ssh.sync.session import Session
+
+_LINES = {
+    "conflict": "two hosts, or a host and you, have written {}; the other version is in {}",
+    "deleted": "another host has deleted {}; your version is in {}",
+    "replaced": "the workers have ended early, and another host has overwritten {}; yours is in {}",
+    "link": "a link from another host leads out of this folder: {}; it is now in {}",
+    "orphan": "{} had not arrived when it or its folder was deleted or moved away; it is in {}",
+    "torn": "another host may not have finished writing {}; what it has written is in {}",
+}
+
+
+class FinalMerge:
+    """The last steps of a session, when no worker runs anymore.
+
+    Attributes:
+        torn: the mirrors' files that may not be whole, and so get no place in the user's folder.
+        late: the files of an earlier run whose places the user has changed since.
+    """
+
+    def __init__(self, session: Session, hosts: Hosts, console: Console) -> None:
+        self._session, self._hosts, self._console = session, hosts, console
+        self._broker, self._service = session.broker, session.service
+        self._mirrors = range(1, len(session.disks))
+        self.torn: list[Change] = []
+        self.late: list[Change] = []
+        self._kept: dict[str, set[str]] = defaultdict(set)
+        self._lacking: dict[Change, str] = {}
+        self._unheard: set[int] = set()
+
+    def hear_mirrors(self, *, has_succeeded: bool) -> None:
+        """Get the last changes of the mirrors that still answer."""
+
+        def finish(host: int) -> list[tuple[str, str]]:
+            try:
+                answer = self._session.disks[host].call("finish", has_succeeded=has_succeeded).value
+            except OSError:
+                self._unheard.add(host)
+                return []
+            self.torn += [self._broker.checked(host, fields) for fields in answer["torn"]]
+            return list(answer["outside"])
+
+        names = self._session.names
+        found = self._hosts.each(lambda link: finish(names.index(link.name, 1)), names[1:])
+        for name, files in found.items():
+            if files := [(alias, path) for alias, path in files if is_plain(path)]:
+                alias, path = files[0]
+                here = self._session.root / path
+                self._console.say(
+                    f"{name} has written {shorten([path for _, path in files])} in its own "
+                    f"{alias}, outside the copy, so that has not come back: get it with "
+                    + rsync_command(here, name, f"{alias}/{path}", is_back=True)
+                )
+
+    def run(self, *, has_succeeded: bool) -> set[str]:
+        """Return the names of the mirrors that have no only copy of a file anymore."""
+        broker, session = self._broker, self._session
+        with broker.changed:
+            broker.home.refresh()
+            for task in broker.tasks[HOME].values():
+                task.problem, task.retry_at = "", 0.0
+            arriving = [broker.heads[path] for path in broker.tasks[HOME]]
+        with self._progress(arriving), suppress(OSError):
+            self._hosts.beside(lambda: session.drain([HOME]))
+        with broker.changed:
+            session.logs.flush(is_last=True)
+            stuck = [broker.heads[path] for path in broker.tasks[HOME]]
+            losers = [loser for loser in broker.losers.values() if loser.host != HOME]
+            losers += self.late
+            broker.close("the workers of this run have ended")
+        self._hosts.beside(session.join_flows)
+        others, _ = self._hosts.beside(
+            lambda: [*filter(self._differs, [*losers, *stuck, *self.torn])]
+        )
+        with self._progress(others):
+            self._hosts.beside(lambda: self._put_aside(others))
+        self._hosts.beside(lambda: self._sort_displaced(has_succeeded))
+        returned = {host for host in self._mirrors if self._settle(host)}
+        self._note_lagging([*stuck, *(version for version in others if version in self.torn)])
+        self._tell()
+        return {session.names[host] for host in returned}
+
+    @contextmanager
+    def _progress(self, versions: Sequence[Change]) -> Iterator[None]:
+        files = [v for v in versions if v.is_file and not self._session.disks[v.host].why_closed]
+        if not files:
+            yield
+            return
+        writers = shorten(sorted({self._session.names[version.host] for version in files}))
+        title = f"fetching {quantity(len(files), 'file')} from {writers}"
+        with self._console.progress(title, sum(v.size for v in files)) as self._session.count:
+            yield
+
+    def _differs(self, version: Change) -> bool:
+        """Return whether a mirror's version is worth keeping beside that of the user's folder."""
+        with self._broker.changed:
+            shown = self._broker.home.shown(version.path)
+        if not version.entry or version.entry.type == Type.FOLDER:
+            return False
+        if not (version.is_file and shown.is_file):
+            return version.is_file or not shown.entry or shown.entry.target != version.entry.target
+        flow = self._session.requests.flows[version.host, HOME]
+        with suppress(OSError):
+            if shown.size == version.size:
+                return not flow.is_equal(version.content_id, shown.content_id, shown.size)
+        return True
+
+    def _put_aside(self, versions: Sequence[Change]) -> None:
+        contents, problems = self._service.contents, dict[str, str]()
+        files = [v for v in versions if v.is_file and v.content_id not in contents.held]
+        for host in self._mirrors:
+            own = [version for version in files if version.host == host]
+            flow = self._session.requests.flows[host, HOME]
+            problems |= flow.stage(own, lambda _: True, asks=False)
+        for version in versions:
+            assert version.entry is not None
+            try:
+                if not version.is_file:
+                    (link := contents.staging.new_path()).symlink_to(version.entry.target)
+                    self._keep(link, version)
+                elif file := contents.staging.take(version.content_id):
+                    self._keep(file, version)
+                elif held := contents.held.pop(version.content_id, None):
+                    self._keep(held[0], version)
+                # A stale version has been overwritten by its own host.
+                elif (problem := problems.get(version.content_id, "it was deleted")) != STALE:
+                    self._lacking[version] = problem
+            except OSError as error:
+                self._lacking[version] = str(error.strerror)
+        for queue in self._session.logs.waiting.values():
+            try:
+                (file := contents.staging.new_path()).write_bytes(b"".join(q.data for q in queue))
+                self._keep(file, queue[0].version)
+            except OSError as error:
+                self._lacking[queue[0].version] = str(error.strerror)
+
+    def _keep(self, file: Path, version: Change) -> None:
+        assert version.entry is not None
+        kind = "orphan" if self._broker.is_orphan(version) else "conflict"
+        if version.is_file:
+            with suppress(OSError):
+                file.chmod(version.entry.mode & 0o777)
+                os.utime(file, ns=(version.entry.mtime_ns,) * 2)
+        elif not stays_inside(version.path, version.entry.target):
+            kind = "link"
+        label = label_of(self._session.names[version.host])
+        self._service.transition.aside.keep(file, f"{label}/{version.path}")
+        # Each host's wandb links to its own logs, and each one's Hydra notes its own paths.
+        if not ((kind == "link" and is_log(version.path)) or "/.hydra/" in f"/{version.path}"):
+            self._kept["torn" if version in self.torn else kind].add(version.path)
+
+    def _sort_displaced(self, has_succeeded: bool) -> None:
+        """Keep those displaced files of the user's folder that somebody may miss."""
+        transition, root = self._service.transition, self._session.root
+        transition.release({loser.content_id for loser in self._broker.losers.values()})
+        for key, (place, old) in list(self._service.contents.held.items()):
+            if not os.path.lexists(place):
+                continue
+            if not os.path.lexists(root / old.path):
+                self._kept["deleted"].add(old.path)
+            elif (key.startswith(START) and has_succeeded) or _are_equal(place, root / old.path):
+                transition.delete_held(key)
+            elif "/.hydra/" not in f"/{old.path}":
+                self._kept["replaced" if key.startswith(START) else "conflict"].add(old.path)
+
+    def _settle(self, host: int) -> bool:
+        if host in self._unheard:
+            return False
+        lacking = [version.content_id for version in self._lacking if version.host == host]
+        with suppress(OSError):
+            self._hosts.beside(lambda: self._session.disks[host].call("settle", lacking=lacking))
+            return not lacking
+        return False
+
+    def _note_lagging(self, versions: Sequence[Change]) -> None:
+        """Note the files whose newer versions have not come, although other shards have."""
+        broker, names = self._broker, self._session.names
+        lagging = {v.path: (names[v.host], int(1e9 * v.time)) for v in versions if v.is_file}
+        # We may not even have heard of a lost host's last save.
+        silent = {p: v for p, v in broker.heads.items() if v.host in self._unheard and v.is_file}
+        saves = {
+            shards.pattern(path): (before_ns, head.entry.mtime_ns)
+            for path, before_ns in broker.overwritten.items()
+            if (head := broker.head(path)).entry and head.host not in self._unheard
+        }
+        for path, version in silent.items():
+            times = saves.get(shards.pattern(path))
+            if version.entry and times and shards.is_nearer(version.entry.mtime_ns, *times):
+                lagging.setdefault(path, (names[version.host], times[1]))
+        with suppress(OSError):
+            shards.note(self._session.root, lagging)
+
+    def _tell(self) -> None:
+        self._hosts.poll()
+        for kind, paths in self._kept.items():
+            place = os.path.relpath(self._service.transition.aside.folder, self._session.root)
+            self._console.say(_LINES[kind].format(shorten(sorted(paths)), place))
+        if self._lacking:
+            names = shorten(sorted({version.path for version in self._lacking}))
+            self._console.say(
+                f"{names} could not be fetched ({next(iter(self._lacking.values()))})"
+            )
+
+
+def _are_equal(first: Path, second: Path) -> bool:
+    if first.is_symlink() or second.is_symlink():
+        return first.is_symlink() and second.is_symlink() and first.readlink() == second.readlink()
+    is_alike = first.stat().st_size == second.stat().st_size
+    return is_alike and "" != digest_at(first) == digest_at(second)

@@ -1,0 +1,203 @@
+"""Bring the heads from one disk to another: stage their bytes, and then rename them all.
+
+Each mirror has one flow to the user's folder, and one from it. A mirror only gets what the user's
+folder already has, so losing a host never takes away a file that another one has seen.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
+from typing import Any
+
+from arignote.ssh.disk.lazy import LARGE_BYTES
+from arignote.ssh.files.pieces import STALE, Carrier, Piece
+from arignote.ssh.rpc import Calls, text_of
+from arignote.ssh.sync.broker import Broker, Task
+from arignote.ssh.sync.changes import HOME, LATER, OBSTRUCTED, OPEN, Change
+
+_SMALL_BYTES = 1 << 16
+"""Sending so many bytes is quicker than asking whether the other disk has them."""
+_RETRY_SECONDS = {LATER: 0.02, OPEN: math.inf}
+"""A disk tells us when an open file is closed. All other problems get the next time."""
+_FAILED_SECONDS = 2.0
+_MOST_PAUSE_SECONDS = 1.0
+
+_Batch = dict[str, tuple[Change, Task]]
+
+
+class Flow:
+    """Carries changes between two disks, of which one is the user's folder.
+
+    Args:
+        disks: the requests of `service.py` on each disk.
+        count: is called with the number of bytes that have travelled.
+    """
+
+    def __init__(
+        self,
+        broker: Broker,
+        disks: Sequence[Calls],
+        source: int,
+        target: int,
+        count: Callable[[int], None],
+    ) -> None:
+        self._broker, self._from, self._to = broker, source, target
+        self._source, self._target = disks[source], disks[target]
+        self._tasks = broker.tasks[target]
+        self._carrier = Carrier(self._source, self._target, count, lambda: broker.waiters > 0)
+        self._staged: set[str] = set()
+
+    def run(self) -> None:
+        """Repeat the cycle until the broker is closed."""
+        broker = self._broker
+        while batch := self._next():
+            begun = time.monotonic()
+            try:
+                self._cycle(batch)
+            except OSError as error:
+                self._finish(batch, dict.fromkeys(batch, text_of(error)))
+            if self._to != HOME:
+                # A file that changes in every step must not keep a core and the link busy.
+                pause = min(4 * (time.monotonic() - begun), _MOST_PAUSE_SECONDS)
+                with broker.changed:
+                    broker.changed.wait_for(lambda: broker.waiters or broker.why_closed, pause)
+
+    def stage(
+        self, versions: Sequence[Change], is_wanted: Callable[[str], bool], *, asks: bool = True
+    ) -> dict[str, str]:
+        """Let the target have these versions' bytes; return the problems by content id."""
+        versions = list({version.content_id: version for version in versions}.values())
+        answers: list[Any] = [None] * len(versions)
+        if asks and (self._to == HOME or sum(version.size for version in versions) > _SMALL_BYTES):
+            answers = self._target.call("offer", versions=versions).value
+        problems, parts = {}, []
+        for version, answer in zip(versions, answers, strict=True):
+            if answer == OPEN:
+                problems[version.content_id] = OPEN
+            elif answer is not True:
+                start = self._reuse(version, *answer) if answer else 0
+                if not start or start < version.size:
+                    parts.append(
+                        Piece(version.content_id, start, version.size - start, version.size)
+                    )
+        if failed := self._carrier.carry(parts, is_wanted):
+            self._target.call("unstage", keys=list(failed))
+        return problems | failed
+
+    def is_equal(self, new: str, old: str, size: int) -> bool:
+        """Return whether the source's `new` and the target's `old` begin with the same bytes."""
+        # Most files that differ do so early, which spares both disks the whole hash.
+        for length in sorted({min(size, 4 * LARGE_BYTES), size}):
+            with ThreadPoolExecutor(1) as pool:
+                theirs = pool.submit(self._source.call, "digest", content_id=new, size=length)
+                ours = self._target.call("digest", content_id=old, size=length).value
+                if not ours or ours != theirs.result().value:
+                    return False
+        return True
+
+    def _reuse(self, version: Change, old: str, size: int) -> int:
+        """Return how many bytes need not travel, because the target's old file has them."""
+        new = version.content_id
+        if not (_SMALL_BYTES < size <= version.size and self.is_equal(new, old, size)):
+            return 0
+        return size if self._target.call("reuse", old=old, new=new, total=version.size).value else 0
+
+    def _next(self) -> _Batch:
+        """Wait for tasks that are due; return none if the flow is over."""
+        broker = self._broker
+        with broker.changed:
+            while not (broker.why_closed or self._source.why_closed or self._target.why_closed):
+                ours = {path: task for path, task in self._tasks.items() if self._is_ours(path)}
+                now = time.monotonic()
+                soonest = min((task.retry_at for task in ours.values()), default=math.inf)
+                if soonest <= now:
+                    # Tasks that were put off together also return together.
+                    due = (p for p, t in ours.items() if t.retry_at <= now or t.problem == LATER)
+                    return {path: (broker.heads[path], ours[path]) for path in due}
+                broker.changed.wait(min(soonest - now, _FAILED_SECONDS))
+        return {}
+
+    def _is_ours(self, path: str) -> bool:
+        if self._to == HOME:
+            return self._broker.heads[path].host == self._from
+        return path not in self._broker.tasks[HOME]
+
+    def _is_wanted(self, content_id: str) -> bool:
+        return content_id in self._broker.paths and not self._broker.why_closed
+
+    def _cycle(self, batch: _Batch) -> None:
+        heads = [head for head, _ in batch.values()]
+        files = [head for head in heads if head.is_file and (self._to == HOME or not head.is_lazy)]
+        keys = {head.content_id for head in files}
+        if unused := self._staged - keys:
+            self._target.call("unstage", keys=list(unused))
+        self._staged = keys
+        problems = self.stage(files, self._is_wanted)
+        failed = {
+            head.path: problems[head.content_id] for head in files if head.content_id in problems
+        }
+        # The user's folder decides and changes under one lock, so its `kept` is never outdated.
+        with self._broker.changed if self._to == HOME else nullcontext():
+            done = self._rename(batch, failed)
+            arrivals = [(head, self._broker.home.scanner.get(head.path)) for head in done]
+        self._staged -= {head.content_id for head in done}
+        if self._to == HOME and arrivals:
+            self._source.call("note_arrivals", arrivals=arrivals)
+
+    def _rename(self, batch: _Batch, problems: dict[str, str]) -> list[Change]:
+        """Let the target make the changes that still hold; return those that it has made."""
+        broker = self._broker
+        with broker.changed:
+            if broker.why_closed:
+                return []
+            changes, keys = [], set()
+            for path, (head, _) in batch.items():
+                # A file that changes all the time would never arrive if only its head could.
+                now = broker.heads[path] if path in self._tasks else Change(path, host=-1)
+                holds = now is head or (now.host == head.host and now.is_file and head.is_file)
+                if not holds or (head.is_file and head.content_id in keys):
+                    problems[path] = LATER
+                elif path not in problems:
+                    changes.append(head)
+                    keys.add(head.content_id)
+            large = (why for path, why in problems.items() if batch[path][0].size >= LARGE_BYTES)
+            why = next((why for why in large if why != OPEN), "")
+            if why and self._to == HOME:
+                # Old checkpoints stay until the one that was saved before their deletion is here.
+                problems |= {head.path: why for head in changes if not head.entry}
+                changes = [head for head in changes if head.entry]
+            if self._to != HOME:
+                changes = [self._as_at_home(head) for head in changes]
+            fields: dict[str, Any] = {"seen": broker.seen[self._to], "kept": broker.kept()}
+        if changes:
+            problems |= self._target.call("apply", changes=changes, **fields).value
+        self._finish(batch, problems)
+        return [head for head in changes if head.path not in problems]
+
+    def _as_at_home(self, head: Change) -> Change:
+        """A mirror notes the entry of the user's folder, which the next start compares."""
+        home = self._broker.home
+        is_there = head.is_file and home.shown(head.path).content_id == head.content_id
+        return head._replace(entry=home.scanner.get(head.path)) if is_there else head
+
+    def _finish(self, batch: _Batch, problems: dict[str, str]) -> None:
+        with self._broker.changed:
+            now = time.monotonic()
+            for path, (_, task) in batch.items():
+                why, current = problems.get(path, ""), self._tasks.get(path)
+                if current is not task:
+                    if current and not why:
+                        current.since = task.number + 1
+                elif why == OBSTRUCTED and self._to == HOME:
+                    self._broker.give_up(path)
+                elif why in ("", OBSTRUCTED):
+                    del self._tasks[path]
+                else:
+                    # A version may only seem stale, if its folder was renamed during our read.
+                    task.problem = LATER if why == STALE and not task.problem else why
+                    task.retry_at = now + _RETRY_SECONDS.get(task.problem, _FAILED_SECONDS)
+            self._broker.changed.notify_all()

@@ -1,0 +1,242 @@
+"""Answer the workers of one disk, which ask before they use a path, and at each barrier."""
+
+from __future__ import annotations
+
+import errno
+import os
+import time
+from collections import Counter, defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from arignote.ssh.disk.lazy import LARGE_BYTES
+from arignote.ssh.disk.listing import ancestors, is_cache, is_plain
+from arignote.ssh.disk.tree import Tree, names_in
+from arignote.ssh.sync.changes import FOLDER, HOME
+from arignote.ssh.sync.listing_order import in_order
+from arignote.ssh.sync.service import Service
+
+_BURST = 32
+_SHARE = 0.01
+_IN_USE_SECONDS = 0.2
+
+
+class _Budget:
+    """A loader may miss a file for each sample, so fruitless round trips are limited.
+
+    After a burst of them, they get a small share of the time. Changes still arrive by themselves.
+    """
+
+    def __init__(self) -> None:
+        self._left, self._at, self._cost = float(_BURST), time.monotonic(), 1.0
+
+    def allows(self) -> bool:
+        now = time.monotonic()
+        self._left = min(_BURST, self._left + _SHARE * (now - self._at) / self._cost)
+        self._at = now
+        return self._left >= 1
+
+    def spend(self, seconds: float) -> None:
+        self._left, self._cost = self._left - 1, max(seconds, 1e-4)
+
+
+class ForWorkers:
+    """Each worker's thread has one here, in which `answer` runs.
+
+    Args:
+        ranks: the workers that use this disk.
+        original: the path of the user's folder.
+        orders: for the launcher's folders that have a mirror here, the launcher's trees.
+    """
+
+    def __init__(
+        self, service: Service, ranks: Sequence[int], original: str, orders: Mapping[str, Tree]
+    ) -> None:
+        self._service, self._endpoint, self._ranks = service, service.endpoint, set(ranks)
+        self._original, self._orders = original, orders
+        self._entered: Counter[int] = Counter()
+        self._budgets: dict[tuple[str, str], _Budget] = defaultdict(_Budget)
+        self._elsewhere: list[str] = []
+        """The files outside the folder that workers have written since the last barrier."""
+        self._handlers: dict[str, Callable[..., Any]] = {
+            "enter": self._enter,
+            "leave": self._leave,
+            "catch_up": self._catch_up,
+            "before_write": self._before_write,
+            "before_removal": self._before_removal,
+            "after_move": self._after_move,
+            "has_raced": self._has_raced,
+            "fetch": self._fetch,
+            "order": self._order,
+            "note_elsewhere": lambda path: self._elsewhere.append(path),
+            "note_absolute": service.absolute.note,
+        }
+
+    def answer(self, request: str, fields: dict[str, Any]) -> Any:
+        """Return the answer to a worker's request."""
+        return self._handlers[request](**fields)
+
+    def mention_elsewhere(self, below: str) -> None:
+        """Let the launcher warn of files outside the folder, below this path, that others lack."""
+        paths, self._elsewhere = self._elsewhere, []
+        if found := [path for path in paths if path.startswith(below) and Path(path).is_file()]:
+            self._ask("elsewhere", paths=found)
+
+    def _ask(self, request: str, **fields: Any) -> Any:
+        return self._service.launcher.call(request, **fields).value
+
+    def _enter(self, members: list[int], rank: int, mapped: list[str]) -> bool:
+        """Report all that was done before a barrier; return whether other disks take part."""
+        if self._ranks.issuperset(members):
+            return False
+        service, endpoint = self._service, self._endpoint
+        # The run goes on, so no worker that wrote these files was killed.
+        endpoint.watch.torn.clear()
+        for path in mapped:
+            # Only after this does the next write through the mapping renew the file's time.
+            with suppress(OSError), (endpoint.root / path).open("rb") as file:
+                os.fdatasync(file)
+        service.publish([""] if endpoint.watch.why_blind else list(endpoint.hard_linked), mapped)
+        if texts := service.open_texts():
+            service.publish((), texts)
+        with endpoint.lock:
+            service.open_at_barrier = set(endpoint.unfinished)
+            service.transition.in_use.clear()
+            self._entered[rank] += 1
+            endpoint.barriers = min(self._entered[r] for r in self._ranks.intersection(members))
+        return True
+
+    def _leave(self) -> Any:
+        self.mention_elsewhere("/")
+        return self._ask("barrier", why_blind=self._endpoint.watch.why_blind)
+
+    def _catch_up(self, path: str, how: str) -> bool:
+        """Wait for what any host has done to a path so far; return False if we have not asked.
+
+        Args:
+            how: see `Requests.catch_up`.
+        """
+        endpoint, budget = self._endpoint, self._budgets[how, path.rpartition("/")[0].split("/")[0]]
+        # A cache has no changes, but the launcher names a file that a worker misses in one.
+        may_ask = (is_plain(path) or not path or how == "reads") and budget.allows()
+        if may_ask:
+            begun = time.monotonic()
+            self._service.publish()
+            if not self._ask("catch_up", path=path, how=how):
+                budget.spend(time.monotonic() - begun)
+        if how == "reads":
+            with endpoint.lock:
+                if (version := endpoint.shown(path)).time:
+                    endpoint.read[path] = version.content_id
+        return may_ask
+
+    def _before_write(self, path: str, mode: str) -> None:
+        """Prepare for an `open` in this mode."""
+        if not is_plain(path):
+            return
+        endpoint, keeps = self._endpoint, "w" not in mode and "x" not in mode
+        with endpoint.lock:
+            endpoint.refresh()
+            old, is_unsent = endpoint.shown(path), path in endpoint.unsent
+        if is_unsent and (keeps or old.size >= LARGE_BYTES):
+            # Otherwise a checkpoint that is saved faster than it travels would never arrive.
+            self._service.publish()
+            self._ask("flush", path=path)
+        if keeps and ("+" in mode or "b" in mode):
+            self._catch_up(path, "reads" if "+" in mode else "looks")
+        if keeps:
+            self._fetch(path, waits=True)
+        with endpoint.lock:
+            endpoint.modes[path] = mode
+            if keeps:
+                endpoint.read[path] = endpoint.shown(path).content_id
+            if endpoint.tails:
+                endpoint.tails.before_write(path, mode)
+            until = time.monotonic() + _IN_USE_SECONDS
+            self._service.transition.in_use |= dict.fromkeys(ancestors(path), until)
+
+    def _before_removal(self, path: str, target: str | None) -> bool:
+        """Wait for the files that a deletion or a rename must act on.
+
+        Returns whether the worker must call `after_move`.
+
+        Args:
+            target: the new name, which is empty outside the folder; None for a deletion.
+        """
+        endpoint = self._endpoint
+        with endpoint.lock:
+            endpoint.refresh()
+            old = endpoint.shown(path)
+            if target:
+                endpoint.modes[target] = "wb"
+        is_folder = old.content_id == FOLDER
+        # A host that saves under a temporary name and then renames the file pays nothing.
+        is_shared = is_folder or old.host != endpoint.host or not old.time
+        if not is_plain(path):
+            return False
+        if is_folder and target is not None:
+            self._service.publish()
+            self._ask("catch_up", path=path, how="moves")
+        elif is_shared:
+            self._catch_up(path, "moves")
+        is_leaving = not (target and is_plain(target)) or self._is_in_cache(target)
+        if is_leaving and target is not None:
+            self._fetch(path, waits=True)
+        if is_leaving and (is_folder or old.size >= LARGE_BYTES):
+            # The newer checkpoint must be in the user's folder before an older one goes.
+            self._service.publish()
+            if endpoint.host == HOME or endpoint.unsent:
+                self._ask("flush", path=None)
+        return is_folder or path in endpoint.lazy
+
+    def _after_move(self, path: str) -> None:
+        """The next step may write to the old name on another host, which must be free by then."""
+        self._service.publish()
+        self._ask("flush", path=path)
+
+    def _has_raced(self, path: str, or_below: bool) -> bool:
+        """Return whether another host has changed a path since the last barrier, and forget that.
+
+        A script may do the same on each host, such as delete a checkpoint. That must not fail on
+        the host that comes second.
+        """
+        with self._endpoint.lock:
+            arrived = self._service.transition.arrived
+            below = [other for other in arrived if other.startswith(f"{path}/")] if or_below else []
+            barriers = [arrived.pop(other, -1) for other in (path, *below)]
+            return max(barriers) >= self._endpoint.barriers
+
+    def _fetch(self, path: str, waits: bool) -> None:
+        """Replace the placeholders at or below a path; all of them for an empty one.
+
+        Args:
+            waits: whether to wait for a file that is being written again.
+        """
+
+        def awaited() -> list[str]:
+            with self._endpoint.lock:
+                self._endpoint.refresh()
+                start = path and f"{path}/"
+                return sorted(p for p in self._endpoint.lazy if f"{p}/".startswith(start))
+
+        for lazy in awaited() if self._endpoint.lazy else ():
+            self._service.publish()
+            if problem := self._ask("fetch", path=lazy, waits=waits):
+                raise OSError(errno.EIO, f"{lazy} cannot be fetched from your folder: {problem}")
+
+    def _is_in_cache(self, path: str) -> bool:
+        return any(is_cache(self._endpoint.root / folder) for folder in ancestors(path))
+
+    def _order(self, original: str, folder: str, names: list[str]) -> list[str]:
+        is_unchanged = True
+        if original == self._original:
+            with self._endpoint.lock:
+                self._endpoint.refresh()
+                is_unchanged = folder not in self._endpoint.changed_folders
+            if is_unchanged and original not in self._orders:
+                return names
+        if is_unchanged and (packed := self._orders.get(original, {}).get(folder)):
+            return in_order(names, names_in(packed))
+        return list(self._ask("order", original=original, folder=folder, names=names))

@@ -1,0 +1,93 @@
+"""The lines about files that a run prints while its workers are running."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+from arignote.base.errors import shorten
+from arignote.ssh.connection import with_advice
+from arignote.ssh.rpc import Calls
+from arignote.ssh.sync.changes import HOME, Change
+
+MOUNTED = "other hosts mount it"
+"""The user can do nothing about this reason for a blind inotify, so it gets no line."""
+_ANNOUNCED_BYTES = 50_000_000
+
+
+class Notices:
+    """Says each thing once.
+
+    Args:
+        names: the name of each disk.
+        first: the disk of worker 0.
+
+    Attributes:
+        missed: the paths that a worker has asked for, and that stay on their hosts.
+    """
+
+    def __init__(self, names: Sequence[str], first: int, say: Callable[[str], None]) -> None:
+        self._names, self._first, self._say = names, first, say
+        self._said: set[object] = set()
+        self.missed: dict[str, None] = {}
+
+    def once(self, host: int, text: str) -> None:
+        """Say something that a host does."""
+        self._once((host, text), f"{self._names[host]} {text}")
+
+    def blind(self, host: int, advice: str) -> None:
+        """Say that inotify misses changes."""
+        if advice != MOUNTED:
+            self.once(
+                host, f"cannot watch all folders, so each barrier looks at all files: {advice}"
+            )
+
+    def blocked(self, host: int, path: str) -> None:
+        """Say that an open file keeps out another host's version."""
+        self.once(
+            host,
+            f"has {path} open for writing, and sees no other host's changes to it until it is "
+            "closed: if the workers share open files, use a shared folder",
+        )
+
+    def fetching(self, host: int, version: Change) -> None:
+        """Name a large checkpoint for which a worker waits."""
+        if version.size >= _ANNOUNCED_BYTES:
+            self.once(host, f"fetches {version.path} ({version.size / 1e6:,.0f} MB)")
+
+    def slow(self, heads: Sequence[Change]) -> None:
+        """Name the files for which workers have been waiting long."""
+        files = [head for head in heads if head.is_file and (head.host != HOME or not head.is_lazy)]
+        if not (files := sorted(files, key=lambda head: -head.size)):
+            return
+        writer, megabytes = files[0].host, sum(head.size for head in files) / 1e6
+        line = (
+            f"the workers wait for {shorten([head.path for head in files])} ({megabytes:,.1f} MB) "
+            f"from {self._names[writer]}, as on a network disk"
+        )
+        if self._first != HOME:
+            line += ": name localhost first in --hosts, so that worker 0 saves on this host"
+        self._once(("slow", writer), line)
+
+    def failed(self, host: int, path: str, problem: str) -> str:
+        """Return the error for a file that cannot reach a disk."""
+        return f"{path} cannot reach {self._names[host]}: {with_advice(problem)}"
+
+    def elsewhere(self, disks: Sequence[Calls], writer: int, paths: list[str]) -> None:
+        """Warn of files outside the folder, unless all hosts have them."""
+        for host, disk in enumerate(disks):
+            with suppress(OSError):
+                is_open = host != writer and ("elsewhere", writer) not in self._said
+                if is_open and (missing := disk.call("lacks_new", paths=paths).value):
+                    self._once(
+                        ("elsewhere", writer),
+                        f"other hosts do not see what {self._names[writer]} writes outside the "
+                        f"working folder, such as {missing[0]}: if a worker reads such a file, as "
+                        "for load_best_model_at_end, the result is wrong, so write into this "
+                        "folder",
+                    )
+
+    def _once(self, subject: object, line: str) -> None:
+        if subject not in self._said:
+            self._said.add(subject)
+            self._say(line)

@@ -1,0 +1,82 @@
+"""Decide which version of a path all hosts get. Nothing here touches a file.
+
+The *head* of a path is what one shared disk would have there. All disks move toward the heads.
+
+**Invariant: a closed version is only given up for a change whose host had that version.** Any other
+version that does not stay the head is a *loser*. Its bytes are kept until the run ends, and then
+lie in `.arignote/aside`. A loser only goes earlier if its own host writes the path again, or if the
+path is deleted, because one disk would then have neither version.
+
+So clocks may choose between two versions, but a wrong clock never destroys one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from enum import Enum, auto
+
+from arignote.ssh.sync.changes import FOLDER, Change, Move
+
+_SAME_SAVE_SECONDS = 1.0
+_SLOW_DISK_RATE = 50e6
+"""Workers that save in the same step end within that time, plus that of a disk with this rate."""
+_CLOCK_ERROR_SECONDS = 0.1
+
+
+class Outcome(Enum):
+    """What becomes of a change, given the head of its path."""
+
+    FOLLOWS = auto()
+    """It is the new head, and the old one is given up."""
+    WINS = auto()
+    """It is the new head, and the old one is a loser."""
+    LOSES = auto()
+    """The head stays. Unless the change is a removal, it is a loser."""
+
+
+def decide(head: Change, change: Change, ranks: Sequence[int]) -> Outcome:
+    """Return what becomes of `change`, where `ranks` has the lowest rank on each disk."""
+    if head.entry is None:
+        # Nothing can be lost. Whether a deletion has come after this write is up to `precedes`.
+        return Outcome.FOLLOWS
+    if head.content_id == change.content_id or (head.content_id == FOLDER and not change.entry):
+        # Both hosts have done the same, or a folder goes, which a disk only allows if it is empty.
+        return Outcome.FOLLOWS
+    if head.is_private and not head.by_worker and change.host != head.host:
+        # No other host has seen the user's secret, whatever base it names.
+        return Outcome.LOSES
+    if change.base == head.content_id and (not change.entry or is_later(change, head)):
+        # The host had the head and has replaced or removed it, just as on one disk.
+        return Outcome.FOLLOWS
+    if not change.entry:
+        # The host has removed some other version, so the invariant protects the head.
+        return Outcome.LOSES
+
+    # The writes are concurrent. On one disk chance would decide, and we choose alike in every run.
+    def priority(version: Change) -> int:
+        return ranks[version.host] if version.by_worker else -1
+
+    return Outcome.WINS if priority(change) <= priority(head) else Outcome.LOSES
+
+
+def is_later(change: Change, head: Change) -> bool:
+    """Return whether a write over the head is a later one, and no part of the same save.
+
+    If all workers save under one name, the fastest one's file reaches the others before they
+    write. Letting the slowest win would be correct too, but would send its whole file.
+    """
+    if change.host == head.host or not change.by_worker:
+        return True
+    if change.barriers > head.barriers or change.has_read_base:
+        return True
+    return change.time - head.time > _SAME_SAVE_SECONDS + change.size / _SLOW_DISK_RATE
+
+
+def precedes(version: Change, move: Move) -> bool:
+    """Return whether a rename or a deletion acts on a version that its host did not have yet.
+
+    In doubt it does not, so a later write survives. Workers do not depend on this, since they wait
+    for the files under way before they move any. A deletion makes a loser of the version: for all
+    we know, it is the second half of the user's `mv` to another disk.
+    """
+    return version.by_worker and version.time < move.time - _CLOCK_ERROR_SECONDS

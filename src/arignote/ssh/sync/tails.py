@@ -1,0 +1,114 @@
+"""In a mirror, find the new lines of logs, and of other texts to which a worker appends."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import NamedTuple
+
+from arignote.ssh.disk.listing import Entry, entry_at, is_log
+from arignote.ssh.sync.changes import Change
+
+_MOST_BYTES = 1 << 18
+_CHECKED_BYTES = 256
+
+
+class Lines(NamedTuple):
+    """The bytes that have made `version` of a log, from `offset` on."""
+
+    version: Change
+    offset: int
+    starts_anew: bool
+    """Whether the writer has emptied the file first."""
+    data: bytes
+    is_cut: bool = False
+    """Whether more lines were there than one message takes."""
+
+
+@dataclass
+class _Position:
+    offset: int = 0
+    before: bytes = b""
+    """The last bytes before the offset, which show whether the file has been rewritten."""
+    starts_anew: bool = False
+
+
+class Tails:
+    """Remembers how much of each log in `root` has been sent.
+
+    Attributes:
+        unsent: the lines that the launcher has not got yet.
+    """
+
+    def __init__(self, root: Path) -> None:
+        self._root = root
+        self._positions: dict[str, _Position] = {}
+        self.unsent: list[Lines] = []
+
+    def before_write(self, path: str, mode: str) -> None:
+        """A worker is about to open a file in this mode, and all earlier changes are recorded."""
+        if "a" in mode and ("b" not in mode or is_log(path)):
+            if not self._is_valid(path):
+                self.start_at_end(path)
+        elif "w" in mode and is_log(path):
+            self._positions[path] = _Position(starts_anew=True)
+        else:
+            self._positions.pop(path, None)
+
+    def start_at_end(self, path: str) -> None:
+        """Let only the bytes that are added from now on count as new."""
+        size = entry.size if (entry := entry_at(self._root, path)) else 0
+        self._positions[path] = _Position(size, self._before(path, size))
+
+    def after_whole(self, path: str, size: int) -> None:
+        """A file with this size has arrived or left as a whole, or has been removed."""
+        if path in self._positions:
+            self._positions[path] = _Position(size, self._before(path, size))
+
+    def follows(self, path: str, entry: Entry, *, is_new: bool) -> bool:
+        """Return whether a file's change is known to consist of new lines."""
+        if is_new and is_log(path):
+            self._positions.setdefault(path, _Position())
+        return self._is_valid(path) and (self.lags(path, entry) or not entry.size)
+
+    def lags(self, path: str, entry: Entry) -> bool:
+        """Return whether a log has bytes that were not read yet."""
+        return self._positions[path].offset < entry.size
+
+    def read(self, version: Change, *, is_open: bool) -> bool:
+        """Add some of a log's new lines to `unsent`; return whether all are there now."""
+        path, position = version.path, self._positions[version.path]
+        data = self._read(path, position.offset, min(version.size - position.offset, _MOST_BYTES))
+        is_cut = len(data) == _MOST_BYTES
+        if (is_open or is_cut) and "tfevents" not in path:
+            # Other hosts' lines must not land within one of ours, unless it has no end.
+            data = data[: data.rfind(b"\n") + 1] or (data if is_cut else b"")
+        end = position.offset + len(data)
+        if data or not version.size:
+            self.unsent.append(Lines(version, position.offset, position.starts_anew, data, is_cut))
+            self._positions[path] = _Position(end, (position.before + data)[-_CHECKED_BYTES:])
+        return end == version.size
+
+    def _is_valid(self, path: str) -> bool:
+        position = self._positions.get(path)
+        return position is not None and self._before(path, position.offset) == position.before
+
+    def _before(self, path: str, offset: int) -> bytes:
+        size = min(offset, _CHECKED_BYTES)
+        return self._read(path, offset - size, size)
+
+    def _read(self, path: str, offset: int, size: int) -> bytes:
+        with suppress(OSError), (self._root / path).open("rb") as file:
+            file.seek(offset)
+            return file.read(size)
+        return b""
+
+
+def ends_with_line(path: Path) -> bool:
+    """Return whether a file is empty, or its last line is complete."""
+    with suppress(OSError), path.open("rb") as file:
+        file.seek(max(0, file.seek(0, os.SEEK_END) - 1))
+        return file.read(1) in (b"", b"\n")
+    return False

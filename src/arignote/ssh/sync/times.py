@@ -1,0 +1,74 @@
+"""Give files and folders their times by the user's clock, on every host.
+
+Scripts find their newest checkpoint by these times, and the Trainer deletes the oldest folder.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from arignote.ssh.disk.listing import (
+    Entry,
+    Type,
+    entry_at,
+    file_time_ns,
+    has_only_folders_above,
+    parent_of,
+)
+from arignote.ssh.disk.writers import leased
+from arignote.ssh.sync.changes import FOLDER, Change
+
+_LEAST_SECONDS = 0.05
+"""A smaller difference between two clocks may be an error of our measurement."""
+
+
+class Clock:
+    """The clock of the host that has the folder `root`.
+
+    Attributes:
+        ahead_seconds: how far it is ahead of the user's.
+        begun_ns: an earlier time was not given to a file by this run.
+    """
+
+    def __init__(self, root: Path) -> None:
+        self._root = root
+        self.ahead_seconds = 0.0
+        self.begun_ns = file_time_ns()
+
+    def correct(self, path: str, entry: Entry | None) -> Entry | None:
+        """Set the time of a file or a folder if this clock has given it; return its entry."""
+        if abs(self.ahead_seconds) < _LEAST_SECONDS or not entry or entry.type == Type.LINK:
+            return entry
+        ahead_ns, age_ns = int(1e9 * self.ahead_seconds), entry.ctime_ns - entry.mtime_ns
+        # A ctime is always this clock's, so it shows whether the time is corrected or copied.
+        if entry.mtime_ns < self.begun_ns or abs(age_ns - ahead_ns) < abs(age_ns):
+            return entry
+        # Without the lease, our time could hide a new write.
+        with suppress(OSError), leased(self._root / path) as is_open:
+            if not is_open and entry_at(self._root, path) == entry:
+                os.utime(self._root / path, ns=(entry.mtime_ns - ahead_ns,) * 2)
+                now = entry_at(self._root, path)
+                return now if now and now.inode == entry.inode else entry
+        return entry
+
+
+@contextmanager
+def keeping_times(root: Path, changes: Sequence[Change]) -> Iterator[None]:
+    """Let folders get the times at which these changes were made, not those of their arrival."""
+    times: dict[str, int] = {}
+    for change in changes:
+        if (parent := parent_of(change.path)[:-1]) not in times:
+            # Python's imports notice a new module by the time of its folder, so it must differ.
+            times[parent] = entry.mtime_ns + 1000 if (entry := entry_at(root, parent)) else 0
+        if change.entry:
+            folder = change.path if change.content_id == FOLDER else parent
+            if folder == parent or not os.path.lexists(root / folder):
+                times[folder] = max(times.get(folder, 0), change.entry.mtime_ns)
+    yield
+    for folder, time_ns in times.items():
+        if folder and time_ns and has_only_folders_above(root, f"{folder}/"):
+            with suppress(OSError):
+                os.utime(root / folder, ns=(time_ns, time_ns))

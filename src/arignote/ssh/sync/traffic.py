@@ -1,0 +1,97 @@
+"""What the launcher measures beside the flows: the use of the link, its rate, and the clocks."""
+
+from __future__ import annotations
+
+import math
+import os
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+from arignote.ssh.disk.listing import Listing, parent_of
+from arignote.ssh.rpc import Calls
+from arignote.ssh.sync.broker import Broker
+
+_TICK_SECONDS = 0.25
+_BUSY_BYTES = 1 << 16
+"""If more bytes travel within a tick, the rules must not take its timings for the link's."""
+_CLOCK_SECONDS = 60.0
+_CLOCK_TRIALS = 3
+_PROBE_BYTES = 1 << 19
+_ASSUMED_RATE = 1e6
+"""We calculate with this rate until the files are large enough to deserve a probe."""
+_PROBED_FROM_BYTES = 50e6
+
+
+class Traffic:
+    """Counts the bytes of all flows.
+
+    Args:
+        agents: those of all hosts with workers.
+        lazy: the checkpoints that the user's folder has at the start.
+    """
+
+    def __init__(
+        self, broker: Broker, disks: Sequence[Calls], agents: Sequence[Calls], lazy: Listing
+    ) -> None:
+        self._broker, self._mirrors, self._agents = broker, disks[1:], agents
+        self._bytes, self._rate = 0, 0.0
+        self._round_trips = [math.inf] * len(self._mirrors)
+        sizes: Counter[str] = Counter()
+        for path, entry in lazy.items():
+            sizes[parent_of(path)] += entry.size
+        self._most_at_start = max(sizes.values(), default=0)
+
+    def count(self, size: int) -> None:
+        """Take note of bytes that have travelled."""
+        self._bytes += size
+
+    def backlog_seconds(self) -> float:
+        """Return how long all mirrors would need to fetch the largest folder of checkpoints."""
+        return len(self._mirrors) * self._backlog() / (self._rate or _ASSUMED_RATE)
+
+    def run(self) -> None:
+        """Measure until the broker is closed."""
+        clocks_at = time.monotonic()
+        while not self._broker.why_closed:
+            with suppress(OSError):
+                size, self._bytes = self._bytes, 0
+                if size >= _BUSY_BYTES:
+                    for agent in self._agents:
+                        agent.call("note_transfer")
+                elif not self._rate and self._backlog() > _PROBED_FROM_BYTES:
+                    self._rate = min(map(_rate_to, self._mirrors))
+                elif time.monotonic() >= clocks_at:
+                    clocks_at = time.monotonic() + _CLOCK_SECONDS
+                    self._compare_clocks()
+            time.sleep(_TICK_SECONDS)
+
+    def _backlog(self) -> int:
+        with self._broker.changed:
+            return max(self._most_at_start, max(self._broker.lazy_bytes.values(), default=0))
+
+    def _compare_clocks(self) -> None:
+        """Clocks drift by seconds in a day, and may be set at any time."""
+        for index, mirror in enumerate(self._mirrors):
+            ahead, seconds = clock_ahead(lambda: mirror.call("clock").value)  # noqa: B023
+            self._round_trips[index] = min(self._round_trips[index], seconds)
+            # A full link delays one direction more than the other.
+            if seconds < self._round_trips[index] + 0.02:
+                mirror.call("set_clock", seconds=ahead)
+
+
+def clock_ahead(ask: Callable[[], float]) -> tuple[float, float]:
+    """Return how far a host's clock is ahead of ours, and the round trip that has shown it."""
+    trials = []
+    for _ in range(_CLOCK_TRIALS):
+        before, theirs, after = time.time(), ask(), time.time()
+        trials.append((after - before, theirs - (before + after) / 2))
+    return min(trials)[::-1]
+
+
+def _rate_to(mirror: Calls) -> float:
+    """Return a lower bound of the link's bytes per second."""
+    data, begun = os.urandom(_PROBE_BYTES), time.monotonic()
+    mirror.call("stage", data, pieces=[])
+    return len(data) / (time.monotonic() - begun)

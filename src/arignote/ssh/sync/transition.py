@@ -1,0 +1,328 @@
+"""Make other hosts' changes on this disk, each by one rename.
+
+Any program may use the folder meanwhile, and none asks us first. So we swap the new file with the
+old one, and then examine what we have taken. If it has changed or is open, we swap it back.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import shutil
+import time
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from arignote.ssh.disk.backups import Aside, remove_empty_folders
+from arignote.ssh.disk.listing import (
+    Entry,
+    Type,
+    ancestors,
+    entry_at,
+    has_only_folders_above,
+    identity,
+    is_same,
+    stays_inside,
+)
+from arignote.ssh.disk.staging import beside, link_or_copy, swap
+from arignote.ssh.disk.writers import is_being_written
+from arignote.ssh.rpc import text_of
+from arignote.ssh.sync.changes import (
+    FOLDER,
+    HOME,
+    LATER,
+    OBSTRUCTED,
+    OPEN,
+    START,
+    Change,
+    change_in,
+)
+from arignote.ssh.sync.contents import Contents
+from arignote.ssh.sync.endpoint import Endpoint
+from arignote.ssh.sync.times import keeping_times
+from arignote.ssh.worker.placeholders import is_placeholder, name_for
+
+_QUIET_SECONDS = 0.1
+"""A new name would make `rm -r` fail, so it waits until deletions nearby have paused so long."""
+_MOST_QUIET_SECONDS = 5.0
+_RACES = (FileNotFoundError, FileExistsError, NotADirectoryError, IsADirectoryError)
+
+
+class Transition:
+    """Changes the folder of `endpoint`, and keeps displaced files below `label` in `aside`.
+
+    Attributes:
+        arrived: for each path that another host has changed, that change's count of barriers.
+        in_use: the folders into which a worker is about to write, and until when they must stay.
+    """
+
+    def __init__(self, endpoint: Endpoint, contents: Contents, aside: Aside, label: str) -> None:
+        self._endpoint, self._contents, self._root = endpoint, contents, endpoint.root
+        self.aside, self._label, self._staging = aside, label, contents.staging
+        self.arrived: dict[str, int] = {}
+        self.in_use: dict[str, float] = {}
+        self._deferred_at: dict[str, float] = {}
+
+    def apply(self, changes: Sequence[Any], seen: int, kept: Collection[str] | None) -> Any:
+        """Make these changes; return why some paths have not taken theirs.
+
+        Args:
+            seen: how many of this disk's changes the broker knew when it decided.
+            kept: the content ids whose bytes must stay somewhere; None if only placeholders go.
+        """
+        endpoint, wanted = self._endpoint, list(map(change_in, changes))
+        with endpoint.lock:
+            endpoint.refresh(change.path for change in wanted if change.content_id != FOLDER)
+            wanted = [change for change in wanted if not self._has(change)]
+            problems = {c.path: why for c in wanted if (why := self._why_not(c, seen))}
+            if any(problems.get(change.path) == LATER and change.entry for change in wanted):
+                # A marker or a deletion must not overtake the file that was written before it.
+                return {change.path: LATER for change in wanted} | problems
+            wanted = [change for change in wanted if change.path not in problems]
+            try:
+                with keeping_times(self._root, wanted):
+                    self._apply(wanted, problems, set(kept or ()))
+            finally:
+                endpoint.watch.forget_moves({change.path for change in wanted})
+            if kept is not None:
+                self.release(set(kept))
+            if endpoint.journal:
+                endpoint.journal.save()
+        return problems
+
+    def release(self, kept: Collection[str]) -> None:
+        """Delete the displaced files that nobody needs anymore."""
+        for key, (_, version) in list(self._contents.held.items()):
+            if key not in kept and not self._is_users(version):
+                self.delete_held(key)
+
+    def delete_held(self, content_id: str) -> None:
+        """Delete a displaced file."""
+        place, _ = self._contents.held.pop(content_id)
+        place.unlink(missing_ok=True)
+        remove_empty_folders(place.parent)
+
+    def make_parents(self, path: str) -> bool:
+        """Create the folders above a path; return False if a link, a file or a cache is there."""
+        if not has_only_folders_above(self._root, path):
+            return False
+        for folder in reversed(list(ancestors(path))):
+            if self._endpoint.scanner.get(folder) is None:
+                try:
+                    (self._root / folder).mkdir()
+                except FileExistsError:
+                    self._endpoint.refresh([folder])
+                    if self._endpoint.scanner.get(folder) is None:
+                        return False
+                else:
+                    entry = entry_at(self._root, folder)
+                    self._endpoint.note(Change(folder, entry, FOLDER), entry)
+        return True
+
+    def _has(self, change: Change) -> bool:
+        is_fetched = change.path in self._endpoint.lazy and not change.is_lazy
+        return self._endpoint.shown(change.path).content_id == change.content_id and not is_fetched
+
+    def _why_not(self, change: Change, seen: int) -> str:
+        endpoint, path, now = self._endpoint, change.path, time.monotonic()
+        if endpoint.is_open(path) or path in endpoint.watch.torn:
+            if path not in endpoint.watch.torn:
+                endpoint.blocked.add(path)
+            return OPEN
+        if endpoint.changed_at.get(path, 0) > seen or path in endpoint.unfinished:
+            return LATER
+        if not change.entry:
+            return LATER if self.in_use.get(path, 0) > now else ""
+        if change.entry.type == Type.LINK and not stays_inside(path, change.entry.target):
+            return OBSTRUCTED
+        deleted_at = endpoint.deleted_in.get(path.partition("/")[0], 0)
+        is_early = now - deleted_at < _QUIET_SECONDS and endpoint.scanner.get(path) is None
+        if is_early and now - self._deferred_at.setdefault(path, now) < _MOST_QUIET_SECONDS:
+            return LATER
+        return ""
+
+    def _apply(self, changes: list[Change], problems: dict[str, str], kept: set[str]) -> None:
+        versions = [change for change in changes if change.entry]
+        removals = sorted((change for change in changes if not change.entry), reverse=True)
+        files = {version.path for version in versions if version.content_id != FOLDER}
+        leaving = {self._root / change.path for change in changes}
+        # All new files are ready before an old one goes, since a rename needs its old name.
+        ready: dict[str, Path] = {}
+        try:
+            for version in versions:
+                ready[version.path] = self._prepare(version, leaving)
+        except OSError as error:
+            problems |= {change.path: _problem(error) for change in changes}
+            for version in versions[: len(ready)]:
+                self._unprepare(version, ready[version.path])
+            return
+        in_the_way = [change for change in removals if not files.isdisjoint(ancestors(change.path))]
+        folders = sorted(version for version in versions if version.content_id == FOLDER)
+        in_order = sorted((v for v in versions if v.path in files), key=lambda v: v.time)
+        for change in dict.fromkeys([*in_the_way, *folders, *in_order, *removals]):
+            try:
+                new = ready.get(change.path) or self._staging.new_path()
+                why = self._change(change, new, kept, problems)
+            except OSError as error:
+                why = _problem(error)
+            if why:
+                problems[change.path] = why
+                if change.entry:
+                    self._unprepare(change, ready[change.path])
+            if change.entry and why not in ("", OBSTRUCTED):
+                problems |= {c.path: why for c in changes if not self._has(c)}
+        for version in versions:
+            # A file that was only renamed needs no copy aside.
+            if version.path not in problems and version.content_id in self._contents.held:
+                self.delete_held(version.content_id)
+
+    def _prepare(self, version: Change, leaving: set[Path]) -> Path:
+        """Return a name in the staging folder that has the version; it is free for a folder."""
+        entry, new = version.entry, self._staging.new_path()
+        assert entry is not None
+        if entry.type == Type.LINK:
+            new.symlink_to(entry.target)
+        if entry.type != Type.FILE:
+            return new
+        if staged := self._staging.take(version.content_id):
+            new = staged
+        elif found := self._contents.find(version.content_id):
+            # Two names of one file would both change with a later write.
+            (link_or_copy if found[0] in leaving else shutil.copy2)(found[0], new)
+            leaving.discard(found[0])
+            if not is_same(entry_at(new.parent, new.name), found[1].entry):
+                new.unlink()
+                raise FileNotFoundError
+        elif version.is_lazy and (targets := self._endpoint.targets):
+            new.symlink_to(targets / name_for(entry.size, entry.mtime_ns, entry.mode))
+            return new
+        else:
+            raise FileNotFoundError
+        return new
+
+    def _unprepare(self, version: Change, new: Path) -> None:
+        """Keep bytes that have travelled for the next try."""
+        if new.is_file() and not new.is_symlink() and new.stat().st_nlink == 1:
+            self._staging.add(version.content_id, new)
+        else:
+            new.unlink(missing_ok=True)
+
+    def _change(self, change: Change, new: Path, kept: set[str], problems: dict[str, str]) -> str:
+        """Give a path the file `new`, a folder, or nothing; return why that has failed."""
+        endpoint, path, whole = self._endpoint, change.path, self._root / change.path
+        if path in problems or self._has(change):
+            return problems.get(path, "")
+        old, old_entry = endpoint.shown(path), endpoint.scanner.get(path)
+        if not (
+            self.make_parents(path) if change.entry else has_only_folders_above(self._root, path)
+        ):
+            return OBSTRUCTED
+        if old.content_id == FOLDER:
+            if not _remove_folder(whole):
+                # What the other host has not removed stays, and so does its folder.
+                below = {why for other, why in problems.items() if other.startswith(f"{path}/")}
+                return LATER if LATER in below else OBSTRUCTED
+            endpoint.note(Change(path), old_entry := None)
+        elif old_entry is None and os.path.lexists(whole):
+            endpoint.refresh([path])
+            return (
+                LATER if endpoint.scanner.get(path) or path in endpoint.unfinished else OBSTRUCTED
+            )
+        entry = change.entry if change.content_id != FOLDER else None
+        if entry and entry.type == Type.FILE:
+            entry = _with_properties(new, entry, path)
+        if entry and old_entry and entry.type == Type.FILE and entry.inode == old_entry.inode:
+            new.unlink()  # The file here has the same bytes.
+        elif entry or old_entry:
+            is_swapped, entry = _swap_checked(new, whole, old_entry, entry)
+            if not is_swapped:
+                return LATER
+            if old_entry and path not in endpoint.lazy:
+                self._hold(new, old._replace(entry=old_entry), kept)
+            new.unlink(missing_ok=True)
+        if change.content_id == FOLDER:
+            whole.mkdir(exist_ok=True)
+            entry = entry_at(self._root, path)
+        self._note(change, entry)
+        return ""
+
+    def _note(self, change: Change, entry: Entry | None) -> None:
+        endpoint, path = self._endpoint, change.path
+        now = entry_at(self._root, path)
+        # The rename has changed the ctime. Any other difference is a new change of this host.
+        entry = now if identity(now) == identity(entry) else entry
+        endpoint.note(change._replace(is_snapshot=False), entry)
+        endpoint.note_synced(change._replace(entry=entry), change.entry)
+        if endpoint.tails:
+            endpoint.tails.after_whole(path, change.size)
+        self.arrived[path] = change.barriers
+        self._deferred_at.pop(path, None)
+
+    def _hold(self, place: Path, old: Change, kept: Collection[str]) -> None:
+        is_elsewhere = self._endpoint.holding.get(old.content_id, old.path) != old.path
+        if (old.content_id in kept or self._is_users(old)) and not is_elsewhere:
+            place = self.aside.keep(place, f"{self._label}/{old.path}")
+            self._contents.held[old.content_id] = place, old
+
+    def _is_users(self, version: Change) -> bool:
+        is_older = version.content_id.startswith(START)
+        return self._endpoint.host == HOME and (is_older or not version.by_worker)
+
+
+def _with_properties(file: Path, wanted: Entry, path: str) -> Entry:
+    """Give a staged file its mode and its time, and return its entry."""
+    if not file.is_symlink():
+        # Some file systems have no modes.
+        with suppress(PermissionError):
+            file.chmod(wanted.mode & 0o777)
+        # A second name may belong to a file in use, whose new write our time would hide.
+        if file.stat().st_nlink == 1:
+            with suppress(PermissionError):
+                os.utime(file, ns=(wanted.mtime_ns, wanted.mtime_ns))
+    if (entry := entry_at(file.parent, file.name)) is None:
+        raise FileNotFoundError(path)
+    return entry
+
+
+def _swap_checked(
+    ours: Path, theirs: Path, expected: Entry | None, new: Entry | None
+) -> tuple[bool, Entry | None]:
+    """Swap two names if `theirs` is as `expected`; return whether we did, and the new entry."""
+    if new and not os.path.lexists(ours):
+        raise FileNotFoundError(ours)
+    try:
+        swap(ours, theirs)
+    except OSError as error:
+        if error.errno != errno.EXDEV or ours.parent == theirs.parent:
+            raise
+        with beside(ours, theirs) as near:
+            is_file = new is not None and new.type == Type.FILE
+            moved = entry_at(near.parent, near.name) if is_file else new
+            return _swap_checked(near, theirs, expected, moved)
+    is_open = is_being_written(ours)
+    taken = entry_at(ours.parent, ours.name)
+    if taken and expected and taken.type == expected.type == Type.LINK:
+        # A link's target has another meaning in our folder. A placeholder may be written through.
+        taken = taken._replace(target=expected.target)
+        is_open = is_placeholder(expected.target) and os.path.lexists(expected.target)
+    if is_open or identity(taken) != identity(expected):
+        swap(ours, theirs)
+        return False, None
+    return True, new
+
+
+def _remove_folder(folder: Path) -> bool:
+    """Return False if the folder is not empty, or is a mount point."""
+    try:
+        folder.rmdir()
+    except OSError as error:
+        if error.errno not in (errno.ENOTEMPTY, errno.EBUSY):
+            raise
+        return False
+    return True
+
+
+def _problem(error: OSError) -> str:
+    return LATER if isinstance(error, _RACES) else text_of(error)

@@ -1,0 +1,88 @@
+"""Ask for files on behalf of compiled code and other programs, which bypass Python's `open`."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from collections.abc import Callable
+from functools import wraps
+from typing import Any
+
+from arignote.ssh.worker.paths import paths
+from arignote.ssh.worker.replacing import imitation, replace
+
+Function = Callable[..., Any]
+_READS_NO_CHECKPOINT = re.compile(
+    r"(\S*/)?(python[\d.]*|git|nvidia-smi|rocm-smi|uname|hostname|lscpu|ldconfig|which|file|df|pip"
+    r"|(\S*-)?(gcc|g\+\+)|cc|c\+\+|clang\S*|ld|objdump|nvcc|ptxas\S*|ninja|wandb-\w+|openssl)"
+    r"( [^;&|\n]*)?"
+)
+"""Libraries start these programs by themselves. A Python has our patches."""
+
+
+def patch_programs() -> None:
+    """Fetch all checkpoints before another program starts, since it may read any."""
+    for name in ("system", "execv", "execve", "posix_spawn", "posix_spawnp"):
+        replace(os, name, lambda original: _starting(original, 0))
+    subprocess.Popen.__init__ = _starting(subprocess.Popen.__init__, 1)  # type: ignore[method-assign]
+
+
+def _starting(original: Function, position: int) -> Function:
+    @wraps(original)
+    def start(*arguments: Any, **options: Any) -> Any:
+        command = arguments[position] if len(arguments) > position else options.get("args")
+        program = command[0] if command and isinstance(command, list | tuple) else command
+        if program != sys.executable and not _READS_NO_CHECKPOINT.fullmatch(str(program)):
+            paths().agent.ask("fetch", path="", waits=False)
+        return original(*arguments, **options)
+
+    return start
+
+
+def noting_write(save: Function, name: str = "f") -> Function:
+    """Return a replacement for a compiled writer whose second argument, `name`, is the file."""
+
+    def prepared(file: Any) -> Any:
+        paths().before_write(file := paths().located(file), None, "wb")
+        return file
+
+    @wraps(save)
+    def noted(*arguments: Any, **options: Any) -> Any:
+        if name in options:
+            options[name] = prepared(options[name])
+        return save(*arguments[:1], *map(prepared, arguments[1:2]), *arguments[2:], **options)
+
+    return noted
+
+
+def patch_sqlite() -> None:
+    """SQLite would create an empty database if another host still has the file open."""
+    module: Any = sys.modules["sqlite3"]
+    original = module.connect
+
+    @wraps(original)
+    def connect(database: Any, *arguments: Any, **options: Any) -> Any:
+        database = paths().located(database)
+        for suffix in ("", "-wal") if database not in ("", ":memory:") else ():
+            paths().obtain(os.fsdecode(database) + suffix)
+        return original(database, *arguments, **options)
+
+    module.connect = module.dbapi2.connect = connect
+
+
+def patch_safetensors() -> None:
+    """Scripts read these files without asking whether they exist."""
+    module: Any = sys.modules["safetensors"]
+    original = module.safe_open
+
+    def safe_open(filename: Any, *arguments: Any, **options: Any) -> Any:
+        paths().before_read(filename := paths().located(filename))
+        if paths().placeholder_at(filename) or not os.path.exists(filename):
+            paths().obtain(filename)
+        return original(filename, *arguments, **options)
+
+    module.safe_open = imitation(original, safe_open)
+    if hasattr(module, "serialize_file"):
+        module.serialize_file = noting_write(module.serialize_file, "filename")

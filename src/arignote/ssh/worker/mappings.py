@@ -1,0 +1,38 @@
+"""Find the files that this process has mapped for writing, since inotify misses such writes."""
+
+from __future__ import annotations
+
+import os
+import posix
+import re
+
+
+class Mappings:
+    """The mappings of files below `root`."""
+
+    def __init__(self, root: str) -> None:
+        self._line = re.compile(rb" rw.s [^/\n]*" + re.escape(os.fsencode(root)) + rb"/(.*)")
+        self._pages = 0
+        self._paths: list[str] = []
+
+    def forget(self) -> None:
+        """A file has been opened that may take the place of a mapping with the same size."""
+        self._pages = 0
+
+    def paths(self) -> list[str]:
+        """Return their paths relative to `root`."""
+        # Reading all mappings takes longer than a barrier. The pages that are no private data are
+        # quick to count, and their number changes with each shared mapping.
+        numbers = _read("/proc/self/statm").split()
+        if (pages := int(numbers[0]) - int(numbers[5])) != self._pages:
+            self._pages = pages
+            self._paths = list(map(os.fsdecode, set(self._line.findall(_read("/proc/self/maps")))))
+        return self._paths
+
+
+def _read(path: str) -> bytes:
+    handle = posix.open(path, os.O_RDONLY)
+    try:
+        return b"".join(iter(lambda: os.read(handle, 1 << 16), b""))
+    finally:
+        os.close(handle)

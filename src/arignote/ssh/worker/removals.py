@@ -1,0 +1,89 @@
+"""Let a worker's deletions and renames act on all that any host has closed before them.
+
+A script may also do the same on each host. It must not fail because another host was faster.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import shutil
+import threading
+from collections.abc import Callable
+from functools import partial, wraps
+from typing import Any
+
+from arignote.ssh.worker.paths import Paths
+from arignote.ssh.worker.replacing import replace
+
+Function = Callable[..., Any]
+_in_tree = threading.local()
+
+
+def install(paths: Paths) -> None:
+    """Replace the functions for good."""
+    for name in ("remove", "unlink", "rmdir"):
+        replace(os, name, partial(_remove, paths))
+    for name in ("rename", "replace"):
+        replace(os, name, partial(_rename, paths))
+    shutil.rmtree = _rmtree(paths, shutil.rmtree)  # type: ignore[assignment]
+
+
+def _remove(paths: Paths, original: Function) -> Function:
+    def remove(path: Any, *, dir_fd: int | None = None) -> None:
+        path = paths.located(path)
+        if not getattr(_in_tree, "is_set", False):
+            _before_deletion(paths, path, dir_fd)
+        try:
+            original(path, dir_fd=dir_fd)
+        except FileNotFoundError:
+            if not paths.has_raced(path, dir_fd):
+                raise
+
+    return remove
+
+
+def _rmtree(paths: Paths, original: Function) -> Function:
+    @wraps(original)
+    def rmtree(path: Any, *arguments: Any, **options: Any) -> None:
+        path, dir_fd = paths.located(path), options.get("dir_fd")
+        _before_deletion(paths, path, dir_fd)
+        while True:
+            _in_tree.is_set = True
+            try:
+                original(path, *arguments, **options)
+                return
+            except OSError as error:
+                may_be_race = error.errno in (errno.ENOENT, errno.ENOTEMPTY)
+                if not (may_be_race and paths.has_raced(path, dir_fd, or_below=True)):
+                    raise
+            finally:
+                _in_tree.is_set = False
+            if not os.path.lexists(paths.real(path, dir_fd)):
+                return
+
+    return rmtree
+
+
+def _before_deletion(paths: Paths, path: Any, dir_fd: int | None) -> None:
+    if own := paths.within(paths.real(path, dir_fd, follows=False)):
+        paths.agent.ask("before_removal", path=own, target=None)
+
+
+def _rename(paths: Paths, original: Function) -> Function:
+    def rename(src: Any, dst: Any, **folders: int | None) -> None:
+        src, dst = paths.located(src), paths.located(dst)
+        old = paths.real(src, folders.get("src_dir_fd"), follows=False)
+        new = paths.real(dst, folders.get("dst_dir_fd"), follows=False)
+        source, target = paths.within(old), paths.within(new) or ""
+        must_wait = source and paths.agent.ask("before_removal", path=source, target=target)
+        paths.find_folder(os.path.dirname(new))
+        try:
+            original(src, dst, **folders)
+        except FileNotFoundError:
+            if not (paths.has_raced(old) and os.path.lexists(new)):
+                raise
+        if must_wait:
+            paths.agent.ask("after_move", path=source)
+
+    return rename

@@ -1,0 +1,40 @@
+"""Let the agent tell the files that a worker has closed from those that its death has closed.
+
+inotify reports both alike. But Linux closes a dead process's descriptors in the order of their
+numbers. So the worker keeps one file open with a low number, and one with a high number. All that
+is closed between those two was still open.
+"""
+
+from __future__ import annotations
+
+import atexit
+import fcntl
+import os
+import resource
+from contextlib import suppress
+
+_HIGHEST = 4095
+
+
+def open_in(folder: str) -> None:
+    """Open this process's two files in a folder that the agent watches."""
+    names = [f"{folder}/{os.getpid()}.{end}" for end in ("low", "high")]
+    low, second = (os.open(name, os.O_WRONLY | os.O_CREAT, 0o600) for name in names)
+    highest = min(_HIGHEST, resource.getrlimit(resource.RLIMIT_NOFILE)[0] - 1)
+    handles = [low, fcntl.fcntl(second, fcntl.F_DUPFD_CLOEXEC, highest)]
+    os.close(second)
+
+    def leave_to_parent() -> None:
+        names.clear()
+        while handles:
+            with suppress(OSError):
+                os.close(handles.pop())
+
+    def end_normally() -> None:
+        # inotify ignores a file without a name.
+        for name in names:
+            with suppress(OSError):
+                os.unlink(name)
+
+    os.register_at_fork(after_in_child=leave_to_parent)
+    atexit.register(end_normally)
