@@ -93,6 +93,29 @@ assert os.path.getsize("a.pt") == 0 and made.TEXT == LARGE
     run(site, script)
 
 
+def test_only_one_host_prepares_data_under_a_file_lock(site):
+    script = """
+from filelock import FileLock
+meet("ready")
+with FileLock("data.lock"):
+    if not os.path.exists("data"):
+        write("data/first", str(rank)), time.sleep(0.5), write("data/last", str(rank))
+assert open("data/first").read() == open("data/last").read()
+"""
+    assert "aside" not in run(site, script)[1]
+
+
+def test_a_text_that_was_appended_to_can_be_renamed_or_rewritten(site):
+    script = """
+for name in ("a.tmp", "b", "c") if rank else ():
+    with open(name, "a") as file:
+        file.write("line\\n")
+rank and (os.rename("a.tmp", "a"), write("b", "anew"), os.remove("c"))
+"""
+    run(site, script)
+    assert site.files() == {"a": "line\n", "b": "anew"}
+
+
 def test_the_newest_file_by_ctime_is_not_the_last_to_arrive(site):
     script = """
 for name in "123" if rank == 0 else "":

@@ -100,6 +100,20 @@ barrier()
     assert "wait for 2.pt" in site.err and "name localhost first" in site.err
 
 
+@pytest.mark.parametrize("name", ["last.pt", "temporary"])
+def test_a_save_waits_until_the_one_that_it_replaces_has_arrived(site, name):
+    (site.homes / "stalled").touch()
+    script = f"""
+for step in "12" if rank else "":
+    write({name!r}, step + LARGE), {name == "last.pt"} or os.replace({name!r}, "last.pt")
+"""
+    with running(site, script) as reach:
+        reach("transfer"), time.sleep(1)
+        assert (site.mirror() / "last.pt").read_text()[0] == "1"
+        (site.homes / "stalled").unlink()
+    assert site.files() == {"last.pt": f"2{LARGE}"}
+
+
 def test_a_loser_delays_no_barrier(site):
     (site.homes / "stalled").touch()
     script = """

@@ -53,7 +53,7 @@ class Journal:
         self._unsaved.append([kind, path, *entries])
 
     def save(self) -> None:
-        """Write the new lines. On a full disk, the next start only compares more files."""
+        """Write the new lines. On a full disk, the next start puts more files aside."""
         lines, self._unsaved = self._unsaved, []
         if not lines:
             return

@@ -18,6 +18,7 @@ import stat
 import struct
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
+from itertools import starmap
 from operator import attrgetter
 from pathlib import Path
 from typing import IO
@@ -32,6 +33,8 @@ Tree = dict[str, bytes]
 """The packed folders by their relative paths, which end with a slash. That of the top is empty."""
 MOST_HARD_LINKED = 100
 """Each barrier looks at about so many files with several names. More of them are a data set."""
+_DATA_SET_FILES = 5000
+_LINKS = attrgetter("st_nlink")
 _FIELDS = attrgetter("st_mode", "st_size", "st_mtime_ns", "st_ctime_ns", "st_ino")
 _ROW = struct.Struct("<qqqqQ")
 _NO_FILE = re.compile(rb"[^\x80-\x8f]")
@@ -103,19 +106,22 @@ class Scan:
             return [], []
         try:
             names, lstat, pack = os.listdir(handle), os.lstat, _ROW.pack  # noqa: PTH208
-            if len(names) > MOST_HARD_LINKED or len(self.hard_linked) >= MOST_HARD_LINKED:
-                # This quick way fails if a file has vanished meanwhile.
-                with suppress(OSError):
+            with suppress(OSError):
+                if len(names) > _DATA_SET_FILES:
                     return names, [pack(*_FIELDS(lstat(name, dir_fd=handle))) for name in names]
+                found = [lstat(name, dir_fd=handle) for name in names]
+                if len(self.hard_linked) < MOST_HARD_LINKED and sum(map(_LINKS, found)) > len(
+                    found
+                ):
+                    pairs = zip(names, found, strict=True)
+                    linked = [n for n, s in pairs if s.st_nlink > 1 and stat.S_ISREG(s.st_mode)]
+                    self.hard_linked.update(folder + name for name in linked[:MOST_HARD_LINKED])
+                return names, list(starmap(pack, map(_FIELDS, found)))
+            # A file has vanished meanwhile.
             rows = {}
             for name in names:
-                try:
-                    status = lstat(name, dir_fd=handle)
-                except OSError:
-                    continue
-                rows[name] = pack(*_FIELDS(status))
-                if status.st_nlink > 1 and stat.S_ISREG(status.st_mode):
-                    self.hard_linked.add(folder + name)
+                with suppress(OSError):
+                    rows[name] = pack(*_FIELDS(lstat(name, dir_fd=handle)))
             return list(rows), list(rows.values())
         finally:
             os.close(handle)

@@ -40,6 +40,16 @@ def is_being_written(path: Path) -> bool | None:
         return is_open
 
 
+def is_locked(path: Path) -> bool:
+    """Return whether a process holds an exclusive `flock` on a file."""
+    with suppress(OSError), os.fdopen(os.open(path, READ_FLAGS), "rb") as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+    return False
+
+
 def has_writer_without_append(path: Path) -> bool:
     """Return whether a process writes at its own position, and so over what others append."""
     for process in filter(str.isdigit, os.listdir("/proc")):  # noqa: PTH208

@@ -2,6 +2,7 @@
 
     ~/.cache/arignote/mirrors/NAME-1/
         lock            the agent of a run holds it
+        unfinished      exists from the workers' start until all their files have come back
         trees           the launcher's listing and the mirror's, as of the last transfer
         record.json     the paths that have changed on both sides since, and those under way
         journal         what has changed during the last start of the workers; see `disk/journal.py`
@@ -48,6 +49,8 @@ from arignote.ssh.files import caches, ctimes
 from arignote.ssh.worker.placeholders import has_placeholders, is_placeholder, name_for
 
 RECORD, _TREES = "record.json", "trees"
+UNFINISHED = "unfinished"
+_ONE_WRITE_BYTES = 4096
 
 
 class Leftover(NamedTuple):
@@ -79,6 +82,7 @@ class Mirror:
     def __init__(self, root: Path, folder: str, run: str) -> None:
         self.root, self._run = root, run
         self.awaited, self.held = root / "awaited", root / "held"
+        self.unfinished = root / UNFINISHED
         self.targets = self.awaited / "targets"
         self.lazy: set[str] = set()
         self.work = self.root / "work" / folder
@@ -132,6 +136,9 @@ class Mirror:
                 continue
             written = journal.written.get(path, UNKNOWN)
             state = "closed" if is_same(written, entry) else "unknown" if written else "open"
+            # Earlier releases noted a file only at a barrier. Otherwise the agent has missed it.
+            if state == "unknown" and self.unfinished.exists() and entry.size > _ONE_WRITE_BYTES:
+                state = "open"
             known = (
                 folder
                 for folder in ancestors(path)

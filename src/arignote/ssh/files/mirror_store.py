@@ -12,7 +12,7 @@ from pathlib import Path
 
 from arignote.base.errors import UserError
 from arignote.ssh.channel import SILENT_SECONDS
-from arignote.ssh.files.mirror import RECORD, Mirror
+from arignote.ssh.files.mirror import RECORD, UNFINISHED, Mirror
 
 _LOCK_SECONDS = 3 * SILENT_SECONDS
 _UNUSED_SECONDS = 30 * 86400
@@ -29,7 +29,11 @@ def open_mirror(name: str, folder: str, run: str, number: int | None) -> tuple[i
     mirrors = (cache / "arignote" / "mirrors").resolve()
     mirrors.mkdir(mode=0o700, parents=True, exist_ok=True)
     if number is None:
-        number = next(n for n in itertools.count(1) if _lock(mirrors / f"{name}-{n}", 0))
+        # A mirror in which a run was interrupted comes first, so that its files come back.
+        marks = mirrors.glob(f"{name}-*[0-9]/{UNFINISHED}")
+        first = sorted(int(mark.parent.name.rpartition("-")[2]) for mark in marks)
+        numbers = itertools.chain(first, itertools.count(1))
+        number = next(n for n in numbers if _lock(mirrors / f"{name}-{n}", 0))
     # This run's last agent may not have noticed yet that its connection is gone.
     elif not _lock(mirrors / f"{name}-{number}", _LOCK_SECONDS):
         raise UserError(f"another run has taken {mirrors}/{name}-{number}: start again")

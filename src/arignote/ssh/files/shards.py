@@ -10,7 +10,7 @@ from __future__ import annotations
 import glob
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -24,9 +24,16 @@ _DIGITS = re.compile(r"\d+")
 _TEXTS = (".log", ".txt", ".csv", ".tsv", ".jsonl", ".out")
 
 
-def pattern(path: str) -> str:
+def _pattern(path: str) -> str:
     """Return what the paths of all shards of a checkpoint have in common."""
     return _DIGITS.sub("*", glob.escape(path))
+
+
+def of_other_ranks(path: str, own: Collection[int], others: Collection[int]) -> Iterator[str]:
+    """Yield the paths in which one of the `others` stands for one of the `own` ranks."""
+    for number in _DIGITS.finditer(path):
+        for rank in others if int(number[0]) in own else ():
+            yield f"{path[: number.start()]}{rank:0{len(number[0])}}{path[number.end() :]}"
 
 
 def is_nearer(time_ns: int, first_ns: int, second_ns: int) -> bool:
@@ -42,10 +49,10 @@ def note(root: Path, lagging: Mapping[str, tuple[str, int]]) -> None:
     """
     found = {}
     for path, (host, new_ns) in lagging.items():
-        if path.endswith(_TEXTS) or (old := entry_at(root, path)) is None:
+        if path.endswith(_TEXTS) or not (old := entry_at(root, path)) or old.mtime_ns >= new_ns:
             continue
-        for other in glob.iglob(pattern(path), root_dir=root):  # noqa: PTH207
-            entry = entry_at(root, other) if pattern(other) == pattern(path) else None
+        for other in glob.iglob(_pattern(path), root_dir=root):  # noqa: PTH207
+            entry = entry_at(root, other) if _pattern(other) == _pattern(path) else None
             if entry and is_nearer(entry.mtime_ns, new_ns, old.mtime_ns):
                 found[path] = [old.mtime_ns, host, other]
     if found:

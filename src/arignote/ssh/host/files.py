@@ -93,7 +93,11 @@ class Files:
         if request == "finish" and self._workers:
             # Nobody would look for a result beside the mirror.
             self._workers.mention_elsewhere(f"{service.endpoint.root.parent}/")
-        return service.handlers[request](**fields)
+        answer = service.handlers[request](**fields)
+        if request == "settle" and not fields["lacking"]:
+            for mirror in self.mirrors.values():
+                mirror.unfinished.unlink(missing_ok=True)
+        return answer
 
     def _answer_worker(self, request: str, fields: dict[str, Any]) -> Any:
         if self._workers is None:
@@ -132,6 +136,7 @@ class Files:
         sentinels, watch = mirror.awaited / "sentinels", Writes(mirror.work)
         for folder in (mirror.targets, sentinels):
             folder.mkdir(parents=True, exist_ok=True)
+        mirror.unfinished.touch()
         for path in (f"{sentinels}/", f"{mirror.targets}/", *mirror.ours):
             watch.follow(path)
         service = self._begin(mirror, Scanner(watch, mirror.ours), host, ahead)

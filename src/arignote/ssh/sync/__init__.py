@@ -12,5 +12,7 @@ Both ends run a `service.py` on an `endpoint.py`. One cycle moves every change, 
 
 The cycle runs all the time, and barriers only wait for it (`requests.py`). `session.py` sets it
 up: for the workers, and before them for what a killed run has left. `final_merge.py` ends it.
-The one exception is `logs.py`, whose lines are appended in place.
+
+Open files are the exception. `logs.py` appends new lines in place, and a barrier takes snapshots of
+mappings and of texts that end with a whole line.
 """

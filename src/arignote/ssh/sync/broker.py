@@ -45,7 +45,6 @@ class Broker:
         seen: for each disk, how many of its changes we know.
         losers: the versions that go aside in the end, by their disks and paths.
         paths: the latest path of each content id.
-        overwritten: for each path, the time of the file before its head.
         lazy_bytes: for each folder, the size of the checkpoints that the run has saved in it.
         waiters: how many requests of workers are waiting for files.
     """
@@ -58,7 +57,6 @@ class Broker:
         self.seen = [0] * len(ranks)
         self.losers: dict[tuple[int, str], Change] = {}
         self.paths: dict[str, str] = {}
-        self.overwritten: dict[str, int] = {}
         self.lazy_bytes: Counter[str] = Counter()
         self.numbers = itertools.count(1)
         self.waiters = 0
@@ -99,8 +97,6 @@ class Broker:
             self.lazy_bytes[parent_of(head.path)] -= old.size if old.is_lazy and old.time else 0
             if self.paths.get(old.content_id) == head.path:
                 del self.paths[old.content_id]
-            if old.entry and old.is_file and head.is_file:
-                self.overwritten[head.path] = old.entry.mtime_ns
         self.heads[head.path], self.paths[head.content_id] = head, head.path
         for host, tasks in enumerate(self.tasks):
             if host in holders:
@@ -147,7 +143,7 @@ class Broker:
     def _decide(self, change: Change, *, is_there: bool = True, since: int | None = None) -> None:
         """Apply `reconcile.decide`. Unless it `is_there`, even its own disk lacks the change."""
         path, host = change.path, change.host
-        if is_there and (move := self._move_after(change)):
+        if is_there and host != HOME and (move := self._move_after(change)):
             self.assign(host, path)
             self._redirect(change, move)
             return
@@ -178,9 +174,17 @@ class Broker:
         if not (fresh := {move.source: (host, move) for move in moves}):
             return
         oldest = time.time() - _REMEMBERED_SECONDS
-        self._moves = {p: item for p, item in self._moves.items() if item[1].time > oldest} | fresh
-        for path, task in list(self.tasks[host].items()):
-            head = self.heads[path]
+        for source in fresh:
+            self._moves.pop(source, None)
+        self._moves |= fresh
+        for source in [
+            *itertools.takewhile(lambda p: self._moves[p][1].time < oldest, self._moves)
+        ]:
+            del self._moves[source]
+        tasks = self.tasks[host]
+        has_folder = any(move.is_folder for _, move in fresh.values())
+        for path in filter(tasks.__contains__, list(tasks if has_folder else fresh)):
+            head, task = self.heads[path], tasks[path]
             if (move := self._move_after(head)) and fresh.get(move.source) == (host, move):
                 if move.target and path not in self.tasks[HOME]:
                     # The bytes are at home, so both names change in one cycle of the mover's flow.

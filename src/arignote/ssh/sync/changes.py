@@ -59,6 +59,7 @@ class Move(NamedTuple):
     source: str
     target: str
     time: float
+    is_folder: bool
 
 
 def change_in(fields: Sequence[Any]) -> Change:

@@ -46,6 +46,7 @@ class Endpoint:
         hard_linked: files that may be written under another name, for which inotify has no event.
         modes: how a worker has last opened each file for writing.
         read: the content id that a worker has last read at each path.
+        overwritten: for each path, the time of the file before the present one.
         deleted_in: for each folder, the time of the last deletion anywhere below it.
         on_news: is called as soon as `take_news` has something.
     """
@@ -73,6 +74,7 @@ class Endpoint:
         self.hard_linked: set[str] = set()
         self.modes: dict[str, str] = {}
         self.read: dict[str, str] = {}
+        self.overwritten: dict[str, int] = {}
         self.deleted_in: dict[str, float] = {}
         self.on_news: Callable[[], None] = lambda: None
         self._shown: dict[str, Change] = {}
@@ -90,6 +92,12 @@ class Endpoint:
             size, mtime_ns, mode = properties_in(entry.target)
             return Change(path, Entry(Type.FILE, mtime_ns, size, mode), START + path, is_lazy=True)
         return self._described(path, entry, START + path)
+
+    def current(self, path: str) -> Change:
+        """Like `shown`, but up to date. A `refresh` for each new file would slow a worker down."""
+        if self.watch.may_concern(path) or path in self.unfinished or path in self.lazy:
+            self.refresh([path] if self.watch.why_blind else [])
+        return self.shown(path)
 
     def is_open(self, path: str) -> bool:
         """Return whether a process is writing a file now."""
@@ -138,6 +146,8 @@ class Endpoint:
             del self.holding[old.content_id]
         if not (entry and self.scanner.get(path)) or version.host != self.host:
             self.changed_folders.add(parent_of(path))
+        if (before := self.scanner.get(path)) and before.type == Type.FILE and version.is_file:
+            self.overwritten[path] = before.mtime_ns
         self._shown[path] = version
         self.scanner.set(path, entry)
         self.unsent.pop(path, None)
@@ -167,7 +177,7 @@ class Endpoint:
         self, path: str, entry: Entry | None, source: Change | None, *, may_be_open: bool
     ) -> None:
         """Record one difference; `source` is the version that was renamed to this path."""
-        change = Change(path)
+        change = Change(path, is_private=entry is None and self.shown(path).is_private)
         if entry and source and source.is_file:
             is_real = entry.type == Type.FILE
             change = self._described(path, entry, source.content_id) if is_real else source
@@ -193,6 +203,8 @@ class Endpoint:
         self.note(change, entry)
         if self.tails:
             self.tails.after_whole(path, change.size)
+            # The lines would reach the broker after this change, which has them or replaces them.
+            change = change._replace(base=self.tails.withdraw(path, change.base))
         if earlier := self._changes.pop(path, None):
             # The broker never hears of the version between the two.
             change = change._replace(base=earlier.base, has_read_base=earlier.has_read_base)

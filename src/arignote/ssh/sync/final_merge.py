@@ -28,6 +28,7 @@ _LINES = {
     "orphan": "{} had not arrived when it or its folder was deleted or moved away; it is in {}",
     "torn": "another host may not have finished writing {}; what it has written is in {}",
 }
+_ONE_SAVE_NS = 30 * 10**9
 
 
 class FinalMerge:
@@ -96,7 +97,7 @@ class FinalMerge:
             self._hosts.beside(lambda: self._put_aside(others))
         self._hosts.beside(lambda: self._sort_displaced(has_succeeded))
         returned = {host for host in self._mirrors if self._settle(host)}
-        self._note_lagging([*stuck, *(version for version in others if version in self.torn)])
+        self._note_lagging([*stuck, *set(others).intersection([*self.torn, *self.late])])
         self._tell()
         return {session.names[host] for host in returned}
 
@@ -197,16 +198,20 @@ class FinalMerge:
         broker, names = self._broker, self._session.names
         lagging = {v.path: (names[v.host], int(1e9 * v.time)) for v in versions if v.is_file}
         # We may not even have heard of a lost host's last save.
-        silent = {p: v for p, v in broker.heads.items() if v.host in self._unheard and v.is_file}
-        saves = {
-            shards.pattern(path): (before_ns, head.entry.mtime_ns)
-            for path, before_ns in broker.overwritten.items()
-            if (head := broker.head(path)).entry and head.host not in self._unheard
-        }
-        for path, version in silent.items():
-            times = saves.get(shards.pattern(path))
-            if version.entry and times and shards.is_nearer(version.entry.mtime_ns, *times):
-                lagging.setdefault(path, (names[version.host], times[1]))
+        for path, before_ns in broker.home.overwritten.items() if self._unheard else ():
+            new = broker.home.shown(path)
+            for host in self._unheard - {new.host}:
+                ranks = self._session.ranks[names[new.host]], self._session.ranks[names[host]]
+                for old in map(broker.home.shown, shards.of_other_ranks(path, *ranks)):
+                    if not (old.entry and new.entry):
+                        continue
+                    # Of an earlier run's files, we only know that shards are saved together.
+                    gap_ns = abs(old.entry.mtime_ns - before_ns)
+                    is_its = old.host == host or (not old.time and gap_ns < _ONE_SAVE_NS)
+                    if is_its and shards.is_nearer(
+                        old.entry.mtime_ns, before_ns, new.entry.mtime_ns
+                    ):
+                        lagging.setdefault(old.path, (names[host], new.entry.mtime_ns))
         with suppress(OSError):
             shards.note(self._session.root, lagging)
 

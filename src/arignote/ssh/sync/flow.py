@@ -123,7 +123,8 @@ class Flow:
 
     def _is_ours(self, path: str) -> bool:
         if self._to == HOME:
-            return self._broker.heads[path].host == self._from
+            # Each task needs a flow, even if its bytes are at home already.
+            return max(self._broker.heads[path].host, HOME + 1) == self._from
         return path not in self._broker.tasks[HOME]
 
     def _is_wanted(self, content_id: str) -> bool:
@@ -164,12 +165,9 @@ class Flow:
                 elif path not in problems:
                     changes.append(head)
                     keys.add(head.content_id)
-            large = (why for path, why in problems.items() if batch[path][0].size >= LARGE_BYTES)
-            why = next((why for why in large if why != OPEN), "")
-            if why and self._to == HOME:
-                # Old checkpoints stay until the one that was saved before their deletion is here.
-                problems |= {head.path: why for head in changes if not head.entry}
-                changes = [head for head in changes if head.entry]
+            if self._to == HOME:
+                problems |= _held_back(changes, {batch[p][0]: why for p, why in problems.items()})
+                changes = [head for head in changes if head.path not in problems]
             if self._to != HOME:
                 changes = [self._as_at_home(head) for head in changes]
             fields: dict[str, Any] = {"seen": broker.seen[self._to], "kept": broker.kept()}
@@ -201,3 +199,16 @@ class Flow:
                     task.problem = LATER if why == STALE and not task.problem else why
                     task.retry_at = now + _RETRY_SECONDS.get(task.problem, _FAILED_SECONDS)
             self._broker.changed.notify_all()
+
+
+def _held_back(changes: Sequence[Change], failed: dict[Change, str]) -> dict[str, str]:
+    """Return the changes that share the problem of a large file which has not arrived.
+
+    Older checkpoints stay until it is here. After an error, so does a marker that names it.
+    """
+    large = [head for head, why in failed.items() if head.size >= LARGE_BYTES and why != OPEN]
+    if not large:
+        return {}
+    first = min(large, key=lambda head: head.time)
+    after = math.inf if failed[first] in (LATER, STALE) else first.time
+    return {head.path: failed[first] for head in changes if not head.entry or head.time >= after}

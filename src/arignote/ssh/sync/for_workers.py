@@ -66,7 +66,10 @@ class ForWorkers:
             "catch_up": self._catch_up,
             "before_write": self._before_write,
             "before_removal": self._before_removal,
-            "after_move": self._after_move,
+            # The next step may write to the old name on another host, which must be free by then.
+            "after_move": self._flush,
+            "lock": lambda path: self._ask("lock", path=path),
+            "backlog": self._backlog,
             "has_raced": self._has_raced,
             "fetch": self._fetch,
             "order": self._order,
@@ -112,19 +115,24 @@ class ForWorkers:
         self.mention_elsewhere("/")
         return self._ask("barrier", why_blind=self._endpoint.watch.why_blind)
 
-    def _catch_up(self, path: str, how: str) -> bool:
+    def _backlog(self) -> Any:
+        self._service.publish()
+        return self._ask("backlog")
+
+    def _catch_up(self, path: str, how: str, insists: bool = False) -> bool:
         """Wait for what any host has done to a path so far; return False if we have not asked.
 
         Args:
             how: see `Requests.catch_up`.
+            insists: whether to ask even if the budget is spent.
         """
         endpoint, budget = self._endpoint, self._budgets[how, path.rpartition("/")[0].split("/")[0]]
         # A cache has no changes, but the launcher names a file that a worker misses in one.
-        may_ask = (is_plain(path) or not path or how == "reads") and budget.allows()
+        may_ask = (is_plain(path) or not path or how == "reads") and (insists or budget.allows())
         if may_ask:
             begun = time.monotonic()
             self._service.publish()
-            if not self._ask("catch_up", path=path, how=how):
+            if not (self._ask("catch_up", path=path, how=how) or insists):
                 budget.spend(time.monotonic() - begun)
         if how == "reads":
             with endpoint.lock:
@@ -138,15 +146,13 @@ class ForWorkers:
             return
         endpoint, keeps = self._endpoint, "w" not in mode and "x" not in mode
         with endpoint.lock:
-            endpoint.refresh()
-            old, is_unsent = endpoint.shown(path), path in endpoint.unsent
+            old, is_unsent = endpoint.current(path), path in endpoint.unsent
         if is_unsent and (keeps or old.size >= LARGE_BYTES):
             # Otherwise a checkpoint that is saved faster than it travels would never arrive.
-            self._service.publish()
-            self._ask("flush", path=path)
+            self._flush(path)
         if keeps and ("+" in mode or "b" in mode):
             self._catch_up(path, "reads" if "+" in mode else "looks")
-        if keeps:
+        if keeps and path in endpoint.lazy:
             self._fetch(path, waits=True)
         with endpoint.lock:
             endpoint.modes[path] = mode
@@ -166,20 +172,22 @@ class ForWorkers:
             target: the new name, which is empty outside the folder; None for a deletion.
         """
         endpoint = self._endpoint
-        with endpoint.lock:
-            endpoint.refresh()
-            old = endpoint.shown(path)
-            if target:
-                endpoint.modes[target] = "wb"
-        is_folder = old.content_id == FOLDER
-        # A host that saves under a temporary name and then renames the file pays nothing.
-        is_shared = is_folder or old.host != endpoint.host or not old.time
         if not is_plain(path):
             return False
-        if is_folder and target is not None:
-            self._service.publish()
-            self._ask("catch_up", path=path, how="moves")
-        elif is_shared:
+        with endpoint.lock:
+            # A host that saves under a temporary name and then renames the file pays nothing.
+            is_temporary = endpoint.modes.pop(path, "")[:1] in ("w", "x") and target
+            is_known = is_temporary and path not in endpoint.lazy
+            old = endpoint.shown(path) if is_known else endpoint.current(path)
+            replaced = endpoint.current(target) if target else old
+            if target:
+                endpoint.modes[target] = "b"
+        is_folder = old.content_id == FOLDER
+        if target in endpoint.unsent and replaced.size >= LARGE_BYTES:
+            self._flush(target)
+        if is_folder:
+            self._catch_up(path, "moves", insists=True)
+        elif not is_temporary and (old.host != endpoint.host or not old.time):
             self._catch_up(path, "moves")
         is_leaving = not (target and is_plain(target)) or self._is_in_cache(target)
         if is_leaving and target is not None:
@@ -191,8 +199,7 @@ class ForWorkers:
                 self._ask("flush", path=None)
         return is_folder or path in endpoint.lazy
 
-    def _after_move(self, path: str) -> None:
-        """The next step may write to the old name on another host, which must be free by then."""
+    def _flush(self, path: str | None) -> None:
         self._service.publish()
         self._ask("flush", path=path)
 
@@ -218,6 +225,8 @@ class ForWorkers:
         def awaited() -> list[str]:
             with self._endpoint.lock:
                 self._endpoint.refresh()
+                if path in self._endpoint.lazy:
+                    return [path]
                 start = path and f"{path}/"
                 return sorted(p for p in self._endpoint.lazy if f"{p}/".startswith(start))
 

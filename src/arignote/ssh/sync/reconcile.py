@@ -75,8 +75,8 @@ def is_later(change: Change, head: Change) -> bool:
 def precedes(version: Change, move: Move) -> bool:
     """Return whether a rename or a deletion acts on a version that its host did not have yet.
 
-    In doubt it does not, so a later write survives. Workers do not depend on this, since they wait
-    for the files under way before they move any. A deletion makes a loser of the version: for all
+    In doubt it does not, so a later write survives. A worker first waits for the files under way,
+    so this is for the user and other programs. A deletion makes a loser of the version: for all
     we know, it is the second half of the user's `mv` to another disk.
     """
     return version.by_worker and version.time < move.time - _CLOCK_ERROR_SECONDS

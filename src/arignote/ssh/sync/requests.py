@@ -27,7 +27,8 @@ from arignote.ssh.sync.logs import Logs
 from arignote.ssh.sync.notices import Notices
 from arignote.ssh.sync.tails import Lines
 
-_LONG_SECONDS = 5.0
+_LONG_SECONDS, _LOCKED_SECONDS = 5.0, 60.0
+_MOST_NAMED = 1000
 _STUCK_SECONDS = 300.0
 """We wait so long for a file that is being written again, or for a disk that puts a change off."""
 
@@ -47,16 +48,20 @@ class Requests:
         self.flows: dict[tuple[int, int], Flow] = {}
         self.backlog_seconds: Callable[[], float] = float
         self._fetching: dict[tuple[int, str], threading.Lock] = defaultdict(threading.Lock)
+        self._owners: dict[str, tuple[int, float]] = {}
+        """For each lock file, the disk on which it was last taken, and when."""
+        self._locking = threading.Lock()
 
     def handlers(self, host: int) -> dict[str, Callable[..., Any]]:
         """Return the requests that a disk can make."""
-        methods = self.publish, self.barrier, self.catch_up, self.flush, self.fetch
-        return {method.__name__: partial(method, host) for method in methods}
+        methods = self.publish, self.barrier, self.catch_up, self.flush, self.fetch, self.lock
+        own = {method.__name__: partial(method, host) for method in methods}
+        return {**own, "backlog": lambda: self.backlog_seconds()}
 
     def publish(
         self, host: int, news: Mapping[str, Any], count: int, lines: list[Any], data: bytes = b""
-    ) -> None:
-        """Take a mirror's changes, and the new lines of its logs."""
+    ) -> list[str]:
+        """Take a mirror's changes and its logs' new lines; return the logs whose lines wait."""
         broker = self._broker
         with broker.changed:
             if broker.why_closed:
@@ -70,6 +75,7 @@ class Requests:
                 )
                 data = data[size:]
             broker.seen[host] = count
+            return list(self._logs.waiting)
 
     def barrier(self, host: int, why_blind: str) -> float:
         """Wait until all disks have all changes so far; return the `backlog_seconds`.
@@ -125,6 +131,19 @@ class Requests:
             self.wait([HOME], lambda _: True)
         else:
             self.wait(range(len(self.disks)), lambda other: f"{other}/".startswith(f"{path}/"))
+
+    def lock(self, host: int, path: str) -> bool:
+        """A worker has locked its copy of a file; return False if another host holds that lock."""
+        with self._locking:
+            owner, since = self._owners.get(path, (host, 0.0))
+            if owner != host and is_plain(path) and self._holds(owner, path):
+                if time.monotonic() - since > _LOCKED_SECONDS:
+                    self._notices.once(host, f"waits for another host to unlock {path}")
+                return False
+            self._owners[path] = host, time.monotonic()
+        if owner != host:
+            self.catch_up(host, "", "moves")
+        return True
 
     def fetch(self, host: int, path: str, waits: bool) -> str:
         """Replace a mirror's placeholder by the file in the user's folder; return any problem."""
@@ -183,6 +202,11 @@ class Requests:
                     limit = limit if self._logs.waiting else next(broker.numbers)
         return has_waited
 
+    def _holds(self, host: int, path: str) -> bool:
+        with suppress(OSError):
+            return bool(self.disks[host].call("is_locked", path=path).value)
+        return True  # That host is lost, so the launcher is about to end the workers.
+
     def _pending(
         self, hosts: Collection[int], matters: Callable[[str], bool], limit: int
     ) -> Sequence[tuple[int, str, Task]]:
@@ -197,7 +221,9 @@ class Requests:
                 is_lost = self.disks[disk].why_closed or self.disks[writer].why_closed
                 if task.problem in ("", LATER) or is_lost:
                     found.append((disk, path, task))
-                elif task.problem == OPEN and not is_log(path):
+                    if len(found) == _MOST_NAMED:
+                        return found
+                elif task.problem == OPEN and not (is_log(path) or path.endswith(".lock")):
                     self._notices.blocked(disk, path)
                 elif task.problem not in (OPEN, STALE):
                     raise OSError(errno.EIO, self._notices.failed(disk, path, task.problem))

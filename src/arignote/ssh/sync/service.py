@@ -13,6 +13,7 @@ from typing import Any
 from arignote.ssh.disk.backups import Aside
 from arignote.ssh.disk.listing import Entry, entry_at, is_log
 from arignote.ssh.disk.staging import Staging
+from arignote.ssh.disk.writers import is_locked
 from arignote.ssh.rpc import Calls
 from arignote.ssh.sync.absolute_writes import AbsoluteWrites
 from arignote.ssh.sync.changes import LATER, Change, change_in
@@ -23,7 +24,7 @@ from arignote.ssh.sync.transition import Transition
 
 REQUESTS = (
     *("read", "digest", "offer", "reuse", "stage", "unstage", "apply", "note_arrivals"),
-    *("look", "set_clock", "finish", "settle", "deliver", "lacks_new"),
+    *("look", "set_clock", "finish", "settle", "deliver", "lacks_new", "is_locked"),
 )
 """The names in `Service.handlers`."""
 _IDLE_SECONDS = 0.5
@@ -46,6 +47,8 @@ class Service:
         self.transition = Transition(endpoint, self.contents, aside, label)
         self.absolute = AbsoluteWrites(endpoint.root, staging)
         self.open_at_barrier: set[str] = set()
+        self._unwritten: dict[str, Change] = {}
+        """The logs with lines that are only in the launcher's memory."""
         self._publishing = threading.Lock()
         self._is_over = threading.Event()
         self.handlers: dict[str, Callable[..., Any]] = {
@@ -59,6 +62,7 @@ class Service:
             "note_arrivals": self._note_arrivals,
             "deliver": self._deliver,
             "lacks_new": self._lacks_new,
+            "is_locked": lambda path: is_locked(endpoint.root / path),
             "look": self.look,
             "set_clock": lambda seconds: setattr(endpoint.clock, "ahead_seconds", seconds),
             "finish": self._finish,
@@ -93,12 +97,18 @@ class Service:
                     return
                 lines = [(*some[:3], len(some.data)) for some in unsent]
                 data = b"".join(some.data for some in unsent)
-                self.launcher.call("publish", data, news=news, count=count, lines=lines)
+                waiting, _ = self.launcher.call(
+                    "publish", data, news=news, count=count, lines=lines
+                )
                 has_more, also = any(some.is_cut for some in unsent), ()
                 with endpoint.lock:
                     for some in unsent:
-                        if some.offset + len(some.data) == some.version.size:
-                            endpoint.note_synced(some.version)
+                        self._unwritten[path := some.version.path] = some.version
+                        if (
+                            path not in waiting
+                            and some.offset + len(some.data) == some.version.size
+                        ):
+                            endpoint.note_synced(self._unwritten.pop(path))
 
     def look(self, path: str, reads: bool) -> bool:
         """Publish, since a worker needs a path; return whether this disk has anything there.
@@ -170,7 +180,9 @@ class Service:
         self.publish([""])
         with endpoint.lock:
             whole = [path for path in endpoint.unfinished if has_succeeded or is_log(path)]
-        self.publish((), {*whole, *self.open_texts()})
+            # A table that has grown from barrier to barrier is as whole as it ever was.
+            whole += [path for path in self.open_texts() if endpoint.shown(path).is_snapshot]
+        self.publish((), set(whole))
         with endpoint.lock:
             entries = {path: entry_at(endpoint.root, path) for path in endpoint.unfinished}
             torn = [endpoint.adopt(path, entry) for path, entry in entries.items() if entry]
@@ -180,7 +192,8 @@ class Service:
         """Note that all of a mirror's versions have been dealt with, except for these."""
         endpoint, left = self.endpoint, set(lacking)
         with endpoint.lock:
-            unsent: list[Change] = list(endpoint.unsent.values())
+            logs = (log for path, log in self._unwritten.items() if endpoint.shown(path) == log)
+            unsent = [*logs, *endpoint.unsent.values()]
             for version in unsent:
                 if version.content_id not in left:
                     endpoint.note_synced(version)

@@ -44,7 +44,7 @@ class Session:
     """
 
     def __init__(self, hosts: Hosts, scanner: Scanner, ranks: Mapping[str, Sequence[int]]) -> None:
-        self._hosts, self._ranks, self.names, self.root = hosts, ranks, list(ranks), scanner.root
+        self._hosts, self.ranks, self.names, self.root = hosts, ranks, list(ranks), scanner.root
         home, ours = Endpoint(scanner), self.root / OURS
         self.service = Service(
             home, Staging(ours), Aside(ours / "aside"), label_of(self.names[HOME])
@@ -93,7 +93,7 @@ class Session:
             with suppress(LostHostError):
                 inodes[paths[first]] = self._hosts.by_name[first].call("inode", path=paths[first])
         self.service.absolute.add(inodes)
-        workers = ForWorkers(self.service, self._ranks[self.names[HOME]], root, {})
+        workers = ForWorkers(self.service, self.ranks[self.names[HOME]], root, {})
         listener = self._listener = WorkerSocket(workers.answer)
         ctimes = {f"{entry.size} {entry.mtime_ns}": entry.ctime_ns for entry in lazy.values()}
 
@@ -109,7 +109,7 @@ class Session:
             with suppress(LostHostError):
                 if name in self.names[1:]:
                     host = self.names.index(name)
-                    fields = {"host": host, "ranks": self._ranks[name], "aliases": inodes}
+                    fields = {"host": host, "ranks": self.ranks[name], "aliases": inodes}
                     ahead, _ = clock_ahead(partial(link.call, "clock"))
                     setup |= link.call("sync_mirror", original=root, ahead=ahead, **fields)
                     setup["ctimes"] = ctimes

@@ -67,6 +67,12 @@ class Tails:
         if path in self._positions:
             self._positions[path] = _Position(size, self._before(path, size))
 
+    def withdraw(self, path: str, base: str) -> str:
+        """Drop a log's unsent lines; return the content id before them, or `base` if it has none."""
+        bases = [lines.version.base for lines in self.unsent if lines.version.path == path]
+        self.unsent = [lines for lines in self.unsent if lines.version.path != path]
+        return bases[0] if bases else base
+
     def follows(self, path: str, entry: Entry, *, is_new: bool) -> bool:
         """Return whether a file's change is known to consist of new lines."""
         if is_new and is_log(path):

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from arignote.ssh.disk.backups import Aside, remove_empty_folders
+from arignote.ssh.disk.lazy import LARGE_BYTES
 from arignote.ssh.disk.listing import (
     Entry,
     Type,
@@ -77,7 +78,8 @@ class Transition:
             endpoint.refresh(change.path for change in wanted if change.content_id != FOLDER)
             wanted = [change for change in wanted if not self._has(change)]
             problems = {c.path: why for c in wanted if (why := self._why_not(c, seen))}
-            if any(problems.get(change.path) == LATER and change.entry for change in wanted):
+            delayed = (c for c in wanted if c.entry and problems.get(c.path) == LATER)
+            if any(c.size >= LARGE_BYTES or not endpoint.scanner.get(c.path) for c in delayed):
                 # A marker or a deletion must not overtake the file that was written before it.
                 return {change.path: LATER for change in wanted} | problems
             wanted = [change for change in wanted if change.path not in problems]
@@ -137,9 +139,9 @@ class Transition:
             return LATER if self.in_use.get(path, 0) > now else ""
         if change.entry.type == Type.LINK and not stays_inside(path, change.entry.target):
             return OBSTRUCTED
-        deleted_at = endpoint.deleted_in.get(path.partition("/")[0], 0)
+        deleted_at = endpoint.deleted_in.get(top := path.partition("/")[0], 0)
         is_early = now - deleted_at < _QUIET_SECONDS and endpoint.scanner.get(path) is None
-        if is_early and now - self._deferred_at.setdefault(path, now) < _MOST_QUIET_SECONDS:
+        if is_early and now - self._deferred_at.setdefault(top, now) < _MOST_QUIET_SECONDS:
             return LATER
         return ""
 
@@ -161,18 +163,18 @@ class Transition:
         in_the_way = [change for change in removals if not files.isdisjoint(ancestors(change.path))]
         folders = sorted(version for version in versions if version.content_id == FOLDER)
         in_order = sorted((v for v in versions if v.path in files), key=lambda v: v.time)
+        stop = ""
         for change in dict.fromkeys([*in_the_way, *folders, *in_order, *removals]):
             try:
                 new = ready.get(change.path) or self._staging.new_path()
-                why = self._change(change, new, kept, problems)
+                why = stop or self._change(change, new, kept, problems)
             except OSError as error:
                 why = _problem(error)
             if why:
                 problems[change.path] = why
-                if change.entry:
-                    self._unprepare(change, ready[change.path])
-            if change.entry and why not in ("", OBSTRUCTED):
-                problems |= {c.path: why for c in changes if not self._has(c)}
+            if why and change.entry:
+                self._unprepare(change, ready[change.path])
+                stop = "" if why == OBSTRUCTED else why
         for version in versions:
             # A file that was only renamed needs no copy aside.
             if version.path not in problems and version.content_id in self._contents.held:
@@ -212,8 +214,8 @@ class Transition:
     def _change(self, change: Change, new: Path, kept: set[str], problems: dict[str, str]) -> str:
         """Give a path the file `new`, a folder, or nothing; return why that has failed."""
         endpoint, path, whole = self._endpoint, change.path, self._root / change.path
-        if path in problems or self._has(change):
-            return problems.get(path, "")
+        if self._has(change):
+            return ""
         old, old_entry = endpoint.shown(path), endpoint.scanner.get(path)
         if not (
             self.make_parents(path) if change.entry else has_only_folders_above(self._root, path)
@@ -258,7 +260,7 @@ class Transition:
         if endpoint.tails:
             endpoint.tails.after_whole(path, change.size)
         self.arrived[path] = change.barriers
-        self._deferred_at.pop(path, None)
+        self._deferred_at.pop(path.partition("/")[0], None)
 
     def _hold(self, place: Path, old: Change, kept: Collection[str]) -> None:
         is_elsewhere = self._endpoint.holding.get(old.content_id, old.path) != old.path

@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from arignote.ssh.disk.listing import OURS
+from arignote.ssh.disk.listing import OURS, ancestors
 from arignote.ssh.sync.changes import Move
 from arignote.ssh.worker.placeholders import is_placeholder
 
@@ -120,6 +120,13 @@ class Writes(_Inotify):
             paths, self._paths = self._paths, {}
         return paths
 
+    def may_concern(self, path: str) -> bool:
+        """Return whether the next `take` may show a change of this path."""
+        with self._lock:
+            self._drain()
+            is_named = any(map(self._paths.__contains__, ("", path, *ancestors(path))))
+        return is_named or bool(self.why_blind)
+
     def take_moves(self) -> list[Move]:
         """Return the deletions and renames since the last call, with this host's times."""
         with self._lock:
@@ -168,7 +175,7 @@ class Writes(_Inotify):
         if mask & _CLOSE_WRITE and max(self._dying.values(), default=0) > time.monotonic():
             self.torn.add(path)
         if mask & (_MOVED_FROM | _DELETE) and f"{OURS}-" not in path:
-            self._moves[cookie or path] = Move(path, "", time.time())
+            self._moves[cookie or path] = Move(path, "", time.time(), bool(mask & _IS_FOLDER))
         elif mask & _MOVED_TO and cookie in self._moves:
             self._moves[cookie] = self._moves[cookie]._replace(target=path)
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from functools import cache
+from contextlib import suppress
+from functools import cache, wraps
 from typing import Any
 
 import torch
@@ -17,17 +18,34 @@ from arignote.ssh.worker.compiled_io import noting_write, patch_safetensors, pat
 from arignote.ssh.worker.paths import paths
 from arignote.ssh.worker.timeouts import allow_for_files
 
+_SLOW_BYTES = 10_000_000
+
 
 @cache
 def install() -> None:
     """Replace the barriers, the collectives of objects and some compiled functions for good."""
     after_import("safetensors", patch_safetensors)
     after_import("sqlite3", patch_sqlite)
-    internals.Patch(lambda: torch, "save", noting_write).hold()
+    internals.Patch(lambda: torch, "save", _saving).hold()
     if not dist.is_available():
         return
     for patch in (*patches_of_barriers(_around), *patches_of_process_group(_around_start)):
         patch.hold()
+
+
+def _saving(save: Callable[..., None]) -> Callable[..., None]:
+    """Another worker may wait for a saved file, while this one waits in a collective."""
+    noted = noting_write(save)
+
+    @wraps(save)
+    def saving(obj: Any, f: Any, *arguments: Any, **options: Any) -> None:
+        noted(obj, f, *arguments, **options)
+        is_file = paths().is_worker and isinstance(f, str | os.PathLike) and dist.is_available()
+        with suppress(OSError):
+            if is_file and os.path.getsize(f) > _SLOW_BYTES:
+                allow_for_files(paths().agent.ask("backlog"))
+
+    return saving
 
 
 def _around(call: Collective, run: Callable[[], Any]) -> Any:

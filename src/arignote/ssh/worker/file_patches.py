@@ -7,6 +7,7 @@ Compiled code asks for no checkpoint, but it usually follows an `exists`, so tha
 from __future__ import annotations
 
 import builtins
+import fcntl
 import io
 import os
 import stat
@@ -18,6 +19,7 @@ from typing import Any
 
 from arignote.ssh.worker import compiled_io, removals, sentinels
 from arignote.ssh.worker.listings import Listings
+from arignote.ssh.worker.locks import shared_flock
 from arignote.ssh.worker.paths import Paths, paths
 from arignote.ssh.worker.placeholders import is_placeholder
 from arignote.ssh.worker.replacing import imitation, replace
@@ -55,6 +57,7 @@ def install() -> None:
     replace(os, "scandir", listings.wrap_scandir)
     replace(builtins, "open", partial(_open, paths()))
     io.FileIO = imitation(io.FileIO, _open(paths(), io.FileIO))  # type: ignore[misc]
+    replace(fcntl, "flock", partial(shared_flock, paths()))
     removals.install(paths())
     compiled_io.patch_programs()
 

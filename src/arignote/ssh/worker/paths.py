@@ -136,8 +136,10 @@ class Paths:
 
     def find_folder(self, whole: str) -> None:
         """A file is to be created in this folder, which another host may have made or removed."""
-        is_ours = not _is_folder(whole) and self.catch_up(whole, None, "looks")
-        if is_ours and not _is_folder(whole) and self.has_raced(whole):
+        if _is_folder(whole) or not (own := self.within(whole)):
+            return
+        self.agent.ask("catch_up", path=own, how="looks", insists=True)
+        if not _is_folder(whole) and self.has_raced(whole):
             os.makedirs(whole, exist_ok=True)
 
     def has_raced(self, path: Any, dir_fd: int | None = None, *, or_below: bool = False) -> bool:
