@@ -8,8 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from arignote.ssh.disk import hub_cache
-from arignote.ssh.files import refusals
+from arignote.ssh.disk import hub_cache, privacy
 from arignote.ssh.files.argument_paths import paths_in, rewritten
 from arignote.ssh.files.external_roots import ExternalScan, one_place
 
@@ -91,8 +90,8 @@ def test_homes_secrets_and_the_system_are_never_copied(tmp_path, monkeypatch):
     (home / "plain.txt").symlink_to(".ssh/config")
     never += ["", "..", "env", "plain.txt", ".cache", ".cache/huggingface"]
     never += ["/", "/tmp", "/dev/null", "/dev/shm", "/usr/bin/x", "/etc/passwd", "/proc/self"]
-    assert [one for one in never if not refusals.why_never(home / one)] == []
-    assert [one for one in [*fine, "data", "/dev/shm/x"] if refusals.why_never(home / one)] == []
+    assert [one for one in never if not privacy.why_never(home / one)] == []
+    assert [one for one in [*fine, "data", "/dev/shm/x"] if privacy.why_never(home / one)] == []
 
 
 @pytest.mark.parametrize("program", ["rsync", "tar"])
@@ -204,7 +203,7 @@ def test_the_settings_of_other_programs_and_folders_of_secrets_are_never_copied(
     make(tmp_path, dict.fromkeys([".config/gcloud/a", ".docker/config.json", "secrets/a"], ""))
     for path in (".config/gcloud", ".docker/config.json", "secrets", "wandb_key.txt"):
         (tmp_path / "wandb_key.txt").touch()
-        assert refusals.why_never(tmp_path / path) == "looks secret", path
+        assert privacy.why_never(tmp_path / path) == "looks secret", path
 
 
 def test_each_worker_finds_its_own_last_checkpoint_in_the_next_run(site, disk):

@@ -1,7 +1,6 @@
 """The second promise, for what a release has left in a host's mirror and in `.arignote`."""
 
 import json
-import re
 import subprocess
 from pathlib import Path
 
@@ -69,23 +68,23 @@ def test_a_run_goes_on_with_the_mirror_of_a_release(site, version, program):
     assert seen == {
         **dict.fromkeys(("data/same", "link", "tool"), "first"),
         "edited": "later",
-        "out/model": "whole",
+        # Release 0.6.0 has not noted whether its writer had finished.
+        "out/model": "whole" if version == "0.6.0" else "lost",
+        "out/lost": "of b",
         "out/whole": "of b",
     }
-    # Only train.py, edited and out/model travel, and they go to the same mirror.
-    assert list(mirror.parent.iterdir()) == [mirror] and "sending 3 files" in err
+    # Only train.py, edited and that model travel, and they go to the same mirror.
+    assert list(mirror.parent.iterdir()) == [mirror]
+    assert f"sending {3 if version == '0.6.0' else 2} files" in err
     for name, before in unchanged.items():
         now = (work / name).stat()
         assert (now.st_ino, now.st_mode) == (before.st_ino, before.st_mode), name
-    [kept] = re.findall(r"has not brought back 3 files from me@b; see me@b:(.*)", err)
-    assert site.files(site.homes / kept) == {
-        "checkpoint-2/trainer_state.json": "{",
-        "out/lost": "of b",
-        "out/model": "lost",
-    }
-    assert (site.project / "out/model").read_text() == "today" and "half written" not in err
+    files = site.files()
+    assert files["aside/checkpoint-2/trainer_state.json"] == "{" and "half written" in err
+    assert ("lost" if version == "0.6.0" else "whole") in texts(asides[1]).values()
+    assert files["out/model"] == "today"
     for folder, before in zip(asides, earlier, strict=True):
-        assert before and before.items() < texts(folder).items()
+        assert before and before.items() <= texts(folder).items()
 
 
 @pytest.mark.parametrize("version", ["0.7.0"])

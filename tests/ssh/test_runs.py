@@ -30,6 +30,7 @@ def test_the_folder_goes_there_and_what_the_run_wrote_comes_back(site, program):
     script = f"""
 if rank == 1:
     print(sorted(os.listdir()), sys.argv[1:], os.readlink("inside"))
+meet("listed")
 if sys.argv[1:]:
     write("same", "equal"), write(f"out/{{rank}}" + {ODD!r}, "x")
     with open("edited", "w") as file:
@@ -155,6 +156,8 @@ def test_a_checkpoint_is_known_as_begun_even_if_the_news_was_lost(site):
 if start:
     sys.exit(Path("checkpoint-2").exists())
 if rank == 0:
+    from arignote.ssh.worker.agent_client import Agent
+    Agent.ask = lambda *_, **__: None
     agent.suspend(), save(2, "{"), agent.kill()
 time.sleep(100)
 """

@@ -39,11 +39,11 @@ def test_an_awaited_file_arrives_before_it_is_moved_out_of_sight(site):
 rank or (write("a.pt", LARGE), write("out/a.pt", LARGE))
 barrier()
 if rank:
-    os.mkdir(".cache"), os.rename("a.pt", ".cache/a.pt"), os.rename("out", "../archive")
+    os.mkdir(".cache"), os.rename("a.pt", ".cache/a.pt"), os.rename("out", "../saved")
 barrier()
 """
     run(site, script)
-    for path in (".cache/a.pt", "../archive/a.pt"):
+    for path in (".cache/a.pt", "../saved/a.pt"):
         assert (site.mirror() / path).lstat().st_size == 1_100_000
 
 

@@ -91,6 +91,7 @@ if "arignote" in sys.orig_argv:
 import posix
 rank or (write("2.pt", LARGE), write("latest", "2"), posix.unlink("1.pt"))
 barrier()
+assert Path(os.environ["ARIGNOTE_CONTROL"], "transfer").exists(), "the rules were not told"
 """
     with running(site, script, hosts="me@b,localhost") as reach:
         reach("transfer"), time.sleep(2)
@@ -157,7 +158,7 @@ if rank:
     (file := open("last/shard1.pt", "wb", 0)).write(b"2"), os.kill(os.getpid(), signal.SIGKILL)
 time.sleep(100)
 """
-    _, err = site.run(PRELUDE + SAVES + script, code=137)
+    _, err = site.run(PRELUDE + SAVES + script, code=1)
     files = site.files()
     assert files["last/shard1.pt"] == f"1{LARGE}" and files["closed"] == "whole"
     assert files["aside/me@b/last/shard1.pt"] == "2" and "not have finished writing" in err

@@ -54,6 +54,8 @@ class Carrier:
         self._source, self._target, self._count, self._is_urgent = source, target, count, is_urgent
         self._size, self._fastest = _FIRST_BYTES, math.inf
         self._lock = threading.Lock()
+        self.under_way: list[int] = []
+        """The bytes of each `carry` that has not returned."""
 
     def carry(
         self, parts: Iterable[Piece], is_wanted: Callable[[str], bool] = lambda _: True
@@ -69,12 +71,14 @@ class Carrier:
                 except OSError as error:
                     problems.update({piece.key: text_of(error) for piece in pieces})
 
-        if len(waiting) <= _MOST_PIECES and sum(part.size for part in waiting) <= self._size:
+        self.under_way.append(size := sum(part.size for part in waiting))
+        if len(waiting) <= _MOST_PIECES and size <= self._size:
             work()
         else:
             with ThreadPoolExecutor(_REQUESTS) as pool:
                 for task in [pool.submit(work) for _ in range(_REQUESTS)]:
                     task.result()
+        self.under_way.remove(size)
         return problems
 
     def _cut(self, waiting: deque[Piece], problems: dict[str, str]) -> list[Piece]:

@@ -63,7 +63,7 @@ class Endpoint:
         self.lock = threading.RLock()
         self.clock = Clock(self.root)
         self.tails: Tails | None = None
-        self.count = self.barriers = 0
+        self.count = self.barriers = self.finished_barriers = 0
         self.changed_at: dict[str, int] = {}
         self.changed_folders: set[str] = set()
         self.holding: dict[str, str] = {}
@@ -243,7 +243,7 @@ class Endpoint:
         self.count += 1
         self.changed_at[path] = self.count
         base, is_new = self.shown(path).content_id, change.content_id == f"{self.host}.{self.count}"
-        is_announced = path in self.modes
+        by_worker = path in self.modes or self.host != HOME
         if not (change.is_snapshot or self.is_open(path)):
             self.modes.pop(path, None)
         return change._replace(
@@ -251,9 +251,9 @@ class Endpoint:
             base=base,
             host=self.host,
             time=(is_new and change.time) or time.time() - self.clock.ahead_seconds,
-            barriers=self.barriers,
-            # Nobody edits a checkpoint by hand, but compiled code writes one without telling us.
-            by_worker=is_announced or change.is_lazy or self.host != HOME,
+            # The user may write while the workers here are already waiting in a barrier.
+            barriers=self.barriers if by_worker else self.finished_barriers,
+            by_worker=by_worker,
             has_read_base=self.read.get(path) == base,
         )
 

@@ -51,6 +51,11 @@ class Flow:
         self._carrier = Carrier(self._source, self._target, count, lambda: broker.waiters > 0)
         self._staged: set[str] = set()
 
+    @property
+    def is_busy(self) -> bool:
+        """Whether enough bytes are on their way to disturb the timings of the rules."""
+        return sum(self._carrier.under_way) > 4 * _SMALL_BYTES
+
     def run(self) -> None:
         """Repeat the cycle until the broker is closed."""
         broker = self._broker

@@ -113,7 +113,9 @@ class ForWorkers:
 
     def _leave(self) -> Any:
         self.mention_elsewhere("/")
-        return self._ask("barrier", why_blind=self._endpoint.watch.why_blind)
+        answer = self._ask("barrier", why_blind=self._endpoint.watch.why_blind)
+        self._endpoint.finished_barriers = self._endpoint.barriers
+        return answer
 
     def _backlog(self) -> Any:
         self._service.publish()

@@ -85,6 +85,9 @@ class Requests:
         """
         if why_blind:
             self._notices.blind(host, why_blind)
+        with self._broker.changed:
+            # The user may have changed a file, also if no worker runs here.
+            self._broker.home.refresh()
         self.wait(range(len(self.disks)), lambda _: True)
         return self.backlog_seconds()
 

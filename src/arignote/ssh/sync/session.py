@@ -120,7 +120,8 @@ class Session:
             self.setups[name] = setup
 
         self._hosts.each(begin)
-        traffic = Traffic(self.broker, self.disks, [link.calls for link in self._hosts.links], lazy)
+        agents = [link.calls for link in self._hosts.links]
+        traffic = Traffic(self.broker, self.disks, agents, self.requests.flows.values(), lazy)
         self.count, self.requests.backlog_seconds = traffic.count, traffic.backlog_seconds
         self._start(traffic.run)
         self._hosts.beside(self._send_edits)

@@ -68,7 +68,7 @@ class Tails:
             self._positions[path] = _Position(size, self._before(path, size))
 
     def withdraw(self, path: str, base: str) -> str:
-        """Drop a log's unsent lines; return the content id before them, or `base` if it has none."""
+        """Drop a log's unsent lines; return the content id before them, or else `base`."""
         bases = [lines.version.base for lines in self.unsent if lines.version.path == path]
         self.unsent = [lines for lines in self.unsent if lines.version.path != path]
         return bases[0] if bases else base

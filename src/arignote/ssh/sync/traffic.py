@@ -6,16 +6,16 @@ import math
 import os
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 
+from arignote.ssh.disk.lazy import LARGE_BYTES
 from arignote.ssh.disk.listing import Listing, parent_of
 from arignote.ssh.rpc import Calls
 from arignote.ssh.sync.broker import Broker
+from arignote.ssh.sync.flow import Flow
 
 _TICK_SECONDS = 0.25
-_BUSY_BYTES = 1 << 16
-"""If more bytes travel within a tick, the rules must not take its timings for the link's."""
 _CLOCK_SECONDS = 60.0
 _CLOCK_TRIALS = 3
 _PROBE_BYTES = 1 << 19
@@ -33,9 +33,15 @@ class Traffic:
     """
 
     def __init__(
-        self, broker: Broker, disks: Sequence[Calls], agents: Sequence[Calls], lazy: Listing
+        self,
+        broker: Broker,
+        disks: Sequence[Calls],
+        agents: Sequence[Calls],
+        flows: Collection[Flow],
+        lazy: Listing,
     ) -> None:
         self._broker, self._mirrors, self._agents = broker, disks[1:], agents
+        self._flows = flows
         self._bytes, self._rate = 0, 0.0
         self._round_trips = [math.inf] * len(self._mirrors)
         sizes: Counter[str] = Counter()
@@ -57,7 +63,7 @@ class Traffic:
         while not self._broker.why_closed:
             with suppress(OSError):
                 size, self._bytes = self._bytes, 0
-                if size >= _BUSY_BYTES:
+                if size >= LARGE_BYTES or any(flow.is_busy for flow in self._flows):
                     for agent in self._agents:
                         agent.call("note_transfer")
                 elif not self._rate and self._backlog() > _PROBED_FROM_BYTES:

@@ -270,7 +270,9 @@ class Transition:
 
     def _is_users(self, version: Change) -> bool:
         is_older = version.content_id.startswith(START)
-        return self._endpoint.host == HOME and (is_older or not version.by_worker)
+        # Compiled code writes checkpoints without telling us, and they must not pile up aside.
+        is_of_run = version.by_worker or version.is_lazy
+        return self._endpoint.host == HOME and (is_older or not is_of_run)
 
 
 def _with_properties(file: Path, wanted: Entry, path: str) -> Entry:
