@@ -5,6 +5,7 @@ The public `new_group` would need the default group, which belongs to the user.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
 
@@ -24,3 +25,27 @@ def open_backend(store: Any, rank: int, size: int, seconds: float, device: torch
     except TypeError:
         # The backend of older torches takes its device from the first collective.
         return backend(store, rank, size, options)
+
+
+class Backends:
+    """A backend for each GPU of this worker, because that of torch 2.16 serves only one.
+
+    Each opens at its first use, so all workers must first use their GPUs in the same order.
+    """
+
+    def __init__(self, store: Any) -> None:
+        self._store = store
+        self.opened: dict[torch.device, Any] = {}
+
+    def on(self, device: torch.device, start: Callable[[Any], Any]) -> Any:
+        """Return the backend for `device`. If there is none, `start` opens it with a store."""
+        if device not in self.opened:
+            self.opened[device] = start(_dist.PrefixStore(f"nccl {len(self.opened)}", self._store))
+        return self.opened[device]
+
+    def close(self, *, abort: bool) -> None:
+        """End the backends after their last operations, or at once with `abort`."""
+        for backend in self.opened.values():
+            (backend.abort if abort else backend.shutdown)()
+        self.opened.clear()
+        self._store = None

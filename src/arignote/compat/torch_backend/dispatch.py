@@ -28,7 +28,8 @@ from arignote.compat.torch_backend.work import Completed
 _PLAIN = (Tensor, torch.nn.Parameter)
 _OPTIONS = {"root_rank": "rootRank", "root_tensor": "rootTensor", "async_op": "asyncOp"}
 """Maps the arguments of operators to their names in options such as `BroadcastOptions`."""
-_IGNORED = ("process_group", "sparse_indices", "device_ids")
+_IGNORED = ("process_group", "sparse_indices", "device_ids", "config")
+"""Our methods do not take these arguments. `config` only tunes NCCL."""
 
 _implementations: dict[str, tuple[Callable[..., Completed], Any]] = {}
 """Maps each operator to the method that implements it and to the class of its options."""

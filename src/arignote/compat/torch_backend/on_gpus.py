@@ -16,8 +16,8 @@ from torch import Tensor
 
 from arignote.base import accelerator, internals, nccl_order
 from arignote.base.internals import tree_leaves, tree_map_only
-from arignote.base.internals.backend import below_autograd, c10d, set_timeout
-from arignote.base.internals.nccl import open_backend
+from arignote.base.internals.backend import below_autograd, set_timeout
+from arignote.base.internals.nccl import Backends, open_backend
 from arignote.compat.torch_backend.work import Completed
 
 dist: Any = torch.distributed
@@ -30,6 +30,8 @@ _METHODS = {
     "all_to_all_single": "alltoall_base",
 }
 """Maps the methods of `Group` to those of torch's backend that take the same arguments."""
+_ONE_TENSOR = ("allreduce", "broadcast", "allgather", "reduce_scatter")
+"""Gloo lets a member pass several tensors to these, and NCCL does not."""
 _COALESCED = "_coalesced"
 _REDUCTIONS = [getattr(dist.ReduceOp, name) for name in ("SUM", "AVG", "PRODUCT", "MIN", "MAX")]
 
@@ -39,17 +41,19 @@ class OnGPUs:
 
     def __init__(self, store: Any, rank: int, size: int, host: str) -> None:
         self._store, self._rank, self._size, self._host = store, rank, size, host
-        self._backend: Any = None
-        self._tried_to_open = False
+        self._backends = Backends(store)
+        self._is_usable: bool | None = None
         self.is_possible = size > 1 and dist.is_nccl_available() and accelerator.count() > 0
         if size > 1:
-            # Members without a GPU never call `_open`, so all members tell the others now.
+            # Members without a GPU never look for NCCL, so all members tell the others now.
             store.set(f"has nccl/{rank}", str(self.is_possible))
 
     def start(self, method: str, arguments: Sequence[Any], seconds: float) -> Any:
         """Start a method of `Group`, and return torch's work, or None if NCCL cannot run it."""
         single = method if method in _METHODS else method.removesuffix(_COALESCED)
         if single not in _METHODS or method == "allgather_coalesced":
+            return None
+        if method in _ONE_TENSOR and len(arguments[0]) > 1:
             return None
         tensors = [one for one in tree_leaves(arguments[:-1]) if isinstance(one, Tensor)]
         options = arguments[-1]
@@ -59,11 +63,15 @@ class OnGPUs:
             return None
         if nccl_order.is_taken():
             return None
-        if not self._tried_to_open:
-            self._tried_to_open, self._backend = True, self._open(tensors[0].device, seconds)
-        if self._backend is None:
+        device = tensors[0].device
+        if self._is_usable is None:
+            self._is_usable = self._have_own_gpus(device)
+        if not self._is_usable:
             return None
-        call = getattr(self._backend, _METHODS[single])
+        backend = self._backends.on(
+            device, lambda store: open_backend(store, self._rank, self._size, seconds, device)
+        )
+        call = getattr(backend, _METHODS[single])
         # NCCL only takes dense memory. In every method, the first argument holds the results.
         dense = tree_map_only(Tensor, Tensor.contiguous, list(arguments[:-1]))
         calls = [dense] if single == method else zip(*dense, strict=True)
@@ -86,25 +94,21 @@ class OnGPUs:
 
     def set_timeout(self, timeout: timedelta) -> None:
         """Change how long torch's watchdog lets later collectives take."""
-        if self._backend is not None:
-            set_timeout(self._backend, timeout)
+        for backend in self._backends.opened.values():
+            set_timeout(backend, timeout)
 
-    def _open(self, device: torch.device, seconds: float) -> Any:
+    def _have_own_gpus(self, device: torch.device) -> bool:
         store, ranks = self._store, range(self._size)
         if any(store.get(f"has nccl/{rank}") != b"True" for rank in ranks):
-            return None
+            return False
         store.set(f"gpu/{self._rank}", f"{self._host} {accelerator.identity(device)}")
-        if len({store.get(f"gpu/{rank}") for rank in ranks}) < self._size:
-            return None
-        nccl_store = c10d.PrefixStore("nccl", store)
-        return open_backend(nccl_store, self._rank, self._size, seconds, device)
+        return len({store.get(f"gpu/{rank}") for rank in ranks}) == self._size
 
     def close(self, *, abort: bool) -> None:
         """End the backend after its last operation, or at once with `abort`."""
-        backend, self._backend = self._backend, None
+        self._is_usable = False
         nccl_order.running_groups.pop(self, None)
-        if backend is not None:
-            (backend.abort if abort else backend.shutdown)()
+        self._backends.close(abort=abort)
 
 
 def _nccl_accepts(tensor: Tensor) -> bool:

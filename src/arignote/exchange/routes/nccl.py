@@ -30,7 +30,7 @@ from typing import Any
 from arignote.base import accelerator, internals, nccl_order
 from arignote.base.devices import ACCELERATOR
 from arignote.base.errors import ArignoteError, LostWorkerError, UserError
-from arignote.base.internals.nccl import open_backend
+from arignote.base.internals.nccl import Backends, open_backend
 from arignote.base.lazy import LazyModule, torch
 from arignote.comm import nccl_setup, waiting
 from arignote.comm.base import Communicator
@@ -66,8 +66,9 @@ class NCCL(Route):
 
     def __init__(self, comm: Communicator) -> None:
         super().__init__(comm)
-        self._group: Any = None
+        self._groups: Any = None
         self._store: Any = None
+        self._address = ""
         self._is_in_thread = False
         self._check_library()
 
@@ -88,15 +89,18 @@ class NCCL(Route):
 
     def connect(self, device: torch.device) -> None:
         """Open the process group."""
-        if self._group is not None or self.comm.size == 1:
+        if self._groups is not None or self.comm.size == 1:
             return
         self._check(device)
         line = f"{self.comm.peers[self.comm.rank]} waits for {_START}: {self._check_network()}"
         cause = ""
         try:
-            self._store, address = open_store(self.comm, self.name)
+            self._store, self._address = open_store(self.comm, self.name)
+            self._groups = Backends(self._store)
             with waiting.notice(line):
-                self._group = self._open(self._store, address, device)
+                nccl_order.follow_all()
+                # Unlike `device`, the device of a tensor always has an index.
+                self._group_on(torch.empty(0, device=device).device)
         except ArignoteError:
             raise
         except RuntimeError as error:
@@ -106,9 +110,9 @@ class NCCL(Route):
         except LostWorkerError as error:
             raise LostWorkerError(f"{cause}; {error}" if cause else str(error)) from None
         if cause:
-            if self._group is not None:
-                self._group.abort()
-            self._group = self._store = None
+            if self._groups is not None:
+                self._groups.close(abort=True)
+            self._groups = self._store = None
             raise UserError(
                 f"{cause}; NCCL_DEBUG=WARN shows more, and NCCL_SOCKET_IFNAME chooses the "
                 "interface; or use --exchange ring"
@@ -170,7 +174,7 @@ class NCCL(Route):
             # A thread's job follows the other communicators from the moment of its start.
             if not self._is_in_thread:
                 nccl_order.follow_all()
-            call(self._group).wait()
+            call(self._group_on(device)).wait()
         except RuntimeError as error:
             raise LostWorkerError(f"{self.name}: {what} has failed: {_cause(error)}") from error
 
@@ -196,9 +200,11 @@ class NCCL(Route):
                 return line
         return nccl_setup.advice_for_wait(self.comm)
 
+    def _group_on(self, device: torch.device) -> Any:
+        return self._groups.on(device, lambda store: self._open(store, self._address, device))
+
     def _open(self, store: Any, address: str, device: torch.device) -> Any:
         """Open the group, and run a first all-reduce so that NCCL connects now."""
-        nccl_order.follow_all()
         comm = self.comm
         group = open_backend(store, comm.rank, comm.size, comm.timeout_seconds, device)
         one = torch.ones(1, device=device)
@@ -212,8 +218,8 @@ class NCCL(Route):
         if self._store is None:
             return
         self.comm.synchronize(f"the end of {self.name}")
-        self._group.shutdown()
-        self._group = None
+        self._groups.close(abort=False)
+        self._groups = None
         self.comm.synchronize(f"the end of {self.name}")
         self._store = None
 
