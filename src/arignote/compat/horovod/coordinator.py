@@ -19,13 +19,14 @@ from collections import Counter
 from collections.abc import Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from arignote.base import accelerator
 from arignote.base.errors import ArignoteError
 from arignote.base.internals.backend import below_autograd
 from arignote.comm.mpi_group import MPIGroup
@@ -47,6 +48,14 @@ class HorovodInternalError(ArignoteError, RuntimeError):
     """An operation failed; the message names it."""
 
 
+class Call(NamedTuple):
+    """What the other workers learn about an `Operation`."""
+
+    arguments: dict[str, Any]
+    lengths: Sequence[Any]
+    are_on_cpu: tuple[bool, ...]
+
+
 @dataclass(eq=False)
 class Operation:
     """An operation on this worker. It is also the handle that `synchronize` and `poll` take."""
@@ -65,11 +74,35 @@ class Operation:
     future: Future[Any] = field(default_factory=Future)
     started: float = field(default_factory=time.monotonic)
     warned: bool = False
+    originals: list[Tensor] = field(default_factory=list)
+    """The script's tensors, while `tensors` are their copies in host memory."""
 
     @property
     def kind(self) -> str:
         """One of allreduce, reducescatter, allgather, broadcast, alltoall, barrier or join."""
         return self.key[1].partition(".")[0]
+
+    def call(self) -> Call:
+        """Describe the operation for the other workers."""
+        return Call(self.arguments, self.lengths, tuple(tensor.is_cpu for tensor in self.tensors))
+
+    def move_to_host(self) -> None:
+        """Go on with copies of the tensors that are on GPUs."""
+        self.originals, self.tensors = self.tensors, [tensor.cpu() for tensor in self.tensors]
+
+    def move_back(self, results: list[Tensor]) -> list[Tensor]:
+        """Undo `move_to_host`, and return the results on the devices of the script's tensors."""
+        moved = [
+            original.copy_(result) if result is copy else result.to(original.device)
+            for original, copy, result in zip(self.originals, self.tensors, results, strict=False)
+        ]
+        self.originals, self.tensors = [], self.originals
+        return moved + results[len(moved) :]
+
+    def wait_for_gpus(self) -> None:
+        """Finish this thread's work on the tensors, since the next one may use another stream."""
+        for device in {tensor.device for tensor in self.tensors if not tensor.is_cpu}:
+            accelerator.wait_for_stream(device)
 
 
 class Coordinator:
@@ -125,6 +158,7 @@ class Coordinator:
             self._unnamed_counts[kind, ranks] += 1
             name = f"noname.{self._unnamed_counts[kind, ranks]}"
         operation = Operation((ranks, f"{kind}.{name}"), *arguments)
+        operation.wait_for_gpus()
         with self._lock:
             if self._stop_reason:
                 raise HorovodInternalError(f"{kind}.{name}: {self._stop_reason}")
@@ -174,7 +208,7 @@ class Coordinator:
     def _round(self) -> bool:
         """Run one round, and return whether any operation was ready."""
         with self._lock:
-            mine = {key: (one.arguments, one.lengths) for key, one in self._pending.items()}
+            mine = {key: operation.call() for key, operation in self._pending.items()}
         workers = self._allgather((mine, self._leaving))
         progress = self._execute_ready([pending for pending, _ in workers])
         leaving = [rank for rank, (_, leaves) in enumerate(workers) if leaves]
@@ -193,6 +227,9 @@ class Coordinator:
 
     def _finish(self, operation: Operation, result: Any = None, error: str = "") -> None:
         """Let `synchronize` return."""
+        if not error:
+            result = operation.move_back(result) if operation.originals else result
+            operation.wait_for_gpus()
         with self._lock:
             self._pending.pop(operation.key, None)
         if error:
@@ -214,11 +251,11 @@ class Coordinator:
         rows = self._comm.gather_bytes(data.ljust(longest), what)
         return [pickle.loads(rows[at : at + longest]) for at in range(0, len(rows), longest)]
 
-    def _execute_ready(self, pending: list[dict[Key, Any]]) -> bool:
+    def _execute_ready(self, pending: list[dict[Key, Call]]) -> bool:
         """Execute the operations that all members have submitted; return whether there were any.
 
         Args:
-            pending: the `arguments` and `lengths` of the operations of each worker.
+            pending: the operations of each worker.
         """
         join = (self._everyone, "join.")
         self._joined_ranks += [
@@ -237,13 +274,16 @@ class Coordinator:
             progress = True
             if self._rank not in ranks:
                 continue
-            arguments = {rank: call[0] for rank, call in members.items()}
+            arguments = {rank: call.arguments for rank, call in members.items()}
             operation = self._pending.get(key) or _operation_of_zeros(
                 key, next(iter(arguments.values()))
             )
             error = _mismatch_error(key, arguments)
             if len(members) < len(ranks):
                 error = error or self._error_after_join(operation)
+            # NCCL needs the tensors of all members on GPUs, and the zeros after `join` are not.
+            if len(members) < len(ranks) or len({call.are_on_cpu for call in members.values()}) > 1:
+                operation.move_to_host()
             if error:
                 self._finish(operation, error=error)
             elif "op" in operation.arguments:
@@ -251,7 +291,7 @@ class Coordinator:
                 reductions.setdefault(how, []).append(operation)
             else:
                 self._finish(
-                    operation, self._execute(operation, [call[1] for call in members.values()])
+                    operation, self._execute(operation, [call.lengths for call in members.values()])
                 )
         for how, operations in reductions.items():
             self._reduce(operations, *how)

@@ -14,7 +14,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from arignote.base import accelerator
 from arignote.compat.horovod import checks
 from arignote.compat.horovod.collectives import ReduceOp
 from arignote.compat.horovod.coordinator import Operation
@@ -42,9 +41,6 @@ def _submit(
     if not isinstance(name, str | None):
         raise TypeError(f"{kind}: got the name {name!r}, expected a string or None")
     checks.dense(kind, tensors)
-    for tensor in tensors:
-        if not tensor.is_cpu:  # never run
-            accelerator.wait_for_stream(tensor.device)
     arguments["dtypes"] = [one.dtype for one in tensors]
     arguments["shapes"] = [tuple(one.shape[0 if lengths is None else 1 :]) for one in tensors]
     inputs = [one.detach() for one in tensors]
