@@ -146,7 +146,8 @@ class OptimizerSteps:
         self.sessions.remove(session)
         if self.sessions:
             return
-        del _by_optimizer[id(self.optimizer)]
+        # The garbage collector clears weak references before a finalizer can call this.
+        _by_optimizer.pop(id(self.optimizer), None)
         while self._undo:
             self._undo.pop()()
 
