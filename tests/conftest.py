@@ -102,7 +102,7 @@ def pytest_configure(config: pytest.Config) -> None:
     for loops in () if hasattr(config, "workerinput") else (first_start.QSGD, first_start.TRICKLE):
         if not loops.are_cached():
             import_module(loops.module).compile_loops()
-    if config.getoption("cold") or not hasattr(os, "pidfd_open"):
+    if config.getoption("cold") or sys.platform != "linux":
         return
     if not hasattr(config, "workerinput"):
         stack = ExitStack()

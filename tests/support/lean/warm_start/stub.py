@@ -29,6 +29,8 @@ _READ_AT_IMPORT = (
 """Variables that act when Python starts or a library is loaded, and so cannot be changed later."""
 _NEEDS_COLD_START = rf"""environ\b.*["']({_READ_AT_IMPORT})|killpg"""
 _RANKS = ("RANK", "OMPI_COMM_WORLD_RANK", "PMI_RANK")
+_PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
+"""Conda's Python has no functions for these calls of Linux."""
 
 is_warm = False
 """Whether this is a warm process or a fork of one."""
@@ -83,6 +85,24 @@ def open_files():
     return [number for number in numbers if os.path.lexists(f"/proc/self/fd/{number}")]
 
 
+def _system_call(*numbers):
+    import ctypes
+
+    result = ctypes.CDLL(None, use_errno=True).syscall(*map(ctypes.c_long, numbers))
+    if result < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return result
+
+
+def open_process(pid):
+    """Return a descriptor of a process."""
+    return _system_call(_PIDFD_OPEN, pid, 0)
+
+
+def signal_process(descriptor, number):
+    _system_call(_PIDFD_SEND_SIGNAL, descriptor, number, 0, 0)
+
+
 def credentials():
     """Return what a fork cannot take over, and must have in common with the stub."""
     with open("/proc/self/status") as status, open("/proc/self/cgroup") as cgroup:
@@ -133,7 +153,7 @@ def _ask(channel, pool, files, blocked):
     processes = []
     try:
         for pid in (os.getpid(), os.getppid()):
-            processes.append(os.pidfd_open(pid))
+            processes.append(open_process(pid))
         channel.connect(f"{pool}/{SOCKET}")
         request = marshal.dumps(_describe(pool, files, blocked))
         if len(request) > MESSAGE_BYTES or len(processes + files) > MOST_FILES:
@@ -150,7 +170,7 @@ def _ask(channel, pool, files, blocked):
 def _stand_in(channel, fork, files):
     def forward(number, _):
         with suppress(ProcessLookupError):
-            signal.pidfd_send_signal(fork, number)
+            signal_process(fork, number)
 
     # A file must close when the fork closes it. But MPI's launchers take that for the process's
     # end, and would kill the stub before it has its exit code.

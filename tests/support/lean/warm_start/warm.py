@@ -50,7 +50,7 @@ def _import_libraries():
 def serve():
     """Serve until the pool closes the channel; return only in a fork, with its request."""
     stub.is_warm = True
-    pool = os.pidfd_open(os.getppid())
+    pool = stub.open_process(os.getppid())
     del sys.path[0]
     sought = _import_libraries()
     with socket.socket(fileno=os.dup(0)) as requests:
@@ -88,7 +88,7 @@ def serve():
             os._exit(0)
     Path(request["pool"], f"{entry}{os.getpid()}").touch()
     program.take_place(request)
-    socket.send_fds(channel, [b"."], [os.pidfd_open(os.getpid())])
+    socket.send_fds(channel, [b"."], [stub.open_process(os.getpid())])
     channel.close()
     program.take_files(dict(zip(request["files"], files, strict=True)))
     return request
@@ -96,7 +96,7 @@ def serve():
 
 def _monitor(pid, request, parent, owners):
     """Return the exit code of the fork, which is killed if one of its `owners` ends first."""
-    fork = os.pidfd_open(pid)
+    fork = stub.open_process(pid)
     ended = select.select([fork, parent, *owners], [], [])[0]
     is_orphan = ended == [parent]
     if is_orphan:
@@ -110,6 +110,6 @@ def _monitor(pid, request, parent, owners):
             if request["leads_group"] and not is_orphan:
                 os.killpg(pid, signal.SIGKILL)
         with suppress(ProcessLookupError):
-            signal.pidfd_send_signal(fork, signal.SIGKILL)
+            stub.signal_process(fork, signal.SIGKILL)
     # Nobody reads the exit code of an orphan.
     return 0 if is_orphan else os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
