@@ -112,11 +112,11 @@ test-newest: setup-newest
 	$(call check,$(NEWEST))
 
 # Torch's CUDA build on tests/support/cuda_stand_in. CI runs the main cases: CASES='not slow'.
-test-cuda: TESTS = tests/cuda tests/gpu $(wildcard tests/base/test_assumptions.py)
+test-cuda: TESTS = tests/cuda tests/gpu tests/base/test_assumptions.py
 test-cuda: setup-newest
 	$(NEWEST)/bin/python tests/support/cuda_stand_in/install.py
 	export PYTORCH_STAND_IN_GPUS=2; \
-	  $(call check,$(NEWEST)) --cold -m 'not simulated_gpu$(if $(CASES), and ($(CASES)))'
+	  $(call check,$(NEWEST)) -m 'not simulated_gpu$(if $(CASES), and ($(CASES)))'
 
 $(LOWEST)/.ready: pyproject.toml
 	@echo "setting up $(LOWEST) (a few minutes, 9 GB)"
@@ -131,7 +131,7 @@ $(LOWEST)/.ready: pyproject.toml
 $(NEWEST)/.ready: pyproject.toml | $(READY)
 	@echo "setting up $(NEWEST) (a few minutes, 8 GB)"
 	@$(BIN)/python tests/support/versions/newest.py $(NEWEST) $(PYTHONS) \
-	  --editable '.[$(EXTRAS),test]' expecttest transformers nvidia-cuda-crt
+	  --editable '.[$(EXTRAS),test]' pip expecttest transformers nvidia-cuda-crt
 	@# The user of a second emulated host may not write what it compiles.
 	@$(@D)/bin/python $(COMPILE) lightning transformers.trainer torch.distributed.run
 	@touch $@

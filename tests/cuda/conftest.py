@@ -2,4 +2,12 @@
 
 import sys
 
+import pytest
+
 collect_ignore_glob = [] if "cuda_stand_in" in sys.modules else ["*"]
+
+
+def pytest_itemcollected(item):
+    """Let the processes import all of torch themselves, as those of users do."""
+    if item.path.parent.name == "hosts":
+        item.add_marker(pytest.mark.cold)

@@ -69,6 +69,7 @@ def test_memory_that_is_reused_too_early_gives_other_values(is_recorded, expecte
     assert read.item() == expected
 
 
+@pytest.mark.cold
 def test_a_delay_makes_kernels_and_copies_late():
     code = """if True:
         import torch

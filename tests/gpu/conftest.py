@@ -1,6 +1,7 @@
-"""Tests of GPUs. Each runs on simulated ones, and on real ones where the machine has any.
+"""Tests of GPUs. The fixture `real` has torch's real CUDA build, and `gpus` also the simulation.
 
-`scripts/test-gpu` runs those on real ones, without the fixtures of the other tests.
+`make test-cuda` runs that build on the stand-in. `scripts/test-gpu` runs it on real GPUs, without
+the fixtures of the other tests.
 """
 
 from __future__ import annotations
@@ -18,10 +19,13 @@ import pytest
 from arignote.base import accelerator
 
 HERE = Path(__file__).parent
+HAS_STAND_IN = "cuda_stand_in" in sys.modules
+STAND_IN = {"PYTORCH_STAND_IN_GPUS": "4", "PYTORCH_STAND_IN_DELAY_MS": "0.2"}
+"""With this delay the streams fall behind the host, so a missing wait gives wrong values."""
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    for marker in ("simulated_gpu", "slow"):
+    for marker in ("cold", "simulated_gpu", "slow"):
         config.addinivalue_line("markers", marker)
 
 
@@ -41,13 +45,18 @@ class GPUs:
     known: dict[Any, Any] = field(default_factory=dict)
 
     @property
+    def are_cpus(self) -> bool:
+        """Whether they round as CPUs do, and count their waits."""
+        return self.is_simulated or HAS_STAND_IN
+
+    @property
     def count(self) -> int:
-        return 4 if self.is_simulated else accelerator.count()
+        return 4 if self.are_cpus else accelerator.count()
 
     def arignote(
         self, *arguments: str, seconds: float = 220, **variables: str
     ) -> subprocess.CompletedProcess[str]:
-        environment = os.environ | variables
+        environment = os.environ | (STAND_IN if HAS_STAND_IN else {}) | variables
         if self.is_simulated:
             paths = [str(HERE / "simulated"), os.environ.get("PYTHONPATH", "")]
             environment["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
@@ -80,6 +89,7 @@ class GPUs:
         assert done is not None, "this job has timed out in an earlier test"
         lines = [line for line in done.stdout.splitlines() if line.startswith("RESULT ")]
         assert lines, f"exit code {done.returncode}\n{done.stdout[-2000:]}\n{done.stderr[-4000:]}"
+        assert "Traceback" not in done.stderr, done.stderr[-4000:]
         return json.loads(lines[0].removeprefix("RESULT "))
 
 
@@ -88,11 +98,13 @@ def simulated(tmp_path_factory: pytest.TempPathFactory) -> GPUs:
     return GPUs(True, tmp_path_factory.mktemp("simulated"))
 
 
+@pytest.fixture(scope="session")
+def real(a_gpu: None, tmp_path_factory: pytest.TempPathFactory) -> GPUs:
+    return GPUs(False, tmp_path_factory.mktemp("real"))
+
+
 @pytest.fixture(
     scope="session", params=[pytest.param("simulated", marks=pytest.mark.simulated_gpu), "real"]
 )
-def gpus(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> GPUs:
-    if request.param == "simulated":
-        return request.getfixturevalue("simulated")
-    request.getfixturevalue("a_gpu")
-    return GPUs(False, tmp_path_factory.mktemp("real"))
+def gpus(request: pytest.FixtureRequest) -> GPUs:
+    return request.getfixturevalue(request.param)

@@ -23,10 +23,11 @@ def test_the_collectives_of_the_backend(gpus, name):
     assert results(gpus)[name]["wrong"] == []
 
 
-@pytest.mark.simulated_gpu
 @pytest.mark.parametrize("name", ["default", "overlap", "batch norm"])
-def test_a_step_waits_at_most_once(simulated, name):
-    found = results(simulated)[name]
+def test_a_step_waits_at_most_once(gpus, name):
+    if not gpus.are_cpus:
+        pytest.skip("real GPUs do not count the waits")
+    found = results(gpus)[name]
     assert found["waits"] <= 1
     # These are a few values of one gradient, and the fingerprint of the weights.
     assert found["bytes to host"] <= 8 * 4 + 8

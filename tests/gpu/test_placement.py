@@ -60,19 +60,22 @@ def test_out_of_memory_is_explained() -> None:
     assert f"has no room for {2 * total / 2**30:.2f} GiB more (" in str(error)
 
 
-def test_two_workers_on_one_gpu(cli: Any) -> None:
+@pytest.mark.slow
+def test_two_workers_on_one_gpu(real: Any) -> None:
     many = 2 * accelerator.count()
     line = ["train", "digits-mlp", "-n", str(many), "--devices", "cuda", "--steps", "2"]
-    ended = cli(*line, "--out", "run")
+    ended = real.arignote(*line, "--out", "run", PYTORCH_STAND_IN_GPUS=str(many // 2))
+    assert ended.returncode == 0, ended.stderr
     both = "0-1" if many == 2 else f"0,{many // 2}"
-    assert f": workers {both}\n" in ended.out
-    events = (cli.folder / "run/events.jsonl").read_text().splitlines()
+    assert f": workers {both}\n" in ended.stdout
+    events = (real.folder / "run/events.jsonl").read_text().splitlines()
     [placed] = [e for e in map(json.loads, events) if e["event"] == "placement"]
     expected = [f"cuda:{rank % (many // 2)}" for rank in range(many)]
     assert [worker["device"] for worker in placed["workers"]] == expected
 
 
-def test_a_gpu_that_does_not_exist(cli: Any) -> None:
-    many = accelerator.count()
-    ended = cli("train", "digits-mlp", "--devices", f"cuda:{many}", code=2)
-    assert f"device cuda:{many} does not exist: this machine has {many} GPU" in ended.err
+def test_a_gpu_that_does_not_exist(real: Any) -> None:
+    many = real.count
+    ended = real.arignote("train", "digits-mlp", "--devices", f"cuda:{many}")
+    assert ended.returncode == 2
+    assert f"device cuda:{many} does not exist: torch sees {many} GPU" in ended.stderr

@@ -9,17 +9,11 @@ ORDERED = ("shm:fp32", "asa:fp32", "hier:fp32", "ipc:fp32")
 HALF = ("asa:fp16", "asa:bf16")
 
 
-@pytest.fixture(params=[1, 2, 3, 8])
-def workers(request, gpus):
-    if gpus.is_simulated and request.param == 8:
-        pytest.skip("two cores would take too long")
-    return request.param
-
-
+@pytest.mark.parametrize("workers", [1, 2, 3, 8])
 @pytest.mark.parametrize("way", [*ORDERED, "allreduce:fp32", "nccl:fp32", *HALF])
-def test_results_are_those_of_a_cpu(gpus, workers, way):
-    found = gpus.job(workers, "routes.py")[way]
-    if way == "nccl:fp32" and gpus.count < workers:
+def test_results_are_those_of_a_cpu(real, workers, way):
+    found = real.job(workers, "routes.py")[way]
+    if way == "nccl:fp32" and real.count < workers:
         assert "two workers on one GPU" in found["refused"]
         return
     assert "refused" not in found, found
@@ -29,22 +23,21 @@ def test_results_are_those_of_a_cpu(gpus, workers, way):
         assert found["exact"]
 
 
-@pytest.mark.simulated_gpu
 @pytest.mark.parametrize("count", [2, 3])
 @pytest.mark.parametrize("way", ["asa:fp32", *HALF])
-def test_asa_has_the_same_bits_on_the_device(simulated, count, way):
-    found = simulated.job(count, "routes.py")
+def test_asa_has_the_same_bits_on_the_device(real, count, way):
+    if not real.are_cpus:
+        pytest.skip("only on the stand-in can one MPI be CUDA-aware or not")
+    found = real.job(count, "routes.py")
     there = found[f"{way}, CUDA-aware"]
     assert "directly: MPI is CUDA-aware" in there["memory"]
     assert "through pinned host memory: MPI is not CUDA-aware" in found[way]["memory"]
     assert there["digests"] == found[way]["digests"]
 
 
-def test_memory_on_the_device(gpus):
+def test_memory_on_the_device(real):
     """Staging needs no device memory, and ipc only a block. (Vectors of three sizes are there.)"""
-    if gpus.is_simulated:
-        pytest.skip("the simulation does not count memory")
-    found = gpus.job(2, "routes.py")
+    found = real.job(2, "routes.py")
     for way in ("shm:fp32", "hier:fp32"):
         assert found[way]["peak_vectors"] < 1.5
     assert found["ipc:fp32"]["peak_vectors"] < 4

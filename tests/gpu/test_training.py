@@ -8,6 +8,7 @@ from arignote.engine.faults import VARIABLE, Fault, write_plan
 
 AWARE = {"machine": {"is_cuda_aware": True}}
 WITH_BF16 = {"train.precision": "auto", "machine": {"capability": [8, 0]}}
+NO_DELAY = {"PYTORCH_STAND_IN_DELAY_MS": "0"}
 SYNCHRONIZED = {"run.model": "Normalized", "train.batch_norm": "synchronized"}
 NCCL_ERROR = (
     "NCCL error in: NCCLUtils.cpp:94, unhandled system error\nLast error:\nno route to host"
@@ -86,7 +87,7 @@ def cases(*names):
 def result(gpus, name):
     if gpus.count < 2:
         pytest.skip("this needs two GPUs")
-    together = QUICK
+    together = {key: QUICK[key] for key in QUICK if gpus.is_simulated or key not in ONLY_SIMULATED}
     if name in SLOW:
         # A job takes a few cases, so that it ends in time on a busy machine.
         start = list(SLOW).index(name) // 10 * 10
@@ -101,17 +102,20 @@ def test_it_trains_as_cpus_do_and_resumes(gpus, name):
     assert found["on_gpu"] == (name not in ("numpy", "lossy, one worker on a CPU"))
     if name not in ASYNCHRONOUS:
         assert found["resumes"]
-        assert found["difference"] < (1e-5 if gpus.is_simulated and name not in ROUNDED else 2e-2)
+        # CUDA's generator draws another dropout than the CPU's.
+        draws = name == "recurrent, by default" and not gpus.is_simulated
+        is_exact = gpus.are_cpus and name not in ROUNDED and not draws
+        assert found["difference"] < (1e-5 if is_exact else 2e-2)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("workers", [1, 3])
-def test_other_numbers_of_workers(gpus, workers):
+def test_other_numbers_of_workers(real, workers):
     names = ("default", "sharded", "ipc", "asa:fp16 on the device", "synchronized batch norm")
     chosen = {name: (QUICK | SLOW)[name] for name in names}
-    for name, found in gpus.job(workers, "training.py", json.dumps(chosen)).items():
+    for name, found in real.job(workers, "training.py", json.dumps(chosen)).items():
         assert found["resumes"], name
-        assert found["difference"] < (1e-5 if gpus.is_simulated else 2e-2), name
+        assert found["difference"] < (1e-5 if real.are_cpus else 2e-2), name
 
 
 def test_the_defaults(gpus):
@@ -153,19 +157,24 @@ WAITS = {
 }
 
 
+@pytest.mark.parametrize("name", cases(*WAITS))
+def test_waits_in_a_step(gpus, name):
+    if not gpus.are_cpus:
+        pytest.skip("real GPUs do not count the waits")
+    assert result(gpus, name)["waits"] == WAITS[name]
+
+
 @pytest.mark.simulated_gpu
 @pytest.mark.parametrize("name", cases(*WAITS))
-def test_waits_and_copies_in_a_step(simulated, name):
+def test_copies_in_a_step(simulated, name):
     found, vectors = result(simulated, name), name == "asa" or name.startswith("through the host")
-    assert found["waits"] == WAITS[name]
     # The loss with its terms and the like, or the statistics of batch norm, take a few more bytes.
     few = {"synchronized, by MPI": 700, "clipped and weighted": 40}.get(name, 32)
     assert 0 < found["bytes to host"] - vectors * found["bytes"] <= few
 
 
-@pytest.mark.simulated_gpu
-def test_no_thread_touches_another_gpu(simulated):
-    assert result(simulated, "two buckets")["contexts"] == [[0], [1]]
+def test_no_thread_touches_another_gpu(gpus):
+    assert result(gpus, "two buckets")["contexts"] == [[0], [1]]
 
 
 @pytest.mark.simulated_gpu
@@ -193,30 +202,39 @@ def test_the_simulation_notices_missing_waits(simulated, name):
     assert not found[name]["difference"] < 1e-3
 
 
+@pytest.mark.cold
+def test_the_main_job(real):
+    done = real.arignote("train", "digits-cnn", "-n", "2", "--out", "main", **NO_DELAY)
+    assert (done.returncode, done.stderr) == (0, "")
+    assert real.count < 2 or ("cuda:1" in done.stdout and "nccl:fp32" in done.stdout)
+    summary = json.loads((real.folder / "main/summary.json").read_text())
+    assert summary["metrics"]["accuracy"] >= 0.98
+
+
 @pytest.mark.slow
-def test_recovery_with_default_settings(gpus):
+def test_recovery_with_default_settings(real):
     """Through the launcher, the fork server, loaders and the state in memory."""
     train = ("train", "digits-cnn", "-n", "2", "--epochs", "2", "--set", "train.deterministic=true")
-    write_plan(gpus.folder, [Fault(0, 1, 30, "update", "before", "kill")])
+    write_plan(real.folder, [Fault(0, 1, 30, "update", "before", "kill")])
     ends = []
-    for folder, faults in (("calm", {}), ("killed", {VARIABLE: str(gpus.folder)})):
-        done = gpus.arignote(*train, "--loaders", "1", "--out", folder, **faults)
+    for folder, faults in (("calm", {}), ("killed", {VARIABLE: str(real.folder)})):
+        done = real.arignote(*train, "--loaders", "1", "--out", folder, **faults)
         assert done.returncode == 0, done.stderr
         assert "cuda:1" in done.stdout
-        ends.append(json.loads((gpus.folder / folder / "summary.json").read_text()))
-    assert '"restart"' in (gpus.folder / "killed" / "events.jsonl").read_text()
+        ends.append(json.loads((real.folder / folder / "summary.json").read_text()))
+    assert '"restart"' in (real.folder / "killed" / "events.jsonl").read_text()
     assert ends[0]["weights_sha256"] == ends[1]["weights_sha256"]
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_the_doctor_trains_over_every_route_and_with_the_defaults(gpus):
+def test_the_doctor_trains_over_every_route_and_with_the_defaults(real):
     command = ("doctor", "--train", "-n", "2", "--json")
-    done = gpus.arignote(*command, seconds=580, ARIGNOTE_SIMULATED_GPU_CAPABILITY="8")
+    done = real.arignote(*command, seconds=580, **NO_DELAY)
     assert done.returncode == 0, done.stdout + done.stderr
     found = json.loads(done.stdout)
     routes, runs = found["routes"], found["runs"]
-    assert found["machines"]["precision"] == "bf16" or not gpus.is_simulated
+    assert found["machines"]["precision"] == "bf16" or not real.are_cpus
     assert "during backward" in runs["train"]["how"]
     assert runs["train with a restart"]["how"] == "from the copy in memory"
     assert runs["trickle"]["difference"] < 1e-2 and "fused AdamW" in runs["trickle"]["how"]
@@ -225,4 +243,4 @@ def test_the_doctor_trains_over_every_route_and_with_the_defaults(gpus):
     assert {"qsgd's kernels on localhost, cuda:0", "auto with qsgd"} <= runs.keys()
     tried = {route for route, found in routes.items() if found.get("resumes")}
     assert tried | {"nccl"} == routes.keys()
-    assert "nccl" in tried or gpus.count < 2
+    assert "nccl" in tried or real.count < 2

@@ -16,18 +16,20 @@ pytestmark = pytest.mark.slow
 def test_the_losses_are_those_of_cpus_also_after_a_resume(gpus, rule, workers, hosts, has_triton):
     if gpus.count < workers:
         pytest.skip(f"this needs {workers} GPUs")
-    is_interpreted = has_triton and gpus.is_simulated
-    variables = {"HOSTS": hosts, "TRITON_INTERPRET": str(int(is_interpreted))}
+    if has_triton and gpus.is_simulated:
+        pytest.skip("the simulation has no Triton")
+    variables = {"HOSTS": hosts, "PYTORCH_STAND_IN_TRITON": "1" if has_triton else "0"}
     # Hosts that are only pretended must not share memory.
     options = "--rule", rule, "--exchange", "asa" if hosts else "auto"
     found = gpus.job(workers, "trickle.py", options=options, **variables)
     wanted = found["cpus"]["losses"]
     assert wanted[-1] < 0.6 * wanted[0]
     assert found["gpus"]["losses"] == pytest.approx(wanted, rel=1e-3)
-    assert ("kernels" in found["gpus"]) == is_interpreted
+    assert ("Triton's kernels" in found["gpus"]) == (has_triton and gpus.are_cpus)
     if hosts:
         return
     assert found["mixed"]["losses"] == pytest.approx(wanted, rel=1e-3)
-    assert found["nccl groups"] == 1, "the wrap starts the script's group, and the rule has none"
+    if gpus.is_simulated:
+        assert found["nccl groups"] == 1, "the rule has no group besides the script's"
     # Torch's operations also read the counters of the fused optimizer.
     assert found["gpus"].get("waits of the main thread", 0) <= (1 if has_triton else 2)

@@ -8,10 +8,10 @@ from arignote.config.load import nest, resolve
 from arignote.data.base import open_data
 from arignote.data.loading.pool import SampleRequest, ServerProcess
 from arignote.trainer.feed import open_device_transform, open_feed
-from common import machine_with, report, simulation
+from common import machine_with, report, simulation, stand_in
 
 # On a real GPU, a copy must take a while: 64 x 3 x 128 x 128 floats are 12 MiB.
-SIDE, BUSY = (16, 8) if simulation else (128, 4096)
+SIDE, BUSY = (16, 8) if simulation or stand_in else (128, 4096)
 SPEC, DEVICE = f"synthetic:3x{SIDE}x{SIDE},10,train=500,validation=100", torch.device("cuda:0")
 CASES = {
     "default": {},

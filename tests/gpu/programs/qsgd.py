@@ -9,7 +9,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import arignote
-from common import report, simulation
+from common import counts, report, simulation
 
 RANK, STEPS = int(os.environ["RANK"]), int(sys.argv[1])
 DEVICE = torch.device("cuda", RANK)
@@ -33,9 +33,9 @@ def train(model, batches):
     for batch in batches:
         optimizer.zero_grad()
         loss = model(batch).square().mean()
-        before = simulation.counts["waits"]
+        before = counts()["waits"]
         loss.backward()
-        waits.append(simulation.counts["waits"] - before)
+        waits.append(counts()["waits"] - before)
         optimizer.step()
     return waits
 
@@ -52,8 +52,8 @@ results = {
     "identical": all(torch.equal(one, own) for one in everyone),
     "distance": float((flat(model) - flat(alone)).norm() / (flat(alone) - start).norm()),
     "passes with waits": [number for number, count in enumerate(waits) if count],
-    "communicators": simulation.machine.nccl_groups,
-    "kernels": simulation.counts["kernels"],
+    "communicators": simulation and simulation.machine.nccl_groups,
+    "Triton's kernels": counts()["Triton's kernels"],
 }
 report(RANK, results)
 # The imitation of NCCL reads its data from worker 0's store, which must outlive those reads.

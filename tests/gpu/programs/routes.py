@@ -12,7 +12,7 @@ from arignote.base.errors import UserError
 from arignote.comm.base import Communicator
 from arignote.comm.process_groups import open_communicator
 from arignote.exchange.exchange import open_exchange
-from common import machine_with, report, simulation
+from common import machine_with, report, stand_in
 
 WAYS = ("shm:fp32", "asa:fp32", "hier:fp32", "allreduce:fp32", "ipc:fp32", "nccl:fp32")
 LOSSY = ("asa:fp16", "asa:bf16")
@@ -39,8 +39,6 @@ def expected(elements: int, turn: int, workers: int) -> torch.Tensor:
 
 def peak(device: torch.device) -> int:
     """The most bytes that this process has had on it since the last call."""
-    if simulation:
-        return 0
     found = torch.cuda.max_memory_allocated(device)
     torch.cuda.reset_peak_memory_stats(device)
     return found
@@ -84,7 +82,7 @@ def main() -> None:
             results[text] = tried(text, comm, device)
         except UserError as error:
             results[text] = {"refused": str(error)}
-    for text in ("asa:fp32", *LOSSY) if simulation else ():
+    for text in ("asa:fp32", *LOSSY) if stand_in else ():
         with machine_with(is_cuda_aware=True):
             results[f"{text}, CUDA-aware"] = tried(text, comm, device)
     report(comm.rank, results)

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import torch
 
+from arignote.base import internals
 from arignote.base.errors import UserError
 from arignote.comm.process_groups import open_groups
 from arignote.tools.doctor.self_test_worker import trainer_for, weights_of
@@ -73,7 +74,7 @@ def tried(given, groups, folder):
         found["bytes"] = sum(vector.nbytes for vector in task.replica.parameters)
     if simulation:
         found["nccl_threads"] = len(simulation.machine.nccl_threads)
-        found["contexts"] = comm.allgather_object(sorted(simulation.machine.contexts), "a test")
+    found["contexts"] = comm.allgather_object(internals.gpus_in_use(), "a test")
     stopped(trainer_for(given, groups, folder / "parts")).run()
     comm.synchronize("a test")
     resumed = weights_of(trainer_for(given, groups, folder / "parts", resume=True))

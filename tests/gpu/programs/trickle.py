@@ -2,14 +2,13 @@
 
 import copy
 import os
-from collections import Counter
 
 import torch
 import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from common import report, simulation
+from common import counts, report, simulation
 
 STEPS = 9
 GPU = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
@@ -53,16 +52,15 @@ def train(device, checkpoint=None):
         module.load_state_dict(checkpoint[0])
         optimizer.load_state_dict(checkpoint[1])
     batches = torch.randn(STEPS, 32, 12, generator=torch.Generator().manual_seed(RANK)).to(device)
-    counts = simulation.counts if simulation else Counter()
     losses = []
     for batch in batches:
-        before = counts.copy()
+        before = counts()
         optimizer.zero_grad()
         loss = (wrapped(batch) - batch[:, :1]).square().mean()
         loss.backward()
         optimizer.step()
         losses.append(loss.detach())
-    asked = counts - before
+    asked = counts() - before
     return torch.stack(losses).tolist(), (module.state_dict(), optimizer.state_dict()), asked
 
 

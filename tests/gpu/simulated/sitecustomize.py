@@ -18,7 +18,3 @@ if MODULES & set(sys.orig_argv) or any(word.endswith(".py") for word in sys.orig
     import simulated_gpu
 
     simulated_gpu.install()
-    if "arignote.tools.doctor.self_test_worker" in sys.orig_argv:
-        from arignote.tools.doctor import pass_time
-
-        pass_time.GPU_WEIGHTS = 1 << 12

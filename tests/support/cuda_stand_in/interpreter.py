@@ -11,15 +11,19 @@ import os
 import shutil
 import sys
 import threading
+from collections import Counter
 from typing import Any
 
-from triton import JITFunction
-from triton.runtime.interpreter import GridExecutor, InterpretedFunction
+import numpy as np
+from triton import JITFunction, language
+from triton.runtime.interpreter import GridExecutor, InterpretedFunction, InterpreterBuilder
 
 from cuda_stand_in import runtime
 
 # The interpreter keeps the running program's index in a global variable.
 ONE_AT_A_TIME = threading.Lock()
+launches: Counter[str] = Counter()
+"""How often each kernel has run."""
 
 
 def launch(kernel: JITFunction, *arguments: Any, **options: Any) -> None:
@@ -32,7 +36,8 @@ def launch(kernel: JITFunction, *arguments: Any, **options: Any) -> None:
         if torch.is_tensor(value) and value.device != stream.device and not value.is_pinned():
             raise ValueError(f"a kernel on {stream.device} got a tensor on {value.device}")
     runtime().stand_in_begin_kernel(stream.cuda_stream)
-    with ONE_AT_A_TIME:
+    with ONE_AT_A_TIME, np.errstate(all="ignore"):
+        launches[kernel.__name__] += 1
         InterpretedFunction(kernel.fn).run(*arguments, **options)
 
 
@@ -40,7 +45,19 @@ def call_within_kernel(function: JITFunction, *arguments: Any, **options: Any) -
     return InterpretedFunction(function.fn)(*arguments, **options)
 
 
+def binary_op(*arguments: Any, usual: Any = InterpreterBuilder.binary_op) -> Any:
+    """The interpreter gives a comparison its operands' type, and then refuses it as a mask."""
+    result = usual(*arguments)
+    if result.data.dtype == np.bool_:
+        result.dtype = language.int1
+    return result
+
+
 def install() -> None:
+    InterpreterBuilder.binary_op = binary_op
+    # On a GPU, a minimum or a maximum drops a NaN.
+    InterpreterBuilder.create_minnumf = lambda *arguments: binary_op(*arguments, np.fmin)
+    InterpreterBuilder.create_maxnumf = lambda *arguments: binary_op(*arguments, np.fmax)
     JITFunction.run = launch
     JITFunction.__call__ = call_within_kernel
     GridExecutor._init_args_hst = lambda _, arguments, options: (arguments, options)

@@ -21,6 +21,9 @@ MAIN_USES = {
         "tests/unchanged/qsgd/test_scripts.py::test_fixed_bits_repeat_and_get_one_line"
     ),
     "FSDP": "tests/runs/test_main_uses.py::test_an_fsdp_script_has_the_weights_of_plain_fsdp",
+    "simulated GPUs": (
+        "tests/gpu/test_loops.py::test_it_computes_what_one_process_does[simulated-default]"
+    ),
     "a framework": (
         "tests/runs/test_main_uses.py::test_under_accelerate_each_worker_learns_from_the_other"
     ),

@@ -58,7 +58,7 @@ def is_network_error(message: str) -> bool:
 def main(environment: str, folder: str, *requirements: str) -> None:
     install = *UV, "pip", "install", "--python", Path(environment, "bin/python")
     for python in pythons(Path(folder).resolve()):
-        subprocess.run([python, "-m", "venv", "--clear", environment], check=True)
+        subprocess.run([python, "-m", "venv", "--clear", "--without-pip", environment], check=True)
         done = run(*install, "--only-binary", ":all:", "--no-binary", "arignote", *requirements)
         sys.stderr.write(done.stderr)
         if done.returncode != 0 and is_network_error(done.stderr):

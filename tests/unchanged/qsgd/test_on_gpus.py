@@ -36,11 +36,3 @@ def test_through_one_port_nccl_stays_within_the_hosts(cli, hosts, bits):
     found, _ = results(cli, hosts, f"qsgd:bits={bits}", 3, ARIGNOTE_CONNECT="one-port")
     assert found["identical"] and found["distance"] < {4: 0.3, 8: 0.03, 32: 1e-5}[bits]
     assert found["communicators"] == (hosts != "abc")
-
-
-@slow
-def test_the_kernels_serve_the_hook(cli):
-    variables = {"ARIGNOTE_CONNECT": "direct", "TRITON_INTERPRET": "1"}
-    found, said = results(cli, "abc", "qsgd:bits=4", 2, **variables)
-    assert found["identical"] and found["distance"] < 0.3 and found["kernels"] > 20
-    assert "Triton" not in said

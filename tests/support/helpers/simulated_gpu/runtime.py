@@ -100,8 +100,6 @@ def install():
 
     accelerator.torch = _Torch()
     internals.gpus_in_use = lambda: sorted(machine.contexts)
-    if major := os.environ.get("ARIGNOTE_SIMULATED_GPU_CAPABILITY"):
-        machine.capability = int(major), 0
     # The backend would take our dispatch mode for one of the script's.
     dispatch.count_dispatch_modes = lambda: torch._C._len_torch_dispatch_stack() - 1
     torch.UntypedStorage._share_cuda_ = _share
