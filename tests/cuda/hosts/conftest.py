@@ -1,0 +1,68 @@
+"""Two unlike hosts with a real ssh, whose GPUs are those of the stand-in for CUDA."""
+
+import json
+import shlex
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+from emulated_hosts import Netlab
+from ssh_lab import Lab
+
+PYTHON = shlex.quote(sys.executable)
+
+
+class Hosts:
+    """Runs commands in a working folder that has the files of `programs`."""
+
+    def __init__(self, folder):
+        self._lab = Lab(Netlab(folder))
+        # Users have none of the shortcuts by which the other tests import torch.
+        self._lab.netlab.environment.pop("PYTHONPATH")
+        self.project = self._lab.project
+        for program in Path(__file__).with_name("programs").glob("*.py"):
+            shutil.copy(program, self.project)
+
+    def python(self, words, *, gpus=1, way="directly", rate="1gbit", variables="", code=0):
+        """Return the output of a Python on the first host, which must end with `code`."""
+        export = f"export PYTORCH_STAND_IN_GPUS={gpus} PYTORCH_STAND_IN_INTERFACE=eth0 {variables}"
+        # The agent on b counts the GPUs before it gets any variable from the launcher.
+        lines = [export, f"echo {shlex.quote(export)} >> $TOP/disk1/.bashrc"]
+        # There Triton fails for want of a compiler. Here it is hidden: its interpreter is slow.
+        lines.append("echo export PYTORCH_STAND_IN_TRITON=1 >> $TOP/disk1/.bashrc")
+        if way == "directly":
+            lines.append("for n in 0 1; do $ON h$n nft flush ruleset; done")
+        self._lab("\n".join([*lines, f"note run {PYTHON} {words}"]), "", rate=rate, timeout=1100)
+        return self._lab.log("run", code)
+
+    def run(self, words, *, names="localhost,b", way="directly", **machines):
+        """Return the output of `arignote run` on both hosts."""
+        output = self.python(f"-m arignote run --hosts {names} {words}", way=way, **machines)
+        assert f"they connect {way}" in output, output
+        return output
+
+    def train(self, options, cases, *, gpus=1, **machines):
+        """Return the output, and for each case of `programs/cases.py` the results by worker."""
+        (self.project / "ours.json").write_text(json.dumps(cases))
+        output = self.run(f"{options} cases.py ours", gpus=gpus, **machines)
+        for sign in ("Traceback", "result is wrong", "drift", "reducer ignores", "fail or hang"):
+            assert sign not in output, output
+        return output, self._results("ours", 2 * gpus)
+
+    def train_without_us(self, cases):
+        """Return the results of two workers that torchrun starts on the first host."""
+        (self.project / "plain.json").write_text(json.dumps(cases))
+        output = self.python("-m torch.distributed.run --nproc-per-node 2 cases.py plain", gpus=2)
+        assert "arignote:" not in output, output
+        return self._results("plain", 2)
+
+    def _results(self, name, workers):
+        files = [self.project / f"{name}-{rank}.jsonl" for rank in range(workers)]
+        by_worker = [map(json.loads, file.read_text().splitlines()) for file in files]
+        return list(zip(*by_worker, strict=True))
+
+
+@pytest.fixture
+def hosts(tmp_path):
+    return Hosts(tmp_path)

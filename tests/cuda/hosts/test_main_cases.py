@@ -1,0 +1,47 @@
+"""What the README promises for two hosts with GPUs, on the stand-in for CUDA."""
+
+import json
+import re
+
+import pytest
+
+pytestmark = [pytest.mark.cold, pytest.mark.timeout(1200)]
+
+NEWS = [
+    r"this folder is copied|sending |fetching |[\d.]+ of [\d.]+ .B",
+    "starting 4 workers|waiting for the |2 hosts (have )?train",
+    "the link is slow|a worker validates and saves its own weights|worker 0 sends ",
+    "worker 3 on b was killed|the Trainer goes on",
+]
+"""How the lines begin that only say what the run does."""
+HIDDEN_TRITON = r"\w+ cannot use its Triton .*import of triton halted"
+"""The fixture causes this line on the first host."""
+
+
+def test_32_bits_end_with_the_bits_of_plain_ddp_over_nccl(hosts):
+    cases = [{"loop": loop} for loop in ("ddp", "ddp_fp16", "ddp_bf16", "ddp_accumulating")]
+    plain = hosts.train_without_us(cases)
+    late = [case | {"delay_ms": 1} for case in [*cases, {"loop": "fsdp_overlapping"}]]
+    output, (*ours, sharded) = hosts.train("--rule qsgd:bits=32", late)
+    assert "the gradients of DDP(Net) travel unchanged" in output
+    assert ours == plain
+    for result in (*ours[0], *sharded):
+        assert result["backend"] == "nccl" and result["distance"] < 1e-5
+
+
+def test_a_trainer_in_bf16_hands_over_and_recovers_from_a_kill(hosts):
+    output = hosts.run("--rule auto --restarts 1 language_model.py", gpus=2, rate="4mbit")
+    hand_over = r"auto hands DDP\(LlamaForCausalLM\) over to bsp/trickle"
+    story = f"{hand_over}.*worker 3 on b was killed by SIGKILL.*checkpoint-14.*{hand_over}"
+    assert re.search(story, output, re.DOTALL), output
+    for rank in range(4):
+        facts = json.loads((hosts.project / f"result-{rank}.json").read_text())
+        assert (facts["device"], facts["dtype"]) == (f"cuda:{rank % 2}", "torch.bfloat16")
+        assert (facts["first_step"], facts["last_step"]) == (14, 27)
+        # The loss begins at log(64) = 4.2, and a host alone could only halve it.
+        assert facts["first_loss"] < 1.7 and facts["last_loss"] < 0.6 * facts["first_loss"], facts
+    assert (hosts.project / "out/checkpoint-27/rng_state_3.pth").is_file()
+    ours = re.findall("arignote: (.*)", output)
+    warnings = [line for line in ours if not re.match("|".join([*NEWS, HIDDEN_TRITON]), line)]
+    assert len(warnings) == 1 and warnings[0].startswith("b has no usable C compiler"), warnings
+    assert not re.search("Warning|Traceback", output), output
