@@ -1,15 +1,22 @@
 """What it costs that the workers on two hosts see the same files.
 
-    python benchmarks/ssh_files.py training --beside PYTHON_OF_ANOTHER_VERSION
-    python benchmarks/ssh_files.py start --files 250000 --files 1000000
+\b
+    python benchmarks/ssh_files.py --beside PYTHON_OF_ANOTHER_VERSION [PART]...
 
-Two emulated hosts have own disks, and a firewall that only admits ssh. Many small files take
-long on a real disk, so let TMPDIR name a tmpfs with four million inodes for `start`.
+\b
+    barrier   a barrier without changes, and a loader's reads on the second host
+    saves     how much longer a save, a barrier and 40 steps take than with a file outside
+    shard     the time from the close of a file on the second host until the first has read it
+    start     the start with many unchanged files, at 1 Gbit/s
+
+Without a PART, all run. The first three have 100 Mbit/s. The two emulated hosts have their own
+disks in memory, and a firewall that only admits ssh. The floor is the same without our files: the
+group's own barrier, a read by `io.FileIO`, `ssh cat`, and `rsync -a`.
 """
 
 from __future__ import annotations
 
-import os
+import shlex
 import subprocess
 import sys
 from collections import defaultdict
@@ -23,140 +30,199 @@ from unchanged_script import NETLAB, echo_headings, echo_row
 sys.path.append(str(Path(__file__).parents[1] / "tests/support/helpers"))
 import obstacles
 
+Figures = dict[str, dict[str, list[float]]]
+PARTS = ("barrier", "saves", "shard", "start")
+MBIT = 100
+SHARD, WHOLE = "a shard of b arrives, s", "unchanged files: the whole command, s"
+DISK = "mkdir disk$N; mount -t tmpfs -o nr_inodes=0,mode=755 tmpfs disk$N\n"
 PREPARE = """
 ON=$(command -v ssh); TOP=$PWD
 for n in 0 1; do $ON h$n "cd $TOP; N=$n sh -e setup.sh"; done
 export PATH=$TOP/bin:$PATH HOME=$TOP/home OMP_NUM_THREADS=1
-unset XDG_CACHE_HOME PYTHONDONTWRITEBYTECODE; cd home/project; : > $TOP/disk1/.bashrc
-timed() { row=$1; shift; begun=$(date +%s.%N); "$@"
-    echo "figure|$row|whole command, s|$(awk "BEGIN {print $(date +%s.%N) - $begun}")"; }
+unset PYTHONDONTWRITEBYTECODE; mkdir home/project; cd home/project; cp $TOP/train.py .
+timed() { cell=$1; shift; begun=$(date +%s.%N); "$@"
+    echo "figure|$cell|$(awk "BEGIN {print $(date +%s.%N) - $begun}")"; }
+own_cache() { export XDG_CACHE_HOME=$HOME/$1
+    $ON h1 "echo export XDG_CACHE_HOME=$HOME/$1 > $HOME/.bashrc"; }
 """
 RUN = "-m arignote run --hosts localhost,b --set launch.launcher=ssh --set launch.copy_gb=100"
-TRAINING = """
-import glob, os, statistics, sys, time, numpy, torch, torch.distributed as dist
+FILL = """
+import io, os, sys
 from PIL import Image
+data = io.BytesIO()
+if sys.argv[2] == "images":
+    Image.frombytes("RGB", (32, 32), os.urandom(3072)).save(data, "png")
+for number in range(int(sys.argv[1])):
+    if number % 1000 == 0:
+        os.makedirs(folder := f"images/{number // 1000}")
+    with open(f"{folder}/{number}.png", "wb") as file:
+        file.write(data.getvalue())
+"""
+TRAINING = """
+import glob, io, os, statistics, sys, time, numpy, torch, torch.distributed as dist
+from pathlib import Path
+from PIL import Image
+column, save_mb, shard_mb, *parts = sys.argv[1:]
 dist.init_process_group("gloo")
-rank, model = dist.get_rank(), torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 8))
+rank, model = dist.get_rank(), torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(256, 256))
 def seconds(function):
-    begun = time.perf_counter()
+    begun = time.monotonic()
     function()
-    return time.perf_counter() - begun
-def show(what, value):
-    rank and print(f"figure|{what}|{sys.argv[1]}|{value}")
-def step():
-    model(torch.ones(8)).sum().backward()
-def save_and_go_on():
-    rank or torch.save(weights, "model.pt")
-    dist.barrier(), [step() for _ in range(10)]
-class Images(torch.utils.data.Dataset):
-    def __len__(self):
-        return len(paths)
-    def __getitem__(self, index):
-        return torch.from_numpy(numpy.array(Image.open(paths[index])))
-def read_all():
-    for path in paths:
-        with open(path, "rb") as file:
+    return time.monotonic() - begun
+def show(row, value, column=column, worker=1):
+    if rank == worker:
+        print(f"figure|{row}|{column}|{value}", flush=True)
+def steps(count):
+    for _ in range(count):
+        model(torch.ones(256)).sum().backward()
+
+def barrier():
+    group = dist.group.WORLD
+    for cell, call in ((column, dist.barrier), ("floor", lambda: group.barrier().wait())):
+        times = [seconds(call) for _ in range(300)]
+        show("a barrier without changes, ms", 1e3 * statistics.median(times), cell)
+    def read(path, opener):
+        with opener(path, "rb") as file:
             file.read()
-step()
-barriers = [seconds(dist.barrier) for _ in range(200)]
-show("a barrier without changes, ms", 1e3 * statistics.median(barriers))
-weights = torch.zeros(125_000_000 * (rank == 0))
-dist.barrier()
-show("saving 500 MB, a barrier and ten steps, s", seconds(save_and_go_on))
-rank or os.remove("model.pt")
-paths = sorted(glob.glob("images/*/*"))[:4000]
-loader = torch.utils.data.DataLoader(Images(), 64)
-for what, epoch in (("loading a small PNG", lambda: list(loader)), ("only reading it", read_all)):
-    rank and show(f"{what}, µs", 1e6 * min(seconds(epoch) for _ in range(4)) / len(paths))
-dist.barrier()
+    paths = sorted(glob.glob("images/*/*"))
+    for row, cell, load in [
+        ("loading a small PNG, µs", column, lambda path: numpy.array(Image.open(path))),
+        ("only reading it, µs", column, lambda path: read(path, open)),
+        ("only reading it, µs", "floor", lambda path: read(path, io.FileIO)),
+    ] if rank == 1 else []:
+        epochs = [seconds(lambda: list(map(load, paths))) for _ in range(4)]
+        show(row, 1e6 * min(epochs) / len(paths), cell)
+
+def saves():
+    weights = torch.rand(int(save_mb) * 250_000, generator=torch.Generator().manual_seed(0))
+    def training(folder, savers):
+        path = Path(folder, f"model-{len(savers)}.pt")
+        dist.barrier()
+        begun = time.monotonic()
+        if rank in savers:
+            torch.save(weights, path)
+        dist.barrier()
+        steps(40)
+        taken = time.monotonic() - begun
+        path.unlink(missing_ok=True)
+        return taken
+    training(Path.home(), [0, 1])  # The first use of so much memory is slower.
+    for who, savers in (("worker 0 saves", [0]), ("all save one name", [0, 1])):
+        outside = training(Path.home(), savers)
+        show(f"{who}, {save_mb} MB: delay, s", training(".", savers) - outside)
+
+def shard():
+    size, path = int(shard_mb) * 10**6, Path("shard-1.pt")
+    if rank == 1:
+        path.write_bytes(os.urandom(size))
+    # The emulated hosts have one clock.
+    closed = torch.tensor(time.monotonic(), dtype=torch.float64)
+    dist.barrier()
+    assert rank == 1 or len(path.read_bytes()) == size
+    arrived = time.monotonic()
+    dist.broadcast(closed, 1)
+    show("a shard of b arrives, s", arrived - closed.item(), worker=0)
+    if rank == 0:
+        path.unlink()
+
+steps(8)
+for part in parts:
+    globals()[part]()
+    dist.barrier()
 """
 START = """
-import os, psutil, sys, time
-if os.environ["RANK"] == "0":
-    print(f"figure|{sys.argv[1]}|first line, s|{time.time() - float(sys.argv[2])}")
-    def peak(process):
-        return int(open(f"/proc/{process.pid}/status").read().split("VmHWM:")[1].split()[0])
-    texts = {one: " ".join(one.info["cmdline"] or ()) for one in psutil.process_iter(["cmdline"])}
-    ours = [one for one, text in texts.items() if "agent import" in text or " -m arignote" in text]
-    print(f"figure|{sys.argv[1]}|MB|{sum(peak(one) for one in ours if one.name() != 'sh') / 1e3}")
+import os, sys, time
+if os.environ["RANK"] == "1" and sys.argv[1:]:
+    seconds = time.time() - float(sys.argv[2])
+    print(f"figure|unchanged files: the first line on b, s|{sys.argv[1]}|{seconds}")
 """
 
 
-def measure(script: str, files: int, rate: str, lines: str) -> dict[str, dict[str, list[float]]]:
-    """Run shell lines in a folder with so many small images; return the figures that they print."""
-    from PIL import Image
-
+def measure(script: str, files: str, rate: str, lines: list[str]) -> Figures:
+    """Run shell lines in a folder that `FILL` has given `files`; return the printed figures."""
     with TemporaryDirectory() as folder:
-        (project := Path(folder, "disk0/project")).mkdir(parents=True)
-        Image.frombytes("RGB", (32, 32), os.urandom(3072)).save(image := Path(folder, "a.png"))
-        data = image.read_bytes() if script is TRAINING else b""
-        for number in range(files):
-            if number % 1000 == 0:
-                (images := project / f"images/{number // 1000}").mkdir(parents=True)
-            (images / f"{number}.png").write_bytes(data)
-        Path(folder, "setup.sh").write_text(obstacles.OWN_MACHINE)
-        (project / "train.py").write_text(script)
-        lab = [sys.executable, NETLAB, "2", rate, "--", "sh", "-ec", PREPARE + lines]
+        Path(folder, "setup.sh").write_text(DISK + obstacles.OWN_MACHINE)
+        Path(folder, "fill.py").write_text(FILL)
+        Path(folder, "train.py").write_text(script)
+        text = "\n".join([PREPARE, f"{shlex.quote(sys.executable)} $TOP/fill.py {files}", *lines])
+        lab = [sys.executable, NETLAB, "2", rate, "--", "sh", "-ec", text]
         done = subprocess.run(lab, cwd=folder, capture_output=True, text=True, check=False)
     if done.returncode:
         raise click.ClickException(done.stderr)
-    figures: dict[str, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
-    for line in filter(lambda one: "figure|" in one, done.stdout.splitlines()):
-        _, row, column, value = line.split("|")
-        figures[row][column].append(float(value))
+    figures: Figures = defaultdict(lambda: defaultdict(list))
+    for line in done.stdout.splitlines():
+        if "figure|" in line:
+            _, row, column, value = line.split("|")
+            figures[row][column].append(float(value))
     return figures
 
 
-def echo(figures: dict[str, dict[str, list[float]]], first: str) -> None:
-    """Print the medians, with the least and the most."""
-    columns = list(next(iter(figures.values())))
-    echo_headings(first, *columns)
-    for row, cells in figures.items():
-        texts = (
-            f"{median(one):.4g}" + (f" ({min(one):.4g} to {max(one):.4g})" if one[1:] else "")
-            if (one := cells.get(column))
-            else ""
-            for column in columns
-        )
-        echo_row(row, *texts)
-
-
-@click.group(help=__doc__)
-def main() -> None:
-    pass
-
-
-@main.command()
-@click.option("--beside", help="The Python of another version of Arignote.")
-@click.option("--files", default=4000, help="The size of the folder.")
-@click.option("--runs", default=3, help="Of each version, in turns.")
-def training(beside: str | None, files: int, runs: int) -> None:
-    """A barrier, a save that nobody reads, and a loader, on the second host at 100 Mbit/s."""
-    pythons = {"now": sys.executable} | ({"beside": beside} if beside else {})
-    # Each version has a mirror of its own.
-    lines = "".join(
-        f"echo 'export XDG_CACHE_HOME=~/{name}' > $TOP/disk1/.bashrc\n"
-        f"{python} {RUN} train.py {name}\n"
+def training(
+    pythons: dict[str, str], runs: int, parts: list[str], save_mb: int, shard_mb: int
+) -> Figures:
+    """Measure the parts that need a process group, all in the same runs."""
+    # With fixed bits, every step sends the same.
+    script = f"--rule qsgd:bits=32 train.py {{}} {save_mb} {shard_mb} {' '.join(parts)}"
+    turn = [
+        f"own_cache {name}; {python} {RUN} {script.format(name)}"
         for name, python in pythons.items()
-    )
-    echo(measure(TRAINING, files, "100mbit", lines * runs), f"{files:,} files")
+    ]
+    if "shard" in parts:
+        # The clock starts with the first byte, after the login.
+        turn += [
+            f"$ON h1 'head -c {shard_mb}MB /dev/urandom > /dev/shm/shard'",
+            f"ssh b 'echo begin; cat /dev/shm/shard' | {{ grep -aq begin || exit; "
+            f"timed '{SHARD}|floor' dd of=/dev/null bs=1M; }}",
+        ]
+    images = 2000 if "barrier" in parts else 0
+    figures = measure(TRAINING, f"{images} images", f"{MBIT}mbit", turn * runs)
+    for column, times in figures.get(SHARD, {}).items():
+        shares = [8 * shard_mb / seconds / MBIT for seconds in times]
+        figures[f"its {shard_mb} MB, as a share of the link's rate"][column] = shares
+    return figures
 
 
-@main.command()
-@click.option("--files", multiple=True, default=[250_000, 1_000_000])
-@click.option("--runs", default=3, help="Of the unchanged folder and of rsync, in turns.")
-def start(files: tuple[int, ...], runs: int) -> None:
-    """The time up to the script's first line at 1 Gbit/s, and our processes' peak memory."""
+def start(pythons: dict[str, str], runs: int, files: int) -> Figures:
+    """Let each version make its own mirror, and measure the later starts."""
+    first, turn = [], []
+    for name, python in pythons.items():
+        run = f"{python} {RUN} train.py"
+        first += [f"own_cache {name}; timed 'the first copy of {files:,} files, s|{name}' {run}"]
+        turn += [f"own_cache {name}; timed '{WHOLE}|{name}' {run} {name} $(date +%s.%N)"]
+    first += ['mirror=$($ON h1 "find $HOME/now -name images -print -quit")']
+    turn += [f"timed '{WHOLE}|floor' rsync -a --dry-run images/ b:$mirror"]
+    return measure(START, f"{files} empty", "1gbit", first + turn * runs)
 
-    def run(row: str) -> str:
-        return f"timed '{row}' {sys.executable} {RUN} train.py '{row}' $(date +%s.%N)\n"
 
-    mirror = "$(cd $TOP/disk1; echo .cache/*/*/*/work/project/images)"
-    rsync = f"timed 'rsync -a, unchanged' rsync -a images/ b:$HOME/{mirror}\n"
-    empty = f"(mkdir -p ../empty; cp train.py ../empty; cd ../empty; {run('no data')})\n"
-    for count in files:
-        lines = run("first copy") + (empty + run("unchanged") + rsync) * runs
-        echo(measure(START, count, "1gbit", lines), f"{count:,} files")
+def echo(figures: Figures, columns: list[str]) -> None:
+    """Print the medians, with the least and the most."""
+
+    def text(values: list[float]) -> str:
+        spread = f" ({min(values):.3g} to {max(values):.3g})" if values[1:] else ""
+        return f"{median(values):.3g}{spread}" if values else ""
+
+    for row, cells in figures.items():
+        echo_row(row, *(text(cells[column]) for column in columns))
+
+
+@click.command(help=__doc__)
+@click.argument("parts", nargs=-1, type=click.Choice(PARTS))
+@click.option("--beside", help="The Python of another version of Arignote.")
+@click.option("--runs", default=3, help="Of each version, in turns.")
+@click.option("--save-mb", default=500)
+@click.option("--shard-mb", default=60)
+@click.option("--files", default=250_000, help="The size of the folder for `start`.")
+def main(
+    parts: tuple[str, ...], beside: str | None, runs: int, save_mb: int, shard_mb: int, files: int
+) -> None:
+    given = {"now": sys.executable} | ({"beside": beside} if beside else {})
+    pythons = {name: shlex.quote(str(Path(path).absolute())) for name, path in given.items()}
+    parts, columns = parts or PARTS, [*pythons, "floor"]
+    echo_headings("", *columns)
+    if of_training := [part for part in parts if part != "start"]:
+        echo(training(pythons, runs, of_training, save_mb, shard_mb), columns)
+    if "start" in parts:
+        echo(start(pythons, runs, files), columns)
 
 
 if __name__ == "__main__":
