@@ -1,58 +1,156 @@
-"""Drawn programs see what they see on one disk, and a fault costs the user no file."""
+"""Drawn programs and their user see what they see on one disk, and a fault costs no file."""
 
 import json
 import os
 import random
 import shutil
-import signal
 import time
-from pathlib import Path
+from contextlib import contextmanager, suppress
 
 import drawn_files
+import drawn_user
+import psutil
 import pytest
-from drawn_files import draw_program, fill, state
+from drawn_files import USER, Rounds, draw_program, fill, history, run_user, state
+from drawn_user import User
 
 SEED = int(os.environ.get("ARIGNOTE_HABIT_SEED", "0"))
 EXAMPLES = int(os.environ.get("ARIGNOTE_HABIT_EXAMPLES", "12"))
-SCRIPT = """
+PROGRAMS = """
 import json
-from drawn_files import run_program
-for name, program in json.loads(Path("programs.json").read_text()).items():
-    seen = run_program(name, program, rank, barrier)
-    Path(os.environ["HOMES"], f"seen-{name}-{rank}").write_text(json.dumps(seen))
+from drawn_files import Rounds, run_worker
+for name, (program, _) in json.loads(Path("programs.json").read_text()).items():
+    run_worker(name, program, Rounds(os.environ["HOMES"], name), rank, barrier)
 """
-DISKS = {
-    "localhost,me@b": "hb",
-    "localhost,me@b,me@c": "hbc",
-    "me@b:2,localhost": "bbh",
-    "me@b,me@c": "bc",
-    "me@shared,me@b,localhost": "hbh",
+FINAL_STATES = """
+import json
+from drawn_files import history, state
+for name, (program, final) in json.loads(Path("programs.json").read_text()).items():
+    assert not (wrong := state(name).items() ^ final.items()), (name, wrong, history(program))
+"""
+TRAININGS = """
+from drawn_files import Rounds
+from drawn_user import train
+for name in sys.argv[1:]:
+    rounds = Rounds(os.environ["HOMES"], name)
+    train(name, name, rounds, rank, barrier, in_place=Path.home().name == "b")
+"""
+WORKERS = {
+    "localhost,me@b": 2,
+    "localhost,me@b,me@c": 3,
+    "me@b:2,localhost": 3,
+    "me@b,me@c": 2,
+    "me@shared,me@b,localhost": 3,
 }
 
 
-def prepare(site, hosts, seeds):
-    drawn = {f"p{seed}": draw_program(seed, DISKS[hosts]) for seed in seeds}
-    for seed in seeds:
-        fill(site.project / f"p{seed}", seed)
-    programs = {name: program for name, (program, _, _) in drawn.items()}
-    (site.project / "programs.json").write_text(json.dumps(programs))
-    shutil.copy(drawn_files.__file__, site.project)
+def names_for(hosts, count):
+    """Return the folders of some programs, whose names are also their seeds."""
+    return [f"p{SEED}-{list(WORKERS).index(hosts)}-{number}" for number in range(max(count, 1))]
+
+
+def prepare(site, names, ranks):
+    drawn = {name: draw_program(name, ranks) for name in names}
+    for name in names:
+        fill(site.project / name, name)
+    (site.project / "programs.json").write_text(json.dumps(drawn))
     return drawn
 
 
-@pytest.mark.parametrize("hosts", DISKS)
-def test_each_worker_sees_what_it_sees_on_one_disk(site, hosts):
-    first = 10**6 * SEED + 10**4 * list(DISKS).index(hosts)
-    drawn = prepare(site, hosts, range(first, first + EXAMPLES))
-    _, err = site.run(SCRIPT, hosts=hosts)
-    for name, (program, seen, final) in drawn.items():
-        for rank, expected in enumerate(seen):
-            assert json.loads((site.homes / f"seen-{name}-{rank}").read_text()) == expected, program
-        assert state(site.project / name) == final, program
-    assert "have written" not in err and "already replaced" not in err
-    # The next run finds nothing that was left behind, and gives the mirror the same files.
-    assert "has not brought back" not in site.run("", hosts=hosts)[1]
-    assert all(state(site.mirror() / name) == final for name, (_, _, final) in drawn.items())
+@contextmanager
+def running(site, script, **given):
+    """Yield a run and a maker of its `Rounds`, and wait for its end. Its stderr is `run.log`."""
+    for module in (drawn_files, drawn_user):
+        shutil.copy(module.__file__, site.project)
+    log = site.homes / "run.log"
+
+    def check_run():
+        assert run.poll() is None, log.read_text()
+
+    with log.open("w") as file, site.start(script, stdout=file, stderr=file, **given) as run:
+        try:
+            yield run, lambda name: Rounds(site.homes, name, check_run)
+            run.wait(200)
+        except BaseException:
+            kill(site.processes)
+            raise
+
+
+def kill(find_processes, meanwhile=lambda: None):
+    """Stop all before any is killed, so that none sees the end of another, as in a power cut."""
+    stopped = set()
+    while new := set(find_processes()) - stopped:
+        stopped |= new
+        for process in new:
+            with suppress(psutil.NoSuchProcess):
+                process.suspend()
+    meanwhile()
+    for process in stopped:
+        with suppress(psutil.NoSuchProcess):
+            process.kill()
+
+
+def victims(site, run, fault):
+    for process in site.processes():
+        with suppress(psutil.Error):
+            variables, words = process.environ(), process.cmdline()
+            is_far = variables.get("HOME", "").endswith("/b")
+            if {
+                "launcher": process.pid == run.pid,
+                "worker": "train.py" in words and variables.get("RANK") == "0",
+                "link": is_far and "agent import main" in " ".join(words),
+                "host": is_far,
+                "everything": True,
+            }[fault]:
+                yield process
+
+
+@pytest.mark.parametrize("hosts", WORKERS)
+def test_the_workers_and_the_user_see_what_they_see_on_one_disk(site, hosts):
+    drawn = prepare(site, names_for(hosts, 2 * EXAMPLES // 3), [*range(WORKERS[hosts]), USER])
+    with running(site, PROGRAMS, hosts=hosts) as (run, rounds):
+        for name, (program, _) in drawn.items():
+            run_user(site.project / name, program, rounds(name))
+    log = (site.homes / "run.log").read_text()
+    assert run.returncode == 0, log
+    # Nothing conflicts, so only the user's own files may be kept aside.
+    assert not list(site.project.glob(".arignote/aside/*/*[bc]")), log
+    assert not site.processes() and not list(site.temporary.iterdir())
+    for name, (program, final) in drawn.items():
+        assert state(site.project / name) == final, f"{name}\n{history(program)}"
+    # The next run finds nothing that was left behind, and shows all workers the same files.
+    assert "interrupted run" not in site.run(FINAL_STATES, hosts=hosts)[1]
+
+
+@pytest.mark.parametrize(
+    ("hosts", "loses_host"),
+    [
+        ("localhost,me@b", False),
+        ("me@b,me@c", False),
+        ("localhost,me@b,me@c", True),
+        ("me@b:2,localhost", True),
+    ],
+)
+def test_a_user_finds_whole_files_and_all_that_a_barrier_has_saved(site, hosts, loses_host):
+    def lose_host():
+        # Without its home, the stand-in for ssh finds no such host.
+        home = site.homes / "b"
+        kill(lambda: victims(site, run, "host"), lambda: home.rename(home.with_name("lost")))
+
+    names, users = names_for(hosts, EXAMPLES // 6), []
+    with running(site, TRAININGS, hosts=hosts, arguments=names) as (run, rounds):
+        for name in names:
+            user = User(site.project / name, site.homes / name, name, rounds(name), WORKERS[hosts])
+            user.work(lose_host if loses_host and name == names[-1] else None)
+            users.append(user)
+    assert (run.returncode != 0) == loses_host, (site.homes / "run.log").read_text()
+    for user in users:
+        user.look(has_ended_well=not loses_host)
+
+
+def contents_in(*folders):
+    paths = (path for folder in folders for path in folder.rglob("*"))
+    return {path: path.read_bytes() for path in paths if path.is_file()}
 
 
 @pytest.mark.parametrize("fault", ["launcher", "worker", "link", "everything"])
@@ -60,51 +158,37 @@ def test_each_worker_sees_what_it_sees_on_one_disk(site, hosts):
 def test_a_fault_at_a_drawn_moment_loses_no_file_and_leaves_none_partial(site, fault, seed):
     """Only the worker on the other host changes files, so the user's are at our mercy alone."""
     draw = random.Random(f"{fault} {seed}")
-    drawn = {f"p{n}": draw_program(100 * seed + n, "bb") for n in range(10)}
-    versions = set()
-    for number, (name, (program, _, _)) in enumerate(drawn.items()):
-        for top in (site.project / name, site.homes / name):
-            fill(top, 100 * seed + number)
-        for step in (step for steps in program for step in steps):
-            versions.update(state(site.homes / name).values())
-            drawn_files.perform(site.homes / name, *step[1:])
-            step[:2] = 1, step[1].replace("write", "replace")
-        versions.update(state(site.homes / name).values())
-        for steps in program:
-            steps.append([0, "list", "."])
-    before = {name: state(site.project / name) for name in drawn}
-    programs = {name: program for name, (program, _, _) in drawn.items()}
-    (site.project / "programs.json").write_text(json.dumps(programs))
-    shutil.copy(drawn_files.__file__, site.project)
+    drawn = prepare(site, [f"p{seed}-{fault}-{number}" for number in range(4)], [1])
+    tops = [site.project / name for name in drawn]
+    of_user = contents_in(*tops)
+    versions = set(of_user.values())
+    for name, (program, _) in drawn.items():
+        fill(site.homes / name, name)
+        for number, steps in enumerate(program):
+            Rounds(site.homes, name).let_end(number)
+            for _, _, call in steps:
+                drawn_files.perform(site.homes / name, *call)
+                if call[0] in ("write", "replace", "append"):
+                    versions.add((site.homes / name / call[1]).read_bytes())
 
-    with site.start(f"{SCRIPT}time.sleep(100)") as run:
-        while not (site.homes / f"seen-p{draw.randrange(8)}-1").exists():
-            assert run.poll() is None, run.communicate()
-            time.sleep(0.002)
+    with running(site, f"{PROGRAMS}time.sleep(300)") as (run, rounds):
+        rounds(draw.choice(tops[:-1]).name).wait_for(draw.randrange(8))
         time.sleep(draw.random() / 10)
-        processes = {one: (one.environ(), one.cmdline()) for one in site.processes()}
-        for process, (variables, words) in processes.items():
-            is_far = variables["HOME"].endswith("/b")
-            if {
-                "launcher": process.pid == run.pid,
-                "worker": "train.py" in words and variables.get("RANK") == "0",
-                "link": is_far and "agent import main" in words[-1],
-                "everything": True,
-            }[fault]:
-                process.send_signal(signal.SIGKILL)
-        run.communicate(timeout=100)
+        kill(lambda: victims(site, run, fault))
     deadline = time.monotonic() + 60
     while site.processes() and fault != "link" and time.monotonic() < deadline:
         time.sleep(0.05)
-    if fault == "everything":
-        site.start("", hosts="localhost,me@c").communicate(timeout=100)
 
+    assert "AssertionError" not in (site.homes / "run.log").read_text()
     assert not [path for path in site.project.rglob("*") if path.is_symlink()]
-    now = {path: one for path, one in state(site.project).items() if one and "/" in path}
-    found = {one for path, one in now.items() if "__pycache__" not in path}
-    # A worker that is killed may leave a part of its own file, as it does on one disk.
-    partial = [path for path, one in now.items() if one in found - versions]
-    assert len(partial) <= (fault == "worker"), partial
-    users = {one for files in before.values() for one in files.values() if one}
-    assert users <= found
-    assert not list(Path(site.project, ".arignote").glob("awaited*"))
+    found = contents_in(*tops, site.project / ".arignote/aside")
+    # A worker that is ended may leave a part of its own file, as it does on one disk.
+    partial = [path for path, data in found.items() if data not in versions]
+    assert len(partial) <= (1 if fault == "worker" else 0), partial
+    # A file to which the worker has appended still has the user's bytes.
+    lost = [
+        path
+        for path, old in of_user.items()
+        if not any(data.startswith(old) for data in found.values())
+    ]
+    assert not lost

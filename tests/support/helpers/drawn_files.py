@@ -1,19 +1,69 @@
-"""Drawn programs that write, append, read, list, rename and remove files between barriers.
+"""Drawn programs that write, append, read, list, copy, rename and remove files between barriers.
 
 A program is a list of rounds, and a round a list of (rank, operation, arguments). Within a round,
 no worker touches what another one changes, so one process can run it and get the only right result.
-No host writes over a file that another host has written, which is the exception of the contract.
+The user takes part too, from a process that we have not patched. `drawn_user` has the races.
 """
 
 import hashlib
 import os
 import random
 import shutil
+import time
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-NAMES = ("a", "b.pt", "c d", "é", "e.json")
-SIZES = (0, 7, 7, 300, 200_000, 700_000)
+NAMES = ("a", "b.pt", "c d", "é", "e.json", "f.safetensors")
+SIZES = (0, 7, 7, 300, 200_000, 1_100_000, 1_100_000)
+"""A file of the last size is lazy if it has the name of a checkpoint."""
+USER = -1
+"""The user's rank in a program."""
+
+
+class Rounds:
+    """Keeps the user in step with the barriers, by marks in a folder outside of the user's.
+
+    Args:
+        idle: called while this process waits.
+    """
+
+    def __init__(self, folder, name, idle=lambda: None):
+        self._folder, self._name, self._idle = Path(folder), name, idle
+        self._finished = 0
+
+    def _mark(self, kind, number):
+        return self._folder / f"{self._name}-{kind}-{number}"
+
+    def _wait_for(self, mark):
+        deadline = time.monotonic() + 300
+        while not mark.exists():
+            assert time.monotonic() < deadline, f"{mark.name} has not come"
+            self._idle()
+            time.sleep(0.002)
+
+    def of_worker(self, count, rank, barrier):
+        """Yield the numbers of the rounds, and end each with a barrier."""
+        for number in range(count + 1):
+            if self._folder.exists():  # It is enough that worker 0 sees the folder.
+                self._mark("begun", number).touch()
+            if number < count:
+                yield number
+                if rank == 0:
+                    self._wait_for(self._mark("may-end", number))
+                barrier()
+
+    def wait_for(self, number):
+        """Wait until some worker has begun a round."""
+        self._wait_for(self._mark("begun", number))
+
+    def let_end(self, number):
+        self._mark("may-end", number).touch()
+
+    def finished(self):
+        """Return the number of barriers from which some worker has returned."""
+        while self._mark("begun", self._finished + 1).exists():
+            self._finished += 1
+        return self._finished
 
 
 def contents(seed, size):
@@ -53,81 +103,95 @@ def perform(top, operation, *arguments):
         path.mkdir()
     elif operation == "rename":
         path.replace(Path(top, arguments[1]))
+    elif operation == "copy":
+        (shutil.copytree if path.is_dir() else shutil.copy)(path, Path(top, arguments[1]))
     elif operation == "remove":
         shutil.rmtree(path) if path.is_dir() else path.unlink()
     elif operation == "read":
         return _hash(path) if path.exists() else None
     elif operation == "list":
         with os.scandir(path) as entries:
-            return sorted([one.name, one.is_file() and one.stat().st_size] for one in entries)
+            return sorted([item.name, item.is_file() and item.stat().st_size] for item in entries)
     return None
 
 
-def draw_program(seed, hosts, rounds=8):
-    """Return the rounds, what each worker must see, and the final state.
-
-    Args:
-        hosts: the disk of each worker.
-    """
-    draw, program, seen = random.Random(seed), [], [[] for _ in hosts]
-    writers = {}
+def draw_program(seed, ranks, rounds=8):
+    """Return the rounds and the final state. A step is a rank, what it must see, and its call."""
+    draw, program = random.Random(seed), []
     with TemporaryDirectory() as top:
         fill(top, seed)
         for _ in range(rounds):
             program.append([])
             claims = []
-            for _ in range(draw.randint(2, 12)):
-                rank = draw.randrange(len(hosts))
-                step = _draw_step(draw, top)
-                touched = step[1:3] if step[0] == "rename" else step[1:2]
-                changes = step[0] not in ("read", "list")
+            for _ in range(draw.randint(2, 14)):
+                rank, call = draw.choice(ranks), _draw_call(draw, top)
+                touched = call[1:3] if call[0] in ("rename", "copy") else call[1:2]
+                changes = call[0] not in ("read", "list")
                 is_race = any(
-                    other != rank and (changes or writes) and _overlap(one, path)
-                    for other, path, writes in claims
-                    for one in touched
+                    other != rank and (changes or writes) and _overlap(path, claimed)
+                    for other, claimed, writes in claims
+                    for path in touched
                 )
-                is_writing = step[0] in ("write", "replace", "append", "rename")
-                there = (host for path, host in writers.items() if _overlap(path, touched[-1]))
-                if is_race or (is_writing and set(there) - {hosts[rank]}):
-                    continue
-                before = state(top)
-                seen[rank].append(perform(top, *step))
-                claims += [(rank, path, changes) for path in touched]
-                program[-1].append([rank, *step])
-                after = state(top)
-                new = {path for path in after if after[path] and path not in before}
-                new |= {touched[-1]} if is_writing and after[touched[-1]] else set()
-                writers |= dict.fromkeys(new, hosts[rank])
-            # Until here, a path that was removed and is written again would count as replaced.
-            writers = {path: host for path, host in writers.items() if Path(top, path).is_file()}
-        return program, seen, state(top)
+                if not is_race:
+                    program[-1].append([rank, perform(top, *call), call])
+                    claims += [(rank, path, changes) for path in touched]
+        return program, state(top)
 
 
-def run_program(top, program, rank, barrier):
-    """Run one worker's part, and return what it has seen."""
-    seen = []
-    for steps in program:
-        seen += [perform(top, *step) for worker, *step in steps if worker == rank]
-        barrier()
-    return seen
+def run_worker(top, program, rounds, rank, barrier):
+    """Run one worker's part, and check what it sees."""
+    for number in rounds.of_worker(len(program), rank, barrier):
+        _run_round(top, program, number, rank)
 
 
-def _draw_step(draw, top):
-    found = state(top)
+def run_user(top, program, rounds):
+    """Run the user's part, and check what it sees."""
+    for number in range(len(program)):
+        rounds.wait_for(number)
+        _run_round(top, program, number, USER)
+        rounds.let_end(number)
+
+
+def history(program):
+    """Return the changes of a program as text, for the message of a failure."""
+    return "\n".join(
+        f"round {number}, rank {rank}: {call}"
+        for number, steps in enumerate(program)
+        for rank, _, call in steps
+        if call[0] not in ("read", "list")
+    )
+
+
+def _run_round(top, program, number, rank):
+    for _, expected, call in (step for step in program[number] if step[0] == rank):
+        try:
+            seen = perform(top, *call)
+        except OSError as error:
+            seen = error
+        assert seen == expected, (
+            f"{Path(top).name}, round {number}, rank {rank}: {call} gives {seen} instead of "
+            f"{expected}, after\n{history(program[: number + 1])}"
+        )
+
+
+def _draw_call(draw, top):
+    found = {str(path.relative_to(top)): path.is_file() for path in sorted(Path(top).rglob("*"))}
     files = [path for path in found if found[path]]
     folders = ["."] + [path for path in found if not found[path]]
     free = os.path.normpath(f"{draw.choice(folders)}/{draw.choice(NAMES)}")
-    data = draw.random(), draw.choice(SIZES)
+    data = draw.randrange(10**6), draw.choice(SIZES)
     steps = [["list", draw.choice(folders)]]
     if free not in folders:
         steps += [["write", free, *data], ["replace", free, *data], ["read", free]]
     if free not in found:
         steps += [["mkdir", free]]
-        steps += [["rename", one, free] for one in folders[1:] if not _overlap(one, free)][:1]
+        if others := [folder for folder in folders if not _overlap(folder, free)]:
+            steps += [[draw.choice(("rename", "rename", "copy")), draw.choice(others), free]]
     if files:
         file = draw.choice(files)
         steps += [["read", file]] * 3 + [["write", file, *data], ["append", file, *data]]
-        steps += [["rename", file, free]] * 2 * (free not in folders and free != file)
+        if free not in (*folders, file):
+            steps += [[operation, file, free] for operation in ("rename", "rename", "copy")]
         steps += [["remove", draw.choice(list(found))]]
     return draw.choice(steps)
 
