@@ -25,10 +25,9 @@ KNOW_THE_WORD = {
     "base/internals/tensors.py",  # private names of torch
     "launch/variables.py",  # the settings of the driver that other hosts get
     *("ssh/worker/wrapper.py", "ssh/python/program.py"),  # the driver's variables, without torch
-    *(
-        "ssh/python/compatibility.py",
-        "ssh/python/libraries.py",
-    ),  # the driver's files, without torch
+    # These check the driver and its files, without torch.
+    *("ssh/python/compatibility.py", "ssh/python/libraries.py"),
+    *("ssh/checks.py", "ssh/facts.py", "ssh/host/environment.py"),
     "unchanged/ddp/first_start.py",  # the name in torch's version.py
     "unchanged/ddp/accelerate.py",  # the name in torch's version.py
     "compat/torch_backend/__init__.py",  # runs inside `import torch`, so it imports nothing else

@@ -167,6 +167,16 @@ time.sleep(100)
     site.run("assert not os.path.exists('last')")
 
 
+def test_a_file_that_was_closed_on_a_full_disk_gets_no_place(site):
+    site.customize("""
+def statvfs(path, real=os.statvfs):
+    return os.statvfs_result([1, 1, 9, *[0] * 7]) if os.path.exists(f"{path}/a.pt") else real(path)
+os.statvfs = statvfs
+""")
+    site.run("rank and (write('a.pt', 'half'), sys.exit(3))", code=3)
+    assert site.files() == {"aside/me@b/a.pt": "half"}
+
+
 def test_another_file_with_the_same_size_and_time_is_sent(site):
     for text in ("first", "other"):
         (new := site.project / "new").write_text(text)

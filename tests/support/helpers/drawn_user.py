@@ -116,6 +116,7 @@ class User:
         if has_ended_well:
             for aside in self._top.parent.glob(f".arignote/aside/**/{self._top.name}"):
                 found |= self._read(aside)
+                self._check(not (aside / "train.log").exists(), "the log has had a conflict")
         for step, rank in product(self._places.keys() & range(saved), self._ranks):
             if self._may_be_rotated(step) and step not in self._rescued:
                 continue

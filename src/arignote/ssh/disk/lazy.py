@@ -13,7 +13,9 @@ from pathlib import Path
 from arignote.ssh.disk import tree
 from arignote.ssh.disk.listing import Entry, Listing
 
-LARGE_BYTES = 1 << 20
+LARGE_BYTES = 1 << 17
+_MOST_IN_FOLDER = 256
+"""More such files in one folder are samples, for which a loader must not wait."""
 _SUFFIXES = (".pt", ".pth", ".ckpt", ".safetensors", ".distcp", ".pt.tar", ".pth.tar")
 _SNIFFED_BYTES = 8 << 20
 """From this size on, we read the start of a file with any other name."""
@@ -32,7 +34,10 @@ def is_lazy(root: Path, path: str, entry: Entry) -> bool:
 
 def lazy_in(root: Path, folder: str, packed: bytes) -> Listing:
     """Return the lazy files of a packed folder."""
-    if tree.largest(packed) < LARGE_BYTES:
+    names = packed.partition(b"\0")[0] + b"/"
+    has_suffix = any(f"{suffix}/".encode() in names for suffix in _SUFFIXES)
+    if tree.largest(packed) < (LARGE_BYTES if has_suffix else _SNIFFED_BYTES):
         return {}
     entries = tree.unpacked({folder: packed}, [folder])
-    return {path: entry for path, entry in entries.items() if is_lazy(root, path, entry)}
+    found = {path: entry for path, entry in entries.items() if is_lazy(root, path, entry)}
+    return found if len(found) <= _MOST_IN_FOLDER else {}

@@ -137,6 +137,7 @@ class Files:
         for folder in (mirror.targets, sentinels):
             folder.mkdir(parents=True, exist_ok=True)
         mirror.unfinished.touch()
+        watch.finds_torn = True
         for path in (f"{sentinels}/", f"{mirror.targets}/", *mirror.ours):
             watch.follow(path)
         service = self._begin(mirror, Scanner(watch, mirror.ours), host, ahead)

@@ -23,6 +23,7 @@ _SMALL_BYTES = 1 << 16
 """Sending so many bytes is quicker than asking whether the other disk has them."""
 _RETRY_SECONDS = {LATER: 0.02, OPEN: math.inf}
 """A disk tells us when an open file is closed. All other problems get the next time."""
+_EARLY_BYTES = 1 << 22
 _FAILED_SECONDS = 2.0
 _MOST_PAUSE_SECONDS = 1.0
 
@@ -96,7 +97,7 @@ class Flow:
     def is_equal(self, new: str, old: str, size: int) -> bool:
         """Return whether the source's `new` and the target's `old` begin with the same bytes."""
         # Most files that differ do so early, which spares both disks the whole hash.
-        for length in sorted({min(size, 4 * LARGE_BYTES), size}):
+        for length in sorted({min(size, _EARLY_BYTES), size}):
             with ThreadPoolExecutor(1) as pool:
                 theirs = pool.submit(self._source.call, "digest", content_id=new, size=length)
                 ours = self._target.call("digest", content_id=old, size=length).value

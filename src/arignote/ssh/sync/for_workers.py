@@ -95,7 +95,7 @@ class ForWorkers:
         if self._ranks.issuperset(members):
             return False
         service, endpoint = self._service, self._endpoint
-        # The run goes on, so no worker that wrote these files was killed.
+        # The run goes on, so no worker has failed while it wrote these files.
         endpoint.watch.torn.clear()
         for path in mapped:
             # Only after this does the next write through the mapping renew the file's time.

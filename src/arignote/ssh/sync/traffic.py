@@ -9,13 +9,14 @@ from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 
-from arignote.ssh.disk.lazy import LARGE_BYTES
 from arignote.ssh.disk.listing import Listing, parent_of
 from arignote.ssh.rpc import Calls
 from arignote.ssh.sync.broker import Broker
 from arignote.ssh.sync.flow import Flow
 
 _TICK_SECONDS = 0.25
+_BURST_BYTES = 1 << 20
+"""A transfer of this size disturbs the rules, even if it lies between two ticks."""
 _CLOCK_SECONDS = 60.0
 _CLOCK_TRIALS = 3
 _PROBE_BYTES = 1 << 19
@@ -63,7 +64,7 @@ class Traffic:
         while not self._broker.why_closed:
             with suppress(OSError):
                 size, self._bytes = self._bytes, 0
-                if size >= LARGE_BYTES or any(flow.is_busy for flow in self._flows):
+                if size >= _BURST_BYTES or any(flow.is_busy for flow in self._flows):
                     for agent in self._agents:
                         agent.call("note_transfer")
                 elif not self._rate and self._backlog() > _PROBED_FROM_BYTES:

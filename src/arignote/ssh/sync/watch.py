@@ -29,6 +29,7 @@ _BUFFER_BYTES = 1 << 18
 _PAUSE_SECONDS = 0.02
 """Meanwhile, the kernel merges the events of a large file that is being written."""
 _DYING_SECONDS = 2.0
+_FULL_BLOCKS = 16
 
 
 class _Inotify:
@@ -90,7 +91,8 @@ class Writes(_Inotify):
         why_blind: why inotify misses changes, so that we must scan; it is empty if it misses none.
         has_events: is set by each event.
         unclosed: the files that were written and not closed since.
-        torn: the files that a process had open when it was killed; see `worker/sentinels.py`.
+        torn: the files that a process had open when it was killed (`worker/sentinels.py`), or has
+            closed on a full disk. We only look for them if `finds_torn` is set.
     """
 
     def __init__(self, root: Path, why_blind: str = "") -> None:
@@ -100,6 +102,7 @@ class Writes(_Inotify):
         self.has_events = threading.Event()
         self.unclosed: set[str] = set()
         self.torn: set[str] = set()
+        self.finds_torn = False
         super().__init__(root)
         self.why_blind = why_blind
         if not why_blind:
@@ -140,10 +143,17 @@ class Writes(_Inotify):
             self._moves = {key: m for key, m in self._moves.items() if m.source not in sources}
 
     def is_torn(self, path: str) -> bool:
-        """Return whether a file that is closed by now was closed by its writer's death."""
+        """Return whether a file that is closed by now may lack its end."""
         with self._lock:
             self._drain()
         return path in self.torn
+
+    def _cuts_files_off(self) -> bool:
+        with suppress(OSError):
+            disk = os.statvfs(self.root)
+            if disk.f_blocks and (disk.f_bavail if os.geteuid() else disk.f_bfree) < _FULL_BLOCKS:
+                return True
+        return max(self._dying.values(), default=0) > time.monotonic()
 
     def _probe(self) -> None:
         """WSL2 accepts watches on the subfolders of /mnt/c, but never sends an event for them."""
@@ -172,7 +182,7 @@ class Writes(_Inotify):
         elif not mask & _ATTRIB:
             self.unclosed.discard(path)
             self.torn.discard(path)
-        if mask & _CLOSE_WRITE and max(self._dying.values(), default=0) > time.monotonic():
+        if mask & _CLOSE_WRITE and self.finds_torn and self._cuts_files_off():
             self.torn.add(path)
         if mask & (_MOVED_FROM | _DELETE) and f"{OURS}-" not in path:
             self._moves[cookie or path] = Move(path, "", time.time(), bool(mask & _IS_FOLDER))
