@@ -112,7 +112,7 @@ test-newest: setup-newest
 	$(call check,$(NEWEST))
 
 # Torch's CUDA build on tests/support/cuda_stand_in. CI runs the main cases: CASES='not slow'.
-test-cuda: TESTS = tests/cuda tests/gpu tests/base/test_assumptions.py
+test-cuda: TESTS = tests/cuda tests/gpu tests/base/test_assumptions.py tests/ssh/test_timeouts.py
 test-cuda: setup-newest
 	$(NEWEST)/bin/python tests/support/cuda_stand_in/install.py
 	export PYTORCH_STAND_IN_GPUS=2; \

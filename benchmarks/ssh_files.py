@@ -11,7 +11,7 @@
 
 Without a PART, all run. The first three have 100 Mbit/s. The two emulated hosts have their own
 disks in memory, and a firewall that only admits ssh. The floor is the same without our files: the
-group's own barrier, a read by `io.FileIO`, `ssh cat`, and `rsync -a`.
+group's own barrier, a read by the unpatched `FileIO`, `ssh cat`, and `rsync -a`.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ def barrier():
     for row, cell, load in [
         ("loading a small PNG, µs", column, lambda path: numpy.array(Image.open(path))),
         ("only reading it, µs", column, lambda path: read(path, open)),
-        ("only reading it, µs", "floor", lambda path: read(path, io.FileIO)),
+        ("only reading it, µs", "floor", lambda path: read(path, sys.modules["_io"].FileIO)),
     ] if rank == 1 else []:
         epochs = [seconds(lambda: list(map(load, paths))) for _ in range(4)]
         show(row, 1e6 * min(epochs) / len(paths), cell)

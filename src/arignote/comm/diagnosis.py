@@ -105,12 +105,12 @@ class Diagnosing(Communicator):
             raise self._mismatch(what)
         if not missing:
             raise LostWorkerError(
-                f"all workers responded, but {what} timed out after {self.timeout_seconds:g} s: "
-                f"check the network between them, or raise {self.timeout_name}"
+                f"all workers responded, but {what} timed out after {self.longest_wait_seconds:g} "
+                f"s: check the network between them, or raise {self.timeout_name}"
             )
         ranks = ", ".join(str(self.peers[rank].rank) for rank in sorted(here))
         raise LostWorkerError(
-            f"{self._names(missing)} did not reach {what} within {self.timeout_seconds:g} s "
+            f"{self._names(missing)} did not reach {what} within {self.longest_wait_seconds:g} s "
             f"(waiting there: {ranks}): check that worker, or raise {self.timeout_name}"
         )
 
@@ -121,6 +121,6 @@ class Diagnosing(Communicator):
         # In a ring, the worker that this one waits for may itself be waiting.
         names = self._names(late & silent or silent or late)
         raise LostWorkerError(
-            f"{names} did not finish {what} within {self.timeout_seconds:g} s: check that "
+            f"{names} did not finish {what} within {self.longest_wait_seconds:g} s: check that "
             f"worker and the network to it, or raise {self.timeout_name}"
         )

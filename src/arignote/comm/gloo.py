@@ -351,7 +351,7 @@ class GlooCommunicator(Diagnosing):
         if silent:
             raise LostWorkerError(
                 f"{self._names(silent)} did not answer at the end of the run within "
-                f"{self.timeout_seconds:g} s: check that worker and the network to it"
+                f"{self.longest_wait_seconds:g} s: check that worker and the network to it"
             )
 
 

@@ -24,12 +24,14 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Sequence
+from datetime import timedelta
 from operator import methodcaller
 from typing import Any
 
 from arignote.base import accelerator, internals, nccl_order
 from arignote.base.devices import ACCELERATOR
 from arignote.base.errors import ArignoteError, LostWorkerError, UserError
+from arignote.base.internals.backend import set_timeout
 from arignote.base.internals.nccl import Backends, open_backend
 from arignote.base.lazy import LazyModule, torch
 from arignote.comm import nccl_setup, waiting
@@ -69,6 +71,7 @@ class NCCL(Route):
         self._groups: Any = None
         self._store: Any = None
         self._address = ""
+        self._seconds_for_files: dict[torch.device, float] = {}
         self._is_in_thread = False
         self._check_library()
 
@@ -174,7 +177,12 @@ class NCCL(Route):
             # A thread's job follows the other communicators from the moment of its start.
             if not self._is_in_thread:
                 nccl_order.follow_all()
-            call(self._group_on(device)).wait()
+            group = self._group_on(device)
+            # Over ssh, the time for files comes and goes.
+            if self.comm.seconds_for_files != self._seconds_for_files.get(device, 0):
+                self._seconds_for_files[device] = self.comm.seconds_for_files
+                set_timeout(group, timedelta(seconds=self.comm.longest_wait_seconds))
+            call(group).wait()
         except RuntimeError as error:
             raise LostWorkerError(f"{self.name}: {what} has failed: {_cause(error)}") from error
 

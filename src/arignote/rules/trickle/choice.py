@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from arignote.comm.base import Communicator
     from arignote.rules.trickle.transport import Transport
 
+_MOST_REPEATS = 10
 _PRINTED_CHANGES = 10
 """After so many lines, a change is printed only if the run has doubled its steps since the last."""
 _FEWER_LINES = " · from now on, few changes are printed"
@@ -51,6 +52,7 @@ class Choice:
         self.amount: Amount | None = None
         self.announcement: dict[str, Any] = {}
         """What is to be said about the amount, as `Exchange.announcement`."""
+        self._repeats = 0
         self.trial_steps = 0
         self._fastest_seconds = math.inf
         self._follower: Follower | None = None
@@ -108,14 +110,17 @@ class Choice:
     def choose(self, comm: Communicator) -> Amount | None:
         """Fill in the options that the user has left open, alike on all workers; collective.
 
-        While files fill the link, it cannot be measured. Then the trial begins anew.
+        While files fill the link, it cannot be measured. Then the trial begins anew, but only a few
+        times, because its sparse messages cost loss. The follower corrects a wrong choice.
         """
         transport = self._transport
         given = self._given
         if all(given):
             return self._use(given, "as set")
-        if any(comm.allgather_object(transport.file_traffic.has_disturbed(), "trickle's choice")):
-            self.trial_steps = 0
+        may_repeat = not given.one_in and self._repeats < _MOST_REPEATS
+        repeats = transport.file_traffic.has_disturbed() and may_repeat
+        if any(comm.allgather_object(repeats, "trickle's choice")):
+            self.trial_steps, self._repeats = 0, self._repeats + 1
             return None
         own_link = None
         if transport.uses_network:

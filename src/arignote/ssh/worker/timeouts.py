@@ -2,6 +2,7 @@
 
 While a worker fetches a checkpoint, the others may already wait for it in a collective. A timeout
 cannot change once its collective has begun, so all workers allow for such a fetch beforehand.
+They learn of a checkpoint at the next barrier, and its writer when it has saved it.
 """
 
 from __future__ import annotations

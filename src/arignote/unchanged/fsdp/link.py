@@ -121,4 +121,6 @@ def _timing_of_hosts(seconds: Tensor) -> None:
     hosts.before_collective("the choice of qsgd's bits")
     found = hosts.grid().everyone.allgather_object(seconds.tolist(), "the choice of qsgd's bits")
     by_host = [[found[rank] for rank in ranks] for ranks in hosts.ranks_by_host()]
-    seconds.copy_(torch.tensor(by_host, dtype=seconds.dtype, device="cpu").amin(0).amax(0))
+    least, most = torch.tensor(by_host, dtype=seconds.dtype, device="cpu").amin(0).aminmax(dim=0)
+    # Any worker may mark a pass as disturbed, by a negative time.
+    seconds.copy_(torch.where(least < 0, least, most))
