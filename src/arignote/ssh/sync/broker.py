@@ -31,6 +31,7 @@ class Task:
     problem: str = ""
     """Why the last try has failed."""
     retry_at: float = 0.0
+    failures: int = 0
 
 
 class Broker:

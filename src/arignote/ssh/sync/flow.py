@@ -201,8 +201,9 @@ class Flow:
                 elif why in ("", OBSTRUCTED):
                     del self._tasks[path]
                 else:
-                    # A version may only seem stale, if its folder was renamed during our read.
-                    task.problem = LATER if why == STALE and not task.problem else why
+                    # The user may just have renamed the version's folder, or have deleted ours.
+                    task.failures += 0 if why in (LATER, OPEN) else 1
+                    task.problem = why if why == OPEN or task.failures > 1 else LATER
                     task.retry_at = now + _RETRY_SECONDS.get(task.problem, _FAILED_SECONDS)
             self._broker.changed.notify_all()
 

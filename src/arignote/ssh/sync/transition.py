@@ -311,7 +311,7 @@ def _swap_checked(
         # A link's target has another meaning in our folder. A placeholder may be written through.
         taken = taken._replace(target=expected.target)
         is_open = is_placeholder(expected.target) and os.path.lexists(expected.target)
-    if is_open or identity(taken) != identity(expected):
+    if is_open or (os.path.lexists(ours) and identity(taken) != identity(expected)):
         swap(ours, theirs)
         return False, None
     return True, new
