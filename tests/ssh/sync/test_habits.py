@@ -116,6 +116,16 @@ rank and (os.rename("a.tmp", "a"), write("b", "anew"), os.remove("c"))
     assert site.files() == {"a": "line\n", "b": "anew"}
 
 
+def test_workers_that_fill_parts_of_one_file_are_told_that_this_fails(site):
+    (site.project / "rows").write_text("--")
+    script = """
+with open("rows", "r+b") as file:
+    meet("opened"), file.seek(rank), file.write(b"x")
+barrier()
+"""
+    assert "me@b has changed rows in place while another host did" in run(site, script)[1]
+
+
 def test_the_newest_file_by_ctime_is_not_the_last_to_arrive(site):
     script = """
 for name in "123" if rank == 0 else "":

@@ -57,7 +57,7 @@ class Files:
             **self._outside.handlers,
             "open_mirror": self._open_mirror,
             "mirror": self._call_mirror,
-            "inode": lambda path: Path(path).stat().st_ino,
+            "inode": lambda: Path.cwd().stat().st_ino,
             "saves": lambda original: [
                 str(link.readlink()) for link in self.mirrors[original].saves.iterdir()
             ],

@@ -7,7 +7,7 @@ import itertools
 import threading
 import time
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -62,6 +62,7 @@ class Broker:
         self.numbers = itertools.count(1)
         self.waiters = 0
         self.why_closed = ""
+        self.on_lost_edit: Callable[[Change], None] = lambda _: None
         self._moves: dict[str, tuple[int, Move]] = {}
         self._orphans: set[str] = set()
         """The losers that a deletion has overtaken."""
@@ -125,6 +126,8 @@ class Broker:
         """Keep a version that is no head until the end."""
         if version.entry and version.content_id != FOLDER:
             self.losers[version.host, version.path] = version
+            if version.is_edit:
+                self.on_lost_edit(version)
 
     def kept(self) -> list[str]:
         """Return the content ids whose bytes no disk may delete, since they may be only there."""

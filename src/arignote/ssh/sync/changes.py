@@ -36,6 +36,8 @@ class Change(NamedTuple):
     by_worker: bool = False
     """Whether we know that the run has made it. Otherwise it may be the user's own work."""
     has_read_base: bool = False
+    is_edit: bool = False
+    """Whether a worker has changed parts of the file in place."""
     is_snapshot: bool = False
     """Whether the file was still open, and travels as it is."""
     is_lazy: bool = False

@@ -244,7 +244,7 @@ class Endpoint:
         self.changed_at[path] = self.count
         base, is_new = self.shown(path).content_id, change.content_id == f"{self.host}.{self.count}"
         by_worker = path in self.modes or self.host != HOME
-        appends = "a" in self.modes.get(path, "")
+        mode = self.modes.get(path, "")
         if not (change.is_snapshot or self.is_open(path)):
             self.modes.pop(path, None)
         return change._replace(
@@ -255,7 +255,8 @@ class Endpoint:
             # The user may write while the workers here are already waiting in a barrier.
             barriers=self.barriers if by_worker else self.finished_barriers,
             by_worker=by_worker,
-            has_read_base=appends or self.read.get(path) == base,
+            is_edit="r" in mode,
+            has_read_base="a" in mode or self.read.get(path) == base,
         )
 
     def _add_other_names(self, found: dict[str, Entry | None]) -> None:

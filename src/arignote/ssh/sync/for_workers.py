@@ -125,10 +125,12 @@ class ForWorkers:
         """Wait for what any host has done to a path so far; return False if we have not asked.
 
         Args:
-            how: see `Requests.catch_up`.
+            how: see `Requests.catch_up`. "checks" is a read that would succeed without us, and
+                must not spend the budget of those that have failed.
             insists: whether to ask even if the budget is spent.
         """
         endpoint, budget = self._endpoint, self._budgets[how, path.rpartition("/")[0].split("/")[0]]
+        how = "reads" if how == "checks" else how
         # A cache has no changes, but the launcher names a file that a worker misses in one.
         may_ask = (is_plain(path) or not path or how == "reads") and (insists or budget.allows())
         if may_ask:
@@ -153,7 +155,7 @@ class ForWorkers:
             # Otherwise a checkpoint that is saved faster than it travels would never arrive.
             self._flush(path)
         if keeps and ("+" in mode or "b" in mode):
-            self._catch_up(path, "reads" if "+" in mode else "looks")
+            self._catch_up(path, "checks" if "+" in mode else "looks")
         if keeps and path in endpoint.lazy:
             self._fetch(path, waits=True)
         with endpoint.lock:

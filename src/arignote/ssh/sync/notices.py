@@ -50,6 +50,14 @@ class Notices:
             "closed: if the workers share open files, use a shared folder",
         )
 
+    def lost_edit(self, version: Change) -> None:
+        """Say that the workers will not see a host's part of a file."""
+        self.once(
+            version.host,
+            f"has changed {version.path} in place while another host did, so the workers will not "
+            "see its part: let each worker write a file of its own, or use a shared folder",
+        )
+
     def fetching(self, host: int, version: Change) -> None:
         """Name a large checkpoint for which a worker waits."""
         if version.size >= _ANNOUNCED_BYTES:

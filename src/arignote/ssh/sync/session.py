@@ -54,6 +54,7 @@ class Session:
         home.on_news = lambda: self.broker.submit(HOME, **home.take_news())
         self.logs = Logs(self.broker, self.service.transition)
         self.notices = Notices(self.names, lowest.index(0) if 0 in lowest else HOME, self._say)
+        self.broker.on_lost_edit = self.notices.lost_edit
         self.requests = Requests(self.broker, self.service.contents, self.logs, self.notices)
         self.setups: dict[str, dict[str, Any]] = {}
         self.count: Callable[[int], None] = lambda _: None
@@ -81,17 +82,17 @@ class Session:
         """Let changes flow in both directions. If a host is lost, the attempt will find that.
 
         Args:
-            paths: the working folder of each host, beginning with worker 0's.
+            paths: the working folder of each host.
             outside: for each mirror's host, its further `originals`; see `agent_client.Agent`.
             lazy: the checkpoints that the user's folder has at the start.
         """
         root, home = str(self.root), self.broker.home
         home.hard_linked.update(hard_linked)
         self._originals.update(path for some in outside.values() for path in some.values())
-        first, inodes = next(iter(paths)), {root: self.root.stat().st_ino}
-        if paths[first] != root:
-            with suppress(LostHostError):
-                inodes[paths[first]] = self._hosts.by_name[first].call("inode", path=paths[first])
+        inodes = {root: self.root.stat().st_ino}
+        with suppress(LostHostError):
+            found = self._hosts.each(lambda link: link.call("inode"), self.names[1:])
+            inodes |= {paths[name]: inode for name, inode in found.items()}
         self.service.absolute.add(inodes)
         workers = ForWorkers(self.service, self.ranks[self.names[HOME]], root, {})
         listener = self._listener = WorkerSocket(workers.answer)

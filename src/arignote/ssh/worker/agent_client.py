@@ -20,7 +20,7 @@ class Agent:
 
     Attributes:
         root: this host's working folder.
-        aliases: the paths that the user's folder and worker 0's have, where they differ from it.
+        aliases: the paths that it has on the other hosts.
         originals: for each folder on this host whose listings must have the launcher's order, the
             launcher's path of it.
         begun_ns: the time at which the workers were started, by the user's clock.

@@ -115,7 +115,7 @@ class Paths:
         known = self._read[text.rpartition("/")[0].partition("/")[0], os.path.splitext(text)[1]]
         if len(known) <= _MOST_CHECKED and threading.current_thread() is threading.main_thread():
             known.add(text)
-            self.catch_up(path, None, "reads")
+            self.catch_up(path, None, "checks")
 
     def obtain(self, path: Any, dir_fd: int | None = None) -> bool:
         """A read has failed: return whether another try may find the file."""
