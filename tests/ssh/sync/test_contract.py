@@ -173,13 +173,15 @@ in_turn(lambda: os.rename("parts", "best"), lambda: not write("parts/1", "2"))
 in_turn(lambda: write("gone/0"), lambda: not write("gone/1", LARGE))
 in_turn(lambda: shutil.rmtree("gone"), lambda: "gone" not in os.listdir())
 in_turn(lambda: write("sum", "0"), lambda: not write("sum", open("sum").read() + "1"))
+for text in map(str, range(60)):
+    in_turn(lambda: write("split", text), lambda: open("split").read() == text)
 rank or write("ready")
 while not posix.access("ready", os.F_OK):
     time.sleep(0.01)
 """
     run(site, script, hosts=hosts)
     files = {path: text for path, text in site.files().items() if text}
-    assert files == {"split": "new", "best/1": "1", "parts/1": "2", "sum": "01"}
+    assert files == {"split": "59", "best/1": "1", "parts/1": "2", "sum": "01"}
 
 
 def test_a_loader_causes_few_round_trips(site):

@@ -24,6 +24,8 @@ if os.path.exists(os.path.expanduser("~/own-disk")) and "agent import main" in s
     def pread(handle, size, offset, real=os.pread, homes=os.environ["HOMES"]):
         while offset and os.path.exists(f"{homes}/stalled"):
             open(f"{homes}/at transfer", "w").close(), time.sleep(0.01)
+        while offset + size > 2e6 and os.path.exists(f"{homes}/stalled later"):
+            time.sleep(0.01)
         return real(handle, size, offset)
     os.pread = pread
 """
@@ -102,17 +104,22 @@ assert Path(os.environ["ARIGNOTE_CONTROL"], "transfer").exists(), "the rules wer
 
 
 @pytest.mark.parametrize("name", ["last.pt", "temporary"])
-def test_a_save_waits_until_the_one_that_it_replaces_has_arrived(site, name):
+def test_a_save_neither_waits_for_the_one_before_nor_keeps_it_from_arriving(site, name):
     (site.homes / "stalled").touch()
     script = f"""
-for step in "12" if rank else "":
-    write({name!r}, step + LARGE), {name == "last.pt"} or os.replace({name!r}, "last.pt")
+if rank:
+    write("last.pt", "1" + LARGE), pause("first")
+    write({name!r}, "2" + 2 * LARGE), {name == "last.pt"} or os.replace({name!r}, "last.pt")
+    pause("second")
 """
     with running(site, script) as reach:
-        reach("transfer"), time.sleep(1)
-        assert (site.mirror() / "last.pt").read_text()[0] == "1"
-        (site.homes / "stalled").unlink()
-    assert site.files() == {"last.pt": f"2{LARGE}"}
+        reach("transfer"), (site.homes / "after first").touch(), reach("second")
+        (site.homes / "stalled").rename(site.homes / "stalled later")
+        while not (site.project / "last.pt").exists():
+            time.sleep(0.01)
+        assert (site.project / "last.pt").read_text()[0] == "1"
+        (site.homes / "stalled later").unlink(), (site.homes / "after second").touch()
+    assert site.files() == {"last.pt": f"2{2 * LARGE}"}
 
 
 def test_a_loser_delays_no_barrier(site):

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import errno
 import os
+import shutil
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -29,6 +30,7 @@ class Contents:
     def __init__(self, endpoint: Endpoint, staging: Staging) -> None:
         self._endpoint, self.staging = endpoint, staging
         self.held: dict[str, tuple[Path, Change]] = {}
+        self._preserved: dict[str, tuple[int, Change]] = {}
         self._pinned: list[tuple[int, Change]] = []
 
     def find(self, content_id: str) -> tuple[Path, Change] | None:
@@ -51,8 +53,7 @@ class Contents:
         problems, parts = {}, []
         for content_id, offset, size, _ in pieces:
             try:
-                with self._opened(content_id) as (handle, _):
-                    data = os.pread(handle, size, offset)
+                data = self._read(content_id, offset, size)
             except OSError as error:
                 problems[content_id] = text_of(error)
                 continue
@@ -121,6 +122,36 @@ class Contents:
                     self._pinned.remove(pin)
                     os.close(pin[0])
 
+    def preserve(self, content_id: str, *, copies: bool) -> None:
+        """Keep a version readable until `release`, since a worker is about to replace it.
+
+        Args:
+            copies: whether the worker writes into the same file.
+        """
+        # Without room for the copy, the newer version travels instead.
+        with suppress(OSError), ExitStack() as stack:
+            handle, version = stack.enter_context(self._opened(content_id))
+            source = Path(f"/proc/self/fd/{handle}")
+            if copies:
+                copy = self.staging.new_path()
+                stack.callback(copy.unlink, missing_ok=True)
+                source = Path(shutil.copy2(source, copy))
+            with self._endpoint.lock:
+                self.release(version.path)
+                self._preserved[version.path] = os.open(source, os.O_RDONLY), version
+
+    def release(self, path: str) -> None:
+        """Give up the preserved version of a path, if any; the caller holds the lock."""
+        if pin := self._preserved.pop(path, None):
+            os.close(pin[0])
+
+    def _read(self, content_id: str, offset: int, size: int) -> bytes:
+        with suppress(OSError), self._opened(content_id) as (handle, _):
+            return os.pread(handle, size, offset)
+        # The version may have been renamed or preserved during that try.
+        with self._opened(content_id) as (handle, _):
+            return os.pread(handle, size, offset)
+
     def _is_withheld(self, version: Change) -> bool:
         """No byte leaves the user's folder, or gets another name in it, without this check."""
         if self._endpoint.host != HOME or version.entry is None:
@@ -132,7 +163,8 @@ class Contents:
     @contextmanager
     def _opened(self, content_id: str) -> Iterator[tuple[int, Change]]:
         with self._endpoint.lock:
-            pin = next((pin for pin in self._pinned if pin[1].content_id == content_id), None)
+            pins = *self._pinned, *self._preserved.values()
+            pin = next((pin for pin in pins if pin[1].content_id == content_id), None)
             if pin:
                 handle, version = os.dup(pin[0]), pin[1]
             elif (found := self.find(content_id)) and os.path.lexists(found[0]):

@@ -23,7 +23,7 @@ from arignote.ssh.sync.session import Session
 _LINES = {
     "conflict": "two hosts, or a host and you, have written {}; the other version is in {}",
     "deleted": "another host has deleted {}; your version is in {}",
-    "replaced": "the workers have ended early, and another host has overwritten {}; yours is in {}",
+    "replaced": "an interrupted run has overwritten {}; the version before is in {}",
     "link": "a link from another host leads out of this folder: {}; it is now in {}",
     "orphan": "{} had not arrived when it or its folder was deleted or moved away; it is in {}",
     "torn": "another host may not have finished writing {}; what it has written is in {}",

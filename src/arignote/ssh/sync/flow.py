@@ -50,7 +50,8 @@ class Flow:
         self._source, self._target = disks[source], disks[target]
         self._tasks = broker.tasks[target]
         self._carrier = Carrier(self._source, self._target, count, lambda: broker.waiters > 0)
-        self._staged: set[str] = set()
+        self.staged: dict[str, str] = {}
+        """The path of each content id that is on its way."""
 
     @property
     def is_busy(self) -> bool:
@@ -134,15 +135,18 @@ class Flow:
         return path not in self._broker.tasks[HOME]
 
     def _is_wanted(self, content_id: str) -> bool:
-        return content_id in self._broker.paths and not self._broker.why_closed
+        # A checkpoint that is saved faster than it travels must still arrive now and then.
+        head = self._broker.heads.get(self.staged[content_id])
+        is_resaved = head is not None and head.is_file and head.host == self._from != HOME
+        return (is_resaved or content_id in self._broker.paths) and not self._broker.why_closed
 
     def _cycle(self, batch: _Batch) -> None:
         heads = [head for head, _ in batch.values()]
         files = [head for head in heads if head.is_file and (self._to == HOME or not head.is_lazy)]
-        keys = {head.content_id for head in files}
-        if unused := self._staged - keys:
+        keys = {head.content_id: head.path for head in files}
+        if unused := self.staged.keys() - keys:
             self._target.call("unstage", keys=list(unused))
-        self._staged = keys
+        self.staged = keys
         problems = self.stage(files, self._is_wanted)
         failed = {
             head.path: problems[head.content_id] for head in files if head.content_id in problems
@@ -151,7 +155,8 @@ class Flow:
         with self._broker.changed if self._to == HOME else nullcontext():
             done = self._rename(batch, failed)
             arrivals = [(head, self._broker.home.scanner.get(head.path)) for head in done]
-        self._staged -= {head.content_id for head in done}
+        for head in done:
+            keys.pop(head.content_id, None)
         if self._to == HOME and arrivals:
             self._source.call("note_arrivals", arrivals=arrivals)
 

@@ -14,7 +14,7 @@ from typing import Any
 from arignote.ssh.disk.lazy import LARGE_BYTES
 from arignote.ssh.disk.listing import ancestors, is_cache, is_plain
 from arignote.ssh.disk.tree import Tree, names_in
-from arignote.ssh.sync.changes import FOLDER, HOME
+from arignote.ssh.sync.changes import FOLDER, HOME, Change
 from arignote.ssh.sync.listing_order import in_order
 from arignote.ssh.sync.service import Service
 
@@ -133,15 +133,19 @@ class ForWorkers:
         how = "reads" if how == "checks" else how
         # A cache has no changes, but the launcher names a file that a worker misses in one.
         may_ask = (is_plain(path) or not path or how == "reads") and (insists or budget.allows())
+        begun, is_in_vain = time.monotonic(), False
         if may_ask:
-            begun = time.monotonic()
             self._service.publish()
-            if not (self._ask("catch_up", path=path, how=how) or insists):
-                budget.spend(time.monotonic() - begun)
+            is_in_vain = not (self._ask("catch_up", path=path, how=how) or insists)
         if how == "reads":
             with endpoint.lock:
-                if (version := endpoint.shown(path)).time:
+                version = endpoint.shown(path)
+                if version.time and endpoint.read.get(path) != version.content_id:
                     endpoint.read[path] = version.content_id
+                    # This version has arrived by itself, but the next one may not.
+                    is_in_vain &= version.host == endpoint.host
+        if is_in_vain:
+            budget.spend(time.monotonic() - begun)
         return may_ask
 
     def _before_write(self, path: str, mode: str) -> None:
@@ -151,9 +155,10 @@ class ForWorkers:
         endpoint, keeps = self._endpoint, "w" not in mode and "x" not in mode
         with endpoint.lock:
             old, is_unsent = endpoint.current(path), path in endpoint.unsent
-        if is_unsent and (keeps or old.size >= LARGE_BYTES):
-            # Otherwise a checkpoint that is saved faster than it travels would never arrive.
+        if is_unsent and keeps:
             self._flush(path)
+        elif is_unsent:
+            self._before_replacing(old, in_place=True)
         if keeps and ("+" in mode or "b" in mode):
             self._catch_up(path, "checks" if "+" in mode else "looks")
         if keeps and path in endpoint.lazy:
@@ -187,8 +192,8 @@ class ForWorkers:
             if target:
                 endpoint.modes[target] = "b"
         is_folder = old.content_id == FOLDER
-        if target in endpoint.unsent and replaced.size >= LARGE_BYTES:
-            self._flush(target)
+        if target in endpoint.unsent:
+            self._before_replacing(replaced, in_place=False)
         if is_folder:
             self._catch_up(path, "moves", insists=True)
         elif not is_temporary and (old.host != endpoint.host or not old.time):
@@ -202,6 +207,15 @@ class ForWorkers:
             if endpoint.host == HOME or endpoint.unsent:
                 self._ask("flush", path=None)
         return is_folder or path in endpoint.lazy
+
+    def _before_replacing(self, old: Change, *, in_place: bool) -> None:
+        """Let a transfer finish although its file is saved again.
+
+        The worker must not wait for it. Its peers would overwrite their shards meanwhile, and a
+        stop at that time would leave shards of two saves.
+        """
+        if old.size >= LARGE_BYTES and self._ask("is_under_way", key=old.content_id):
+            self._service.contents.preserve(old.content_id, copies=in_place)
 
     def _flush(self, path: str | None) -> None:
         self._service.publish()

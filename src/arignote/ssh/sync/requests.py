@@ -56,7 +56,11 @@ class Requests:
         """Return the requests that a disk can make."""
         methods = self.publish, self.barrier, self.catch_up, self.flush, self.fetch, self.lock
         own = {method.__name__: partial(method, host) for method in methods}
-        return {**own, "backlog": lambda: self.backlog_seconds()}
+        return {
+            **own,
+            "is_under_way": lambda key: key in self.flows[host, HOME].staged,
+            "backlog": lambda: self.backlog_seconds(),
+        }
 
     def publish(
         self, host: int, news: Mapping[str, Any], count: int, lines: list[Any], data: bytes = b""

@@ -128,11 +128,11 @@ class Service:
             texts = [
                 path for path in endpoint.unfinished if "b" not in endpoint.modes.get(path, "b")
             ]
+            # A log changes all the time, so after its first lines it only travels when it is read.
+            texts = [path for path in texts if not (is_log(path) and endpoint.scanner.get(path))]
         # An empty one is probably about to be written.
         filled = (path for path in texts if (entry := entry_at(endpoint.root, path)) and entry.size)
-        return [
-            path for path in filled if not is_log(path) and ends_with_line(endpoint.root / path)
-        ]
+        return [path for path in filled if ends_with_line(endpoint.root / path)]
 
     def close(self) -> None:
         """Note the last changes in a mirror's journal, and remove what was on its way."""
@@ -168,6 +168,7 @@ class Service:
         with self.endpoint.lock:
             for fields, theirs in arrivals:
                 version = change_in(fields)
+                self.contents.release(version.path)
                 # Another host's version may have come since.
                 if self.endpoint.shown(version.path).host == self.endpoint.host:
                     self.endpoint.note_synced(version, theirs and Entry(*theirs))
@@ -180,8 +181,9 @@ class Service:
         self.publish([""])
         with endpoint.lock:
             whole = [path for path in endpoint.unfinished if has_succeeded or is_log(path)]
-            # A table that has grown from barrier to barrier is as whole as it ever was.
-            whole += [path for path in self.open_texts() if endpoint.shown(path).is_snapshot]
+            # A table that grows by lines is worth having, unless it would replace a whole one.
+            olds = map(endpoint.shown, self.open_texts())
+            whole += [old.path for old in olds if old.is_snapshot or not old.entry]
         self.publish((), set(whole))
         with endpoint.lock:
             entries = {path: entry_at(endpoint.root, path) for path in endpoint.unfinished}

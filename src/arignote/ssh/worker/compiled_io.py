@@ -67,6 +67,8 @@ def patch_sqlite() -> None:
         database = paths().located(database)
         for suffix in ("", "-wal") if database not in ("", ":memory:") else ():
             paths().obtain(os.fsdecode(database) + suffix)
+        if database not in ("", ":memory:") and paths().within(paths().real(database)):
+            paths().before_write(database, None, "rb+")
         return original(database, *arguments, **options)
 
     module.connect = module.dbapi2.connect = connect
