@@ -31,6 +31,7 @@ _LOGIN_SECONDS = 60.0
 _ANSWER_SECONDS = 600.0
 """How long a living agent may neither answer nor move a byte, as when its disk hangs."""
 _CLOSE_SECONDS = 3.0
+_QUICK = ("publish", "try_barrier")
 _PIPE_BYTES = 1 << 20
 _MOST_LINES = 1000
 _MOST_EVENTS = 1000
@@ -80,7 +81,7 @@ class AgentConnection:
         self.crashes: dict[str, str] = {}
         """The agent's tracebacks, as `crashes_in` returns them, once the link has closed."""
         self.on_transfer: Callable[[bytes], None] = lambda _: None
-        self.calls = Calls(lambda data: self.channel.send(Kind.FILES, data), name, {}, ["publish"])
+        self.calls = Calls(lambda data: self.channel.send(Kind.FILES, data), name, {}, _QUICK)
         """The requests that keep the working folder alike on all hosts, if it has mirrors."""
         self._answers: queue.SimpleQueue[dict[str, Any]] = queue.SimpleQueue()
         self._process: subprocess.Popen[bytes] | None = None

@@ -34,9 +34,9 @@ def is_lazy(root: Path, path: str, entry: Entry) -> bool:
 
 def lazy_in(root: Path, folder: str, packed: bytes) -> Listing:
     """Return the lazy files of a packed folder."""
-    names = packed.partition(b"\0")[0] + b"/"
-    has_suffix = any(f"{suffix}/".encode() in names for suffix in _SUFFIXES)
-    if tree.largest(packed) < (LARGE_BYTES if has_suffix else _SNIFFED_BYTES):
+    if (largest := tree.largest(packed)) < LARGE_BYTES:
+        return {}
+    if largest < _SNIFFED_BYTES and not any(n.endswith(_SUFFIXES) for n in tree.names_in(packed)):
         return {}
     entries = tree.unpacked({folder: packed}, [folder])
     found = {path: entry for path, entry in entries.items() if is_lazy(root, path, entry)}

@@ -33,8 +33,7 @@ Tree = dict[str, bytes]
 """The packed folders by their relative paths, which end with a slash. That of the top is empty."""
 MOST_HARD_LINKED = 100
 """Each barrier looks at about so many files with several names. More of them are a data set."""
-_DATA_SET_FILES = 5000
-_LINKS = attrgetter("st_nlink")
+_DATA_SET_FILES = 500
 _FIELDS = attrgetter("st_mode", "st_size", "st_mtime_ns", "st_ctime_ns", "st_ino")
 _ROW = struct.Struct("<qqqqQ")
 _NO_FILE = re.compile(rb"[^\x80-\x8f]")
@@ -107,13 +106,10 @@ class Scan:
         try:
             names, lstat, pack = os.listdir(handle), os.lstat, _ROW.pack  # noqa: PTH208
             with suppress(OSError):
-                if len(names) > _DATA_SET_FILES:
-                    return names, [pack(*_FIELDS(lstat(name, dir_fd=handle))) for name in names]
-                found = [lstat(name, dir_fd=handle) for name in names]
-                if len(self.hard_linked) < MOST_HARD_LINKED and sum(map(_LINKS, found)) > len(
-                    found
-                ):
-                    pairs = zip(names, found, strict=True)
+                found: Iterable[os.stat_result] = (lstat(name, dir_fd=handle) for name in names)
+                may_note = self._is_filtered and len(self.hard_linked) < MOST_HARD_LINKED
+                if may_note and len(names) <= _DATA_SET_FILES:
+                    pairs = zip(names, found := list(found), strict=True)
                     linked = [n for n, s in pairs if s.st_nlink > 1 and stat.S_ISREG(s.st_mode)]
                     self.hard_linked.update(folder + name for name in linked[:MOST_HARD_LINKED])
                 return names, list(starmap(pack, map(_FIELDS, found)))

@@ -111,7 +111,11 @@ class Endpoint:
             also: see `Scanner.differences`.
             snapshots: the files to take as they are, even if they are open.
         """
-        found = self.scanner.differences([*also, *snapshots], self.unfinished)
+        paths = [*also, *snapshots]
+        # Each barrier comes here several times.
+        if not (paths or self.unfinished or self.blocked or self.lazy) and self.watch.is_quiet():
+            return
+        found = self.scanner.differences(paths, self.unfinished)
         self._adopt_writes(found)
         self._add_other_names(found)
         self.unfinished &= found.keys()
@@ -128,8 +132,7 @@ class Endpoint:
                 self.deleted_in |= dict.fromkeys(ancestors(moved.source), time.monotonic())
         self._closed += [path for path in self.blocked if not self.is_open(path)]
         self.blocked.difference_update(self._closed)
-        if self.journal:
-            self.journal.save()
+        self.save_journal()
         if self._changes or self._moves or self._closed:
             self.on_news()
 
@@ -164,6 +167,11 @@ class Endpoint:
             del self.unsent[version.path]
         if self.journal:
             self.journal.add("synced", version.path, version.entry or ABSENT, theirs or ABSENT)
+
+    def save_journal(self) -> None:
+        """Write what a mirror has noted."""
+        if self.journal:
+            self.journal.save()
 
     def adopt(self, path: str, entry: Entry) -> Change:
         """Return a mirror's file as a version that can be read, but that is no news."""

@@ -102,7 +102,7 @@ class ForWorkers:
             with suppress(OSError), (endpoint.root / path).open("rb") as file:
                 os.fdatasync(file)
         service.publish([""] if endpoint.watch.why_blind else list(endpoint.hard_linked), mapped)
-        if texts := service.open_texts():
+        if endpoint.unfinished and (texts := service.open_texts()):
             service.publish((), texts)
         with endpoint.lock:
             service.open_at_barrier = set(endpoint.unfinished)
@@ -113,7 +113,9 @@ class ForWorkers:
 
     def _leave(self) -> Any:
         self.mention_elsewhere("/")
-        answer = self._ask("barrier", why_blind=self._endpoint.watch.why_blind)
+        answer = self._ask("try_barrier", why_blind=self._endpoint.watch.why_blind)
+        if answer is None:
+            answer = self._ask("barrier")
         self._endpoint.finished_barriers = self._endpoint.barriers
         return answer
 

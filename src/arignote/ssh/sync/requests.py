@@ -54,7 +54,8 @@ class Requests:
 
     def handlers(self, host: int) -> dict[str, Callable[..., Any]]:
         """Return the requests that a disk can make."""
-        methods = self.publish, self.barrier, self.catch_up, self.flush, self.fetch, self.lock
+        waiting = self.barrier, self.catch_up, self.flush, self.fetch, self.lock
+        methods = self.publish, self.try_barrier, *waiting
         own = {method.__name__: partial(method, host) for method in methods}
         return {
             **own,
@@ -81,17 +82,24 @@ class Requests:
             broker.seen[host] = count
             return list(self._logs.waiting)
 
-    def barrier(self, host: int, why_blind: str) -> float:
-        """Wait until all disks have all changes so far; return the `backlog_seconds`.
-
-        Each worker asks after torch's own barrier, and all wait for the same files. So none of
-        them waits for another in a collective meanwhile.
-        """
+    def try_barrier(self, host: int, why_blind: str) -> float | None:
+        """Like `barrier`, but return None if it may have to wait, and so needs a thread."""
         if why_blind:
             self._notices.blind(host, why_blind)
         with self._broker.changed:
             # The user may have changed a file, also if no worker runs here.
             self._broker.home.refresh()
+            # Logs may stay open on several hosts for the whole run.
+            tasks = (item for tasks in self._broker.tasks for item in tasks.items())
+            is_idle = all(task.problem == OPEN and is_log(path) for path, task in tasks)
+            return self.backlog_seconds() if is_idle and not self._logs.waiting else None
+
+    def barrier(self, _: int) -> float:
+        """Wait until all disks have all changes so far; return the `backlog_seconds`.
+
+        Each worker asks after torch's own barrier, and all wait for the same files. So none of
+        them waits for another in a collective meanwhile.
+        """
         self.wait(range(len(self.disks)), lambda _: True)
         return self.backlog_seconds()
 

@@ -109,6 +109,7 @@ class Service:
                             and some.offset + len(some.data) == some.version.size
                         ):
                             endpoint.note_synced(self._unwritten.pop(path))
+                    endpoint.save_journal()
 
     def look(self, path: str, reads: bool) -> bool:
         """Publish, since a worker needs a path; return whether this disk has anything there.
@@ -172,7 +173,7 @@ class Service:
                 # Another host's version may have come since.
                 if self.endpoint.shown(version.path).host == self.endpoint.host:
                     self.endpoint.note_synced(version, theirs and Entry(*theirs))
-            self.endpoint.refresh()
+            self.endpoint.save_journal()
 
     def _finish(self, has_succeeded: bool) -> dict[str, Any]:
         """Publish a mirror's last changes; return its torn files, and those outside of it."""
@@ -200,4 +201,4 @@ class Service:
                 if version.content_id not in left:
                     endpoint.note_synced(version)
             self.transition.release(left)
-            endpoint.refresh()
+            endpoint.save_journal()

@@ -90,8 +90,7 @@ class Transition:
                 endpoint.watch.forget_moves({change.path for change in wanted})
             if kept is not None:
                 self.release(set(kept))
-            if endpoint.journal:
-                endpoint.journal.save()
+            endpoint.save_journal()
         return problems
 
     def release(self, kept: Collection[str]) -> None:

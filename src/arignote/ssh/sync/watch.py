@@ -41,7 +41,9 @@ class _Inotify:
         self._folders: dict[int, str] = {}
         self._lock = threading.Lock()
         self._is_closed = self._handle < 0
+        self._ready = select.poll()
         if not self._is_closed:
+            self._ready.register(self._handle, select.POLLIN)
             threading.Thread(target=self._follow, daemon=True).start()
 
     def add(self, folder: str) -> bool:
@@ -71,7 +73,8 @@ class _Inotify:
 
     def _drain(self) -> None:
         with suppress(BlockingIOError):
-            while not self._is_closed:
+            # A read that fails would allocate its buffer, and raise an exception.
+            while not self._is_closed and self._ready.poll(0):
                 for watch, mask, cookie, name in _parse(os.read(self._handle, _BUFFER_BYTES)):
                     if mask & _IGNORED:
                         self._folders.pop(watch, None)
@@ -122,6 +125,12 @@ class Writes(_Inotify):
             self._drain()
             paths, self._paths = self._paths, {}
         return paths
+
+    def is_quiet(self) -> bool:
+        """Return whether nothing has happened since the last `take` and `take_moves`."""
+        with self._lock:
+            self._drain()
+            return not (self._paths or self._moves)
 
     def may_concern(self, path: str) -> bool:
         """Return whether the next `take` may show a change of this path."""

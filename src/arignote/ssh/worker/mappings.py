@@ -12,7 +12,7 @@ class Mappings:
 
     def __init__(self, root: str) -> None:
         self._line = re.compile(rb" rw.s [^/\n]*" + re.escape(os.fsencode(root)) + rb"/(.*)")
-        self._pages = 0
+        self._pages = self._pid = self._handle = 0
         self._paths: list[str] = []
 
     def forget(self) -> None:
@@ -23,11 +23,16 @@ class Mappings:
         """Return their paths relative to `root`."""
         # Reading all mappings takes longer than a barrier. The pages that are no private data are
         # quick to count, and their number changes with each shared mapping.
-        numbers = _read("/proc/self/statm").split()
+        numbers = self._statm().split()
         if (pages := int(numbers[0]) - int(numbers[5])) != self._pages:
             self._pages = pages
             self._paths = list(map(os.fsdecode, set(self._line.findall(_read("/proc/self/maps")))))
         return self._paths
+
+    def _statm(self) -> bytes:
+        if self._pid != os.getpid():
+            self._pid, self._handle = os.getpid(), posix.open("/proc/self/statm", os.O_RDONLY)
+        return os.pread(self._handle, 256, 0)
 
 
 def _read(path: str) -> bytes:
