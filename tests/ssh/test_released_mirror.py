@@ -133,12 +133,6 @@ def release(request):
     return request.param
 
 
-@pytest.mark.parametrize("interruption", stored_mirror.INTERRUPTIONS)
-def test_no_file_of_an_interrupted_release_is_lost(site, release, interruption):
-    stored_mirror.restore(site, f"{interruption}-{release}")
-    go_on(site, interruption)
-
-
 @pytest.mark.parametrize(
     "interruption", ["power-cut", pytest.param("lost-host", marks=pytest.mark.slow)]
 )

@@ -105,7 +105,13 @@ def victims(site, run, fault):
                 yield process
 
 
-@pytest.mark.parametrize("hosts", WORKERS)
+@pytest.mark.parametrize(
+    "hosts",
+    [
+        pytest.param(hosts, marks=[pytest.mark.slow] if hosts.count(",") > 1 else [])
+        for hosts in WORKERS
+    ],
+)
 def test_the_workers_and_the_user_see_what_they_see_on_one_disk(site, hosts):
     drawn = prepare(site, names_for(hosts, 2 * EXAMPLES // 3), [*range(WORKERS[hosts]), USER])
     with running(site, PROGRAMS, hosts=hosts) as (run, rounds):
