@@ -13,6 +13,7 @@ import threading
 import uuid
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import cache
 from pathlib import Path
 from typing import IO, Any
 
@@ -24,7 +25,6 @@ from arignote.ssh.disk.listing import OURS
 CHUNK_BYTES = 1 << 20
 _ARRIVING = "arriving-"
 _AT_FDCWD, _NO_REPLACE, _EXCHANGE = -100, 1, 2
-_LIBC = ctypes.CDLL(None, use_errno=True)
 
 
 class _Partial:
@@ -210,8 +210,8 @@ def swap(ours: Path, theirs: Path) -> None:
         return
     flags = _EXCHANGE if os.path.lexists(theirs) else _NO_REPLACE
     number = errno.ENOSYS
-    if hasattr(_LIBC, "renameat2"):
-        if not _LIBC.renameat2(_AT_FDCWD, bytes(ours), _AT_FDCWD, bytes(theirs), flags):
+    if hasattr(_libc(), "renameat2"):
+        if not _libc().renameat2(_AT_FDCWD, bytes(ours), _AT_FDCWD, bytes(theirs), flags):
             return
         number = ctypes.get_errno()
     if number not in (errno.ENOSYS, errno.EINVAL):
@@ -223,3 +223,9 @@ def swap(ours: Path, theirs: Path) -> None:
     ours.replace(theirs)
     if flags == _EXCHANGE:
         old.rename(ours)
+
+
+@cache
+def _libc() -> ctypes.CDLL:
+    """Load it late, since a host without Linux must get as far as the line that says so."""
+    return ctypes.CDLL(None, use_errno=True)
