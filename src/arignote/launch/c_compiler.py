@@ -9,6 +9,8 @@ from collections.abc import Mapping
 from pathlib import Path
 
 NONE_FOUND = "there is neither gcc nor clang"
+PREBUILT = "arignote-prebuilt-cc"
+"""A `CC` of this name hands out the module that the launcher has compiled, and needs no headers."""
 
 
 def find(environment: Mapping[str, str]) -> str | None:
@@ -20,8 +22,10 @@ def find(environment: Mapping[str, str]) -> str | None:
 
 def problem(environment: Mapping[str, str]) -> str:
     """Return what Triton would miss with these variables, or an empty text. It runs no program."""
-    if find(environment) is None:
+    if (compiler := find(environment)) is None:
         return f"CC={environment['CC']} is no program" if environment.get("CC") else NONE_FOUND
+    if compiler.endswith(PREBUILT):
+        return ""
     headers = sysconfig.get_path("include")
     return "" if Path(headers, "Python.h").is_file() else f"{headers} has no Python.h"
 

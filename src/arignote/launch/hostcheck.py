@@ -153,6 +153,8 @@ def find_c_compiler() -> str:
     if problem := c_compiler.problem(os.environ):
         return f"unusable ({problem})"
     compiler, headers = str(c_compiler.find(os.environ)), sysconfig.get_path("include")
+    if compiler.endswith(c_compiler.PREBUILT):
+        return compiler
     options = ["-fsyntax-only", f"-I{headers}", "-include", "Python.h", "-xc", os.devnull]
     if run_child([compiler, *options]).startswith("unusable"):
         return f"unusable ({compiler} cannot compile Python.h)"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shlex
 from collections.abc import Iterator
+from dataclasses import replace
 
 import arignote
 from arignote.base.errors import UserError
@@ -15,11 +16,15 @@ from arignote.launch.variables import for_other_hosts
 from arignote.ssh.connection import AgentConnection, CrashError
 from arignote.ssh.facts import Facts
 from arignote.ssh.login import TAKE_COPY, destination
-from arignote.ssh.python import compatibility
+from arignote.ssh.python import compatibility, triton_module
 
 
 def ask_and_check(link: AgentConnection, settings: Launch, *, counts_gpus: bool) -> None:
-    """Set `link.facts`; raise a UserError if the host's software differs from ours."""
+    """Set `link.facts`, and bring Triton's module if the host needs it.
+
+    Raises:
+        UserError: the host's software differs from ours.
+    """
     name, version = link.name, arignote.__version__
     if not link.version:
         tried = settings.python or "the place where it had one"
@@ -33,6 +38,8 @@ def ask_and_check(link: AgentConnection, settings: Launch, *, counts_gpus: bool)
         raise UserError(f"{name} has Arignote {link.version}, and this host {version}: {install}")
     forwarded = for_other_hosts(os.environ, settings.environment)
     offered = {key: forwarded[key] for key in forwarded.keys() & {"PATH", "CC"}}
+    folders = filter(None, forwarded.get("PYTHONPATH", "").split(os.pathsep))
+    offered["PYTHONPATH"] = os.pathsep.join(map(os.path.abspath, folders))
     try:
         link.facts = Facts(
             **link.call("facts", counts_gpus=counts_gpus, is_remote=link.is_remote, offered=offered)
@@ -43,8 +50,16 @@ def ask_and_check(link: AgentConnection, settings: Launch, *, counts_gpus: bool)
             raise
         advice = install if link.is_remote else f"run `{pip} .` in a clone"
         raise UserError(f"Arignote does not start on {name} ({error}): {advice}") from None
-    if not (link.is_remote and settings.check_hosts):
-        return
+    if link.is_remote and settings.check_hosts:
+        _compare_builds(link, pip, install)
+    # A CC that the user sends along would replace ours.
+    is_wanted = link.facts.compiler_problem and settings.devices != ["cpu"] and "CC" not in offered
+    if is_wanted and triton_module.bring(link):
+        link.facts = replace(link.facts, compiler_problem="")
+
+
+def _compare_builds(link: AgentConnection, pip: str, install: str) -> None:
+    name, version = link.name, link.version
     if link.facts.code != code_hash():
         raise UserError(f"{name} has another build of Arignote {version} than this host: {install}")
     ours, theirs = version_of("torch"), link.facts.torch

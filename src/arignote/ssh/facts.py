@@ -14,7 +14,7 @@ from arignote.base.network import interface_addresses
 from arignote.base.topology import count_gpus, driver_version, torch_build
 from arignote.launch import c_compiler
 from arignote.launch.software import code_hash, version_of
-from arignote.ssh.python import installed, relocated
+from arignote.ssh.python import installed, relocated, triton_module
 
 _ASK_TORCH = "import torch; print(torch.accelerator.device_count())"
 _TORCH_SECONDS = 120
@@ -46,20 +46,26 @@ class Facts:
     """The version of NVIDIA's driver, if `cuda` is not empty and the host has one."""
     compiler_problem: str
     """What Triton misses, if this is another host than the launcher's and it has GPUs."""
+    triton_key: str = ""
+    """With such a problem, what a module from another host must fit (`triton_module.py`)."""
 
 
 def collect(
     *, counts_gpus: bool, is_remote: bool, offered: dict[str, str] | None = None
 ) -> dict[str, Any]:
-    """Return the fields of `Facts` for this host; the `offered` variables may name a compiler."""
+    """Return the fields of `Facts` for this host, whose workers get the `offered` variables."""
     relocated.hold()
-    packages = installed.distributions() if is_remote else {}
+    offered = relocated.pointed_at_copy(offered or {})
+    # Unlike the launcher, an agent has no folder of its own at the front of `sys.path`.
+    search_path = [*filter(None, offered.get("PYTHONPATH", "").split(os.pathsep)), *sys.path]
+    packages = installed.distributions(search_path) if is_remote else {}
     connection = os.environ.get("SSH_CONNECTION", "").split() if is_remote else []
     cuda = torch_build().cuda if is_remote else ""
-    problem = _compiler_problem(offered or {}) if is_remote else ""
+    problem = _compiler_problem(offered) if is_remote else ""
+    torch = packages["torch"][0] if "torch" in packages else ""
     facts = Facts(
         code=code_hash() if is_remote else "",
-        torch=version_of("torch") if is_remote else "",
+        torch=(torch or version_of("torch")) if is_remote else "",
         packages={name: installed.exact_version(name, *one) for name, one in packages.items()},
         gpus=_count_gpus() if counts_gpus else 0,
         addresses=[one for its in interface_addresses().values() for one in its],
@@ -69,13 +75,13 @@ def collect(
         cuda=cuda,
         driver=driver_version() if cuda else "",
         compiler_problem=problem if problem and count_gpus() != 0 else "",
+        triton_key=triton_module.key_of(search_path) if problem and cuda else "",
     )
     return asdict(facts)
 
 
 def _compiler_problem(offered: dict[str, str]) -> str:
     """Workers find programs beside their Python, and on the launcher's PATH as well as on ours."""
-    offered = relocated.pointed_at_copy(offered)
     folders = str(Path(sys.executable).parent), offered.get("PATH"), os.environ.get("PATH")
     return c_compiler.problem({**os.environ, **offered, "PATH": ":".join(filter(None, folders))})
 

@@ -29,8 +29,6 @@ class Hosts:
         export = f"export PYTORCH_STAND_IN_GPUS={gpus} PYTORCH_STAND_IN_INTERFACE=eth0 {variables}"
         # The agent on b counts the GPUs before it gets any variable from the launcher.
         lines = [export, f"echo {shlex.quote(export)} >> $TOP/disk1/.bashrc"]
-        # There Triton fails for want of a compiler. Here it is hidden: its interpreter is slow.
-        lines.append("echo export PYTORCH_STAND_IN_TRITON=1 >> $TOP/disk1/.bashrc")
         if way == "directly":
             lines.append("for n in 0 1; do $ON h$n nft flush ruleset; done")
         self._lab("\n".join([*lines, f"note run {PYTHON} {words}"]), "", rate=rate, timeout=1100)
@@ -42,18 +40,18 @@ class Hosts:
         assert f"they connect {way}" in output, output
         return output
 
-    def train(self, options, cases, *, gpus=1, **machines):
-        """Return the output, and for each case of `programs/cases.py` the results by worker."""
+    def train(self, options, cases, *, program="cases.py", gpus=1, **machines):
+        """Return the output, and for each case of the program the results by worker."""
         (self.project / "ours.json").write_text(json.dumps(cases))
-        output = self.run(f"{options} cases.py ours", gpus=gpus, **machines)
+        output = self.run(f"{options} {program} ours", gpus=gpus, **machines)
         for sign in ("Traceback", "result is wrong", "drift", "reducer ignores", "fail or hang"):
             assert sign not in output, output
         return output, self._results("ours", 2 * gpus)
 
-    def train_without_us(self, cases):
+    def train_without_us(self, cases, program="cases.py"):
         """Return the results of two workers that torchrun starts on the first host."""
         (self.project / "plain.json").write_text(json.dumps(cases))
-        output = self.python("-m torch.distributed.run --nproc-per-node 2 cases.py plain", gpus=2)
+        output = self.python(f"-m torch.distributed.run --nproc-per-node 2 {program} plain", gpus=2)
         assert "arignote:" not in output, output
         return self._results("plain", 2)
 

@@ -15,7 +15,7 @@ NEWS = [
 ]
 """How the lines begin that only say what the run does."""
 HIDDEN_TRITON = r"\w+ cannot use its Triton .*import of triton halted"
-"""The fixture causes this line on the first host."""
+"""The stand-in hides Triton, whose interpreter is slow."""
 
 
 def test_32_bits_end_with_the_bits_of_plain_ddp_over_nccl(hosts):
@@ -43,5 +43,5 @@ def test_a_trainer_in_bf16_hands_over_and_recovers_from_a_kill(hosts):
     assert (hosts.project / "out/checkpoint-27/rng_state_3.pth").is_file()
     ours = re.findall("arignote: (.*)", output)
     warnings = [line for line in ours if not re.match("|".join([*NEWS, HIDDEN_TRITON]), line)]
-    assert len(warnings) == 1 and warnings[0].startswith("b has no usable C compiler"), warnings
+    assert not warnings
     assert not re.search("Warning|Traceback", output), output

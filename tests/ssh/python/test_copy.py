@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from small_python import OF_LAUNCHER, fill, install
 
-SENT = r"sending ([\d,]+) files? of this Python environment to (.*), about .* \((.*)B\)"
+SENT = r"sending ([\d,]+) files? of this Python environment to (.*?)(?:, about .*)? \((.*)B\)"
 WHERE = """
 import json, sqlite3, ssl, subprocess, sysconfig, click, mine, hooked
 if rank:
@@ -126,15 +126,28 @@ ssh.wait()
     return lambda: sum(map(int, (bare.top / "carried").read_text().split()))
 
 
+@pytest.mark.slow
+def test_a_compressed_copy_is_smaller_and_goes_on_after_a_broken_connection(bare):
+    text = os.urandom(10**6).hex() * 20 + "0" * 10**7
+    bare.run("")
+    write(bare.packages, {"large.bin": text})
+    carried = cut(bare, 10**7)
+    assert "the copy will go on" in bare.run("", "--set=launch.link_mbit=20")[1]
+    assert 0.4 * len(text) < carried() < 0.6 * len(text)
+    (arrived,) = bare.cache.glob(f"*/root{bare.packages}/large.bin")
+    assert arrived.read_text() == text
+
+
 def test_a_copy_goes_on_after_broken_connections_and_a_kill(bare):
+    fast = "--set=launch.link_mbit=100000"  # So neither trials nor compression change the bytes.
     write(bare.packages, {"large.bin": os.urandom(10**6).hex() * 100})
     carried = cut(bare, 10**6, 10**8, -(10**8))
-    with bare.start("") as run:
+    with bare.start("", fast) as run:
         _, err = run.communicate(timeout=200)
     assert run.returncode == -9 and "has broken; the copy will go on" in err
     assert not bare.copies()
     script = "import hashlib, site; print(rank, hashlib.md5(Path(*site.getsitepackages()[:1],"
-    out, _ = bare.run(f"{script} 'large.bin').read_bytes()).hexdigest())")
+    out, _ = bare.run(f"{script} 'large.bin').read_bytes()).hexdigest())", fast)
     assert len(set(re.findall("[0-9a-f]{32}", out))) == 1 and out.count("\n") == 2
     folders = bare.cache / "files", *bare.cache.glob("starter-????????????????????????????????")
     size = sum(path.stat().st_size for one in folders for path in one.rglob("*") if path.is_file())

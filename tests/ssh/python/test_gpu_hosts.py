@@ -1,12 +1,16 @@
 """A host's compiler, driver and glibc get a line in time, with advice that can work."""
 
+import os
 import platform
 import re
+import shlex
+import shutil
 import sysconfig
 
 import pytest
 
 from arignote.ssh.python import compatibility
+from arignote.ssh.python.libraries import header_of
 
 NVML = """
 import os
@@ -16,6 +20,20 @@ nvmlDeviceGetCount = lambda: {count} if os.environ["HOME"].endswith("/b") else 0
 nvmlSystemGetDriverVersion = lambda: "{driver}"
 """
 SCRIPT = "rank and write('native', os.environ.get('TORCH_DISABLE_NATIVE_JIT', 'unset'))"
+COMPILES = """
+import subprocess, sysconfig
+def compile(source, suffix=sysconfig.get_config_var("EXT_SUFFIX")):
+    words = [os.environ["CC"], source, "-shared", "-o", f"cuda_utils{suffix}"]
+    return subprocess.run(words, stderr=subprocess.PIPE, text=True).stderr
+if rank:
+    from arignote.launch.hostcheck import find_c_compiler
+    assert find_c_compiler() == os.environ["CC"]
+    import triton
+    source = f"{triton.__path__[0]}/backends/nvidia/driver.c"
+    write("other.c", "int other;")
+    assert "install gcc" in compile("other.c") and "install gcc" in compile(source, ".other.so")
+    assert not compile(source)
+"""
 
 
 def pretend_gpus(site, driver="580.65.06", count=1):
@@ -57,6 +75,56 @@ def test_a_missing_compiler_is_named_once_and_before_python_is_copied(bare):
     assert err.count("C compiler") == 1 and "python3-dev" not in err
     assert err.index("C compiler") < err.index("of this Python environment")
     assert (bare.project / "native").read_text() == "1"
+
+
+def add_triton(site, method="launch"):
+    """Give all hosts a small Triton, and only the launcher a compiler."""
+    if not shutil.which("cc"):
+        pytest.skip("needs a C compiler")
+    pretend_gpus(site)
+    source = site.project.with_name("modules") / "triton/backends/nvidia/driver.c"
+    source.parent.mkdir(parents=True)
+    (source.parents[2] / "__init__.py").touch()
+    source.write_text(f'#include <stdio.h>\nvoid *methods[] = {{"{method}", puts}};')
+    compiler = site.bin / "own-cc"
+    compiler.write_text(f'#!/bin/sh\nexport PATH={shlex.quote(os.environ["PATH"])}; exec cc "$@"')
+    compiler.chmod(0o755)
+    site.environment["CC"] = str(compiler)
+    return source
+
+
+def test_tritons_module_is_brought_along_and_kept(site):
+    add_triton(site)
+    for _ in range(2):
+        assert "compiler" not in site.run(SCRIPT + COMPILES)[1]
+        assert (site.project / "native").read_text() == "unset"
+        (module,) = site.project.glob("cuda_utils*")
+        assert "libcuda.so.1" in header_of(str(module)).needed
+        module.unlink()
+        site.environment.pop("CC", None)
+
+
+@pytest.mark.slow
+def test_a_copy_of_python_gets_tritons_module_too(bare):
+    add_triton(bare)
+    add_program(bare, "cat", "NVRM version: Kernel Module  580.65.06")
+    assert "compiler" not in bare.run(SCRIPT)[1]
+    assert (bare.project / "native").read_text() == "unset"
+
+
+@pytest.mark.parametrize("why", ["old Triton", "source", "Python", "glibc", "failure"])
+def test_the_warning_stays_if_the_module_does_not_fit(site, why):
+    source = add_triton(site, "load_binary" if why == "old Triton" else "launch")
+    on_b = {
+        "source": "import arignote.ssh.python.prebuilt_cc as cc; cc.digest = lambda _: 'other'",
+        "Python": "import sysconfig; sysconfig.get_config_vars()['EXT_SUFFIX'] = '.other.so'",
+        "glibc": "import platform; platform.libc_ver = lambda: ('glibc', '2.1')",
+    }
+    site.customize(f"if os.environ['HOME'].endswith('/b'): {on_b.get(why, 'pass')}")
+    if why == "failure":
+        source.write_text(f"#include <missing.h>\n{source.read_text()}")
+    assert site.run(SCRIPT)[1].count("me@b has no usable C compiler") == 1
+    assert (site.project / "native").read_text() == "1"
 
 
 @pytest.mark.parametrize(("count", "options"), [(0, []), (1, ["--devices=cpu"])])

@@ -36,6 +36,20 @@ def test_other_packages_are_named_at_the_start_and_after_a_failed_import(small, 
     assert not (small.homes / "b/.cache/arignote/pythons").exists()
 
 
+def test_packages_on_pythonpath_count_on_both_hosts(small, theirs):
+    # The agent starts with the first folder, and only the workers get the second.
+    first, second = small.top / "modules", small.top / "more"
+    second.mkdir()
+    install(first, "peft")
+    install(second, "timm", "2.0")
+    install(theirs, "timm", "1.0")
+    small.environment["PYTHONPATH"] += f":{second}"
+    ssh = small.bin / "ssh"
+    ssh.write_text(ssh.read_text().replace("**kept,", f"**kept, 'PYTHONPATH': '{first}',"))
+    out, err = small.run("import peft, timm; print(rank, timm.__file__)")
+    assert out.count(str(second)) == 2 and "the Python on" not in err
+
+
 def test_the_working_folder_wins_over_what_the_host_has_installed(small, theirs):
     texts = dict.fromkeys(["src/net/__init__.py", "src/alone.py", "src/space/part.py"], "new")
     texts |= {"src/click.py": "hidden", "src/near.py": "hidden", "near.py": "new"}

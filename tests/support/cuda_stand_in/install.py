@@ -23,7 +23,7 @@ TARGET = Path(sysconfig.get_path("purelib"), HERE.name)
 LIBRARIES = {
     "libkernels.so": ["kernels"],
     # Once these two are loaded, they also answer whoever opens NVIDIA's libraries by name.
-    "libcuda.so.1": ["devices", "streams", "memory", "communicator", "collectives"],
+    "libcuda.so.1": ["devices", "streams", "memory", "communicator", "collectives", "modules"],
     "libnvidia-ml.so.1": ["nvml"],
 }
 AT_START = (

@@ -8,7 +8,6 @@ import socket
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -18,6 +17,7 @@ from arignote.base.errors import UserError
 from arignote.base.files import memory_file
 from arignote.ssh.channel import CHUNK_BYTES, Channel, Kind, write_all
 from arignote.ssh.files import rsh
+from arignote.ssh.link_trial import estimate_seconds
 
 if TYPE_CHECKING:
     from arignote.ssh.connection import AgentConnection
@@ -30,7 +30,6 @@ _UNPACK = ["tar", "-x", "-f-", "-p", "--no-same-owner", "--warning=no-timestamp"
 _HARMLESS = {"rsync": (0, 24), "tar": (0, 1)}
 """The exit codes for success, and for a file that has vanished or changed meanwhile."""
 _START_SECONDS = _END_SECONDS = 60.0
-_TRIAL_SECONDS = 1.0
 
 
 class Receiver:
@@ -124,22 +123,13 @@ def upload(
 
 def seconds_for(link: AgentConnection, size: int) -> float:
     """Return how long so many bytes would take, from short trials that the agent throws away."""
-    data = os.urandom(CHUNK_BYTES)
 
-    def trial(chunks: int) -> float:
-        begun = time.monotonic()
-        for _ in range(chunks):
-            link.send_transfer(data)
+    def deliver(chunks: list[bytes]) -> None:
+        for chunk in chunks:
+            link.send_transfer(chunk)
         link.call("clock")
-        return time.monotonic() - begun
 
-    round_trip, deadline = min(trial(0), trial(0)), time.monotonic() + _TRIAL_SECONDS
-    # TCP starts slowly, and a busy host pauses, so the fastest of the large trials counts.
-    chunks, found = 1, []
-    while chunks * len(data) <= size / 20 and time.monotonic() < deadline:
-        found.append(max(0.0, trial(chunks) - round_trip) * size / (chunks * len(data)))
-        chunks *= 2
-    return min(found[-3:], default=0.0)
+    return estimate_seconds(deliver, size)
 
 
 def _start_rsync(

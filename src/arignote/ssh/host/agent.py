@@ -21,6 +21,7 @@ from arignote.ssh.host import ports
 from arignote.ssh.host.files import Files
 from arignote.ssh.host.process_tree import adopt_orphans, end_descendants
 from arignote.ssh.host.torchrun import Torchrun
+from arignote.ssh.python import triton_module
 
 
 class Agent:
@@ -33,6 +34,7 @@ class Agent:
         self._transfer, self._torchrun = Receiver(channel), Torchrun(channel, self._files)
         self._handlers: dict[str, Callable[..., Any]] = {
             "facts": facts.collect,
+            "use_triton_module": triton_module.use,
             "exists": lambda path: os.path.lexists(path),
             "clock": time.time,
             "enter": os.chdir,

@@ -7,6 +7,8 @@ It is named after a digest of their listing and never changes, so any number of 
 2. If the host has no copy of that name, `bundle.py` adds what the files need at another path.
 3. `compatibility.py` asks the host's `sh` whether they can run there.
 4. `upload.py` sends a bare interpreter with tar, in which `receiver.py` takes the rest.
+   `forecast.py` says how long that takes, and whether to compress it.
 
 `choice.py` leads through these steps, and `differences.py` says what a host's own Python lacks.
+With either Python, `triton_module.py` lets Triton work on a host without a C compiler.
 """

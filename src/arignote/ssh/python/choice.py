@@ -6,13 +6,13 @@ import threading
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from arignote.base.errors import UserError, quantity, shorten
+from arignote.base.errors import UserError, shorten
 from arignote.config.settings import Launch
 from arignote.launch import c_compiler
 from arignote.launch.software import code_hash
 from arignote.ssh import login
 from arignote.ssh.connection import AgentConnection
-from arignote.ssh.console import Console, duration
+from arignote.ssh.console import Console
 from arignote.ssh.python.contents import Contents
 
 if TYPE_CHECKING:
@@ -20,7 +20,6 @@ if TYPE_CHECKING:
     from arignote.ssh.python.upload import Upload
 
 _MOST_TRIES = 3
-_USUAL_MBIT = 1000.0
 
 
 class Pythons:
@@ -93,22 +92,20 @@ class Pythons:
 
     def _deliver(self, hosts: Hosts, names: Sequence[str]) -> None:
         from arignote.ssh.python.bundle import Bundle
+        from arignote.ssh.python.forecast import title
         from arignote.ssh.python.upload import Upload
 
         bundle, _ = hosts.beside(lambda: Bundle(self._listed()))
         deliveries = {name: Upload(name, bundle, self._settings, hosts.events) for name in names}
         self._deliveries = deliveries
-        missing = hosts.each(lambda link: deliveries[link.name].prepare(), names).values()
+        hosts.each(lambda link: deliveries[link.name].prepare(), names)
         # The user can install a compiler while the copy travels.
         for name in (name for name in names if deliveries[name].lacks_compiler):
             self.warn_of_gpus(c_compiler.warning(name, c_compiler.NONE_FOUND, runs_copy=True))
         if left_out := [f"{path} ({why})" for path, why in sorted(bundle.left_out.items())]:
             self._console.remark(f"the copy of this Python leaves out {shorten(left_out)}")
-        size, mbit = sum(size for _, size in missing), self._settings.link_mbit or _USUAL_MBIT
-        title = (
-            f"sending {quantity(max(files for files, _ in missing), 'file')} of this Python "
-            f"environment to {shorten(names)}, about {duration(8e-6 * size / mbit)} at "
-            f"{mbit:,g} Mbit/s"
-        )
-        with self._console.progress(title, size) as count:
+        # The hosts may share this one's uplink, so their trials begin together.
+        forecasts = hosts.each(lambda link: deliveries[link.name].measure(), names)
+        size = sum(forecast.size for forecast in forecasts.values())
+        with self._console.progress(title(forecasts), size) as count:
             hosts.each(lambda link: deliveries[link.name].send(count), names)

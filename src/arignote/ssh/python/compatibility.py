@@ -65,18 +65,23 @@ class Machine(NamedTuple):
             advice = "" if self.system.startswith("Linux") else "Arignote needs Linux on all hosts"
             return Obstacle(f"it is {self.system}, and this host {ours}", advice)
         needed, file = glibc
-        found = re.search(r"(?i)(?:glibc|GNU libc)\D.*?(\d+)\.(\d+)", self.libc)
         if needed and "musl" in self.libc:
             return Obstacle("it has musl instead of glibc", _OTHER_SYSTEM)
-        if found and (version := (int(found[1]), int(found[2]))) < needed:
+        if (version := glibc_in(self.libc)) and version < needed:
             return Obstacle(
-                f"it has glibc {found[1]}.{found[2]}, but {Path(file).name} needs "
+                f"it has glibc {version[0]}.{version[1]}, but {Path(file).name} needs "
                 f"{'.'.join(map(str, needed))}",
                 _OTHER_SYSTEM if version < _GLIBC_OF_TORCH else _for_older_glibc(file),
             )
         if may_use_gpus and (old := old_driver(self.driver, _cuda_of_torch())):
             return old
         return None if self.tar else Obstacle("it has no tar", "install tar there")
+
+
+def glibc_in(text: str) -> tuple[int, ...]:
+    """Return the version of glibc that a text names, or an empty tuple."""
+    found = re.search(r"(?i)(?:glibc|GNU libc)\D.*?(\d+)\.(\d+)", text)
+    return tuple(map(int, found.groups())) if found else ()
 
 
 def old_driver(driver: str, cuda: str) -> Obstacle | None:

@@ -6,7 +6,7 @@ import os
 import re
 import sys
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
@@ -45,10 +45,10 @@ def text_of(path: Path) -> str:
     return ""
 
 
-def distributions() -> dict[str, tuple[str, Path]]:
-    """Return the version and the metadata folder of each installed package."""
+def distributions(folders: Sequence[str] = ()) -> dict[str, tuple[str, Path]]:
+    """Return the version and the metadata folder of each package, by default of this Python."""
     found: dict[str, tuple[str, Path]] = {}
-    for folder in search_path():
+    for folder in folders or search_path():
         for match in filter(None, map(_METADATA.fullmatch, names_in(folder))):
             name = re.sub(r"[_.]+", "-", match[1]).lower()
             found.setdefault(name, (match[2], Path(folder, match[0])))

@@ -10,8 +10,9 @@
             start       runs the copy's Python; it is written last, and removed first
             used        its time is that of the last start, and each agent holds a shared lock on it
 
-The launcher sends an order, and we answer how much is missing. After one more byte, we take the
-lock, and ask for the missing files, which come one after the other without any frames.
+The launcher sends an order, and we answer which files are missing. It may then time the link. After
+one more byte, we take the lock, and ask for the files that are still missing. They come one after
+the other without any frames, as they are or as one stream of zlib.
 """
 
 from __future__ import annotations
@@ -37,6 +38,8 @@ from typing import Any
 ROOT, LIBRARIES, START, USED = "root", "libraries", "start", "used"
 HERE = "\0the root of the copy\0"
 """In the texts of an order, this stands for the path of the folder `ROOT`."""
+TRIAL, PLAIN, COMPRESSED = b"t", b"p", b"z"
+"""The launcher's byte before a trial of the link, or before the files."""
 _KEPT_COPIES = 2
 """So many unused copies stay beside a new one, unless the disk is too full."""
 _DAY = 86400.0
@@ -74,9 +77,12 @@ class Receiver:
     def run(self) -> None:
         """Build the copy, unless another receiver has done so."""
         self._store.mkdir(exist_ok=True)
-        missing = self._missing()
-        self._tell("missing", len(missing), self._bytes_of(missing))
-        _read(1, _IDLE_SECONDS)
+        self._ask_for(self._missing())
+        while (way := _read(1, _IDLE_SECONDS)) == TRIAL:
+            left = int.from_bytes(_read_all(8), "big")
+            while left:
+                left -= len(_read(min(left, _CHUNK_BYTES)))
+            self._tell("arrived")
         lock = os.open(self._cache / "lock", os.O_RDWR | os.O_CREAT, 0o600)
         while not _take(lock):
             self._tell("waiting")
@@ -90,7 +96,7 @@ class Receiver:
         self._make_room(self._bytes_of(missing) + _BLOCK_BYTES * len(missing))
         self._ask_for(missing)
         try:
-            self._build(missing)
+            self._build(missing, _decompressing() if way == COMPRESSED else _read)
         except (OSError, RefusedError) as error:
             _remove(self._copy)
             if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
@@ -158,7 +164,7 @@ class Receiver:
             if name.partition(".")[0] not in wanted and (self._store / name).stat().st_nlink == 1:
                 (self._store / name).unlink()
 
-    def _build(self, missing: dict[int, int]) -> None:
+    def _build(self, missing: dict[int, int], read: Callable[[int], bytes]) -> None:
         copy, order = self._copy, self._order
         threading.Thread(target=self._keep_flushing, daemon=True).start()
         paths = [*(one[0] for one in self._files.values()), *order["links"], *order["texts"]]
@@ -167,7 +173,7 @@ class Receiver:
             (copy / folder).mkdir(parents=True, exist_ok=True)
         for number, (path, stamp, *version) in self._files.items():
             if number in missing:
-                _receive(f"{self._store}/{stamp}", missing[number], *version)
+                _receive(read, f"{self._store}/{stamp}", missing[number], *version)
             _link(f"{self._store}/{stamp}", f"{copy}/{path}")
         for path, (text, is_program) in order["texts"].items():
             _write(copy / path, _filled(text.encode("latin-1"), copy / ROOT), is_program)
@@ -213,13 +219,29 @@ def _read_all(size: int) -> bytes:
     return data
 
 
-def _receive(path: str, have: int, size: int, mtime_ns: int, is_program: bool) -> None:
+def _decompressing() -> Callable[[int], bytes]:
+    """Return what takes the place of `_read` for a compressed stream."""
+    stream = zlib.decompressobj()
+
+    def read(most: int) -> bytes:
+        # zlib may hold output although it has consumed all input.
+        data = stream.decompress(stream.unconsumed_tail, most)
+        while not data:
+            data = stream.decompress(_read(_CHUNK_BYTES), most)
+        return data
+
+    return read
+
+
+def _receive(
+    read: Callable[[int], bytes], path: str, have: int, size: int, mtime_ns: int, is_program: bool
+) -> None:
     part = f"{path}.part"
     handle = os.open(part, os.O_WRONLY | os.O_CREAT, 0o755 if is_program else 0o644)
     with os.fdopen(handle, "wb") as file:
         file.seek(have)
         while have < size:
-            have += file.write(_read(min(size - have, _CHUNK_BYTES)))
+            have += file.write(read(min(size - have, _CHUNK_BYTES)))
     os.utime(part, ns=(mtime_ns, mtime_ns))
     os.replace(part, path)  # noqa: PTH105
 

@@ -9,6 +9,7 @@ import shlex
 import tarfile
 import time
 import uuid
+import zlib
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -18,10 +19,12 @@ from arignote.base.errors import UserError
 from arignote.config.settings import Launch
 from arignote.ssh import login
 from arignote.ssh.connection import AgentConnection, Event, Events, LostHostError, with_advice
-from arignote.ssh.python import compatibility
+from arignote.ssh.link_trial import estimate_seconds
+from arignote.ssh.python import compatibility, triton_module
 from arignote.ssh.python.bundle import Bundle, receiver_source
 from arignote.ssh.python.contents import File, interpreter, version_in
-from arignote.ssh.python.receiver import LIBRARIES, ROOT
+from arignote.ssh.python.forecast import Forecast, forecast
+from arignote.ssh.python.receiver import COMPRESSED, LIBRARIES, PLAIN, ROOT, TRIAL
 
 _CHUNK_BYTES = 1 << 20
 _RETRY_SECONDS = 2.0
@@ -34,23 +37,37 @@ class ChangedError(Exception):
 
 
 class Upload:
-    """The way of one bundle to one host: call `prepare`, then `send`, and `close` at any time."""
+    """The way of one bundle to one host: `prepare`, `measure` and `send`; `close` at any time."""
 
     def __init__(self, name: str, bundle: Bundle, settings: Launch, events: Events) -> None:
         self._name, self._bundle, self._settings, self._events = name, bundle, settings, events
         self._link = AgentConnection(name, events)
         self.lacks_compiler = False
-        """Whether `prepare` has found that Triton will have no compiler for the host's GPUs."""
+        """Whether `prepare` has found that Triton will fail there for want of a compiler."""
+        self._missing: list[tuple[str, File, int]] = []
+        self._level = 0
         self._is_closed = False
         self._moved_at = time.monotonic()
 
-    def prepare(self) -> tuple[int, int]:
-        """Start the receiver; return how many files and bytes the host lacks.
+    def prepare(self) -> None:
+        """Start the receiver, and learn what the host lacks.
 
         Raises:
             UserError: the host cannot take or run the copy.
         """
-        return self._persist(self._start_receiver)  # type: ignore[no-any-return]
+        self._persist(self._start_receiver)
+
+    def measure(self) -> Forecast:
+        """Time the link unless the user has named its rate, and choose how to send."""
+        parts = [(path, range(have, file[0])) for path, file, have in self._missing]
+        size = sum(len(part) for _, part in parts)
+        if mbit := self._settings.link_mbit:
+            seconds = 8e-6 * size / mbit
+        else:
+            seconds = self._persist(lambda: estimate_seconds(self._try, size), self._start_receiver)
+        found = forecast(parts, seconds)
+        self._level = found.level
+        return found
 
     def send(self, count: Callable[[int], None]) -> None:
         """Complete the copy, and call `count` with the numbers of bytes that have left."""
@@ -98,7 +115,7 @@ class Upload:
         )
         return self._link.ask(login.script(*shared, *lines))
 
-    def _start_receiver(self) -> tuple[int, int]:
+    def _start_receiver(self) -> None:
         self._log_in()
         if not self._examine():
             self._send_starter()
@@ -110,8 +127,19 @@ class Upload:
         )
         self._checked(answer)
         self._write(len(self._bundle.order).to_bytes(8, "big") + self._bundle.order)
-        _, files, size = self._answer()
-        return files, size
+        self._read_missing(self._answer()[1])
+
+    def _read_missing(self, length: int) -> None:
+        """Note the files that the receiver asks for, each with the bytes that it has."""
+        files = list(self._bundle.files.values())
+        asked = json.loads(self._link.read(length, _WORK_SECONDS))
+        self._missing = [(*files[number], have) for number, have in asked]
+
+    def _try(self, chunks: list[bytes]) -> None:
+        self._write(TRIAL + sum(map(len, chunks)).to_bytes(8, "big"))
+        for chunk in chunks:
+            self._write(chunk)
+        self._answer()
 
     def _examine(self) -> bool:
         """Raise a UserError if the host is unfit; return whether it has the starter."""
@@ -134,7 +162,8 @@ class Upload:
         brings_one = any(
             path.endswith(("/bin/gcc", "-gcc", "/bin/clang")) for path in self._bundle.files
         )
-        self.lacks_compiler = machine.has_gpu and not (machine.compiler or brings_one)
+        if machine.has_gpu and not (machine.compiler or brings_one):
+            self.lacks_compiler = not triton_module.will_fit(machine.libc)
         # With a starter, the host may have most files, and only the receiver can tell.
         files = *self._bundle.files.values(), *self._bundle.starter.values()
         if not has_starter and (size := sum(one[0] for _, one in files)) > machine.free_bytes:
@@ -166,21 +195,24 @@ class Upload:
             raise self._failure(said[:200])
 
     def _send(self, count: Callable[[int], None]) -> None:
-        self._write(b"\n")
+        self._write(COMPRESSED if self._level else PLAIN)
         if (answer := self._answer()) == ["waiting"]:
             self._say(f"waiting for another copy to {self._name} to end")
         while answer == ["waiting"]:
             answer = self._answer()
-        files, waiting = list(self._bundle.files.values()), bytearray()
+        self._read_missing(answer[1])
+        waiting, stream = bytearray(), zlib.compressobj(self._level)
 
         def flush() -> None:
-            self._write(bytes(waiting))
+            if self._level and waiting:
+                self._write(stream.compress(waiting) + stream.flush(zlib.Z_SYNC_FLUSH))
+            else:
+                self._write(bytes(waiting))
             count(len(waiting))
             self._moved_at = time.monotonic() if waiting else self._moved_at
             waiting.clear()
 
-        for number, have in json.loads(self._link.read(answer[1], _WORK_SECONDS)):
-            path, file = files[number]
+        for path, file, have in self._missing:
             for chunk in _chunks(path, file, have):
                 waiting += chunk
                 if len(waiting) >= _CHUNK_BYTES:

@@ -1,0 +1,84 @@
+"""Whether compression shortens a copy, how long the copy takes, and the line that says so."""
+
+from __future__ import annotations
+
+import time
+import zlib
+from bisect import bisect_right
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from itertools import accumulate
+from pathlib import Path
+from typing import NamedTuple
+
+from arignote.base.errors import quantity, shorten
+from arignote.ssh.console import duration
+
+_LEVELS = 1, 6
+_SAMPLES, _SAMPLE_BYTES = 64, 1 << 16
+_SHORT_SECONDS, _LONG_SECONDS = 2.0, 300.0
+"""A short copy is not worth the samples, and a long one gets advice."""
+_LEAST_GAIN = 1.05
+_MOST_CHARACTERS = 136
+"""With our prefix and the size, that fills two rows of a terminal."""
+
+
+class Forecast(NamedTuple):
+    """What a host lacks, and how that will travel."""
+
+    files: int
+    size: int
+    seconds: float
+    mbit: float
+    """The rate of the link, or 0 if it is unknown."""
+    level: int
+    """That of zlib, or 0 if the bytes travel as they are."""
+
+
+def forecast(missing: Sequence[tuple[str, range]], plain_seconds: float) -> Forecast:
+    """Choose the quickest way for these bytes of files, for which the link alone needs so long."""
+    size = sum(len(part) for _, part in missing)
+    mbit = 8e-6 * size / plain_seconds if plain_seconds else 0.0
+    best = Forecast(len(missing), size, plain_seconds, mbit, 0)
+    if plain_seconds < _SHORT_SECONDS or not (samples := _samples(missing)):
+        return best
+    for level in _LEVELS:
+        begun = time.thread_time()
+        # Each sample stands for as many bytes of the copy, however short its file is.
+        ratio = sum(len(zlib.compress(data, level)) / len(data) for data in samples) / len(samples)
+        computing = (time.thread_time() - begun) * size / sum(map(len, samples))
+        # ssh sends one chunk while we compress the next.
+        seconds = max(ratio * plain_seconds, computing)
+        if _LEAST_GAIN * seconds > best.seconds:
+            break
+        best = best._replace(seconds=seconds, level=level)
+    return best
+
+
+def _samples(missing: Sequence[tuple[str, range]]) -> list[bytes]:
+    starts = list(accumulate((len(part) for _, part in missing), initial=0))
+    samples = []
+    for place in range(0, starts[-1], max(starts[-1] // _SAMPLES, _SAMPLE_BYTES)):
+        number = bisect_right(starts, place) - 1
+        path, part = missing[number]
+        # The upload itself reports a file that has changed.
+        with suppress(OSError), Path(path).open("rb") as file:
+            file.seek(max(0, min(part[place - starts[number]], part.stop - _SAMPLE_BYTES)))
+            samples.append(file.read(_SAMPLE_BYTES))
+    return list(filter(None, samples))
+
+
+def title(by_host: Mapping[str, Forecast]) -> str:
+    """Return the line for copies that travel side by side, as their trials did."""
+    slowest = max(by_host.values(), key=lambda found: (found.seconds, found.files))
+    what, end = f"{quantity(slowest.files, 'file')} of this Python environment", ""
+    if mbit := slowest.mbit:
+        rate = f"{mbit:,.0f}" if mbit >= 10 else f"{mbit:.2g}"
+        end = f", about {duration(slowest.seconds)} at {rate} Mbit/s"
+    if slowest.seconds > _LONG_SECONDS:
+        what = "this Python"
+        end += "; pip install there may be faster: see docs/two-machines.md"
+    line = f"sending {what} to {shorten(list(by_host))}{end}"
+    if len(line) > _MOST_CHARACTERS:
+        return f"sending {what} to {quantity(len(by_host), 'host')}{end}"
+    return line

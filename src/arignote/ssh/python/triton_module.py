@@ -1,0 +1,135 @@
+"""Bring Triton's C module to a host that cannot compile it.
+
+A recent Triton calls the C compiler only for `driver.c`, through which it loads and launches all
+kernels. The launcher compiles that file, and the host keeps the result in its cache. There, `CC`
+names `prebuilt_cc.py`, which hands it out. A copy of Triton's own cache would not do, because its
+keys have the paths of a host's libraries.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import os
+import platform
+import shlex
+import subprocess
+import sys
+import sysconfig
+import tempfile
+import threading
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+from arignote.launch import c_compiler
+from arignote.ssh.python import installed, prebuilt_cc
+from arignote.ssh.python.compatibility import glibc_in
+from arignote.ssh.python.libraries import header_of
+
+if TYPE_CHECKING:
+    from arignote.ssh.connection import AgentConnection
+
+_NAME = f"cuda_utils{sysconfig.get_config_var('EXT_SUFFIX')}"
+"""It tells the version of Python and the kind of processor."""
+_COMPILE_SECONDS = 120
+_building = threading.Lock()
+
+
+class Module(NamedTuple):
+    """The compiled file, and the version of glibc that it needs."""
+
+    data: bytes
+    glibc: tuple[int, ...]
+
+
+def key_of(search_path: Sequence[str]) -> str:
+    """Return what two hosts must share to use one module; it is empty if one module is too few."""
+    source = _source_in(search_path)
+    return f"{prebuilt_cc.digest(str(source))}/{_NAME}" if source else ""
+
+
+def _source_in(search_path: Sequence[str]) -> Path | None:
+    for folder in search_path:
+        source = Path(folder, "triton/backends/nvidia/driver.c")
+        if text := installed.text_of(source):
+            # An older Triton lacks this function, and compiles a launcher for each kernel.
+            return source if '{"launch",' in text else None
+    return None
+
+
+def will_fit(libc: str) -> bool:
+    """Return whether a copy of this Python can use our module on a host with this C library."""
+    module = _built()
+    return module is not None and module.glibc <= glibc_in(libc)
+
+
+def bring(link: AgentConnection) -> bool:
+    """Let the host's workers use the module if it fits there; return whether they do."""
+    key = link.facts.triton_key
+    if not key or key != key_of(installed.search_path()):
+        return False
+    if link.call("use_triton_module", key=key):
+        return True
+    if (module := _built()) is None:
+        return False
+    return bool(
+        link.call("use_triton_module", key=key, data=base64.b64encode(module.data).decode())
+    )
+
+
+def _built() -> Module | None:
+    with _building:
+        return _compile()
+
+
+@cache
+def _compile() -> Module | None:
+    source, compiler = _source_in(installed.search_path()), c_compiler.find(os.environ)
+    if source is None or compiler is None:
+        return None
+    with suppress(OSError, subprocess.SubprocessError), tempfile.TemporaryDirectory() as folder:
+        driver, module = f"{folder}/libcuda.so.1", f"{folder}/{_NAME}"
+        headers = f"-I{source.with_name('include')}", f"-I{sysconfig.get_path('include')}"
+        for words in (
+            # This host may have no GPU, and the linker only needs the name of the driver.
+            ["-xc", os.devnull, "-Wl,-soname,libcuda.so.1", "-o", driver],
+            [str(source), "-O3", *headers, "-Wl,--no-as-needed", driver, "-o", module],
+        ):
+            command = [compiler, "-shared", "-fPIC", *words]
+            subprocess.run(command, capture_output=True, timeout=_COMPILE_SECONDS, check=True)
+        return Module(Path(module).read_bytes(), header_of(module).glibc)
+    return None
+
+
+def use(key: str, data: str = "") -> bool:
+    """Set this agent's `CC` if the module fits; without `data`, take that of an earlier run."""
+    home = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
+    folder = home.absolute() / "arignote/triton"
+    other = c_compiler.find(os.environ) or ""
+    words = [sys.executable, "-SI", prebuilt_cc.__file__, str(folder), other]
+    script = os.fsencode(f'#!/bin/sh\nexec {shlex.join(words)} "$@"\n')
+    # Runs with other Pythons may share the cache.
+    program = folder / hashlib.sha256(script).hexdigest()[:16] / c_compiler.PREBUILT
+    with suppress(OSError):
+        if data:
+            _store(folder / key, base64.b64decode(data))
+        header = header_of(str(folder / key))
+        if header.needed and header.glibc <= glibc_in(" ".join(platform.libc_ver())):
+            _store(program, script)
+            # The disk may be mounted with noexec.
+            if os.access(program, os.X_OK):
+                os.environ["CC"] = str(program)
+                return True
+    return False
+
+
+def _store(path: Path, data: bytes) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=path.parent) as folder:
+        draft = Path(folder, path.name)
+        draft.write_bytes(data)
+        draft.chmod(0o755)
+        draft.replace(path)
