@@ -51,7 +51,7 @@ def test_data_and_a_model_come_along_and_the_last_advice_works(lab):
     first, last = lab.log("first", code=1), lab.log("last")
     assert re.search("b uses its own .*/labels, whose files differ: 1 file with 5 bytes", first)
     assert "of the model example/gated to b" in first and "rsync" in first.splitlines()[-1]
-    assert "sending" not in last and "differ" not in last
+    assert "arignote: copied" not in last and "differ" not in last
     seen = (here / "last/1").read_text()
     assert seen == (here / "last/0").read_text() and seen.startswith("[['3', 'label', 'model']")
     assert not (there / ".cache/huggingface/token").exists()

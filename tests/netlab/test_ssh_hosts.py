@@ -94,7 +94,7 @@ def test_the_weights_are_those_of_two_torchruns_by_hand(lab):
         note hand {by_hand} --node-rank=0 train.py; kill $tunnel""")
     ours = lab.log("ours")
     assert digests(ours) == digests(lab.log("hand")) * 2 != []
-    assert "through an ssh tunnel" in ours and "this folder is copied to b" in ours
+    assert "through an ssh tunnel" in ours and "of this folder to b" in ours
     places = set(re.findall(r"LISTEN +\d+ +\d+ +(\S+)", ours))
     assert {one for one in places if not one.startswith(("127.", "[::1]", "[::ffff:127."))} == {
         "0.0.0.0:22",
@@ -129,7 +129,7 @@ def test_without_a_firewall_it_connects_directly_unless_an_address_is_public(lab
     lab(f"""
         for n in 0 1; do $ON h$n nft flush ruleset; done; note private {run}
         $ON h1 ip address add 1.2.3.4/32 dev eth0; note public {run}""")
-    assert re.search(r"connect directly, so port \d+ of localhost is open", lab.log("private"))
+    assert re.search(r"connect directly, so port \d+ lets anyone run code", lab.log("private"))
     assert "through an ssh tunnel" in lab.log("public")
 
 

@@ -120,19 +120,21 @@ write(f"seen{{rank}}", str([texts, [n for n in os.listdir(data) if n.isdigit()],
     seen = (site.project / "seen1").read_text()
     assert seen == (site.project / "seen0").read_text()
     assert seen.startswith(str([["7", "far", "one", "two", "mine", "linked", "shard"]])[:-1])
-    assert re.search(r"sending 21 files of .*/set to me@b, in about \d+ s \(33 B\)", err)
+    assert err.count("arignote: copied ") == 1
     assert "set/.env (looks secret)" in err and "config is not copied (looks secret)" in err
     assert not {"SECRET", "SIBLING"} & sent(site)
     assert (site.project / "sub/data").readlink() == Path("../../only here/linked")
-    assert "files of" not in site.run(script, arguments=arguments)[1].replace("file of", "files of")
+    assert not re.search("copied .* to me@b", site.run(script, arguments=arguments)[1])
 
 
 def test_many_links_share_one_copy(site, disk):
     make(disk, {f"all/{number}/x": f"class {number}" for number in range(30)})
     for number in range(20):
         (site.project / str(number)).symlink_to(disk / f"all/{number}")
-    _, err = site.run(f"{READ}assert read('19/x') == 'class 19'")
-    assert err.count("sending") == 2 and "class 20" not in sent(site)
+    site.run(f"{READ}assert read('19/x') == 'class 19'")
+    assert len(
+        list(site.homes.glob("b/.cache/arignote/mirrors/*"))
+    ) == 2 and "class 20" not in sent(site)
 
 
 def test_a_host_uses_its_own_files_in_our_order_and_a_difference_is_said(site):
@@ -146,7 +148,7 @@ rank and write(f"{data}/index", "of b")
 """
     _, err = site.run(script, arguments=["~/data"])
     assert "whose files differ: 19 files with 19 bytes there, and 20 files with 20 bytes" in err
-    assert f"me@b has written index in its own {theirs}" in err and "files of" not in err
+    assert f"me@b has written index in its own {theirs}" in err and "this folder to me@b" in err
     assert site.files()["seen0"] == site.files()["seen1"]
 
 
@@ -236,7 +238,9 @@ def test_a_large_path_stays_and_the_advice_leads_on(site, disk):
     advice = re.findall(r"data is not copied .* add (--set \S+), or copy it with `rsync", err)
     assert "/mirrors/" in site.run(script, *advice[0].split(), arguments=words)[0]
     _, err = site.run(script, "--set=launch.copy_gb=0", arguments=words)
-    assert "lies outside this folder, and is missing on me@b" in err and "sending" not in err
+    assert (
+        "lies outside this folder, and is missing on me@b" in err and "arignote: copied" not in err
+    )
 
 
 def test_a_shared_disk_gets_no_copy(site, disk):
@@ -245,20 +249,12 @@ def test_a_shared_disk_gets_no_copy(site, disk):
     assert out.count(str(words)) == 2 and "cop" not in err
 
 
-def test_a_failure_on_another_path_ends_with_the_command_that_copies_it(site, disk):
-    make(disk, {"set/x": ""})
-    script = f"if rank: raise FileNotFoundError(2, 'No such file', {str(disk / 'set/x')!r})"
-    last = site.run(script, code=1)[1].splitlines()[-1]
-    assert last.endswith(f"`rsync -aLs --mkpath '{disk}/set/' 'me@b:{disk}/set/'`")
-
-
 def test_a_missing_neighbor_of_a_copied_file_is_explained(site, disk):
     make(disk, {"a.yaml": "", "base.yaml": "base"})
     script = "rank and print(Path(sys.argv[1]).with_name('base.yaml').read_text())"
-    last = site.run(script, arguments=[f"{disk}/a.yaml"], code=1)[1].splitlines()[-1]
-    assert f"lacks {disk}/base.yaml: " in last and "put a link to that" in last
-    (site.project / "configs").symlink_to(disk)
-    assert "base" in site.run(script, arguments=[f"{disk}/a.yaml"])[0]
+    _, err = site.run(script, arguments=[f"{disk}/a.yaml"], code=1)
+    assert f"which this host has: add --copy '{disk}/base.yaml'" in err
+    assert "base" in site.run(script, f"--copy={disk}/base.yaml", arguments=[f"{disk}/a.yaml"])[0]
 
 
 def test_no_link_in_the_working_folder_is_followed_for_a_folder_above_it(tmp_path, monkeypatch):
@@ -302,10 +298,10 @@ def test_the_named_entries_of_the_hub_cache_are_sent(site, variable):
         f"snapshots/{COMMIT}/weights": "model",
         f"snapshots/{COMMIT}/config.json": "{}",
     }
-    assert "sending 3 files of the model a/b to me@b" in err and "the data set a/MySet" in err
+    assert "the model a/b" in err and "the data set a/MySet" in err
     assert variable == "HF_HUB_CACHE" or (there / "datasets/a___my_set/x/train.arrow").exists()
     assert not {"SECRET", "OTHER", "OLD"} & sent(site) and not any(there.glob("hub/.locks/*"))
-    assert "sending" not in site.run("", arguments=words)[1]
+    assert "arignote: copied" not in site.run("", arguments=words)[1]
 
 
 def test_a_large_model_and_another_version_get_a_line(site):

@@ -75,7 +75,7 @@ def test_a_run_goes_on_with_the_mirror_of_a_release(site, version, program):
     }
     # Only train.py, edited and that model travel, and they go to the same mirror.
     assert list(mirror.parent.iterdir()) == [mirror]
-    assert f"sending {3 if version == '0.6.0' else 2} files" in err
+    assert f"copied {3 if version == '0.6.0' else 2} files" in err
     for name, before in unchanged.items():
         now = (work / name).stat()
         assert (now.st_ino, now.st_mode) == (before.st_ino, before.st_mode), name

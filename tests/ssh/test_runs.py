@@ -43,7 +43,7 @@ if sys.argv[1:]:
     assert out == f"[worker 1 on me@b] {there} {arguments} edited\n"
     assert (
         "leaves out .env (looks secret), outside (leads outside); if" in err
-        and "sending 4 files" in err
+        and "copied 4 files" in err
     )
     assert site.files() == {
         **dict.fromkeys((ODD, "stale", ".env"), "mine"),

@@ -36,7 +36,7 @@ def described(monkeypatch, asked="auto", *, own=(), seen=(), is_blocked=False):
     [
         ({"own": ["2a01::1"]}, "b has the public address 2a01::1,", "ARIGNOTE_CONNECT=direct"),
         ({"seen": ["1.2.3.4", "10.0.0.2"]}, "ssh to b uses the public address 1.2.3.4,", "=direct"),
-        ({"is_blocked": True}, "a firewall or NAT keeps b from port 4000 of", "--master-port"),
+        ({"is_blocked": True}, "a firewall or NAT stops b", "--master-port"),
     ],
 )
 def test_a_tunnel_has_a_reason_and_a_way_out(monkeypatch, given, cause, remedy):
@@ -47,7 +47,7 @@ def test_a_tunnel_has_a_reason_and_a_way_out(monkeypatch, given, cause, remedy):
 
 def test_the_advice_for_a_public_address_works(monkeypatch):
     words = described(monkeypatch, "direct", own=["2a01::1"])
-    assert words.startswith("directly, so port 4000 of localhost is open")
+    assert words.startswith("directly, so port 4000 lets anyone run code")
 
 
 def test_the_users_own_choice_needs_no_reason(monkeypatch):

@@ -10,13 +10,19 @@ from collections.abc import Sequence
 
 from arignote.base.errors import quantity
 
+TWO_ROWS = 160 - len("arignote: ")
+"""The most characters that a line of a good run has."""
+
 # The start
 
 
 def starting(workers: dict[str, int], how: str) -> str:
     """Return the line with the number of workers on each host, and `how` they connect."""
     counts = ", ".join(f"{count} on {host}" for host, count in workers.items())
-    return f"starting {quantity(sum(workers.values()), 'worker')}: {counts}; they connect {how}"
+    start = f"starting {quantity(sum(workers.values()), 'worker')}"
+    if len(line := f"{start}: {counts}; they connect {how}") <= TWO_ROWS:
+        return line
+    return f"{start} on {quantity(len(workers), 'host')}; they connect {how}"
 
 
 def lightning_joins(name: str, workers: int, nodes: int, devices: int) -> str:
@@ -299,6 +305,19 @@ def restarting(cause: str, number: int, most: int, *, has_trainer: bool) -> str:
     duty = "" if has_trainer else ", and must load its own checkpoint"
     return (
         f"{cause}; the script starts again from its first line{duty} (restart {number} of {most})"
+    )
+
+
+def trainer_takes_folder(folder: str) -> str:
+    """Return the line for workers whose `output_dir` differs only in a date or a time."""
+    return f"the workers' output_dir differs in a date or time, so all take worker 0's: {folder}"
+
+
+def trainer_has_two_folders(first: str, rank: int, other: str) -> str:
+    """Return the warning for any other difference."""
+    return (
+        f"worker {rank} will not find the checkpoints in {first}, because its output_dir is "
+        f"{other}: give all workers the same one"
     )
 
 

@@ -31,7 +31,16 @@ if TYPE_CHECKING:
 @click.command(
     cls=Sectioned,
     sections={
-        "Options": ["hosts", "rule", "shares", "restarts", "dry_run", "assignments", "config"],
+        "Options": [
+            "hosts",
+            "rule",
+            "copies",
+            "shares",
+            "restarts",
+            "dry_run",
+            "assignments",
+            "config",
+        ],
         "As for torchrun": ["per_node", "standalone", "nnodes", "master_port", "module"],
         "Only over MPI": ["servers", "spares", "min_workers"],
     },
@@ -51,6 +60,13 @@ if TYPE_CHECKING:
     "--exchange",
     metavar="auto|ROUTE[:CODEC]",
     help="How bsp, or a periodic rule, exchanges vectors.",
+)
+@click.option(
+    "--copy",
+    "copies",
+    metavar="PATH",
+    multiple=True,
+    help="Also copy this file or folder to the other hosts, over ssh. May be repeated.",
 )
 @shares_option
 @click.option("--out", metavar="DIR", help="Record the run there, for watch, report and plot.")
@@ -74,6 +90,7 @@ def run(script: str, arguments: tuple[str, ...], dry_run: bool, module: bool, **
     arignote.attach or hvd.init.
     """
     from arignote.base.control import RULE_VARIABLE, RUN_VARIABLE, SHARES_VARIABLE
+    from arignote.launch.hosts import find_allocation
     from arignote.launch.run_folder import claim_folder
     from arignote.launch.script import prepare_script, run_recorded, run_script
     from arignote.launch.script_rule import check_shares, rule_variables
@@ -116,6 +133,11 @@ def run(script: str, arguments: tuple[str, ...], dry_run: bool, module: bool, **
             return run_over_ssh(job, [])
         return record(folder, log, lambda asked: run_over_ssh(job, asked))
     check_shares(given["shares"], settings)
+    if given["copies"] and (settings.hosts or settings.hostfile or find_allocation()):
+        raise UserError(
+            "--copy needs a run over ssh, but this one would go over MPI: leave it out, or add "
+            "--set launch.launcher=ssh"
+        )
     if is_command:
         raise UserError(
             f"{shlex.join(words[:2])} is no Python script, and only a run over ssh takes other "
@@ -158,7 +180,9 @@ def ssh_job(
     has_total = bool(given["workers"] or given["per_node"])
     has_total |= settings.workers not in (1, sum(host.slots for host in hosts))
     uncounted = [host.name for host in hosts if not (host.has_count or given["per_node"])]
-    job = Job(settings, words, variables, uncounted, has_total, given["master_port"] or 0)
+    typed = map(os.path.expanduser, given.get("copies", ()))
+    copies = [Path(os.path.abspath(path)) for path in typed]  # noqa: PTH100
+    job = Job(settings, words, variables, uncounted, has_total, given["master_port"] or 0, copies)
     job.check()
     return job
 

@@ -23,6 +23,7 @@ from arignote.ssh.channel import Kind
 from arignote.ssh.connection import AgentConnection, Event, LostHostError
 from arignote.ssh.console import Console, Terminal
 from arignote.ssh.folders import Folders
+from arignote.ssh.host import defaults
 from arignote.ssh.host.environment import INTERFACE_VARIABLES
 from arignote.ssh.host.torchrun import TORCHRUN_ENDED
 from arignote.ssh.hosts import Hosts
@@ -174,7 +175,7 @@ class Attempt:
             restarts=restarts,
             terminal=asdict(self._terminal),
             files=self._folders.setup_for(link.name),
-            program=program.setup() if link.is_remote else None,
+            program=program.setup() | {"defaults": defaults.collect()} if link.is_remote else None,
         )
         return [name for name in lacking if name not in variables]
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 import os
+import re
 import sys
 import time
 from bisect import bisect_right
@@ -15,7 +16,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 
-from arignote.base.wording import ALONE
+from arignote.base.wording import ALONE, TWO_ROWS
 from arignote.ssh.log_dedup import Repeats, continues
 
 _HOLD_SECONDS = 3.0
@@ -23,8 +24,10 @@ _HOLD_SECONDS = 3.0
 _ABOUT_THE_RUN = f"arignote: {ALONE}".encode()
 _LINE_SECONDS = 0.3
 """If a line of worker 0 stays unfinished for longer, it is a progress bar or a question."""
-_PROGRESS_SECONDS = {True: 0.2, False: 10.0}
+_PROGRESS_SECONDS = {True: 0.2, False: 30.0}
 """The time between two reports of a transfer's progress, on a terminal (True) and in a file."""
+_ESTIMATE_SECONDS = 3.0
+_AFTER_BAR = re.compile(rb"([\r\b\x1b][^\r\n]*?)(arignote: )")
 _MOST_BYTES = 1 << 16
 _ERASE = b"\r\x1b[K"
 
@@ -83,6 +86,8 @@ class Console:
         self._sources: dict[tuple[str, int, int], _Source] = defaultdict(_Source)
         self._repeats = Repeats()
         self._remarks: list[str] = []
+        self._transfers: dict[str, list[str]] = defaultdict(list)
+        self._transferred_bytes = 0
         self._crashes: set[str] = set()
         self._show_progress: Callable[[], None] = lambda: None
         self.holds_errors = False
@@ -143,27 +148,55 @@ class Console:
         self._repeats = Repeats()
         self.holds_errors = False
 
+    def note_transfer(self, what: str, way: str, size: int) -> None:
+        """Keep a finished transfer for `summarize`; `way` is like "to b"."""
+        self._transfers[way].append(what)
+        self._transferred_bytes += size
+
+    def summarize(self, verb: str) -> None:
+        """Print one line for the transfers since the last one."""
+
+        def listed(things: list[str], most: int) -> str:
+            more = f" and {len(things) - most} more" if len(things) > most else ""
+            return ", ".join(things[:most]) + more
+
+        ways = {way: list(dict.fromkeys(things)) for way, things in self._transfers.items()}
+        for most in range(max(map(len, ways.values()), default=0), 0, -1):
+            parts = "; ".join(f"{listed(things, most)} {way}" for way, things in ways.items())
+            line = f"{verb} {parts} ({_bytes(self._transferred_bytes)})"
+            if len(line) <= TWO_ROWS or most == 1:
+                self.say(line)
+                break
+        self._transfers.clear()
+        self._transferred_bytes = 0
+
     @contextmanager
     def progress(self, title: str, size: int) -> Iterator[Callable[[int], None]]:
-        """Show a transfer; any thread may call the result with the bytes that have travelled."""
+        """Show a transfer while it lasts; any thread may call the result with further bytes."""
         self.flush_remarks()
         counts: list[int] = []
-        done, shown_at, is_terminal = 0, self._clock(), 2 in self._terminal.descriptors
-        whole = f"{size / 1e6:,.1f} MB" if size >= 1e5 else f"{size / 1e3:.1f} kB"
-        whole = whole if size >= 1e3 else f"{size} B"
-        self.say(f"{title} ({whole})")
-        begun_at = shown_at
+        done, is_terminal = 0, 2 in self._terminal.descriptors
+        begun_at = shown_at = self._clock()
 
         def show() -> None:
             nonlocal done, shown_at
             while counts:
                 done += counts.pop()
-            if self._clock() - shown_at >= _PROGRESS_SECONDS[is_terminal]:
-                shown_at = self._clock()
-                left = duration((shown_at - begun_at) * max(0, size / (done or 1) - 1))
-                text = f"arignote: {min(done, size) / 1e6:,.1f} of {whole}"
-                line = (f"{text}, about {left} left" if done else text).encode()
-                _write(2, _ERASE + line if is_terminal else line + b"\n")
+            # A file keeps each line, so it gets them ever more rarely.
+            pause = max(_PROGRESS_SECONDS[is_terminal], 0 if is_terminal else shown_at - begun_at)
+            if self._clock() - shown_at < pause:
+                return
+            shown_at = self._clock()
+            text = f": {_bytes(min(done, size))} of {_bytes(size)}"
+            # The first bytes are only lists of files, and say nothing of the rate.
+            if shown_at - begun_at >= _ESTIMATE_SECONDS and min(size / 100, 1e6) < done < size:
+                text += f", about {duration((shown_at - begun_at) * (size / done - 1))} left"
+            if is_terminal:
+                # We could not erase a line that has wrapped.
+                room = max(0, (self._terminal.size[0] or 80) - len(text) - 1)
+                _write(2, _ERASE + (f"arignote: {title}"[:room] + text).encode(errors="replace"))
+            else:
+                self.say(title + text)
 
         self._show_progress = show
         try:
@@ -175,6 +208,10 @@ class Console:
     def _pass_through(self, descriptor: int, data: bytes) -> None:
         """Show worker 0's output at once."""
         begun = self._open[descriptor]
+        if b"arignote: " in data and (descriptor == 2 or self._terminal.merged):
+            # A worker cannot know that the script has left a progress bar unfinished.
+            data = _AFTER_BAR.sub(rb"\1\n\2", data)
+            data = b"\n" + data if begun and data.startswith(b"arignote: ") else data
         *lines, rest = (begun + data).split(b"\n")
         if lines or not begun:
             self._open_since = self._clock()
@@ -218,6 +255,12 @@ class Console:
 def duration(seconds: float) -> str:
     """Return an expected time for a message."""
     return f"{max(1.0, seconds):.0f} s" if seconds < 100 else f"{seconds / 60:,.0f} min"
+
+
+def _bytes(size: int) -> str:
+    if size < 1e3:
+        return f"{size} B"
+    return f"{size / 1e6:,.1f} MB" if size >= 1e5 else f"{size / 1e3:.1f} kB"
 
 
 def _last_state(line: bytes) -> bytes:

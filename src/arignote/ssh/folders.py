@@ -9,7 +9,6 @@ import time
 import uuid
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +24,7 @@ from arignote.ssh.files import checkpoints, missing, refusals, shards
 from arignote.ssh.files.external_paths import ExternalPaths
 from arignote.ssh.files.hub_copies import HubCopies
 from arignote.ssh.files.mirror_set import MirrorSet
+from arignote.ssh.files.path_names import PathNames
 from arignote.ssh.host import command
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.job import Job, moved
@@ -36,6 +36,7 @@ from arignote.ssh.sync.session import Session
 from arignote.ssh.sync.watch import Writes
 
 _MOST_NAMED = 20
+_LAST_LINES = 4
 _MOST_ERROR_BYTES = 8192
 
 
@@ -72,6 +73,25 @@ class Folders:
         """The hosts that work in a mirror."""
         return self._copies.names
 
+    @property
+    def remarked(self) -> list[Path]:
+        """The outside paths of which a line has said that they are missing or differ."""
+        return [*self._outside.remarked, *map(Path, self._outside.left_out())]
+
+    @property
+    def _remote(self) -> list[str]:
+        return [link.name for link in self._hosts.links if link.is_remote]
+
+    def path_names(self) -> dict[str, PathNames]:
+        """Return how each other host names the user's paths."""
+        links = self._hosts.by_name
+        return {
+            name: PathNames(
+                self.root, self.paths[name], links[name].facts.home, self._originals(name)
+            )
+            for name in self._remote
+        }
+
     def choose(self) -> None:
         """Find the hosts that need a mirror; raise a UserError if they cannot have one."""
         with ExitStack() as stack:
@@ -99,6 +119,9 @@ class Folders:
             refusals.check_folder(self.root, others[0])
             self._copies = MirrorSet(self._hosts, self._console, self.root, others, self._run)
             self._outside = self._outside_for(others)
+        if self._job.copies:
+            # A host that mounts the working folder may still lack these paths.
+            self._outside = self._outside_for(self._remote)
 
     def enter(self) -> None:
         """Let each new agent enter its folder."""
@@ -106,27 +129,24 @@ class Folders:
 
     def send(self, *, is_first: bool) -> None:
         """Make all mirrors equal to the user's folder, and to what it needs from outside."""
-        plain = [
-            one.name for one in self._hosts.links if one.is_remote and one.name not in self.mirrored
-        ]
+        plain = [name for name in self._remote if name not in self._outside.names]
         if is_first and plain:
             for line in missing.about_arguments(self._hosts, plain, self.root, self._job.words[1:]):
                 self._console.remark(line)
         repair(self.root)
         if not self.mirrored:
             shards.check(self.root)
+            self._outside.compare({})
+            self._send_outside(is_first=is_first)
             return
-        if is_first:
-            self._console.remark(
-                f"this folder is copied to {shorten(self.mirrored)}, and what the run writes in it "
-                "comes back"
-            )
         if names := self._scan(is_first=is_first):
+            self._console.summarize("copied")
             if left := sorted(set(names) - recover(self._hosts, self._console, self.root, names)):
                 raise UserError(
                     f"an interrupted run has left files in {left[0]}:{self.paths[left[0]]} that "
                     "cannot come back: copy or delete them yourself, and start again"
                 )
+            self._console.summarize("brought back")
             self._note_saves_on(names)
             self.move_half_written(0)
             self._scan(is_first=is_first)
@@ -137,15 +157,13 @@ class Folders:
             # A shell asks for no file.
             lazy=() if command.is_shell_script(self._job.words) else self._lazy,
         )
-        if is_first:
-            self._name_left_out()
         self._copies.send()
-        self._outside.send()
+        self._send_outside(is_first=is_first)
         self._hub.send(self.mirrored)
 
     def words_for(self, name: str) -> Sequence[str]:
         """Return the script and its arguments, with the paths that hold on this host."""
-        if name in self.mirrored:
+        if name in self._outside.names:
             return self._outside.words_for(name, self.paths[name])
         return self._job.words
 
@@ -165,14 +183,25 @@ class Folders:
         self._session = Session(self._hosts, Scanner(self._watch, self._copies.tree), ranks)
         self._session.serve_workers(
             {host.name: self.paths[host.name] for host in placed},
-            {name: self._outside.originals(name) for name in self.mirrored},
+            {name: self._originals(name) for name in self._remote},
             self._lazy,
             self._hard_linked,
         )
 
     def setup_for(self, name: str) -> dict[str, Any] | None:
         """Return what a host's workers need to reach their agent; None if they need none."""
-        return self._session.setups.get(name) if self._session else None
+        if not self._remote:
+            return None
+        if self._session is not None:
+            setup = self._session.setups.get(name)
+        else:
+            # All hosts must list the copied folders in one order.
+            copied = {
+                here: here for host in self._remote for here in self._originals(host).values()
+            }
+            setup = {"address": "", "root": self.paths[name], "aliases": [], "begun_ns": 0}
+            setup["originals"] = copied | self._originals(name)
+        return setup and setup | {"redirects": self._redirects(name)}
 
     def note_save(self, host: str, fields: Mapping[str, Any]) -> None:
         """Take note of a checkpoint that the Trainer has begun."""
@@ -187,21 +216,12 @@ class Folders:
         self._errors[host] = (self._errors.get(host, b"") + data)[-_MOST_ERROR_BYTES:]
 
     def advice_for(self, host: str, message: str) -> str:
-        """Return how to copy the outside path that a failed worker has missed, if there is one."""
-        link = self._hosts.by_name.get(host)
-        if link is None or not link.is_remote:
-            return ""
-        error = message or self._errors.get(host, b"").decode(errors="replace")
-        ask = partial(
-            missing.about_error,
-            error=error,
-            root=self.root,
-            folder=self.paths[host],
-            around=self._outside.folder_around,
-        )
-        with suppress(ArignoteError):
-            return self._hosts.each(ask, [host])[host] or self._outside.about_error(host, error)
-        return ""
+        """Return the advice for a worker that has failed for the lack of what we never copy."""
+        error = self._errors.get(host, b"").decode(errors="replace") + message
+        # Many programs ask git at their start, and go on without its answer.
+        last_lines = "\n".join(error.splitlines()[-_LAST_LINES:])
+        advice = host in self.mirrored and missing.about_git(host, last_lines, self.root)
+        return advice or (missing.about_token(host, error) if host in self._remote else "")
 
     def name_missing_files(self, host: str, message: str) -> None:
         """After a worker has failed, name the files that its host did not have."""
@@ -244,6 +264,7 @@ class Folders:
                 self._hosts, self._console, self.root, sorted(self.unreturned)
             )
         self._note_saves_on(names)
+        names += [n for n in self._outside.names if n not in self.mirrored and links[n].is_open]
         self.has_outside_left = bool(self._outside.bring_back(names, is_last=is_last))
 
     def close(self) -> None:
@@ -294,7 +315,31 @@ class Folders:
     def _outside_for(self, names: Sequence[str]) -> ExternalPaths:
         words = self._job.words
         return ExternalPaths(
-            self._hosts, self._console, self.root, words, names, self._run, self._most_gb
+            self._hosts,
+            self._console,
+            self.root,
+            words,
+            names,
+            self._run,
+            self._most_gb,
+            self._job.copies,
+        )
+
+    def _originals(self, name: str) -> dict[str, str]:
+        return self._outside.originals(name) if name in self._outside.names else {}
+
+    def _redirects(self, name: str) -> dict[str, str]:
+        if name not in self._outside.names:
+            return {}
+        return self._outside.redirects(name, self.path_names()[name])
+
+    def _send_outside(self, *, is_first: bool) -> None:
+        if is_first:
+            self._name_left_out()
+        self._outside.send()
+        self._hosts.each(
+            lambda link: link.call("link_names", targets=self._redirects(link.name)),
+            self._outside.names if self._job.copies else (),
         )
 
     def _variables_for(self, name: str) -> dict[str, dict[str, str]]:
@@ -308,17 +353,17 @@ class Folders:
                 "the copy leaves out "
                 + ", ".join(f"{path} ({why})" for path, why in left_out[:_MOST_NAMED])
                 + (f" and {more:,} more" if more > 0 else "")
-                + "; if the script needs one there, copy it yourself to a path outside this folder "
-                "that is the same on all hosts, and let the script read that"
+                + "; if the script needs one, put it outside this folder on each host"
             )
 
     def _enter(self, link: AgentConnection) -> None:
         name = link.name
         if self._entered.get(name) is link:
             return
+        if name in self._outside.names:
+            self._outside.open(link)
         if name in self.mirrored:
             self._copies.open(link)
-            self._outside.open(link)
             self.paths[name] = self._copies.paths[name]
         elif link.call("exists", path=str(self.root)):
             self.paths[name] = str(self.root)

@@ -18,6 +18,7 @@ from arignote.launch.hosts import Host, find_allocation, named_hosts, refuse_ins
 from arignote.launch.mpirun import find_mpirun
 from arignote.launch.slots import distribute, fill
 from arignote.launch.variables import asked_variables, for_other_hosts
+from arignote.ssh.disk import privacy
 from arignote.ssh.host import command
 
 _MOST_PER_HOST = 128
@@ -54,6 +55,8 @@ class Job:
     has_total: bool = False
     """Whether the user has given the number of all workers."""
     port: int = 0
+    copies: Sequence[Path] = ()
+    """The absolute paths of `--copy`."""
 
     @property
     def hosts(self) -> list[Host]:
@@ -69,7 +72,7 @@ class Job:
         return self.uncounted if takes_gpus and is_qsgd else ()
 
     def check(self) -> None:
-        """Raise a UserError for what only MPI's launchers can do."""
+        """Raise a UserError for what a run over ssh cannot do."""
         refuse_inside_srun()
         asked_variables(self.settings, os.environ)
         for option, value in (
@@ -79,12 +82,28 @@ class Job:
         ):
             if value:
                 raise needs_mpi(option)
+        for path in self.copies:
+            self._check_copy(path)
         for host in self.hosts:
             if host.slots > _MOST_PER_HOST:
                 raise UserError(
                     f"got {host.slots} workers for {host.name}, but at most {_MOST_PER_HOST} are "
                     f"allowed: for a port, write ssh://{host.name}:{host.slots}"
                 )
+
+    def _check_copy(self, path: Path) -> None:
+        if not self.settings.copy_gb:
+            raise UserError(
+                "got --copy, but launch.copy_gb=0 allows no copy: leave one of them out"
+            )
+        if not os.access(path, os.R_OK):
+            raise UserError(f"--copy {path} is missing or cannot be read here: check the path")
+        if why := privacy.why_never(path):
+            raise UserError(f"--copy {path} is refused ({why}): name only data or models")
+        if path.resolve() in Path.cwd().parents:
+            raise UserError(
+                f"--copy {path} has the working folder in it: name the paths beside that"
+            )
 
     def missing_on(self, host: str) -> UserError:
         """Return the error for a host that cannot start the first of the words."""

@@ -7,8 +7,11 @@ from collections import Counter
 from collections.abc import Iterator
 
 _MOST_LINES = 20_000
-_UNLIKE = re.compile(rb"^\[rank\d+\]: ?|\d\d:\d\d:\d\d([.,]\d+)?")
-"""torch's prefix and the time of day differ between lines that say the same."""
+_UNLIKE = re.compile(
+    rb"^\[rank\d+\]: ?|\d\d:\d\d:\d\d([.,]\d+)?"
+    rb'|(?<![^\s"])/\S*(-packages|/python3\.\d+)/'  # The folder of a module.
+)
+"""torch's prefix, the time of day and the place of Python differ between lines that say the same."""
 _PREFIX = re.compile(rb"^\[rank\d+\]: ?")
 
 

@@ -23,6 +23,7 @@ from arignote.ssh.cause import Failure
 from arignote.ssh.channel import SILENT_SECONDS
 from arignote.ssh.connection import AgentConnection, CrashError, Event, LostHostError
 from arignote.ssh.console import Console
+from arignote.ssh.differences import Differences
 from arignote.ssh.folders import Folders
 from arignote.ssh.hosts import Hosts, StoppedError
 from arignote.ssh.job import Job
@@ -58,6 +59,7 @@ class Run:
         self._hosts = Hosts([host.name for host in job.hosts], job.settings, self._console, asked)
         self._hosts.on_event = self._on_event
         self._folders = Folders(self._hosts, self._console, job)
+        self._differences = Differences(self._hosts, job)
         self._placed: tuple[Host, ...] = ()
         self._attempt: Attempt | None = None
         self._marks: set[str] = set()
@@ -164,17 +166,20 @@ class Run:
         return way
 
     def _run_workers(self, way: ConnectionPlan, restarts: int) -> Attempt:
+        self._console.summarize("copied")
         self._console.flush_remarks()
         # A restart opens another port, which the user must know, but a tunnel is no news.
         if (how := way.describe()) and not (restarts and way.tunnels):
             self._console.say(wording.starting({one.name: one.slots for one in self._placed}, how))
         self._folders.begin(self._placed)
+        self._differences.begin(self._folders.path_names(), self._folders.remarked)
         attempt = Attempt(self._job, self._placed, self._hosts, self._folders, self._console)
         self._attempt = attempt
         try:
             attempt.run(way, self._name, restarts, self._asked)
         finally:
             self._attempt = None
+        self._differences.end()
         self._marks |= attempt.marks
         return attempt
 
@@ -205,6 +210,7 @@ class Run:
 
     def _collect(self, *, has_succeeded: bool, is_last: bool) -> None:
         self._folders.bring_back(has_succeeded=has_succeeded, is_last=is_last)
+        self._console.summarize("brought back")
         if not has_succeeded:
             self._folders.move_half_written(sum(host.slots for host in self._placed))
 
@@ -219,12 +225,14 @@ class Run:
             self._folders.note_save(event.host, event.fields)
         elif event.name == "said":
             self._console.say(event.fields["line"])
+        elif event.name in ("used", "command"):
+            self._differences.hear(event)
         elif self._attempt is not None:
             self._attempt.on_event(event)
 
     def _error_for(self, cause: Failure) -> ArignoteError:
         error: ArignoteError
-        message = cause.report.message if cause.report else ""
+        message = f"{cause.report.message if cause.report else ''}\n{cause.error}"
         lack = "" if cause.may_pass else self._folders.advice_for(cause.host, message)
         lack = lack or self._hosts.differences.explain(cause.host)
         if cause.report is not None and not cause.report.expected:

@@ -200,8 +200,8 @@ class ConnectionPlan:
         if self.mode != TUNNEL:
             first = links[0].name
             return (
-                f"directly, so port {self.masters[first].port} of {first} is open, and whoever "
-                f"reaches it can run code as you; {CONNECT_VARIABLE}={TUNNEL} avoids that"
+                f"directly, so port {self.masters[first].port} lets anyone run code as you unless "
+                f"{CONNECT_VARIABLE}={TUNNEL}"
             )
         if not self.tunnels:
             return ""
@@ -224,8 +224,7 @@ class ConnectionPlan:
         if missing := [name for name, address in found.items() if address is None]:
             if self.mode == AUTO:
                 self.reason = (
-                    f"a firewall or NAT keeps {missing[0]} from port {port} of {first.name}; to "
-                    "avoid the tunnel, admit a port and name it with --master-port"
+                    f"a firewall or NAT stops {missing[0]}; to avoid that, open a --master-port"
                 )
                 return False
             raise UserError(

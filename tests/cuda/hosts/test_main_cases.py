@@ -8,7 +8,7 @@ import pytest
 pytestmark = [pytest.mark.cold, pytest.mark.timeout(1200)]
 
 NEWS = [
-    r"this folder is copied|sending |fetching |[\d.]+ of [\d.]+ .B",
+    "copied |brought back |sending |fetching ",
     "starting 4 workers|waiting for the |2 hosts (have )?train",
     "the link is slow|a worker validates and saves its own weights|worker 0 sends ",
     "worker 3 on b was killed|the Trainer goes on",

@@ -1,7 +1,6 @@
 """Habits of scripts that have misled the copies of the working folder."""
 
 import os
-import re
 import shutil
 import subprocess
 
@@ -137,23 +136,6 @@ for ctime in (os.path.getctime, lambda path: path.stat().st_ctime_ns):
 barrier()
 """
     run(site, script)
-
-
-def test_a_result_outside_the_folder_gets_a_line_unless_all_hosts_have_it(site):
-    # The hosts of this test share their files, so the agents must overlook some.
-    site.customize(
-        "os.lstat = lambda path, *a, real=os.lstat, **k: "
-        "real('/proc/none' if str(path).endswith('.own') else path, *a, **k)"
-    )
-    script = """
-write(Path(os.environ["HOMES"], "shared disk/model")), write("../.cache/tokens.own")
-barrier()
-rank or write("../runs/model.own")
-barrier()
-rank and write("../runs/predictions.own")
-"""
-    found = re.findall(r"do not see what (\S+) writes .*/(runs/.*): ", run(site, script)[1])
-    assert found == [("localhost", "runs/model.own"), ("me@b", "runs/predictions.own")]
 
 
 @pytest.fixture

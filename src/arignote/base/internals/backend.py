@@ -71,14 +71,6 @@ def set_description(group: Any, description: str) -> None:
     group._set_group_desc(description)
 
 
-def set_timeout(backend: Any, timeout: timedelta) -> None:
-    """Change the timeout of one of torch's own backends."""
-    if hasattr(backend, "set_timeout"):
-        backend.set_timeout(timeout)
-    else:
-        backend._set_default_timeout(timeout)
-
-
 def options_like_gloo(backend: str, name: str, timeout: timedelta) -> SimpleNamespace:
     """Return the fields that scripts read from the options of gloo."""
     return SimpleNamespace(backend=backend, group_name=name, _timeout=timeout)

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import functools
 import os
+import subprocess
 import sys
+import traceback
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any
 
 from arignote.base.internals.imports import after_import
-from arignote.base.internals.patches import Patch
+from arignote.base.internals.patches import Patch, patch_of_excepthook
 
 LAUNCHER_MODULE = "torch.distributed.launcher.api"
 """torchrun, `accelerate launch` and `tune run` all end in the `launch_agent` of this module."""
@@ -39,7 +41,22 @@ def patch_of_launcher(start: Callable[[Any, Any, list[Any]], dict[int, Any]]) ->
 def prepare_launchers() -> None:
     """Mend what launchers do before they start their program, once they are imported."""
     after_import(_ACCELERATE, _skip_port_check)
+    after_import("accelerate.commands.launch", patch_of_excepthook(_without_replay).hold)
     after_import("trl.cli", lambda: after_import(_PARSER_OF_TRL, _parse_without_group))
+
+
+def set_accelerate_config(path: str) -> None:
+    """Let `accelerate launch` take its defaults from this file, and have none if it is missing."""
+    name = "accelerate.commands.config.config_args"
+    after_import(name, lambda: vars(sys.modules[name]).update(default_config_file=path))
+
+
+def _without_replay(original: Callable[..., None], kind: type, error: Any, trace: Any) -> None:
+    """`accelerate launch` would repeat its child's output, and so bury the cause of its end."""
+    modules = [frame.f_globals.get("__name__") for frame, _ in traceback.walk_tb(trace)]
+    is_of_child = isinstance(error, subprocess.CalledProcessError)
+    if not (is_of_child and modules[-1:] == ["accelerate.commands.launch"]):
+        original(kind, error, trace)
 
 
 def _skip_port_check() -> None:

@@ -27,6 +27,14 @@ def open_backend(store: Any, rank: int, size: int, seconds: float, device: torch
         return backend(store, rank, size, options)
 
 
+def set_timeout(backend: Any, timeout: timedelta) -> None:
+    """Change the timeout of one of torch's own backends."""
+    if hasattr(backend, "set_timeout"):
+        backend.set_timeout(timeout)
+    else:
+        backend._set_default_timeout(timeout)
+
+
 class Backends:
     """A backend for each GPU of this worker, because that of torch 2.16 serves only one.
 

@@ -16,8 +16,8 @@ from torch import Tensor
 
 from arignote.base import accelerator, internals, nccl_order
 from arignote.base.internals import tree_leaves, tree_map_only
-from arignote.base.internals.backend import below_autograd, set_timeout
-from arignote.base.internals.nccl import Backends, open_backend
+from arignote.base.internals.backend import below_autograd
+from arignote.base.internals.nccl import Backends, open_backend, set_timeout
 from arignote.compat.torch_backend.work import Completed
 
 dist: Any = torch.distributed

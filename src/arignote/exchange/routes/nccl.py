@@ -31,8 +31,7 @@ from typing import Any
 from arignote.base import accelerator, internals, nccl_order
 from arignote.base.devices import ACCELERATOR
 from arignote.base.errors import ArignoteError, LostWorkerError, UserError
-from arignote.base.internals.backend import set_timeout
-from arignote.base.internals.nccl import Backends, open_backend
+from arignote.base.internals.nccl import Backends, open_backend, set_timeout
 from arignote.base.lazy import LazyModule, torch
 from arignote.comm import nccl_setup, waiting
 from arignote.comm.base import Communicator

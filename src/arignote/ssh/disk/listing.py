@@ -24,6 +24,10 @@ CACHES = frozenset(
 MARKS_OF_CACHES = ("pyvenv.cfg", "conda-meta", "CACHEDIR.TAG")
 """A folder that has one of these names is never copied either."""
 _LOG = re.compile(r".*(\.log(\.\d+)?|/log(\.txt)?|/events\.out\.tfevents[^/]*)")
+_OF_EACH_HOST = re.compile(
+    r"/\.hydra/|/wandb/(latest-run|debug[\w-]*\.log)$|/(fxgraph|aotautograd|precompiled_headers)/"
+    r"|/[a-z2-7]{2}/(c[a-z2-7]{51}\.|\.\d+\.\d+\.tmp$)|/[A-Z2-7]{52}/"
+)
 _COARSE_CLOCK = 5
 """CLOCK_REALTIME_COARSE, from which files get their times."""
 
@@ -159,6 +163,11 @@ def is_cache(path: Path) -> bool:
 def is_log(path: str) -> bool:
     """Return whether a path names a log, to which several hosts may add lines."""
     return _LOG.fullmatch(f"/{path}") is not None
+
+
+def is_of_each_host(path: str) -> bool:
+    """Return whether Hydra, wandb or a compiler writes a path, so that a conflict needs no line."""
+    return _OF_EACH_HOST.search(f"/{path}") is not None
 
 
 def identity(entry: Entry | None) -> tuple[object, ...] | None:

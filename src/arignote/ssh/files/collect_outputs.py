@@ -86,9 +86,11 @@ class OutputCollector:
         read = partial(calls.call, "read_mirror", original=str(place.root))
         ends = LocalCalls({"read": read, "stage": staging.write})
         pieces = [Piece(path, 0, entry.size, entry.size) for path, entry in files.items()]
-        title = f"fetching {quantity(len(files), 'file')} of {place.root} from {name}"
-        with self._console.progress(title, sum(piece.size for piece in pieces)) as advance:
+        what = f"{quantity(len(files), 'file')} of {place.root}"
+        size = sum(piece.size for piece in pieces)
+        with self._console.progress(f"fetching {what} from {name}", size) as advance:
             self._hosts.beside(lambda: Carrier(ends, ends, advance).carry(pieces))
+        self._console.note_transfer(what, f"from {name}", size)
 
     def _put(self, place: ExternalRoot, name: str, path: str, entry: Entry, source: Path) -> bool:
         """Give a file its place; return False if it had to go aside."""

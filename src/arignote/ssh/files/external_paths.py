@@ -7,7 +7,6 @@ and links then lead. Unlike the working folder, it is only brought up to date be
 from __future__ import annotations
 
 import os
-import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -30,7 +29,7 @@ from arignote.ssh.disk.listing import (
     parent_of,
 )
 from arignote.ssh.files import missing, refusals
-from arignote.ssh.files.argument_paths import Named, is_folder, paths_in, rewritten
+from arignote.ssh.files.argument_paths import Named, is_folder, paths_in, real_path, rewritten
 from arignote.ssh.files.collect_outputs import OutputCollector
 from arignote.ssh.files.external_roots import (
     Amount,
@@ -40,6 +39,7 @@ from arignote.ssh.files.external_roots import (
     places_for,
 )
 from arignote.ssh.files.mirror_set import MirrorSet
+from arignote.ssh.files.path_names import PathNames, with_tilde
 from arignote.ssh.hosts import Hosts
 
 
@@ -70,7 +70,14 @@ class ExternalPaths:
         names: Sequence[str],
         run: str,
         most_gb: float,
+        asked: Sequence[Path],
     ) -> None:
+        self.names = names
+        reals = {path: real_path(path, root) for path in asked}
+        self._asked = {path: real for path, real in reals.items() if not real.is_relative_to(root)}
+        """The paths of `--copy`, each with its form without links."""
+        self.remarked: list[Path] = []
+        """The paths of which a line has said that they are missing or differ."""
         self._hosts, self._console, self._root, self._words = hosts, console, root, words
         self._run, self._most_gb = run, most_gb
         self._of = {name: _Host() for name in names}
@@ -122,7 +129,7 @@ class ExternalPaths:
     def send(self) -> None:
         """Send the files that `compare` has found."""
         for place, copies in self._copied:
-            copies.send(str(place))
+            copies.send(str(place).replace(str(place.root), with_tilde(place.root), 1))
 
     def left_out(self) -> dict[str, str]:
         """Return the paths that the copies lack, each with the reason."""
@@ -132,30 +139,16 @@ class ExternalPaths:
             for path, why in copies.left_out.items()
         }
 
-    def folder_around(self, path: Path) -> Path | None:
-        """Return the outermost named path that `path` lies in."""
-        return next(
-            (one for one in (*reversed(path.parents), path) if self._paths.get(one) == ""), None
-        )
-
-    def about_error(self, name: str, error: str) -> str:
-        """Return the advice for a worker's error that names a file which only its copy lacks."""
-        for place, copies in self._of[name].copied if name in self._of else ():
-            for within in re.findall(rf"{re.escape(copies.paths[name])}/([^'\"\n]+)", error):
-                path = place.root / within
-                if not is_plain(within) or not os.path.lexists(path):
-                    continue
-                if not place.covers(path):
-                    return (
-                        f"{name} has only got {place}, and lacks {path}: add its folder to the "
-                        "script's arguments, or put a link to that into the working folder"
-                    )
-                if within not in tree.unpacked(copies.tree, [parent_of(within)]):
-                    return (
-                        f"the copy of {place} on {name} lacks {within}: only the working folder "
-                        "follows what other hosts write during a run"
-                    )
-        return ""
+    def redirects(self, name: str, names: PathNames) -> dict[str, str]:
+        """Return where a host has each path of `--copy`, by all its usual names there."""
+        return {
+            usual: there
+            for path, real in self._asked.items()
+            if (there := self._there(name, real))
+            for usual in (*names.usual(path), *names.usual(real))
+            # A name beside the mirror must not hide the mirror itself.
+            if usual != there and not names.folder.is_relative_to(usual)
+        }
 
     def words_for(self, name: str, mirror: str) -> list[str]:
         """Return the script and its arguments for a host that works in `mirror`."""
@@ -215,6 +208,8 @@ class ExternalPaths:
         def absolute(text: str) -> str:
             return text if text.startswith(("/", "~")) else os.path.normpath(self._root / text)
 
+        for typed, real in self._asked.items():
+            yield with_tilde(typed), real
         for (path, target), real in (self._links or {}).items():
             yield os.path.normpath(self._root / parent_of(path) / target), real
         for word, named in zip(self._words, self._named, strict=True):
@@ -247,6 +242,7 @@ class ExternalPaths:
         for path, why in existing.items():
             lacking = [name for name, host in self._of.items() if path not in host.own]
             if why and lacking and (why != privacy.SYSTEM or is_folder(path)):
+                self.remarked.append(path)
                 advice = f"copy it with {self._how_to_copy(path, lacking[0])}"
                 self._console.remark(
                     f"{path} is not copied ({why}), and is missing on {shorten(lacking)}: if the "
@@ -268,7 +264,7 @@ class ExternalPaths:
         (ours, found), answers = self._hosts.beside(
             partial(measure, scan, self._most_gb), ask, names
         )
-        lacking = []
+        lacking, is_asked = [], any(map(place.covers, self._asked.values()))
         for name, answer in answers.items():
             theirs = answer and Amount(*answer)
             # A folder without files is a mount point, or what an earlier run has created.
@@ -276,7 +272,14 @@ class ExternalPaths:
                 lacking.append(name)
             elif not (ours.is_whole and theirs.is_whole):
                 self._console.remark(f"{name} uses its own {place}, which is too large to compare")
+            elif theirs != ours and is_asked:
+                lacking.append(name)
+                self._console.remark(
+                    f"{name} has other files in {place}: Python gets yours, but compiled code "
+                    "would get those, so move them away"
+                )
             elif theirs != ours:
+                self.remarked += place.paths
                 own = self._of[name].own
                 path = next(iter(place.paths)) if len(place.paths) == 1 else place.root
                 self._console.remark(
@@ -297,6 +300,9 @@ class ExternalPaths:
             advice = ""
         else:
             return
+        if is_asked:
+            raise UserError(f"{place} cannot be copied ({why}): {advice}name less with --copy")
+        self.remarked += place.paths
         path = next(iter(place.paths)) if len(place.paths) == 1 else place.root
         self._console.remark(
             f"{place} is not copied ({why}), and is missing on {shorten(lacking)}: if the script "
@@ -322,9 +328,6 @@ class ExternalPaths:
             self._of[name].copied.append((place, copies))
             for path in place.paths:
                 self._of[name].own.pop(path, None)
-        self._console.remark(
-            f"{place} is missing on {shorten(names)}, so the script gets a copy of it there"
-        )
         return ""
 
     def _in_copy(self, name: str, path: Path) -> str | None:

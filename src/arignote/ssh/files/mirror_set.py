@@ -12,14 +12,14 @@ from typing import Any
 
 from arignote.base.errors import UserError, quantity, shorten
 from arignote.ssh.connection import AgentConnection
-from arignote.ssh.console import Console, duration
+from arignote.ssh.console import Console
 from arignote.ssh.disk import tree
 from arignote.ssh.disk.listing import parent_of
 from arignote.ssh.disk.privacy import LEADS_OUTSIDE, why_it_stays
 from arignote.ssh.disk.staging import digest_at
 from arignote.ssh.disk.tree import Scan, Tree
 from arignote.ssh.files import caches, refusals
-from arignote.ssh.files.transfer import seconds_for, upload
+from arignote.ssh.files.transfer import upload
 from arignote.ssh.hosts import Hosts
 
 Relink = Callable[[Mapping[str, str]], Mapping[str, Mapping[str, str]]]
@@ -148,15 +148,11 @@ def send_files(
     """Send each host its `files` of `root`, which are given with their sizes, into its folder.
 
     Args:
-        outside: the name of what we send, unless it is the working folder. The user may not expect
-            that transfer, so we also say how long it will take.
+        outside: the name of what we send, unless it is the working folder.
     """
     sizes = {name: sum(some.values()) for name, some in files.items()}
     count = quantity(len({path for some in files.values() for path in some}), "file")
-    title = f"sending {count}{outside and f' of {outside}'} to {shorten(list(files))}"
-    if outside:
-        trials = hosts.each(lambda link: seconds_for(link, sizes[link.name]), files)
-        title += f", in about {duration(max(trials.values()))}"
+    what, way = outside or f"{count} of this folder", f"to {shorten(list(files))}"
 
     def send(link: AgentConnection) -> None:
         if (program := next(filter(shutil.which, link.facts.programs), None)) is None:
@@ -167,5 +163,6 @@ def send_files(
         paths, there = list(files[link.name]), folders[link.name]
         upload(link, program, paths, root, there, advance, follows_links=bool(outside))
 
-    with console.progress(title, sum(sizes.values())) as advance:
+    with console.progress(f"sending {what} {way}", sum(sizes.values())) as advance:
         hosts.each(send, files)
+    console.note_transfer(what, way, sum(sizes.values()))

@@ -18,6 +18,12 @@ _LOCK_SECONDS = 3 * SILENT_SECONDS
 _UNUSED_SECONDS = 30 * 86400
 
 
+def mirrors_folder() -> Path:
+    """Return the folder that has this host's mirrors."""
+    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
+    return (cache / "arignote" / "mirrors").resolve()
+
+
 def open_mirror(name: str, folder: str, run: str, number: int | None) -> tuple[int, Mirror]:
     """Lock a mirror until this process ends, and return it with its number.
 
@@ -25,8 +31,7 @@ def open_mirror(name: str, folder: str, run: str, number: int | None) -> tuple[i
         name: tells the mirrored folder from others.
         number: that of this run's mirror, if it has one; otherwise we take the first free one.
     """
-    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
-    mirrors = (cache / "arignote" / "mirrors").resolve()
+    mirrors = mirrors_folder()
     mirrors.mkdir(mode=0o700, parents=True, exist_ok=True)
     if number is None:
         # A mirror in which a run was interrupted comes first, so that its files come back.

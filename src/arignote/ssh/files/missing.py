@@ -5,19 +5,20 @@ from __future__ import annotations
 import os
 import re
 import shlex
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from operator import methodcaller
 from pathlib import Path
 
 from arignote.base.errors import shorten
 from arignote.ssh.connection import AgentConnection
-from arignote.ssh.disk import privacy
 from arignote.ssh.files import refusals
-from arignote.ssh.files.argument_paths import paths_in, real_path
+from arignote.ssh.files.argument_paths import paths_in
 from arignote.ssh.hosts import Hosts
 
-_PATH = re.compile(r"'([^'\n]+)'|\"([^\"\n]+)\"|(?<=: )(/[^:\n]+)$|([^\s'\"(]*/[^\s'\",:)]*[\w/])")
-_MOST_LINES = 5
+_NO_GIT = re.compile(
+    r"[Nn]ot a git repository|InvalidGitRepository|Command '(\['|)git\b|['/]\.git\b"
+)
+_NO_TOKEN = re.compile(r"401 (Client Error|Unauthorized)|GatedRepoError|private repository")
 
 
 def about_arguments(
@@ -41,48 +42,22 @@ def about_arguments(
     return lines
 
 
-def about_error(
-    link: AgentConnection,
-    error: str,
-    root: Path,
-    folder: str,
-    around: Callable[[Path], Path | None],
-) -> str:
-    """Return the advice for a worker's `error` that names a path which only its host lacks.
+def about_git(host: str, error: str, root: Path) -> str:
+    """Return the advice if a worker in a mirror has failed because it lacks `.git`."""
+    has_git = any(os.path.lexists(folder / ".git") for folder in (root, *root.parents))
+    if not (has_git and _NO_GIT.search(error)):
+        return ""
+    return f".git is not copied to {host}: ask git before our command, and pass on the answer"
 
-    Args:
-        folder: that host's working folder.
-        around: returns the named folder in which a path lies, if there is one.
-    """
-    # The frames of a traceback are indented.
-    lines = [re.sub(r"^\[rank\d+\]: ", "", line) for line in error.splitlines()]
-    lines = [line for line in lines if line and not line[0].isspace()][-_MOST_LINES:]
-    found = (one for line in reversed(lines) for one in _PATH.findall(line))
-    for text in dict.fromkeys(filter(str.isprintable, map("".join, found))):
-        written = os.path.normpath(Path(folder, text))
-        if Path(written).is_relative_to(folder):
-            text = os.path.relpath(written, folder)
-        elif text.startswith("/") and not os.access(text, os.F_OK):
-            text = _in_our_home(written, link)
-        path = real_path(text, root)
-        if not os.access(path, os.F_OK) or path.is_relative_to(root):
-            continue
-        why = privacy.why_never(path)
-        if why in (privacy.HOME, privacy.SYSTEM) or link.call("exists", path=written):
-            continue
-        if not why and (named := around(path)):
-            command = how_to_copy(named, link)
-        elif text.startswith(("/", "../")):
-            source, there = Path(os.path.normpath(root / text)), Path(written)
-            # A script that has missed one file of a folder would next miss the others.
-            is_alone = why or privacy.why_never(path.parent) or root.is_relative_to(path.parent)
-            if not (is_alone or path.is_dir() or link.call("exists", path=str(there.parent))):
-                source, there = source.parent, there.parent
-            command = how_to_copy(source, link, there)
-        else:
-            continue
-        return f"{link.name} lacks {path}, which this host has: copy it with {command}"
-    return ""
+
+def about_token(host: str, error: str) -> str:
+    """Return the advice if the hub has refused a worker, which it does even for a cached model."""
+    if not (_NO_TOKEN.search(error) and "huggingface" in error):
+        return ""
+    return (
+        f"{host} does not get your Hugging Face token: if the model is in your cache, put "
+        "HF_HUB_OFFLINE=1 before our command"
+    )
 
 
 def how_to_copy(path: Path, link: AgentConnection, there: Path | None = None) -> str:
@@ -95,9 +70,3 @@ def how_to_copy(path: Path, link: AgentConnection, there: Path | None = None) ->
     # Under another user name, only root can create our home's path.
     folder = shlex.quote(str(there if path.is_dir() else there.parent))
     return f'{command}, after `sudo mkdir -p {folder} && sudo chown "$USER" {folder}` there'
-
-
-def _in_our_home(path: str, link: AgentConnection) -> str:
-    """Return what a script that has expanded `~` to this path on a host has got here."""
-    home = f"{link.facts.home}/"
-    return os.path.expanduser(f"~/{path.removeprefix(home)}") if path.startswith(home) else path  # noqa: PTH111

@@ -22,6 +22,7 @@ from arignote.ssh.host.files import Files
 from arignote.ssh.host.process_tree import adopt_orphans, end_descendants
 from arignote.ssh.host.torchrun import Torchrun
 from arignote.ssh.python import triton_module
+from arignote.ssh.host.usual_names import UsualNames
 
 
 class Agent:
@@ -32,6 +33,7 @@ class Agent:
         self._requests: queue.SimpleQueue[bytes] = queue.SimpleQueue()
         self._files, self._port = Files(channel), ports.Port()
         self._transfer, self._torchrun = Receiver(channel), Torchrun(channel, self._files)
+        self._usual_names = UsualNames()
         self._handlers: dict[str, Callable[..., Any]] = {
             "facts": facts.collect,
             "use_triton_module": triton_module.use,
@@ -39,6 +41,7 @@ class Agent:
             "clock": time.time,
             "enter": os.chdir,
             **self._files.handlers,
+            "link_names": self._usual_names.link,
             "begin_transfer": self._transfer.begin,
             "end_transfer": self._transfer.end,
             "reserve_port": self._port.reserve,
@@ -60,6 +63,7 @@ class Agent:
         threading.excepthook = lambda failed: self._crash(failed.exc_value)
         threading.Thread(target=self._read, daemon=True).start()
         try:
+            self._usual_names.remove()
             while True:
                 name, fields = message_in(self._requests.get())
                 try:
@@ -101,6 +105,7 @@ class Agent:
         end_descendants()
         self._torchrun.remove_folder()
         self._files.close()
+        self._usual_names.remove()
 
 
 def main() -> NoReturn:

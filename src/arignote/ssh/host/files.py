@@ -17,6 +17,7 @@ from arignote.ssh.channel import Channel, Kind
 from arignote.ssh.disk.backups import Aside
 from arignote.ssh.disk.journal import Journal
 from arignote.ssh.disk.listing import entry_at
+from arignote.ssh.disk.presence import examine
 from arignote.ssh.disk.staging import Staging
 from arignote.ssh.files.mirror import Mirror
 from arignote.ssh.files.mirror_store import open_mirror, prune
@@ -41,6 +42,8 @@ class Files:
         self.mirrors: dict[str, Mirror] = {}
         """By the launcher's paths of their folders."""
         self.control_folder: Path | None = None
+        self.started_ns = 0
+        """When the workers have last started."""
         self._service: Service | None = None
         self._workers: ForWorkers | None = None
         self._outside = ExternalPaths(self.mirrors)
@@ -48,6 +51,9 @@ class Files:
             **{request: partial(self._serve, request) for request in REQUESTS},
             "clock": time.time,
             "note_transfer": self._note_transfer,
+            "examine": lambda asked: [
+                examine(places, self.started_ns, lists=lists) for places, lists in asked
+            ],
             "read_mirror": self._outside.read,
         }
         self.calls = Calls(partial(channel.send, Kind.FILES), "the launcher", concurrent)
@@ -90,9 +96,6 @@ class Files:
     def _serve(self, request: str, **fields: Any) -> Any:
         if (service := self._service) is None:
             raise OSError(errno.EIO, "the workers of this run have ended")
-        if request == "finish" and self._workers:
-            # Nobody would look for a result beside the mirror.
-            self._workers.mention_elsewhere(f"{service.endpoint.root.parent}/")
         answer = service.handlers[request](**fields)
         if request == "settle" and not fields["lacking"]:
             for mirror in self.mirrors.values():

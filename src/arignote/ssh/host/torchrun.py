@@ -9,13 +9,14 @@ import signal
 import sys
 import tempfile
 import threading
+import time
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from arignote.base import control
 from arignote.ssh.channel import Channel
-from arignote.ssh.host import command
+from arignote.ssh.host import command, defaults
 from arignote.ssh.host.environment import with_offered
 from arignote.ssh.host.files import Files
 from arignote.ssh.host.process_tree import end_descendants
@@ -25,6 +26,7 @@ from arignote.ssh.host.streams import Streams
 from arignote.ssh.worker import wrapper
 from arignote.ssh.worker.agent_client import SETUP
 from arignote.ssh.worker.program import PROGRAM, UNSET
+from arignote.ssh.worker.reports import REPORTS
 
 TORCHRUN_ENDED = "torchrun_"
 """The prefix of the mark that reports torchrun's end; the exit code follows it."""
@@ -75,7 +77,7 @@ class Torchrun:
             offered: the launcher's variables, which are only set if this host has what they name.
             variables: the variables that are set in any case.
             restarts: how many starts have come before.
-            files: how the workers reach the agent of their folder, if some hosts have a mirror.
+            files: how the workers reach the agent of their folder, if the run has other hosts.
             program: what `worker/program.py` needs, unless this is the launcher's host.
         """
         folder = self._folder = Path(tempfile.mkdtemp(prefix="arignote-"))
@@ -84,6 +86,8 @@ class Torchrun:
             folder.rmdir()
             folder = self._folder = Path(tempfile.mkdtemp(prefix="arignote-", dir="/tmp"))
         self._files.control_folder = folder
+        self._files.started_ns = time.time_ns()
+        (folder / REPORTS).touch()
         if files is not None:
             (folder / SETUP).write_text(json.dumps(files))
         if program is not None:
@@ -96,6 +100,8 @@ class Torchrun:
         environment, lacking = with_offered(control.without_variables(os.environ), offered)
         environment |= variables | {control.CONTROL_VARIABLE: str(folder), "PWD": str(Path.cwd())}
         overrides = {"TORCHELASTIC_RESTART_COUNT": str(restarts)}
+        if program is not None:
+            overrides |= defaults.apply(program["defaults"], folder)
         is_command = not command.is_script(words)
         path = command.search_path(environment.get("PATH", ""))
         if program is not None and command.is_shell_script(words):
@@ -177,7 +183,8 @@ class Torchrun:
         """Send the launcher the workers' output, torchrun's log and the marks, until `stop`."""
         told: set[Path] = set()
         is_last = has_ended = False
-        with standby.log as log:
+        rest = b""
+        with standby.log as log, (folder / REPORTS).open("rb") as reports:
             while not is_last:
                 is_last = self._is_over.is_set()
                 streams.wait(0 if is_last else _LOOK_SECONDS)
@@ -192,6 +199,12 @@ class Torchrun:
                     self._channel.tell("printed", rank=rank, descriptor=descriptor, text=text)
                 if data := log.read():
                     self._channel.tell("logged", text=data.decode(errors="replace"))
+                *lines, rest = (rest + reports.read()).split(b"\n")
+                for line in lines:
+                    # A full disk may have cut a line.
+                    with suppress(ValueError):
+                        event, fields = json.loads(line)
+                        self._channel.tell(event, **fields)
                 told |= marks
                 for mark in sorted(marks, key=_time_of):
                     self._tell_of(mark)

@@ -11,7 +11,7 @@ from pathlib import Path
 from arignote.base.errors import quantity, shorten
 from arignote.ssh.console import Console
 from arignote.ssh.disk.backups import label_of
-from arignote.ssh.disk.listing import Type, is_log, is_plain, stays_inside
+from arignote.ssh.disk.listing import Type, is_log, is_of_each_host, is_plain, stays_inside
 from arignote.ssh.disk.staging import digest_at
 from arignote.ssh.files import shards
 from arignote.ssh.files.pieces import STALE
@@ -166,8 +166,8 @@ class FinalMerge:
             kind = "link"
         label = label_of(self._session.names[version.host])
         self._service.transition.aside.keep(file, f"{label}/{version.path}")
-        # Each host's wandb links to its own logs, and each one's Hydra notes its own paths.
-        if not ((kind == "link" and is_log(version.path)) or "/.hydra/" in f"/{version.path}"):
+        # Each host's wandb links to its own logs.
+        if not (kind == "link" and is_log(version.path)):
             self._kept["torn" if version in self.torn else kind].add(version.path)
 
     def _sort_displaced(self, has_succeeded: bool) -> None:
@@ -181,7 +181,7 @@ class FinalMerge:
                 self._kept["deleted"].add(old.path)
             elif (key.startswith(START) and has_succeeded) or _are_equal(place, root / old.path):
                 transition.delete_held(key)
-            elif "/.hydra/" not in f"/{old.path}":
+            else:
                 self._kept["replaced" if key.startswith(START) else "conflict"].add(old.path)
 
     def _settle(self, host: int) -> bool:
@@ -217,9 +217,15 @@ class FinalMerge:
 
     def _tell(self) -> None:
         self._hosts.poll()
+        heads = (head for head in self._broker.heads.values() if head.host != HOME and head.is_file)
+        if files := [head for head in heads if head.path not in self._broker.tasks[HOME]]:
+            writers = shorten(sorted({self._session.names[head.host] for head in files}))
+            size = sum(head.size for head in files)
+            self._console.note_transfer(quantity(len(files), "file"), f"from {writers}", size)
         for kind, paths in self._kept.items():
             place = os.path.relpath(self._service.transition.aside.folder, self._session.root)
-            self._console.say(_LINES[kind].format(shorten(sorted(paths)), place))
+            if named := [path for path in sorted(paths) if not is_of_each_host(path)]:
+                self._console.say(_LINES[kind].format(shorten(named), place))
         if self._lacking:
             names = shorten(sorted({version.path for version in self._lacking}))
             self._console.say(

@@ -8,7 +8,6 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from pathlib import Path
 from typing import Any
 
 from arignote.ssh.disk.lazy import LARGE_BYTES
@@ -58,8 +57,6 @@ class ForWorkers:
         self._original, self._orders = original, orders
         self._entered: Counter[int] = Counter()
         self._budgets: dict[tuple[str, str], _Budget] = defaultdict(_Budget)
-        self._elsewhere: list[str] = []
-        """The files outside the folder that workers have written since the last barrier."""
         self._handlers: dict[str, Callable[..., Any]] = {
             "enter": self._enter,
             "leave": self._leave,
@@ -73,19 +70,12 @@ class ForWorkers:
             "has_raced": self._has_raced,
             "fetch": self._fetch,
             "order": self._order,
-            "note_elsewhere": lambda path: self._elsewhere.append(path),
             "note_absolute": service.absolute.note,
         }
 
     def answer(self, request: str, fields: dict[str, Any]) -> Any:
         """Return the answer to a worker's request."""
         return self._handlers[request](**fields)
-
-    def mention_elsewhere(self, below: str) -> None:
-        """Let the launcher warn of files outside the folder, below this path, that others lack."""
-        paths, self._elsewhere = self._elsewhere, []
-        if found := [path for path in paths if path.startswith(below) and Path(path).is_file()]:
-            self._ask("elsewhere", paths=found)
 
     def _ask(self, request: str, **fields: Any) -> Any:
         return self._service.launcher.call(request, **fields).value
@@ -112,7 +102,6 @@ class ForWorkers:
         return True
 
     def _leave(self) -> Any:
-        self.mention_elsewhere("/")
         answer = self._ask("try_barrier", why_blind=self._endpoint.watch.why_blind)
         if answer is None:
             answer = self._ask("barrier")

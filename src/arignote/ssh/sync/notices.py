@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 
 from arignote.base.errors import shorten
 from arignote.ssh.connection import with_advice
-from arignote.ssh.rpc import Calls
 from arignote.ssh.sync.changes import HOME, Change
 
 MOUNTED = "other hosts mount it"
@@ -80,20 +78,6 @@ class Notices:
     def failed(self, host: int, path: str, problem: str) -> str:
         """Return the error for a file that cannot reach a disk."""
         return f"{path} cannot reach {self._names[host]}: {with_advice(problem)}"
-
-    def elsewhere(self, disks: Sequence[Calls], writer: int, paths: list[str]) -> None:
-        """Warn of files outside the folder, unless all hosts have them."""
-        for host, disk in enumerate(disks):
-            with suppress(OSError):
-                is_open = host != writer and ("elsewhere", writer) not in self._said
-                if is_open and (missing := disk.call("lacks_new", paths=paths).value):
-                    self._once(
-                        ("elsewhere", writer),
-                        f"other hosts do not see what {self._names[writer]} writes outside the "
-                        f"working folder, such as {missing[0]}: if a worker reads such a file, as "
-                        "for load_best_model_at_end, the result is wrong, so write into this "
-                        "folder",
-                    )
 
     def _once(self, subject: object, line: str) -> None:
         if subject not in self._said:

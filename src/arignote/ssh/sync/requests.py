@@ -15,7 +15,7 @@ from typing import Any
 from arignote.base.errors import shorten
 from arignote.ssh.connection import with_advice
 from arignote.ssh.disk.journal import ABSENT
-from arignote.ssh.disk.listing import is_log, is_plain, parent_of
+from arignote.ssh.disk.listing import is_log, is_of_each_host, is_plain, parent_of
 from arignote.ssh.disk.privacy import why_it_stays
 from arignote.ssh.files.pieces import STALE
 from arignote.ssh.rpc import Calls
@@ -238,7 +238,9 @@ class Requests:
                     found.append((disk, path, task))
                     if len(found) == _MOST_NAMED:
                         return found
-                elif task.problem == OPEN and not (is_log(path) or path.endswith(".lock")):
+                elif task.problem == OPEN and not (
+                    is_log(path) or path.endswith(".lock") or is_of_each_host(path)
+                ):
                     self._notices.blocked(disk, path)
                 elif task.problem not in (OPEN, STALE):
                     raise OSError(errno.EIO, self._notices.failed(disk, path, task.problem))

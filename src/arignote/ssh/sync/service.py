@@ -7,7 +7,6 @@ import threading
 import time
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
-from pathlib import Path
 from typing import Any
 
 from arignote.ssh.disk.backups import Aside
@@ -24,7 +23,7 @@ from arignote.ssh.sync.transition import Transition
 
 REQUESTS = (
     *("read", "digest", "offer", "reuse", "stage", "unstage", "apply", "note_arrivals"),
-    *("look", "set_clock", "finish", "settle", "deliver", "lacks_new", "is_locked"),
+    *("look", "set_clock", "finish", "settle", "deliver", "is_locked"),
 )
 """The names in `Service.handlers`."""
 _IDLE_SECONDS = 0.5
@@ -61,7 +60,6 @@ class Service:
             "apply": self.transition.apply,
             "note_arrivals": self._note_arrivals,
             "deliver": self._deliver,
-            "lacks_new": self._lacks_new,
             "is_locked": lambda path: is_locked(endpoint.root / path),
             "look": self.look,
             "set_clock": lambda seconds: setattr(endpoint.clock, "ahead_seconds", seconds),
@@ -158,12 +156,6 @@ class Service:
             else:
                 self.contents.staging.discard([real.content_id])
         return problem
-
-    def _lacks_new(self, paths: list[str]) -> list[str]:
-        """Return those of these absolute paths at which the run has written nothing here."""
-        entries = {path: entry_at(Path("/"), path[1:]) for path in paths}
-        begun_ns = self.endpoint.clock.begun_ns
-        return [path for path, entry in entries.items() if not entry or entry.ctime_ns < begun_ns]
 
     def _note_arrivals(self, arrivals: list[Any]) -> None:
         with self.endpoint.lock:

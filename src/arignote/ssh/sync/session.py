@@ -165,8 +165,7 @@ class Session:
             self.drain(range(len(self.disks)))
 
     def _handlers(self, host: int) -> dict[str, Callable[..., Any]]:
-        elsewhere = partial(self.notices.elsewhere, self.disks, host)
-        return self.requests.handlers(host) | {"order": self._order, "elsewhere": elsewhere}
+        return self.requests.handlers(host) | {"order": self._order}
 
     def _order(self, original: str, folder: str, names: list[str]) -> list[str]:
         if original not in self._originals or (folder and not is_plain(folder[:-1])):

@@ -1,7 +1,7 @@
 """What runs within each worker of a run over ssh.
 
-`rank_env.py` and `nested.py` let any command be a worker. The other files act if some hosts have a
-copy of the working folder; see `ssh/sync/`.
+`rank_env.py` and `nested.py` let any command be a worker. The other files act if the run has other
+hosts, and mostly if those have a copy of the working folder; see `ssh/sync/`.
 
 `site/sitecustomize.py` calls `install` when Python starts, and `import torch` calls it again. So
 these files import little. Loader processes and other children of the worker get the same patches.

@@ -12,7 +12,7 @@ from functools import cache
 from typing import Any
 
 SETUP = "files.json"
-"""This file in the control folder has the arguments of `Agent`, if the run has copies."""
+"""This file in the control folder has the arguments of `Agent`, if it has other hosts."""
 
 
 class Agent:
@@ -20,6 +20,8 @@ class Agent:
 
     Attributes:
         root: this host's working folder.
+        has_copies: whether any host works in a mirror. Otherwise there is nobody to ask.
+        redirects: where this host has each usual name of a path of `--copy`.
         aliases: the paths that it has on the other hosts.
         originals: for each folder on this host whose listings must have the launcher's order, the
             launcher's path of it.
@@ -37,7 +39,9 @@ class Agent:
         begun_ns: int,
         ctimes: dict[str, int] | None = None,
         sentinels: str = "",
+        redirects: dict[str, str] | None = None,
     ) -> None:
+        self.has_copies, self.redirects = bool(address), redirects or {}
         self._address, self.root, self.aliases = address, root, tuple(aliases)
         self.originals, self.begun_ns = originals, begun_ns
         self.ctimes, self.sentinels = ctimes or {}, sentinels
@@ -45,6 +49,8 @@ class Agent:
 
     def ask(self, request: str, **fields: Any) -> Any:
         """Return the agent's answer; raise an OSError if it has none."""
+        if not self.has_copies:
+            return None
         own = self._local
         if getattr(own, "pid", None) != os.getpid():
             connection = _Connection(socket.AF_UNIX)
@@ -74,7 +80,7 @@ class _Connection(socket.socket):
 
 @cache
 def find() -> Agent | None:
-    """Return the agent; None if all hosts use one folder, or this is no worker over ssh."""
+    """Return the agent; None if the run has no other host, or this is no worker over ssh."""
     folder = os.environ.get("ARIGNOTE_CONTROL")
     with suppress(OSError), open(f"{folder}/{SETUP}", "rb") as file:
         # Under MPI, other hosts get the variable too, and there anybody could create the folder.

@@ -27,7 +27,7 @@ def install() -> None:
     after_import("safetensors", patch_safetensors)
     after_import("sqlite3", patch_sqlite)
     internals.Patch(lambda: torch, "save", _saving).hold()
-    if not dist.is_available():
+    if not (dist.is_available() and paths().agent.has_copies):
         return
     for patch in (*patches_of_barriers(_around), *patches_of_process_group(_around_start)):
         patch.hold()
@@ -42,7 +42,7 @@ def _saving(save: Callable[..., None]) -> Callable[..., None]:
         noted(obj, f, *arguments, **options)
         is_file = paths().is_worker and isinstance(f, str | os.PathLike) and dist.is_available()
         with suppress(OSError):
-            if is_file and os.path.getsize(f) > _SLOW_BYTES:
+            if is_file and paths().agent.has_copies and os.path.getsize(f) > _SLOW_BYTES:
                 allow_for_files(paths().agent.ask("backlog"))
 
     return saving

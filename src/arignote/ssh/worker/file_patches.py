@@ -29,6 +29,8 @@ Function = Callable[..., Any]
 _READING = frozenset({"r", "rb", "rt", "br", "tr"})
 _BEFORE_READING = frozenset({"exists", "isfile", "is_file"})
 """These callers of `stat` mean that the script is probably about to read the file."""
+_NOT_FOUND = FileNotFoundError, PermissionError
+"""Under another user name, a path in /root gives the second error."""
 _ARRIVAL_NS = 1_000_000
 _MOST_TRIES = 5
 """A newer checkpoint may take the place of one that has just been fetched."""
@@ -72,7 +74,7 @@ def _open(paths: Paths, original: Function) -> Function:
         for tries in range(_MOST_TRIES):
             try:
                 return original(file, mode, *arguments, **options)
-            except FileNotFoundError:
+            except _NOT_FOUND:
                 if not (paths.fetch(file) if tries else paths.obtain(file)):
                     raise
         return original(file, mode, *arguments, **options)
@@ -110,7 +112,7 @@ def _stat(paths: Paths, original: Function) -> Function:
         path = paths.located(path)
         try:
             return _as_written(paths, path, dir_fd, original(path, dir_fd=dir_fd))
-        except FileNotFoundError:
+        except _NOT_FOUND:
             if not (paths.placeholder_at(path, dir_fd) or paths.catch_up(path, dir_fd, "looks")):
                 raise
         caller = sys._getframe(1)

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any
 
+from arignote.ssh.worker.external_uses import LISTS
 from arignote.ssh.worker.paths import Paths
 
 _OURS = ".arignote"
@@ -63,7 +64,8 @@ class Listings:
         """Catch up on a folder; return the launcher's folder that has it, and its path in that."""
         if not (whole := self._paths.real(path)):
             return None
-        self._paths.catch_up(whole, None, "lists")
+        if not self._paths.catch_up(whole, None, "lists"):
+            self._paths.external.note(LISTS, path)
         for root, original in self._paths.agent.originals.items():
             if f"{whole}/".startswith(f"{root}/"):
                 return original, f"{whole}/"[len(root) + 1 :]
@@ -76,6 +78,9 @@ class Listings:
         if known is None or known[0] != names:
             shown = [name for name in names if name.partition("-")[0] != _OURS]
             order = self._paths.agent.ask("order", original=original, folder=folder, names=shown)
+            if order is None:
+                # Nobody can tell us the launcher's order, so all hosts sort.
+                order = sorted(shown)
             if len(self._orders) >= _MOST_CACHED:
                 self._orders.clear()
             known = self._orders[key] = names, order

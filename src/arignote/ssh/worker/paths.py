@@ -14,7 +14,7 @@ from typing import Any
 
 from arignote.ssh.worker import agent_client
 from arignote.ssh.worker.agent_client import Agent
-from arignote.ssh.worker.external_writes import ExternalWrites
+from arignote.ssh.worker.external_uses import MISSES, READS, WRITES, ExternalUses
 from arignote.ssh.worker.mappings import Mappings
 from arignote.ssh.worker.placeholders import is_placeholder
 
@@ -30,7 +30,7 @@ class Paths:
 
     def __init__(self, agent: Agent) -> None:
         self.agent = agent
-        self._elsewhere, self._mappings = ExternalWrites(agent), Mappings(agent.root)
+        self.external, self._mappings = ExternalUses(agent.root, self.real), Mappings(agent.root)
         self._muted: dict[tuple[str, str], float] = {}
         self._read: dict[tuple[str, str], set[str]] = defaultdict(set)
         self._noted: set[tuple[str, str]] = set()
@@ -44,11 +44,13 @@ class Paths:
         return bool(self.agent.ask("enter", members=members, rank=rank, mapped=mapped))
 
     def located(self, path: Any) -> Any:
-        """Return this host's path for one in an alias of the working folder; otherwise `path`."""
+        """Return this host's path for one that it has under another name; otherwise `path`."""
         aliases, root = self.agent.aliases, self.agent.root
-        if not aliases or not isinstance(path, str | bytes | os.PathLike):
+        if not (aliases or self.agent.redirects) or not isinstance(path, str | bytes | os.PathLike):
             return path
         text = path if type(path) is str else os.fsdecode(path)
+        if self.agent.redirects and (copy := self._in_copy(text)):
+            return os.fsencode(copy) if isinstance(path, bytes) else copy
         if not text.startswith(aliases) or text.startswith(f"{root}/"):
             return path
         for alias in aliases:
@@ -79,7 +81,9 @@ class Paths:
         return ""
 
     def within(self, whole: str) -> str | None:
-        """Return a real path relative to the working folder; None if it lies outside."""
+        """Return a real path relative to the working folder; None unless the cycle has it."""
+        if not self.agent.has_copies:
+            return None
         root = f"{self.agent.root}/"
         return whole[len(root) :] if f"{whole}/".startswith(root) else None
 
@@ -98,6 +102,8 @@ class Paths:
     def catch_up(self, path: Any, dir_fd: int | None, how: str) -> bool:
         """Wait for other hosts' changes to a path; return whether it is in the working folder."""
         if (own := self.within(self.real(path, dir_fd))) is None:
+            if how in ("looks", "reads") and dir_fd is None and not _exists(path):
+                self.external.note(MISSES, path)
             return False
         kind = how, own.rpartition("/")[0].partition("/")[0]
         is_muted = self._muted.get(kind, 0) > time.monotonic()
@@ -110,7 +116,10 @@ class Paths:
         if not self.is_worker or not isinstance(path, str | bytes | os.PathLike):
             return
         text = os.fsdecode(path).removeprefix(f"{self.agent.root}/").removeprefix("./")
-        if text.endswith(_UNCHECKED) or text.startswith("/"):
+        if text.endswith(_UNCHECKED):
+            return
+        self.external.note(READS, path)
+        if text.startswith("/") or not self.agent.has_copies:
             return
         known = self._read[text.rpartition("/")[0].partition("/")[0], os.path.splitext(text)[1]]
         if len(known) <= _MOST_CHECKED and threading.current_thread() is threading.main_thread():
@@ -127,7 +136,7 @@ class Paths:
         if isinstance(path, int) or not (whole := self.real(path, dir_fd)):
             return
         if (own := self.within(whole)) is None:
-            self._elsewhere.note(whole)
+            self.external.note(WRITES, path if dir_fd is None else whole)
             return
         self.agent.ask("before_write", path=own, mode=mode)
         self.find_folder(os.path.dirname(whole))
@@ -146,6 +155,15 @@ class Paths:
         """Return whether another host has changed this path since the last barrier."""
         own = self.within(self.real(path, dir_fd, follows=False))
         return bool(own and self.agent.ask("has_raced", path=own, or_below=or_below))
+
+    def _in_copy(self, text: str) -> str:
+        """Return where this host has a path of `--copy`, or an empty text."""
+        if text.startswith("/") or ".." in text:
+            whole = os.path.abspath(text)
+            for name, copy in self.agent.redirects.items():
+                if f"{whole}/".startswith(f"{name}/"):
+                    return copy + whole[len(name) :]
+        return ""
 
     def _note_alias(self, alias: str, folder: str) -> None:
         """Compiled code may use the same folder next."""
@@ -167,6 +185,10 @@ def _target(path: Any, dir_fd: int | None = None) -> str:
         return os.fsdecode(posix.readlink(path, dir_fd=dir_fd))
     except (OSError, TypeError, ValueError):
         return ""
+
+
+def _exists(path: Any) -> bool:
+    return isinstance(path, int) or posix.access(path, os.F_OK)
 
 
 def _is_folder(path: str) -> bool:

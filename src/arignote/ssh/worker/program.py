@@ -13,8 +13,12 @@ from importlib.util import spec_from_file_location
 from itertools import takewhile
 from typing import Any
 
+from arignote.base.internals import launchers
+
 PROGRAM = "program.json"
 """This file in the control folder has the working folder, and what `python/program.py` found."""
+ACCELERATE_CONFIG = "default_config.yaml"
+"""The control folder has this file if the user has run `accelerate config`."""
 UNSET = "unset-"
 """A mark with this prefix names a variable that the program has missed."""
 
@@ -26,6 +30,7 @@ def install() -> None:
     with suppress(OSError), open(f"{folder}/{PROGRAM}", "rb") as file:
         if folder and os.fstat(file.fileno()).st_uid == os.geteuid():
             setup = json.load(file)
+            launchers.set_accelerate_config(f"{folder}/{ACCELERATE_CONFIG}")
             if setup["modules"]:
                 sys.meta_path.insert(0, _Finder(setup["root"], setup["modules"]))
             if unset := set(setup["variables"]) - os.environ.keys():

@@ -20,6 +20,7 @@ from arignote.base.control import PLACE_VARIABLE
 from arignote.base.internals import launchers
 from arignote.base.internals.imports import after_import
 from arignote.ssh.worker import wrapper
+from arignote.ssh.worker.reports import report
 
 _STARTED = "ARIGNOTE_STARTED"
 _ADDRESS = ("MASTER_ADDR", "MASTER_PORT")
@@ -157,6 +158,11 @@ def _watch_groups(place: Place) -> None:
             place.mark(f"{wrapper.GROUP}{os.getpid()}")
         if str(size) == place.variables["WORLD_SIZE"]:
             place.mark(f"{wrapper.TRAINING}{earlier}")
+            if place.is_passed_on:
+                ranks = [
+                    int(place.variables[name] or 0) for name in wrapper.PLACE if "RANK" in name
+                ]
+                report("command", training=earlier, ranks=ranks, words=sys.orig_argv[1:])
 
     # torchrun's store outlives a training, and gloo would find the earlier one's addresses there.
     if earlier := len(wrapper.numbers(place.folder, wrapper.TRAINING)):

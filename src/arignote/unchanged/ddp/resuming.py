@@ -27,6 +27,7 @@ from torch.utils.data import Subset
 from arignote.base import control, wording
 from arignote.base.internals import trainer as internals
 from arignote.comm.waiting import say
+from arignote.unchanged.ddp import output_dir
 
 SEAL = "arignote_restart.json"
 _SETTINGS = ("learning_rate", "max_steps", "num_train_epochs", "seed")
@@ -39,11 +40,16 @@ def prepare() -> None:
 
 
 def _train(original: Callable[..., Any], trainer: Any, given: dict[str, Any]) -> Any:
+    output_dir.agree(trainer.args)
     run = os.environ.get(control.RESTARTABLE_VARIABLE) or os.environ.get(control.RUN_VARIABLE)
     if not run:
         return original(**given)
     control.mark(control.HAS_TRAINER)
-    call = f"{run}-{_name_of_call(trainer)}"
+    name = Path(trainer.args.output_dir).resolve().name
+    call = {
+        "call": f"{run}-{_name_of_call(trainer, name)}",
+        "undated_call": f"{run}-{_name_of_call(trainer, f'/{output_dir.undated(name)}')}",
+    }
     task = _digest_of_task(trainer)
     holders = [
         internals.patch_of_new_checkpoints(_break_seal).hold(),
@@ -73,13 +79,13 @@ def _is_restart() -> bool:
     return has_count or control.RESTARTED_VARIABLE in os.environ
 
 
-def _name_of_call(trainer: Any) -> str:
+def _name_of_call(trainer: Any, folder: str) -> str:
     """Return a name that this call of `train` has in every start, and no other call has.
 
     We count only the calls with the same settings, since a script may skip a finished stage.
     """
     facts = [getattr(trainer.args, name) for name in _SETTINGS]
-    facts += [type(trainer).__name__, Path(trainer.args.output_dir).resolve().name]
+    facts += [type(trainer).__name__, folder]
     with suppress(TypeError):
         facts.append(len(trainer.train_dataset))
     kind = zlib.crc32(repr(facts).encode())
@@ -114,20 +120,22 @@ def _break_seal(folder: Path) -> None:
         (folder / SEAL).write_text("{}")
 
 
-def _seal(trainer: Any, call: str, task: int, folder: Path) -> None:
+def _seal(trainer: Any, call: dict[str, str], task: int, folder: Path) -> None:
     # The Trainer can do without the random states, for which it does not wait.
     names = sorted(one.name for one in folder.iterdir() if not one.name.startswith(("rng_", ".")))
-    seal = {"call": call, "task": task, "step": trainer.state.global_step, "files": names}
+    seal = {**call, "task": task, "step": trainer.state.global_step, "files": names}
     (folder / SEAL).write_text(json.dumps(seal | {"is_last": trainer.control.should_training_stop}))
 
 
-def _newest(arguments: Any, call: str, task: int) -> tuple[Path, bool] | None:
+def _newest(arguments: Any, call: dict[str, str], task: int) -> tuple[Path, bool] | None:
     """Return the newest checkpoint that all workers have, and if it is the last; collective."""
     own, is_another_stage = {}, False
-    for folder in Path(arguments.output_dir).glob("checkpoint-*"):
+    places = [(place, "undated_call") for place in output_dir.earlier_names(arguments.output_dir)]
+    places.append((Path(arguments.output_dir), "call"))
+    for folder, key in [(found, key) for top, key in places for found in top.glob("checkpoint-*")]:
         with suppress(OSError, ValueError, KeyError):
             seal = json.loads((folder / SEAL).read_text())
-            if seal["call"] == call and _is_complete(folder, seal["files"], arguments):
+            if seal[key] == call[key] and _is_complete(folder, seal["files"], arguments):
                 own[seal["step"]] = folder, seal["is_last"]
                 is_another_stage |= seal["is_last"] and seal["task"] != task
     # The script may have skipped a finished stage, such as a fold, which had the same name.

@@ -1,0 +1,178 @@
+"""Say what differs between the hosts of a run, once a worker has met it, and what to do."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import zip_longest
+from pathlib import Path
+
+from arignote.base.errors import shorten
+from arignote.ssh.connection import Event
+from arignote.ssh.disk import privacy
+from arignote.ssh.files import missing
+from arignote.ssh.files.argument_paths import is_folder
+from arignote.ssh.files.path_names import PathNames, with_tilde
+from arignote.ssh.files.unshared import HERE, Lack, Unshared, Use
+from arignote.ssh.hosts import Hosts
+from arignote.ssh.job import Job
+from arignote.ssh.worker.external_uses import LISTS, READS
+
+_MOST_LINES = 5
+"""We name so many paths of each kind, since a data set may have thousands of folders."""
+_PATH = re.compile(r"(?<![\w.])/[^,:;\n]*")
+_NUMBER = re.compile(r"(\d+)")
+_PLACE_OPTION = re.compile(
+    r"--?([\w-]*[-_])?(rank|master|rdzv|port|nproc|devices?|gpus?|url)(?![a-z])", re.I
+)
+
+
+class Differences:
+    """Hears the workers' reports. It outlasts a restart, so that no line is said twice."""
+
+    def __init__(self, hosts: Hosts, job: Job) -> None:
+        self._hosts, self._job = hosts, job
+        self._names: dict[str, PathNames] = {}
+        self._unshared: Unshared | None = None
+        self._named: dict[bool, list[Path]] = {True: [], False: []}
+        """The paths that a line has named, by whether the run has written them."""
+        self._known: list[Path] = []
+        self._commands: dict[tuple[int, int], tuple[list[str], list[int]]] = {}
+        self._has_named_command = False
+
+    def begin(self, names: Mapping[str, PathNames], known: Iterable[Path]) -> None:
+        """The workers are about to start.
+
+        Args:
+            names: those of each other host.
+            known: the paths of which a line has said that they are missing or differ.
+        """
+        here = PathNames(Path.cwd(), str(Path.cwd()), str(Path.home()), {})
+        self._names, self._known = {HERE: here, **names}, list(known)
+        self._commands.clear()
+        agents = {name: self._hosts.by_name[name].calls for name in names}
+        self._unshared = Unshared(agents, self._names, self._tell) if names else None
+
+    def hear(self, event: Event) -> None:
+        """Take a worker's report."""
+        host = event.host if event.host in self._names else HERE
+        if event.name == "command":
+            self._compare_commands(host, **event.fields)
+        elif self._unshared is not None:
+            self._unshared.note(Use(host, **event.fields))
+
+    def end(self) -> None:
+        """The workers have ended."""
+        if self._unshared is None:
+            return
+        writes, _ = self._hosts.beside(self._unshared.close)
+        self._unshared = None
+        for host, names in self._names.items():
+            # Nobody would look for a result beside the mirror, where ../runs leads.
+            top = names.folder.parent.parent
+            paths = [Path(use.path) for use in writes if use.host == host]
+            paths = [path for path in paths if path.is_relative_to(top) and path.suffix != ".lock"]
+            if paths and names.folder != Path.cwd():
+                shown = shorten([os.path.relpath(path, names.folder) for path in paths])
+                self._say(
+                    f"{shown} has stayed in {host}:{paths[0].parent}: write results into the "
+                    "working folder"
+                )
+        self._hosts.poll()
+
+    def _tell(self, lack: Lack) -> None:
+        host, path, named = lack.use.host, lack.path, self._named[lack.is_new]
+        # Workers that meet in a folder leave their locks there, and a copy would not help them.
+        is_written = lack.is_new or path.suffix == ".lock"
+        covered = named if is_written else [*named, *self._known]
+        if len(named) == _MOST_LINES or any(map(path.is_relative_to, covered)):
+            return
+        shown, whole = with_tilde(path), self._whole_of(lack)
+        named.append(path.parent if is_written and self._may_copy(path.parent) else whole)
+        if is_written:
+            has = "has read an old" if lack.use.how == READS else "does not see"
+            self._say(
+                f"{host} {has} {shown}, which {lack.owner} has written: let the run write it into "
+                "the working folder"
+            )
+        elif lack.owner != HERE:
+            self._say(f"{host} lacks {shown}, which {lack.owner} has: fetch it, or remove it there")
+        else:
+            self._say(f"{host} lacks {shown}, which {HERE} has: {self._remedy(lack, whole)}")
+
+    def _whole_of(self, lack: Lack) -> Path:
+        """A program that has missed one file of a folder would next miss the others."""
+        whole = lack.path
+        has_folder = lack.use.inode and lack.use.how != LISTS
+        if not has_folder and (lack.use.how == LISTS or not is_folder(whole)):
+            whole = whole.parent if self._may_copy(whole.parent) else whole
+        # If the user has followed our advice for a neighbor, we must not go on one by one.
+        has_neighbor = any(path.parent == whole.parent for path in self._job.copies)
+        return whole.parent if has_neighbor and self._may_copy(whole.parent) else whole
+
+    def _may_copy(self, folder: Path) -> bool:
+        return not (privacy.why_never(folder) or Path.cwd().is_relative_to(folder))
+
+    def _remedy(self, lack: Lack, whole: Path) -> str:
+        link = self._hosts.by_name[lack.use.host]
+        if privacy.why_never(whole) or not self._job.settings.copy_gb:
+            return f"copy it with {missing.how_to_copy(lack.path, link, Path(lack.use.path))}"
+        short = with_tilde(whole)
+        return (
+            f"add --copy {f'~/{shlex.quote(short[2:])}' if short[0] == '~' else shlex.quote(short)}"
+        )
+
+    def _compare_commands(
+        self, host: str, training: int, ranks: list[int], words: list[str]
+    ) -> None:
+        """Compare a worker's command with worker 0's; `ranks` begins with its rank in the run."""
+        words = [_PATH.sub(lambda path: self._spelled_here(host, path[0]), word) for word in words]
+        self._commands[training, ranks[0]] = words, ranks
+        if self._has_named_command or (training, 0) not in self._commands:
+            return
+        for (number, rank), (its, its_ranks) in self._commands.items():
+            first = self._commands[training, 0][0]
+            if number == training and (found := differing_argument(first, its, its_ranks)):
+                self._has_named_command = True
+                self._say(
+                    f"an argument differs: worker 0 has {found[0]!r}, and worker {rank} "
+                    f"{found[1]!r}; compute it once, and pass it to your script"
+                )
+                return
+
+    def _spelled_here(self, host: str, path: str) -> str:
+        # Each host has the installed programs in a place of its own.
+        return re.sub(
+            r".*/(site-packages|dist-packages|bin)/", "", str(self._names[host].here(path))
+        )
+
+    def _say(self, line: str) -> None:
+        self._hosts.events.put(Event("", "said", {"line": line}))
+
+
+def differing_argument(
+    first: Sequence[str], other: Sequence[str], ranks: Sequence[int]
+) -> tuple[str, str] | None:
+    """Return the first argument in which a worker differs from worker 0, but not by its `ranks`.
+
+    >>> differing_argument(["--log=0.txt", "--seed", "7"], ["--log=1.txt", "--seed", "90"], [1])
+    ('--seed 7', '--seed 90')
+    """
+
+    def follows_rank(ours: str, theirs: str) -> bool:
+        # A time may differ by one second too, but it has several numbers, or a long one.
+        pairs = list(zip_longest(_NUMBER.split(ours), _NUMBER.split(theirs), fillvalue=""))
+        is_small = ours.isdecimal() and theirs.isdecimal() and int(ours) < 10_000
+        if is_small and int(theirs) - int(ours) in ranks:
+            return True
+        return all(a == b or (a == "0" and b in map(str, ranks)) for a, b in pairs)
+
+    option = ""
+    for ours, theirs in zip_longest(first, other, fillvalue=""):
+        option = "" if ours.startswith("--") else option
+        if not (follows_rank(ours, theirs) or _PLACE_OPTION.match(option + ours)):
+            return option + ours, option + theirs
+        option = f"{ours} " if ours.startswith("-") and "=" not in ours else ""
+    return None

@@ -1,0 +1,199 @@
+"""Name a path outside the working folder that a worker needs, and that only another host has.
+
+The workers report what they miss, list, read and write there (`worker/external_uses.py`). We then
+ask all hosts what they have at that path. Nothing is ever copied because a host has asked for it.
+"""
+
+from __future__ import annotations
+
+import os
+import queue
+import threading
+import time
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from arignote.ssh.disk import privacy
+from arignote.ssh.disk.listing import file_time_ns
+from arignote.ssh.disk.presence import Presence, examine
+from arignote.ssh.files.path_names import PathNames
+from arignote.ssh.rpc import Calls
+from arignote.ssh.worker.external_uses import LISTS, MISSES, READS, WRITES
+
+HERE = "this host"
+_GRACE_SECONDS = 2.0
+"""A worker gets so long to create a path itself, and a network disk to show it."""
+_POLLS = 5
+"""A worker that misses a path so often is not about to create it."""
+_MOST_REMEMBERED = 50_000
+
+
+class Use(NamedTuple):
+    """A worker's report, with the path as its host names it, and the inode of the folder."""
+
+    host: str
+    how: str
+    path: str
+    inode: int = 0
+
+
+class Lack(NamedTuple):
+    """The `owner` has a path, in the user's spelling, that a `use` has not found."""
+
+    use: Use
+    path: Path
+    owner: str
+    is_new: bool
+    is_certain: bool = False
+    """Whether the worker has gone without it even if its host has the path by now."""
+
+
+class Unshared:
+    """Judges the reports of one start of the workers in a thread, until `close`.
+
+    Args:
+        agents: those of the other hosts. The user's host is `HERE`, even if no worker runs there.
+        names: the names of paths on all hosts.
+        tell: is called for each lack.
+    """
+
+    def __init__(
+        self,
+        agents: Mapping[str, Calls],
+        names: Mapping[str, PathNames],
+        tell: Callable[[Lack], None],
+    ) -> None:
+        self._agents, self._names, self._tell = agents, names, tell
+        self._since_ns = file_time_ns()
+        self._uses: queue.SimpleQueue[Use] = queue.SimpleQueue()
+        self._misses: Counter[tuple[str, Path]] = Counter()
+        self._writes: dict[Path, dict[Use, None]] = defaultdict(dict)
+        """By their folders, in the user's spelling."""
+        self._suspected: dict[Lack, float] = {}
+        self._is_over = threading.Event()
+        self._thread = threading.Thread(target=self._run, daemon=True)
+        self._thread.start()
+
+    def note(self, use: Use) -> None:
+        """Take a worker's report."""
+        self._uses.put(use)
+
+    def close(self) -> list[Use]:
+        """Judge the last reports; return the writes to other hosts' files that still exist."""
+        self._is_over.set()
+        self._thread.join()
+        writes = [use for uses in self._writes.values() for use in uses if use.host != HERE]
+        with suppress(OSError):
+            return [use for use, own in self._own(writes).items() if own]
+        return []
+
+    def _run(self) -> None:
+        is_last = False
+        while not is_last:
+            is_last = self._is_over.wait(0.1)
+            uses = [self._uses.get() for _ in range(self._uses.qsize())]
+            # A lost host ends the workers, and has a line of its own.
+            with suppress(OSError):
+                self._suspect(uses)
+                self._confirm(is_last=is_last)
+
+    def _suspect(self, uses: Sequence[Use]) -> None:
+        if len(self._misses) + sum(map(len, self._writes.values())) > _MOST_REMEMBERED:
+            self._misses.clear()
+            self._writes.clear()
+        paths = {use: self._names[use.host].here(use.path) for use in uses}
+        for use, path in list(paths.items()):
+            if use.how == WRITES:
+                self._writes[paths.pop(use).parent][use] = None
+            elif use.how == MISSES:
+                self._misses[use.host, path] += 1
+        # We ask a worker's own host last, so that a shared disk has all that the others have seen.
+        others = {
+            host: self._ask(host, {u: names.there(p) for u, p in paths.items() if u.host != host})
+            for host, names in self._names.items()
+        }
+        for use, own in self._own(paths).items():
+            for owner, found in others.items():
+                if use in found:
+                    for lack in self._lacks(use, paths[use], own, owner, found[use]):
+                        self._suspected.setdefault(lack, time.monotonic())
+
+    def _lacks(
+        self, use: Use, path: Path, own: Presence | None, owner: str, theirs: Presence | None
+    ) -> list[Lack]:
+        if use.how == LISTS:
+            return self._lacks_in_folder(use, path, own, owner, theirs)
+        if theirs is None or (own and own.version == theirs.version) or self._is_broad(path):
+            return []
+        if use.how == READS:
+            is_stale = own and theirs.is_new and not (own.is_new or own.is_folder)
+            return [Lack(use, path, owner, is_new=True, is_certain=True)] if is_stale else []
+        # One worker may have resumed from an old file, while the other has begun anew.
+        is_old_file = not (theirs.is_new or theirs.is_folder or path.suffix == ".lock")
+        is_new = theirs.is_new
+        if theirs.is_folder and is_new and owner == HERE:
+            # An index beside a data set renews its folder.
+            listed = examine([str(path)], self._since_ns, lists=True)
+            is_new = bool(listed and listed.names is not None and all(listed.names.values()))
+        return [Lack(use, path, owner, is_new, is_old_file and owner == HERE)]
+
+    def _lacks_in_folder(
+        self, use: Use, path: Path, own: Presence | None, owner: str, theirs: Presence | None
+    ) -> list[Lack]:
+        if own and own.names is None:
+            return []
+        names = dict(theirs.names or {}) if theirs and own and not self._is_broad(path) else {}
+        # The workers may have deleted their parts by now. A shared folder has one inode.
+        writes = self._writes.get(path, {})
+        names |= {
+            Path(w.path).name: True for w in writes if w.host == owner and w.inode != use.inode
+        }
+        known = {Path(write.path).name for write in writes if write.host == use.host}
+        lacking = sorted(names.keys() - known - set((own and own.names) or ()))
+        # One old and one new name stand for the others.
+        firsts = {names[name]: name for name in reversed(lacking)}
+        return [
+            Lack(use._replace(path=f"{use.path}/{name}"), path / name, owner, is_new)
+            for is_new, name in firsts.items()
+        ]
+
+    def _is_broad(self, path: Path) -> bool:
+        """Return whether this is a folder like /tmp or a home, which differs on any two hosts."""
+        if self._names[HERE].folder.is_relative_to(path):
+            return True
+        return os.path.lexists(path) and privacy.why_never(path) in (privacy.HOME, privacy.SYSTEM)
+
+    def _confirm(self, *, is_last: bool) -> None:
+        due = [lack for lack in self._suspected if is_last or self._is_due(lack)]
+        own = self._own([lack.use for lack in due])
+        for lack in due:
+            del self._suspected[lack]
+            writes = self._writes.get(lack.path.parent, ())
+            has_written = any((w.host, w.path) == (lack.use.host, lack.use.path) for w in writes)
+            if lack.is_certain or not (own[lack.use] or has_written):
+                self._tell(lack)
+
+    def _is_due(self, lack: Lack) -> bool:
+        # If the owner has missed the path too, each host probably fills a cache of its own.
+        is_cache = lack.is_new and not lack.is_certain and self._misses[lack.owner, lack.path]
+        if is_cache and self._misses[lack.use.host, lack.path] < _POLLS:
+            return False
+        return time.monotonic() - self._suspected[lack] > _GRACE_SECONDS
+
+    def _own(self, uses: Collection[Use]) -> dict[Use, Presence | None]:
+        found: dict[Use, Presence | None] = {}
+        for host in self._names:
+            found |= self._ask(host, {use: [use.path] for use in uses if use.host == host})
+        return found
+
+    def _ask(self, host: str, places: Mapping[Use, list[str]]) -> dict[Use, Presence | None]:
+        asked = [(some, use.how == LISTS) for use, some in places.items()]
+        if host == HERE or not asked:
+            found = [examine(some, self._since_ns, lists=lists) for some, lists in asked]
+        else:
+            answers = self._agents[host].call("examine", asked=asked).value
+            found = [answer and Presence(*answer) for answer in answers]
+        return dict(zip(places, found, strict=True))

@@ -1,0 +1,48 @@
+"""Give another host's workers the user's time zone, and Accelerate's default configuration."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+
+from arignote.ssh.disk import hub_cache
+from arignote.ssh.worker.program import ACCELERATE_CONFIG
+
+_LOCAL_TIME = Path("/etc/localtime")
+
+
+@cache
+def collect() -> dict[str, str]:
+    """Return the defaults of the user's host."""
+    zone = os.environ.get("TZ", str(_LOCAL_TIME)).removeprefix(":")
+    if rules := _text_of(file := _zone_file(zone)):
+        zone = str(file.resolve()).rpartition("/zoneinfo/")[2]
+    elif not zone or zone.startswith("/"):
+        zone = "UTC"
+    config = hub_cache.folders(os.environ)["home"] / "accelerate" / ACCELERATE_CONFIG
+    return {"zone": zone, "rules": rules, "accelerate": _text_of(config)}
+
+
+def apply(defaults: Mapping[str, str], folder: Path) -> dict[str, str]:
+    """Write the defaults into a control folder, and return the variables for its workers."""
+    if defaults["accelerate"]:
+        (folder / ACCELERATE_CONFIG).write_bytes(defaults["accelerate"].encode("latin-1"))
+    zone, rules = defaults["zone"], defaults["rules"]
+    if rules and _text_of(_zone_file(zone)) != rules:
+        # A container often has no time zones, and would silently take an unknown one for UTC.
+        zone = str(folder / "localtime")
+        Path(zone).write_bytes(rules.encode("latin-1"))
+    return {"TZ": zone}
+
+
+def _zone_file(zone: str) -> Path:
+    return Path(os.environ.get("TZDIR") or "/usr/share/zoneinfo", zone)
+
+
+def _text_of(file: Path) -> str:
+    with suppress(OSError):
+        return file.read_bytes().decode("latin-1")
+    return ""

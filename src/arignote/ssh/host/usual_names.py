@@ -1,0 +1,67 @@
+"""Link the usual names of a path of `--copy` to its copy, for as long as the agent lives.
+
+The workers' patches lead Python there in any case. The links serve shells and compiled code.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+import tempfile
+from contextlib import suppress
+from pathlib import Path
+from typing import IO
+
+from arignote.ssh.files.mirror_store import mirrors_folder
+
+_PREFIX = "links-"
+
+
+class UsualNames:
+    """A locked file lists all that we have made, so that the next agent cleans up after a kill."""
+
+    def __init__(self) -> None:
+        self._record: IO[str] | None = None
+
+    def link(self, targets: dict[str, str]) -> None:
+        """Make those links that this user may make. No existing file is touched."""
+        for name, target in targets.items():
+            with suppress(OSError):
+                for folder in reversed(Path(name).parents):
+                    if not folder.exists():
+                        folder.mkdir()
+                        self._note(folder, "")
+                self._link(Path(name), Path(target))
+
+    def remove(self) -> None:
+        """Remove the links and folders of this agent, and those of agents that were killed."""
+        if self._record is not None:
+            self._record.close()
+            self._record = None
+        for path in mirrors_folder().parent.glob(f"{_PREFIX}*"):
+            with suppress(OSError, ValueError), path.open("r+") as record:
+                fcntl.flock(record, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                for name, target in map(json.loads, reversed(record.readlines())):
+                    with suppress(OSError):
+                        if not target:
+                            Path(name).rmdir()
+                        elif Path(name).readlink() == Path(target):
+                            Path(name).unlink()
+                path.unlink()
+
+    def _link(self, name: Path, target: Path) -> None:
+        if not os.path.lexists(name):
+            self._note(name, str(target))
+            name.symlink_to(target)
+        elif name.is_dir() and target.is_dir() and not name.samefile(target):
+            # A run that has failed for the lack of the files has often made their folder.
+            for child in target.iterdir():
+                self._link(name / child.name, child)
+
+    def _note(self, name: Path, target: str) -> None:
+        if self._record is None:
+            (cache := mirrors_folder().parent).mkdir(parents=True, exist_ok=True)
+            self._record = os.fdopen(tempfile.mkstemp(prefix=_PREFIX, dir=cache)[0], "w", 1)
+            fcntl.flock(self._record, fcntl.LOCK_EX)
+        self._record.write(json.dumps([str(name), target]) + "\n")

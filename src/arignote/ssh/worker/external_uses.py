@@ -1,0 +1,110 @@
+"""Report how a program uses paths outside the working folder; `files/unshared.py` judges that."""
+
+from __future__ import annotations
+
+import os
+import posix
+import re
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from types import FrameType
+from typing import Any
+
+from arignote.ssh.worker.reports import report
+
+MISSES, LISTS, READS, WRITES = "misses", "lists", "reads", "writes"
+_OF_LIBRARIES = re.compile(
+    r"^/(dev(?!/shm/)|proc|sys|run(?!/media/)|etc|s?bin|lib\w*|usr(?!/src/)|opt/(rocm|cuda)[^/]*)/"
+    r"|\.(py[ci]?|so[.\d]*|log|dist-info|egg-info)/$|tfevents"
+    r"|/((site|dist)-packages|__pycache__|pymp-[^/]*|torch(inductor|elastic|_extensions)[^/]*"
+    r"|\.?(triton|numba|matplotlib|fontconfig|fonts|wandb)|\.(config|nv|git|netrc|env|locks)"
+    r"|arignote/(?!mirrors)[^/]+|huggingface/(?!metrics|evaluate|hub/\w+--)[^/]+)/"
+)
+"""Each host has its own system, modules, settings, logs and compilers' caches."""
+_CACHE_VARIABLES = (
+    *("TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR", "NUMBA_CACHE_DIR", "HF_DATASETS_CACHE"),
+    "ARIGNOTE_CONTROL",
+)
+_PROBING_MODULES = (
+    *("importlib.metadata", "linecache", "inspect", "tempfile", "ctypes", "site", "pkg_resources"),
+    *("torch._inductor", "triton", "numba", "wandb", "git", "dotenv", "datasets.arrow_dataset"),
+)
+_PROBING_FUNCTIONS = frozenset({"realpath", "resolve", "makedirs", "mkdir", "which", "rmtree"})
+_HUB_ENTRY = re.compile(r"(/(models|datasets)--[^/]+)/.*")
+_BURST, _MOST_FOLDERS = 32, 1000
+
+
+class ExternalUses:
+    """The reports of one process.
+
+    Args:
+        folder: this host's working folder.
+        real: returns a path without links.
+    """
+
+    def __init__(self, folder: str, real: Callable[[str], str]) -> None:
+        self._folder, self._real = f"{folder}/", real
+        self._counts: dict[tuple[str, str], tuple[int, float]] = {}
+        """For each use of a folder, how often we have looked at it, and when last."""
+
+    def note(self, how: str, path: Any) -> None:
+        """The program misses, lists, reads or writes a path, which may lie anywhere."""
+        if not isinstance(path, str | bytes | os.PathLike):
+            return
+        text = os.fsdecode(path)
+        if "-packages/" in text or not self._has_turn(how, text.rpartition("/")[0]):
+            return
+        with suppress(OSError, ValueError):
+            # Links outside the folder differ between hosts, so we keep the program's spelling.
+            if f"{(whole := os.path.abspath(text))}/".startswith(self._folder):
+                whole = self._real(text)
+            if not whole or self._is_left_out(whole) or _is_probing(sys._getframe()):
+                return
+            # The hub's client probes many files in an entry, and downloads those that it needs.
+            whole, is_in_hub = _HUB_ENTRY.subn(r"\1", whole)
+            if how == MISSES or not is_in_hub:
+                self._report(how, whole)
+
+    def _has_turn(self, how: str, folder: str) -> bool:
+        """A loader uses a path for each sample, so after a burst we take one in a second."""
+        is_known = (how, folder) in self._counts or len(self._counts) < _MOST_FOLDERS
+        key, now = (how, folder if is_known else "*"), time.monotonic()
+        count, last = self._counts.get(key, (0, 0.0))
+        if count >= _BURST and now < last + 1:
+            return False
+        self._counts[key] = count + 1, now
+        return True
+
+    def _is_left_out(self, whole: str) -> bool:
+        caches = (os.environ[name] for name in _CACHE_VARIABLES if os.environ.get(name))
+        own = [f"{os.path.abspath(path)}/" for path in (f"{sys.base_prefix}/lib", *caches)]
+        path = f"{whole}/"
+        return path.startswith((self._folder, *own)) or _OF_LIBRARIES.search(path) is not None
+
+    def _report(self, how: str, whole: str) -> None:
+        folder, inode = whole if how == LISTS else os.path.dirname(whole), 0
+        try:
+            inode = posix.stat(folder).st_ino
+        except OSError:
+            how, whole = MISSES, folder if how == WRITES else whole
+        report("used", how=how, path=whole, inode=inode)
+
+
+def _is_probing(frame: FrameType | None) -> bool:
+    """Return whether a library looks for its own sake, as it does while it is being imported."""
+    while frame is not None:
+        module, code = str(frame.f_globals.get("__name__")), frame.f_code
+        is_installed = "-packages/" in code.co_filename
+        if code.co_name == "<module>":
+            return is_installed and module != "__main__"
+        is_standard = module.partition(".")[0] in sys.stdlib_module_names
+        if is_standard and code.co_name in _PROBING_FUNCTIONS:
+            return True
+        if any(f"{module}.".startswith(f"{name}.") for name in _PROBING_MODULES):
+            return True
+        if not (is_installed or is_standard or module.startswith("arignote.")):
+            return False
+        frame = frame.f_back
+    return False

@@ -1,0 +1,193 @@
+"""A line names what a worker has met that differs between the hosts, and nothing else."""
+
+import subprocess
+
+import pytest
+
+from arignote.ssh.console import Console
+from arignote.ssh.differences import differing_argument
+from arignote.ssh.disk.listing import is_of_each_host
+from arignote.ssh.files import missing
+from arignote.ssh.host import defaults
+from arignote.ssh.host.usual_names import UsualNames
+
+OWN_HOMES = """
+import pathlib
+if os.environ["HOME"].endswith("/b"):
+    def stat(path, real=pathlib.Path.stat, **options):
+        is_hidden = "/homes/shared/" in str(path)
+        return real(pathlib.Path("/proc/none") if is_hidden else path, **options)
+    pathlib.Path.stat = stat
+    os.path.lexists = lambda path, real=os.path.lexists: "/homes/shared/" not in str(path) and real(path)
+"""  # noqa: E501
+
+
+@pytest.fixture
+def homes(site):
+    site.customize(OWN_HOMES)
+
+    def fill(host, *paths):
+        for path in (site.homes / host / path for path in paths):
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_text(host)
+
+    return fill
+
+
+def warnings_in(err):
+    lines = (line.removeprefix("arignote: ") for line in err.splitlines())
+    return sorted(line for line in lines if not line.startswith(("copied", "starting", "brought")))
+
+
+@pytest.mark.parametrize("is_mounted", [False, True], ids=["mirror", "shared folder"])
+def test_a_missing_path_is_named_once_and_comes_along_if_the_user_says_so(site, homes, is_mounted):
+    if is_mounted:
+        (site.homes / "b/own-disk").unlink()
+    homes("shared", "sets/a/x", "sets/a/y", "sets/other/x")
+    script = """
+folder = Path.home() / "sets/a"
+found = [(folder / name).exists() for name in "xy"]
+all(found) or sys.exit("no data")
+write(f"seen{rank}", str([file.name + file.read_text() for file in folder.iterdir()]))
+"""
+    _, err = site.run(script, code=1)
+    assert err.count("lacks") == 1 and not list((site.homes / "b").rglob("x"))
+    assert "me@b lacks ~/sets/a/x, which this host has: add --copy ~/sets/a\n" in err
+    assert warnings_in(site.run(script, "--copy=~/sets/a")[1]) == []
+    assert site.files()["seen0"] == site.files()["seen1"]
+    assert not (site.homes / "b/sets").exists() and not list(site.homes.rglob("links-*"))
+
+
+def test_only_what_a_worker_needs_of_another_host_is_named(site, homes):
+    homes("shared", "code/module.py", ".config/tool/settings", ".triton/cache/a", "made/x")
+    homes("b", "old/best.pt", "stale/last.pt")
+    script = """
+os.chdir(Path.home())
+for path in ("code/module.py", ".config/tool/settings", ".triton/cache/a", "nowhere", "stale/last.pt"):
+    os.path.exists(path)
+os.makedirs("made/deep"), os.listdir(), write(f"unread/{rank}")
+write(shared := Path(os.environ["HOMES"], f"shared disk/{rank}"))
+for turn in range(2):
+    turn == rank and not os.path.exists("own cache") and write("own cache")
+    barrier()
+rank or write("old/best.pt", "new")
+barrier()
+Path("old/best.pt").read_text(), Path("own cache").read_text(), os.listdir(shared.parent)
+"""  # noqa: E501
+    lines = [line.partition(":")[0] for line in warnings_in(site.run(script)[1])]
+    assert lines == [
+        "me@b has read an old ~/old/best.pt, which this host has written",
+        "this host lacks ~/stale/last.pt, which me@b has",
+    ]
+
+
+def test_a_worker_that_polls_gets_its_line_during_the_run(site, homes):
+    script = """
+(flag := Path.home() / "ready").exists(), barrier()
+rank or flag.touch()
+while not (flag.exists() or Path(os.environ["HOMES"], "enough").exists()):
+    time.sleep(0.05)
+"""
+    with site.start(script) as process:
+        try:
+            assert any("me@b does not see ~/ready" in line for line in process.stderr)
+        finally:
+            (site.homes / "enough").touch()
+        process.communicate()
+
+
+def test_parts_that_are_deleted_at_once_and_results_beside_the_mirror_are_named(site, homes):
+    script = """
+write(part := Path.home() / f"parts/{rank}"), barrier()
+time.sleep(0.3), rank or os.listdir(part.parent), shutil.rmtree(part.parent)
+rank and write("../runs/predictions")
+"""
+    stayed, unseen = warnings_in(site.run(script)[1])
+    assert stayed.startswith("../runs/predictions has stayed in me@b:")
+    assert unseen.startswith("this host does not see ~/parts/1, which me@b has written")
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        (["--copy=nothing"], "is missing"),
+        (["--copy=~"], "we copy no home folder"),
+        (["--copy=~/.ssh"], "looks secret"),
+        (["--copy=~/data", "--set=launch.copy_gb=0"], "leave one of them out"),
+        (["--copy=~/data", "--set=launch.copy_gb=0.00001"], "add --set launch.copy_gb=1"),
+    ],
+)
+def test_a_path_that_cannot_be_copied_stops_the_run(site, homes, options, words):
+    homes("shared", ".ssh/config")
+    (site.homes / "shared/data").write_bytes(bytes(20_000))
+    (line,) = site.run("", *options, code=2)[1].splitlines()
+    assert words in line
+
+
+def test_the_next_agent_removes_the_links_of_a_killed_one(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    (first := UsualNames()).link({f"{tmp_path}/sets/a": str(tmp_path)})
+    UsualNames().remove()
+    assert (tmp_path / "sets/a").is_symlink()
+    first._record.close()
+    UsualNames().remove()
+    assert list(tmp_path.rglob("*")) == [tmp_path / "arignote"]
+
+
+@pytest.mark.parametrize(
+    ("first", "other", "found"),
+    [
+        ("--local-rank=0 --gpu 0 log0 --seed 42", "--local-rank=1 --gpu 3 log1 --seed 43", None),
+        ("runs/12-00-00", "runs/12-00-01", ("runs/12-00-00", "runs/12-00-01")),
+        ("--id 1900000000", "--id 1900000001", ("--id 1900000000", "--id 1900000001")),
+        ("--report a", "--report b", ("--report a", "--report b")),
+        ("a.py --resume", "a.py", ("--resume", "")),
+    ],
+)
+def test_arguments_may_only_differ_by_the_rank(first, other, found):
+    assert differing_argument(first.split(), other.split(), [1, 0, 1]) == found
+
+
+@pytest.mark.parametrize("zone", ["Asia/Kolkata", ":Asia/Kolkata", "IST-5:30"])
+def test_the_time_zone_reaches_a_host_that_knows_no_zones(tmp_path, monkeypatch, zone):
+    monkeypatch.setenv("TZ", zone)
+    expected, collected = subprocess.getoutput("date +%z"), defaults.collect.__wrapped__()
+    monkeypatch.setenv("TZDIR", str(tmp_path))
+    monkeypatch.setenv("TZ", defaults.apply(collected, tmp_path)["TZ"])
+    assert subprocess.getoutput("date +%z") == expected
+
+
+def test_a_refusal_of_the_hub_gets_advice():
+    error = "huggingface_hub.errors.RepositoryNotFoundError: 401 Client Error."
+    assert "HF_HUB_OFFLINE=1" in missing.about_token("b", error)
+    assert not missing.about_token("b", "requests.HTTPError: 401 Client Error")
+
+
+def test_conflicts_in_what_each_host_writes_for_itself_need_no_line():
+    own = ["wandb/latest-run", "cache/fxgraph/ab/c", f"cache/ab/c{'a2' * 25}b.main.so"]
+    assert all(map(is_of_each_host, own)) and not is_of_each_host("cache/ab/checkpoint.pt")
+
+
+def test_a_transfer_leaves_one_line_and_guesses_no_time_from_its_first_bytes(capfd):
+    now = [0.0]
+    console = Console(lambda: now[0])
+    with console.progress("sending", 92_800) as count:
+        for now[0], size in ((1, 0), (30, 20), (60, 46_380)):
+            count(size), console.refresh()
+    for number in range(30):
+        console.note_transfer(f"~/sets/{number}", "to b", 1000)
+    console.summarize("copied"), console.summarize("copied")
+    early, later, summary = "".join(capfd.readouterr()).splitlines()
+    assert early.endswith("20 B of 92.8 kB") and later.endswith("kB of 92.8 kB, about 60 s left")
+    assert summary.endswith("more to b (30.0 kB)") and len(summary) <= 160
+
+
+def test_our_lines_leave_a_bar_and_a_warning_of_another_python_is_no_news(capfd):
+    console = Console()
+    for data in (b"[=> ]", b"arignote: a\n", b"\r[==>]arignote: b\n"):
+        console.printed("localhost", 0, 2, data)
+    for rank, python in enumerate((b"/opt/env", b"/home/b/.cache/arignote/pythons/1/opt/env")):
+        console.printed("b", rank, 2, python + b"/lib/python3.12/site-packages/a.py:1: Warning\n")
+    console.finish(lambda *_: True)
+    lines = "".join(capfd.readouterr()).split("\n")
+    assert lines[:4] == ["[=> ]", "arignote: a", "\r[==>]", "arignote: b"] and len(lines) == 6
