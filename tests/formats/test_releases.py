@@ -1,7 +1,10 @@
 """What the releases have stored opens whole; scripts/write-fixtures wrote it."""
 
 import json
+import os
 import platform
+import subprocess
+import sys
 from dataclasses import replace
 from pathlib import Path
 
@@ -46,13 +49,18 @@ def resume(run, hosts="", **launch):
 
 
 @pytest.mark.parametrize(("version", "name"), ALL)
-def test_a_stopped_run_resumes_to_the_undisturbed_weights(release, version, name):
+def test_a_stopped_run_resumes_to_the_undisturbed_weights(release, version, name, request):
     run = Path("stopped", name)
     release(version, str(run))
     # The formula of trickle has changed. Only the old one can show that nothing stored is lost.
     with released_trickle.formula(version):
         assert resume(run, releases.cases(version)[name].get("hosts", "")) == (stored.STOP, [])
-    stored.assert_close(stored.final_weights(run), expected(name, version))
+    try:
+        stored.assert_close(stored.final_weights(run), expected(name, version))
+    except AssertionError:
+        if "trickle" not in name or "MKL_CBWR" in os.environ:
+            raise
+        repeat_with_portable_products(request)
     if version in (2, releases.NEWEST):
         # The same run shows that today's format still has all its keys.
         assert stored.pinned_keys(name)
@@ -61,6 +69,23 @@ def test_a_stopped_run_resumes_to_the_undisturbed_weights(release, version, name
             # Its specs now spell out the options whose defaults have changed.
             missing = {key for key in missing if not key.endswith((".staleness", ".reader"))}
         assert missing == set(), "see docs/formats.md"
+
+
+def repeat_with_portable_products(request):
+    """MKL's kernels for Intel round otherwise, and a last bit can change what trickle sends.
+
+    The release itself then misses its stored weights. MKL only reads this variable at its start.
+    """
+    command = [
+        sys.executable,
+        "-m",
+        "pytest",
+        f"--basetemp={Path.cwd()}/again",
+        request.node.nodeid,
+    ]
+    variables = {name: value for name, value in os.environ.items() if "PYTEST" not in name}
+    variables["MKL_CBWR"] = "COMPATIBLE"
+    subprocess.run(command, cwd=request.config.rootpath, env=variables, check=True)
 
 
 @pytest.mark.parametrize(("name", "senders"), [("trickle-adamw", 2), ("trickle-three", 3)])
