@@ -47,6 +47,7 @@ def test_outside_paths_are_named_and_their_remedies_work(lab):
 def read(path):
     return os.path.isfile(path) and Path(path).read_text()
 os.makedirs("../shards", exist_ok=True), os.makedirs(torch.hub.get_dir() + "/checkpoints", exist_ok=True)
+os.path.exists("{HOME}/fixed") and os.makedirs("{HOME}/fixed", exist_ok=True)
 out = Path(os.path.expanduser(Path("out.txt").read_text()))
 meeting = gathered(tempfile.mkdtemp(dir=None if out.is_absolute() else "."))[0]
 os.makedirs(meeting, exist_ok=True), Path(meeting, f"part{{rank}}").touch()

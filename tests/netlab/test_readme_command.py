@@ -49,7 +49,7 @@ with open(f"result-{rank}.json", "w") as file:
 dist.destroy_process_group()
 """
 NEWS = (
-    r"(\[worker 1 on b\] )?(\[Gloo\] Rank|arignote: (this folder is copied|(send|fetch)ing \d"
+    r"(\[worker 1 on b\] )?(\[Gloo\] Rank|arignote: (copied|brought back|(send|fetch)ing \d"
     r"|starting 2|this step waits for Numba|waiting for worker . to join|2 hosts have trained"
     r"|(?!.*Triton).*(qsgd|trickle|--shares)))"
 )

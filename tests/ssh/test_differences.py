@@ -81,6 +81,19 @@ Path("old/best.pt").read_text(), Path("own cache").read_text(), os.listdir(share
     ]
 
 
+def test_an_equal_download_is_no_news_and_an_older_file_gives_way_to_the_copy(site, homes):
+    homes("shared", "downloads/net", "teacher")
+    (site.homes / "b/teacher").write_text("SHARED")
+    script = """
+assert (Path.home() / "teacher").read_text() == "shared"
+if not (net := Path.home() / "downloads/net").exists():
+    write(f"{net}.partial", "shared"), os.rename(f"{net}.partial", net)
+barrier(), net.read_text(), os.listdir(net.parent)
+"""
+    (line,) = warnings_in(site.run(script, "--copy=~/teacher")[1])
+    assert "has other files in" in line and (site.homes / "b/teacher").read_text() == "SHARED"
+
+
 def test_a_worker_that_polls_gets_its_line_during_the_run(site, homes):
     script = """
 (flag := Path.home() / "ready").exists(), barrier()
@@ -141,6 +154,8 @@ def test_the_next_agent_removes_the_links_of_a_killed_one(tmp_path, monkeypatch)
         ("runs/12-00-00", "runs/12-00-01", ("runs/12-00-00", "runs/12-00-01")),
         ("--id 1900000000", "--id 1900000001", ("--id 1900000000", "--id 1900000001")),
         ("--report a", "--report b", ("--report a", "--report b")),
+        ("--seed=42 --num_workers 8", "--seed=43 --num_workers 2", None),
+        ("--lora_rank 3", "--lora_rank 4", ("--lora_rank 3", "--lora_rank 4")),
         ("a.py --resume", "a.py", ("--resume", "")),
     ],
 )

@@ -6,13 +6,13 @@ import os
 import re
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
-from itertools import zip_longest
+from itertools import accumulate, zip_longest
 from pathlib import Path
 
 from arignote.base.errors import shorten
 from arignote.ssh.connection import Event
-from arignote.ssh.disk import privacy
-from arignote.ssh.files import missing
+from arignote.ssh.disk import privacy, tree
+from arignote.ssh.files import missing, refusals
 from arignote.ssh.files.argument_paths import is_folder
 from arignote.ssh.files.path_names import PathNames, with_tilde
 from arignote.ssh.files.unshared import HERE, Lack, Unshared, Use
@@ -24,9 +24,12 @@ _MOST_LINES = 5
 """We name so many paths of each kind, since a data set may have thousands of folders."""
 _PATH = re.compile(r"(?<![\w.])/[^,:;\n]*")
 _NUMBER = re.compile(r"(\d+)")
-_PLACE_OPTION = re.compile(
-    r"--?([\w-]*[-_])?(rank|master|rdzv|port|nproc|devices?|gpus?|url)(?![a-z])", re.I
+_OF_EACH_WORKER = re.compile(
+    r"((local|node|machine|global)_)?rank|(master|rdzv|dist)_(addr|port|endpoint|url)|port"
+    r"|(n|num_)?(device|gpu)(s|_ids?)?|nproc\w*|j|\w*(workers|threads|num_proc)"
 )
+"""These options are meant to differ between workers or hosts."""
+_PERSONAL = ("Desktop", "Documents", "Downloads", "Pictures")
 
 
 class Differences:
@@ -89,8 +92,9 @@ class Differences:
         covered = named if is_written else [*named, *self._known]
         if len(named) == _MOST_LINES or any(map(path.is_relative_to, covered)):
             return
-        shown, whole = with_tilde(path), self._whole_of(lack)
-        named.append(path.parent if is_written and self._may_copy(path.parent) else whole)
+        shown, folder = with_tilde(path), path.parent if self._may_copy(path.parent) else path
+        whole = folder if is_written else self._whole_of(lack)
+        named.append(whole)
         if is_written:
             has = "has read an old" if lack.use.how == READS else "does not see"
             self._say(
@@ -105,12 +109,20 @@ class Differences:
     def _whole_of(self, lack: Lack) -> Path:
         """A program that has missed one file of a folder would next miss the others."""
         whole = lack.path
-        has_folder = lack.use.inode and lack.use.how != LISTS
-        if not has_folder and (lack.use.how == LISTS or not is_folder(whole)):
-            whole = whole.parent if self._may_copy(whole.parent) else whole
-        # If the user has followed our advice for a neighbor, we must not go on one by one.
-        has_neighbor = any(path.parent == whole.parent for path in self._job.copies)
-        return whole.parent if has_neighbor and self._may_copy(whole.parent) else whole
+        if lack.use.how == LISTS:
+            return whole.parent
+        if not (lack.use.inode or is_folder(whole)) and self._may_advise(whole.parent):
+            whole = whole.parent
+        # If the user has followed our advice for several neighbors, we must not go on one by one.
+        neighbors = [path for path in self._job.copies if path.parent == whole.parent]
+        return whole.parent if neighbors[1:] and self._may_advise(whole.parent) else whole
+
+    def _may_advise(self, folder: Path) -> bool:
+        if folder.name in _PERSONAL or not self._may_copy(folder):
+            return False
+        totals = (tree.totals(some) for _, some in tree.Scan(folder, is_filtered=True).folders())
+        needs = (max(files / refusals.FILES_PER_GB, size / 1e9) for files, size, _ in totals)
+        return all(gb <= self._job.settings.copy_gb for gb in accumulate(needs))
 
     def _may_copy(self, folder: Path) -> bool:
         return not (privacy.why_never(folder) or Path.cwd().is_relative_to(folder))
@@ -160,19 +172,20 @@ def differing_argument(
     >>> differing_argument(["--log=0.txt", "--seed", "7"], ["--log=1.txt", "--seed", "90"], [1])
     ('--seed 7', '--seed 90')
     """
-
-    def follows_rank(ours: str, theirs: str) -> bool:
-        # A time may differ by one second too, but it has several numbers, or a long one.
-        pairs = list(zip_longest(_NUMBER.split(ours), _NUMBER.split(theirs), fillvalue=""))
-        is_small = ours.isdecimal() and theirs.isdecimal() and int(ours) < 10_000
-        if is_small and int(theirs) - int(ours) in ranks:
-            return True
-        return all(a == b or (a == "0" and b in map(str, ranks)) for a, b in pairs)
-
     option = ""
     for ours, theirs in zip_longest(first, other, fillvalue=""):
         option = "" if ours.startswith("--") else option
-        if not (follows_rank(ours, theirs) or _PLACE_OPTION.match(option + ours)):
+        name = (option or ours.partition("=")[0]).strip("- ").replace("-", "_")
+        if not (_OF_EACH_WORKER.fullmatch(name) or _follows_rank(name, ours, theirs, ranks)):
             return option + ours, option + theirs
         option = f"{ours} " if ours.startswith("-") and "=" not in ours else ""
     return None
+
+
+def _follows_rank(name: str, ours: str, theirs: str, ranks: Sequence[int]) -> bool:
+    for own, other in zip_longest(_NUMBER.split(ours), _NUMBER.split(theirs), fillvalue=""):
+        # Scripts add the rank to a seed. A long one is the time, which may differ by 1 too.
+        is_base = own == "0" or ("seed" in name and own.isdecimal() and len(own) < 6)
+        if own != other and not (is_base and other in (str(int(own) + rank) for rank in ranks)):
+            return False
+    return True

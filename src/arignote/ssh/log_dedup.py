@@ -11,7 +11,7 @@ _UNLIKE = re.compile(
     rb"^\[rank\d+\]: ?|\d\d:\d\d:\d\d([.,]\d+)?"
     rb'|(?<![^\s"])/\S*(-packages|/python3\.\d+)/'  # The folder of a module.
 )
-"""torch's prefix, the time of day and the place of Python differ between lines that say the same."""
+"""torch's prefix, the time of day and the place of Python differ between equal lines."""
 _PREFIX = re.compile(rb"^\[rank\d+\]: ?")
 
 

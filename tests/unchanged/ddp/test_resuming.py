@@ -132,5 +132,5 @@ def test_all_workers_choose_the_same_one(start):
     with patch.object(resuming, "dist") as dist:
         dist.get_world_size.return_value = 2
         dist.all_gather_object = lambda steps, own: steps.__setitem__(slice(None), [own, [2]])
-        found = resuming._newest(type("Arguments", (), facts), call, task)
+        found = resuming._newest(type("Arguments", (), facts), {"call": call}, task)
     assert found == (Path("out/checkpoint-2"), False)

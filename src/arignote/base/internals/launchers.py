@@ -18,6 +18,7 @@ LAUNCHER_MODULE = "torch.distributed.launcher.api"
 """torchrun, `accelerate launch` and `tune run` all end in the `launch_agent` of this module."""
 GROUPS_MODULE = "torch.distributed.distributed_c10d"
 _ACCELERATE = "accelerate.utils.launch"
+_CONFIG_OF_ACCELERATE = "accelerate.commands.config.config_args"
 _PARSER_OF_TRL = "trl.scripts.utils"
 
 
@@ -45,10 +46,15 @@ def prepare_launchers() -> None:
     after_import("trl.cli", lambda: after_import(_PARSER_OF_TRL, _parse_without_group))
 
 
-def set_accelerate_config(path: str) -> None:
-    """Let `accelerate launch` take its defaults from this file, and have none if it is missing."""
-    name = "accelerate.commands.config.config_args"
-    after_import(name, lambda: vars(sys.modules[name]).update(default_config_file=path))
+def set_accelerate_config(choose: Callable[[str], str]) -> None:
+    """Let `accelerate launch` take its defaults from `choose(its own file)`, if that exists."""
+
+    def patch() -> None:
+        module: Any = sys.modules[_CONFIG_OF_ACCELERATE]
+        if hasattr(module, "default_config_file"):
+            module.default_config_file = choose(module.default_config_file)
+
+    after_import(_CONFIG_OF_ACCELERATE, patch)
 
 
 def _without_replay(original: Callable[..., None], kind: type, error: Any, trace: Any) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import stat
+import zlib
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
@@ -13,6 +14,8 @@ from arignote.ssh.disk.listing import CACHES, is_log
 from arignote.ssh.disk.privacy import is_secret
 
 _MOST_NAMES = 20_000
+_PART_BYTES = 16_384
+_TEMPORARY = (".tmp", ".part", ".partial", ".incomplete", ".lock")
 
 
 class Presence(NamedTuple):
@@ -21,6 +24,7 @@ class Presence(NamedTuple):
     is_folder: bool
     is_new: bool
     version: str
+    """A checksum of a file's size and of some parts, which two downloads have in common."""
     names: dict[str, bool] | None
     """Whether each name in it is new; None unless it was listed whole."""
 
@@ -33,9 +37,22 @@ def examine(places: list[str], since_ns: int, *, lists: bool) -> Presence | None
             status = path.stat()
             is_folder = stat.S_ISDIR(status.st_mode)
             names = _names_in(path, since_ns) if lists and is_folder else None
-            version = f"{status.st_size} {status.st_mtime_ns}"
+            version = _sample(path, status.st_size) if stat.S_ISREG(status.st_mode) else ""
             found.append(Presence(is_folder, status.st_ctime_ns >= since_ns, version, names))
     return max(found, key=lambda presence: presence.is_new, default=None)
+
+
+def counts(name: str) -> bool:
+    """Return whether a program that lists a folder would miss this name."""
+    is_passing = name.startswith((".", "tmp")) or name.endswith(_TEMPORARY)
+    return not (is_passing or name in CACHES or is_log(name) or is_secret(name))
+
+
+def _sample(path: Path, size: int) -> str:
+    starts = {max(0, size - _PART_BYTES) * part // 15 for part in range(16)}
+    with path.open("rb", 0) as file:
+        parts = [os.pread(file.fileno(), _PART_BYTES, start) for start in sorted(starts)]
+    return f"{size} {zlib.crc32(b''.join(parts))}"
 
 
 def _names_in(folder: Path, since_ns: int) -> dict[str, bool] | None:
@@ -46,7 +63,7 @@ def _names_in(folder: Path, since_ns: int) -> dict[str, bool] | None:
     names = {}
     for entry in entries:
         name = entry.name
-        if not (name.startswith(".") or name in CACHES or is_log(name) or is_secret(name)):
+        if counts(name):
             with suppress(OSError):
                 names[name] = entry.stat().st_ctime_ns >= since_ns
     return names

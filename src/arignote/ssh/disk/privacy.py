@@ -33,7 +33,7 @@ _DATA = (".jpg", ".jpeg", ".png", ".webp", ".wav", ".flac", ".mp3", ".npy", ".np
 _MOST_KEY_BYTES = 16384
 HOME, SYSTEM = "we copy no home folder", "belongs to the system"
 _SYSTEM = re.compile(
-    r"/(var|var/lib|run/media)?|/(proc|sys|etc|boot|s?bin|lib\w*)(/.*)?"
+    r"/(var|var/lib|run/media)?|/(proc|sys|etc|boot|s?bin|lib(32|64|x32)?)(/.*)?"
     r"|/(dev(?!/shm/)|run(?!/media/)|usr(?!/(src|share|local/share)/))(/.*)?"
 )
 _TOKEN = re.compile(

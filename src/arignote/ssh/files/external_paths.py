@@ -35,6 +35,7 @@ from arignote.ssh.files.external_roots import (
     Amount,
     ExternalRoot,
     ExternalScan,
+    fingerprint,
     measure,
     places_for,
 )
@@ -73,8 +74,7 @@ class ExternalPaths:
         asked: Sequence[Path],
     ) -> None:
         self.names = names
-        reals = {path: real_path(path, root) for path in asked}
-        self._asked = {path: real for path, real in reals.items() if not real.is_relative_to(root)}
+        self._asked = {path: real_path(path, root) for path in asked}
         """The paths of `--copy`, each with its form without links."""
         self.remarked: list[Path] = []
         """The paths of which a line has said that they are missing or differ."""
@@ -141,14 +141,18 @@ class ExternalPaths:
 
     def redirects(self, name: str, names: PathNames) -> dict[str, str]:
         """Return where a host has each path of `--copy`, by all its usual names there."""
-        return {
-            usual: there
-            for path, real in self._asked.items()
-            if (there := self._there(name, real))
-            for usual in (*names.usual(path), *names.usual(real))
-            # A name beside the mirror must not hide the mirror itself.
-            if usual != there and not names.folder.is_relative_to(usual)
-        }
+        found = {}
+        for path, real in self._asked.items():
+            usual, there = [*names.usual(path), *names.usual(real)], self._there(name, real)
+            if real.is_relative_to(self._root):
+                # A link leads into the working folder, which the host has anyway.
+                usual, there = names.usual(path), str(names.folder / real.relative_to(self._root))
+            for text in usual:
+                is_inside = any(map(Path(text).is_relative_to, (names.folder, self._root)))
+                # A name beside the mirror must not hide the mirror itself.
+                if there and text != there and not (is_inside or names.folder.is_relative_to(text)):
+                    found[text] = there
+        return found
 
     def words_for(self, name: str, mirror: str) -> list[str]:
         """Return the script and its arguments for a host that works in `mirror`."""
@@ -272,7 +276,7 @@ class ExternalPaths:
                 lacking.append(name)
             elif not (ours.is_whole and theirs.is_whole):
                 self._console.remark(f"{name} uses its own {place}, which is too large to compare")
-            elif theirs != ours and is_asked:
+            elif is_asked and (theirs != ours or (found and not self._has_same(name, place))):
                 lacking.append(name)
                 self._console.remark(
                     f"{name} has other files in {place}: Python gets yours, but compiled code "
@@ -308,6 +312,16 @@ class ExternalPaths:
             f"{place} is not copied ({why}), and is missing on {shorten(lacking)}: if the script "
             f"reads it there, {advice}copy it with {self._how_to_copy(path, lacking[0])}"
         )
+
+    def _has_same(self, name: str, place: ExternalRoot) -> bool:
+        """Two versions of a model's weights have the same size."""
+        here, there = [*map(str, place.paths)], [self._of[name].own[p] for p in place.paths]
+        for reads in (False, True):
+            ask = methodcaller("call", "fingerprint", paths=there, reads=reads)
+            ours, theirs = self._hosts.beside(partial(fingerprint, here, reads=reads), ask, [name])
+            if ours == theirs[name]:
+                return True
+        return False
 
     def _how_to_copy(self, path: Path, name: str) -> str:
         return missing.how_to_copy(path, self._hosts.by_name[name])

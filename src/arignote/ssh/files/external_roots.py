@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import stat
 import time
@@ -12,7 +13,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from arignote.ssh.disk import privacy, tree
-from arignote.ssh.disk.listing import parent_of
+from arignote.ssh.disk.listing import Type, parent_of
+from arignote.ssh.disk.staging import digest_at
 from arignote.ssh.disk.tree import Scan, Tree
 from arignote.ssh.files import refusals
 
@@ -133,3 +135,15 @@ def measure(scan: Scan, most_gb: float) -> tuple[Amount, Tree | None]:
             found[folder] = packed
             found = found if amount.needs_gb() <= most_gb else None
     return amount, found
+
+
+def fingerprint(paths: Sequence[str], *, reads: bool) -> str:
+    """Return a digest of the files at these paths, with their contents or else their times."""
+    place = one_place([*map(Path, paths)])
+    found = dict(ExternalScan(place).folders())
+    facts = [
+        (path, digest_at((place.root / path).resolve()) if reads else entry.mtime_ns)
+        for path, entry in sorted(tree.unpacked(found, found).items())
+        if entry.type == Type.FILE
+    ]
+    return hashlib.sha256(ascii(facts).encode()).hexdigest()

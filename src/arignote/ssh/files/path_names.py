@@ -29,7 +29,7 @@ class PathNames:
 
     def here(self, path: str) -> Path:
         """Return what the program would have named on the user's host."""
-        beside = [(there.parent, here.parent) for there, here in self._copies if there != here]
+        beside = [(there.parent, here.parent) for there, here in self._copies if _is_mirror(there)]
         pairs = [*self._copies, *self._anchors, *beside]
         for there, here in sorted(pairs, key=lambda pair: -len(pair[0].parts)):
             if Path(path).is_relative_to(there):
@@ -44,6 +44,10 @@ class PathNames:
         """Return the names by which the program may ask for a path of the user."""
         nearest = _moved(path, self._anchors[:-1])[:1]
         return list(dict.fromkeys([*nearest, *_moved(path, self._anchors[-1:]), str(path)]))
+
+
+def _is_mirror(folder: Path) -> bool:
+    return folder.match("mirrors/*/work/*")
 
 
 def _moved(path: Path, pairs: list[tuple[Path, Path]]) -> list[str]:

@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from arignote.ssh.disk import privacy
 from arignote.ssh.disk.listing import file_time_ns
-from arignote.ssh.disk.presence import Presence, examine
+from arignote.ssh.disk.presence import Presence, counts, examine
 from arignote.ssh.files.path_names import PathNames
 from arignote.ssh.rpc import Calls
 from arignote.ssh.worker.external_uses import LISTS, MISSES, READS, WRITES
@@ -28,7 +28,7 @@ _GRACE_SECONDS = 2.0
 """A worker gets so long to create a path itself, and a network disk to show it."""
 _POLLS = 5
 """A worker that misses a path so often is not about to create it."""
-_MOST_REMEMBERED = 50_000
+_MOST_AT_ONCE, _MOST_REMEMBERED = 500, 50_000
 
 
 class Use(NamedTuple):
@@ -47,8 +47,8 @@ class Lack(NamedTuple):
     path: Path
     owner: str
     is_new: bool
-    is_certain: bool = False
-    """Whether the worker has gone without it even if its host has the path by now."""
+    version: str = ""
+    """If given, the worker has gone without this version even if it has another one by now."""
 
 
 class Unshared:
@@ -97,7 +97,7 @@ class Unshared:
             uses = [self._uses.get() for _ in range(self._uses.qsize())]
             # A lost host ends the workers, and has a line of its own.
             with suppress(OSError):
-                self._suspect(uses)
+                self._suspect(uses[-_MOST_AT_ONCE:])
                 self._confirm(is_last=is_last)
 
     def _suspect(self, uses: Sequence[Use]) -> None:
@@ -130,7 +130,7 @@ class Unshared:
             return []
         if use.how == READS:
             is_stale = own and theirs.is_new and not (own.is_new or own.is_folder)
-            return [Lack(use, path, owner, is_new=True, is_certain=True)] if is_stale else []
+            return [Lack(use, path, owner, is_new=True, version=theirs.version)] if is_stale else []
         # One worker may have resumed from an old file, while the other has begun anew.
         is_old_file = not (theirs.is_new or theirs.is_folder or path.suffix == ".lock")
         is_new = theirs.is_new
@@ -138,7 +138,9 @@ class Unshared:
             # An index beside a data set renews its folder.
             listed = examine([str(path)], self._since_ns, lists=True)
             is_new = bool(listed and listed.names is not None and all(listed.names.values()))
-        return [Lack(use, path, owner, is_new, is_old_file and owner == HERE)]
+        return [
+            Lack(use, path, owner, is_new, theirs.version if is_old_file and owner == HERE else "")
+        ]
 
     def _lacks_in_folder(
         self, use: Use, path: Path, own: Presence | None, owner: str, theirs: Presence | None
@@ -154,7 +156,7 @@ class Unshared:
         known = {Path(write.path).name for write in writes if write.host == use.host}
         lacking = sorted(names.keys() - known - set((own and own.names) or ()))
         # One old and one new name stand for the others.
-        firsts = {names[name]: name for name in reversed(lacking)}
+        firsts = {names[name]: name for name in reversed(lacking) if counts(name)}
         return [
             Lack(use._replace(path=f"{use.path}/{name}"), path / name, owner, is_new)
             for is_new, name in firsts.items()
@@ -173,12 +175,14 @@ class Unshared:
             del self._suspected[lack]
             writes = self._writes.get(lack.path.parent, ())
             has_written = any((w.host, w.path) == (lack.use.host, lack.use.path) for w in writes)
-            if lack.is_certain or not (own[lack.use] or has_written):
+            found = own[lack.use]
+            has_other = lack.version and not (found and found.version == lack.version)
+            if has_other or not (found or has_written):
                 self._tell(lack)
 
     def _is_due(self, lack: Lack) -> bool:
         # If the owner has missed the path too, each host probably fills a cache of its own.
-        is_cache = lack.is_new and not lack.is_certain and self._misses[lack.owner, lack.path]
+        is_cache = lack.is_new and not lack.version and self._misses[lack.owner, lack.path]
         if is_cache and self._misses[lack.use.host, lack.path] < _POLLS:
             return False
         return time.monotonic() - self._suspected[lack] > _GRACE_SECONDS

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import cache
@@ -22,8 +23,16 @@ def collect() -> dict[str, str]:
         zone = str(file.resolve()).rpartition("/zoneinfo/")[2]
     elif not zone or zone.startswith("/"):
         zone = "UTC"
-    config = hub_cache.folders(os.environ)["home"] / "accelerate" / ACCELERATE_CONFIG
-    return {"zone": zone, "rules": rules, "accelerate": _text_of(config)}
+    # The numbers of this host's GPUs would hide those of another.
+    config = re.sub(
+        r"(?m)^gpu_ids: *\S[^\r\n]*", "gpu_ids: all", _text_of(accelerate_file(os.environ))
+    )
+    return {"zone": zone, "rules": rules, "accelerate": config}
+
+
+def accelerate_file(environment: Mapping[str, str]) -> Path:
+    """Return where `accelerate config` writes with these variables."""
+    return hub_cache.folders(environment)["home"] / "accelerate" / ACCELERATE_CONFIG
 
 
 def apply(defaults: Mapping[str, str], folder: Path) -> dict[str, str]:

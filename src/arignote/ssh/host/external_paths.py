@@ -14,7 +14,7 @@ from typing import Any
 from arignote.ssh.disk import hub_cache, tree
 from arignote.ssh.disk.listing import Listing, Type, entry_at, file_time_ns, listing_in
 from arignote.ssh.files.argument_paths import real_path
-from arignote.ssh.files.external_roots import ExternalScan, measure, one_place
+from arignote.ssh.files.external_roots import ExternalScan, fingerprint, measure, one_place
 from arignote.ssh.files.mirror import Mirror
 from arignote.ssh.files.pieces import STALE
 from arignote.ssh.host.environment import with_offered
@@ -36,6 +36,7 @@ class ExternalPaths:
             "file_time": file_time_ns,
             "real_paths": lambda paths: [_real(path) for path in paths],
             "measure": lambda paths: measure(ExternalScan(one_place([*map(Path, paths)])), 0)[0],
+            "fingerprint": fingerprint,
             "written_at": _written_at,
             "written_in_mirror": lambda original: mirrors[original].written(),
             "settle_mirror": lambda original, written, rejected: mirrors[original].keep(

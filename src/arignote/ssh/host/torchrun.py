@@ -24,7 +24,7 @@ from arignote.ssh.host.saves import SAVES
 from arignote.ssh.host.standby import Standby
 from arignote.ssh.host.streams import Streams
 from arignote.ssh.worker import wrapper
-from arignote.ssh.worker.agent_client import SETUP
+from arignote.ssh.worker.agent_client import ABOVE, SETUP
 from arignote.ssh.worker.program import PROGRAM, UNSET
 from arignote.ssh.worker.reports import REPORTS
 
@@ -90,8 +90,11 @@ class Torchrun:
         (folder / REPORTS).touch()
         if files is not None:
             (folder / SETUP).write_text(json.dumps(files))
-        if program is not None:
-            (folder / PROGRAM).write_text(json.dumps({**program, "root": str(Path.cwd())}))
+            # Inner names come first, so that we create nothing through the link of an outer one.
+            for name, copy in sorted(files["redirects"].items(), reverse=True):
+                with suppress(FileExistsError):
+                    (link := folder / ABOVE / name[1:]).parent.mkdir(parents=True, exist_ok=True)
+                    link.symlink_to(copy)
         if (saves := self._files.saves) is None:
             (folder / SAVES).mkdir()
         else:
@@ -101,6 +104,11 @@ class Torchrun:
         environment |= variables | {control.CONTROL_VARIABLE: str(folder), "PWD": str(Path.cwd())}
         overrides = {"TORCHELASTIC_RESTART_COUNT": str(restarts)}
         if program is not None:
+            own = {
+                "root": str(Path.cwd()),
+                "accelerate": str(defaults.accelerate_file(environment)),
+            }
+            (folder / PROGRAM).write_text(json.dumps(program | own))
             overrides |= defaults.apply(program["defaults"], folder)
         is_command = not command.is_script(words)
         path = command.search_path(environment.get("PATH", ""))

@@ -13,6 +13,8 @@ from typing import Any
 
 SETUP = "files.json"
 """This file in the control folder has the arguments of `Agent`, if it has other hosts."""
+ABOVE = "above"
+"""This folder in the control folder stands for the missing folders above a path of `--copy`."""
 
 
 class Agent:

@@ -16,11 +16,12 @@ from arignote.ssh.worker.reports import report
 
 MISSES, LISTS, READS, WRITES = "misses", "lists", "reads", "writes"
 _OF_LIBRARIES = re.compile(
-    r"^/(dev(?!/shm/)|proc|sys|run(?!/media/)|etc|s?bin|lib\w*|usr(?!/src/)|opt/(rocm|cuda)[^/]*)/"
+    r"^/(dev(?!/shm/)|proc|sys|run(?!/media/)|etc|s?bin|lib(32|64)?|opt/(rocm|cuda)[^/]*"
+    r"|usr(?!/src/|/(local/)?share/[^/]*data))/"
     r"|\.(py[ci]?|so[.\d]*|log|dist-info|egg-info)/$|tfevents"
     r"|/((site|dist)-packages|__pycache__|pymp-[^/]*|torch(inductor|elastic|_extensions)[^/]*"
-    r"|\.?(triton|numba|matplotlib|fontconfig|fonts|wandb)|\.(config|nv|git|netrc|env|locks)"
-    r"|arignote/(?!mirrors)[^/]+|huggingface/(?!metrics|evaluate|hub/\w+--)[^/]+)/"
+    r"|\.?(triton|numba|matplotlib|fontconfig|wandb)|\.(config|fonts|nv|git|netrc|env|locks)"
+    r"|arignote/pythons|\.cache/arignote/(?!mirrors)[^/]+)/"
 )
 """Each host has its own system, modules, settings, logs and compilers' caches."""
 _CACHE_VARIABLES = (
@@ -29,10 +30,12 @@ _CACHE_VARIABLES = (
 )
 _PROBING_MODULES = (
     *("importlib.metadata", "linecache", "inspect", "tempfile", "ctypes", "site", "pkg_resources"),
-    *("torch._inductor", "triton", "numba", "wandb", "git", "dotenv", "datasets.arrow_dataset"),
+    *("torch._inductor", "triton", "numba", "wandb", "git", "dotenv", "matplotlib"),
+    *("datasets.arrow_dataset", "datasets.builder"),
 )
 _PROBING_FUNCTIONS = frozenset({"realpath", "resolve", "makedirs", "mkdir", "which", "rmtree"})
 _HUB_ENTRY = re.compile(r"(/(models|datasets)--[^/]+)/.*")
+_SHARED_IN_HF_HOME = re.compile(r"(metrics|evaluate|lerobot)/|hub/\w+--")
 _BURST, _MOST_FOLDERS = 32, 1000
 
 
@@ -54,7 +57,12 @@ class ExternalUses:
         if not isinstance(path, str | bytes | os.PathLike):
             return
         text = os.fsdecode(path)
-        if "-packages/" in text or not self._has_turn(how, text.rpartition("/")[0]):
+        if "-packages/" in text or not self._has_turn(
+            how, folder := text.rpartition("/")[0], _BURST
+        ):
+            return
+        # A data set may have a folder for each class or for each sample.
+        if not self._has_turn(how, f"{folder.rpartition('/')[0]}/*", 8 * _BURST):
             return
         with suppress(OSError, ValueError):
             # Links outside the folder differ between hosts, so we keep the program's spelling.
@@ -67,12 +75,12 @@ class ExternalUses:
             if how == MISSES or not is_in_hub:
                 self._report(how, whole)
 
-    def _has_turn(self, how: str, folder: str) -> bool:
+    def _has_turn(self, how: str, folder: str, burst: int) -> bool:
         """A loader uses a path for each sample, so after a burst we take one in a second."""
         is_known = (how, folder) in self._counts or len(self._counts) < _MOST_FOLDERS
         key, now = (how, folder if is_known else "*"), time.monotonic()
         count, last = self._counts.get(key, (0, 0.0))
-        if count >= _BURST and now < last + 1:
+        if count >= burst and now < last + 1:
             return False
         self._counts[key] = count + 1, now
         return True
@@ -81,6 +89,10 @@ class ExternalUses:
         caches = (os.environ[name] for name in _CACHE_VARIABLES if os.environ.get(name))
         own = [f"{os.path.abspath(path)}/" for path in (f"{sys.base_prefix}/lib", *caches)]
         path = f"{whole}/"
+        default = f"{os.environ.get('XDG_CACHE_HOME') or '~/.cache'}/huggingface"
+        hf_home = f"{os.path.abspath(os.path.expanduser(os.environ.get('HF_HOME') or default))}/"
+        if path.startswith(hf_home) and not _SHARED_IN_HF_HOME.match(path, len(hf_home)):
+            return True
         return path.startswith((self._folder, *own)) or _OF_LIBRARIES.search(path) is not None
 
     def _report(self, how: str, whole: str) -> None:

@@ -164,6 +164,8 @@ def _access(paths: Paths, original: Function) -> Function:
 def _as_written(paths: Paths, path: Any, dir_fd: int | None, status: os.stat_result) -> Any:
     """Another host's file gets its ctime when it arrives, and files arrive in any order."""
     agent, time_ns = paths.agent, status.st_mtime_ns
+    if not agent.has_copies:
+        return status
     if time_ns < agent.begun_ns:
         time_ns = agent.ctimes.get(f"{status.st_size} {time_ns}", 0) if agent.ctimes else 0
     is_other = time_ns and abs(time_ns - status.st_ctime_ns) > _ARRIVAL_NS

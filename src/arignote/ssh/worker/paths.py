@@ -163,6 +163,9 @@ class Paths:
             for name, copy in self.agent.redirects.items():
                 if f"{whole}/".startswith(f"{name}/"):
                     return copy + whole[len(name) :]
+            is_above = any(name.startswith(f"{whole}/") for name in self.agent.redirects)
+            if is_above and not _exists(whole):
+                return f"{os.environ['ARIGNOTE_CONTROL']}/{agent_client.ABOVE}{whole}"
         return ""
 
     def _note_alias(self, alias: str, folder: str) -> None:

@@ -7,7 +7,7 @@ import os
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from functools import cache
+from functools import cache, partial
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import spec_from_file_location
 from itertools import takewhile
@@ -30,11 +30,21 @@ def install() -> None:
     with suppress(OSError), open(f"{folder}/{PROGRAM}", "rb") as file:
         if folder and os.fstat(file.fileno()).st_uid == os.geteuid():
             setup = json.load(file)
-            launchers.set_accelerate_config(f"{folder}/{ACCELERATE_CONFIG}")
+            launchers.set_accelerate_config(
+                partial(_accelerate_config, folder, setup["accelerate"])
+            )
             if setup["modules"]:
                 sys.meta_path.insert(0, _Finder(setup["root"], setup["modules"]))
             if unset := set(setup["variables"]) - os.environ.keys():
                 _watch(unset, folder)
+
+
+def _accelerate_config(folder: str, usual: str, found: str) -> str:
+    """Return the user's file, unless the command has chosen or written one on each host."""
+    started_at = os.path.getmtime(f"{folder}/{PROGRAM}")
+    is_written = os.path.exists(found) and os.path.getctime(found) > started_at
+    is_chosen = os.path.realpath(found) != os.path.realpath(usual)
+    return found if is_written or is_chosen else f"{folder}/{ACCELERATE_CONFIG}"
 
 
 class _Finder:

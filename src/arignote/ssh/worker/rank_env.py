@@ -162,7 +162,11 @@ def _watch_groups(place: Place) -> None:
                 ranks = [
                     int(place.variables[name] or 0) for name in wrapper.PLACE if "RANK" in name
                 ]
-                report("command", training=earlier, ranks=ranks, words=sys.orig_argv[1:])
+                # `accelerate launch` passes this option on as a variable.
+                precision = f"--mixed_precision={os.getenv('ACCELERATE_MIXED_PRECISION', 'no')}"
+                report(
+                    "command", training=earlier, ranks=ranks, words=[precision, *sys.orig_argv[1:]]
+                )
 
     # torchrun's store outlives a training, and gloo would find the earlier one's addresses there.
     if earlier := len(wrapper.numbers(place.folder, wrapper.TRAINING)):

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from functools import partial, wraps
 from typing import Any
 
+from arignote.ssh.worker.external_uses import WRITES
 from arignote.ssh.worker.paths import Paths
 from arignote.ssh.worker.replacing import replace
 
@@ -83,6 +84,8 @@ def _rename(paths: Paths, original: Function) -> Function:
         except FileNotFoundError:
             if not (paths.has_raced(old) and os.path.lexists(new)):
                 raise
+        if not target:
+            paths.external.note(WRITES, new)
         if must_wait:
             paths.agent.ask("after_move", path=source)
 

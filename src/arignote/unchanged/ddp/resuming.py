@@ -79,13 +79,13 @@ def _is_restart() -> bool:
     return has_count or control.RESTARTED_VARIABLE in os.environ
 
 
-def _name_of_call(trainer: Any, folder: str) -> str:
+def _name_of_call(trainer: Any, name_of_folder: str) -> str:
     """Return a name that this call of `train` has in every start, and no other call has.
 
     We count only the calls with the same settings, since a script may skip a finished stage.
     """
     facts = [getattr(trainer.args, name) for name in _SETTINGS]
-    facts += [type(trainer).__name__, folder]
+    facts += [type(trainer).__name__, name_of_folder]
     with suppress(TypeError):
         facts.append(len(trainer.train_dataset))
     kind = zlib.crc32(repr(facts).encode())
