@@ -163,7 +163,7 @@ class Console:
         ways = {way: list(dict.fromkeys(things)) for way, things in self._transfers.items()}
         for most in range(max(map(len, ways.values()), default=0), 0, -1):
             parts = "; ".join(f"{listed(things, most)} {way}" for way, things in ways.items())
-            line = f"{verb} {parts} ({_bytes(self._transferred_bytes)})"
+            line = f"{verb} {parts} ({size_text(self._transferred_bytes)})"
             if len(line) <= TWO_ROWS or most == 1:
                 self.say(line)
                 break
@@ -187,7 +187,7 @@ class Console:
             if self._clock() - shown_at < pause:
                 return
             shown_at = self._clock()
-            text = f": {_bytes(min(done, size))} of {_bytes(size)}"
+            text = f": {size_text(min(done, size))} of {size_text(size)}"
             # The first bytes are only lists of files, and say nothing of the rate.
             if shown_at - begun_at >= _ESTIMATE_SECONDS and min(size / 100, 1e6) < done < size:
                 text += f", about {duration((shown_at - begun_at) * (size / done - 1))} left"
@@ -257,7 +257,8 @@ def duration(seconds: float) -> str:
     return f"{max(1.0, seconds):.0f} s" if seconds < 100 else f"{seconds / 60:,.0f} min"
 
 
-def _bytes(size: int) -> str:
+def size_text(size: int) -> str:
+    """Return a number of bytes for a message."""
     if size < 1e3:
         return f"{size} B"
     return f"{size / 1e6:,.1f} MB" if size >= 1e5 else f"{size / 1e3:.1f} kB"

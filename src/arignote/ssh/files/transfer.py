@@ -17,7 +17,6 @@ from arignote.base.errors import UserError
 from arignote.base.files import memory_file
 from arignote.ssh.channel import CHUNK_BYTES, Channel, Kind, write_all
 from arignote.ssh.files import rsh
-from arignote.ssh.link_trial import estimate_seconds
 
 if TYPE_CHECKING:
     from arignote.ssh.connection import AgentConnection
@@ -119,17 +118,6 @@ def upload(
             f"the files cannot be copied to {link.name} ({problem}): "
             "check the room on both disks with df, and start again"
         )
-
-
-def seconds_for(link: AgentConnection, size: int) -> float:
-    """Return how long so many bytes would take, from short trials that the agent throws away."""
-
-    def deliver(chunks: list[bytes]) -> None:
-        for chunk in chunks:
-            link.send_transfer(chunk)
-        link.call("clock")
-
-    return estimate_seconds(deliver, size)
 
 
 def _start_rsync(

@@ -21,8 +21,8 @@ from arignote.ssh.host import ports
 from arignote.ssh.host.files import Files
 from arignote.ssh.host.process_tree import adopt_orphans, end_descendants
 from arignote.ssh.host.torchrun import Torchrun
-from arignote.ssh.python import triton_module
 from arignote.ssh.host.usual_names import UsualNames
+from arignote.ssh.python import triton_module
 
 
 class Agent:

@@ -12,7 +12,7 @@ from arignote.launch import c_compiler
 from arignote.launch.software import code_hash
 from arignote.ssh import login
 from arignote.ssh.connection import AgentConnection
-from arignote.ssh.console import Console
+from arignote.ssh.console import Console, size_text
 from arignote.ssh.python.contents import Contents
 
 if TYPE_CHECKING:
@@ -107,5 +107,6 @@ class Pythons:
         # The hosts may share this one's uplink, so their trials begin together.
         forecasts = hosts.each(lambda link: deliveries[link.name].measure(), names)
         size = sum(forecast.size for forecast in forecasts.values())
-        with self._console.progress(title(forecasts), size) as count:
+        self._console.say(f"{title(forecasts)} ({size_text(size)})")
+        with self._console.progress("sending this Python", size) as count:
             hosts.each(lambda link: deliveries[link.name].send(count), names)

@@ -19,7 +19,7 @@ from typing import NamedTuple
 from arignote.base.control import PLACE_VARIABLE
 from arignote.base.internals import launchers
 from arignote.base.internals.imports import after_import
-from arignote.ssh.worker import wrapper
+from arignote.ssh.worker import agent_client, wrapper
 from arignote.ssh.worker.reports import report
 
 _STARTED = "ARIGNOTE_STARTED"
@@ -51,6 +51,8 @@ class Place(NamedTuple):
 
     def mention_options(self) -> None:
         """Say that we have overruled the command's launcher."""
+        if agent_client.find() is not None:
+            return  # With other hosts, our launcher has said who starts.
         count = self.variables["WORLD_SIZE"]
         self.say_once(
             f"the run has {count} worker{'s' * (count != '1')}, so the command's own options for "
