@@ -140,7 +140,7 @@ def alone(script, text=""):
 
 
 def together(hosts, mbit, script, slower, *, shares="", text=""):
-    """Return the samples per second, the chosen rule, and the first line with the gain."""
+    """Return the samples per second, the chosen rule, and the line with the gain."""
     variables = "OMP_NUM_THREADS=1", "ARIGNOTE_RULE=auto", f"ARIGNOTE_SHARES={shares}"
     torchrun = ["env", *variables, sys.executable, "-m", "torch.distributed.run"]
     torchrun += [f"--nnodes={hosts}", "--master-addr=h0"]
@@ -150,7 +150,7 @@ def together(hosts, mbit, script, slower, *, shares="", text=""):
     lab = sys.executable, NETLAB, str(hosts), f"{mbit:.0f}mbit", "--", "sh", "-ec"
     speed, said = output_of([*lab, f"{' '.join(starts)} {first}; wait"])
     rule = "`trickle`" if "auto hands" in said else "`qsgd`"
-    return speed, rule, re.search(r"hosts (?:train|have trained) .*", said)[0]
+    return speed, rule, re.search(r"hosts train .*", said)[0]
 
 
 def gains(line, measured):

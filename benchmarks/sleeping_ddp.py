@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import logging
 import sys
 import time
 from functools import partial
@@ -57,6 +58,7 @@ def main() -> None:
     torch.manual_seed(0)
     module = Model(options.width, options.seconds)
     model = nn.parallel.DistributedDataParallel(module, bucket_cap_mb=options.bucket_mb)
+    logging.getLogger("arignote").setLevel(logging.INFO)  # This shows the amounts of trickle.
     if options.fp16:
         model.register_comm_hook(None, fp16_compress_hook)
     optimizer = torch.optim.AdamW(model.parameters(), 1e-4, fused=True)

@@ -6,7 +6,7 @@ import re
 
 from links import plan
 
-_BITS = r"the gradients of \S+ (?:travel )?(?:in (\d+) bits|unchanged|as they are)"
+_BITS = r"qsgd:bits=(\d+)|the gradients of \S+ (?:in (\d+) bits|as they are)"
 """Stored results also have the wording of earlier versions."""
 _AMOUNT = r"trickle:(one_in=\d+,delay=\d+)"
 
@@ -28,5 +28,5 @@ def choice_in(lines: list[str]) -> str:
     text = "\n".join(lines)
     if re.search(_AMOUNT, text):
         return "`trickle`"
-    found = [bits or "32" for bits in re.findall(_BITS, text)]
+    found = [bits or earlier or "32" for bits, earlier in re.findall(_BITS, text)]
     return " to ".join(dict.fromkeys(found[:1] + found[-1:])) + " bits" if found else ""

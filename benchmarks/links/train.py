@@ -11,6 +11,7 @@ to FOLDER/RANK.json.
 from __future__ import annotations
 
 import json
+import logging
 import os
 import sys
 import time
@@ -254,6 +255,7 @@ class Training:
             # The curve does not time the start, and the workers have built the same weights.
             init_sync=run.part != plan.CURVE,
         )
+        logging.getLogger("arignote").setLevel(logging.INFO)  # This shows the amounts of trickle.
         if method == plan.FP16:
             self.wrapper.register_comm_hook(None, fp16_compress_hook)
         if method == plan.POWERSGD:

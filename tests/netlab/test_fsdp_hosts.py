@@ -93,4 +93,4 @@ def test_auto_notices_a_slow_link_by_itself(netlab):
     (netlab.folder / "train.py").write_text(BYTES.replace("assert torch.equal(own, first)", ""))
     said = under_torchrun(netlab, "20mbit", "ARIGNOTE_RULE=auto", "train.py").err
     assert "auto hands FSDP(Sequential) over to bsp/trickle" in said
-    assert "trickle takes over the exchange of FSDP" in said
+    assert "takes over" not in said

@@ -64,9 +64,10 @@ def test_the_bytes_cross_the_link_once_for_each_host(netlab, hosts, per_host, bi
 
 
 def test_a_slow_link_gets_four_bits_from_the_first_step_on(netlab):
-    ended = under_torchrun(netlab, 2, 1, "3mbit", "ARIGNOTE_RULE=qsgd", 8)
+    ended = under_torchrun(netlab, 2, 1, "3mbit", "ARIGNOTE_RULE=qsgd", 18)
     assert json.loads(ended.out)[1] < WEIGHTS * 0.6
-    assert "in 4 bits: 0.53 MB instead of 4 MB" in ended.err and "the rule auto" in ended.err
+    assert "in 4 bits: 532 kB in a step, because the link" in ended.err
+    assert "waits for the link: use ARIGNOTE_RULE=auto" in ended.err
 
 
 STEADY = SCRIPT.replace("assert everyone == [own] * len(everyone)", "")
@@ -85,12 +86,35 @@ def test_auto_hands_over_over_mpi(netlab):
     run = sys.executable, "-m", "arignote", "run", "--hosts", "h0:2,h1:1", "--rule", "auto"
     run += "--set", "launch.launcher=mpirun"
     ended = netlab("2", "3mbit", "--", *run, "train.py", "12", timeout=230)
-    assert "over to bsp/trickle after " in ended.err and "--rule bsp/trickle repeats" in ended.err
+    assert "over to bsp/trickle after " in ended.err
 
 
 def test_our_launcher_starts_it_over_mpi(netlab):
     (netlab.folder / "train.py").write_text(SCRIPT)
     run = sys.executable, "-m", "arignote", "run", "--hosts", "h0:2,h1:1", "--rule", "qsgd:bits=4"
     run += "--set", "launch.launcher=mpirun"
-    ended = netlab("2", "1gbit", "--", *run, "train.py", "6", timeout=230)
+    # On a faster link, its measurement would take more bytes than these steps.
+    ended = netlab("2", "10mbit", "--", *run, "train.py", "40", timeout=230)
     assert json.loads(ended.out)[1] < WEIGHTS * 0.6 and "in 4 bits" in ended.err
+
+
+BUSY = """
+import threading, time, torch
+def load():
+    while True:
+        for _ in range(500_000):
+            pass
+        time.sleep(0.03)
+torch.distributed.init_process_group("gloo")
+threading.Thread(target=load, daemon=True).start()
+for _ in range(20):
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(90, 90))
+    for _ in range(15):
+        time.sleep(0.05)
+        model(torch.randn(2, 90)).sum().backward()
+"""
+
+
+def test_a_busy_thread_is_no_reason_to_round_on_a_fast_link(netlab):
+    said = under_torchrun(netlab, 2, 1, "1gbit", "ARIGNOTE_RULE=qsgd", 0, BUSY).err
+    assert said.count("travel unchanged") == 20 and "the link" not in said, said

@@ -50,7 +50,7 @@ dist.destroy_process_group()
 """
 NEWS = (
     r"(\[worker 1 on b\] )?(\[Gloo\] Rank|arignote: (copied|brought back|(send|fetch)ing \d"
-    r"|starting 2|this step waits for Numba|waiting for worker . to join|2 hosts have trained"
+    r"|starting 2|this step waits for Numba|waiting for worker . to join|2 hosts train"
     r"|(?!.*Triton).*(qsgd|trickle|--shares)))"
 )
 """All that a good run may say: what travels, how the workers connect, and what `auto` finds."""

@@ -38,9 +38,12 @@ _LOST_PROCESS = re.compile(
     r"|gloo.*Connection (closed|reset)"
 )
 """What torch says if another process is gone. After a death, mpirun ends all loaders' processes."""
+_NO_MEMORY = re.compile("MemoryError|out of memory|allocate memory|ALLOC_FAILED")
 
 likely_cause = ""
 """Set once shares have changed the script's batches; every later failure ends with it."""
+memory_cause = ""
+"""Set once a rule has enlarged the shards of FSDP; a lack of memory ends with it."""
 advice = ""
 """Set once the rule auto has handed over; it tells the user how to stay with qsgd."""
 
@@ -91,13 +94,14 @@ def describe(error: BaseException, rank: int) -> Report:
         message = with_advice(message)
     if expected and likely_cause and "leave out the shares" not in message:
         message += f"; {likely_cause}"
+    cause = memory_cause if _NO_MEMORY.search(message) and memory_cause else likely_cause
     return Report(
         rank=rank,
         host=platform.node(),
         exit_code=code,
         message=message,
         expected=expected,
-        likely_cause=likely_cause if isinstance(error, Exception) else "",
+        likely_cause=cause if isinstance(error, Exception) else "",
         may_pass=isinstance(error, (LostWorkerError, LoaderError))
         or (isinstance(error, RuntimeError) and bool(_LOST_PROCESS.search(str(error)))),
     )

@@ -83,20 +83,27 @@ def _start_unless_locked(modules: Sequence[str], source: Path) -> None:
 
 
 def wait_for(module: str) -> None:
-    """Before the first use of a module's loops, say if they are not ready, and await the helper."""
+    """Before the first use of a module's loops, await the helper, and say so if that takes long."""
     loops, say = _expected.pop(module, (None, None))
     if loops is None or say is None or loops.are_cached():
         return
-    again = "only needed once" if cache_folder(loops.source) else "repeated without NUMBA_CACHE_DIR"
-    say(f"this step waits for Numba to compile the loops of {loops.rule}, which is {again}")
+    line = f"this step waits for Numba to compile the loops of {loops.rule}, which is"
+    if not cache_folder(loops.source):
+        say(f"{line} repeated without NUMBA_CACHE_DIR")
     source = _FIRST_HELPER
     if loops not in _needed and _is_helper_running(source):
         # A busy machine may starve that helper, whose priority cannot be raised again. Without a
         # second one, each worker that shares the cache would compile the same loops.
         source = loops.source
         _start_unless_locked([module, ""], source)
-    deadline = time.monotonic() + _WAIT_SECONDS
-    while _is_helper_running(source) and not loops.are_cached() and time.monotonic() < deadline:
+    begun = time.monotonic()
+    while _is_helper_running(source) and not loops.are_cached():
+        seconds = time.monotonic() - begun
+        if line and seconds > _WAIT_SECONDS / 3:
+            say(f"{line} only needed once")
+            line = ""
+        if seconds > _WAIT_SECONDS:
+            return
         time.sleep(_NAP_SECONDS)
 
 

@@ -6,12 +6,24 @@ what it means to the user. The reason or the advice follows, and a rule's option
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 
 from arignote.base.errors import quantity
 
 TWO_ROWS = 160 - len("arignote: ")
 """The most characters that a line of a good run has."""
+
+
+def _fit(line: str, *details: str, model: str = "") -> str:
+    """Append those details for which there is room, or else shorten the name of the `model`."""
+    if model and len(line) > TWO_ROWS:
+        return line.replace(model, model[: max(len(model) + TWO_ROWS - len(line) - 4, 5)] + "...)", 1)
+    for detail in details:
+        if len(line + detail) <= TWO_ROWS:
+            line += detail
+    return line
+
 
 # The start
 
@@ -51,74 +63,46 @@ def stays_plain(model: str, reason: str, rule: str) -> str:
 
 
 def gradients_travel(
-    model: str, bits: int, sizes: tuple[str, str], hosts: int, share: float, *, is_fixed: bool
+    model: str, bits: int, sent_bytes: float, obstacle: str | None, *, is_fixed: bool
 ) -> str:
-    """Return qsgd's line without its end, which `with_bits` adds.
-
-    Args:
-        sizes: what a host sends in a step, and what it would send with 32 bits.
-        share: the share of a step that waits for the gradients.
-        is_fixed: whether the user has set the bits.
-    """
-    how = f"in {bits} bits: {sizes[0]} instead of" if bits < 32 else "unchanged:"
-    why = "the link would hold up the steps, so " if bits < 32 else "the link is fast enough, so "
-    if bits == 32 and share >= 0.1:
-        why = "rounding would save no time, so "
-    return (
-        f"{'' if is_fixed else why}the gradients of {model} travel {how} {sizes[1]} from each of "
-        f"{hosts} hosts in a step, and {share:.0%} of a step waits for them"
-    )
+    """Return the line with the bits, which is also that of auto unless `obstacle` is None."""
+    how, why = f"in {bits} bits", ", because the link would hold up the steps"
+    if bits == 32:
+        how, why = "unchanged", ", because rounding would save no time"
+    amount = f"{sent_bytes / 1e6:,.1f} MB" if sent_bytes >= 999e3 else f"{sent_bytes / 1e3:.3g} kB"
+    size = f": {amount} in a step" if math.isfinite(sent_bytes) else ""
+    rule = f"qsgd:bits={bits}"
+    if obstacle is not None:
+        travel = f"; its gradients travel {how}{size}"
+        return _fit(auto_stays(model, rule, obstacle), travel, "" if obstacle else why)
+    line = f"the gradients of {model} travel {how}{size}{'' if is_fixed else why} ({rule})"
+    return _fit(line, model=model)
 
 
-def with_bits(line: str, bits: int, *, advises_auto: bool) -> str:
-    """Complete the line of `gradients_travel`."""
-    if advises_auto:
-        line += "; the rule auto hides that where it pays, but lets the workers' weights differ"
-    return f"{line} (qsgd:bits={bits})"
+def auto_stays(model: str, rule: str, obstacle: str | None) -> str:
+    """Return the line for a model that stays with qsgd."""
+    reason = f", because {obstacle}" if obstacle else ""
+    return _fit(f"auto keeps {model} with {rule}{reason}", model=model)
 
 
-def auto_stays(model: str, reason: str, option: str) -> str:
-    """Return the line for a model that stays with qsgd, which `option` would choose at once."""
-    return (
-        f"the workers go on averaging every step, because {reason}; auto keeps {model} with "
-        f"qsgd, and {option} repeats this choice"
-    )
-
-
-def hardly_waits(share: float) -> str:
-    """Return a reason for `auto_stays`; `share` of a step waits."""
-    return f"only {share:.0%} of a step waits for the link in a trial with 4 bits"
-
-
-def link_is_not_the_cause(share: float) -> str:
-    """Return another such reason."""
-    return (
-        f"{share:.0%} of a step waits, but probably for busy cores or because the steps are short, "
-        "since the link is fast"
-    )
-
-
-def slow(seconds: tuple[float, float]) -> str:
-    """Return the usual reason of a hand-over; `seconds` has a step's time before and after it."""
-    before, after = (f"{1e3 * one:,.0f} ms" for one in seconds)
-    times = f": a step should now take about {after} instead of {before}" * (before != after)
-    return f"the link is slow, so the workers stop waiting for it{times}"
-
-
-BESIDE_TRICKLE = "an earlier model goes on under trickle, so the workers stop waiting for this one"
-
-
-def auto_hands_over(model: str, steps: int, reason: str, rule: str, option: str) -> str:
-    """Return the line of a hand-over."""
-    return (
-        f"{reason}, but their weights will differ; auto hands {model} over to {rule} after "
-        f"{steps} steps, and {option} repeats this choice"
-    )
+def auto_hands_over(model: str, rule: str, steps: int, share: float | None) -> str:
+    """Return the line of a hand-over; `share` of a step has waited, if that is the reason."""
+    reason = "an earlier model goes on under it"
+    if share is not None:
+        reason = f"the link took {share:.0%} of a step"
+    line = f"auto hands {model} over to {rule} after {steps} steps, because {reason}"
+    return _fit(f"{line}; the workers' weights will differ", model=model)
 
 
 def takes_over(effects: Sequence[str], rule: str, what: str) -> str:
     """Return the first line of a rule with a session, which has these `effects` for the user."""
     return f"{'; '.join(effects or ['all workers train one model'])}; {rule} takes over {what}"
+
+
+TOO_LITTLE = (
+    " · that is so little that the loss may end far above that of bsp: accumulate gradients, "
+    "because a longer step can send more"
+)
 
 
 def trickle_sends(sender: str, size: str, reason: str, remark: str, spec: str) -> str:
@@ -129,64 +113,66 @@ def trickle_sends(sender: str, size: str, reason: str, remark: str, spec: str) -
 # What the run gains
 
 
-def gain(
-    hosts: int, factor: float, samples: tuple[int, int], cause: str, *, has_ended: bool
-) -> str:
+def gain(hosts: int, factor: float, samples: tuple[int, int], cause: Sequence[str]) -> str:
     """Return the line with the estimated gain.
 
     Args:
         samples: those of a step on all hosts, and on this one alone; 0 if they are unknown.
-        cause: what costs most, from one of the functions below; empty if the gain is good.
+        cause: what costs most with its remedy, and then details; empty if the gain is good.
     """
-    train, has = ("have trained", "had") if has_ended else ("train", "has")
-    parts = [f"{hosts} hosts {train} {_times(factor)} as fast as this one alone would (estimated)"]
-    if samples[0]:
-        parts.append(f"a step {has} {samples[0]:,} samples instead of {samples[1]:,}")
-    return "; ".join(filter(None, [*parts, cause]))
+    line = f"{hosts} hosts train {_times(factor)} as fast as this one alone (estimated)"
+    batch = f"; a step has {samples[0]:,} samples instead of {samples[1]:,}" if samples[0] else ""
+    return _fit("; ".join([line, *cause[:1]]), *cause[1:], batch)
 
 
 def _times(factor: float) -> str:
     return f"{factor:.2f} times" if factor < 0.95 else f"{factor:.1f} times"
 
 
-def is_slower(slow: str, fast: str, share: float) -> str:
-    """Return the cause for a slow host or worker, without its advice."""
-    return f"{slow} has {share:.0%} of the speed of {fast}, and holds the others up"
+def is_slower(slow: str, fast: str, share: float, advice: str) -> str:
+    """Return the cause for a slow host or worker."""
+    return f"{slow} has {share:.0%} of {fast}'s speed: {advice}"
 
 
-def shares_would_help(option: str, factor: float, fast: str, *, knows_loader: bool) -> str:
-    """Return the advice for `is_slower`; `factor` is the gain with the shares."""
-    needs = "" if knows_loader else ", and the script a DataLoader with a DistributedSampler"
-    return (
-        f"{option} would divide the batches to match, and raise the gain to as much as "
-        f"{_times(factor)}, but {fast} then needs more memory{needs}"
-    )
+def about_shares(factor: float, *, knows_loader: bool) -> list[str]:
+    """Return the details of the advice to use shares, with which the gain would be `factor`."""
+    needs = "" if knows_loader else " and a DistributedSampler"
+    return [needs, f" for up to {_times(factor)}", ", if memory allows"]
 
 
-TOO_FEW_FOR_SHARES = "with a larger batch, shares could divide it to match"
-NO_SHARES = "FSDP cannot give it a smaller batch, so use hosts of the same speed"
-_LONGER_STEPS = "use larger batches, or accumulate the gradients of several with no_sync"
+TOO_FEW_FOR_SHARES = "use a larger batch, and then shares"
+NO_SHARES = "FSDP needs hosts of the same speed"
+_LONGER_STEPS = {
+    "transformers.trainer": "raise gradient_accumulation_steps",
+    "lightning.pytorch.": "raise accumulate_grad_batches",
+    "pytorch_lightning.": "raise accumulate_grad_batches",
+    "lightning.fabric.": "accumulate with fabric.no_backward_sync",
+    "lightning_fabric.": "accumulate with fabric.no_backward_sync",
+    "accelerate.": "use gradient_accumulation_steps and accumulate()",
+}
+"""The advice for each framework. One that builds on another comes before it."""
 
 
-def link_costs(share: float, auto: str) -> str:
-    """Return the cause for a slow link; `auto` chooses that rule, if the run does not have it."""
-    return f"{share:.0%} of a step waits for the link: {f'use {auto}' if auto else _LONGER_STEPS}"
+def longer_steps(callers: Sequence[str], *, is_sharded: bool) -> str:
+    """Return how to exchange less often, if these modules call the optimizer's step."""
+    for framework, advice in _LONGER_STEPS.items():
+        if any(module.startswith(framework) for module in callers):
+            return advice
+    if is_sharded:
+        return "accumulate with set_requires_gradient_sync"
+    return "use larger batches, or accumulate with no_sync"
+
+
+def exchange_costs(share: float, advice: str, *, is_link: bool) -> str:
+    """Return the cause for a slow link, or for an exchange that is slow for other reasons."""
+    if is_link:
+        return f"{share:.0%} of a step waits for the link: {advice}"
+    return f"the exchange takes {share:.0%} of a step: {advice}"
 
 
 def script_waits(share: float) -> str:
-    """Return the cause for a script that communicates itself."""
-    return (
-        f"the script's or its framework's own collectives take {share:.0%} of a step: call them "
-        "less often, for example by logging less often"
-    )
-
-
-def steps_are_short(seconds: float, share: float) -> str:
-    """Return the cause for a rule whose own work is large beside a step."""
-    return (
-        f"a step of {1e3 * seconds:,.0f} ms is so short that the exchange takes {share:.0%} of it: "
-        f"{_LONGER_STEPS}"
-    )
+    """Return the cause for a script that communicates itself, or whose framework does."""
+    return f"the program's own collectives take {share:.0%} of a step: log or gather less often"
 
 
 # Weights that should be equal

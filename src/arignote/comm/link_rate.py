@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import math
 import os
+import sys
 import time
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from typing import Literal
@@ -27,7 +29,8 @@ _LEAST_BYTES = 1 << 17
 _MOST_BYTES = 1 << 26
 _MESSAGE_BYTES = 1 << 18
 _ENOUGH_SECONDS = 0.03
-_ROUND_TRIPS = 6
+_MOST_BYTES_IN_TRAINING = 1 << 23
+_PATIENCE_SECONDS = 0.3
 _TAG = 5
 _WHAT = "the measurement of the link between the hosts"
 
@@ -60,16 +63,40 @@ def find_link_rate(comm: Communicator, *, may_measure: bool = True) -> LinkRate:
     return replace(comm.link_rate)
 
 
-def measure_round_trip(comm: Communicator) -> float:
-    """Return the seconds of a round trip, at the best of a few tries; collective."""
-    tries = []
-    for _ in range(_ROUND_TRIPS):
-        begun = time.perf_counter()
-        # A worker that comes late may pass the first one at once.
-        comm.synchronize(_WHAT)
-        comm.synchronize(_WHAT)
-        tries.append(time.perf_counter() - begun)
-    return float(max(comm.allgather_object(min(tries), _WHAT)))
+def measure_at_best(comm: Communicator, short_seconds: float) -> tuple[float, float]:
+    """Return the bytes per second and the round trip, although the cores may be busy; collective.
+
+    Args:
+        short_seconds: a round trip below this need not be exact.
+    """
+
+    def seconds_for(size: int) -> float:
+        return _least(partial(_pass_on, comm, size), _ENOUGH_SECONDS)
+
+    # A busy thread of the script would keep Python's lock for 5 ms after each of our calls.
+    interval = sys.getswitchinterval()
+    sys.setswitchinterval(1e-5)
+    try:
+        rate = measure_rate(seconds_for, _LEAST_BYTES, _MOST_BYTES_IN_TRAINING, _ENOUGH_SECONDS)
+        return rate, _least(partial(_round_trip, comm), short_seconds)
+    finally:
+        sys.setswitchinterval(interval)
+
+
+def _least(measure: Callable[[], float], short_seconds: float) -> float:
+    """Repeat a long measurement, since the link delays every try, and busy cores only some."""
+    least, tries = measure(), 1
+    while least >= short_seconds and (tries - 1) * least < _PATIENCE_SECONDS:
+        least, tries = min(least, measure()), tries + 1
+    return least
+
+
+def _round_trip(comm: Communicator) -> float:
+    begun = time.perf_counter()
+    # A worker that comes late may pass the first one at once.
+    comm.synchronize(_WHAT)
+    comm.synchronize(_WHAT)
+    return float(max(comm.allgather_object(time.perf_counter() - begun, _WHAT)))
 
 
 def measure_mbit(comm: Communicator) -> float:

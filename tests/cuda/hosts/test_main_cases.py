@@ -9,8 +9,8 @@ pytestmark = [pytest.mark.cold, pytest.mark.timeout(1200)]
 
 NEWS = [
     "copied |brought back |sending |fetching ",
-    "starting 4 workers|waiting for the |2 hosts (have )?train",
-    "the link is slow|a worker validates and saves its own weights|worker 0 sends ",
+    "starting 4 workers|waiting for the |2 hosts train",
+    "auto hands ",
     "worker 3 on b was killed|the Trainer goes on",
 ]
 """How the lines begin that only say what the run does."""

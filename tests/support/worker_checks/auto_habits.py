@@ -36,8 +36,7 @@ FEATURES, OUTPUTS, STEPS, LATER = 24, 4, 60, 12
 def pretend_link(share):
     """From now on, qsgd finds that a step takes a second, of which `share` waits for the link."""
     from arignote.unchanged.ddp import auto
-    from arignote.unchanged.qsgd.choice import Timing
-    from arignote.unchanged.qsgd.decision import Link
+    from arignote.unchanged.qsgd.step import Link, Timing
     from arignote.unchanged.qsgd.timer import Timer
 
     agree = Timer.agree
@@ -47,7 +46,7 @@ def pretend_link(share):
         return Timing(share, 1.0)
 
     Timer.agree = agree_on_share
-    auto.measure_link = lambda _: Link(1.0, 1.0)
+    auto.measure_link = lambda: Link(1.0, 1.0)
 
 
 class Plain:
@@ -119,9 +118,9 @@ class OwnCheckpoints(FastLink):
 class BusyCores(Plain):
     def train(self):
         from arignote.unchanged.ddp import auto
-        from arignote.unchanged.qsgd.decision import Link
+        from arignote.unchanged.qsgd.step import Link
 
-        auto.measure_link = lambda _: Link(1.25e8, 0.001)
+        auto.measure_link = lambda: Link(1.25e8, 0.001)
         super().train()
 
 

@@ -11,6 +11,7 @@ from torch.utils.data import BatchSampler, DistributedSampler
 from arignote.recorder.phases import HostClock
 from arignote.unchanged.ddp import meter as meters
 from arignote.unchanged.ddp.gain import Remedies, Report, gain_of, verdict
+from arignote.unchanged.qsgd.step import Timing
 
 GOOD = Report(1.0, 0.05, 0.05, batch=32, samples=64)
 SLOW = Report(2.0, batch=24)
@@ -45,7 +46,7 @@ def test_a_script_may_give_each_worker_a_batch_size_of_its_own():
 
 def test_a_good_gain_names_no_cause():
     assert verdict([GOOD] * 2, "ab", Remedies()) == (
-        "2 hosts train 1.9 times as fast as this one alone would (estimated); a step has 64 "
+        "2 hosts train 1.9 times as fast as this one alone (estimated); a step has 64 "
         "samples instead of 32"
     )
     assert verdict([GOOD._replace(samples=0)] * 2, "ab", Remedies()).endswith("(estimated)")
@@ -54,22 +55,26 @@ def test_a_good_gain_names_no_cause():
 @pytest.mark.parametrize(
     ("reports", "hosts", "remedies", "words"),
     [
-        ([WAITING, SLOW], "ab", (), "b has 50% .* of a.* --shares 2,1 .* 1.5 times, but a .*ory$"),
-        ([SLOW, WAITING], "ab", (), "a has 50% .* of b.* --shares 1,2 .* 3.0 times, but b "),
-        ([WAITING, WAITING, SLOW], "aab", (), "of worker 0 on a.* --shares 2,2,1 "),
-        ([WAITING._replace(batch=0), SLOW], "ab", (), "2,1 .* a DataLoader with a Distrib"),
-        ([WAITING._replace(batch=2), SLOW], "ab", (), "with a larger batch"),
-        ([WAITING, SLOW], "ab", (False,), "FSDP cannot"),
+        ([WAITING, SLOW], "ab", (), "b has 50% of a's .* --shares 2,1 .* 1.5 times, if memory"),
+        ([SLOW, WAITING], "ab", (), "a has 50% of b's .* --shares 1,2 .* 3.0 times"),
+        ([WAITING, WAITING, SLOW], "aab", (), "of worker 0's.* --shares 2,2,1 "),
+        ([WAITING._replace(batch=0), SLOW], "ab", (), "2,1 and a DistributedSampler"),
+        ([WAITING._replace(batch=2), SLOW], "ab", (), "a larger batch"),
+        ([WAITING, SLOW], "ab", (False,), "FSDP needs"),
         ([Report(1, 0.4, 0.35, 0.1)] * 2, "ab", (True, "X"), "35% .* waits for the link: use X$"),
         ([Report(1, 0.4, 0.35)] * 2, "ab", (), "waits for the link: use larger batches"),
         ([Report(1, 0.1, 0.1, 0.3)] * 2, "ab", (), "own collectives take 30%"),
         ([Report(1, 0.8, 0.8), Report(1, script=0.8)], "ab", (), "own collectives take 80%"),
-        ([Report(0.01, 0.004, 0.004)] * 2, "ab", (True, "X"), "10 ms is so short .* takes 40%"),
-        ([Report(0.1, 0.04, 0.011)] * 2, "ab", (), "100 ms is so short"),
+        ([Report(1.8, 0.3)] * 2, "ab", (True, "X"), "exchange takes 17% of a step: use larger"),
+        ([Report(0.1, 0.04, 0.011)] * 2, "ab", (False,), "takes 40% .*set_requires_gradient_sync"),
+        # With so many hosts, auto would not hand over.
+        ([Report(1, 0.15, 0.15)] * 8, "abcdefgh", (True, "X"), "for the link: use larger"),
+        ([WAITING, SLOW], ["a" * 60, "b" * 60], (), "worker 1 has .* --shares 2,1"),
     ],
 )
 def test_a_poor_gain_names_what_costs_most(reports, hosts, remedies, words):
-    assert re.search(words, verdict(reports, hosts, Remedies(*remedies)))
+    line = f"arignote: {verdict(reports, hosts, Remedies(*remedies))}"
+    assert re.search(words, line) and len(line) <= 160
 
 
 class Owner:
@@ -96,7 +101,7 @@ def run(monkeypatch):
         for one in run.meters:
             one.begin(meters.Source(torch.device("cpu"), Remedies(), lambda seconds: seconds))
 
-    def steps(count, wait=0.0, busy=1.0, workers=2):
+    def steps(count, wait=0.0, busy=1.0, workers=2, timing=None):
         """Each step accumulates two batches, and has two optimizers."""
         for _ in range(count):
             for one in run.meters[:workers]:
@@ -104,6 +109,8 @@ def run(monkeypatch):
                 one.note_batch(batches)
                 with torch.no_grad():
                     one.note_batch(batches)
+                one.note_pass(timing)
+                one.note_pass(timing)
                 one.enter()
             run.now += wait
             for one in run.meters[:workers]:
@@ -119,16 +126,17 @@ def run(monkeypatch):
     return run
 
 
-def test_one_line_comes_soon_and_one_at_the_end_for_the_whole_run(run):
+def test_the_line_comes_soon_and_only_once(run):
     run.steps(5)
     run.steps(1, busy=60)  # This is an evaluation.
     run.steps(3)
     assert run.gains() == ["2.0"] and "a step has 16 samples instead of 8" in run.lines[0]
     run.steps(56)
+    run.begin()
     run.steps(64, wait=1.0, busy=0.0)
     for one in run.meters:
-        one.at_end()
-    assert run.gains() == ["2.0", "1.0"] and "have trained" in run.lines[1]
+        one.speak()
+    assert run.gains() == ["2.0"]
 
 
 @pytest.mark.parametrize("steps", [5, 40])
@@ -138,13 +146,13 @@ def test_steps_in_which_files_fill_the_link_are_left_out(run, monkeypatch, steps
         patch.setattr(meters.FileTraffic, "has_disturbed", lambda _: True)
         run.steps(steps, wait=1.0)
     run.steps(70)
-    run.meters[0].at_end()
-    assert run.gains() == ["2.0", "2.0"]
+    run.meters[0].speak()
+    assert run.gains() == ["2.0"]
 
 
 def test_a_short_run_gets_no_line(run):
     run.steps(200, busy=0.01)
-    run.meters[0].at_end()
+    run.meters[0].speak()
     assert run.lines == []
 
 
@@ -155,20 +163,33 @@ def test_nobody_waits_for_a_gpu_or_for_a_worker(run):
     run.is_gpu_behind = False
     run.steps(1, wait=0.25)
     run.steps(100, workers=1)
-    run.meters[0].at_end()
-    assert run.gains() == ["1.6", "1.6"]
+    run.meters[0].speak()
+    assert run.gains() == ["1.6"]
 
 
-def test_a_new_choice_gets_a_new_line(run):
-    run.steps(9, wait=1.0)
-    run.begin()
-    run.steps(9)
-    assert run.gains() == ["1.0", "2.0"]
+@pytest.mark.parametrize(
+    ("explained", "words"),
+    [
+        (0, "the exchange takes 50%"),
+        (0.3, "30% of a step waits for the link"),
+        (9, "50% of a step waits"),
+    ],
+)
+def test_the_link_is_blamed_only_for_what_it_explains(run, explained, words):
+    run.steps(9, wait=1.0, timing=Timing(0.5, 1.0, explained=explained))
+    assert words in run.lines[0]
 
 
-def test_a_short_last_stage_does_not_take_the_line_at_the_end_away(run):
-    run.steps(9, wait=1.0)
-    run.begin()
-    run.steps(2)
-    run.meters[0].at_end()
-    assert run.gains() == ["1.0", "1.0"] and "have trained" in run.lines[1]
+@pytest.mark.parametrize(
+    ("module", "words"),
+    [
+        ("accelerate_my_model", "no_sync"),
+        ("transformers.trainer", "raise gradient_accumulation_steps"),
+        ("accelerate.optimizer", "gradient_accumulation_steps and accumulate()"),
+        ("lightning.pytorch.core.optimizer", "accumulate_grad_batches"),
+        ("lightning.fabric.wrappers", "no_backward_sync"),
+    ],
+)
+def test_the_advice_has_the_words_of_the_framework_that_makes_the_steps(run, module, words):
+    eval("run.steps(9, wait=9.0)", {"__name__": module, "run": run})
+    assert words in run.lines[0] and len(f"arignote: {run.lines[0]}") <= 160

@@ -15,9 +15,8 @@ from torch_launch import run_launcher
 
 TESTS = Path(__file__).parents[2]
 HABITS = TESTS / "support/worker_checks/auto_habits.py"
-HANDS_OVER = r"arignote: the link is slow.* will differ; auto hands (?:DDP|FSDP)\(\w+\) over to "
-HANDS_OVER += "{0} after {1} steps, and ARIGNOTE_RULE={0} repeats this choice\n"
-KEEPS = r"arignote: the workers go .*{}.*; auto keeps DDP\(\w+\) with qsgd, and ARIGNOTE_RULE=qsgd"
+HANDS_OVER = r"arignote: auto hands (?:DDP|FSDP)\(\S+\) over to {} after {} steps, .* will differ\n"
+KEEPS = r"(?m)^arignote: auto keeps DDP\(\S+\) with qsgd.*{}"
 
 STEPS_BEFORE = {
     "Plain": 4,
@@ -35,8 +34,8 @@ STEPS_BEFORE = {
 }
 """The habits that are handed over, with the steps that their wrapper has made by then."""
 REASONS = {
-    "FastLink": "only 5% of a step waits",
-    "BusyCores": "90% of a step waits, but probably for busy cores",
+    "FastLink": "=32; its gradients travel unchanged",
+    "BusyCores": "=32; its gradients travel unchanged",
     "Join": r"uses join\(\)",
     "Subclass": "does not know the optimizer SGD",
     "Lookahead": "does not know the optimizer Slow",
@@ -96,14 +95,25 @@ def check_handed_over(ended, rule="trickle", steps=4):
         assert one.has_learned and len(re.findall(line, one.said)) == 1, f"{name}: {one}"
         # Only qsgd would have left the workers identical.
         assert one.results[0] != one.results[-1] and "auto keeps" not in one.said, f"{name}: {one}"
-        assert "weights of DDP" not in one.said, f"{name}: {one}"
+        check_one_choice(one.said)
+
+
+def check_one_choice(said):
+    """The gain and the other lines here depend on the machine's load, or on the way to connect."""
+    others = "hosts train|waits for Numba|own collectives make|Lightning uses|master port"
+    lines = [line for line in re.findall("arignote: .*", said) if not re.search(others, line)]
+    assert len(lines) == 1 and len(lines[0]) <= 160 and said.count("hosts train") <= 1, said
 
 
 def check_kept(ended):
     for name, one in ended.items():
-        assert one.has_learned and re.match(KEEPS.format(REASONS[name]), one.said), f"{name}: {one}"
+        assert one.has_learned and re.search(KEEPS.format(REASONS[name]), one.said), (
+            f"{name}: {one}"
+        )
         assert "trickle" not in one.said, f"{name}: {one}"
         assert ("weights of DDP" in one.said) == (name == "LocalSteps"), f"{name}: {one}"
+        if name not in ("LocalSteps", "TwoWrappers", "SecondWrapperWaits"):
+            check_one_choice(one.said)
 
 
 def test_it_hands_over_only_a_plain_script_on_a_slow_link(cli):
@@ -133,7 +143,7 @@ def test_a_new_wrapper_is_judged_anew(cli):
     for name, one in run_jobs(cli, "ab", stay + follow).items():
         choices = ["hands", "keeps" if name in stay else "hands"]
         assert one.has_learned, f"{name}: {one}"
-        assert re.findall("; auto (hands|keeps) ", one.said) == choices, f"{name}: {one}"
+        assert re.findall(": auto (hands|keeps) ", one.said) == choices, f"{name}: {one}"
         assert (one.results[0] == one.results[1]) == (name in stay), f"{name}: {one}"
         assert ("an earlier model goes on" in one.said) == (name == "FirstModelTrainsOn"), one
         assert "weights of DDP" not in one.said, f"{name}: {one}"
@@ -148,7 +158,7 @@ def test_a_worker_that_misses_the_step_of_the_hand_over_ends_as_under_ddp(cli):
         assert (one.results[0] == one.results[2]) == (name == "StepsLate"), f"{name}: {one}"
     assert not ended.pop("SkipsItsLastStep").said
     for one in ended.values():
-        assert re.match(KEEPS.format("do not all make the same optimizer steps"), one.said), one
+        assert re.search(KEEPS.format("do not all make the same optimizer steps"), one.said), one
 
 
 @pytest.mark.slow

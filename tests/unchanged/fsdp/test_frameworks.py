@@ -21,9 +21,10 @@ def test_bsp_gives_the_weights_of_plain_fsdp_and_trickle_runs(cli, hosts):
     def run(rule):
         variables = {"ARIGNOTE_RULE": rule, "LOCAL_WORLD_SIZE": str(len(hosts))}
         said = run_on_hosts(cli, hosts, PROGRAM, f"with-{rule}", *names, **variables)[0].stderr
-        assert said.count(f"{rule} takes over the exchange of FSDP") == (
-            3 + len(names) if rule else 0
+        assert said.count("takes over the exchange of FSDP") == (
+            3 + len(names) if rule == "bsp" else 0
         )
+        assert (" · trickle:" in said) == (rule == "trickle")
         assert "only some workers" not in said
         assert "hosts has all shards" not in said
         return torch.load(cli.folder / f"with-{rule}/weights.pt")
@@ -55,5 +56,5 @@ def test_auto_hands_over_and_the_script_saves_and_resumes(cli, name):
     variables = {"ARIGNOTE_RULE": "auto", "LOCAL_WORLD_SIZE": "2"}
     said = run_on_hosts(cli, "ab", PROGRAM, "out", name, **variables)[0].stderr
     assert said.count("auto hands FSDP") == 1, said
-    assert "trickle takes over the exchange of FSDP" in said
+    assert "takes over" not in said and "must fit" not in said
     assert "only some workers" not in said

@@ -1,10 +1,16 @@
 """The bits follow the wait, on simulated links."""
 
+import random
 from itertools import groupby
 
 import pytest
 
-from arignote.unchanged.qsgd.choice import Choice, Timing
+from arignote.base import wording
+from arignote.unchanged.qsgd.choice import Choice
+from arignote.unchanged.qsgd.report import Report
+from arignote.unchanged.qsgd.step import Link, Timing
+
+GIGABIT = Link(1.25e8, 0.0005)
 
 
 def bits_of_passes(choice, passes, steps_on_link, fixed_cost=0.0):
@@ -14,7 +20,7 @@ def bits_of_passes(choice, passes, steps_on_link, fixed_cost=0.0):
         transfer = steps_on_link * choice.bits / 32
         wait = fixed_cost + max(transfer / 12, transfer - 0.6)
         found += [choice.bits] * choice.passes
-        choice.observe(Timing(wait, 1 + wait))
+        choice.observe(Timing(wait, 1 + wait, sent_bytes=transfer * GIGABIT.bytes_per_second))
     return found
 
 
@@ -22,17 +28,17 @@ def bits_of_passes(choice, passes, steps_on_link, fixed_cost=0.0):
     ("steps_on_link", "bits"), [(0.01, 32), (0.1, 32), (0.7, 8), (4, 4), (99, 4)]
 )
 def test_it_settles_on_the_most_bits_that_hardly_wait_and_rarely_leaves_them(steps_on_link, bits):
-    found = bits_of_passes(Choice(), 2000, steps_on_link)
+    found = bits_of_passes(Choice(measure=lambda: GIGABIT), 2000, steps_on_link)
     assert set(found[12:500]) == {bits} and found.count(bits) > 0.98 * len(found)
     assert len(list(groupby(found))) <= 16
 
 
 def test_a_slow_link_never_carries_more_than_four_bits():
-    assert set(bits_of_passes(Choice(), 2000, 30)) == {4}
+    assert set(bits_of_passes(Choice(measure=lambda: GIGABIT), 2000, 30)) == {4}
 
 
 def test_a_wait_that_fewer_bits_do_not_shorten_is_no_reason_for_them():
-    assert bits_of_passes(Choice(), 100, 0.01, fixed_cost=0.3)[-1] == 32
+    assert bits_of_passes(Choice(measure=lambda: GIGABIT), 100, 0.01, fixed_cost=0.3)[-1] == 32
 
 
 def test_coding_that_takes_longer_than_the_step_is_given_up():
@@ -59,4 +65,48 @@ def test_it_follows_a_link_that_changes():
 def test_fixed_bits_are_timed_only_once():
     choice = Choice(8)
     choice.observe(Timing(9, 10))
-    assert (choice.bits, choice.settled.share, choice.passes) == (8, 0.9, float("inf"))
+    assert (choice.bits, choice.settled.wait, choice.passes) == (8, 9, float("inf"))
+
+
+@pytest.mark.parametrize("longest", [0.03, 3])
+def test_no_noise_rounds_what_the_link_carries_at_once(longest):
+    chance = random.Random(0)
+    for _ in range(200):
+        choice, found = Choice(measure=lambda: GIGABIT), []
+        for _ in range(40):
+            wait = longest * chance.random()
+            choice.observe(Timing(wait, 0.05 + wait, sent_bytes=33e3 * choice.bits / 32))
+            found.append(choice.bits)
+        assert set(found[1:]) == {32}
+
+
+def test_a_longer_wait_has_the_link_measured_again_and_gets_a_line_if_it_rounds(capsys):
+    links = [GIGABIT, Link(1e5, 0.0005)]
+    choice = Choice(measure=iter(links).__next__)
+    report = Report("DDP(Net)", choice, 2, prints=True)
+    for link, words in zip(links, ("unchanged: 32 kB", "in 4 bits: 4 kB"), strict=True):
+        for _ in range(50):
+            wait = 1e3 * choice.bits / link.bytes_per_second
+            choice.observe(Timing(wait, 0.05 + wait, sent_bytes=1e3 * choice.bits))
+            report.end_pass()
+        report.at_end()
+        (line,) = capsys.readouterr().err.splitlines()
+        assert words in line
+
+
+def test_auto_says_its_choice_although_the_training_ends_within_the_survey(capsys):
+    report = Report("DDP(Net)", Choice(), 2, prints=True)
+    report.obstacle = "it must"
+    report.end_pass()
+    report.at_end()
+    assert capsys.readouterr().err == "arignote: auto keeps DDP(Net) with qsgd, because it must\n"
+
+
+@pytest.mark.parametrize("model", ["DDP(Net)", "FSDP(XLMRobertaForSequenceClassification)"])
+def test_the_choice_fills_at_most_two_rows(model):
+    lines = [wording.auto_hands_over(model, "bsp/trickle", 256, share) for share in (None, 1)]
+    for obstacle in (None, "", "x" * 100):
+        for bits in (4, 32):
+            lines.append(wording.gradients_travel(model, bits, 3e10, obstacle, is_fixed=False))
+            assert f"qsgd:bits={bits}" in lines[-1] and (obstacle or "") in lines[-1]
+    assert max(len(f"arignote: {line}") for line in lines) <= 160

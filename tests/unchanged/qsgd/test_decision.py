@@ -1,12 +1,16 @@
 """When auto finds that trickle pays, on a clock of the test's own."""
 
+import sys
+from itertools import cycle
+
 import pytest
 import torch
 
+from arignote.comm import link_rate
 from arignote.recorder.phases import HostClock
 from arignote.unchanged.qsgd import timer as timers
-from arignote.unchanged.qsgd.choice import Timing
-from arignote.unchanged.qsgd.decision import FIRST_LOOK, Link, trickle_pays
+from arignote.unchanged.qsgd.decision import FIRST_LOOK, trickle_pays
+from arignote.unchanged.qsgd.step import Link, Timing
 
 
 @pytest.fixture
@@ -68,7 +72,7 @@ def test_more_hosts_need_a_longer_wait(hosts, link, pays):
 )
 def test_only_a_wait_that_the_link_explains_counts(mbit, round_trip, message_bytes, step, pays):
     explained = Link(mbit / 8e-6, round_trip).explains(message_bytes)
-    assert trickle_pays(Timing(step / 2, step), 2, explained=explained) is pays
+    assert trickle_pays(Timing(step / 2, step, explained=explained), 2) is pays
 
 
 def test_coding_on_a_cpu_is_no_wait_for_the_link(timing_of):
@@ -91,3 +95,12 @@ def test_a_connection_that_starts_slowly_is_no_slow_link(timing_of):
 @pytest.mark.parametrize(("link", "pays"), [(0.0, None), (0.3, None), (0.7, True), (13, True)])
 def test_only_a_far_longer_wait_decides_at_the_first_look(link, pays):
     assert trickle_pays(Timing(link, 1 + link), 2, FIRST_LOOK) is pays
+
+
+@pytest.mark.parametrize(("rate", "round_trip"), [(1.25e8, 0.001), (2e6, 0.05)])
+def test_busy_cores_do_not_change_the_measured_link(monkeypatch, rate, round_trip):
+    delays, interval = cycle([0.5, 0.04, 0.04, 0.0]), sys.getswitchinterval()
+    monkeypatch.setattr(link_rate, "_pass_on", lambda _, size: size / rate + next(delays))
+    monkeypatch.setattr(link_rate, "_round_trip", lambda _: round_trip + next(delays))
+    assert link_rate.measure_at_best(None, 0.004) == pytest.approx((rate, round_trip))
+    assert sys.getswitchinterval() == interval

@@ -123,15 +123,15 @@ def test_fixed_bits_repeat_and_get_one_line(cli, script):
     # The gloo of torch 2.8 prints lines of its own first.
     assert len({float(one.stdout.splitlines()[-1]) for ended in runs for one in ended}) == 1
     first, second = runs[0]
-    sizes = "0.021 MB instead of 0.08 MB from each of 2 hosts in a step, and \\d+% of a step waits"
-    assert re.fullmatch(f"arignote: .*DDP.Linear. travel in 8 bits: {sizes}.*\n", first.stderr)
+    line = "the gradients of DDP(Linear) travel in 8 bits: 20.7 kB in a step (qsgd:bits=8)"
+    assert first.stderr == f"arignote: {line}\n"
     assert second.stderr == ""
 
 
 @pytest.mark.slow
 def test_a_slow_worker_is_no_reason_for_fewer_bits(cli, script):
     first, _ = run(cli, "ab", script, "slow worker")
-    assert "travel unchanged" in first.stderr and "the rule auto" not in first.stderr
+    assert "travel unchanged" in first.stderr and "the link" not in first.stderr
 
 
 @pytest.mark.parametrize(

@@ -82,7 +82,7 @@ from arignote.rules.consensus import restored
 from arignote.rules.periodic import Lockstep
 from arignote.rules.slots import Slots
 from arignote.rules.trickle import loads, skips, step, stored_messages
-from arignote.rules.trickle.amount import Amount
+from arignote.rules.trickle.amount import Amount, Link
 from arignote.rules.trickle.code import MOST_HEIGHT
 from arignote.rules.trickle.shared_link import SharedLink
 from arignote.rules.trickle.state import State
@@ -175,6 +175,11 @@ class Trickle(Lockstep):
                 f"with trickle, each of the {comm.size} workers on {comm.host_count} hosts sends "
                 "its own messages over the link: use bsp/trickle, which sends one for each host"
             )
+
+    @property
+    def link_load(self) -> tuple[Link, int] | None:
+        """The link, if this worker knows it, and the bytes of a message."""
+        return self._state.choice.load
 
     def exchanged(self, replica: Replica) -> tuple[torch.Tensor, ...]:
         return ()

@@ -21,10 +21,6 @@ _MOST_REPEATS = 10
 _PRINTED_CHANGES = 10
 """After so many lines, a change is printed only if the run has doubled its steps since the last."""
 _FEWER_LINES = " · from now on, few changes are printed"
-_TOO_LITTLE = (
-    " · that is so little that the loss may end far above that of bsp: accumulate gradients, "
-    "because a longer step can send more"
-)
 
 
 class Choice:
@@ -52,6 +48,8 @@ class Choice:
         self.amount: Amount | None = None
         self.announcement: dict[str, Any] = {}
         """What is to be said about the amount, as `Exchange.announcement`."""
+        self.load: tuple[amount.Link, int] | None = None
+        """The link, if it was measured, and the bytes of a message."""
         self._repeats = 0
         self.trial_steps = 0
         self._fastest_seconds = math.inf
@@ -91,6 +89,7 @@ class Choice:
 
     def _follow_from(self, chosen: Amount, link: amount.Link, baseline: Baseline) -> None:
         self._follower = Follower(chosen, self._given, self._bytes_for, link, baseline)
+        self.load = link, self._bytes_for(chosen.one_in)
 
     @property
     def follows_link(self) -> bool:
@@ -151,6 +150,7 @@ class Choice:
             return None
         link, step_seconds = found
         chosen = self._follower.amount
+        self.load = link, self._bytes_for(chosen.one_in)
         remark = self._warning_for(chosen)
         is_enough = self._printed_changes >= _PRINTED_CHANGES
         if is_enough and step < 2 * self._last_printed_step and not remark:
@@ -177,7 +177,7 @@ class Choice:
         if self._has_warned or self._given.one_in or chosen.one_in <= amount.SPARSEST:
             return ""
         self._has_warned = True
-        return _TOO_LITTLE
+        return wording.TOO_LITTLE
 
     def _use(self, chosen: Amount, reason: str, remark: str = "") -> Amount:
         self.amount = chosen

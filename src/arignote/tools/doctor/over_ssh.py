@@ -142,7 +142,7 @@ def try_training(job: Job, *, timeout_seconds: float) -> tuple[Trial, dict[str, 
     if way := _way(outcome):
         trial.notes.append(f"the workers connect {way}")
     # If auto has not handed over, its own line says why.
-    trial.notes += re.findall(r"^arignote: (.*; auto keeps .*)", outcome.err, re.MULTILINE)
+    trial.notes += re.findall(r"^arignote: (auto keeps .*)", outcome.err, re.MULTILINE)
     trial.problems += results.get("problems", [])
     for name, row in trial.runs.items():
         if "difference" in row and not self_test.is_run_right(row):

@@ -32,8 +32,7 @@ from torch import Tensor
 from arignote.base import control, failure, internals, wording
 from arignote.base.internals.ddp import Collective
 from arignote.base.log import logger
-from arignote.comm.base import Communicator
-from arignote.comm.link_rate import measure_mbit, measure_round_trip
+from arignote.comm.link_rate import measure_at_best
 from arignote.comm.notes import Notes, Topic
 from arignote.comm.waiting import say
 from arignote.session.process import process
@@ -42,9 +41,9 @@ from arignote.unchanged.ddp.plain import Watch, is_known
 from arignote.unchanged.ddp.refusals import rule_option
 from arignote.unchanged.ddp.step_hooks import open_trials
 from arignote.unchanged.qsgd import decision
-from arignote.unchanged.qsgd.choice import TRIAL_PASSES, Timing
-from arignote.unchanged.qsgd.code import BLOCK
-from arignote.unchanged.qsgd.fastest import code_for
+from arignote.unchanged.qsgd.choice import TRIAL_PASSES, Choice
+from arignote.unchanged.qsgd.report import Report
+from arignote.unchanged.qsgd.step import LEAST_SECONDS, Link, Timing
 from arignote.unchanged.qsgd.timer import Timer
 
 _MOST_PASSES = 256
@@ -86,19 +85,20 @@ class _Vote(NamedTuple):
     obstacle_in_steps: str
     has_seen_enough: bool
     is_beside_trickle: bool
-    timing: Sequence[float]
 
 
 _numbers = itertools.count()
 
 
-def trial_for(name: str, parameters: Sequence[Tensor], model: Model) -> Trial | None:
+def trial_for(
+    parameters: Sequence[Tensor], model: Model, choice: Choice, report: Report
+) -> Trial | None:
     """Return a trial for a model that all workers train, if the rule is auto."""
     if not control.is_auto(control.running_rule()):
         return None
     _watch_steps()
     collectives.observer = _on_collective
-    trial = Trial(name, parameters, model)
+    trial = Trial(parameters, model, choice, report)
     open_trials.add(trial)
     return trial
 
@@ -114,9 +114,10 @@ def end_trials_of(parameters: Iterable[Tensor]) -> None:
             trial.close()
 
 
-def say_stay(name: str, reason: str) -> None:
-    """Print that a model stays with qsgd."""
-    say(wording.auto_stays(name, reason, rule_option(control.QSGD)))
+def stay(report: Report, obstacle: str) -> None:
+    """Let the line with a model's bits say that it stays with qsgd."""
+    report.obstacle = obstacle
+    process().last_words.append(report.at_end)
 
 
 @internals.not_compiled
@@ -127,9 +128,12 @@ class Trial:
         parameters: the model's trained parameters, as the optimizers hold them.
     """
 
-    def __init__(self, name: str, parameters: Sequence[Tensor], model: Model) -> None:
+    def __init__(
+        self, parameters: Sequence[Tensor], model: Model, choice: Choice, report: Report
+    ) -> None:
         self.number = next(_numbers)
-        self._name = name
+        self._choice = choice
+        self._report = report
         self._model = model
         self._parameters = parameters
         self.watch = Watch(parameters)
@@ -140,7 +144,6 @@ class Trial:
         self._roll: Notes | None = None
         self._absence = ""
         """The obstacle that a failed roll call leaves for the next pass."""
-        self._link: decision.Link | None = None
         self._earlier_steps = _steps_of_sessions()
         self._is_beside_trickle = False
         """Whether an earlier model has made steps under `trickle` during this trial."""
@@ -158,7 +161,7 @@ class Trial:
             self._follow(self._vote())
         elif timer.passes in (decision.FIRST_LOOK, TRIAL_PASSES):
             if timing := timer.agree(keeps_passes=True):
-                self._timing = timing
+                self._timing = self._choice.explain(timing)
                 self._judge_timing(self._vote(), timer.passes)
             else:
                 # Files have filled the link. Such passes must not use up the trial.
@@ -180,7 +183,7 @@ class Trial:
         if not obstacle and max(rates) - min(rates) > _RATE_TOLERANCE * max(rates):
             obstacle = "the workers' learning rates differ"
         if obstacle:
-            self._stay_despite_wait(obstacle)
+            self._stay(obstacle)
         else:
             self._hand_over()
 
@@ -213,25 +216,15 @@ class Trial:
         obstacle = self._absence or self._model.obstacle()
         is_beside = _steps_of_sessions() > self._earlier_steps
         own = [obstacle, self.watch.obstacle(), self.watch.has_seen_enough, is_beside]
-        return [_Vote(*one) for one in self._gather([*own, list(self._timing)])]
+        return [_Vote(*vote) for vote in self._gather(own)]
 
     def _judge_timing(self, votes: list[_Vote], passes: int) -> None:
-        # Under FSDP each shard has its own timing. Others may also have waited for a late worker.
-        timings = (Timing(*vote.timing) for vote in votes)
-        self._timing = timing = min(timings, key=lambda one: one.link)
         self._is_beside_trickle = any(vote.is_beside_trickle for vote in votes)
-        hosts = self._workers.host_count
-        pays = decision.trickle_pays(timing, hosts, passes)
-        reason = wording.hardly_waits(timing.link_share)
-        if pays:
-            self._link = self._link or measure_link(self._workers)
-            explained = self._link.explains(_bytes_with_4_bits(self._parameters, hosts))
-            pays = decision.trickle_pays(timing, hosts, passes, explained)
-            reason = wording.link_is_not_the_cause(timing.link_share)
+        pays = decision.trickle_pays(self._timing, self._workers.host_count, passes)
         if pays or self._is_beside_trickle:
             self._follow(votes)
         elif pays is not None:
-            self._stay(reason)
+            self._stay("")
 
     def _follow(self, votes: list[_Vote]) -> None:
         obstacles = [vote.obstacle for vote in votes]
@@ -241,7 +234,7 @@ class Trial:
         if not obstacle and self._passes >= _MOST_PASSES:
             obstacle = f"it has seen too few optimizer steps in {self._passes} backward passes"
         if obstacle:
-            self._stay_despite_wait(obstacle)
+            self._stay(obstacle)
         elif all(vote.has_seen_enough for vote in votes):
             self._phase = _Phase.DUE
             # The roll call gets its own communicator, since its notes may remain unread.
@@ -263,14 +256,9 @@ class Trial:
         own, hosts = self.watch.own_optimizers(), self._workers.host_count
         return room.obstacle(self._parameters, own, hosts, frees_buckets=frees_buckets)
 
-    def _stay_despite_wait(self, obstacle: str) -> None:
-        share = self._timing.link_share
-        self._stay(f"{obstacle}, although {share:.0%} of a step waits for the link")
-
-    def _stay(self, reason: str) -> None:
+    def _stay(self, obstacle: str) -> None:
         self.close()
-        if self._workers.rank == 0:
-            say_stay(self._name, reason)
+        stay(self._report, obstacle)
 
     def close(self) -> None:
         """End the trial without changing the model."""
@@ -287,9 +275,8 @@ class Trial:
             trial.close()
         rule, timing = self._next_rule, self._timing
         if self._workers.rank == 0:
-            steps, seconds = self.watch.steps + 1, (timing.step, timing.step_without_link)
-            reason = wording.BESIDE_TRICKLE if self._is_beside_trickle else wording.slow(seconds)
-            say(wording.auto_hands_over(self._name, steps, reason, rule, rule_option(rule)))
+            share = None if self._is_beside_trickle else timing.link / timing.step
+            say(wording.auto_hands_over(self._report.name, rule, self.watch.steps + 1, share))
         control.hand_over_to(rule)
         collectives.observer = None
         failure.advice = f"auto has handed over to {rule}, which {rule_option('qsgd')} avoids"
@@ -298,28 +285,24 @@ class Trial:
             patches.watch_script()
             wrappers.replace_reducers()
             self._model.hand_over(rule)
-        logger.addFilter(_name_qsgd)
+        logger.addFilter(_after_hand_over)
 
 
-def measure_link(workers: Communicator) -> decision.Link:
+def measure_link() -> Link:
     """Return the rate and the round trip between the hosts; collective."""
-    return decision.Link(measure_mbit(workers) / 8e-6, measure_round_trip(workers))
-
-
-def _bytes_with_4_bits(parameters: Sequence[Tensor], hosts: int) -> float:
-    """Return what each host sends in a step."""
-    rows = (code_for(4, one.dtype, one.device).row_bytes * one.numel() for one in parameters)
-    return sum(rows) / BLOCK * 2 * (hosts - 1) / hosts
+    return Link(*measure_at_best(process().groups.workers, LEAST_SECONDS))
 
 
 def _steps_of_sessions() -> int:
     return sum(one.rule.steps for one in process().attachments)
 
 
-def _name_qsgd(record: logging.LogRecord) -> bool:
-    """Add to each warning that qsgd avoids it, except to the lines with `trickle`'s amount."""
+def _after_hand_over(record: logging.LogRecord) -> bool:
+    """Add to each warning that qsgd avoids it, and treat `trickle`'s amounts as details."""
     line = record.getMessage()
-    if record.levelno >= logging.WARNING and " · trickle:" not in line:
+    if " · trickle:" in line:
+        return wording.TOO_LITTLE in line or logger.level == logging.INFO
+    if record.levelno >= logging.WARNING:
         record.msg, record.args = failure.with_advice(line), ()
     return True
 

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 
-from arignote.base import internals
+from arignote.base import control, internals
 from arignote.base.errors import UserError
 from arignote.base.internals.ddp import BROADCAST_OF_WEIGHTS, ISEND, SAVE, SAVER_MODULE, Collective
 from arignote.base.log import logger
@@ -40,6 +40,7 @@ _WRAPPERS = (
     *lightning.WRAPPERS_OF_COLLECTIVES,
 )
 _ADVICE = accelerate.ADVICE | lightning.ADVICE
+_COSTLY = 0.1
 _STEPS_IN_A_ROW = 8
 """After so many steps that each had a collective, we take it that all steps have one. This is an
 estimate; `gathers_in_every_step` in tests/unchanged/ddp/user_scripts/apart.py must reach it."""
@@ -122,7 +123,11 @@ class Waits:
         self._has_call = False
         if self._steps == _STEPS_IN_A_ROW:
             self._has_reported = True
-            logger.warning(self._line(time.perf_counter() - self._begun))
+            seconds = time.perf_counter() - self._begun
+            is_cheap = not self._has_untimed and sum(self._seconds.values()) < _COSTLY * seconds
+            # A user who has named the rule may be trying it for a slower link.
+            if not (is_cheap and control.has_handed_over()):
+                logger.warning(self._line(seconds))
 
     def _line(self, seconds: float) -> str:
         steps = self._steps

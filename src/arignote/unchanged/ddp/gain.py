@@ -10,16 +10,19 @@ so the least time that any worker spends in one of these two is what it really c
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from statistics import fmean
 from typing import NamedTuple
 
 from arignote.base import wording
 from arignote.config.shares import divide, fastest_counts, ratio_text, shares_option
+from arignote.unchanged.qsgd.decision import trickle_pays
+from arignote.unchanged.qsgd.step import Timing
 
 _COSTLY = 0.1
 """A cause is named if it takes this share of a step."""
-_SHORT_WAIT_SECONDS = 0.01
-"""Threads and round trips take about this long even on a fast link."""
+_LONGEST_NAME = 12
+"""The line has no room for a longer name of a host."""
 _ASSUMED_BATCH = 16
 """If the batch is unknown, the advised shares divide this many samples for each worker."""
 _NEARLY = 1.03
@@ -33,7 +36,7 @@ class Report(NamedTuple):
     exchange: float = 0.0
     """The part that the rule takes."""
     link: float = 0.0
-    """The part of `exchange` that waits for messages."""
+    """The part of `exchange` for which the link is to blame."""
     script: float = 0.0
     """The part that the script's own collectives take."""
     weight: float = 1.0
@@ -69,17 +72,23 @@ def gain_of(reports: Sequence[Report], hosts: Sequence[str]) -> float:
 
 
 def verdict(
-    reports: Sequence[Report], hosts: Sequence[str], remedies: Remedies, *, has_ended: bool = False
+    reports: Sequence[Report], hosts: Sequence[str], remedies: Remedies, callers: Sequence[str] = ()
 ) -> str:
-    """Return the line for the user, from the report and the host of each worker."""
+    """Return the line for the user, from the report and the host of each worker.
+
+    Args:
+        callers: the modules that call the optimizer's step, which show the framework.
+    """
     gain = gain_of(reports, hosts)
     samples = round(fmean(one.samples for one in reports)) * all(one.samples for one in reports)
     alone = round(reports[0].samples * hosts.count(hosts[0]) / len(hosts))
-    cause = _cause(reports, hosts, remedies, gain)
-    return wording.gain(len(set(hosts)), gain, (samples, alone), cause, has_ended=has_ended)
+    cause = _cause(reports, hosts, remedies, callers)
+    return wording.gain(len(set(hosts)), gain, (samples, alone), cause)
 
 
-def _cause(reports: Sequence[Report], hosts: Sequence[str], remedies: Remedies, gain: float) -> str:
+def _cause(
+    reports: Sequence[Report], hosts: Sequence[str], remedies: Remedies, callers: Sequence[str]
+) -> list[str]:
     step = max(one.step for one in reports)
     balanced = sum(one.weight for one in reports) / sum(one.speed for one in reports)
     slow = max(one.busy for one in reports) - balanced
@@ -88,38 +97,39 @@ def _cause(reports: Sequence[Report], hosts: Sequence[str], remedies: Remedies, 
     script = min(one.exchange + one.script for one in reports) - exchange
     most = max(slow, exchange, script)
     if most < _COSTLY * step:
-        return ""
+        return []
     if most == slow:
-        return _slow_worker(reports, hosts, remedies, gain)
+        return _slow_worker(reports, hosts, remedies)
     if most == script:
-        return wording.script_waits(script / step)
+        return [wording.script_waits(script / step)]
     link = min(one.link for one in reports)
-    if link >= max(exchange / 2, _SHORT_WAIT_SECONDS):
-        return wording.link_costs(link / step, remedies.auto)
-    return wording.steps_are_short(step, exchange / step)
+    is_link = link >= exchange / 2
+    advice = wording.longer_steps(callers, is_sharded=not remedies.takes_shares)
+    if is_link and remedies.auto and trickle_pays(Timing(link, step), len(set(hosts))):
+        advice = f"use {remedies.auto}"
+    return [wording.exchange_costs((link if is_link else exchange) / step, advice, is_link=is_link)]
 
 
-def _slow_worker(
-    reports: Sequence[Report], hosts: Sequence[str], remedies: Remedies, gain: float
-) -> str:
+def _slow_worker(reports: Sequence[Report], hosts: Sequence[str], remedies: Remedies) -> list[str]:
     speeds = [one.speed for one in reports]
+    names = [host for host in hosts if hosts.count(host) == 1 and len(host) <= _LONGEST_NAME]
     slow, fast = (
-        hosts[rank] if hosts.count(hosts[rank]) == 1 else f"worker {rank} on {hosts[rank]}"
+        hosts[rank] if hosts[rank] in names else f"worker {rank}"
         for rank in (speeds.index(min(speeds)), speeds.index(max(speeds)))
     )
-    finding = wording.is_slower(slow, fast, min(speeds) / max(speeds))
+    finding = partial(wording.is_slower, slow, fast, min(speeds) / max(speeds))
     if not remedies.takes_shares:
-        return f"{finding}: {wording.NO_SHARES}"
+        return [finding(wording.NO_SHARES)]
     batch = reports[0].batch or _ASSUMED_BATCH * len(reports)
     ratio = _simplest_ratio(batch, speeds)
     step, busy = max(one.step for one in reports), max(one.busy for one in reports)
     weights = sum(one.weight for one in reports)
     saved = busy - _seconds(divide(batch, ratio), speeds) * weights / batch
     if _NEARLY * (step - saved) >= step:
-        return f"{finding}: {wording.TOO_FEW_FOR_SHARES}"
-    option, better = shares_option(ratio_text(ratio)), gain * step / (step - saved)
-    advice = wording.shares_would_help(option, better, fast, knows_loader=bool(reports[0].batch))
-    return f"{finding}: {advice}"
+        return [finding(wording.TOO_FEW_FOR_SHARES)]
+    better = gain_of(reports, hosts) * step / (step - saved)
+    details = wording.about_shares(better, knows_loader=bool(reports[0].batch))
+    return [finding(f"use {shares_option(ratio_text(ratio))}"), *details]
 
 
 def _seconds(counts: Sequence[int], speeds: Sequence[float]) -> float:

@@ -1,15 +1,15 @@
 """Time some steps on each worker, so that worker 0 can say what the run gains (`gain.py`).
 
 Once the rule has made its choice, each worker times *windows* of a few steps, which come ever more
-rarely. It sends worker 0 a note about each. Nobody waits for a note, so the line at the end of the
-script has the windows that have arrived by then. On a GPU the times are events, which are read
-when the GPU has passed them.
+rarely. It sends worker 0 a note about each. Nobody waits for a note, and the line comes once, when
+enough have arrived. On a GPU the times are events, which are read when the GPU has passed them.
 
 A step lasts from one step of an optimizer to its next, so it includes an accumulation.
 """
 
 from __future__ import annotations
 
+import inspect
 import math
 import threading
 import weakref
@@ -18,6 +18,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import cache, partial
 from statistics import fmean, median, median_low
+from traceback import walk_stack
 from typing import Any, Literal, TypeVar
 
 import torch
@@ -36,6 +37,7 @@ from arignote.session.process import process
 from arignote.unchanged.ddp import collectives, gain
 from arignote.unchanged.ddp.gain import Remedies, Report
 from arignote.unchanged.ddp.samplers import global_batches
+from arignote.unchanged.qsgd.step import Timing
 
 T = TypeVar("T")
 Kind = Literal["exchange", "script"]
@@ -69,6 +71,8 @@ class _Step:
     begun: Any
     ended: Any = None
     spans: list[tuple[Kind, Any, Any]] = field(default_factory=list)
+    explained: list[float] = field(default_factory=list)
+    """Under qsgd, the longest wait that the link can cause in each backward pass."""
     samples: int = 0
     is_disturbed: bool = False
     """Whether files have filled the link."""
@@ -96,8 +100,8 @@ class Meter:
         self._is_on_gpu = False
         self._batch = 0
         self._times_waits = False
-        self._earlier_line = ""
-        """The line for the end if the last stage of the training is too short for its own."""
+        self._has_spoken = False
+        self._callers: list[str] = []
         self._reset()
 
     def _reset(self) -> None:
@@ -111,11 +115,9 @@ class Meter:
         self._totals: list[Report] = []
         self._covered = 0
         """The steps for which the `_totals` of the workers stand."""
-        self._has_spoken = False
 
     def begin(self, source: Source) -> None:
         """Start anew, because a rule has made its choice; all workers must call this."""
-        self._earlier_line = self._line(has_ended=True) or self._earlier_line
         self._reset()
         self._stage += 1
         self._source = source
@@ -162,6 +164,11 @@ class Meter:
             patch_of_waits(partial(self.timed, "script")).hold()
         return self.timed("script", run)
 
+    def note_pass(self, timing: Timing | None) -> None:
+        """Count a backward pass of qsgd, which usually has this timing."""
+        if self._steps and timing:
+            self._steps[-1].explained.append(timing.explained)
+
     def note_batch(self, batch_sampler: Any) -> None:
         """Count a batch of a DataLoader, if it trains and we know those of the other workers."""
         source, steps = self._source, self._steps
@@ -179,6 +186,8 @@ class Meter:
             return
         if (first := self._owner()) is None:
             self._owner = weakref.ref(owner)
+            frames = walk_stack(inspect.currentframe())
+            self._callers = [str(frame.f_globals.get("__name__")) for frame, _ in frames]
         elif first is not owner:
             return
         self._count += 1
@@ -193,18 +202,18 @@ class Meter:
             self._next_step(self._source)
         if self._windows:
             self._send_reports(self._source)
-        if self._arrived:
-            self._receive()
-            if not self._has_spoken and (line := self._line(has_ended=False)):
-                self._has_spoken = True
-                say(line)
+        self.speak()
 
-    def at_end(self) -> None:
-        """Say what the whole training has gained, without waiting for anything."""
-        if self._arrived:
-            self._receive()
-        if line := self._line(has_ended=True) or self._earlier_line:
-            say(line)
+    def speak(self) -> None:
+        """Say the gain once, if enough reports have arrived; this waits for nothing."""
+        if not self._arrived or self._source is None:
+            return
+        self._receive()
+        totals = self._totals
+        if totals and not self._has_spoken and self._covered * totals[0].step >= _LEAST_SECONDS:
+            self._has_spoken = True
+            hosts = [peer.host for peer in self._workers.peers]
+            say(gain.verdict(totals, hosts, self._source.remedies, self._callers))
 
     def _ends_for_graph(self) -> bool:
         """Stop if a CUDA graph is being captured, because we could not time its replays."""
@@ -253,7 +262,8 @@ class Meter:
         longest = _UNUSUAL * median(row["step"] for row in rows)
         usual = [row.values() for row in rows if row["step"] <= longest]
         whole, exchange, script = map(fmean, zip(*usual, strict=True))
-        link = min(source.link_seconds(exchange), exchange)
+        explained = median_low(sum(step.explained or [math.inf]) for step in steps)
+        link = min(source.link_seconds(exchange), exchange, explained)
         changed = changed_batches.current
         # Without shares, a script may still give each worker a batch size of its own.
         weight = changed.own_samples if changed and changed.own_samples else self._batch or 1
@@ -282,13 +292,6 @@ class Meter:
             self._totals = [_mixed(*pair, part) for pair in zip(self._totals, reports, strict=True)]
         self._covered = end
 
-    def _line(self, *, has_ended: bool) -> str:
-        source, totals = self._source, self._totals
-        if source is None or not totals or self._covered * totals[0].step < _LEAST_SECONDS:
-            return ""
-        hosts = [peer.host for peer in self._workers.peers]
-        return gain.verdict(totals, hosts, source.remedies, has_ended=has_ended)
-
 
 def _mixed(old: Report, new: Report, part: float) -> Report:
     times = ("step", "exchange", "link", "script")
@@ -305,5 +308,5 @@ def meter() -> Meter:
     for patch in patches_of_batches(one.note_batch):
         patch.hold()
     collectives.timed = one.timed_collective
-    process().last_words.append(one.at_end)
+    process().last_words.append(one.speak)
     return one

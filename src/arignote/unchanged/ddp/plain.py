@@ -8,7 +8,7 @@ We list what is known to be safe, and `auto` stays with qsgd for all else. In a 
 - the script's collectives are small, carry no weight or gradient, and lie outside of the update.
 
 An *obstacle* is a text that says which of these conditions a script breaks. It completes the line
-"the workers go on averaging every step, because ...". `step_hooks.py` reports the steps to `Watch`.
+"auto keeps the model with qsgd, because ...". `step_hooks.py` reports the steps to `Watch`.
 """
 
 from __future__ import annotations
@@ -115,10 +115,7 @@ class Watch:
         self.before_step(optimizer, has_closure=False)
         if self._obstacle or self._weights is None or torch.equal(self._weights, self.weights()):
             return
-        self._obstacle = (
-            "the script changes the weights between the optimizer's steps, or in a step hook or a "
-            "closure"
-        )
+        self._obstacle = "the script changes the weights between steps, in a step hook or a closure"
 
     def after_update(self) -> None:
         """Sample the weights that an optimizer has just updated, before its post-hooks run."""

@@ -78,7 +78,8 @@ class Reducer:
             unlike_buffers.take_over(ddp)
         for optimizer in list(optimizers.created):
             self._steps.optimizers.offer(optimizer)
-        session.warn(_description(session))
+        if not self._steps.trickles_between_hosts or session.replica.has_synchronized_layers:
+            session.warn(_description(session))
 
     @property
     def steps(self) -> Steps | None:

@@ -13,7 +13,6 @@ import torch
 from arignote.base.internals.reducer import common_parameters
 from arignote.base.log import logger
 from arignote.comm.notes import Notes, Topic
-from arignote.recorder.phases import Recorder
 from arignote.replica.views import optimized
 from arignote.rules.slots import Slots
 from arignote.session.entry_point import EntryPoint
@@ -34,6 +33,7 @@ from arignote.unchanged.ddp.progress import Progress
 from arignote.unchanged.ddp.refusals import sharding
 from arignote.unchanged.ddp.shares import WeightedSteps
 from arignote.unchanged.ddp.weight_check import WeightCheck, mail
+from arignote.unchanged.qsgd.step import Link
 
 _UNSETTLED_STEPS = 6
 """`trickle` has timed its first steps and changed its amount after about so many."""
@@ -74,7 +74,9 @@ class Steps(EntryPoint):
             if self._progress is not None:
                 self._allow_skips(self._progress)
                 self._watch_collectives(self._progress)
-        if _trickles(session) and process().groups.workers.host_count > 1:
+        self.trickles_between_hosts = _trickles(session) and process().groups.workers.host_count > 1
+        """If so, the line of the hand-over or of the amount already names the rule."""
+        if self.trickles_between_hosts:
             self._measure_gain()
 
     def _measure_gain(self) -> None:
@@ -84,7 +86,7 @@ class Steps(EntryPoint):
         source = Source(
             session.replica.trained[0].device,
             Remedies(takes_shares=not sharding.meshes),
-            _Waits(session.recorder).since_last_call,
+            _Waits(session).since_last_call,
             lambda: getattr(module(), "training", False),
             _UNSETTLED_STEPS,
         )
@@ -320,17 +322,22 @@ class Steps(EntryPoint):
 
 
 class _Waits:
-    """The time for which a rule waits for messages."""
+    """The time for which `trickle` waits for messages, as far as the link explains it."""
 
-    def __init__(self, recorder: Recorder) -> None:
-        self._recorder = recorder
+    def __init__(self, session: Session) -> None:
+        self._recorder = session.recorder
+        self._rule = weakref.ref(getattr(session.rule, "outer", None) or session.rule)
         self._before = 0.0, 0
 
     def since_last_call(self, _: float) -> float:
         """See `Source.link_seconds`."""
         recorder, (seconds, steps) = self._recorder, self._before
         self._before = now = recorder.seconds["comm"] + recorder.seconds["sync"], recorder.steps
-        return (now[0] - seconds) / max(now[1] - steps, 1)
+        wait = (now[0] - seconds) / max(now[1] - steps, 1)
+        if load := getattr(self._rule(), "link_load", None):
+            link, size = load
+            return min(wait, Link(link.bytes_per_second, 2 * link.latency_seconds).explains(size))
+        return wait
 
 
 def _trickles(session: Session) -> bool:

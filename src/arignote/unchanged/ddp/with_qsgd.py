@@ -25,10 +25,10 @@ from arignote.comm.waiting import say
 from arignote.session.record import of_process
 from arignote.unchanged.ddp import collectives, deepspeed, optimizers, patches, unused
 from arignote.unchanged.ddp.refusals import rule_option, sharding, stop
+from arignote.unchanged.qsgd.choice import Choice
 
 if TYPE_CHECKING:
     from arignote.unchanged.ddp.meter import Meter
-    from arignote.unchanged.qsgd.choice import Choice
     from arignote.unchanged.qsgd.route import Route
 
 _SECONDS_WITHOUT_WRAPPER = 60.0
@@ -141,14 +141,17 @@ class _Passes:
         self._is_measured = False
         self._mail = weight_check.mail()
         self._check: weight_check.WeightCheck | None = None
-        self._trial = None
+        # Only all workers together can measure the link.
+        choice = Choice(given_bits(), auto.measure_link if self._has_all else None)
+        self._hook = Hook(wrapper, route, choice)
+        report, self._trial = self._hook.report, None
         if self._has_all:
             parameters = reducer.averaged_parameters(wrapper.ddp.module)
-            self._trial = auto.trial_for(wrapper.name, parameters, wrappers.LiveWrapper(wrapper))
-        elif route.rank == 0 and control.is_auto(control.running_rule()):
-            auto.say_stay(wrapper.name, "it has only a part of the workers")
-        is_deciding = self._trial.after_pass if self._trial else None
-        self._hook = Hook(wrapper, route, given_bits(), is_deciding)
+            self._trial = auto.trial_for(parameters, wrappers.LiveWrapper(wrapper), choice, report)
+        elif control.is_auto(control.running_rule()):
+            auto.stay(report, "it has only a part of the workers")
+        if self._trial:
+            self._hook.auto_is_deciding = self._trial.after_pass
         self._hook.on_pass = partial(_Passes.on_pass, weakref.proxy(self))
 
     def average(self, bucket: Any) -> Any:
@@ -178,6 +181,7 @@ class _Passes:
             measure_gain(choice, device, lambda: getattr(module(), "training", False))
         if self._is_measured and not optimizers.created and internals.is_in_backward():
             self._meter.after_step(self._hook)  # The script updates its weights by hand.
+        self._meter.note_pass(self._hook.choice.settled)
 
     def _begin(self, ddp: Any) -> None:
         from arignote.unchanged.ddp import going_back, weight_check, wrappers
@@ -201,7 +205,7 @@ def measure_gain(
 
     def link_seconds(exchange: float) -> float:
         timing = choice.settled
-        return exchange * timing.link / timing.wait if timing and timing.wait else exchange
+        return exchange * (1 - timing.coding / timing.wait) if timing and timing.wait else exchange
 
     auto = "" if control.is_auto(control.running_rule()) else rule_option(control.AUTO_RULE)
     meter().begin(Source(device, Remedies(not sharding.meshes, auto), link_seconds, is_training))

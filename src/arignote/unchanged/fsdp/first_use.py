@@ -26,9 +26,6 @@ def agree(model: Model) -> None:
             f"the parameters of {model.name} differ in shape or order: build it alike on all hosts"
         )
     differed = traffic.take_first_host(parameters, "the broadcast of the initial weights")
-    is_loaded = loads.common or loads.has_state_dict
-    if differed or (not is_loaded and any(shard.was_meta for shard in model.shards)):
-        _mention_random_weights()
     if differed:
         _mention_copies()
 
@@ -38,13 +35,4 @@ def _mention_copies() -> None:
     hosts.say(
         "if the script has already copied its weights, as for an EMA or for master weights, those "
         "copies still differ between the hosts: seed all hosts alike while it builds the model"
-    )
-
-
-@functools.cache
-def _mention_random_weights() -> None:
-    hosts.say(
-        "all hosts start from the first one's weights; those that are drawn on shards, or from "
-        "each worker's own seed, differ from plain FSDP's as with another seed: to compare the "
-        "two, load the same weights"
     )

@@ -36,20 +36,19 @@ class Link:
 
     Args:
         group: that of the peers.
-        bits: 4, 8 or 32; None lets them follow the wait.
 
     Attributes:
         has_sent: whether a sum has begun since `finish`.
     """
 
-    def __init__(self, group: Any, device: torch.device, bits: int | None) -> None:
+    def __init__(self, group: Any, device: torch.device, choice: Choice) -> None:
         self._route = Route(group, list(map(str, range(group.size()))))
         self.timer = Timer(_timing_of_hosts, device)
-        self.choice = Choice(bits)
+        self.choice = choice
         self.device = device
         self.has_sent = False
         self._sums = Sums(self._route, self.timer)
-        self._report: Report | None = None
+        self.report = Report("", choice, self._route.hosts, prints=hosts.grid().everyone.rank == 0)
         self._pending: list[tuple[Tensor, Reduction]] = []
         if accelerator.is_gpu(device):
             self._connect(device)
@@ -71,8 +70,7 @@ class Link:
             later: where `finish` is to add the mean. Without it, `gradients` get the mean now.
         """
         self.has_sent = True
-        if self._report is not None:
-            self._report.note(gradients.expand(hosts.grid().host.size, -1))
+        self.report.note(gradients.expand(hosts.grid().host.size, -1))
         share = 1 / self._route.hosts
         with self.timer.waiting():
             if later is None:
@@ -95,7 +93,7 @@ class Link:
             for mean, reduction in self._pending:
                 reduction.add(mean)
         self._pending.clear()
-        self.timer.end_pass()
+        self.timer.end_pass(self.report.sent_bytes)
 
     def abandon(self) -> None:
         """The pass has failed. If it has on all workers, the script may go on."""
@@ -107,13 +105,6 @@ class Link:
         if self.timer.passes >= self.choice.passes and (timing := self.timer.agree()):
             self.choice.observe(timing)
             self._route.is_eager = self.choice.settled is not None
-
-    def report(self, name: str) -> None:
-        """Let worker 0 print the bits and the bytes, if they are new."""
-        if self._report is not None:
-            self._report.end_pass(self.choice)
-        elif hosts.grid().everyone.rank == 0:
-            self._report = Report(name, self._route)
 
 
 def _timing_of_hosts(seconds: Tensor) -> None:

@@ -105,7 +105,6 @@ def _around_collective(collective: Collective, run: Callable[[], Any]) -> Any:
 def _before_load(
     meshes: dict[str, Any], _: nn.Module, state: dict[str, Any], prefix: str, *__: Any
 ) -> None:
-    loads.has_state_dict = True
     loads.common += loads.has_broadcast
     for name, mesh in meshes.items():
         if prefix + name in state:

@@ -13,8 +13,6 @@ class Loads:
     """How often all workers have loaded something together."""
     has_broadcast: bool = False
     """Whether they have made a broadcast since the last forward pass. It may belong to a load."""
-    has_state_dict: bool = False
-    """Whether this worker has ever called `load_state_dict`."""
     scattered_at: set[float] = field(default_factory=set)
     """The steps in which `distribute_tensor` has overwritten the other hosts' values."""
 

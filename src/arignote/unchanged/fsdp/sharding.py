@@ -9,6 +9,7 @@ import torch
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 
+from arignote.base import failure
 from arignote.base.internals.dtensor import mesh_of
 from arignote.comm.rendezvous import dist
 from arignote.session.record import of_process
@@ -55,7 +56,7 @@ def fully_shard(original: Any, module: Any, *, mesh: Any = None, **options: Any)
     sharding.meshes.add(mesh if is_kept else own)
     _patch_torch()
     qsgd = with_qsgd.rule_for(mesh, layout.dimension)
-    _say_cost(own.size(), layout.shards)
+    _note_cost(own.size(), layout.shards)
     if type(options.get("reshard_after_forward")) is int:
         # For a number, each host would create other process groups, and hang.
         options["reshard_after_forward"] = options["reshard_after_forward"] > 1
@@ -113,14 +114,13 @@ def _patch_torch() -> None:
     wrapping.install()
 
 
-@functools.cache
-def _say_cost(shards: int, asked: int) -> None:
+def _note_cost(shards: int, asked: int) -> None:
     """This must come before the shards are allocated, which may fail."""
     part = f"1/{shards}" if shards > 1 else "all"
     memory = "as much memory as"
     if asked != shards:
         memory = f"{asked / shards:.3g} times as much memory as"
-    hosts.say(
+    failure.memory_cause = (
         f"FSDP shards within each host, so the model must fit on one host: a worker holds "
         f"{part} of the weights, gradients and optimizer state, which takes {memory} without "
         f"{rule_option()}, and the rule adds at least one copy of the trained part"

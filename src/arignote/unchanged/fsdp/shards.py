@@ -36,7 +36,6 @@ class Shard:
         self.parameter: Callable[[], Tensor] = functools.partial(sharded_parameter, holder)
         self.number = 0
         self.name = "a parameter"
-        self.was_meta = self.parameter().is_meta
         self.view: nn.Parameter | None = None
         self.is_new = False
         self.wire_dtype: torch.dtype | None = None

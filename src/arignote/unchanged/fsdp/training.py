@@ -201,7 +201,8 @@ def _start_together(some: Sequence[Model]) -> None:
     steps = ShardedSteps(shards, some[0].loads_seen)
     for model in some:
         model.steps.append(steps)
-    hosts.say(_description(some, steps))
+    if not steps.trickles_between_hosts:
+        hosts.say(_description(some, steps))
     sessions = [one.session for one in optimizers.open_steps()]
     exchanged = {id(one) for session in sessions for one in session.replica.trained}
     for optimizer in steps.session.optimizers:

@@ -28,6 +28,7 @@ from arignote.unchanged.fsdp import hosts
 from arignote.unchanged.fsdp.drift import Comparison
 from arignote.unchanged.fsdp.link import Link
 from arignote.unchanged.fsdp.shards import Shard
+from arignote.unchanged.qsgd.choice import Choice
 
 rules: dict[tuple[Any, ...], Qsgd] = {}
 """A script has one, unless it shards on several kinds of devices, or in several default groups."""
@@ -44,11 +45,11 @@ def rule_for(mesh: Any, dimension: int) -> Qsgd | None:
         return None
     key = dist.group.WORLD, mesh.device_type, control.running_rule()
     if key not in rules:
-        bits = given_bits()
+        choice = Choice(given_bits(), auto.measure_link)
         # The script may be building its model on the meta device.
         with torch.device("cpu"):
             group = hosts.group_of_peers(dist.get_backend(mesh.get_group(dimension)))
-            rules[key] = Qsgd(Link(group, torch.empty(0, device=mesh.device_type).device, bits))
+            rules[key] = Qsgd(Link(group, torch.empty(0, device=mesh.device_type).device, choice))
     return rules[key]
 
 
@@ -98,20 +99,22 @@ class Qsgd:
                 self._trial = None
         if self._trial is None:
             self.link.choose_bits()
-        self.link.report(name)
+        self.link.report.end_pass()
+        self._meter.note_pass(self.link.choice.settled)
         if self.link.choice.settled and not self._is_measured:
             self._is_measured = True
             measure_gain(self.link.choice, self.link.device)
 
     def _begin(self, name: str, shards: Sequence[Shard]) -> None:
         self._has_begun = True
+        self.link.report.name = name
         unused.note_training()
         trained = [shard for shard in shards if shard.parameter().requires_grad]
         for shard in trained:
             shard.refuse_subclass()
         parameters = [shard.parameter() for shard in trained]
         self._first = set(map(id, parameters))
-        self._trial = auto.trial_for(name, parameters, self)
+        self._trial = auto.trial_for(parameters, self, self.link.choice, self.link.report)
 
     def obstacle(self) -> str:
         """See `auto.Model.obstacle`."""

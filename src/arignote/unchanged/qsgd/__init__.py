@@ -12,6 +12,7 @@ so a script means what it means under DDP.
     over_gloo.py  how those between the hosts travel on CPUs under gloo
     pipeline.py   when each message starts, and why that order is safe
     code.py       the rounding, with torch's operations; fastest.py takes Numba or Triton for it
+    step.py       which part of a step the link is to blame for
     choice.py     how many bits the link allows, from the timings of timer.py
     decision.py   whether the rule auto gains by handing over to `trickle`
     start.py      the size of the buckets, and the tensors that DDP's constructor sends

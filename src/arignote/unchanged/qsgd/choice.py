@@ -2,7 +2,8 @@
 
 A *survey* tries 4, 8 and 32 bits for a few passes each, and stops where they clearly cost more.
 It begins with 4 bits, so a slow link never has to carry 32. A new survey follows if the wait has
-grown, and also now and then, in case the link has become faster.
+grown, and also now and then, in case the link has become faster. More bits count as costly only
+as far as the link explains their wait (`step.py`).
 
 All workers give `Choice` the same timings, so they change their bits in the same pass.
 """
@@ -10,7 +11,9 @@ All workers give `Choice` the same timings, so they change their bits in the sam
 from __future__ import annotations
 
 import math
-from typing import NamedTuple
+from collections.abc import Callable
+
+from arignote.unchanged.qsgd.step import Link, Timing
 
 BITS = (4, 8, 32)
 # Only `_HARDLY` was tuned, with the GPT of benchmarks/links/train.py.
@@ -18,8 +21,7 @@ _HARDLY = 0.01
 """More bits may add this share of a step to the wait."""
 _HOPELESS_SHARE = 0.5
 _HOPELESS_SECONDS = 1.0
-"""If the wait exceeds both this time and that share of a step, we do not try more bits. A shorter
-wait may come from the coding, which 32 bits would save."""
+"""If the wait for the link exceeds both this time and that share of a step, we try no more bits."""
 _CLEARLY = 0.05
 """Two waits that differ by less than this share of a step may differ by chance."""
 TRIAL_PASSES = 4
@@ -29,54 +31,22 @@ _WINDOWS_TO_NEXT_SURVEY = 16
 dozen steps, which is 2 % of this many windows."""
 
 
-class Timing(NamedTuple):
-    """How long a typical step and its parts take, in seconds."""
-
-    wait: float
-    """The time for which the exchange holds up the computation. On a CPU, coding does so too."""
-    step: float
-    coding: float = 0.0
-    """The part of `wait` in which a CPU encodes and decodes."""
-
-    @property
-    def link(self) -> float:
-        """The part of `wait` that is spent waiting for the link."""
-        return self.wait - self.coding
-
-    @property
-    def link_share(self) -> float:
-        """The share of a step that waits for the link."""
-        return self.link / self.step if self.step else 0.0
-
-    @property
-    def step_without_link(self) -> float:
-        """What a step would take if the link held nothing up."""
-        return max(self.step - self.link, 0.0)
-
-    @property
-    def share(self) -> float:
-        """The share of a step that the exchange takes, including the coding."""
-        return self.wait / self.step if self.step else 0.0
-
-    @property
-    def is_hopeless(self) -> bool:
-        """Whether a trial of more bits would only waste much time."""
-        return self.share > _HOPELESS_SHARE and self.wait > _HOPELESS_SECONDS
-
-
 class Choice:
     """Chooses the bits for the next passes from the timings of the last ones.
 
     Args:
         fixed: the bits that the user has set, if any.
+        measure: measures the link; collective. Without it, the link may explain any wait.
 
     Attributes:
         passes: how many passes the next timing should cover.
         settled: the timing of the present bits; None during a survey.
     """
 
-    def __init__(self, fixed: int | None = None) -> None:
+    def __init__(self, fixed: int | None = None, measure: Callable[[], Link] | None = None) -> None:
         self.is_fixed = fixed is not None
+        self._measure = measure
+        self._link: Link | None = None
         self._survey(fixed or BITS[0])
 
     def _survey(self, bits: int = BITS[0]) -> None:
@@ -86,8 +56,16 @@ class Choice:
         self._tried: dict[int, Timing] = {}
         self._windows = 0
 
+    def explain(self, timing: Timing) -> Timing:
+        """Return `timing` with the wait that the link explains; collective."""
+        if self._measure is None:
+            return timing
+        self._link = self._link or self._measure()
+        return timing._replace(explained=self._link.explains(timing.sent_bytes))
+
     def observe(self, timing: Timing) -> None:
-        """Update `bits` and `passes` from the timing of the passes since the last call."""
+        """Update `bits` and `passes` from the timing since the last call; collective."""
+        timing = self.explain(timing)
         if self.is_fixed:
             self.settled, self.passes = timing, math.inf
         elif self.settled is None:
@@ -97,20 +75,27 @@ class Choice:
 
     def _watch(self, timing: Timing, settled: Timing) -> None:
         self._windows += 1
-        rise = timing.wait - settled.wait
-        has_grown = rise > max(settled.wait, _CLEARLY * timing.step)
-        may_rise = self._windows >= _WINDOWS_TO_NEXT_SURVEY and not timing.is_hopeless
-        if (has_grown and self.bits > BITS[0]) or (may_rise and self.bits < BITS[-1]):
+        may_rise = self._windows >= _WINDOWS_TO_NEXT_SURVEY and not _is_hopeless(timing)
+        if timing.wait - settled.wait > max(settled.wait, _CLEARLY * timing.step):
+            self._link = None  # Either the link has become slower, or the cores busier.
+            self.settled = self.explain(timing)
+            if self.bits > BITS[0] and self.settled.link > _CLEARLY * timing.step:
+                self._survey()
+        elif may_rise and self.bits < BITS[-1]:
             self._survey()
 
     def _try_next(self, timing: Timing) -> None:
         self._tried[self.bits] = timing
-        least = min(one.wait for one in self._tried.values())
-        is_worse = timing.wait > least + _CLEARLY * timing.step
-        if self.bits < BITS[-1] and not (is_worse or timing.is_hopeless):
+        least = min(tried.wait for tried in self._tried.values())
+        costs = {bits: min(its.wait - least, its.explained) for bits, its in self._tried.items()}
+        is_worse = costs[self.bits] > _CLEARLY * timing.step
+        if self.bits < BITS[-1] and not (is_worse or _is_hopeless(timing)):
             self.bits = BITS[len(self._tried)]
             return
-        bearable = least + _HARDLY * timing.step
-        self.bits = max(bits for bits, one in self._tried.items() if one.wait <= bearable)
+        self.bits = max(bits for bits, cost in costs.items() if cost <= _HARDLY * timing.step)
         self.passes = STEADY_PASSES
         self.settled = self._tried[self.bits]
+
+
+def _is_hopeless(timing: Timing) -> bool:
+    return timing.link > max(_HOPELESS_SHARE * timing.step, _HOPELESS_SECONDS)

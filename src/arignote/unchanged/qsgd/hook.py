@@ -1,6 +1,6 @@
 """The communication hook: DDP calls it with each bucket of gradients, while backward goes on.
 
-hook = Hook(wrapper, Route(group, hosts=["a", "a", "b", "b"]), bits=4)
+hook = Hook(wrapper, Route(group, hosts=["a", "a", "b", "b"]), Choice(4))
 future = hook.average(bucket)       # as in a hook for DDP's `register_comm_hook`
 """
 
@@ -28,30 +28,21 @@ from arignote.unchanged.qsgd.timer import Timer
 class Hook:
     """Averages the gradients of one DDP wrapper.
 
-    Args:
-        bits: 4, 8 or 32. With None, the hook chooses the bits by the wait for the link.
+    Attributes:
         auto_is_deciding: called after each backward pass. While it returns True, we try no other
             bits.
-
-    Attributes:
         on_pass: called before the first bucket of each pass, also on a worker under `join()`.
     """
 
-    def __init__(
-        self,
-        wrapper: Wrapper,
-        route: Route,
-        bits: int | None,
-        auto_is_deciding: Callable[[Timer], bool] | None = None,
-    ) -> None:
-        self._auto_is_deciding = auto_is_deciding
+    def __init__(self, wrapper: Wrapper, route: Route, choice: Choice) -> None:
+        self.auto_is_deciding: Callable[[Timer], bool] = lambda _: False
         self._wrapper = wrapper
         self._route = route
         least = partial(dist.all_reduce, op=dist.ReduceOp.MIN, group=route.group)
         self._timer = Timer(least, wrapper.device)
         self._sums = Sums(route, self._timer)
-        self._report = Report(wrapper.name, route)
-        self.choice = Choice(bits)
+        self.report = Report(wrapper.name, choice, route.hosts, prints=route.rank == 0)
+        self.choice = choice
         self.on_pass: Callable[[], None] = lambda: None
         # The attributes below describe the running backward pass.
         self._last_index = -1
@@ -70,7 +61,7 @@ class Hook:
             self._workers = self._count_workers()
 
         gradients = bucket.buffer().detach()
-        self._report.note(gradients)
+        self.report.note(gradients)
         future: Future[Tensor] = Future()
         self._pending.append((future, gradients))
         with self._timer.waiting():
@@ -87,13 +78,13 @@ class Hook:
 
     def _begin_next_pass(self) -> None:
         """End the timing of the last pass, and choose the bits anew if that is due; collective."""
-        self._timer.end_pass()
-        is_deciding = self._auto_is_deciding is not None and self._auto_is_deciding(self._timer)
+        self._timer.end_pass(self.report.sent_bytes)
+        is_deciding = self.auto_is_deciding(self._timer)
         is_due = not is_deciding and self._timer.passes >= self.choice.passes
         if is_due and (timing := self._timer.agree()):
             self.choice.observe(timing)
             self._route.is_eager = self.choice.settled is not None
-        self._report.end_pass(self.choice)
+        self.report.end_pass()
 
     def _count_workers(self) -> int:
         """Return the number by which DDP would divide the sum; collective."""

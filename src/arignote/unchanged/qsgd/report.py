@@ -1,60 +1,50 @@
-"""Print qsgd's line with the chosen bits, the bytes of a step and the wait for them."""
+"""Count the bytes of a pass, and print the one line with the choice of qsgd and auto."""
 
 from __future__ import annotations
 
-import torch
+import math
+
 from torch import Tensor
 
-from arignote.base import control, wording
+from arignote.base import wording
 from arignote.comm.waiting import say
 from arignote.unchanged.qsgd.choice import Choice
 from arignote.unchanged.qsgd.code import BLOCK
 from arignote.unchanged.qsgd.fastest import code_for
-from arignote.unchanged.qsgd.route import Route
-
-_LONG_WAIT = 1 / 3
-"""If at least this share of a step waits, the line recommends the rule auto."""
 
 
 class Report:
-    """Lets the first worker of the group print a line whenever other bits have been chosen."""
+    """Prints a line when the bits are chosen, and another only if the rounding begins or ends.
 
-    def __init__(self, name: str, route: Route) -> None:
-        self._name = name
-        self._route = route
-        self._shown_bits = 0
-        self._buckets: list[tuple[int, torch.dtype, torch.device]] = []
+    Attributes:
+        obstacle: None unless auto stays with qsgd. It is empty if a hand-over would not pay.
+    """
+
+    def __init__(self, name: str, choice: Choice, hosts: int, *, prints: bool) -> None:
+        self.name = name
+        self.obstacle: str | None = None
+        self.sent_bytes = 0.0
+        """What a host sends in the running pass, without padding; infinite if that is unknown."""
+        self._choice = choice
+        self._copies = 2 * (hosts - 1) / hosts
+        self._prints = prints
+        self._was_rounded: bool | None = None
 
     def note(self, bucket: Tensor) -> None:
-        """Count a bucket of the running pass, unless it is sparse."""
-        if not bucket.is_sparse:
-            self._buckets.append((bucket.numel(), bucket.dtype, bucket.device))
+        """Count a bucket of the running pass."""
+        row_bytes = code_for(self._choice.bits, bucket.dtype, bucket.device).row_bytes
+        rows = math.inf if bucket.is_sparse else bucket.numel() / BLOCK
+        self.sent_bytes += self._copies * rows * row_bytes
 
-    def end_pass(self, choice: Choice) -> None:
-        """Print the line if the choice has settled on other bits than the last line gave."""
-        if choice.settled and choice.bits != self._shown_bits and self._route.rank == 0:
-            self._shown_bits = choice.bits
-            say(self._line(choice, choice.settled.share))
-        self._buckets.clear()
+    def end_pass(self) -> None:
+        """Print the line if it is due."""
+        choice, self.sent_bytes = self._choice, 0.0
+        if self._prints and choice.settled and (choice.bits < 32) != self._was_rounded:
+            self._was_rounded = choice.bits < 32
+            facts = self.name, choice.bits, choice.settled.sent_bytes, self.obstacle
+            say(wording.gradients_travel(*facts, is_fixed=choice.is_fixed))
 
-    def _line(self, choice: Choice, share: float) -> str:
-        bits, hosts = choice.bits, self._route.hosts
-        sizes = self._size(bits), self._size(32)
-        line = wording.gradients_travel(
-            self._name, bits, sizes, hosts, share, is_fixed=choice.is_fixed
-        )
-        # Under auto, a line of its own has said why qsgd goes on.
-        advises_auto = share >= _LONG_WAIT and not control.is_auto(control.running_rule())
-        return wording.with_bits(line, bits, advises_auto=advises_auto)
-
-    def _size(self, bits: int) -> str:
-        """Return what a host sends in a step with `bits` bits, without padding."""
-        message = sum(
-            elements / BLOCK * code_for(bits, dtype, device).row_bytes
-            for elements, dtype, device in self._buckets
-        )
-        hosts = self._route.hosts
-        megabytes = message * 2 * (hosts - 1) / hosts / 1e6
-        if megabytes < 0.01:
-            return f"{1e3 * megabytes:.2g} kB"
-        return f"{megabytes:,.0f} MB" if megabytes >= 10 else f"{megabytes:.2g} MB"
+    def at_end(self) -> None:
+        """Print the choice of auto if the training has ended before that of the bits."""
+        if self._prints and self._was_rounded is None:
+            say(wording.auto_stays(self.name, "qsgd", self.obstacle))

@@ -15,12 +15,13 @@ from torch import Tensor
 from arignote.base import accelerator
 from arignote.base.file_traffic import FileTraffic
 from arignote.recorder.phases import Clock, HostClock
-from arignote.unchanged.qsgd.choice import STEADY_PASSES, TRIAL_PASSES, Timing
+from arignote.unchanged.qsgd.choice import STEADY_PASSES, TRIAL_PASSES
 from arignote.unchanged.qsgd.code import Code
+from arignote.unchanged.qsgd.step import Timing
 
 _Spans = list[tuple[Any, Any]]
 """The readings of a clock at the start and at the end of some intervals."""
-_DISTURBED = [-1.0, -1.0, -1.0]
+_DISTURBED = [-1.0] * 4
 """The times that stand for a pass that does not count. They win the minimum over the workers."""
 
 
@@ -29,6 +30,7 @@ class _Pass(NamedTuple):
     """The clock's reading at the end of the previous pass."""
     waits: _Spans
     codings: _Spans
+    sent_bytes: float
     is_disturbed: bool
     """Whether files have filled the link."""
 
@@ -77,11 +79,13 @@ class Timer:
         """Return `code` with its calls timed, except on a GPU, which codes on a side stream."""
         return code if accelerator.is_gpu(self._device) else _TimedCode(code, self)
 
-    def end_pass(self) -> None:
+    def end_pass(self, sent_bytes: float = 0.0) -> None:
         """End a pass. The first is not timed, because it compiles, and DDP gives it one bucket."""
         is_disturbed = self._traffic.has_disturbed()
         if self._last_end is not None:
-            self._passes.append(_Pass(self._last_end, self._waits, self._codings, is_disturbed))
+            self._passes.append(
+                _Pass(self._last_end, self._waits, self._codings, sent_bytes, is_disturbed)
+            )
         self._last_end = self._waits[-1][1]
         self._waits = []
         self._codings = []
@@ -93,11 +97,11 @@ class Timer:
         left, they are kept for the next call, and the result is None.
         """
         rows = []
-        for begun, waits, codings, is_disturbed in self._passes:
+        for begun, waits, codings, sent_bytes, is_disturbed in self._passes:
             wait = self._seconds(waits)
             step = self._seconds([(begun, waits[-1][1])])
             link = max(wait - self._seconds(codings), 0.0)
-            rows.append(_DISTURBED if is_disturbed else [wait, step, link])
+            rows.append(_DISTURBED if is_disturbed else [wait, step, link, sent_bytes])
         seconds = torch.tensor(rows, dtype=torch.float32, device=self._device)
         # Take the minimum: the slowest worker waits only for the link, and the others also for it.
         self._least(seconds)
@@ -110,8 +114,8 @@ class Timer:
         if not keeps_passes:
             self._passes.clear()
         # The median ignores a pass that follows an evaluation or a checkpoint.
-        wait, step, link = map(median_low, zip(*valid, strict=True))
-        return Timing(wait, step, coding=wait - link)
+        wait, step, link, sent_bytes = map(median_low, zip(*valid, strict=True))
+        return Timing(wait, step, wait - link, sent_bytes)
 
     def _seconds(self, spans: _Spans) -> float:
         return sum(self._clock.seconds(*span, wait=True) or 0.0 for span in spans)

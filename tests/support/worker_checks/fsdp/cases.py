@@ -39,6 +39,7 @@ from torch.distributed.checkpoint import state_dict as states
 from torch.distributed.fsdp import register_fsdp_forward_method
 from torch.distributed.tensor import Shard, distribute_tensor
 
+from arignote.base import failure
 from arignote.base.errors import UserError
 from arignote.rules.trickle.amount import Amount
 from arignote.rules.trickle.passes.tables import can_address
@@ -52,15 +53,17 @@ def start():
     model = network(seed=RANK)
     model[0].requires_grad_(False)
     sharder(TRICKLE)(model)
-    assert_said("must fit on one host: a worker holds 1/2 of")
-    assert_said(f"takes {len(HOSTS)} times as much memory")
+    assert_said("must fit", 0)
+    text = failure.describe(torch.OutOfMemoryError(), RANK).text()
+    assert "must fit on one host: a worker holds 1/2 of" in text
+    assert f"takes {len(HOSTS)} times as much memory" in text
+    assert "must fit" not in failure.describe(ValueError(), RANK).text()
     first = of_worker_0(whole(model))
     model.predict = model.forward
     register_fsdp_forward_method(model, "predict")
     with torch.no_grad():
         model.predict(torch.ones(1, 6))
     assert_close(whole(model), first, 0)
-    assert_said("differ from plain FSDP's")
     assert_said("copies still differ")
     assert_said("s here: to avoid that, let every host load")
 

@@ -129,10 +129,10 @@ def main(folder, *names):
     from accelerate.state import AcceleratorState
 
     if os.environ.get("ARIGNOTE_RULE") == "auto":
-        from arignote.unchanged.qsgd import choice, decision, timer
+        from arignote.unchanged.qsgd import step, timer
 
-        timer.Timer.agree = lambda *_, **__: choice.Timing(0.9, 1.0)  # The link seems slow.
-        decision.Link.explains = lambda *_: 1.0
+        timer.Timer.agree = lambda *_, **__: step.Timing(0.9, 1.0)  # The link seems slow.
+        step.Link.explains = lambda *_: 1.0
     torch.distributed.init_process_group("gloo")
     results = {}
     for name in names:

@@ -24,8 +24,8 @@ from torch.distributed.fsdp import MixedPrecisionPolicy
 from arignote.base.errors import UserError
 from arignote.base.internals.fsdp import local_tensor
 from arignote.unchanged.fsdp.model import unit_of
-from arignote.unchanged.qsgd.choice import Timing
 from arignote.unchanged.qsgd.route import Route
+from arignote.unchanged.qsgd.step import Timing
 
 EXACT, FOUR = "qsgd:bits=32", "qsgd:bits=4"
 
@@ -185,7 +185,9 @@ def bits_follow_the_link():
     link = unit_of(model).qsgd.link
     agree = link.timer.agree
     for price, bits, steps in ((0.0, 32, 14), (0.1, 4, 41)):
-        link.timer.agree = lambda price=price: agree() and Timing(price * link.choice.bits, 1.0)
+        link.timer.agree = lambda price=price: (
+            agree() and Timing(price * link.choice.bits, 1.0, sent_bytes=1e12)
+        )
         train(model, steps)
         assert link.choice.settled and link.choice.bits == bits, link.choice.bits
     assert_one_model(model)

@@ -1,0 +1,52 @@
+"""The model of a step, from which the bits, the hand-over and the line with the gain all follow.
+
+    step = computing + wait
+    wait = coding + link + the rest
+    link <= what the link's rate and round trip explain
+
+Busy cores delay the messages too, and neither fewer bits nor `trickle` help against that.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import NamedTuple
+
+_MARGIN = 3
+"""A short measurement may find a link faster than it is, so it explains this many times as much."""
+_ROUND_TRIPS = 12
+"""A pass may wait for one round trip for each of its buckets."""
+LEAST_SECONDS = 0.004
+"""A round trip or a message that is shorter than this may only be the work of our own threads."""
+
+
+class Link(NamedTuple):
+    """What a measurement has found between the hosts."""
+
+    bytes_per_second: float
+    round_trip_seconds: float
+
+    def explains(self, sent_bytes: float) -> float:
+        """Return the longest wait that this link can cause, if a host sends so much in a pass."""
+        seconds = _MARGIN * sent_bytes / self.bytes_per_second
+        if self.round_trip_seconds >= LEAST_SECONDS:
+            seconds += _ROUND_TRIPS * self.round_trip_seconds
+        return seconds if seconds >= LEAST_SECONDS else 0.0
+
+
+class Timing(NamedTuple):
+    """How long a typical step and its parts take, in seconds."""
+
+    wait: float
+    """The time for which the exchange holds up the computation. On a CPU, coding does so too."""
+    step: float
+    coding: float = 0.0
+    """The part of `wait` in which a CPU encodes and decodes."""
+    sent_bytes: float = 0.0
+    explained: float = math.inf
+    """The longest wait that the link can cause."""
+
+    @property
+    def link(self) -> float:
+        """The part of `wait` for which the link is to blame."""
+        return min(self.wait - self.coding, self.explained)
