@@ -18,7 +18,9 @@ TWO_ROWS = 160 - len("arignote: ")
 def _fit(line: str, *details: str, model: str = "") -> str:
     """Append those details for which there is room, or else shorten the name of the `model`."""
     if model and len(line) > TWO_ROWS:
-        return line.replace(model, model[: max(len(model) + TWO_ROWS - len(line) - 4, 5)] + "...)", 1)
+        return line.replace(
+            model, model[: max(len(model) + TWO_ROWS - len(line) - 4, 5)] + "...)", 1
+        )
     for detail in details:
         if len(line + detail) <= TWO_ROWS:
             line += detail

@@ -11,9 +11,10 @@ import math
 import os
 import sys
 import time
-from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
+from itertools import combinations
+from statistics import median, quantiles
 from typing import Literal
 
 from arignote.base.errors import UserError
@@ -31,6 +32,10 @@ _MESSAGE_BYTES = 1 << 18
 _ENOUGH_SECONDS = 0.03
 _MOST_BYTES_IN_TRAINING = 1 << 23
 _PATIENCE_SECONDS = 0.3
+_PINGS = 12
+_NAP_SECONDS = 0.0002
+_WAKE_UPS = 8
+"""About so many times in a round trip, a thread must get a core and Python's lock."""
 _TAG = 5
 _WHAT = "the measurement of the link between the hosts"
 
@@ -63,40 +68,48 @@ def find_link_rate(comm: Communicator, *, may_measure: bool = True) -> LinkRate:
     return replace(comm.link_rate)
 
 
-def measure_at_best(comm: Communicator, short_seconds: float) -> tuple[float, float]:
-    """Return the bytes per second and the round trip, although the cores may be busy; collective.
-
-    Args:
-        short_seconds: a round trip below this need not be exact.
-    """
-
-    def seconds_for(size: int) -> float:
-        return _least(partial(_pass_on, comm, size), _ENOUGH_SECONDS)
-
+def measure_at_best(comm: Communicator) -> tuple[float, float, float]:
+    """Return the bytes per second, and the two times of `_ping`; collective."""
     # A busy thread of the script would keep Python's lock for 5 ms after each of our calls.
     interval = sys.getswitchinterval()
-    sys.setswitchinterval(1e-5)
+    sys.setswitchinterval(_NAP_SECONDS)
     try:
-        rate = measure_rate(seconds_for, _LEAST_BYTES, _MOST_BYTES_IN_TRAINING, _ENOUGH_SECONDS)
-        return rate, _least(partial(_round_trip, comm), short_seconds)
+        round_trip, noise = _ping(comm)
+        enough = _ENOUGH_SECONDS + 4 * noise
+        seconds_for = partial(_pass_on_at_best, comm, enough)
+        sizes = _LEAST_BYTES, _MOST_BYTES_IN_TRAINING
+        return measure_rate(seconds_for, *sizes, enough, skips_sizes=True), round_trip, noise
     finally:
         sys.setswitchinterval(interval)
 
 
-def _least(measure: Callable[[], float], short_seconds: float) -> float:
-    """Repeat a long measurement, since the link delays every try, and busy cores only some."""
-    least, tries = measure(), 1
-    while least >= short_seconds and (tries - 1) * least < _PATIENCE_SECONDS:
-        least, tries = min(least, measure()), tries + 1
+def _pass_on_at_best(comm: Communicator, enough_seconds: float, size: int) -> float:
+    """Repeat a long try, since the link delays every one, and busy cores only some."""
+    least, tries = _pass_on(comm, size), 1
+    while least >= enough_seconds and (tries - 1) * least < _PATIENCE_SECONDS:
+        least, tries = min(least, _pass_on(comm, size)), tries + 1
     return least
 
 
-def _round_trip(comm: Communicator) -> float:
-    begun = time.perf_counter()
-    # A worker that comes late may pass the first one at once.
-    comm.synchronize(_WHAT)
-    comm.synchronize(_WHAT)
-    return float(max(comm.allgather_object(time.perf_counter() - begun, _WHAT)))
+def _ping(comm: Communicator) -> tuple[float, float]:
+    """Return the longest round trip between two workers, and what busy cores often add to it.
+
+    Each direction counts with its own best try. The offset of two clocks cancels in their sum.
+    """
+    delays, wake_ups = [], []
+    for _ in range(_PINGS):
+        sent = comm.allgather_object(time.perf_counter(), _WHAT)
+        now = time.perf_counter()
+        delays.append([now - moment for moment in sent])
+        time.sleep(_NAP_SECONDS)
+        wake_ups.append(time.perf_counter() - now - _NAP_SECONDS)
+    by_sender = list(zip(*delays, strict=True))
+    upper = [quantiles(tries)[-1] for tries in by_sender]
+    own = [*map(min, by_sender)], upper, _WAKE_UPS * median(wake_ups)
+    *tables, waking = zip(*comm.allgather_object(own, _WHAT), strict=True)
+    pairs = list(combinations(range(comm.size), 2))
+    best, late = (max(table[a][b] + table[b][a] for a, b in pairs) for table in tables)
+    return best, max(late - best, *waking)
 
 
 def measure_mbit(comm: Communicator) -> float:

@@ -2,6 +2,7 @@
 
 import sys
 from itertools import cycle
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -98,9 +99,24 @@ def test_only_a_far_longer_wait_decides_at_the_first_look(link, pays):
 
 
 @pytest.mark.parametrize(("rate", "round_trip"), [(1.25e8, 0.001), (2e6, 0.05)])
-def test_busy_cores_do_not_change_the_measured_link(monkeypatch, rate, round_trip):
-    delays, interval = cycle([0.5, 0.04, 0.04, 0.0]), sys.getswitchinterval()
+def test_busy_cores_hardly_change_the_measured_link(monkeypatch, rate, round_trip):
+    delays, interval = cycle([0.5, 0.0, 0.04, 0.04, 0.04, 0.0]), sys.getswitchinterval()
     monkeypatch.setattr(link_rate, "_pass_on", lambda _, size: size / rate + next(delays))
-    monkeypatch.setattr(link_rate, "_round_trip", lambda _: round_trip + next(delays))
-    assert link_rate.measure_at_best(None, 0.004) == pytest.approx((rate, round_trip))
+    monkeypatch.setattr(
+        link_rate, "time", SimpleNamespace(perf_counter=lambda: 0.0, sleep=lambda _: None)
+    )
+
+    def gather(own, _):
+        """The other worker's clock is 7 s ahead, and its cores are idle."""
+        if isinstance(own, float):
+            return [own, 7 - round_trip / 2 - next(delays)]
+        return [own, [*[[7 + round_trip / 2, 0]] * 2, 0]]
+
+    found = link_rate.measure_at_best(SimpleNamespace(allgather_object=gather, size=2))
+    assert rate / 2 < found[0] <= rate and found[1:] == pytest.approx((round_trip, 0.04))
     assert sys.getswitchinterval() == interval
+
+
+def test_noise_hides_only_what_is_shorter():
+    link = Link(1e7, 0.02, noise_seconds=0.05)
+    assert link.explains(33e3) == 0 and link.explains(1e6) >= 0.1

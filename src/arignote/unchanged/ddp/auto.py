@@ -43,7 +43,7 @@ from arignote.unchanged.ddp.step_hooks import open_trials
 from arignote.unchanged.qsgd import decision
 from arignote.unchanged.qsgd.choice import TRIAL_PASSES, Choice
 from arignote.unchanged.qsgd.report import Report
-from arignote.unchanged.qsgd.step import LEAST_SECONDS, Link, Timing
+from arignote.unchanged.qsgd.step import Link, Timing
 from arignote.unchanged.qsgd.timer import Timer
 
 _MOST_PASSES = 256
@@ -290,7 +290,7 @@ class Trial:
 
 def measure_link() -> Link:
     """Return the rate and the round trip between the hosts; collective."""
-    return Link(*measure_at_best(process().groups.workers, LEAST_SECONDS))
+    return Link(*measure_at_best(process().groups.workers))
 
 
 def _steps_of_sessions() -> int:

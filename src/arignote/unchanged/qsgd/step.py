@@ -16,7 +16,7 @@ _MARGIN = 3
 """A short measurement may find a link faster than it is, so it explains this many times as much."""
 _ROUND_TRIPS = 12
 """A pass may wait for one round trip for each of its buckets."""
-LEAST_SECONDS = 0.004
+_LEAST_SECONDS = 0.004
 """A round trip or a message that is shorter than this may only be the work of our own threads."""
 
 
@@ -25,13 +25,16 @@ class Link(NamedTuple):
 
     bytes_per_second: float
     round_trip_seconds: float
+    noise_seconds: float = 0.0
+    """What busy cores add to a round trip. The link is not to blame for what drowns in that."""
 
     def explains(self, sent_bytes: float) -> float:
         """Return the longest wait that this link can cause, if a host sends so much in a pass."""
+        least = _LEAST_SECONDS + self.noise_seconds
         seconds = _MARGIN * sent_bytes / self.bytes_per_second
-        if self.round_trip_seconds >= LEAST_SECONDS:
+        if self.round_trip_seconds >= least:
             seconds += _ROUND_TRIPS * self.round_trip_seconds
-        return seconds if seconds >= LEAST_SECONDS else 0.0
+        return seconds if seconds >= least else 0.0
 
 
 class Timing(NamedTuple):
