@@ -107,6 +107,7 @@ class Pythons:
         # The hosts may share this one's uplink, so their trials begin together.
         forecasts = hosts.each(lambda link: deliveries[link.name].measure(), names)
         size = sum(forecast.size for forecast in forecasts.values())
+        self._console.flush_remarks()
         self._console.say(f"{title(forecasts)} ({size_text(size)})")
         with self._console.progress("sending this Python", size) as count:
             hosts.each(lambda link: deliveries[link.name].send(count), names)
