@@ -31,5 +31,4 @@ def test_the_losses_are_those_of_cpus_also_after_a_resume(gpus, rule, workers, h
     assert found["mixed"]["losses"] == pytest.approx(wanted, rel=1e-3)
     if gpus.is_simulated:
         assert found["nccl groups"] == 1, "the rule has no group besides the script's"
-    # Torch's operations also read the counters of the fused optimizer.
-    assert found["gpus"].get("waits of the main thread", 0) <= (1 if has_triton else 2)
+    assert found["gpus"].get("waits of the main thread", 0) <= 1

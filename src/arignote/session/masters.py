@@ -30,7 +30,7 @@ from weakref import WeakKeyDictionary, WeakSet
 
 import torch
 from torch import Tensor, nn
-from torch.optim import ASGD, Optimizer
+from torch.optim import ASGD, SGD, Adam, AdamW, Optimizer
 
 from arignote.replica.probe import sample
 from arignote.replica.views import local, optimized
@@ -48,6 +48,11 @@ _TRIES = 8
 _DEPTH = 6
 """We look into so many levels of containers."""
 _STEPPED = "param_groups[...]['params']"
+_OF_TORCH = {
+    f"optimizer.state[...][{key!r}]"
+    for key in ("step", "exp_avg", "exp_avg_sq", "max_exp_avg_sq", "momentum_buffer")
+}
+"""Torch's own SGD, Adam and AdamW keep no master in these places."""
 _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
@@ -185,7 +190,11 @@ class MasterWeights:
             record.layout = layout
             record.search_again()
         if record.is_due:
-            pairs = _equal_pairs(self._kept_by(optimizer), self._parameters_in(optimizer))
+            tensors = self._kept_by(optimizer)
+            if type(optimizer) in (SGD, Adam, AdamW):
+                # A comparison would wait for the GPU.
+                tensors = [kept for kept in tensors if kept.place not in _OF_TORCH]
+            pairs = _equal_pairs(tensors, self._parameters_in(optimizer))
             record.kept = record.accept(pairs, record.before_update)
         record.before_update = {}
 

@@ -102,6 +102,11 @@ class ReplacedWeights:
         if self._rows_after is not None:
             self._rows_differed = Reading((self._rows.join() != self._rows_after).any())
 
+    def after_backward(self) -> None:
+        """Wait for that reading while the GPU has the whole pass before it, and not in the step."""
+        if self._early is not None:
+            self._early.get()
+
     def after_common_load(self) -> None:
         """All workers may have loaded the same weights; collective.
 

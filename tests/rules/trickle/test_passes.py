@@ -41,6 +41,18 @@ def test_numba_agrees_with_torch(chunk, monkeypatch):
         assert not difference(example.run(NumbaPass), example.run(TorchPass)), example
 
 
+class CorrectedOnHost(TorchPass):
+    def advance(self, step, messages):
+        super().advance(step._replace(origins=step.origins.corrected()), messages)
+
+
+def test_adams_bias_correction_has_the_same_bits_on_the_device(monkeypatch):
+    monkeypatch.setattr(with_torch, "_CPU_CHUNK_ELEMENTS", 200)
+    for example in drawn_steps(12, [torch.float32, torch.bfloat16]):
+        found, wanted = example.run(TorchPass), example.run(CorrectedOnHost)
+        torch.testing.assert_close(found, wanted, rtol=0, atol=0, equal_nan=True)
+
+
 def test_compiled_code_gets_only_tensors_that_a_table_describes():
     matrix = torch.zeros(4, 6)
     vector = Vector([matrix], {0: range(24)}, [range(0)])

@@ -13,6 +13,10 @@ other in every step. Under a rule whose workers differ, this takes its place:
    transfer is complete, they correct the elements that differed from worker 0's at the look.
    If worker 0 had no change to report, they correct their buffer with the known copy.
 
+A look does not wait for a GPU, unless the buffers are too large for a snapshot on the host. The
+sender compares its snapshot in a thread, since a frame must leave whatever the script does next.
+The others compare theirs when they read that frame.
+
 Under a rule with slots, worker 0 is *silent* until it has a buffer, and then names the step of its
 first frame. Only a worker that has a buffer itself waits to learn whether the silence has ended.
 
@@ -28,11 +32,12 @@ import weakref
 import zlib
 from collections import defaultdict
 from collections.abc import Sequence, Set
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import torch
 from torch import Tensor, nn
 
+from arignote.base.accelerator import host_memory, is_gpu
 from arignote.base.errors import UserError
 from arignote.base.internals import is_wrapper, plain_parts
 from arignote.comm.base import Communicator
@@ -42,6 +47,8 @@ from arignote.replica.buffers import buffers_of
 from arignote.replica.constants import local_checksum, rounded
 from arignote.rules.first_values import broadcast_differing_
 from arignote.rules.slots import Slots
+from arignote.rules.trickle.background import Background
+from arignote.unchanged.ddp.buffer_snapshot import Snapshot, bytes_of
 from arignote.unchanged.ddp.still_buffers import StillBuffers
 
 # No measurement set these numbers. The manual promises what they give, and `test_buffers.py` has
@@ -106,6 +113,16 @@ def follow_worker_0(
     return Receiver(buffers, notes, slots)
 
 
+@dataclass
+class _Look:
+    """The buffers that were due at a look; `_Buffers.values_at` has their values."""
+
+    names: Sequence[str] = ()
+    compared: dict[str, Tensor] = field(default_factory=dict)
+    """The values of those that are not in the snapshot."""
+    snapshot: Snapshot | None = None
+
+
 class _Buffers:
     """This worker's buffers, and what it knows of worker 0's."""
 
@@ -125,6 +142,8 @@ class _Buffers:
         """It is set if the last look found that all small buffers had their known values."""
         self._still_values: dict[str, Tensor] = {}
         present = self.present()
+        tensors = [*present.values(), *module.parameters()]
+        self.gpu = next(filter(is_gpu, (tensor.device for tensor in tensors)), None)
         # The order of the names is that of the transfers, so the sizes must not change it.
         self.known.update(present)
         total = 0
@@ -153,9 +172,48 @@ class _Buffers:
         found = buffers_of(module).items()
         return {name: one for name, one in found if name not in self._ignored and _is_plain(one)}
 
-    def look(self, step: int, skipped: Set[str] = frozenset()) -> dict[str, Tensor]:
-        """Return the values of the buffers that are due: the known tensor if equal, or a copy."""
+    def look(self, step: int, skipped: Set[str] = frozenset()) -> _Look:
+        """Note the present values of the buffers that are due."""
         includes_large = step == 1 or step % _LARGE_LOOK_STEPS == 0
+        if self.gpu is not None and (look := self._look_later(skipped, includes_large)):
+            return look
+        values = self._look_now(skipped, includes_large)
+        return _Look(list(values), values)
+
+    def values_at(self, look: _Look) -> dict[str, Tensor]:
+        """Return for each buffer of a look the known tensor if that is equal, or a copy."""
+        if look.snapshot is None:
+            return look.compared
+        values = dict(look.compared)
+        for name, value in look.snapshot.items():
+            # It only holds on the GPU, and the host has a copy.
+            self._checksums.pop(name, None)
+            values[name] = self._value(name, value)
+        return {name: values[name] for name in look.names}
+
+    def _present_or_known(self) -> dict[str, Tensor]:
+        # A buffer that has vanished counts as empty, so that the others forget its last value.
+        return dict.fromkeys(self.known, torch.empty(0, device="cpu")) | self.present()
+
+    def _look_later(self, skipped: Set[str], includes_large: bool) -> _Look | None:
+        """Take a snapshot of the smallest buffers on GPUs; None if not even the small ones fit."""
+        due = {
+            name: buffer
+            for name, buffer in self._present_or_known().items()
+            if name not in skipped and (includes_large or buffer.nbytes <= _LARGE_BYTES)
+        }
+        taken, total = {}, 0
+        for name, buffer in sorted(due.items(), key=lambda item: item[1].nbytes):
+            total += buffer.nbytes
+            if total > _HOST_BYTES and buffer.nbytes <= _LARGE_BYTES:
+                return None
+            fits = total <= _HOST_BYTES and not self.known.get(name, buffer).is_meta
+            if fits and is_gpu(buffer.device):
+                taken[name] = buffer
+        compared = {name: self._value(name, due[name]) for name in due if name not in taken}
+        return _Look(list(due), compared, Snapshot(taken))
+
+    def _look_now(self, skipped: Set[str], includes_large: bool) -> dict[str, Tensor]:
         module = self._module()
         large = None
         if self._still is not None and module is not None and not skipped:
@@ -167,8 +225,7 @@ class _Buffers:
         return self._still_values | {name: self._value(name, one) for name, one in large.items()}
 
     def _look_at_each(self, skipped: Set[str], *, includes_large: bool) -> dict[str, Tensor]:
-        # A buffer that has vanished counts as empty, so that the others forget its last value.
-        buffers = dict.fromkeys(self.known, torch.empty(0, device="cpu")) | self.present()
+        buffers = self._present_or_known()
         large = {name: one for name, one in buffers.items() if one.nbytes > _LARGE_BYTES}
         values = {}
         for name, buffer in buffers.items():
@@ -179,7 +236,7 @@ class _Buffers:
         are_known = all(name in values and values[name] is self.known.get(name) for name in small)
         module = self._module()
         if module is not None and are_known and all(_has_view(buffers[name]) for name in small):
-            self._still = StillBuffers(module, [_bytes(buffers[name]) for name in small], large)
+            self._still = StillBuffers(module, [bytes_of(buffers[name]) for name in small], large)
             self._still_values = {name: values[name] for name in small}
         return values
 
@@ -206,8 +263,8 @@ class _Buffers:
             if theirs.is_meta:
                 self.uncorrected = name
                 continue
-            before = buffer.detach() if own.is_meta else own.to(buffer.device)
-            theirs = theirs.to(buffer.device, non_blocking=True)
+            before = buffer.detach() if own.is_meta else _moved(own, buffer.device)
+            theirs = _moved(theirs, buffer.device)
             # A buffer that was made in inference mode can be written only in that mode.
             with torch.inference_mode(buffer.is_inference()):
                 overwrite(buffer, _corrected(buffer.detach(), before, theirs))
@@ -231,7 +288,7 @@ class _Transfer:
 
     def advance(self, most_bytes: int) -> Tensor:
         """Return a view of the next bytes, and count them as done."""
-        portion = _bytes(self.value)[self.done_bytes : self.done_bytes + most_bytes]
+        portion = bytes_of(self.value)[self.done_bytes : self.done_bytes + most_bytes]
         self.done_bytes += len(portion)
         return portion
 
@@ -281,6 +338,10 @@ class Sender:
         self._spent_bytes = 0
         """What each of the other workers has been sent."""
         self._has_warned = False
+        self._background = Background()
+        if buffers.gpu is not None and notes.comm.thread_multiple:
+            self._background.start(buffers.gpu)
+        self._is_sending = False
 
     def after_step(self, step: int, sent_bytes: int) -> str:
         """Send what is due; return a warning at most once, and otherwise "".
@@ -289,33 +350,46 @@ class Sender:
             step: 1, 2, 3 and so on, without a gap. A step without a round repeats the number.
             sent_bytes: what this worker's rule has sent so far.
         """
-        if step == self._step or not (_is_look(step) or self._transfers):
+        if step == self._step:
+            return ""
+        if self._is_sending:
+            self._is_sending = False
+            self._background.wait()
+        if not (_is_look(step) or self._transfers):
             return ""
         self._step = step
-        announcement = self._begin_transfers(step)
+        look = self._buffers.look(step, self._transfers.keys()) if _is_look(step) else _Look()
         if self._is_silent:
-            if not self._buffers.known:
+            if not (self._buffers.known or look.names):
                 return ""
             self._is_silent = False
             self._notes.send(self._receivers, step)
+        # Only this thread's stream is sure to have made a copy that lies on a GPU.
+        if look.snapshot and not any(is_gpu(value.device) for value in look.compared.values()):
+            self._is_sending = True
+            self._background.run(self._send_frame, step, look, sent_bytes)
+            return ""
+        self._send_frame(step, look, sent_bytes)
+        return self._warning(step)
+
+    def _send_frame(self, step: int, look: _Look, sent_bytes: int) -> None:
+        announcement = self._begin_transfers(step, look)
         allowance = max(self._allowance(step, sent_bytes) - len(announcement), 0)
         portions = _next_portions(self._transfers, allowance)
         body = b"".join([announcement, *(portion.numpy().data for portion in portions)])
         self._notes.send(self._receivers, [allowance, len(announcement)], body)
         self._spent_bytes += len(body)
         _pop_complete(self._transfers)
-        return self._warning(step)
 
-    def _begin_transfers(self, step: int) -> bytes:
+    def _begin_transfers(self, step: int, look: _Look) -> bytes:
         """Begin a transfer for each buffer that has changed; return their announcement."""
         entries = []
-        if _is_look(step):
-            known = self._buffers.known
-            for name, value in self._buffers.look(step, self._transfers.keys()).items():
-                if name not in known or value is not known[name]:
-                    self._buffers.learn(name, value)
-                    self._transfers[name] = _Transfer(step, value.cpu())
-                    entries.append([name, str(value.dtype).removeprefix("torch."), value.shape])
+        known = self._buffers.known
+        for name, value in self._buffers.values_at(look).items():
+            if name not in known or value is not known[name]:
+                self._buffers.learn(name, value)
+                self._transfers[name] = _Transfer(step, value.cpu())
+                entries.append([name, str(value.dtype).removeprefix("torch."), value.shape])
         # The names of a deep model would otherwise take more than the floor.
         return zlib.compress(json.dumps(entries).encode()) if entries else b""
 
@@ -344,6 +418,7 @@ class Sender:
 
     def end(self) -> None:
         """Tell the others not to wait for later frames."""
+        self._background.close()
         self._notes.send(self._receivers, None)
 
 
@@ -355,7 +430,7 @@ class Receiver:
         self._notes = notes
         self._slots = slots
         self._transfers: dict[str, _Transfer] = {}
-        self._looks: dict[int, dict[str, Tensor]] = {}
+        self._looks: dict[int, _Look] = {}
         """This worker's values at each look whose frame it has not read yet."""
         self._repeated_steps = 0
         self._is_silent = slots is not None
@@ -390,7 +465,7 @@ class Receiver:
         assert self._slots is not None
         while self._looks and (look := min(self._looks)) <= step - _DELAY_STEPS:
             # Worker 0 sends what belongs to a step before it tells of its next round.
-            is_certain = not self._looks[look] or self._slots.all_have_made(look + 1, _WHAT)
+            is_certain = not self._looks[look].names or self._slots.all_have_made(look + 1, _WHAT)
             for _, note in self._notes.arrived(_WHAT):
                 self._end_silence(note.value, step)
                 return
@@ -407,7 +482,7 @@ class Receiver:
         # A worker without buffers has not waited, and may have forgotten looks that have a frame.
         looks = filter(_is_look, range(first_frame, step))
         later = {look: values for look, values in self._looks.items() if look >= first_frame}
-        self._looks = {look: {} for look in looks} | later
+        self._looks = {look: _Look() for look in looks} | later
 
     def _repeat(self, last_step: int) -> None:
         """Read the frames up to that step."""
@@ -417,7 +492,8 @@ class Receiver:
                 # After skips, the rule may let worker 0 be further behind than our delay.
                 if self._slots is not None and not self._slots.all_have_made(due, _WHAT):
                     break
-                self._read(self._notes.next(0, _WHAT), due, self._looks.pop(due, {}))
+                values = self._buffers.values_at(self._looks.pop(due, _Look()))
+                self._read(self._notes.next(0, _WHAT), due, values)
             self._repeated_steps = due
 
     def _read(self, frame: Note, step: int, values: dict[str, Tensor]) -> None:
@@ -483,7 +559,7 @@ def _is_plain(buffer: Tensor) -> bool:
 
 
 def _has_view(buffer: Tensor) -> bool:
-    """Return whether `_bytes` returns a view of the buffer, and no copy."""
+    """Return whether `bytes_of` returns a view of the buffer, and no copy."""
     return buffer.is_contiguous() and not (buffer.is_conj() or buffer.is_neg())
 
 
@@ -491,25 +567,26 @@ def _are_alike(one: Tensor, other: Tensor) -> bool:
     return one.shape == other.shape and one.dtype == other.dtype
 
 
+def _moved(value: Tensor, device: torch.device) -> Tensor:
+    if value.is_cpu and is_gpu(device):
+        # A copy from other memory may wait for the GPU.
+        pinned = host_memory(value.numel(), value.dtype, device).view(value.shape)
+        return pinned.copy_(value).to(device, non_blocking=True)
+    return value.to(device)
+
+
 def _copy(buffer: Tensor) -> Tensor:
     return buffer.detach().clone(memory_format=torch.contiguous_format)
 
 
-def _bytes(tensor: Tensor) -> Tensor:
-    """Return the bytes of a tensor as a vector, which is a view if the tensor is contiguous."""
-    dense = tensor.detach().resolve_conj().resolve_neg().contiguous()
-    # A contiguous tensor of one element may still have any stride.
-    return dense.as_strided([dense.numel()], [1]).view(torch.uint8)
-
-
 def _bits(tensor: Tensor) -> Tensor:
     """Return the elements as integers, so that any dtype can be compared, and NaN equals NaN."""
-    return _bytes(tensor).view(_INTEGERS[tensor.element_size()])
+    return bytes_of(tensor).view(_INTEGERS[tensor.element_size()])
 
 
 def _words(tensor: Tensor) -> Tensor:
     """Return the bits in a form that is quick to compare with those of a similar tensor."""
-    data = _bytes(tensor)
+    data = bytes_of(tensor)
     if not len(data) or len(data) % 8:
         return data
     if data.storage_offset() % 8:

@@ -181,6 +181,8 @@ class Steps(EntryPoint):
         if not self.has_new_pass:
             return
         self.has_new_pass = False
+        if (replaced := self.session.replaced) is not None:
+            replaced.after_backward()
         if self._divided is not None:
             self._divided.after_backward()
         if self._slots is None:

@@ -14,11 +14,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from arignote.base import internals
+from arignote.base import accelerator, internals
 from arignote.replica.base import overwrite
 from arignote.rules.trickle.code import COLUMNS, Code, divide_up
 from arignote.rules.trickle.coefficients import Coefficients
-from arignote.rules.trickle.origins import Terms
+from arignote.rules.trickle.origins import Origins, Terms
 from arignote.rules.trickle.passes.base import (
     AHEAD_LIMIT,
     DECAY_LIMIT,
@@ -92,6 +92,13 @@ class _Chunk:
         of_pieces = [float(factors[piece.tensor]) for piece in self.pieces]
         internals.for_each("mul_", self.views(joined), of_pieces)
         return joined
+
+    def spread(self, numbers: Tensor) -> Tensor:
+        """Return the chunk in which each piece is filled with the number of its tensor."""
+        starts = [piece.in_chunk.start for piece in self.pieces]
+        lengths = np.diff([*starts, self.length]).tolist()
+        pairs = zip(self.pieces, lengths, strict=True)
+        return torch.cat([numbers[piece.tensor].expand(length) for piece, length in pairs])
 
     def read(self, tensors: Sequence[Tensor | None], like: Tensor) -> Tensor:
         """Return the chunk of `tensors` in at least float32, with zeros for missing ones."""
@@ -170,20 +177,26 @@ class TorchPass(Pass):
             self._code = messages.code
             self._chunks = [chunk for chunk in self._cut(messages.code) if chunk.length]
         coefficients = step.coefficients.of_each(len(step.tensors))
-        step = step._replace(origins=step.origins.corrected(), coefficients=coefficients)
+        step = step._replace(coefficients=coefficients)
+        factors = _corrected_on_device(step.origins, self.vector.common)
         samples = self.vector.samples
         samples[NEW] = self._probes.read(step.tensors, step.tensors[0])
-        samples[ORIGIN] = _origin_of(self._probes, samples[NEW], step)
+        samples[ORIGIN] = _origin_of(self._probes, samples[NEW], step, factors)
         has_stepped = ~is_skipped(samples)
         for chunk in self._chunks:
-            self._advance_chunk(chunk, step, messages, has_stepped)
+            self._advance_chunk(chunk, step, messages, has_stepped, factors)
 
     def _advance_chunk(
-        self, chunk: _Chunk, step: Step, messages: Messages, has_stepped: Tensor
+        self,
+        chunk: _Chunk,
+        step: Step,
+        messages: Messages,
+        has_stepped: Tensor,
+        factors: Tensor | None,
     ) -> None:
         vector = self.vector
         weights = chunk.read(step.tensors, step.tensors[0])
-        origin = _origin_of(chunk, weights, step)
+        origin = _origin_of(chunk, weights, step, factors)
         origin = torch.where((origin.abs() < torch.inf) & has_stepped, origin, weights)
         common = chunk.join(chunk.of_vector(vector.common))
         chunk.scale_(common, step.kept)
@@ -205,18 +218,38 @@ class TorchPass(Pass):
             internals.for_each("copy_", chunk.of_vector(vector.lower_bits), chunk.views(lower_bits))
 
 
-def _origin_of(chunk: _Chunk, weights: Tensor, step: Step) -> Tensor:
+def _corrected_on_device(origins: Origins, like: Tensor) -> Tensor | None:
+    """Return the rows a and b of `Origins.corrected` without its wait; None without counters."""
+    first = next((counter for counter in origins.counters if counter is not None), None)
+    if first is None:
+        return None
+    # A tensor without a counter has betas of 0, so that any counter leaves its terms alone.
+    counters = [first if counter is None else counter for counter in origins.counters]
+    steps = torch.stack(counters).double().clamp_(min=1)
+    pinned = accelerator.host_memory(origins.terms.size, torch.float64, like.device)
+    pinned.numpy()[:] = origins.terms.T.ravel()
+    a, b, _, beta1, beta2, _ = pinned.to(like.device, non_blocking=True).view(-1, len(counters))
+    root = (1 - beta2**steps).sqrt_()
+    return torch.stack([a * root / (1 - beta1**steps), b * root]).to(like.dtype)
+
+
+def _origin_of(chunk: _Chunk, weights: Tensor, step: Step, factors: Tensor | None) -> Tensor:
     like = step.tensors[0]
     origins = [Terms(*step.origins.terms[piece.tensor].tolist()) for piece in chunk.pieces]
     first = chunk.read(step.origins.firsts, like)
     second = chunk.read(step.origins.seconds, like)
-    internals.for_each("mul_", chunk.views(first), [origin.a for origin in origins])
-    rows = list(zip(origins, chunk.views(first), chunk.views(second), strict=True))
+    of_seconds: list[Any] = [origin.b for origin in origins]
+    if factors is None:
+        internals.for_each("mul_", chunk.views(first), [origin.a for origin in origins])
+    else:
+        # With a tensor of one element for each piece, torch would launch a kernel for each.
+        first *= chunk.spread(factors[0])
+        of_seconds = chunk.views(chunk.spread(factors[1]))
+    rows = list(zip(origins, chunk.views(first), chunk.views(second), of_seconds, strict=True))
     for is_adam in {origin.is_adam for origin in origins}:
-        alike, firsts, seconds = zip(
+        _, firsts, seconds, b = zip(
             *(row for row in rows if row[0].is_adam == is_adam), strict=True
         )
-        b = [origin.b for origin in alike]
         if is_adam:
             internals.for_each("sqrt_", seconds)
             internals.for_each("add_", seconds, b)
