@@ -13,6 +13,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from attached_run import Run, build
+from changed_functions import PACKAGES
 from thread_communicator import run_threads, thread_comms
 from torch import nn
 from torch.utils.checkpoint import CheckpointFunction
@@ -36,8 +37,6 @@ NOT_OF_TORCH = {
     *("_MCA_", "_bytes", "_coalesced"),  # parts of words
 }
 MAY_BE_ASSIGNED = re.compile(
-    # `ssh/worker/` runs at Python's start, where it patches without `base/internals`.
-    r"os\.environ\.__class__|"
     r"sys\.(stdin|stdout|stderr|argv|path)|os\.environ|torch\.backends\.cudnn\.benchmark"
 )
 """The last one is a setting, which torch has no function for."""
@@ -137,13 +136,15 @@ def patches(module):
             # The streams of sys are set in loops over their names.
             if owner != "sys" or isinstance(name, str):
                 found.add(f"{owner}.{name}")
-    foreign = {name for name in found if name.partition(".")[0] in ("torch", "sys", "os")}
+    foreign = {name for name in found if name.partition(".")[0] in PACKAGES}
     return {name for name in foreign if not MAY_BE_ASSIGNED.fullmatch(name)}
 
 
 @pytest.mark.parametrize("find", [private_names, patches])
 def test_no_other_file_reaches_into_torch_or_python(find):
     found = {file: find(module) for file, module in trees(inside=False).items()}
+    if find is patches:
+        found |= {file: find(module) for file, module in trees(inside=True).items()}
     assert len(found) > 100
     assert {file: names for file, names in found.items() if names} == {}
 

@@ -9,6 +9,7 @@ import sys
 import sysconfig
 from pathlib import Path
 
+import changed_functions
 import pytest
 from unlike_hosts import GUEST_HOME
 
@@ -77,11 +78,17 @@ def test_this_is_the_command_of_the_readme():
 @pytest.mark.parametrize("way", ["directly", "through an ssh tunnel"])
 def test_it_trains(lab, way):
     firewall = NO_FIREWALL if way == "directly" else ""
-    lab(f"{firewall}\nnote run {arignote()} {COMMAND} train.py", SCRIPT)
+    shutil.copy(changed_functions.__file__, lab.project)
+    with_patches = SCRIPT.replace("first=first", "**__import__('changed_functions').compare()")
+    lab(f"{firewall}\nnote run {arignote()} {COMMAND} train.py", with_patches)
     assert f"they connect {way}" in lab.log("run") and "Traceback" not in lab.log("run")
     assert [line for line in lab.log("run").splitlines() if not re.match(NEWS, line)] == []
     here, there = results(lab)
     assert there["user"] == "guest" != here["user"]
+    known = {"builtins.open", "os.stat", "subprocess.Popen.__init__", "torch.distributed.barrier"}
+    for worker in (here, there):
+        assert known < set(worker["replaced"])
+        assert (worker["unrecorded"], worker["unexplained"]) == ([], [])
     assert there["folder"].startswith(f"{GUEST_HOME}/.cache/arignote/mirrors/")
 
 

@@ -61,6 +61,7 @@ _MOST_WORKERS = 1024
     is_flag=True,
     help="Instead, check the kernels, train small models, and write a report.",
 )
+@click.option("--patches", is_flag=True, help="Instead, list what we may replace in a worker.")
 @click.option("--json", "as_json", is_flag=True, help="One JSON object instead of a table.")
 def doctor(timeout: float, seconds: float, train: bool, as_json: bool, **given: Any) -> int:
     """Report software, cores, memory and GPUs, with advice for what is wrong.
@@ -78,6 +79,8 @@ def doctor(timeout: float, seconds: float, train: bool, as_json: bool, **given: 
     from arignote.tools.doctor import checks, over_ssh
     from arignote.tools.doctor.launching import asks_for_mpi
 
+    if given.pop("patches"):
+        return _list_patches(as_json=as_json)
     node = {name: given.pop(name) for name in _NODE_OPTIONS}
     if any(value is not None for value in node.values()):
         node["master_port"] = given.pop("master_port")
@@ -246,6 +249,17 @@ def _try_training(given: dict[str, Any], timeout: float, *, as_json: bool) -> in
     file = write_report(trial.text(), details)
     click.echo(f"arignote: {file} has these results and the details, for a bug report", err=True)
     return 1 if trial.problems else 0
+
+
+def _list_patches(*, as_json: bool) -> int:
+    from arignote.base.internals.registry import REASONS
+
+    if as_json:
+        raise UserError("--patches only prints a table: leave out --json")
+    for reason, targets in REASONS.items():
+        click.echo(reason)
+        _echo_rows(targets)
+    return 0
 
 
 def _echo_rows(rows: dict[str, Any]) -> None:

@@ -1,4 +1,4 @@
-"""Every patch that Arignote applies to torch or Python, and every private name of torch it uses.
+"""The means for our patches, which `registry.py` lists, and the private names that we use.
 
 A new version of torch may break what is in this folder, and should break nothing else. So `works`
 tries each assumption once. If one fails, its user takes a slower way or stops with one line.

@@ -15,6 +15,7 @@ from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import Any, NamedTuple, Protocol
 
+from arignote.base.internals import registry
 from arignote.base.internals.autograd import is_in_backward
 from arignote.base.internals.compiler import not_compiled
 from arignote.base.internals.imports import after_import
@@ -361,13 +362,15 @@ def _patch_later(around: Callable[..., Any]) -> Callable[[], None]:
 
     def patch_saver() -> None:
         module: Any = sys.modules[SAVER_MODULE]
-        module.async_save = _wrap_async_save(around, module.async_save)
+        registry.replace(module, "async_save", _wrap_async_save(around, module.async_save))
 
     def patch_functional() -> None:
         module = sys.modules[_FUNCTIONAL_MODULE]
         for name in _FUNCTIONAL:
             if name in vars(module):
-                setattr(module, name, _wrap_functional(around, name, getattr(module, name)))
+                registry.replace(
+                    module, name, _wrap_functional(around, name, getattr(module, name))
+                )
 
     after_import(SAVER_MODULE, patch_saver)
     after_import(_FUNCTIONAL_MODULE, patch_functional)

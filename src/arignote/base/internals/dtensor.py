@@ -12,6 +12,7 @@ from operator import attrgetter
 from types import FrameType
 from typing import Any
 
+from arignote.base.internals import registry
 from arignote.base.internals.assumptions import assumption
 from arignote.base.internals.compiler import not_compiled
 from arignote.base.lazy import torch
@@ -96,14 +97,14 @@ def watch_reads(
     unwatched_reads.setdefault(owner, vars(owner)[LOCAL_TENSOR].__get__)
     for name in own:
         is_method = callable(getattr(owner, name))
-        setattr(owner, name, watched_method(name) if is_method else watched(name))
+        registry.replace(owner, name, watched_method(name) if is_method else watched(name))
 
     def undo() -> None:
         for name, original in own.items():
             if original is None:
                 delattr(owner, name)
             else:
-                setattr(owner, name, original)
+                registry.replace(owner, name, original)
 
     return undo
 
@@ -149,8 +150,10 @@ def keep_operations_along(dimensions: Mapping[Any, int]) -> None:
             plan.redistribute_schema = type(wanted)(wanted.op, arguments, wanted.kwargs_schema)
         return plan
 
-    propagator.propagate_op_sharding_non_cached = propagate
-    propagator.propagate_op_sharding = type(propagator.propagate_op_sharding)(propagate)
+    registry.replace(propagator, "propagate_op_sharding_non_cached", propagate)
+    registry.replace(
+        propagator, "propagate_op_sharding", type(propagator.propagate_op_sharding)(propagate)
+    )
 
 
 @assumption("meshes of DTensors")

@@ -15,6 +15,7 @@ from traceback import walk_stack
 from types import ModuleType
 from typing import Any, NamedTuple
 
+from arignote.base.internals import registry
 from arignote.base.internals.assumptions import assumption, works
 from arignote.base.internals.dtensor import LOCAL_TENSOR, has_names, spec_like, unwatched_reads
 from arignote.base.internals.imports import after_import
@@ -48,12 +49,12 @@ def _wrapped(original: Any, around: Around) -> Any:
     return replacement
 
 
-def _rebind(original: Any, replacement: Any, prefix: str = "torch.distributed.") -> None:
+def _rebind(original: Any, replacement: Any, target: tuple[str, str], prefix: str) -> None:
     for path, module in list(sys.modules.items()):
         # A module may have imported it under another name.
         held = dict(getattr(module, "__dict__", {})) if path.startswith(prefix) else {}
         for name in (name for name, value in held.items() if value is original):
-            setattr(module, name, replacement)
+            registry.replace(module, name, replacement, alias_of=target)
 
 
 def replace_function(name: str, around: Around) -> None:
@@ -64,7 +65,7 @@ def replace_function(name: str, around: Around) -> None:
     def replace() -> None:
         original = getattr(sys.modules.get(package + module), name, None)
         if original is not None:
-            _rebind(original, _wrapped(original, around))
+            _rebind(original, _wrapped(original, around), ("torch", name), "torch.distributed.")
             _replaced.add(name)
 
     after_import(package, replace)
@@ -75,7 +76,7 @@ def replace_everywhere(module: str, name: str, around: Around) -> None:
 
     def replace() -> None:
         original = getattr(sys.modules[module], name)
-        _rebind(original, _wrapped(original, around), prefix="")
+        _rebind(original, _wrapped(original, around), (module.partition(".")[0], name), "")
 
     after_import(module, replace)
 
@@ -83,7 +84,7 @@ def replace_everywhere(module: str, name: str, around: Around) -> None:
 def replace_from_local(around: Around) -> None:
     """Replace `DTensor.from_local` for good; the script's frame is the second above `around`."""
     owner = import_module("torch.distributed.tensor").DTensor
-    owner.from_local = staticmethod(_wrapped(owner.from_local, around))
+    registry.replace(owner, "from_local", staticmethod(_wrapped(owner.from_local, around)))
 
 
 def replace_factories(around: Around) -> None:
@@ -126,7 +127,7 @@ def replace_question_of_generate(around: Around) -> None:
 
 def replace_method(owner: type | ModuleType, name: str, around: Around) -> None:
     """Replace a method for good."""
-    setattr(owner, name, _wrapped(getattr(owner, name), around))
+    registry.replace(owner, name, _wrapped(getattr(owner, name), around))
 
 
 def before_outermost_forward(hook: Callable[[Any, Any], None]) -> None:
@@ -143,7 +144,7 @@ def before_outermost_forward(hook: Callable[[Any, Any], None]) -> None:
             hook(module, inputs)
         return original(state, module, *inputs)
 
-    owner._root_pre_forward = root_pre_forward
+    registry.replace(owner, "_root_pre_forward", root_pre_forward)
 
 
 def after_reductions(hook: Callable[[Any], None]) -> None:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any
 
+from arignote.base.internals import registry
 from arignote.base.internals.imports import after_import
 from arignote.base.internals.patches import Patch, patch_of_excepthook
 
@@ -52,7 +53,7 @@ def set_accelerate_config(choose: Callable[[str], str]) -> None:
     def patch() -> None:
         module: Any = sys.modules[_CONFIG_OF_ACCELERATE]
         if hasattr(module, "default_config_file"):
-            module.default_config_file = choose(module.default_config_file)
+            registry.replace(module, "default_config_file", choose(module.default_config_file))
 
     after_import(_CONFIG_OF_ACCELERATE, patch)
 
@@ -67,7 +68,7 @@ def _without_replay(original: Callable[..., None], kind: type, error: Any, trace
 
 def _skip_port_check() -> None:
     """Keep `accelerate launch` from refusing a port that is in use, such as the run's own."""
-    vars(sys.modules[_ACCELERATE])["is_port_in_use"] = lambda *_, **__: False
+    registry.replace(sys.modules[_ACCELERATE], "is_port_in_use", lambda *_, **__: False)
 
 
 def _parse_without_group() -> None:

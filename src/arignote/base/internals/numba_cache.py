@@ -16,6 +16,8 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
+from arignote.base.internals import registry
+
 
 def cache_folder(source: Path) -> Path | None:
     """Return where Numba would cache the loops of a file, without the slow import of Numba."""
@@ -85,10 +87,10 @@ def load_without_compiler(dispatcher: Any) -> None:
         def load_overload(signature: Any, context: Any) -> Any:
             start_allocator(context)
             # The caller holds the lock of Numba's compiler, so no other thread loads meanwhile.
-            environments._rebuild_env = rebuild_without_import
+            registry.replace(environments, "_rebuild_env", rebuild_without_import)
             try:
                 return load(signature, context)
             finally:
-                environments._rebuild_env = rebuild
+                registry.replace(environments, "_rebuild_env", rebuild)
 
         cache.load_overload = load_overload

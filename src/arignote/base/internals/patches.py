@@ -10,6 +10,7 @@ import weakref
 from collections.abc import Callable
 from typing import Any, NoReturn
 
+from arignote.base.internals import registry
 from arignote.base.internals.compiler import not_compiled
 from arignote.base.lazy import torch
 
@@ -84,13 +85,13 @@ class Patch(Change):
         elif present is not self._original:
             self._original, self._replacement = present, self._wrap(present)
             self._originals[self._replacement] = present
-        setattr(self._owner(), self._name, self._replacement)
+        registry.replace(self._owner(), self._name, self._replacement)
         return self._restore
 
     def _restore(self) -> None:
         # If somebody else has wrapped ours since, taking it out would undo theirs too.
         if self._present() is self._replacement:
-            setattr(self._owner(), self._name, self._original)
+            registry.replace(self._owner(), self._name, self._original)
 
 
 def patch_of_backward(around: Callable[..., None]) -> Patch:

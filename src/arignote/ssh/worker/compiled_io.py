@@ -10,6 +10,7 @@ from collections.abc import Callable
 from functools import wraps
 from typing import Any
 
+from arignote.base.internals import registry
 from arignote.ssh.worker.paths import paths
 from arignote.ssh.worker.replacing import imitation, replace
 
@@ -26,7 +27,7 @@ def patch_programs() -> None:
     """Fetch all checkpoints before another program starts, since it may read any."""
     for name in ("system", "execv", "execve", "posix_spawn", "posix_spawnp"):
         replace(os, name, lambda original: _starting(original, 0))
-    subprocess.Popen.__init__ = _starting(subprocess.Popen.__init__, 1)  # type: ignore[method-assign]
+    registry.replace(subprocess.Popen, "__init__", _starting(subprocess.Popen.__init__, 1))
 
 
 def _starting(original: Function, position: int) -> Function:
@@ -71,7 +72,8 @@ def patch_sqlite() -> None:
             paths().before_write(database, None, "rb+")
         return original(database, *arguments, **options)
 
-    module.connect = module.dbapi2.connect = connect
+    for owner in (module, module.dbapi2):
+        registry.replace(owner, "connect", connect)
 
 
 def patch_safetensors() -> None:
@@ -85,6 +87,6 @@ def patch_safetensors() -> None:
             paths().obtain(filename)
         return original(filename, *arguments, **options)
 
-    module.safe_open = imitation(original, safe_open)
+    registry.replace(module, "safe_open", imitation(original, safe_open))
     if hasattr(module, "serialize_file"):
-        module.serialize_file = noting_write(module.serialize_file, "filename")
+        registry.replace(module, "serialize_file", noting_write(module.serialize_file, "filename"))

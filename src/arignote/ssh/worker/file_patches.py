@@ -17,6 +17,7 @@ from contextlib import suppress
 from functools import cache, partial
 from typing import Any
 
+from arignote.base.internals import registry
 from arignote.ssh.worker import compiled_io, removals, sentinels
 from arignote.ssh.worker.listings import Listings
 from arignote.ssh.worker.locks import shared_flock
@@ -58,7 +59,7 @@ def install() -> None:
     replace(os, "listdir", listings.wrap_listdir)
     replace(os, "scandir", listings.wrap_scandir)
     replace(builtins, "open", partial(_open, paths()))
-    io.FileIO = imitation(io.FileIO, _open(paths(), io.FileIO))  # type: ignore[misc]
+    registry.replace(io, "FileIO", imitation(io.FileIO, _open(paths(), io.FileIO)))
     replace(fcntl, "flock", partial(shared_flock, paths()))
     removals.install(paths())
     compiled_io.patch_programs()

@@ -13,7 +13,7 @@ from importlib.util import spec_from_file_location
 from itertools import takewhile
 from typing import Any
 
-from arignote.base.internals import launchers
+from arignote.base.internals import launchers, registry
 
 PROGRAM = "program.json"
 """This file in the control folder has the working folder, and what `python/program.py` found."""
@@ -89,7 +89,7 @@ def _watch(unset: set[str], folder: str) -> None:
                 _mark(f"{folder}/{UNSET}{key}")
             raise
 
-    os.environ.__class__ = type(plain.__name__, (plain,), {"__getitem__": read})
+    registry.replace(os.environ, "__class__", type(plain.__name__, (plain,), {"__getitem__": read}))
 
 
 def _is_traced() -> bool:

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from functools import partial, wraps
 from typing import Any
 
+from arignote.base.internals import registry
 from arignote.ssh.worker.external_uses import WRITES
 from arignote.ssh.worker.paths import Paths
 from arignote.ssh.worker.replacing import replace
@@ -27,7 +28,7 @@ def install(paths: Paths) -> None:
         replace(os, name, partial(_remove, paths))
     for name in ("rename", "replace"):
         replace(os, name, partial(_rename, paths))
-    shutil.rmtree = _rmtree(paths, shutil.rmtree)  # type: ignore[assignment]
+    registry.replace(shutil, "rmtree", _rmtree(paths, shutil.rmtree))
 
 
 def _remove(paths: Paths, original: Function) -> Function:

@@ -1,4 +1,4 @@
-"""Replace a built-in function so that a script cannot tell, without importing `base/internals`."""
+"""Replace a built-in function so that a script cannot tell."""
 
 from __future__ import annotations
 
@@ -9,6 +9,8 @@ from functools import update_wrapper
 from importlib import import_module
 from types import ModuleType
 from typing import Any
+
+from arignote.base.internals import registry
 
 _WITH_OWN_NAMES = ("io", "tarfile", "bz2", "tokenize", "pathlib", "glob")
 """These modules, or classes in them, keep a function under a name of their own."""
@@ -36,7 +38,7 @@ def replace(module: ModuleType, name: str, wrap: Callable[[Any], Callable[..., A
     original = getattr(module, name)
     replacement = _Builtin(update_wrapper(wrap(original), original))
     replacement.place = module.__name__, name
-    setattr(module, name, replacement)
+    registry.replace(module, name, replacement)
     for other in filter(None, map(sys.modules.get, _WITH_OWN_NAMES)):
         classes = (one for one in vars(other).values() if isinstance(one, type))
         for owner in [other, *(one for one in classes if one.__module__ == other.__name__)]:
@@ -44,7 +46,7 @@ def replace(module: ModuleType, name: str, wrap: Callable[[Any], Callable[..., A
                 if value is original or (
                     type(value) is staticmethod and value.__func__ is original
                 ):
-                    setattr(owner, alias, replacement)
+                    registry.replace(owner, alias, replacement, alias_of=replacement.place)
     kinds = "fd", "dir_fd", "follow_symlinks", "effective_ids"
     for supported in (getattr(os, f"supports_{kind}") for kind in kinds):
         if original in supported:

@@ -1,0 +1,136 @@
+"""Everything that we may replace in other packages, with the reason, and the one way to do so.
+
+`arignote doctor --patches` prints this table, and `scripts/write-patches` puts it into the manual.
+Hooks and attributes on a script's own objects, such as its optimizer, are no replacements.
+"""
+
+from __future__ import annotations
+
+from fnmatch import fnmatchcase
+from types import ModuleType
+from typing import Any
+
+_DDP = "DistributedDataParallel"
+
+REASONS: dict[str, dict[str, str]] = {
+    "One worker's failure ends all": {"sys": "excepthook exit", "os": "_exit"},
+    "A rule sees passes and steps": {
+        "torch": "backward",
+        "Optimizer": "__init__",
+        "GradScaler": "_maybe_opt_step",
+    },
+    "A script joins the run, also through one port": {
+        "torch": "init_process_group _get_pg_default_device _new_group_with_tag",
+        "TCPStore": "__init__",
+        "ProcessGroupGloo": "__init__",
+        "*Rendezvous*": "next_rendezvous",
+        "multiprocessing": "spawnv_passfds",
+    },
+    "A rule takes over DDP's exchange": {
+        _DDP: "__init__ __setstate__ _ddp_init_helper _lazy_init _pre_forward _sync_buffers "
+        "_match_all_reduce_for_bwd_pass",
+        "torch": "_register_comm_hook _sync_params_and_buffers",
+    },
+    "A script's collectives are watched, and barriers wait for files": {
+        "torch": "*all_gather* all_reduce* all_to_all* *barrier *broadcast* gather* reduce "
+        "*scatter* *send* *recv* new_group destroy_process_group async_save "
+        "_new_process_group_helper",
+    },
+    "The estimate of the gain times waits": {"*DataLoaderIter": "_next_data", "Work": "wait"},
+    "Shares divide the batches": {
+        "DataLoader": "__iter__",
+        "_BaseDataLoaderIter": "__init__ __next__ _reset",
+        "SyncBatchNorm": "forward",
+    },
+    "FSDP shards within each host": {
+        "torch": "fully_shard distribute_tensor context_parallel _dtensor_init_helper",
+        "FSDPModule": "unshard set_gradient_divide_factor set_all_reduce_hook",
+        "FSDPState": "_root_pre_forward wait_for_gradient_reduction",
+        "DeviceMesh": "get_group get_local_rank",
+        "DTensor": "from_local redistribute",
+        "ShardingPropagator": "propagate_op_sharding*",
+        "GenerationMixin": "_has_unfinished_sequences",
+    },
+    "FSDP's checkpoints stay whole": {
+        "torch": "save load dedup_save_plans _stateful_to_state_dict",
+        "safetensors": "save_file",
+        "DTensor": "copy_ to_local device_mesh _local_tensor item __float__",
+        "Optimizer": "load_state_dict",
+    },
+    "Our backend serves DDP": {
+        "Reducer": "_set_forward_pass_work_handle",
+        "torch": "monitored_barrier _set_pg_timeout",
+    },
+    "Over ssh, all hosts see your folder": {
+        "builtins": "open",
+        "io": "FileIO",
+        "os": "open stat lstat access mkdir listdir scandir remove unlink rmdir rename replace "
+        "chdir chmod chown utime truncate *link *xattr statvfs system execv* posix_spawn*",
+        "shutil": "rmtree",
+        "fcntl": "flock",
+        "Popen": "__init__",
+        "sqlite3": "connect",
+        "torch": "save",
+        "safetensors": "safe_open serialize_file",
+    },
+    "A missing variable is named": {"_Environ": "__class__"},
+    "A launcher within the command starts one worker": {
+        "torch": "launch_agent _update_default_pg rendezvous",
+        "accelerate": "is_port_in_use default_config_file",
+        "TrlParser": "parse_args_and_config",
+        "Popen": "wait",
+        "Process": "wait",
+    },
+    "The Trainer has one folder, and resumes": {
+        "Trainer": "train",
+        "TrainerState": "save_to_json",
+        "os": "makedirs",
+    },
+    "Lightning and Ultralytics use all workers": {
+        "*Connector": "_set_parallel_devices_and_init_accelerator",
+        "Strategy": "setup_optimizer*",
+        "Fabric": "_validate_launched",
+        "BaseTrainer": "__init__",
+        "ultralytics": "get_save_dir RANK",
+    },
+    "Lightning agrees on SIGTERM without waiting": {
+        "_SignalConnector": "_sigterm_notifier_fn",
+        "*Loop": "_broadcast_sigterm_tensor _evaluation_step on_run_end",
+        "Trainer": "_teardown",
+    },
+    "DeepSpeed is refused": {
+        "DeepSpeedEngine": "__init__ backward step",
+        "PipelineEngine": "train_batch",
+        "PartialState": "__init__",
+        "AcceleratorState": "__init__",
+    },
+    "Compiled loops load quickly": {"numba": "_rebuild_env"},
+}
+"""For each reason, the names by their class or package. A star stands for any text."""
+
+applied: dict[tuple[int, str], tuple[str, str]] = {}
+"""What this process has replaced so far: for an owner's id and a name, the target in `REASONS`."""
+
+
+def replace(owner: Any, name: str, value: Any, *, alias_of: tuple[str, str] | None = None) -> None:
+    """Set an attribute of another package's module or class. `Patch` can also undo that.
+
+    Args:
+        alias_of: the target, if `owner` has only imported it.
+    """
+    if isinstance(owner, ModuleType):
+        label = owner.__name__.partition(".")[0]
+    else:
+        label = (owner if isinstance(owner, type) else type(owner)).__name__
+    applied[id(owner), name] = alias_of or (label, name)
+    setattr(owner, name, value)
+
+
+def reasons_for(owner: str, name: str) -> list[str]:
+    """Return why we replace a target. The tests fail for one that has no reason."""
+    return [
+        reason
+        for reason, targets in REASONS.items()
+        for pattern, names in targets.items()
+        if fnmatchcase(owner, pattern) and any(fnmatchcase(name, word) for word in names.split())
+    ]
