@@ -46,8 +46,8 @@ def test_through_the_tunnel_without_mpi(doctor):
     assert "ssh tunnel" in found["way"]
     [link] = found["links"]
     assert (link["first"], link["second"]) == ("localhost", "ssh://guest@b:22")
-    # The shaper lets no more pass, however fast this machine is.
-    assert 0 < link["there_mbit"] < 40
+    # The shaper lets no more pass, however fast this machine is. Megabytes would give 2.5.
+    assert 8 < link["there_mbit"] < 26
     assert [one["host"] for one in found["workers"]] == list(found["hosts"])
     assert (found["advice"], found["mpi"]) == ([], {})
     assert not any("MPI" in note for note in found["notes"])

@@ -10,4 +10,8 @@
 5. After a failure, `cause.py` finds the first cause, and `run.py` may start the workers again.
 
 An agent ends everything that it has started when its channel closes or falls silent.
+
+A host without this Arignote gets a copy of the launcher's environment (`python/`). A worker may be
+any command (`worker/`). `disk/privacy.py` decides what may leave the user's host, and
+`differences.py` names what a worker lacks on another.
 """

@@ -79,6 +79,7 @@ class Run:
             with closing(way):
                 attempt = self._run_workers(way, restarts)
             cause = attempt.cause
+            # A script's own error would come again, and a restart would only hide its traceback.
             if cause is None or not cause.may_pass or self._asked or restarts == most:
                 break
             restarts += 1
@@ -196,12 +197,15 @@ class Run:
                 raise failed(str(error)) from None
             try:
                 self._folders.enter()
+                # We fetch before we send. A mirror may have the only copy of a newer shard, and
+                # all workers must find the same checkpoints, or they resume from different steps.
                 self._collect(has_succeeded=False, is_last=False)
                 if unrecorded:
                     # Only now are worker 0's events here, if it runs on another host.
                     append_event(Path(unrecorded), "restart", **restart)
                     unrecorded = None
                 self._folders.send(is_first=False)
+                # The old tunnels may have broken with their host, so each start opens its own.
                 return self._open_way()
             except LostHostError as error:
                 if not (tries_left := tries_left - 1):

@@ -287,10 +287,12 @@ def test_under_gloo_a_message_that_never_comes_ends_with_the_groups_timeout(over
     def work(sums, group):
         for _ in range(1 + group.rank()):
             sums.begin(gradients(1000, 0), 4)
-        sums.finish()
+        if group.rank() == 0:
+            return sums.finish()
+        with pytest.raises(RuntimeError, match=r"Timed out waiting 3000ms for (recv|send)"):
+            return sums.finish()
 
-    with pytest.raises(RuntimeError, match="Timed out"):
-        over_real_gloo("ab", work, seconds=3)
+    over_real_gloo("ab", work, seconds=3)
 
 
 def test_a_cpu_keeps_to_all_to_alls_if_another_host_has_a_gpu(monkeypatch):
