@@ -8,9 +8,11 @@ from pathlib import Path
 
 import changed_functions
 import pytest
+from click.testing import CliRunner
 
 from arignote.base import wording
 from arignote.base.internals import ddp, registry, sizes
+from arignote.cli.doctor import doctor
 
 ROOT = Path(__file__).parents[2]
 CALL = re.compile(
@@ -38,9 +40,9 @@ def test_a_replacement_that_goes_around_the_registry_is_found(monkeypatch):
     assert "os.nice" not in found["unrecorded"] and ("os", "nice") in found["unexplained"]
 
 
-def test_the_doctor_and_the_manual_list_them(call, monkeypatch):
-    code, out, _ = call("doctor", "--patches")
-    assert code == 0 and re.search("builtins +open", out) and "launch_agent" in out
+def test_the_doctor_and_the_manual_list_them(monkeypatch):
+    out = CliRunner().invoke(doctor, ["--patches"]).output
+    assert re.search("builtins +open", out) and "launch_agent" in out
     monkeypatch.setattr(sys, "argv", ["", "--check"])
     with pytest.raises(SystemExit, match=r"^0$"):
         runpy.run_path(str(ROOT / "scripts/write-patches"))

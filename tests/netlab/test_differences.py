@@ -91,7 +91,7 @@ assert os.environ["ACCELERATE_MIXED_PRECISION"] == "bf16"
 seen = dict(seed=sys.argv[2], commit=commit)
 {TRAIN}"""
     lab(
-        f"""git init -q; note first {RUN} train.sh
+        f"""unset HF_HOME; git init -q; note first {RUN} train.sh
         note second {RUN} train.sh $(date +%N) $(git rev-parse --git-dir)""",
         script,
     )
