@@ -97,7 +97,7 @@ def connect(
     return communicator
 
 
-def _open_group(members: Members, name: str) -> Any:
+def _open_group(members: Members | GlooCommunicator, name: str) -> Any:
     """Open gloo's group in a thread, because gloo overruns its timeout if a port is blocked."""
     store = dist.PrefixStore(name, members.store)
     timeout = timedelta(seconds=_CONNECT_SECONDS)
@@ -133,7 +133,7 @@ class GlooCommunicator(Diagnosing):
     store: Any = None
     """A part of torch's store that only this start of the workers uses; None after a split."""
     messages_of_script: Messages | None = None
-    """If the run is forwarded, these carry the script's groups that have our backend. They have
+    """These carry `for_script`, and a forwarded run's groups that have our backend. They have
     their own connections, so that a small collective does not wait behind a rule's long message."""
 
     def __init__(
@@ -197,12 +197,12 @@ class GlooCommunicator(Diagnosing):
 
         return _Scalars(lambda: all(receipt.done() for receipt in receipts), wait)
 
-    def _begin_gather(self, call: int, own: bytes) -> list[_Receipt]:
+    def _begin_gather(self, call: int, own: bytes, tag: int = _GATHER) -> list[_Receipt]:
         """Send `own` to all, after a number that identifies the call; return what all will send."""
         message = np.frombuffer(call.to_bytes(_CALL_BYTES, "little", signed=True) + own, np.uint8)
         for other in self.others:
-            self._post(message, other, _GATHER)
-        inboxes = {other: self._inbox(other, _GATHER) for other in self.others}
+            self._post(message, other, tag)
+        inboxes = {other: self._inbox(other, tag) for other in self.others}
         inboxes[self.rank] = Inbox({0: message})
         return [_Receipt(rank, inboxes[rank]) for rank in range(self.size)]
 
@@ -244,10 +244,13 @@ class GlooCommunicator(Diagnosing):
 
     def send(self, buffer: torch.Tensor | Bytes, to: int, tag: int) -> Request:
         data = buffer if isinstance(buffer, np.ndarray) else _bytes(buffer)
-        channel = self._numbers[to] * _TAGS + tag
         if len(data) <= SHORT_BYTES:
-            self._messages.post(data, self.peers[to].rank, channel)
+            self._messages.post(data, self.peers[to].rank, self._numbers[to] * _TAGS + tag)
             return _Posted(to)
+        return self._send_in_place(data, to, tag)
+
+    def _send_in_place(self, data: Bytes, to: int, tag: int) -> Request:
+        channel = self._channel(to, tag)
         return _Long(to, self._messages.send(data, self.peers[to].rank, channel), self._messages)
 
     def receive(self, buffer: torch.Tensor | Bytes, source: int, tag: int) -> Request:
@@ -255,6 +258,9 @@ class GlooCommunicator(Diagnosing):
         if len(data) <= SHORT_BYTES:
             inbox = self._inboxes.get((source, tag)) or self._inbox(source, tag)
             return _Receipt(source, inbox, data)
+        return self._receive_in_place(data, source, tag)
+
+    def _receive_in_place(self, data: Bytes, source: int, tag: int) -> Request:
         channel = self._channel(self.rank, tag)
         transfer = self._messages.receive(data, self.peers[source].rank, channel)
         return _Long(source, transfer, self._messages)
@@ -325,11 +331,27 @@ class GlooCommunicator(Diagnosing):
         return None
 
     def split(self, color: int) -> Communicator:
-        number = next(self._messages.numbers)
+        return self._split(color, self._messages)
+
+    def for_script(self) -> Communicator:
+        """Return a communicator of all workers over `messages_of_script`; collective."""
+        if self.messages_of_script is None:
+            self.barrier("the start of further connections")
+            try:
+                self.messages_of_script = Messages(_open_group(self, "gloo of script"))
+            except RuntimeError as error:
+                raise LostWorkerError(
+                    f"{self.peers[self.rank]} cannot connect to the other workers again "
+                    f"({first_line(error)}): see the output of the other hosts"
+                ) from None
+        return self._split(0, self.messages_of_script)
+
+    def _split(self, color: int, messages: Messages) -> Communicator:
+        number = next(messages.numbers)
         notes = self.allgather_object([color, number], "the split of a communicator")
         members = [rank for rank, (theirs, _) in enumerate(notes) if theirs == color]
         part = GlooCommunicator(
-            self._messages,
+            messages,
             members.index(self.rank),
             tuple(self.peers[rank] for rank in members),
             [notes[rank][1] for rank in members],

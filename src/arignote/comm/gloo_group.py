@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import struct
 import threading
 import time
-from collections import Counter
-from collections.abc import Callable, Sequence
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any
@@ -17,11 +18,20 @@ import torch
 
 from arignote.base.errors import UserError
 from arignote.comm.base import Peer, Request
+from arignote.comm.diagnosis import checksum
 from arignote.comm.gloo import GlooCommunicator
 from arignote.comm.gloo_messages import CHECK_SECONDS, SHORT_BYTES, Bytes, Messages
 from arignote.comm.group import GroupCommunicator
 
 _MAILBOX_TAG = (1 << 15) - 1
+_OBJECT_TAG = _MAILBOX_TAG - 1
+_HEAD_TAG = _MAILBOX_TAG - 2
+_REST_TAGS = range(1 << 14, _HEAD_TAG)
+"""A message's length chooses among these, because gloo aborts if it exceeds that of the receive."""
+_HEAD_BYTES = 1 << 20
+"""The heads for all other hosts together. At 300 Mbit/s, they last for a latency of 28 ms."""
+_OPEN_HEADS = 16
+"""This is more than a backward pass usually has buckets."""
 _HEADER = struct.Struct("<i?")
 """The script's tag, and whether this only announces a receive."""
 _LOOK_SECONDS = 0.02
@@ -44,6 +54,7 @@ class GlooGroup(GroupCommunicator, GlooCommunicator):
     ) -> None:
         super().__init__(messages, rank, peers, numbers, timeout_seconds)
         self.mailbox = _Mailbox(self)
+        self._heads: dict[int, deque[tuple[Request, Bytes]]] = defaultdict(deque)
 
     def send(self, buffer: torch.Tensor | Bytes, to: int, tag: int) -> Request:
         data = buffer if isinstance(buffer, np.ndarray) else _memory(buffer)
@@ -54,7 +65,64 @@ class GlooGroup(GroupCommunicator, GlooCommunicator):
         return GlooCommunicator.receive(self, data, source, tag)
 
     def gather_bytes(self, own: bytes, what: str) -> bytes:
-        return b"".join(self._finish_gather(self._begin_gather(len(own), own), what))
+        return self.start_gather(own, what)()
+
+    def start_gather(self, own: bytes, what: str) -> Callable[[], bytes]:
+        """Start `gather_bytes`, and return the function that waits for its result."""
+        receipts = self._begin_gather(len(own), own)
+        return lambda: b"".join(self._finish_gather(receipts, what))
+
+    def allgather_object(self, item: Any, what: str) -> list[Any]:
+        """Objects have their own tag, so they can explain a gather after later ones have begun."""
+        receipts = self._begin_gather(-checksum(what), json.dumps(item).encode(), _OBJECT_TAG)
+        return [json.loads(text) for text in self._finish_gather(receipts, what)]
+
+    def start_exchange(
+        self,
+        sends: Mapping[int, torch.Tensor],
+        receives: Mapping[int, torch.Tensor],
+        what: str,
+        *,
+        is_eager: bool,
+    ) -> Callable[[], None]:
+        """Start `exchange`, and return the function that waits for its end.
+
+        Args:
+            is_eager: whether the *head* of each message leaves before its receiver has come, into
+                a receive that was opened many messages earlier. All members must pass the same.
+        """
+        size = _HEAD_BYTES // max(self.host_count - 1, 1) if is_eager else 0
+        requests, copies = [], []
+        # The receives come first, or their announcements would queue behind our own messages.
+        for source, tensor in receives.items():
+            data = _memory(tensor)
+            if is_eager:
+                request, head = self._next_head(source, size)
+                requests.append(request)
+                copies.append((data[:size], head))
+            if len(data) > size:
+                requests.append(self._receive_in_place(data[size:], source, _rest_tag(data)))
+        for to, tensor in sends.items():
+            data = _memory(tensor)
+            if is_eager:
+                requests.append(self._send_in_place(data[:size], to, _HEAD_TAG))
+            if len(data) > size:
+                requests.append(self._send_in_place(data[size:], to, _rest_tag(data)))
+
+        def finish() -> None:
+            self.wait(requests, what)
+            for target, head in copies:
+                target[:] = head[: len(target)]
+
+        return finish
+
+    def _next_head(self, source: int, size: int) -> tuple[Request, Bytes]:
+        """Return the oldest open receive. gloo accepts a message that is shorter than that."""
+        heads = self._heads[source]
+        while len(heads) <= _OPEN_HEADS:
+            buffer = np.empty(size, np.uint8)
+            heads.append((self._receive_in_place(buffer, source, _HEAD_TAG), buffer))
+        return heads.popleft()
 
     def gather_rows(self, row: npt.NDArray[Any], what: str) -> npt.NDArray[Any]:
         rows = np.frombuffer(self.gather_bytes(row.tobytes(), what), row.dtype)
@@ -195,6 +263,10 @@ class _Mailbox:
             # The script may be waiting for another message now.
             message.error = error
         del self._receives[message]
+
+
+def _rest_tag(message: Bytes) -> int:
+    return _REST_TAGS[len(message) % len(_REST_TAGS)]
 
 
 def _memory(tensor: torch.Tensor) -> Bytes:

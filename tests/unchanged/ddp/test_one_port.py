@@ -61,6 +61,12 @@ def test_what_scripts_expect_of_our_backend_over_gloo(cli, program, pattern):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("hosts", ["ab", "aabc"])
+def test_the_messages_of_qsgd_overlap_in_our_backend(cli, hosts):
+    run_on_hosts(cli, hosts, CHECKS / "forwarded_sums.py", hosts, ARIGNOTE_CONNECT="one-port")
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["auto", "tunnel"])
 def test_one_host_has_no_relay(cli, mode):
     (cli.folder / "look.py").write_text(

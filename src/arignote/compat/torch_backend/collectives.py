@@ -1,14 +1,15 @@
 """What the members of a process group send to each other in each collective.
 
 Each collective starts by comparing a checksum of its arguments, which also shows who is missing.
-Then the members exchange bytes. All methods block, and run below autograd (`work.py`).
+Then the members exchange bytes. All methods run below autograd (`work.py`), and all but
+`start_swap` block.
 """
 
 from __future__ import annotations
 
 import struct
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache, partial
 from typing import Any
 
@@ -18,6 +19,7 @@ from torch import Tensor
 
 from arignote.base import internals
 from arignote.base.errors import UserError
+from arignote.comm.gloo_group import GlooGroup
 from arignote.comm.group import GroupCommunicator
 from arignote.comm.link_rate import find_link_rate
 from arignote.comm.ring import ring_allreduce_, ring_wins
@@ -65,10 +67,14 @@ class Collectives:
         """Compare the calls as `match` does; return the members' sum of `number`, modulo 2**32."""
         if self._comm is None:
             return number % _MODULUS
-        checksum = _checksum(call)
-        said = self._comm.gather_bytes(_NOTE.pack(checksum, number % _MODULUS), call[0])
+        said = self._comm.gather_bytes(_NOTE.pack(_checksum(call), number % _MODULUS), call[0])
+        return self._compare(call, said)
+
+    def _compare(self, call: tuple[Any, ...], said: bytes) -> int:
+        """Check the members' notes, and return the sum of their numbers."""
+        assert self._comm is not None
         checksums, numbers = zip(*_NOTE.iter_unpack(said), strict=True)
-        if checksums.count(checksum) < self._size:
+        if checksums.count(checksums[0]) < self._size:
             calls = self._comm.allgather_object(_describe(call), "the comparison of calls")
             if self._shared is not None:
                 self._shared.restart()
@@ -171,6 +177,26 @@ class Collectives:
         if self._match_and_add(("all_to_all", outputs[0].dtype), sent - expected):
             self._name_wrong_size(outputs, inputs)
         self._exchange(dict(enumerate(inputs)), dict(enumerate(outputs)), "all_to_all")
+
+    def start_swap(
+        self, arriving: Tensor, leaving: Tensor, peers: Sequence[int], *, is_eager: bool
+    ) -> Callable[[], None]:
+        """Send the messages of `Group.swap`, and return the function that waits for the others'."""
+        comm = self._comm
+        assert isinstance(comm, GlooGroup)
+        call = "all_to_all", leaving.dtype, (leaving.shape[1:].numel(),)
+        vector = torch.empty(arriving.numel(), dtype=arriving.dtype, device="cpu")
+        sends = dict(zip(peers, map(host_vector, leaving), strict=True))
+        receives = dict(zip(peers, vector.view(arriving.shape), strict=True))
+        wait_for_notes = comm.start_gather(_NOTE.pack(_checksum(call), 0), call[0])
+        wait_for_parts = comm.start_exchange(sends, receives, call[0], is_eager=is_eager)
+
+        def finish() -> None:
+            self._compare(call, wait_for_notes())
+            wait_for_parts()
+            copy_back(vector, arriving)
+
+        return finish
 
     def _name_wrong_size(self, outputs: Sequence[Tensor], inputs: Sequence[Tensor]) -> None:
         """Raise a UserError for the first message of an all-to-all that has another size."""

@@ -240,6 +240,42 @@ class Group(Members):
         inputs = checks.rows("all_to_all", tensor, input_rows, self._size)
         return self._all_to_all(outputs, inputs, [output], opts)
 
+    @property
+    def can_swap(self) -> bool:
+        """Whether `swap` works, which it does in a forwarded group."""
+        return self._comm is not None and self._comm.is_forwarded
+
+    def swap(
+        self, arriving: Tensor, leaving: Tensor, peers: Sequence[int], *, is_eager: bool
+    ) -> Completed:
+        """Send a row of `leaving` to each of `peers`, and get a row of `arriving`; collective.
+
+        An all-to-all holds up the queue until its messages have arrived, so each one would pay the
+        link's latency. Here the queue only sends them, and a second one waits.
+
+        Args:
+            is_eager: see `GlooGroup.start_exchange`.
+        """
+        started: list[Callable[[], None]] = []
+
+        def start() -> None:
+            finish = self._collectives.start_swap(arriving, leaving, peers, is_eager=is_eager)
+            started.append(finish)
+
+        sending = self._run(start, [], None, [leaving])
+
+        def receive() -> None:
+            try:
+                sending.wait()
+                started.pop()()
+            except Exception as error:
+                # Messages have left that nobody will take.
+                self._queue.fail(error)
+                self._arrivals.fail(error)
+                raise
+
+        return self._arrivals.run(receive, [arriving])
+
     # Other versions of torch call these names.
     allgather_into_tensor_coalesced = all_gather_single_coalesced
     gather_into_tensor = gather_single

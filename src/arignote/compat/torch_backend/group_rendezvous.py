@@ -35,7 +35,9 @@ def connect(
         LostWorkerError: not all members create the group.
     """
     workers = process().groups.workers
-    if isinstance(workers, GlooCommunicator) and (messages := workers.messages_of_script):
+    if isinstance(workers, GlooCommunicator) and workers.is_forwarded:
+        messages = workers.messages_of_script
+        assert messages is not None
         own = json.dumps([workers.rank, next(messages.numbers)])
         notes = [json.loads(one) for one in announce(store, ranks, rank, own, seconds, name)]
         peers = tuple(workers.peers[worker] for worker, _ in notes)

@@ -67,6 +67,9 @@ class Members(NamedGroup):
         self._queue = WorkQueue(self._comm, seconds)
         # As with gloo, a group stays usable after `destroy_process_group` until it is dropped.
         weakref.finalize(self, self._queue.release).atexit = False
+        self._arrivals = WorkQueue(self._comm, seconds)
+        """It waits for the messages of `swap`."""
+        weakref.finalize(self, self._arrivals.close).atexit = False
         self._collectives = Collectives(self._comm)
         self._sequence_number = self._split_count = 0
         self.pre_hooks: dict[int, Callable[[Any], None]] = {}
@@ -130,7 +133,7 @@ class Members(NamedGroup):
 
     def set_timeout(self, timeout: timedelta) -> None:
         """Change how long later operations wait for other members."""
-        self._queue.seconds = timeout.total_seconds()
+        self._queue.seconds = self._arrivals.seconds = timeout.total_seconds()
         self.on_gpus.set_timeout(timeout)
 
     def monitored_barrier(
@@ -174,6 +177,7 @@ class Members(NamedGroup):
         self._patches.remove()
         self.on_gpus.close(abort=seconds is not None)
         self._queue.close(seconds)
+        self._arrivals.close(seconds)
         if self._comm is not None:
             self._comm.stop_threads()
 

@@ -239,11 +239,15 @@ class WorkQueue:
             except UserError:
                 raise  # Every member raises it, so the group stays usable.
             except BaseException as error:
-                self._earlier_error = self._earlier_error or str(error) or type(error).__name__
+                self.fail(error)
                 raise
             finally:
                 if self._comm is not None:
                     self._comm.yield_when_idle = False
+
+    def fail(self, error: BaseException) -> None:
+        """Let all later operations fail, and name `error` as the cause."""
+        self._earlier_error = self._earlier_error or str(error) or type(error).__name__
 
     def abort(self) -> None:
         """Let the running operation and all later ones fail instead of waiting for others."""

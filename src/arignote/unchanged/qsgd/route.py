@@ -11,6 +11,7 @@ carries lane i over the link. With one worker on each host, only the middle stag
 Each stage is an all-to-all in which a worker sends nothing to most others. So it needs no group of
 its own, and serves any group of the script. Between the hosts, a worker sends nothing to itself.
 On CPUs under gloo, single messages replace the all-to-alls between the hosts (`over_gloo.py`).
+Through the master port, our own backend stands in for NCCL, and its `swap` replaces them.
 """
 
 from __future__ import annotations
@@ -166,6 +167,8 @@ class Route:
 
     def _start_between_hosts(self, leaving: Tensor, arriving: Tensor) -> Any:
         group, others = self.group, self._others
+        if getattr(group, "can_swap", False):
+            return group.swap(arriving, leaving, others, is_eager=self.is_eager)
         if not self._is_connected:
             self._channel = over_gloo.connect(group, others, leaving.device)
             self._is_connected = True
