@@ -39,14 +39,6 @@ def starting(workers: dict[str, int], how: str) -> str:
     return f"{start} on {quantity(len(workers), 'host')}; they connect {how}"
 
 
-def lightning_joins(name: str, workers: int, nodes: int, devices: int) -> str:
-    """Return the line for a Trainer or a Fabric, the `name`, that we have given all workers."""
-    return (
-        f"Lightning uses all {workers} workers, as if the script had given its {name} "
-        f"num_nodes={nodes} and devices={devices}"
-    )
-
-
 # The rule
 
 
@@ -269,12 +261,16 @@ def alone(cause: str, option: str = "") -> str:
     return f"{ALONE}, because {cause}" + (f"; {option} has had no effect so far" if option else "")
 
 
-def lightning_trains_alone(name: str, nodes: int, devices: int) -> str:
-    """Return the line for a later Trainer or Fabric that trains on one device."""
-    return alone(
-        f"only the script's first {name} gets all workers from us: give this one "
-        f"num_nodes={nodes} and devices={devices}"
-    )
+def lightning_trains_alone(name: str, shape: tuple[int, int] | None) -> str:
+    """Return the line for a later Trainer or Fabric that trains on one device.
+
+    Args:
+        shape: the hosts and the workers of each; None if their numbers of workers differ.
+    """
+    advice = "create this one on the same line, with the same devices"
+    if shape is not None:
+        advice = f"give this one num_nodes={shape[0]} and devices={shape[1]}"
+    return alone(f"only the script's first {name} gets all workers from us: {advice}")
 
 
 def rule_had_no_effect(rule: str) -> str:

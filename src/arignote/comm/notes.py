@@ -32,6 +32,7 @@ class Topic(IntEnum):
     SPEED = 110
     GAIN = 112
     WEIGHTS = 114
+    STOP = 120
 
 
 class Note(NamedTuple):

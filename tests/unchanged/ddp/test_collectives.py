@@ -42,7 +42,10 @@ trainer = lightning.Trainer(
 )
 model, loader = Line(), torch.utils.data.DataLoader(torch.randn(120, 4), 2)
 trainer.fit(model, loader)
-trainer.validate(model, loader)
+import sys, arignote.unchanged.ddp.lightning as ours
+for ours.HARMLESS_SECONDS in (1000, 0):
+    print("VALIDATION", file=sys.stderr)
+    trainer.validate(model, loader)
 """
 
 
@@ -57,9 +60,8 @@ def test_accelerate_broadcasts_the_batches_of_a_stream(cli):
     assert "accelerate/data_loader.py:" in line and "dispatch_batches=False" in line
 
 
-def test_lightning_broadcasts_in_each_step_and_before_it_validates(cli):
-    text = told(cli, LIGHTNING)
-    (line,) = re.findall(".*own collectives.*", text)
-    assert "lightning/pytorch/loops/training_epoch_loop.py:" in line
+def test_lightning_is_only_warned_of_a_long_broadcast_before_it_validates(cli):
+    before, _, text = told(cli, LIGHTNING).rpartition("VALIDATION")
+    assert "own collectives" not in before and "all of worker 0's weights" not in before
     (line,) = re.findall(".*all of worker 0's weights.*", text)
     assert "Lightning does so in validate" in line

@@ -32,6 +32,7 @@ def run(cli, hosts, *words):
         for rank, (host, local) in enumerate(places):
             own = {"RANK": rank, "GROUP_RANK": host, "LOCAL_RANK": local}
             own["LOCAL_WORLD_SIZE"] = hosts[host]
+            own["GROUP_WORLD_SIZE"] = len(hosts)
             workers.append(
                 subprocess.Popen(
                     ["sh", "-c", WORKER, "sh", sys.executable, *map(str, words)],
@@ -72,8 +73,8 @@ def test_only_the_first_line_that_creates_trainers_gets_all_workers(cli, case, p
     assert_together(first)
     assert_together(second)
     assert [one["workers"] for one in other] == [1, 1]
-    assert errs[0].count("Lightning uses all 2 workers") == 1
-    assert "do not train together" in errs[1]
+    assert "num_nodes" not in errs[0]
+    assert "do not train together" in errs[1] and "num_nodes=2 and devices=1" in errs[1]
 
 
 def test_unequal_hosts_and_a_later_trainer_on_worker_0(cli):
@@ -81,6 +82,12 @@ def test_unequal_hosts_and_a_later_trainer_on_worker_0(cli):
     assert_together([fits[0] for fits in printed])
     assert printed[0][1]["workers"] == 1
     assert "train together" not in "".join(errs)
+    assert "num_nodes" not in "".join(errs)
+
+
+def test_unequal_hosts_are_not_advised_to_set_num_nodes(cli):
+    _, errs = run(cli, [2, 1], SCRIPT, "trainers", "lightning")
+    assert "create this one on the same line" in errs[1] and "num_nodes" not in errs[1]
 
 
 @pytest.mark.parametrize("package", ["lightning", "lightning_fabric"])

@@ -7,11 +7,12 @@ because LightningCLI and `save_hyperparameters` read the signatures of the publi
 from __future__ import annotations
 
 import re
+import signal
 import sys
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial, wraps
-from typing import Any
+from typing import Any, Protocol
 
 from arignote.base.internals.imports import after_import
 from arignote.base.internals.patches import Patch
@@ -99,6 +100,108 @@ def _launch_first(original: Any, fabric: Any) -> None:
     if hasattr(fabric._connector, "is_spread_by_arignote") and not fabric._launched:
         fabric.launch()
     original(fabric)
+
+
+class SigtermCheck(Protocol):
+    """What replaces the broadcasts with which a Trainer's workers agree on a SIGTERM in `fit`."""
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether this worker has had a signal since `reset`."""
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether that signal cannot wait for the end of a validation."""
+
+    def serves(self, workers: int) -> bool:
+        """Return whether it serves a Trainer with so many workers."""
+
+    def note_signal(self) -> None:
+        """Note a SIGTERM; this runs in the signal's handler."""
+
+    def is_last_batch(self) -> bool:
+        """Return whether all workers stop after the batch that begins now; collective."""
+
+    def finish(self) -> None:
+        """End a loop whose batches have all been made; collective."""
+
+    def reset(self) -> None:
+        """Forget the loop and its signal, however it has ended."""
+
+
+def replace_sigterm_check(check: SigtermCheck) -> None:
+    """Patch Lightning when the script imports it."""
+    for package in _TRAINERS:
+        after_import(package, _SigtermPatches(package, check).hold)
+
+
+class _SigtermPatches:
+    """Leads the signal handler and the loops of one package to a `SigtermCheck`."""
+
+    def __init__(self, package: str, check: SigtermCheck) -> None:
+        self._package = package
+        self._check = check
+
+    def hold(self) -> None:
+        signals, epochs = "trainer.connectors.signal_connector", "loops.training_epoch_loop"
+        places: list[tuple[str, str, str, Callable[..., Any]]] = [
+            (signals, "_SignalConnector", "_sigterm_notifier_fn", self._on_signal),
+            (epochs, "_TrainingEpochLoop", "_broadcast_sigterm_tensor", self._before_batch),
+            ("loops.evaluation_loop", "_EvaluationLoop", "_evaluation_step", self._validate_batch),
+            ("loops.fit_loop", "_FitLoop", "on_run_end", self._after_last_epoch),
+            ("trainer.trainer", "Trainer", "_teardown", self._tear_down),
+        ]
+        # The patches only work together. Older versions have no broadcast, and need none of them.
+        for module, owner, method, _ in places:
+            if not hasattr(getattr(self._module(module), owner, None), method):
+                return
+        for module, owner, method, around in places:
+            _patch(f"{self._package}.{module}", owner, method, partial(self._within_fit, around))
+
+    def _module(self, name: str) -> Any:
+        return sys.modules.get(f"{self._package}.{name}")
+
+    def _within_fit(
+        self, around: Callable[..., Any], original: Any, owner: Any, *given: Any, **options: Any
+    ) -> Any:
+        trainer = getattr(owner, "trainer", owner)
+        call = partial(original, owner, *given, **options)
+        if trainer.state.fn == "fit" and self._check.serves(trainer.world_size):
+            return around(trainer, call)
+        return call()
+
+    def _on_signal(self, trainer: Any, _: Callable[[], None]) -> None:
+        """Lightning's handler would start a broadcast, in the midst of any other collective."""
+        log = self._module("trainer.connectors.signal_connector").log
+        log.info(f"[rank: {trainer.global_rank}] Received SIGTERM: {signal.SIGTERM:d}")
+        if not self._check.is_pending and trainer.strategy.launcher is not None:
+            trainer.strategy.launcher.kill(signal.SIGTERM)
+        self._check.note_signal()
+
+    def _before_batch(self, trainer: Any, _: Callable[[], None]) -> None:
+        if self._check.is_last_batch():
+            trainer._signal_connector.received_sigterm = True
+
+    def _validate_batch(self, trainer: Any, call: Callable[[], None]) -> None:
+        if self._check.is_overdue:
+            trainer._signal_connector.received_sigterm = True
+        call()
+
+    def _after_last_epoch(self, trainer: Any, call: Callable[[], None]) -> None:
+        """A signal in the last batches must still keep the script from going on."""
+        has_signal = trainer.strategy.reduce_boolean_decision(self._check.is_pending, all=False)
+        self._check.finish()
+        if has_signal:
+            trainer._signal_connector.received_sigterm = True
+            raise self._module("utilities.exceptions").SIGTERMException
+        call()
+
+    def _tear_down(self, trainer: Any, call: Callable[[], None]) -> None:
+        try:
+            call()
+        finally:
+            trainer._signal_connector.received_sigterm |= self._check.is_pending
+            self._check.reset()
 
 
 def _patch(module: str, owner: str, method: str, around: Callable[..., Any]) -> None:

@@ -19,7 +19,7 @@ begins as qsgd. `auto.py` hands over to `trickle`, and `going_back.py` returns f
 
 If the workers' weights differ, so can the decisions of their scripts. `progress.py` names
 what follows, and `buffers.py` replaces DDP's broadcast. What we do for a framework is in
-`trainer.py`, `resuming.py`, `accelerate.py` and `lightning.py`. `unused.py` and `own_groups.py`
+`trainer.py`, `resuming.py`, `accelerate.py` and `lightning*.py`. `unused.py` and `own_groups.py`
 notice workers that train alone.
 
 All this runs within `import torch`, so the engine is only imported when the script gets that far.
@@ -44,6 +44,7 @@ from arignote.unchanged.ddp import (
     accelerate,
     first_start,
     lightning,
+    lightning_sigterm,
     own_groups,
     patches,
     process_group,
@@ -77,6 +78,7 @@ def install() -> None:
         return
     first_start.prepare()
     accelerate.prepare()
+    lightning_sigterm.prepare()
     of_process.needs_wrapper = True
     at_normal_exit(unused.at_exit)
     if is_qsgd(os.environ.get(RULE_VARIABLE)):

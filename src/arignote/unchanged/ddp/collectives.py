@@ -151,7 +151,9 @@ class Waits:
         )
 
     def _report_weights(self, place: Place, seconds: float) -> None:
-        if self._has_reported_weights:
+        callers = [frame.f_globals.get("__name__", "") for frame, _ in walk_stack(None)]
+        is_lightning = lightning.is_among(callers)
+        if self._has_reported_weights or (is_lightning and seconds < lightning.HARMLESS_SECONDS):
             return
         self._has_reported_weights = True
         # A sender returns once the kernel has its bytes, which may be long before they arrive.
@@ -159,8 +161,7 @@ class Waits:
             f"{place} has sent all of worker 0's weights to the others, which took {seconds:.2g} s "
             "here and may take them longer"
         )
-        callers = [frame.f_globals.get("__name__", "") for frame, _ in walk_stack(None)]
-        if lightning.is_among(callers):
+        if is_lightning:
             line += f": {lightning.WEIGHTS_ADVICE}"
         logger.warning(line)
 

@@ -24,9 +24,6 @@ WRAPPERS_OF_COLLECTIVES = tuple(
 )
 """These modules call a collective for somebody else, whose place a warning should name."""
 _ADVICE_BY_MODULE = {
-    "loops.training_epoch_loop": (
-        "use larger batches, since Lightning checks for SIGTERM with a broadcast before each batch"
-    ),
     "trainer.connectors.logger_connector": "log without sync_dist in training_step",
 }
 ADVICE = {
@@ -39,6 +36,8 @@ WEIGHTS_ADVICE = (
     "Lightning does so in validate, test and predict, but not in the validation within fit; to "
     "avoid it, evaluate with a Trainer that has one device"
 )
+HARMLESS_SECONDS = 5.0
+"""Most scripts end with such a call, so a shorter broadcast of the weights gets no warning."""
 _INSTALLED = re.compile(r"/(site|dist)-packages/")
 _BUILDERS = (*PACKAGES, "arignote.", "hydra.", "jsonargparse.")
 """These packages create a Trainer for a script, wherever they are installed."""
@@ -65,14 +64,15 @@ def _connect(connector: Connector) -> None:
         return
     nodes, devices = _shape()
     connector.spread(nodes, devices, int(os.environ.get("LOCAL_WORLD_SIZE", "1")))
-    if os.environ.get("RANK") == "0" and (nodes, devices) != (1, connector.devices):
-        _say_once(wording.lightning_joins(connector.name, nodes * devices, nodes, devices))
 
 
 def _trains_alone(name: str) -> None:
     # Worker 0 may be meant to be alone.
     if _is_one_of_several() and os.environ.get("RANK") == "1":
-        _say_once(wording.lightning_trains_alone(name, *_shape()))
+        nodes, devices = _shape()
+        are_hosts_equal = nodes == int(os.environ.get("GROUP_WORLD_SIZE", nodes))
+        shape = (nodes, devices) if are_hosts_equal else None
+        _say_once(wording.lightning_trains_alone(name, shape))
 
 
 _say_once = cache(say)

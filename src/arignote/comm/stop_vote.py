@@ -1,0 +1,66 @@
+"""Let any worker stop all of them at the same batch, without a wait in each batch.
+
+Each worker promises the others not to stop before a batch that lies a little ahead, and renews that
+promise in time. To stop, it declares its last promise final. A worker only begins a batch once each
+promise lies beyond it or is final, so all of them find the earliest final one at the same batch.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from typing import NamedTuple
+
+from arignote.comm.notes import Notes
+
+_AHEAD_SECONDS = 0.5
+"""A promise is renewed about this long before it ends, and at least one batch."""
+
+
+class _Promise(NamedTuple):
+    batch: int
+    is_final: bool = False
+
+
+class StopVote:
+    """The vote of one loop, in which all workers have the same number of batches.
+
+    Args:
+        loop: tells this loop's notes from those that earlier loops have left unread.
+    """
+
+    def __init__(self, notes: Notes, loop: int) -> None:
+        self._notes = notes
+        self._loop = loop
+        self._batch = -1
+        self._promises = [_Promise(1)] * notes.comm.size
+        self._recent_starts: deque[float] = deque()
+
+    def is_last_batch(self, what: str, *, wants_stop: bool) -> bool:
+        """Return whether the batch that begins now is the last one, alike on all workers."""
+        self._batch += 1
+        self._renew(wants_stop=wants_stop)
+        promises = self._promises
+        for rank in self._notes.comm.others:
+            while promises[rank].batch <= self._batch and not promises[rank].is_final:
+                loop, *promise = self._notes.next(rank, what).value
+                if loop == self._loop:
+                    promises[rank] = _Promise(*promise)
+        return any(promise.batch <= self._batch for promise in promises)
+
+    def _renew(self, *, wants_stop: bool) -> None:
+        starts, comm = self._recent_starts, self._notes.comm
+        starts.append(time.monotonic())
+        while starts[0] < starts[-1] - _AHEAD_SECONDS:
+            starts.popleft()
+        own = self._promises[comm.rank]
+        if own.is_final:
+            return
+        if wants_stop:
+            own = _Promise(own.batch, is_final=True)
+        elif own.batch <= self._batch + len(starts):
+            own = _Promise(self._batch + 2 * len(starts))
+        else:
+            return
+        self._promises[comm.rank] = own
+        self._notes.send(comm.others, [self._loop, *own])
