@@ -38,7 +38,7 @@ ON=$(command -v ssh); TOP=$PWD
 for n in 0 1; do $ON h$n "cd $TOP; N=$n sh -e setup.sh"; done
 export PATH=$TOP/bin:$PATH HOME=$TOP/home OMP_NUM_THREADS=1
 unset XDG_CACHE_HOME PYTHONDONTWRITEBYTECODE
-mkdir home/project; cp train.py home/project; cd home/project
+mkdir home/project; cp sleeping_*.py home/project; cd home/project
 """
 
 
@@ -72,7 +72,7 @@ class Run(NamedTuple):
         # DDP's default would put this small model into two buckets, which could hardly overlap.
         options = [] if self.method in RULES else ["--bucket-mb=0.25"]
         options += ["--fp16"] * (self.method == "fp16")
-        return ["train.py", str(self.seconds), str(sum(self.steps)), *options]
+        return ["sleeping_ddp.py", str(self.seconds), str(sum(self.steps)), *options]
 
 
 NEAR = [
@@ -87,32 +87,33 @@ START = [Run(8, 10, 0.64, way, "auto") for way in ("near", "cold")]
 ALONE = [Run(1, 1, seconds, "near", "DDP") for seconds in (1.0, 0.5, 0.075)]
 
 
-def commands(run: Run, folder: str) -> str:
+def commands(run: Run, folder: str, arguments: list[str]) -> str:
     """Return the shell script that starts all workers from the first host."""
     if run.way == "ssh":
         launcher = ["-m", "arignote", "run", "--hosts", "localhost,b", "--rule", run.method]
-        return OVER_SSH + shlex.join([sys.executable, *launcher, *run.arguments])
+        return OVER_SSH + shlex.join([sys.executable, *launcher, *arguments])
     # Eight torchruns would only lengthen the start.
     variables = ["OMP_NUM_THREADS=1", "GLOO_SOCKET_IFNAME=eth0", f"WORLD_SIZE={run.hosts}"]
     variables += ["MASTER_ADDR=h0", "MASTER_PORT=29500", "LOCAL_RANK=0", "LOCAL_WORLD_SIZE=1"]
-    variables += [f"ARIGNOTE_RULE={run.method}"] * (run.method in RULES)
+    variables += [f"ARIGNOTE_RULE={run.method}"] * (run.method not in ("DDP", "fp16"))
     variables += [f"NUMBA_CACHE_DIR={folder}/numba"] * (run.way == "cold")
     lines = []
     for rank in range(run.hosts):
-        worker = ["env", "-C", folder, *variables, f"RANK={rank}", sys.executable, *run.arguments]
+        worker = ["env", "-C", folder, *variables, f"RANK={rank}", sys.executable, *arguments]
         lines.append(f"(ssh h{rank} {shlex.quote(shlex.join(worker))} || kill $$) &")
     return "\n".join([*lines, "wait"])
 
 
-def measure(run: Run) -> dict:
+def measure(run: Run, arguments: list[str] | None = None) -> dict:
     """Make a run, and return the ends of its steps and the lines of its rule."""
     link = [str(run.hosts), f"{GRADIENT_MBIT / run.ratio / run.seconds:.2f}mbit"]
     link += ["--delay", str(ROUND_TRIP_MS)] * (run.way in ("direct", "ssh"))
     with TemporaryDirectory() as folder:
         Path(folder, "setup.sh").write_text(obstacles.OWN_MACHINE)
-        shutil.copy(ROOT / "benchmarks/sleeping_ddp.py", Path(folder, "train.py"))
-        lab = [sys.executable, NETLAB, *link, "--", "timeout", "300", "sh", "-ec"]
-        lab.append(commands(run, folder))
+        for script in ROOT.glob("benchmarks/sleeping_*.py"):
+            shutil.copy(script, folder)
+        lab = [sys.executable, NETLAB, *link, "--", "timeout", "900", "sh", "-ec"]
+        lab.append(commands(run, folder, arguments or run.arguments))
         done = subprocess.run(lab, cwd=folder, capture_output=True, text=True, check=False)
     ends = re.search(r"ends (\[.*\])", done.stdout)
     if done.returncode or ends is None:
