@@ -19,7 +19,7 @@ SCRIPT = Path(__file__).parent / "user_scripts" / "terminated.py"
     ],
 )
 def test_all_workers_stop_at_the_same_step(cli, rule, package, way):
-    variables = {"ARIGNOTE_RULE": rule, "ARIGNOTE_CONNECT": way, "LOCAL_WORLD_SIZE": "2"}
+    variables = {"ARIGNOTE_RULE": rule, "ARIGNOTE_CONNECT": way}
     for worker in run_on_hosts(cli, "ab", SCRIPT, package, **variables):
         # These are the last step, and the step whose hook has seen `received_sigterm`.
         assert json.loads(worker.stdout.partition("ENDS")[2]) == {
