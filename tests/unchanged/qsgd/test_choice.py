@@ -80,6 +80,14 @@ def test_no_noise_rounds_what_the_link_carries_at_once(longest):
         assert set(found[1:]) == {32}
 
 
+def test_a_distant_host_is_no_reason_to_round_a_short_message():
+    choice = Choice(measure=lambda: GIGABIT._replace(round_trip_seconds=0.01))
+    while choice.settled is None:
+        wait = 0.06 + 0.001 * choice.bits
+        choice.observe(Timing(wait, 0.01 + wait, sent_bytes=1e3 * choice.bits))
+    assert choice.bits == 32
+
+
 def test_a_longer_wait_has_the_link_measured_again_and_gets_a_line_if_it_rounds(capsys):
     links = [GIGABIT, Link(1e5, 0.0005)]
     choice = Choice(measure=iter(links).__next__)

@@ -84,12 +84,22 @@ class Choice:
         elif may_rise and self.bits < BITS[-1]:
             self._survey()
 
+    def _most_saved(self, timing: Timing) -> float:
+        """Fewer bits save a short message no round trip, however distant the host is."""
+        near = self._link and self._link._replace(round_trip_seconds=0.0)
+        return 0.0 if near and not near.explains(timing.sent_bytes) else timing.explained
+
     def _try_next(self, timing: Timing) -> None:
         self._tried[self.bits] = timing
         least = min(tried.wait for tried in self._tried.values())
-        costs = {bits: min(its.wait - least, its.explained) for bits, its in self._tried.items()}
+        costs = {
+            bits: min(its.wait - least, self._most_saved(its)) for bits, its in self._tried.items()
+        }
+        whole = timing._replace(sent_bytes=timing.sent_bytes * BITS[-1] / self.bits)
         is_worse = costs[self.bits] > _CLEARLY * timing.step
-        if self.bits < BITS[-1] and not (is_worse or _is_hopeless(timing)):
+        if self.bits < BITS[-1] and not (
+            is_worse or (_is_hopeless(timing) and self._most_saved(whole))
+        ):
             self.bits = BITS[len(self._tried)]
             return
         self.bits = max(bits for bits, cost in costs.items() if cost <= _HARDLY * timing.step)
