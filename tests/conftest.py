@@ -42,7 +42,7 @@ from arignote.trainer import torch_task
 from arignote.trainer.loop import Trainer
 from arignote.trainer.torch_task import TorchTask
 from arignote.trainer.worker import build_trainer
-from arignote.unchanged.ddp import first_start
+from arignote.unchanged import precompile
 
 MPICH = Path(sys.prefix) / "mpich" / "bin" / "mpiexec"
 TESTS = Path(__file__).parent
@@ -99,7 +99,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     """Fill Numba's cache, and start the pool of warm processes, which those of xdist share."""
     # Otherwise the first test of each rule would see the line about the wait for Numba.
-    for loops in () if hasattr(config, "workerinput") else (first_start.QSGD, first_start.TRICKLE):
+    for loops in () if hasattr(config, "workerinput") else (precompile.QSGD, precompile.TRICKLE):
         if not loops.are_cached():
             import_module(loops.module).compile_loops()
     if config.getoption("cold") or sys.platform != "linux":

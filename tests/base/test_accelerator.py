@@ -28,8 +28,8 @@ KNOW_THE_WORD = {
     # These check the driver and its files, without torch.
     *("ssh/python/compatibility.py", "ssh/python/libraries.py"),
     *("ssh/checks.py", "ssh/facts.py", "ssh/host/environment.py"),
-    "unchanged/ddp/first_start.py",  # the name in torch's version.py
-    "unchanged/ddp/accelerate.py",  # the name in torch's version.py
+    "unchanged/precompile.py",  # the name in torch's version.py
+    "unchanged/frameworks/accelerate.py",  # the name in torch's version.py
     "compat/torch_backend/__init__.py",  # runs inside `import torch`, so it imports nothing else
 }
 TERM = "cuda_aware"

@@ -29,7 +29,8 @@ def private_names(source):
 
 
 def test_ddp_uses_no_private_name_of_another_package():
-    found = {path.name: private_names(path.read_text()) for path in PACKAGE.glob("*.py")}
+    paths = [p for p in PACKAGE.parent.rglob("*.py") if p.parent.name not in ("fsdp", "qsgd")]
+    found = {path: private_names(path.read_text()) for path in paths}
     assert len(found) > 1
     assert {name: names for name, names in found.items() if names} == {}
 

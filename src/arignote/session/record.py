@@ -1,7 +1,7 @@
 """What a script has done, and the verdict on whether its rule ran.
 
 Each session has a record, and so has the process. The advice depends on the kind of script, and is
-in `alone.py`, `attachment.py`, `unchanged/ddp/unused.py` and `script/unseen.py`.
+in `alone.py`, `attachment.py`, `unchanged/checks/unused.py` and `script/unseen.py`.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from arignote.unchanged.ddp.forwarded_groups import would_use_nccl
+from arignote.unchanged.groups.forwarded_groups import would_use_nccl
 
 pytestmark = [pytest.mark.slow, pytest.mark.cold, pytest.mark.timeout(1200)]
 

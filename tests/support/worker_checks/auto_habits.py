@@ -35,7 +35,7 @@ FEATURES, OUTPUTS, STEPS, LATER = 24, 4, 60, 12
 
 def pretend_link(share):
     """From now on, qsgd finds that a step takes a second, of which `share` waits for the link."""
-    from arignote.unchanged.ddp import auto
+    from arignote.unchanged.auto import trial
     from arignote.unchanged.qsgd.step import Link, Timing
     from arignote.unchanged.qsgd.timer import Timer
 
@@ -46,7 +46,7 @@ def pretend_link(share):
         return Timing(share, 1.0)
 
     Timer.agree = agree_on_share
-    auto.measure_link = lambda: Link(1.0, 1.0)
+    trial.measure_link = lambda: Link(1.0, 1.0)
 
 
 class Plain:
@@ -117,10 +117,10 @@ class OwnCheckpoints(FastLink):
 
 class BusyCores(Plain):
     def train(self):
-        from arignote.unchanged.ddp import auto
+        from arignote.unchanged.auto import trial
         from arignote.unchanged.qsgd.step import Link
 
-        auto.measure_link = lambda: Link(1.25e8, 0.001)
+        trial.measure_link = lambda: Link(1.25e8, 0.001)
         super().train()
 
 
@@ -444,9 +444,9 @@ class SkipsAlone(Plain):
     """The last worker skips the step in which the hand-over is due."""
 
     def train(self):
-        from arignote.unchanged.ddp import auto
+        from arignote.unchanged.auto import trial
 
-        auto._LATE_SECONDS = 0.0  # That leaves the second which a step seems to take.
+        trial._LATE_SECONDS = 0.0  # That leaves the second which a step seems to take.
         super().train()
 
     def is_odd_one(self, step):
@@ -610,7 +610,7 @@ def train(name, job):
 
 def main(hosts, plan, *modules):
     from arignote.comm import rendezvous
-    from arignote.unchanged.ddp import auto, reducer  # noqa: F401
+    from arignote.unchanged.ddp import reducer  # noqa: F401
     from arignote.unchanged.qsgd.fastest import code_for
 
     # The compiler's import and Numba's start take longer than a job.

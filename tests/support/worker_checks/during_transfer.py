@@ -11,13 +11,13 @@ import torch
 import torch.distributed as dist
 
 from arignote.base import control, file_traffic
-from arignote.unchanged.ddp import auto
+from arignote.unchanged.auto import trial
 from arignote.unchanged.qsgd import decision
 
 step, steps = 0, int(sys.argv[1])
 file_traffic.monotonic = lambda: step
 decision.trickle_pays = lambda *_: True
-auto._MOST_PASSES = steps
+trial._MOST_PASSES = steps
 dist.init_process_group("gloo")
 (folder := Path(f"control-{dist.get_rank()}")).mkdir()
 os.environ[control.CONTROL_VARIABLE] = str(folder)

@@ -18,7 +18,7 @@ from torch import nn
 import arignote
 from arignote.engine import unlike_workers
 from arignote.session import overwrites
-from arignote.unchanged.ddp import journal
+from arignote.unchanged.checks import journal
 
 SOURCE = str(Path(arignote.__file__).parent)
 WARM_UP_STEPS, STEPS = 36, 24

@@ -6,7 +6,7 @@ import sys
 import pytest
 import torch
 
-from arignote.unchanged.ddp import accelerate
+from arignote.unchanged.frameworks import accelerate
 
 
 @pytest.fixture(autouse=True)

@@ -42,7 +42,7 @@ trainer = lightning.Trainer(
 )
 model, loader = Line(), torch.utils.data.DataLoader(torch.randn(120, 4), 2)
 trainer.fit(model, loader)
-import sys, arignote.unchanged.ddp.lightning as ours
+import sys, arignote.unchanged.frameworks.lightning as ours
 for ours.HARMLESS_SECONDS in (1000, 0):
     print("VALIDATION", file=sys.stderr)
     trainer.validate(model, loader)

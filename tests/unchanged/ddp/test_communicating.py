@@ -118,7 +118,7 @@ def summed_twice(numbers):
     return numbers
 assert summed_twice(torch.ones(2)).tolist() == [6, 6]
 # With torch 2.8, the compiler's later traces look like this. They must not count.
-from arignote.unchanged.ddp.collectives import progress
+from arignote.unchanged.tracking.collectives import progress
 before = progress._own.position
 with torch._subclasses.FakeTensorMode():
     functional.all_reduce(torch.ones(2), "sum", dist.group.WORLD)

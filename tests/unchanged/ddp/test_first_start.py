@@ -15,8 +15,8 @@ from pretended_hosts import run_on_hosts
 
 from arignote.base import precompile
 from arignote.base.internals.numba_cache import cache_folder, has_entry
-from arignote.unchanged.ddp import first_start
-from arignote.unchanged.ddp.first_start import QSGD, TRICKLE
+from arignote.unchanged import precompile as first_start
+from arignote.unchanged.precompile import QSGD, TRICKLE
 
 WORKER = {"WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "1"}
 

@@ -9,9 +9,9 @@ from thread_communicator import thread_comms
 from torch.utils.data import BatchSampler, DistributedSampler
 
 from arignote.recorder.phases import HostClock
-from arignote.unchanged.ddp import meter as meters
-from arignote.unchanged.ddp.gain import Remedies, Report, gain_of, verdict
 from arignote.unchanged.qsgd.step import Timing
+from arignote.unchanged.speedup import step_timer as meters
+from arignote.unchanged.speedup.estimate import Remedies, Report, gain_of, verdict
 
 GOOD = Report(1.0, 0.05, 0.05, batch=32, samples=64)
 SLOW = Report(2.0, batch=24)

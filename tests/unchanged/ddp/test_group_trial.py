@@ -14,7 +14,7 @@ from torch_launch import run_workers
 
 from arignote.base.errors import LostWorkerError
 from arignote.comm import waiting
-from arignote.unchanged.ddp import group_trial
+from arignote.unchanged.groups import warmup
 
 GPU = Path(__file__).parents[2] / "gpu"
 WORKING = (
@@ -56,8 +56,8 @@ def test_a_worker_that_hangs_says_so_and_one_that_has_failed_ends_the_run(monkey
     ended = threading.Event()
     monkeypatch.setattr(waiting, "say", said.put)
     monkeypatch.setattr(waiting, "NOTICE_SECONDS", 0.01)
-    monkeypatch.setattr(group_trial, "_AFTER_FAILURE_SECONDS", 0.01)
-    monkeypatch.setattr(group_trial, "_backend", lambda *_: "gloo")
+    monkeypatch.setattr(warmup, "_AFTER_FAILURE_SECONDS", 0.01)
+    monkeypatch.setattr(warmup, "_backend", lambda *_: "gloo")
 
     def hang(*_):
         while not said.get(timeout=60).startswith("worker 1 waits for the first collective"):
@@ -68,7 +68,7 @@ def test_a_worker_that_hangs_says_so_and_one_that_has_failed_ends_the_run(monkey
     def work(comm):
         group = Mock(allreduce=Mock(side_effect=hang if comm.rank else RuntimeError("full")))
         with pytest.raises(SystemExit if comm.rank else LostWorkerError):
-            group_trial.try_group(group, torch.device("cpu"), comm, "the wrap")
+            warmup.try_group(group, torch.device("cpu"), comm, "the wrap")
         ended.set()
 
     run_threads(thread_comms(2, timeout_seconds=100), work)

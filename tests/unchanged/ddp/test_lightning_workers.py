@@ -100,7 +100,7 @@ ON_GPUS = """
 import json, os, torch
 import lightning as L
 from lightning.pytorch.plugins.environments import TorchElasticEnvironment
-from arignote.unchanged.ddp import lightning
+from arignote.unchanged.frameworks import lightning
 
 torch.cuda.device_count = lambda: 4
 torch.cuda.is_available = lambda: True

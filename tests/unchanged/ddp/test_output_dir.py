@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from arignote.unchanged.ddp import output_dir
+from arignote.unchanged.frameworks import output_dir
 
 FORMS = [
     *("%Y-%m-%d_%H-%M-%S", "%Y%m%d-%H%M", "%y%m%d%H%M%S", "%H-%M-%S", "%H:%M", "%Y-%m-%d", "%s"),

@@ -8,8 +8,8 @@ from torch import nn
 from torch.optim import AdamW, RMSprop
 
 from arignote.base import accelerator
-from arignote.unchanged.ddp import room
-from arignote.unchanged.ddp.plain import Watch
+from arignote.unchanged.auto import memory_check
+from arignote.unchanged.auto.eligibility import Watch
 
 
 def obstacle_after(parameters, steps):
@@ -61,7 +61,7 @@ def test_a_tensor_subclass_is_an_obstacle_before_its_weights_are_read():
 def test_the_memory_of_a_hand_over_is_the_manuals(dtype, kinds, hosts, frees_buckets, per_weight):
     weights = [nn.Parameter(torch.ones(100, dtype=dtype))]
     optimizers = [kind(weights) for kind in kinds]
-    needed = room.needed_bytes(weights, optimizers, hosts, frees_buckets=frees_buckets)
+    needed = memory_check.needed_bytes(weights, optimizers, hosts, frees_buckets=frees_buckets)
     assert needed == 100 * per_weight
 
 
@@ -69,7 +69,7 @@ def test_the_cache_counts_as_free_beyond_the_peak_of_a_step(monkeypatch):
     allocator = SimpleNamespace(memory_reserved=lambda _: 900, max_memory_allocated=lambda _: 700)
     monkeypatch.setattr(torch, "get_device_module", lambda _: allocator)
     monkeypatch.setattr(accelerator, "memory_bytes", lambda _: (30, 1000))
-    assert room.spare_bytes(torch.device("cuda", 0)) == 230
+    assert memory_check.spare_bytes(torch.device("cuda", 0)) == 230
 
 
 @pytest.mark.parametrize(("is_integrated", "spare"), [(0, 230), (1, 700)])
@@ -80,4 +80,4 @@ def test_the_page_cache_counts_as_free_on_an_integrated_gpu(monkeypatch, is_inte
     monkeypatch.setattr(torch.cuda, "mem_get_info", lambda _: (30, 2000))
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: properties)
     monkeypatch.setattr("psutil.virtual_memory", lambda: SimpleNamespace(available=500))
-    assert room.spare_bytes(torch.device("cuda", 0)) == spare
+    assert memory_check.spare_bytes(torch.device("cuda", 0)) == spare

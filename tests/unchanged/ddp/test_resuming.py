@@ -12,7 +12,7 @@ import pytest
 import torch
 
 from arignote.base import control
-from arignote.unchanged.ddp import resuming
+from arignote.unchanged.frameworks import resuming
 
 transformers = pytest.importorskip("transformers")
 

@@ -9,7 +9,7 @@ import pytest
 from torch_launch import run_workers
 
 from arignote.session.record import Record
-from arignote.unchanged.ddp import unused
+from arignote.unchanged.checks import unused
 
 SCRIPT = """
 import sys, torch

@@ -8,8 +8,8 @@ import torch
 from thread_communicator import thread_comms
 from torch import nn
 
-from arignote.unchanged.ddp import weight_check
-from arignote.unchanged.ddp.weight_check import Mail, WeightCheck
+from arignote.unchanged.checks import weight_check
+from arignote.unchanged.checks.weight_check import Mail, WeightCheck
 
 
 def nothing(*_):

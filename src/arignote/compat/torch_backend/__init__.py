@@ -35,7 +35,7 @@ def register() -> None:
         names = ("RULE", "EXCHANGE", "STARTED", "SHARES", "CONNECT")
         if any(os.environ.get(f"ARIGNOTE_{name}") for name in names):
             from arignote.unchanged import ddp, fsdp
-            from arignote.unchanged.ddp import process_group
+            from arignote.unchanged.groups import process_group
 
             ddp.install()
             process_group.install()

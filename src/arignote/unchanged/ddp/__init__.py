@@ -1,26 +1,17 @@
 """The entry point for scripts that use DistributedDataParallel (DDP) and never name Arignote.
 
-Under the README's command, a script passes through `process_group.py` and `with_qsgd.py`. `auto.py`
-watches its first steps with `plain.py`, and `wrappers.py` replaces the reducers at a hand-over.
+`import torch` calls `install`, which makes the patches that the run's variables ask for. The rule
+qsgd keeps DDP's reducer, and gives it a hook (`with_qsgd.py`). All other rules replace the reducer.
+Under `trickle`, a step then touches no gradient:
 
-`import torch` calls `install`. With ARIGNOTE_RULE or ARIGNOTE_EXCHANGE, it patches these places:
+    forward         DDP tells us that the next pass synchronizes          reducer.py
+    backward        its end opens a slot for the next message             pass_start.py, steps.py
+    optimizer.step  the session lets the optimizer update the weights     session/session.py
+    right after it  the rule sends the step, and adds the due messages    rules/trickle/step.py
+    after the rule  worker 0's changed buffers follow to the others       buffers.py
 
-    init_process_group      joins the run                                 process_group.py
-    DDP's constructor       gets our reducer, which starts a session      reducer.py
-    new optimizers          are offered to the reducers                   optimizers.py
-    collectives             are counted and timed                         collectives.py
-    DataLoaders             are divided, if there are shares              loaders.py
-    collectives, messages   have their sizes compared, with shares        sizes.py
-    TCPStore's constructor  starts the relay, also in torchrun            comm/master_port.py
-
-The rule qsgd keeps DDP's reducer, and `with_qsgd.py` has its own patches for it. The rule auto
-begins as qsgd. `auto.py` hands over to `trickle`, and `going_back.py` returns for a new wrapper.
-`meter.py` and `gain.py` say what a run gains, and `weight_check.py` compares the workers' weights.
-
-If the workers' weights differ, so can the decisions of their scripts. `progress.py` names
-what follows, and `buffers.py` replaces DDP's broadcast. What we do for a framework is in
-`trainer.py`, `resuming.py`, `accelerate.py` and `lightning*.py`. `unused.py` and `own_groups.py`
-notice workers that train alone.
+Only the backward pass surely runs on all workers. So the rule's rare collectives lie there, and no
+step waits for one that a peer may skip.
 
 All this runs within `import torch`, so the engine is only imported when the script gets that far.
 """
@@ -40,25 +31,18 @@ from arignote.comm.connect_mode import is_forwarding_asked, keep_on_loopback
 from arignote.comm.master_port import store_patch
 from arignote.session.alone import at_normal_exit
 from arignote.session.record import of_process
-from arignote.unchanged.ddp import (
-    accelerate,
-    first_start,
-    lightning,
-    lightning_sigterm,
-    own_groups,
-    patches,
-    process_group,
-    resuming,
-    unused,
-    with_qsgd,
-)
-from arignote.unchanged.ddp.refusals import FSDP1, has_our_launcher, refuse, rule_option, stop
+from arignote.unchanged import precompile
+from arignote.unchanged.checks import unused
+from arignote.unchanged.ddp import lightning_sigterm, patches, with_qsgd
+from arignote.unchanged.frameworks import accelerate, lightning, resuming
+from arignote.unchanged.groups import isolated_hosts, process_group
+from arignote.unchanged.unsupported import FSDP1, has_our_launcher, refuse, rule_option, stop
 
 
 def install() -> None:
     """Prepare this process for the rule that its variables name, or mention that there is one."""
     if os.environ.get(SHARES_VARIABLE):
-        from arignote.unchanged.ddp import sizes
+        from arignote.unchanged.shares import sizes
 
         # They come first, so that they run within the patches that keep the workers in step.
         for patch in patches_of_calls(sizes.checked):
@@ -71,12 +55,12 @@ def install() -> None:
         for patch in internals.patches_of_process_group(process_group.init_process_group):
             patch.hold()
     if has_our_launcher():
-        own_groups.prepare()  # Its patch must run before we join the run.
+        isolated_hosts.prepare()  # Its patch must run before we join the run.
         lightning.prepare()
         resuming.prepare()
     if not has_rule:
         return
-    first_start.prepare()
+    precompile.prepare()
     accelerate.prepare()
     lightning_sigterm.prepare()
     of_process.needs_wrapper = True

@@ -49,7 +49,7 @@ from arignote.rules.first_values import broadcast_differing_
 from arignote.rules.slots import Slots
 from arignote.rules.trickle.background import Background
 from arignote.unchanged.ddp.buffer_snapshot import Snapshot, bytes_of
-from arignote.unchanged.ddp.still_buffers import StillBuffers
+from arignote.unchanged.ddp.constant_buffers import StillBuffers
 
 # No measurement set these numbers. The manual promises what they give, and `test_buffers.py` has
 # the codebooks, queues and batch norms that they must serve.

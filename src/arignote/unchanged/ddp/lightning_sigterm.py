@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING
 from arignote.base.internals.ddp import Collective
 from arignote.base.internals.lightning import replace_sigterm_check
 from arignote.session.record import of_process
-from arignote.unchanged.ddp import collectives, process_group
+from arignote.unchanged.groups import process_group
+from arignote.unchanged.tracking import collectives
 
 if TYPE_CHECKING:
     from arignote.comm.notes import Notes

@@ -8,8 +8,8 @@ from typing import Any
 from arignote.base import control
 from arignote.base.internals import ddp as internals
 from arignote.base.internals import reducer
-from arignote.unchanged.ddp import collectives, optimizers
-from arignote.unchanged.ddp.refusals import refuse
+from arignote.unchanged.tracking import collectives, optimizers
+from arignote.unchanged.unsupported import refuse
 
 
 @cache
@@ -36,9 +36,9 @@ def replace_reducers() -> None:
 
 def _is_ours(arguments: dict[str, Any] | None) -> bool:
     if arguments is not None and control.has_handed_over():
-        from arignote.unchanged.ddp import going_back
+        from arignote.unchanged.auto import fallback
 
-        going_back.before_wrapper(arguments["module"], reducer.group_among(arguments))
+        fallback.before_wrapper(arguments["module"], reducer.group_among(arguments))
     return not control.is_qsgd(control.running_rule())
 
 

@@ -18,9 +18,11 @@ from arignote.replica.gradients.products import nodes_of
 from arignote.session.process import process
 from arignote.session.record import of_process
 from arignote.session.session import Session
-from arignote.unchanged.ddp import optimizers, refusals, start, unlike_buffers, workers
+from arignote.unchanged import unsupported
+from arignote.unchanged.ddp import mismatched_buffers, start
 from arignote.unchanged.ddp.buffers import broadcast_at_start
 from arignote.unchanged.ddp.steps import Steps
+from arignote.unchanged.tracking import optimizers, workers
 
 
 class Reducer:
@@ -38,7 +40,7 @@ class Reducer:
     def wrapped(self, syncs_buffers: bool) -> None:
         """See `internals_ddp.Reducer.wrapped`."""
         ddp: Any = self._ddp()
-        refusals.check_wrapper(ddp, process().groups.workers.size)
+        unsupported.check_wrapper(ddp, process().groups.workers.size)
         of_process.has_wrapper = True
         # The start of a rule gives all workers worker 0's tensors, which DDP does only if asked.
         ignored = ddp.parameters_to_ignore
@@ -75,7 +77,7 @@ class Reducer:
             if internals_ddp.broadcasts_buffers(ddp):
                 self._steps.broadcast_buffers(ddp.parameters_to_ignore)
         elif internals_ddp.broadcasts_buffers(ddp):
-            unlike_buffers.take_over(ddp)
+            mismatched_buffers.take_over(ddp)
         for optimizer in list(optimizers.created):
             self._steps.optimizers.offer(optimizer)
         if not self._steps.trickles_between_hosts or session.replica.has_synchronized_layers:
@@ -105,7 +107,7 @@ class Reducer:
 
     def refuse_join(self) -> None:
         """See `internals_ddp.Reducer.refuse_join`."""
-        refusals.refuse_without_reducer("join()")
+        unsupported.refuse_without_reducer("join()")
 
     def before_backward(self, roots: Any) -> None:
         """See `internals_ddp.Reducer.before_backward`."""

@@ -13,8 +13,8 @@ from arignote.config.rule_spec import RuleSpec
 from arignote.session.entry_point import Advice, Choices
 from arignote.session.session import Session
 from arignote.session.start import start_session
-from arignote.unchanged.ddp import process_group
-from arignote.unchanged.ddp.refusals import refuse, rule_option
+from arignote.unchanged.groups import process_group
+from arignote.unchanged.unsupported import refuse, rule_option
 
 
 def exchanges_weights(rule: RuleSpec) -> bool:

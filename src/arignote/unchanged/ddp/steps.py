@@ -21,19 +21,22 @@ from arignote.session.process import process
 from arignote.session.record import of_process
 from arignote.session.session import Session
 from arignote.session.shares import Weighting, division_for
-from arignote.unchanged.ddp import collectives, trainer, unused, weighted_gradients
+from arignote.unchanged.checks import unused
+from arignote.unchanged.checks.desync import Progress
+from arignote.unchanged.checks.sharded_optimizers import DividedUpdates
+from arignote.unchanged.checks.weight_check import WeightCheck, mail
 from arignote.unchanged.ddp.buffers import Receiver, Sender, follow_worker_0
-from arignote.unchanged.ddp.divided_updates import DividedUpdates
-from arignote.unchanged.ddp.gain import Remedies
-from arignote.unchanged.ddp.meter import Meter, Source, meter
-from arignote.unchanged.ddp.optimizer_order import Optimizers
-from arignote.unchanged.ddp.optimizers import open_steps
 from arignote.unchanged.ddp.pass_start import PassStart
-from arignote.unchanged.ddp.progress import Progress
-from arignote.unchanged.ddp.refusals import sharding
-from arignote.unchanged.ddp.shares import WeightedSteps
-from arignote.unchanged.ddp.weight_check import WeightCheck, mail
+from arignote.unchanged.frameworks import trainer
 from arignote.unchanged.qsgd.step import Link
+from arignote.unchanged.shares import weighted_gradients
+from arignote.unchanged.shares.shares import WeightedSteps
+from arignote.unchanged.speedup.estimate import Remedies
+from arignote.unchanged.speedup.step_timer import Meter, Source, meter
+from arignote.unchanged.tracking import collectives
+from arignote.unchanged.tracking.optimizer_order import Optimizers
+from arignote.unchanged.tracking.optimizers import open_steps
+from arignote.unchanged.unsupported import sharding
 
 _UNSETTLED_STEPS = 6
 """`trickle` has timed its first steps and changed its amount after about so many."""

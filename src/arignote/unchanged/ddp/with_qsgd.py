@@ -23,13 +23,16 @@ from arignote.base.internals.ddp import patch_of_optimizers
 from arignote.base.internals.reducer import CommHook, Wrapper
 from arignote.comm.waiting import say
 from arignote.session.record import of_process
-from arignote.unchanged.ddp import collectives, deepspeed, optimizers, patches, unused
-from arignote.unchanged.ddp.refusals import rule_option, sharding, stop
+from arignote.unchanged.checks import unused
+from arignote.unchanged.ddp import patches
+from arignote.unchanged.frameworks import deepspeed
 from arignote.unchanged.qsgd.choice import Choice
+from arignote.unchanged.tracking import collectives, optimizers
+from arignote.unchanged.unsupported import rule_option, sharding, stop
 
 if TYPE_CHECKING:
-    from arignote.unchanged.ddp.meter import Meter
     from arignote.unchanged.qsgd.route import Route
+    from arignote.unchanged.speedup.step_timer import Meter
 
 _SECONDS_WITHOUT_WRAPPER = 60.0
 """A script that has a process group may first train something else, such as a baseline."""
@@ -71,13 +74,13 @@ class _Qsgd:
 
     def after_constructor(self, wrapper: Wrapper) -> None:
         if control.is_auto(control.running_rule()) and _spans_hosts(wrapper.group):
-            from arignote.unchanged.ddp import auto
+            from arignote.unchanged.auto import trial as auto
 
             auto.end_trials_of(wrapper.ddp.parameters())
         if _wants_host_group(wrapper) and wrapper.group not in self._host_groups:
             self._host_groups[wrapper.group] = _new_host_group(wrapper.group)
         if os.environ.get(control.SHARES_VARIABLE):
-            from arignote.unchanged.ddp import weighted_gradients
+            from arignote.unchanged.shares import weighted_gradients
 
             weighted_gradients.after_constructor(wrapper.ddp)
 
@@ -97,8 +100,8 @@ class _Qsgd:
         if not _spans_hosts(wrapper.group):
             self.stays_plain(wrapper, "all its workers are on one host")
             return None
-        from arignote.unchanged.ddp.meter import meter
         from arignote.unchanged.qsgd.route import Route
+        from arignote.unchanged.speedup.step_timer import meter
 
         self._note_use()
         self._meter = meter()
@@ -132,7 +135,9 @@ class _Passes:
     """The hook of one wrapper, with what else happens in its synchronizing backward passes."""
 
     def __init__(self, wrapper: Wrapper, route: Route, meter: Meter) -> None:
-        from arignote.unchanged.ddp import auto, weight_check, wrappers
+        from arignote.unchanged.auto import handover
+        from arignote.unchanged.auto import trial as auto
+        from arignote.unchanged.checks import weight_check
         from arignote.unchanged.qsgd.hook import Hook
 
         self._wrapper = wrapper
@@ -147,7 +152,7 @@ class _Passes:
         report, self._trial = self._hook.report, None
         if self._has_all:
             parameters = reducer.averaged_parameters(wrapper.ddp.module)
-            self._trial = auto.trial_for(parameters, wrappers.LiveWrapper(wrapper), choice, report)
+            self._trial = auto.trial_for(parameters, handover.LiveWrapper(wrapper), choice, report)
         elif control.is_auto(control.running_rule()):
             auto.stay(report, "it has only a part of the workers")
         if self._trial:
@@ -161,7 +166,7 @@ class _Passes:
 
     def on_pass(self) -> None:
         """See `Hook.on_pass`."""
-        from arignote.unchanged.ddp.step_hooks import open_trials
+        from arignote.unchanged.auto.step_hooks import open_trials
 
         ddp = self._wrapper.ddp
         if self._has_all and collectives.progress is not None:
@@ -184,12 +189,13 @@ class _Passes:
         self._meter.note_pass(self._hook.choice.settled)
 
     def _begin(self, ddp: Any) -> None:
-        from arignote.unchanged.ddp import going_back, weight_check, wrappers
+        from arignote.unchanged.auto import fallback, handover
+        from arignote.unchanged.checks import weight_check
 
-        wrappers.trained.add(ddp)
+        handover.trained.add(ddp)
         if self._has_all:
             self._meter.pause()
-            going_back.before_first_pass(list(ddp.parameters()))
+            fallback.before_first_pass(list(ddp.parameters()))
         names = reducer.parameters_of_reducer(ddp).keys()
         ranks = dist.get_process_group_ranks(self._wrapper.group)
         title = self._wrapper.name
@@ -200,8 +206,8 @@ def measure_gain(
     choice: Choice, device: torch.device, is_training: Callable[[], bool] = lambda: True
 ) -> None:
     """Begin to time the steps for the line with the gain, since `choice` has settled."""
-    from arignote.unchanged.ddp.gain import Remedies
-    from arignote.unchanged.ddp.meter import Source, meter
+    from arignote.unchanged.speedup.estimate import Remedies
+    from arignote.unchanged.speedup.step_timer import Source, meter
 
     def link_seconds(exchange: float) -> float:
         timing = choice.settled
@@ -251,7 +257,7 @@ def _wants_host_group(wrapper: Wrapper) -> bool:
 
 def _new_host_group(group: Any) -> Any:
     """Create a group like `group` for each host, and return that of this one; collective."""
-    from arignote.unchanged.ddp import process_group
+    from arignote.unchanged.groups import process_group
 
     hosts = _hosts_of(None)
     by_host = {host: [rank for rank, one in enumerate(hosts) if one == host] for host in hosts}

@@ -24,9 +24,9 @@ from arignote.exchange.buffer_mean import all_equal
 from arignote.rules.first_values import broadcast_differing_
 from arignote.session.drift import DriftCheck
 from arignote.session.entry_point import Advice
-from arignote.unchanged.ddp.refusals import rule_option, stop
 from arignote.unchanged.fsdp import hosts
 from arignote.unchanged.fsdp.shards import Shard
+from arignote.unchanged.unsupported import rule_option, stop
 
 _PATIENCE = 8
 """A small drift is mended once in so many steps, which adds an eighth to one direction's bytes."""

@@ -5,11 +5,11 @@ from __future__ import annotations
 import functools
 import zlib
 
-from arignote.unchanged.ddp.refusals import stop
 from arignote.unchanged.fsdp import hosts
 from arignote.unchanged.fsdp.loads import loads
 from arignote.unchanged.fsdp.model import Model
 from arignote.unchanged.fsdp.traffic import traffic
+from arignote.unchanged.unsupported import stop
 
 
 def agree(model: Model) -> None:

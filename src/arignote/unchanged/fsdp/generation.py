@@ -11,9 +11,9 @@ import torch
 
 from arignote.base.internals.fsdp import replace_question_of_generate
 from arignote.comm.rendezvous import dist
-from arignote.unchanged.ddp.refusals import sharding
 from arignote.unchanged.fsdp import hosts
 from arignote.unchanged.fsdp.model import unit_of
+from arignote.unchanged.unsupported import sharding
 
 
 def install() -> None:

@@ -25,9 +25,9 @@ from arignote.exchange.codecs.fp32 import FP32
 from arignote.exchange.exchange import Exchange
 from arignote.exchange.routes.ring import Ring, RingOrASA
 from arignote.replica.views import gradient_of
-from arignote.unchanged.ddp.refusals import stop
 from arignote.unchanged.fsdp import hosts
 from arignote.unchanged.fsdp.shards import Shard
+from arignote.unchanged.unsupported import stop
 
 _CODECS: dict[torch.dtype, type[Codec]] = {torch.bfloat16: BF16, torch.float16: FP16}
 _PIECE_ELEMENTS = 1 << 24

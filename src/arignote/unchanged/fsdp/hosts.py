@@ -16,7 +16,8 @@ from arignote.base.log import logger
 from arignote.comm.base import Communicator
 from arignote.comm.rendezvous import dist
 from arignote.session.process import at_line, process
-from arignote.unchanged.ddp import collectives, process_group, workers
+from arignote.unchanged.groups import process_group
+from arignote.unchanged.tracking import collectives, workers
 
 meshes: dict[tuple[Any, ...], DeviceMesh] = {}
 """Those of this host, which `fully_shard` has got in place of the script's."""

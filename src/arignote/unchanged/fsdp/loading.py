@@ -13,13 +13,13 @@ from arignote.base import internals
 from arignote.base.internals.ddp import Collective
 from arignote.base.internals.dtensor import relabel
 from arignote.session.record import of_process
-from arignote.unchanged.ddp import collectives, optimizers
-from arignote.unchanged.ddp.refusals import is_sharded
 from arignote.unchanged.fsdp import hosts
 from arignote.unchanged.fsdp.loads import loads
 from arignote.unchanged.fsdp.resharding import placements_for, resharded
 from arignote.unchanged.fsdp.steps import hosts_differ
 from arignote.unchanged.fsdp.traffic import traffic
+from arignote.unchanged.tracking import collectives, optimizers
+from arignote.unchanged.unsupported import is_sharded
 
 _HABITUAL = 3
 """A script that scatters weights in so many steps in a row does not load. This is an estimate."""

@@ -17,9 +17,9 @@ from torch.distributed.tensor import DTensor
 
 from arignote.base.internals import dtensor, works
 from arignote.base.internals import fsdp as internals
-from arignote.unchanged.ddp import collectives
 from arignote.unchanged.fsdp import answers, hosts
 from arignote.unchanged.fsdp.resharding import placements_for
+from arignote.unchanged.tracking import collectives
 
 _has_said = False
 

@@ -18,8 +18,8 @@ from types import FrameType
 from typing import Any
 
 from arignote.base.internals import dtensor
-from arignote.unchanged.ddp import collectives
 from arignote.unchanged.fsdp import answers, hosts, saving
+from arignote.unchanged.tracking import collectives
 
 _MESH = "device_mesh"
 _NAMES = (_MESH, "to_local", dtensor.LOCAL_TENSOR, "item", "__float__")

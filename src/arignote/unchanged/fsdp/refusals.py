@@ -1,7 +1,7 @@
 """Why a call of `fully_shard` cannot be taken over.
 
 Such a call stays torch's own, since its module may be frozen, as the teacher of a DDP module is.
-The script stops only when an optimizer gets those parameters (`ddp/refusals.py`).
+The script stops only when an optimizer gets those parameters (`unsupported.py`).
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from torch import nn
 from arignote.base.control import SHARES_VARIABLE
 from arignote.base.internals import works
 from arignote.base.internals.fsdp import root_of
-from arignote.unchanged.ddp.refusals import ONLY_FSDP, OTHER_SHARDING, Obstacle, sharding
 from arignote.unchanged.fsdp.hosts import ranks_by_host
 from arignote.unchanged.fsdp.meshes import Layout
+from arignote.unchanged.unsupported import ONLY_FSDP, OTHER_SHARDING, Obstacle, sharding
 
 _CONTEXT = Obstacle("context parallelism", ONLY_FSDP)
 _CONTEXT_DIMENSION = re.compile("cp|sp|(context|sequence)(_parallel)?")

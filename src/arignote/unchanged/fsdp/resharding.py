@@ -11,8 +11,8 @@ from torch.optim import Optimizer
 
 from arignote.base.internals.dtensor import relabel
 from arignote.base.internals.fsdp import replace_method
-from arignote.unchanged.ddp.refusals import is_sharded
 from arignote.unchanged.fsdp import hosts
+from arignote.unchanged.unsupported import is_sharded
 
 
 def install() -> None:

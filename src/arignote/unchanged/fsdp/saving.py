@@ -13,11 +13,11 @@ from typing import Any
 import torch
 
 from arignote.base.internals import fsdp as internals
-from arignote.unchanged.ddp import collectives
-from arignote.unchanged.ddp.refusals import stop
 from arignote.unchanged.fsdp import hosts
 from arignote.unchanged.fsdp.model import models
 from arignote.unchanged.fsdp.shards import Shard
+from arignote.unchanged.tracking import collectives
+from arignote.unchanged.unsupported import stop
 
 Shape = tuple[int, ...]
 

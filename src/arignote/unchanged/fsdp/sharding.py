@@ -13,8 +13,8 @@ from arignote.base import failure
 from arignote.base.internals.dtensor import mesh_of
 from arignote.comm.rendezvous import dist
 from arignote.session.record import of_process
-from arignote.unchanged.ddp import patches, trainer
-from arignote.unchanged.ddp.refusals import rule_option, sharding
+from arignote.unchanged.ddp import patches
+from arignote.unchanged.frameworks import trainer
 from arignote.unchanged.fsdp import (
     generation,
     hosts,
@@ -29,6 +29,7 @@ from arignote.unchanged.fsdp import (
 from arignote.unchanged.fsdp.meshes import Layout, shard_on_host
 from arignote.unchanged.fsdp.own_use import own_use
 from arignote.unchanged.fsdp.refusals import obstacle_to
+from arignote.unchanged.unsupported import rule_option, sharding
 
 
 def fully_shard(original: Any, module: Any, *, mesh: Any = None, **options: Any) -> Any:

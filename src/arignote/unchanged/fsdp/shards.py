@@ -13,8 +13,8 @@ from arignote.base.internals import is_wrapper
 from arignote.base.internals.dtensor import mesh_of
 from arignote.base.internals.fsdp import local_tensor, local_tensors, sharded_parameter
 from arignote.replica import views
-from arignote.unchanged.ddp.refusals import refuse
 from arignote.unchanged.fsdp import hosts
+from arignote.unchanged.unsupported import refuse
 
 
 class Shard:

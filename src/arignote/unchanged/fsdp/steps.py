@@ -18,12 +18,13 @@ from arignote.rules.driver import uses_route
 from arignote.session.averaging import Averaging
 from arignote.session.backward import Backward
 from arignote.session.optimizer_steps import Step
-from arignote.unchanged.ddp import optimizers, start
+from arignote.unchanged.ddp import start
 from arignote.unchanged.ddp.steps import Steps
 from arignote.unchanged.fsdp import hosts
 from arignote.unchanged.fsdp.drift import DriftReport, ShardDrift
 from arignote.unchanged.fsdp.gradients import NewGradients, stop_for_uneven_gradient
 from arignote.unchanged.fsdp.shards import Places, Shard, ShardedModel
+from arignote.unchanged.tracking import optimizers
 
 
 def _rule() -> RuleSpec:

@@ -19,14 +19,15 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from arignote.base import internals, wording
 from arignote.base.internals import fsdp as internals_fsdp
 from arignote.session.record import of_process
-from arignote.unchanged.ddp import optimizers, unused
-from arignote.unchanged.ddp.refusals import equal_weights_rule, is_sharded, refuse, rule_option
+from arignote.unchanged.checks import unused
 from arignote.unchanged.fsdp import first_use, hosts, with_qsgd
 from arignote.unchanged.fsdp.loads import loads
 from arignote.unchanged.fsdp.model import Model, models, unit_of
 from arignote.unchanged.fsdp.own_use import own_use
 from arignote.unchanged.fsdp.steps import ShardedSteps, hosts_differ
 from arignote.unchanged.fsdp.traffic import traffic
+from arignote.unchanged.tracking import optimizers
+from arignote.unchanged.unsupported import equal_weights_rule, is_sharded, refuse, rule_option
 
 
 def install() -> None:

@@ -2,7 +2,7 @@
 
 a unit is reduced    its gradients start over the link            link.py
 the pass has ended   they are added, and the hosts are compared   link.py, drift.py
-                     the workers choose the bits, or auto votes   ddp/auto.py
+                     the workers choose the bits, or auto votes   auto/trial.py
 """
 
 from __future__ import annotations
@@ -20,15 +20,18 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from arignote.base import control, internals
 from arignote.base.internals.fsdp import Reduction, has_gradient_hooks
 from arignote.comm.rendezvous import dist
-from arignote.unchanged.ddp import auto, collectives, trainer, unused
-from arignote.unchanged.ddp.meter import meter
-from arignote.unchanged.ddp.refusals import sharding
+from arignote.unchanged.auto import trial
+from arignote.unchanged.checks import unused
 from arignote.unchanged.ddp.with_qsgd import given_bits, measure_gain
+from arignote.unchanged.frameworks import trainer
 from arignote.unchanged.fsdp import hosts
 from arignote.unchanged.fsdp.drift import Comparison
 from arignote.unchanged.fsdp.link import Link
 from arignote.unchanged.fsdp.shards import Shard
 from arignote.unchanged.qsgd.choice import Choice
+from arignote.unchanged.speedup.step_timer import meter
+from arignote.unchanged.tracking import collectives
+from arignote.unchanged.unsupported import sharding
 
 rules: dict[tuple[Any, ...], Qsgd] = {}
 """A script has one, unless it shards on several kinds of devices, or in several default groups."""
@@ -45,7 +48,7 @@ def rule_for(mesh: Any, dimension: int) -> Qsgd | None:
         return None
     key = dist.group.WORLD, mesh.device_type, control.running_rule()
     if key not in rules:
-        choice = Choice(given_bits(), auto.measure_link)
+        choice = Choice(given_bits(), trial.measure_link)
         # The script may be building its model on the meta device.
         with torch.device("cpu"):
             group = hosts.group_of_peers(dist.get_backend(mesh.get_group(dimension)))
@@ -66,7 +69,7 @@ class Qsgd:
         self.sees_end = False
         self.has_script_hook = False
         self._comparison = _comparison()
-        self._trial: auto.Trial | None = None
+        self._trial: trial.Trial | None = None
         self._has_begun = False
         self._meter = meter()
         self._is_measured = False
@@ -114,10 +117,10 @@ class Qsgd:
             shard.refuse_subclass()
         parameters = [shard.parameter() for shard in trained]
         self._first = set(map(id, parameters))
-        self._trial = auto.trial_for(parameters, self, self.link.choice, self.link.report)
+        self._trial = trial.trial_for(parameters, self, self.link.choice, self.link.report)
 
     def obstacle(self) -> str:
-        """See `auto.Model.obstacle`."""
+        """See `trial.Model.obstacle`."""
         parameters = [shard.parameter() for shard in self._shards]
         if {id(one) for one in parameters if one.requires_grad} != self._first:
             return "the script trains several models, or freezes, unfreezes or replaces layers"
@@ -128,7 +131,7 @@ class Qsgd:
         return ""
 
     def has_spare_buckets(self) -> bool:
-        """See `auto.Model.has_spare_buckets`."""
+        """See `trial.Model.has_spare_buckets`."""
         return False
 
     def hand_over(self, rule: str) -> None:

@@ -16,11 +16,11 @@ import torch
 from torch import Tensor
 
 from arignote.base.internals.fsdp import replace_from_local
-from arignote.unchanged.ddp import collectives
-from arignote.unchanged.ddp.refusals import stop
 from arignote.unchanged.fsdp import answers, hosts
 from arignote.unchanged.fsdp.own_use import own_use
 from arignote.unchanged.fsdp.resharding import placements_for
+from arignote.unchanged.tracking import collectives
+from arignote.unchanged.unsupported import stop
 
 _ANSWER_SECONDS = 30.0
 """So long a worker waits for one that can tell the layout from its piece. This is an estimate."""

@@ -35,8 +35,8 @@ from torch.distributed.tensor import (
 )
 
 from arignote.base.errors import UserError
-from arignote.unchanged.ddp.refusals import sharding
 from arignote.unchanged.fsdp import hosts
+from arignote.unchanged.unsupported import sharding
 
 
 def _of_all(value):

@@ -44,8 +44,8 @@ from arignote.base.errors import UserError
 from arignote.rules.trickle.amount import Amount
 from arignote.rules.trickle.passes.tables import can_address
 from arignote.session.process import process
-from arignote.unchanged.ddp import collectives
-from arignote.unchanged.ddp.refusals import sharding
+from arignote.unchanged.tracking import collectives
+from arignote.unchanged.unsupported import sharding
 
 
 def start():

@@ -12,24 +12,25 @@ from sides import HOST, RANK, of_worker_0
 from arignote.base import control
 from arignote.base.internals.fsdp import local_tensor
 from arignote.session.process import process
-from arignote.unchanged.ddp import auto, collectives
+from arignote.unchanged.auto import trial
 from arignote.unchanged.fsdp import with_qsgd
 from arignote.unchanged.qsgd import report
 from arignote.unchanged.qsgd.step import Link, Timing
 from arignote.unchanged.qsgd.timer import Timer
+from arignote.unchanged.tracking import collectives
 
 
 @contextmanager
 def decision(*words, share=0.9):
     """Let the block be a script of its own, whose one decision has these words."""
     Timer.agree = lambda *_, **__: Timing(share, 1.0)
-    auto.measure_link = lambda: Link(1.0, 1.0)
+    trial.measure_link = lambda: Link(1.0, 1.0)
     control.hand_over_to("")
     with_qsgd.rules.clear()
-    collectives.observer = auto._on_collective
+    collectives.observer = trial._on_collective
     gc.collect()
     lines = []
-    with patch.object(auto, "say", lines.append), patch.object(report, "say", lines.append):
+    with patch.object(trial, "say", lines.append), patch.object(report, "say", lines.append):
         earlier = len(process().last_words)
         yield
         while len(process().last_words) > earlier:

@@ -317,7 +317,7 @@ for name in sys.argv[1:]:
     print(name, outcome, flush=True)
     gc.collect()
     # What a process says only once, it says again for the next script.
-    ours = sys.modules["arignote.unchanged.ddp.collectives"]
+    ours = sys.modules["arignote.unchanged.tracking.collectives"]
     ours.divided_updates, ours.volume, ours.waits = None, ours.Volume(), ours.Waits()
     sys.stderr.write(f"end of {name}\n")
 dist.destroy_process_group()

@@ -1,0 +1,247 @@
+"""Watch a script's first steps, to see whether they are plain enough for `trickle`.
+
+We list what is known to be safe, and `auto` stays with qsgd for all else. In a plain step,
+
+- a synchronizing backward pass is followed by one step of each of the model's optimizers,
+- these are of the classes below, have only the model's parameters, and are called directly,
+- nothing but their updates changes the weights, not even a step hook or a closure, and
+- the script's collectives are small, carry no weight or gradient, and lie outside of the update.
+
+An *obstacle* is a text that says which of these conditions a script breaks. It completes the line
+"auto keeps the model with qsgd, because ...". `step_hooks.py` reports the steps to `Watch`.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections.abc import Iterator, Sequence
+from statistics import median_low
+from traceback import walk_stack
+from weakref import WeakSet
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from arignote.base import internals
+from arignote.base.internals.ddp import ISEND, Collective
+from arignote.replica.probe import sample
+from arignote.session.optimizer_steps import unwrapped
+from arignote.unchanged.checks.payloads import dense_values, payload_of
+from arignote.unchanged.tracking import collectives, optimizers
+from arignote.unchanged.unsupported import is_sharded
+
+_WITH_ANY_DECAY = ("SGD", "AdamW", "Adafactor", "Muon")
+_KNOWN = (*_WITH_ANY_DECAY, "Adam", "Adamax", "NAdam", "RAdam", "Adagrad", "Adadelta", "RMSprop")
+"""The optimizers that we know. Adam and those after it are only safe without coupled weight
+decay, which is added to the gradient; see `session/coupled_decay.py`."""
+_PACKAGES = ("torch.optim", "transformers.optimization")
+_STEPS = 2
+"""A hand-over needs this many whole steps, because a script's first step may be special."""
+_SMALL_PART = 1 / 8
+"""Collectives with this part of the gradients' bytes load the link as much as 4 bits do."""
+_SMALL_BYTES = 1000
+_SAMPLED = 8
+"""We compare this many elements of each parameter to see whether the script changes it."""
+
+
+class Watch:
+    """Follows the steps of one model, up to the first obstacle.
+
+    Args:
+        parameters: the model's trained parameters, as the optimizers hold them.
+
+    Attributes:
+        ids: the `id` of each parameter.
+        steps: the number of passes after which optimizers have stepped, without the last pass.
+    """
+
+    def __init__(self, parameters: Sequence[Tensor]) -> None:
+        self._parameters = parameters
+        self.ids = set(map(id, parameters))
+        self._by_size: dict[int, list[Tensor]] = {}
+        for one in parameters:
+            if size := dense_values(one).numel():
+                self._by_size.setdefault(size, []).append(one)
+        # Check the types first, because a subclass may lack the operations that take a sample.
+        is_ordinary = all(map(_is_ordinary, parameters))
+        self._obstacle = "" if is_ordinary else "it trains a complex parameter or a tensor subclass"
+        self.steps = 0
+        self._stepped: WeakSet[Optimizer] = WeakSet()
+        """The optimizers that have stepped since the last pass."""
+        self._calls = 0
+        """How often the model's optimizers have stepped since the last pass."""
+        self._most_calls = 0
+        self._updating: tuple[int, str] | None = None
+        """The thread and the name of an optimizer that is within its update."""
+        self._weights: Tensor | None = None
+        """A sample of the weights, taken at the end of the last update."""
+        self._bytes = [0]
+        """The bytes that the script's own collectives have carried in each step."""
+
+    @property
+    def has_seen_enough(self) -> bool:
+        """Whether we know with which optimizer a step ends."""
+        return self.steps >= _STEPS
+
+    @property
+    def is_step_complete(self) -> bool:
+        """Whether as many optimizers have stepped since the last pass as ever."""
+        return self._calls == self._most_calls
+
+    def on_pass(self) -> None:
+        """Note that a synchronizing backward pass begins, which ends the previous step."""
+        if self._calls:
+            self.steps += 1
+            if self._calls < self._most_calls:
+                self._obstacle = self._obstacle or "an optimizer does not take part in every step"
+            self._most_calls = max(self._most_calls, self._calls)
+            self._bytes.append(0)
+        self._calls = 0
+        self._stepped.clear()
+
+    def before_step(self, optimizer: Optimizer, *, has_closure: bool) -> None:
+        """Note that an optimizer begins a step, even if it belongs to another model."""
+        # A closure runs the forward pass and the framework's logging, whose collectives are fine.
+        if not has_closure:
+            self._updating = threading.get_ident(), type(optimizer).__name__
+
+    def before_update(self, optimizer: Optimizer) -> None:
+        """Check that the weights are as the last update left them.
+
+        This is called for known optimizers, after their pre-hooks and their closure.
+        """
+        self.before_step(optimizer, has_closure=False)
+        if self._obstacle or self._weights is None or torch.equal(self._weights, self.weights()):
+            return
+        self._obstacle = "the script changes the weights between steps, in a step hook or a closure"
+
+    def after_update(self) -> None:
+        """Sample the weights that an optimizer has just updated, before its post-hooks run."""
+        if not self._obstacle:
+            self._weights = self.weights()
+
+    def after_step(self, optimizer: Optimizer) -> None:
+        """Count an optimizer's finished step, and look for obstacles in it."""
+        self._updating = None
+        self._obstacle = self._obstacle or next(self._obstacles_of_step(optimizer), "")
+        # One worker alone may train something else, and must not wait for a vote there.
+        self._calls += not self.ids.isdisjoint(_ids_in(optimizer))
+        self._stepped.add(optimizer)
+
+    def on_collective(self, collective: Collective) -> None:
+        """Count the bytes of a collective of the script, and check what it carries and when."""
+        # Torch builds the other single transfers from `isend`.
+        if self._obstacle or (collective.is_among_some and collective.name != ISEND):
+            return
+        payload = payload_of(collective, torch.distributed.get_world_size())
+        if self._updating is not None and self._updating[0] == threading.get_ident():
+            place = collectives.place_of(collective.name)
+            self._obstacle = f"the step of {self._updating[1]} calls {place}"
+        elif payload is not None:
+            self._bytes[-1] += payload.size_bytes
+            if any(map(self._is_weight_or_gradient, (*payload.given, *payload.written))):
+                place = collectives.place_of(collective.name)
+                self._obstacle = f"the script sends weights or gradients itself, with {place}"
+
+    def _is_weight_or_gradient(self, tensor: Tensor) -> bool:
+        """Return whether `tensor` is a whole parameter or gradient of the model.
+
+        We do not look for parts or copies, because that would slow the timed steps down.
+        """
+        alike = self._by_size.get(tensor.numel(), ())
+        own = (one for parameter in alike for one in (parameter, parameter.grad) if one is not None)
+        return any(dense_values(one).data_ptr() == tensor.data_ptr() for one in own)
+
+    def obstacle(self) -> str:
+        """Return the first obstacle so far, or an empty text."""
+        if not (self._obstacle or self.steps or self.own_optimizers()):
+            return "no torch.optim.Optimizer has its parameters"
+        return self._obstacle
+
+    def last_obstacle(self) -> str:
+        """Return the first obstacle, including those that only show when a step is complete."""
+        return self.obstacle() or next(self._obstacles_at_end(), "")
+
+    def weights(self) -> Tensor:
+        """Return a sample of the weights on the CPU, which waits for their devices."""
+        tensors = (dense_values(one).detach() for one in self._parameters)
+        parts = [sample(one, _SAMPLED) for one in tensors if one.numel()]
+        if not parts:
+            return torch.zeros(0, device="cpu")
+        joined = torch.cat([part.to(parts[0].device) for part in parts])
+        return joined.cpu().double().nan_to_num(0, 0, 0)
+
+    def own_optimizers(self) -> list[Optimizer]:
+        """Return the optimizers that hold some of the model's parameters."""
+        return [one for one in list(optimizers.created) if not self.ids.isdisjoint(_ids_in(one))]
+
+    def _obstacles_of_step(self, optimizer: Optimizer) -> Iterator[str]:
+        for one in (optimizer, *_calling_optimizers()):
+            if not is_known(one):
+                kind = type(one)
+                yield f"it does not know the optimizer {kind.__name__} of {kind.__module__}"
+        name = type(optimizer).__name__
+        if internals.is_in_backward():
+            yield f"{name} steps within the backward pass"
+        if optimizer in self._stepped:
+            yield f"{name} also steps without a synchronizing backward pass"
+        for group in optimizer.param_groups:
+            if any(one.requires_grad and id(one) not in self.ids for one in group["params"]):
+                yield f"{name} also updates other tensors, such as masters or a second model"
+            is_decoupled = name in _WITH_ANY_DECAY or group.get("decoupled_weight_decay")
+            if group.get("weight_decay") and not is_decoupled:
+                yield f"the weight_decay of {name}, unlike AdamW's, can erase other workers' steps"
+            if group.get("capturable"):
+                yield f"a CUDA graph may replay the steps of {name}, which is capturable"
+
+    def _obstacles_at_end(self) -> Iterator[str]:
+        for optimizer in self.own_optimizers():
+            if optimizer not in self._stepped:
+                yield f"its optimizer {type(optimizer).__name__} does not take part in every step"
+        parts = [dense_values(one) for one in self._parameters]
+        for one in self._parameters:
+            if one.grad is not None and one.grad.layout != torch.strided:
+                yield "it has sparse gradients"
+        addresses = [one.data_ptr() for one in parts if one.numel()]
+        if len(set(addresses)) < len(addresses):
+            yield "two of its parameters share their memory"
+        # The median ignores an evaluation.
+        carried = median_low(self._bytes)
+        gradients = sum(one.numel() * one.element_size() for one in self._parameters)
+        if carried > max(_SMALL_PART * gradients, _SMALL_BYTES):
+            yield f"the script's own collectives carry {carried:,} bytes in a step"
+
+    def learning_rate(self) -> float:
+        """Return the sum of the rates of the optimizers that have just stepped."""
+        groups = (group for one in self._stepped for group in one.param_groups)
+        return math.fsum(float(group.get("lr") or 0) for group in groups)
+
+
+def _ids_in(optimizer: Optimizer) -> set[int]:
+    return {id(one) for group in optimizer.param_groups for one in group["params"]}
+
+
+def _is_ordinary(parameter: Tensor) -> bool:
+    is_plain = type(parameter) is nn.Parameter or is_sharded(parameter)
+    return is_plain and parameter.is_floating_point()
+
+
+def is_known(optimizer: object) -> bool:
+    """Return whether we know how an optimizer steps. A subclass may step differently."""
+    kind = type(optimizer)
+    return kind.__name__ in _KNOWN and kind.__module__.startswith(_PACKAGES)
+
+
+def _calling_optimizers() -> Iterator[object]:
+    """Yield the optimizers whose `step` is on the call stack.
+
+    A wrapper such as Lookahead or SAM may run no hooks, so only the stack shows it.
+    """
+    for frame, _ in walk_stack(None):
+        code = frame.f_code
+        if "step" in code.co_name and code.co_varnames[:1] == ("self",):
+            caller = unwrapped(frame.f_locals.get("self"))
+            if hasattr(caller, "param_groups"):
+                yield caller

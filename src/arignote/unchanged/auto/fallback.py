@@ -1,0 +1,102 @@
+"""After a hand-over, let a new wrapper begin with qsgd again, so that `auto` judges it anew.
+
+When a script wraps a module, nothing tells whether it will train its earlier model again. So that
+model keeps its session, unless the new one has some of its parameters. If it does train on, the new
+trial sees that, and hands over too (`trial.py`).
+"""
+
+from __future__ import annotations
+
+import gc
+from operator import itemgetter
+from typing import Any
+from weakref import WeakSet
+
+import torch
+from torch import Tensor, nn
+from torch.amp.grad_scaler import GradScaler
+from torch.optim import Optimizer
+
+from arignote.base import control, failure
+from arignote.session.process import process
+from arignote.unchanged.frameworks import trainer
+from arignote.unchanged.tracking import optimizers, workers
+from arignote.unchanged.tracking.optimizer_order import parameter_ids
+from arignote.unchanged.unsupported import sharding
+
+_WHAT = "the state of the optimizers that trickle has left"
+_left: WeakSet[Optimizer] = WeakSet()
+"""The optimizers of the sessions that we have ended. Their states differ between the workers."""
+_has_left = False
+"""Whether we have ended a session. Unlike `_left`, this is alike on all workers."""
+
+
+def before_wrapper(module: nn.Module, group: Any) -> None:
+    """Go back to qsgd for the wrapper that the script is building; collective."""
+    global _has_left
+    from arignote.session.start import detach, end_dropped
+
+    here = process()
+    # All sharded models have one rule. And the other workers would not see a wrapper of only some.
+    if sharding.meshes or (group is not None and group.size() != here.groups.workers.size):
+        return
+    device = next((one.device for one in module.parameters()), torch.device("cpu"))
+    workers.before_wrapper(
+        "DistributedDataParallel", group or torch.distributed.group.WORLD, device
+    )
+    end_dropped()
+    own = set(map(id, module.parameters()))
+    for session in here.sessions:
+        if not own.isdisjoint(map(id, session.replica.trained)):
+            _left.update(session.optimizers)
+            _has_left = True
+            detach(session, keeps_buffers=True)
+    _level_scalers()
+    control.go_back()
+    failure.advice = ""
+    trainer.count_tokens_together(module)
+
+
+def _level_scalers() -> None:
+    """Give all GradScalers the state with the least scale, if the workers differ; collective.
+
+    Under qsgd, each worker divides the same gradients by its scale.
+    """
+    # A scaler registers nowhere. `isinstance` would wake up lazy modules.
+    found = (one for one in gc.get_objects() if issubclass(type(one), GradScaler))
+    states = {one: state for one in found if (state := one.state_dict())}
+    of_all = process().groups.workers.allgather_object(sorted(states.values(), key=str), _WHAT)
+    if any(theirs != of_all[0] for theirs in of_all):
+        # The state also counts the steps until the scale grows, so it is taken whole.
+        least = min((state for theirs in of_all for state in theirs), key=itemgetter("scale"))
+        for scaler in states:
+            scaler.load_state_dict(least)
+
+
+def before_first_pass(parameters: list[nn.Parameter]) -> None:
+    """Give all workers worker 0's state of an optimizer that goes on under qsgd; collective.
+
+    By now the script has dropped the optimizers that it has replaced, so their state stays off the
+    link.
+    """
+    if not _has_left:
+        return
+    from arignote.rules.first_values import broadcast_differing_
+
+    gc.collect()
+    own = set(map(id, parameters))
+    used = [one for one in list(optimizers.created) if one in _left and own & parameter_ids(one)]
+    tensors = [tensor for one in used for tensor in _state_of(one)]
+    comm = process().groups.workers
+    sizes = comm.allgather_object([one.numel() for one in tensors], _WHAT)
+    # Otherwise the weights come to differ, and `checks/weight_check.py` says so.
+    if tensors and all(one == sizes[0] for one in sizes):
+        with torch.no_grad():
+            broadcast_differing_(tensors, comm, _WHAT)
+    _left.difference_update(used)
+
+
+def _state_of(optimizer: Optimizer) -> list[Tensor]:
+    parameters = (one for group in optimizer.param_groups for one in group["params"])
+    values = (value for one in parameters for value in optimizer.state.get(one, {}).values())
+    return [one for one in values if isinstance(one, Tensor)]

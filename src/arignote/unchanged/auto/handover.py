@@ -1,0 +1,88 @@
+"""Whether `trickle` can take over the live DDP wrappers of a process, and how it does so."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+from weakref import WeakSet
+
+import torch.distributed as dist
+from torch import Tensor
+
+from arignote.base.internals import reducer
+from arignote.base.internals.reducer import Wrapper
+from arignote.unchanged import unsupported
+from arignote.unchanged.ddp import patches
+from arignote.unchanged.tracking import optimizers
+from arignote.unchanged.tracking.optimizer_order import parameter_ids
+
+trained: WeakSet[Any] = WeakSet()
+"""The wrappers whose gradients qsgd has averaged."""
+
+
+class LiveWrapper:
+    """See `trial.Model`."""
+
+    def __init__(self, wrapper: Wrapper) -> None:
+        self._wrapper = wrapper
+
+    def obstacle(self) -> str:
+        """See `trial.Model.obstacle`."""
+        ddp = self._wrapper.ddp
+        # A session would leave out the layers that are frozen just now, as in a GAN's turns.
+        if not reducer.has_same_parameters(ddp):
+            return "the script freezes, unfreezes or replaces layers"
+        # A worker that has run out of batches would not come to the vote after a step.
+        return "the script uses join()" if reducer.has_joined(ddp) else ""
+
+    def has_spare_buckets(self) -> bool:
+        """See `trial.Model.has_spare_buckets`."""
+        ddp = self._wrapper.ddp
+        # Lazy buckets are gone after the pass, so the peak of a step may not include them.
+        return not (ddp.gradient_as_bucket_view or getattr(ddp, "lazy_bucket_allocation", False))
+
+    def hand_over(self, rule: str) -> None:
+        """See `trial.Model.hand_over`."""
+        from arignote.unchanged.checks import weight_check
+        from arignote.unchanged.shares import weighted_gradients
+
+        for check in list(weight_check.mail().checks):
+            check.close()
+        self._wrapper.ddp.reducer.ours.take_over()
+        # Until now they have kept the loaders divided.
+        weighted_gradients.close_all()
+
+
+def obstacle_beside(parameters: Sequence[Tensor]) -> str:
+    """Return an obstacle in any wrapper. Beside that of `parameters`, none may be trained."""
+    own = set(map(id, parameters))
+    optimized = set().union(*map(parameter_ids, list(optimizers.created)))
+    if obstacle := refused_feature():
+        return obstacle
+    others = 0
+    for ddp in reducer.live_wrappers():
+        ids = set(map(id, ddp.parameters()))
+        if ids & own:
+            others += 1
+        elif ddp in trained or ids & optimized:
+            return "the script trains several wrappers"
+    return "several wrappers have its parameters" if others > 1 else ""
+
+
+def refused_feature() -> str:
+    """Return something in any wrapper with which `trickle` would stop the run."""
+    return next(filter(None, map(_obstacle_of, reducer.live_wrappers())), "")
+
+
+def replace_reducers() -> None:
+    """Give our reducer to all wrappers. Each is then like a copy, which has no session yet."""
+    patches.replace_reducers()
+    for ddp in reducer.live_wrappers():
+        reducer.build_reducer_anew(ddp)
+
+
+def _obstacle_of(ddp: Any) -> str:
+    feature = reducer.feature_of_reducer(ddp)
+    if not feature and (found := unsupported.obstacle_of_wrapper(ddp, dist.get_world_size())):
+        feature = found.feature
+    return f"the script uses {feature}" if feature else ""

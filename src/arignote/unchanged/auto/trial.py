@@ -1,0 +1,322 @@
+"""auto: begin as qsgd, and hand over to `trickle` if that pays and the script is plain.
+
+    passes 1 to 5       are timed with 4 bits, or only three        qsgd/decision.py
+    their steps         show whether the script is plain            eligibility.py, step_hooks.py
+    the next pass       the workers vote: stay, or hand over        `Trial.after_pass`
+    its step            they vote again, and hand over              `Trial.after_step`
+
+The first vote lies in the backward pass, because only that surely runs on all workers. A worker may
+skip the optimizer's step, and wait for the others in a collective of the script. So before the
+second vote, the workers check with a deadline that all have come to the step (`_call_roll`).
+
+Each model has a trial of its own. But a hand-over is for all wrappers of the process, which from
+then on run as if the user had named that rule. A later wrapper begins with qsgd again
+(`fallback.py`). If an earlier model then goes on under `trickle`, the new one follows it there,
+since whatever joins the two, such as clipping, would let its weights differ too.
+"""
+
+from __future__ import annotations
+
+import gc
+import itertools
+import logging
+import time
+from collections.abc import Iterable, Sequence
+from enum import Enum, auto
+from functools import cache
+from typing import Any, NamedTuple, Protocol
+
+import torch
+from torch import Tensor
+
+from arignote.base import control, failure, internals, wording
+from arignote.base.internals.ddp import Collective
+from arignote.base.log import logger
+from arignote.comm.link_rate import measure_at_best
+from arignote.comm.notes import Notes, Topic
+from arignote.comm.waiting import say
+from arignote.session.process import process
+from arignote.unchanged.auto import handover, memory_check, step_hooks
+from arignote.unchanged.auto.eligibility import Watch, is_known
+from arignote.unchanged.auto.step_hooks import open_trials
+from arignote.unchanged.ddp import patches
+from arignote.unchanged.groups import process_group
+from arignote.unchanged.qsgd import decision
+from arignote.unchanged.qsgd.choice import TRIAL_PASSES, Choice
+from arignote.unchanged.qsgd.report import Report
+from arignote.unchanged.qsgd.step import Link, Timing
+from arignote.unchanged.qsgd.timer import Timer
+from arignote.unchanged.tracking import collectives
+from arignote.unchanged.unsupported import rule_option
+
+_MOST_PASSES = 256
+"""A trial gives up after this many backward passes. It may need many, because a script may
+accumulate without `no_sync`, and a GradScaler may skip its first dozen steps."""
+_RATE_TOLERANCE = 0.01
+"""Learning rates count as equal within 1 %, as in `checks/desync.py`."""
+_LATE_SECONDS = 10.0
+"""We assume that a worker has skipped a step if it is late by one step plus this time."""
+_NAP_SECONDS = 0.001
+_WHAT = "the decision of the rule auto"
+
+
+class Model(Protocol):
+    """What a trial needs from a DDP wrapper, or from a model that FSDP has sharded."""
+
+    def obstacle(self) -> str:
+        """Return why `trickle` cannot take the model over now, or an empty text."""
+
+    def has_spare_buckets(self) -> bool:
+        """Return whether the model keeps a copy of the gradients, which `hand_over` frees."""
+
+    def hand_over(self, rule: str) -> None:
+        """Stop averaging the gradients, and start this rule; collective."""
+
+
+class _Phase(Enum):
+    TIMING = auto()
+    """The passes are being timed with 4 bits."""
+    WATCHING = auto()
+    """A hand-over would pay, but the trial has seen too few optimizer steps."""
+    DUE = auto()
+    """The workers will vote for the last time when this optimizer step ends."""
+    DECIDED = auto()
+
+
+class _Vote(NamedTuple):
+    obstacle: str
+    obstacle_in_steps: str
+    has_seen_enough: bool
+    is_beside_trickle: bool
+
+
+_numbers = itertools.count()
+
+
+def trial_for(
+    parameters: Sequence[Tensor], model: Model, choice: Choice, report: Report
+) -> Trial | None:
+    """Return a trial for a model that all workers train, if the rule is auto."""
+    if not control.is_auto(control.running_rule()):
+        return None
+    _watch_steps()
+    collectives.observer = _on_collective
+    trial = Trial(parameters, model, choice, report)
+    open_trials.add(trial)
+    return trial
+
+
+def end_trials_of(parameters: Iterable[Tensor]) -> None:
+    """End the trials of parameters that get a new wrapper.
+
+    The old wrapper must not vote, because some workers may have collected it as garbage.
+    """
+    ids = set(map(id, parameters))
+    for trial in list(open_trials):
+        if not ids.isdisjoint(trial.watch.ids):
+            trial.close()
+
+
+def stay(report: Report, obstacle: str) -> None:
+    """Let the line with a model's bits say that it stays with qsgd."""
+    report.obstacle = obstacle
+    process().last_words.append(report.at_end)
+
+
+@internals.not_compiled
+class Trial:
+    """Decides once whether a model stays with qsgd or is handed over, alike on all workers.
+
+    Args:
+        parameters: the model's trained parameters, as the optimizers hold them.
+    """
+
+    def __init__(
+        self, parameters: Sequence[Tensor], model: Model, choice: Choice, report: Report
+    ) -> None:
+        self.number = next(_numbers)
+        self._choice = choice
+        self._report = report
+        self._model = model
+        self._parameters = parameters
+        self.watch = Watch(parameters)
+        self._workers = process().groups.workers
+        self._phase = _Phase.TIMING
+        self._passes = 0
+        self._timing = Timing(0.0, 0.0)
+        self._roll: Notes | None = None
+        self._absence = ""
+        """The obstacle that a failed roll call leaves for the next pass."""
+        self._earlier_steps = _steps_of_sessions()
+        self._is_beside_trickle = False
+        """Whether an earlier model has made steps under `trickle` during this trial."""
+
+    def after_pass(self, timer: Timer) -> bool:
+        """Vote if that is due, and return whether the trial is still deciding; collective.
+
+        Call this after `timer.end_pass`.
+        """
+        if self._phase is _Phase.DECIDED:
+            return False
+        self._passes += 1
+        self.watch.on_pass()
+        if self._phase is not _Phase.TIMING:
+            self._follow(self._vote())
+        elif timer.passes in (decision.FIRST_LOOK, TRIAL_PASSES):
+            if timing := timer.agree(keeps_passes=True):
+                self._timing = self._choice.explain(timing)
+                self._judge_timing(self._vote(), timer.passes)
+            else:
+                # Files have filled the link. Such passes must not use up the trial.
+                self._passes = timer.passes
+        return self in open_trials
+
+    def after_step(self) -> None:
+        """Hand over after an optimizer's step, if that is due and all agree; then collective."""
+        if self._phase is not _Phase.DUE or not self.watch.is_step_complete:
+            return
+        if self._absence or not self._call_roll():
+            self._absence = "the workers do not all make the same optimizer steps"
+            return
+        if self._last_obstacle():
+            gc.collect()  # The obstacle may be a wrapper or optimizer that the script has dropped.
+        own = [self._last_obstacle(), self.watch.learning_rate()]
+        obstacles, rates = zip(*self._gather(own), strict=True)
+        obstacle = next(filter(None, obstacles), "")
+        if not obstacle and max(rates) - min(rates) > _RATE_TOLERANCE * max(rates):
+            obstacle = "the workers' learning rates differ"
+        if obstacle:
+            self._stay(obstacle)
+        else:
+            self._hand_over()
+
+    def _call_roll(self) -> bool:
+        """Return whether all workers have come to this step; none waits long if one has not.
+
+        Each worker sends two notes: that it is here, and whether all others' first notes came in
+        time. It only waits for their second notes if they did, so these are sure to come.
+        """
+        assert self._roll is not None
+        roll, others = self._roll, self._workers.others
+        # An absent worker may be waiting in a collective of the script, which must not time out.
+        seconds = min(_LATE_SECONDS + self._timing.step, process_group.timeout.total_seconds() / 2)
+        deadline = time.monotonic() + seconds
+        roll.send(others, None)
+        missing = others
+        while missing and time.monotonic() < deadline:
+            time.sleep(_NAP_SECONDS)
+            roll.poll()
+            missing = [rank for rank in missing if roll.take(rank) is None]
+        roll.send(others, not missing)
+        return not missing and all(roll.next(rank, _WHAT).value for rank in others)
+
+    def _gather(self, own: object) -> list[Any]:
+        self._workers.timeout_seconds = process_group.timeout.total_seconds()
+        self._workers.timeout_name = process_group.TIMEOUT_NAME
+        return list(self._workers.allgather_object(own, _WHAT))
+
+    def _vote(self) -> list[_Vote]:
+        obstacle = self._absence or self._model.obstacle()
+        is_beside = _steps_of_sessions() > self._earlier_steps
+        own = [obstacle, self.watch.obstacle(), self.watch.has_seen_enough, is_beside]
+        return [_Vote(*vote) for vote in self._gather(own)]
+
+    def _judge_timing(self, votes: list[_Vote], passes: int) -> None:
+        self._is_beside_trickle = any(vote.is_beside_trickle for vote in votes)
+        pays = decision.trickle_pays(self._timing, self._workers.host_count, passes)
+        if pays or self._is_beside_trickle:
+            self._follow(votes)
+        elif pays is not None:
+            self._stay("")
+
+    def _follow(self, votes: list[_Vote]) -> None:
+        obstacles = [vote.obstacle for vote in votes]
+        if not self._is_beside_trickle:
+            obstacles += [vote.obstacle_in_steps for vote in votes]
+        obstacle = next(filter(None, obstacles), "")
+        if not obstacle and self._passes >= _MOST_PASSES:
+            obstacle = f"it has seen too few optimizer steps in {self._passes} backward passes"
+        if obstacle:
+            self._stay(obstacle)
+        elif all(vote.has_seen_enough for vote in votes):
+            self._phase = _Phase.DUE
+            # The roll call gets its own communicator, since its notes may remain unread.
+            self._roll = self._roll or Notes(self._workers.split(0), Topic.PROGRESS)
+        else:
+            self._phase = _Phase.WATCHING
+
+    def _last_obstacle(self) -> str:
+        if self._is_beside_trickle:
+            are_known = all(map(is_known, self.watch.own_optimizers()))
+            unknown = "" if are_known else "it does not know an optimizer of the script"
+            return self._model.obstacle() or unknown or handover.refused_feature()
+        own = self._model.obstacle() or self.watch.last_obstacle()
+        return own or handover.obstacle_beside(self._parameters) or self._lack_of_room()
+
+    def _lack_of_room(self) -> str:
+        # Within a host, the flat gradients of bsp take the place of the buckets.
+        frees_buckets = self._next_rule == "trickle" and self._model.has_spare_buckets()
+        own, hosts = self.watch.own_optimizers(), self._workers.host_count
+        return memory_check.obstacle(self._parameters, own, hosts, frees_buckets=frees_buckets)
+
+    def _stay(self, obstacle: str) -> None:
+        self.close()
+        stay(self._report, obstacle)
+
+    def close(self) -> None:
+        """End the trial without changing the model."""
+        self._phase = _Phase.DECIDED
+        open_trials.discard(self)
+
+    @property
+    def _next_rule(self) -> str:
+        # With several workers on a host, bsp runs within the hosts and trickle between them.
+        return "trickle" if self._workers.size == self._workers.host_count else "bsp/trickle"
+
+    def _hand_over(self) -> None:
+        for trial in list(open_trials):
+            trial.close()
+        rule, timing = self._next_rule, self._timing
+        if self._workers.rank == 0:
+            share = None if self._is_beside_trickle else timing.link / timing.step
+            say(wording.auto_hands_over(self._report.name, rule, self.watch.steps + 1, share))
+        control.hand_over_to(rule)
+        collectives.observer = None
+        failure.advice = f"auto has handed over to {rule}, which {rule_option('qsgd')} avoids"
+        # The script may step within `no_grad`, but a session looks at the graph.
+        with torch.inference_mode(False), torch.enable_grad():
+            patches.watch_script()
+            handover.replace_reducers()
+            self._model.hand_over(rule)
+        logger.addFilter(_after_hand_over)
+
+
+def measure_link() -> Link:
+    """Return the rate and the round trip between the hosts; collective."""
+    return Link(*measure_at_best(process().groups.workers))
+
+
+def _steps_of_sessions() -> int:
+    return sum(one.rule.steps for one in process().attachments)
+
+
+def _after_hand_over(record: logging.LogRecord) -> bool:
+    """Add to each warning that qsgd avoids it, and treat `trickle`'s amounts as details."""
+    line = record.getMessage()
+    if " · trickle:" in line:
+        return wording.TOO_LITTLE in line or logger.level == logging.INFO
+    if record.levelno >= logging.WARNING:
+        record.msg, record.args = failure.with_advice(line), ()
+    return True
+
+
+@cache
+def _watch_steps() -> None:
+    """Let the trials see the optimizer steps of the script."""
+    step_hooks.install()
+
+
+def _on_collective(collective: Collective) -> None:
+    if collective.group not in collectives.groups_of_fsdp:
+        for trial in list(open_trials):
+            trial.watch.on_collective(collective)

@@ -1,0 +1,333 @@
+"""Say why a run cannot go on, if the workers' scripts have decided differently.
+
+Under DDP all workers have the same gradients and weights, so they skip the same steps, lower their
+learning rates together, and stop together. If their weights differ, one worker may do so alone.
+
+- A **skipped step** does no harm: see `rules/slots.py` for `trickle`, and otherwise `skips.py`.
+- **Learning rates** that differ are reported.
+- A worker that waits for one that has **left its loop** stops, and names that cause.
+- So does one that **saves a checkpoint** together with the others, while they go on.
+
+At **the end of its script**, a worker leaves if it can, and otherwise waits as long as the
+others' hosts answer.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+import threading
+import time
+from collections import OrderedDict
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from arignote.base import failure, internals
+from arignote.base.errors import LostWorkerError, UserError
+from arignote.base.internals.ddp import SAVE
+from arignote.base.log import logger
+from arignote.comm.base import Communicator
+from arignote.comm.keepalive import Keepalive
+from arignote.rules.slots import Slots
+from arignote.unchanged.checks.journal import (
+    ENDED,
+    LEFT_GROUP,
+    STEP,
+    Journal,
+    Position,
+    StepEntry,
+    Worker,
+)
+from arignote.unchanged.checks.skips import Skips
+
+_AMONG_SOME = "the call of "
+_KEPT_STEPS = 4096
+"""This only bounds the memory. The workers are at most a period apart."""
+_RATE_TOLERANCE = 0.01
+"""The manual promises this. The test script `unequal_rates` differs by half."""
+_STUCK_SECONDS = 3.0
+"""A collective that does not wait for all workers, such as a broadcast, has ended by then. This is
+an estimate; `late_skip` in that script is later, and must not count as stuck."""
+_IDLE_NAP_SECONDS = 0.02
+_UNEVEN_ADVICE = (
+    "give every worker the same number of batches, and decide an early stop by a value that all "
+    "workers share, such as an all_reduce of the loss"
+)
+_SAME_FOR_SAVES = "decide in the same way whether to save a checkpoint"
+_SAVE_ADVICE = (
+    "all workers must save a checkpoint together, but their own validation losses can differ, so "
+    "decide what is best by a value that all workers share, such as an all_reduce of the loss"
+)
+
+
+class Progress:
+    """This worker's position in its script, for all of its modules; `comm` serves nothing else.
+
+    Attributes:
+        module_numbers: all workers take these in the same order.
+        slots: those of the modules whose rules have some. `skips` follows the others.
+    """
+
+    def __init__(self, comm: Communicator) -> None:
+        self.comm = comm
+        self.workers = comm.size
+        self.module_numbers = itertools.count()
+        self._keepalive = Keepalive(comm)
+        self._journal = Journal(comm, self._on_step)
+        self._own = self._journal.own
+        self.slots: list[Slots] = []
+        self.skips = Skips(self._journal)
+        self._steps: OrderedDict[tuple[int, Position], dict[int, StepEntry]] = OrderedDict()
+        """Each worker's first step of a module at a position."""
+        self._only_waits_for_ends = False
+        self._last_save = ("", 0)
+        """Its place, and the passes before it."""
+        self._warnings: set[str] = set()
+
+    def on_pass(self, module: int) -> None:
+        """A synchronizing backward pass reaches a module."""
+        self.skips.on_pass(module)
+        self._journal.advance(passes=1)
+        # A peer may be in a step of another module that has had no pass.
+        if len(self.slots) > 1:
+            for slots in self.slots:
+                slots.before_collective()
+
+    def before_rule(self, module: int, step: int, learning_rate: float) -> None:
+        """The module's rule is about to make this step."""
+        self._journal.add(StepEntry(module, step, learning_rate, self._own.position))
+
+    def tell_steps(self) -> None:
+        """Tell the others now of the steps so far."""
+        self._journal.exchange()
+
+    def before_collective(self, place: str, *, blocks: bool = True) -> None:
+        """The script calls a collective of all workers.
+
+        Raises:
+            UserError: another worker has left its loop, and will not make this call.
+        """
+        if place.startswith(SAVE):
+            # Every note with the new position must have this.
+            self._own.last_save = self._own.position.collectives + 1
+        # The others would take this worker for stuck, if it named the place before it caught up.
+        self._arrive_at(place)
+        self._journal.tell(place if blocks else "")
+        if blocks:
+            self._refuse_other_collective(place)
+
+    def wait_for_all_to_save(self, place: str) -> None:
+        """Call this after `before_collective`, if that belongs to the save of a checkpoint.
+
+        The backend would pair it with any other collective, and hang or mix their bytes.
+
+        Raises:
+            UserError: another worker does not save.
+        """
+        own = self._own.position
+        if self._last_save == (place, own.passes):
+            return
+        self._last_save = place, own.passes
+        for peer in self._journal.peers:
+            try:
+                while peer.position.collectives < own.collectives and peer.doing != ENDED:
+                    self._journal.wait_for(peer, place)
+            except LostWorkerError:
+                self.explain_failure()
+                raise
+            if peer.last_save < own.collectives:
+                raise self._stuck(peer, place)
+
+    def _is_apart_at_save(self, peer: Worker) -> bool:
+        """Return whether `peer` or this worker has come to the other's last save without saving."""
+        earlier, later = sorted((peer, self._own), key=lambda one: one.last_save)
+        return earlier.last_save < later.last_save <= earlier.position.collectives
+
+    def _arrive_at(self, place: str) -> None:
+        self._journal.advance(collectives=1)
+        for slots in self.slots:
+            slots.before_collective()
+        self.skips.before_collective(place)
+
+    @contextmanager
+    def waiting_for_some(self, place: str) -> Iterator[None]:
+        """Within the block, the script waits for some of the workers, which has no position."""
+        self._journal.tell(f"{_AMONG_SOME}{place}")
+        try:
+            yield
+        finally:
+            self._journal.tell("")
+
+    def leave_group(self) -> None:
+        """The script destroys its process group, and may go on alone for long."""
+        self.announce_end(LEFT_GROUP)
+
+    def announce_end(self, doing: str) -> None:
+        """Tell the others of `LEFT_GROUP` or `ENDED`, after the steps that they still need."""
+        # For the moment, the end counts as a collective. So workers that are all unsure of a step
+        # see that the others have come as far.
+        with self.without_deadline(self.comm):
+            self._arrive_at(doing)
+        self._journal.advance(collectives=-1)
+        self._journal.tell(doing)
+
+    def wait_for_end_of_all(self) -> None:
+        """Wait as long as the others live, because their scripts may take any time; collective."""
+        self._only_waits_for_ends = True
+        with self.without_deadline(self.comm):
+            for peer in self._journal.peers:
+                while peer.doing != ENDED:
+                    self._journal.wait_for(peer, ENDED)
+        self._journal.notes.close(ENDED)
+        self.comm.close()
+
+    @contextmanager
+    def without_deadline(self, comm: Communicator) -> Iterator[None]:
+        """Within the block, `comm` waits as long as the other hosts answer."""
+        timeout_seconds = comm.timeout_seconds
+        try:
+            with self._keepalive:
+                comm.timeout_seconds = math.inf
+                comm.nap_seconds = _IDLE_NAP_SECONDS
+                yield
+        finally:
+            comm.timeout_seconds = timeout_seconds
+            comm.nap_seconds = 0.0
+
+    def _on_step(self, rank: int, step: StepEntry) -> None:
+        self.skips.on_step(rank, step)
+        if self.comm.rank > 0:
+            return
+        steps = self._steps.setdefault((step.module, step.position), {})
+        steps.setdefault(rank, step)
+        if 0 in steps:
+            for other in steps if rank == 0 else [rank]:
+                if steps[other].learning_rate != steps[0].learning_rate:
+                    self._compare_rates(steps[0], other, steps[other].learning_rate)
+        if len(self._steps) > _KEPT_STEPS:
+            self._steps.popitem(last=False)
+
+    def _compare_rates(self, step: StepEntry, other: int, theirs: float) -> None:
+        own = step.learning_rate
+        # The rate of a skipped step is NaN, for which this is false.
+        if abs(own - theirs) > _RATE_TOLERANCE * max(own, theirs):
+            self._warn(
+                "rates",
+                f"the learning rate of step {step.number}, as a mean over the parameter groups, is "
+                f"{own:g} on worker 0, but {theirs:g} on worker {other}: give all workers the same "
+                "rate; a schedule must go on when one worker skips a step, and ReduceLROnPlateau "
+                "needs an all_reduce of the loss",
+            )
+
+    def while_waiting(self, what: str, begun: float) -> None:
+        """This worker has waited for others since `begun`; tell them, and look for the cause.
+
+        Raises:
+            UserError: the wait would never end.
+            LostWorkerError: a host has vanished.
+        """
+        # The threads of an exchange wait too, but they must not use the journal beside the script.
+        is_main = threading.current_thread() is threading.main_thread()
+        if not (is_main or internals.is_in_backward()):
+            return
+        self._journal.exchange()
+        self._refuse_vanished_host(what)
+        is_long = time.monotonic() - begun > _STUCK_SECONDS
+        for peer in self._journal.peers:
+            if is_long and self._waits_for_us(peer):
+                raise self._stuck(peer, what)
+            if is_long and self._may_wait_for_us(peer):
+                self._warn("skipped", str(self._stuck(peer, what)))
+            if self._only_waits_for_ends or not (peer.has_left and self._is_behind(peer)):
+                continue
+            if peer.doing == ENDED:
+                raise self._stuck(peer, what)
+            # An error would make the launcher kill that worker, which may be saving now.
+            self._warn("left", f"{self._stuck(peer, what)}; the run stops when it has ended")
+
+    def _refuse_vanished_host(self, what: str) -> None:
+        peers = self.comm.peers
+        lost = [peer for peer in peers if self._keepalive.has_vanished(peer.host)]
+        busy = [peers[one.rank] for one in self._journal.peers if one.doing != ENDED]
+        # An error would make the launcher kill a worker that is still saving.
+        if lost and (self._own.doing != ENDED or set(busy) <= set(lost)):
+            raise LostWorkerError(
+                f"the host of {lost[0]} has not answered for {self._keepalive.timeout_seconds:g} "
+                f"s, while worker {self.comm.rank} waits at {what}: check that host, and whether "
+                "it has saved its results"
+            )
+
+    def explain_failure(self) -> None:
+        """Raise a UserError if a collective has failed because a worker never came to it."""
+        self._journal.read()
+        own = self._own.position
+        for peer in self._journal.peers:
+            is_absent = peer.position.collectives < own.collectives
+            # A worker that was further has stopped with the same diagnosis.
+            has_missed = is_absent and (peer.has_left or peer.position.passes > own.passes)
+            if has_missed or self._is_apart_at_save(peer):
+                raise self._stuck(peer, self._own.doing or "a collective") from None
+
+    def _refuse_other_collective(self, place: str) -> None:
+        name = place.partition(" ")[0]
+        own = self._own.position
+        for peer in self._journal.peers:
+            if peer.position.passes >= own.passes or not peer.doing:
+                continue
+            if peer.doing.startswith(_AMONG_SOME):
+                continue
+            is_same_turn = peer.position.collectives == own.collectives
+            is_other = is_same_turn and not peer.has_left and peer.doing.partition(" ")[0] != name
+            has_ended = peer.doing == ENDED and not is_same_turn
+            if is_other or has_ended:
+                raise self._stuck(peer, place)
+
+    def _is_behind(self, peer: Worker) -> bool:
+        """Return whether `peer` lacks passes or steps that this worker has begun and needs."""
+        lacks_steps = self.skips.lacks_steps(peer.rank, self.comm.rank)
+        return lacks_steps or peer.position.passes < self._own.position.passes
+
+    def _has_skipped(self, peer: Worker) -> bool:
+        return self.skips.lacks_steps(peer.rank, self.comm.rank, of_any_module=True)
+
+    def _waits_for_us(self, peer: Worker) -> bool:
+        """Return whether `peer` is in a collective that this worker cannot reach without it."""
+        is_in_collective = bool(peer.doing) and not peer.has_left
+        if not is_in_collective or peer.position.collectives <= self._own.position.collectives:
+            return False
+        return self._own.doing == ENDED or self._is_behind(peer)
+
+    def _may_wait_for_us(self, peer: Worker) -> bool:
+        """Return whether `peer` has skipped a step, and waits where it cannot catch up."""
+        if peer.position.passes != self._own.position.passes or not self._has_skipped(peer):
+            return False
+        # It may also be in the step of another module, which this worker has not begun.
+        has_other_step = self.skips.lacks_steps(self.comm.rank, peer.rank)
+        return has_other_step or bool(peer.doing and not peer.has_left and not self._own.doing)
+
+    def _stuck(self, peer: Worker, what: str) -> UserError:
+        theirs = peer.position.passes
+        own = self._own.position.passes
+        places = (
+            f"worker {peer.rank} is at {peer.doing or STEP} after {theirs:,} backward passes, but "
+            f"worker {self.comm.rank} has made {own:,} and waits at {what}"
+        )
+        if failure.likely_cause:
+            return UserError(places)  # The report adds that cause, which is not the script's fault.
+        if self._is_apart_at_save(peer) or peer.doing.startswith(SAVE) != what.startswith(SAVE):
+            return UserError(f"{places}: {_SAVE_ADVICE}, and give all the same number of batches")
+        if theirs != own:
+            line = f"{places}, so one of them has left its loop: {_UNEVEN_ADVICE}"
+            # A collective may also be the barrier that follows a save by worker 0.
+            return UserError(line if peer.has_left else f"{line}; {_SAME_FOR_SAVES}")
+        if self._has_skipped(peer):
+            return UserError(
+                f"{places}, because the first has skipped an optimizer.step(): decide that by a "
+                "value that all workers share, such as an all_reduce of the gradient's norm"
+            )
+        return UserError(f"{places}: all workers must call the same collectives")
+
+    def _warn(self, kind: str, line: str) -> None:
+        if kind not in self._warnings:
+            self._warnings.add(kind)
+            logger.warning(line)

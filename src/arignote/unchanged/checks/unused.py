@@ -1,0 +1,109 @@
+"""Tell a DDP script once, and early, if no rule trains its model; see `session/record.py`.
+
+A script that wraps its model and only evaluates it is fine.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from torch import nn
+from torch.nn.parameter import is_lazy
+
+from arignote.base import control, wording
+from arignote.comm.waiting import say
+from arignote.session import alone
+from arignote.session.record import Verdict, of_process, verdict
+from arignote.unchanged.unsupported import (
+    equal_weights_rule,
+    has_our_launcher,
+    refuse,
+    rule_option,
+)
+
+if TYPE_CHECKING:
+    from arignote.session.session import Session
+
+# No measurement set these three. tests/unchanged/ddp/test_unused.py pins them.
+_STEPS = 5
+"""A script may make a few steps before it wraps its model, for example to try a batch size."""
+_LOADS = 2
+"""If the weights change more often between two steps, the script updates them in some other way."""
+_PASSES_WITHOUT_OPTIMIZER = 256
+"""After this many backward passes without an optimizer, a rule that needs one stops the run."""
+_CAUSES: dict[Verdict, Callable[[], str]] = {
+    "wrapper not called": lambda: wording.WRAPPER_NOT_CALLED,
+    "no wrapper": lambda: wording.NO_WRAPPER,
+    "no group": alone.why_no_group,
+}
+
+
+def note_training() -> None:
+    """A wrapped module trains with the rule."""
+    if not of_process.is_taken_over:
+        of_process.is_taken_over = True
+        control.mark(control.TAKEN_OVER)
+
+
+def note_step() -> None:
+    """An optimizer makes a step."""
+    of_process.steps += 1
+    if of_process.steps == _STEPS:
+        _warn()
+
+
+def at_exit() -> None:
+    """The script has ended without an error."""
+    if of_process.has_wrapper and verdict(of_process) == "idle":
+        control.mark(control.TAKEN_OVER)  # There was nothing to train.
+    elif not has_our_launcher():  # Our launcher says so itself.
+        _warn()
+
+
+def _warn() -> None:
+    cause = _CAUSES.get(verdict(of_process))
+    if cause is None or of_process.has_warned:
+        return
+    of_process.has_warned = True
+    rank = of_process.rank
+    if rank is None:
+        rank = int(os.environ.get("RANK") or control.own_rank())
+    if rank <= 0:
+        say(wording.alone(cause(), rule_option()))
+
+
+def look_for_unseen_updates(session: Session) -> None:
+    """Say so if the weights change, but no optimizer's step lets the rule run."""
+    record = session.record
+    if not session.optimizers and verdict(record) == "unseen updates":
+        of_process.checksums |= record.checksums
+        if record.passes >= _PASSES_WITHOUT_OPTIMIZER:
+            feature = f"no torch.optim.Optimizer, in whose step {session.name} works"
+            refuse(feature, f"use {equal_weights_rule()}")
+    # An accumulation that has ended in a step before is not looked at again.
+    if record.passes < record.most_passes or record.has_warned:
+        return
+    record.checksums.add(session.checksum())
+    if verdict(record, _LOADS) == "unseen updates":
+        record.has_warned = True
+        session.warn(
+            f"the script changes the weights of {type(session.module).__name__} without the "
+            f"step of a torch.optim.Optimizer that has them, so {session.name} never runs and "
+            f"each worker trains on its own: use such an optimizer, or {equal_weights_rule()}"
+        )
+
+
+def mention_rules(module: nn.Module) -> None:
+    """Without a rule, let worker 0 of `arignote run` say at its first wrapper if one may help."""
+    is_worker = os.environ.get("ARIGNOTE_STARTED") == str(os.getpid())
+    workers = os.environ.get("WORLD_SIZE", "1")
+    if not is_worker or os.environ.get("RANK") != "0" or workers == "1" or of_process.has_wrapper:
+        return
+    of_process.has_wrapper = True
+    # We cannot time the script's own backend, so we say what it sends.
+    trained = (p for p in module.parameters() if p.requires_grad and not is_lazy(p))
+    megabytes = sum(p.numel() * p.element_size() for p in trained) / 1e6
+    if megabytes >= 1 and os.environ.get("LOCAL_WORLD_SIZE") != workers:
+        say(wording.rule_may_help(megabytes))

@@ -1,0 +1,87 @@
+"""Say so if the script's own collectives carry about as much as the rule keeps off the link."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+
+from arignote.base.log import logger
+from arignote.unchanged.unsupported import equal_weights_rule
+
+# No measurement set these three.
+_PART = 0.5
+"""Collectives with this part of the gradients' bytes leave the rule a factor of two at most."""
+_LEAST_BYTES = 1000
+"""So much fits into one packet. A tiny model's gradients are no larger than a logged loss."""
+_HEAVY_STEPS = 8
+"""We judge the mean after so many steps with such collectives, so one validation is no cause."""
+
+
+class Volume:
+    """Adds up the bytes of each step, until it has reported them.
+
+    Attributes:
+        is_watching: only worker 0 watches, and only under a rule that sends no gradients.
+    """
+
+    def __init__(self) -> None:
+        self.is_watching = False
+        self._has_reported = False
+        self._module = 0
+        self._of_step: Counter[str] = Counter()
+        """The bytes by the place of the call."""
+        self._total: Counter[str] = Counter()
+        self._handing_over: set[str] = set()
+        """The places whose collectives sum nothing."""
+        self._steps = 0
+        """Those since the first heavy one."""
+        self._heavy_steps = 0
+
+    def note(self, place: str, size_bytes: int, *, is_sum: bool) -> None:
+        """A collective that crosses the link begins."""
+        self._of_step[place] += size_bytes
+        if not is_sum:
+            self._handing_over.add(place)
+
+    def after_step(self, module: int, gradient_bytes: Callable[[], int], *, is_first: bool) -> None:
+        """See `collectives.Waits.after_step`."""
+        if module < self._module:
+            return
+        self._module = module
+        if self._steps:
+            self._steps += 1
+        if not self._of_step:
+            return
+        of_step, self._of_step = self._of_step, Counter()
+        if is_first or self._has_reported or of_step.total() < _LEAST_BYTES:
+            return
+        gradients = gradient_bytes()
+        if of_step.total() < _PART * gradients:
+            return
+        self._steps = self._steps or 1
+        self._heavy_steps += 1
+        self._total += of_step
+        if self._heavy_steps < _HEAVY_STEPS:
+            return
+        carried = self._total.total() // self._steps
+        if carried >= _PART * gradients:
+            self._has_reported = True
+            logger.warning(self._line(carried, gradients))
+        self._total.clear()
+        self._steps = self._heavy_steps = 0
+
+    def _line(self, carried: int, gradients: int) -> str:
+        from arignote.exchange.base import size_text
+
+        places = [place for place, _ in self._total.most_common(2)]
+        line = (
+            f"the script's own collectives carry {size_text(carried)} per step, most of it in "
+            f"{' and '.join(places)}, while the rule saves at most the gradients' "
+            f"{size_text(gradients)}: "
+        )
+        if self._handing_over.isdisjoint(places):
+            return line + "if they average gradients or weights, leave that to the rule"
+        return line + (
+            "send less; if they hand over weights that one worker has updated alone, those learn "
+            f"only from its samples, so use {equal_weights_rule()}"
+        )

@@ -1,0 +1,80 @@
+"""The group of a worker's child process, as that of `async_save`, if the run is forwarded.
+
+The children would meet at a port of their own, which the other hosts cannot reach. So they meet in
+the store of the run, under the name of that port, and each forwards its gloo as the workers do.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+from urllib.parse import urlparse
+
+from arignote.base.errors import UserError
+from arignote.base.network import is_loopback_name
+from arignote.comm import forwarding
+from arignote.comm.rendezvous import Rendezvous, dist, rendezvous_for, wait_for_workers
+from arignote.session.children import Identity
+from arignote.unchanged.groups.forwarded_groups import opens_ports
+
+_ADVICE = (
+    "all members of a child process's group must be children of this run's workers, and a group "
+    "within one host should have the address tcp://localhost:PORT"
+)
+
+
+def prepare(given: Mapping[str, Any], worker: Identity) -> dict[str, Any]:
+    """Return the arguments of `init_process_group` to replace; collective among the children.
+
+    Raises:
+        UserError: the group cannot go through the master port.
+        LostWorkerError: a child did not come in time.
+    """
+    way = forwarding.way_of_worker()
+    if way is None:
+        return {}
+    forwarding.stop_forwarding()
+    timeout = given.get("timeout") or dist.default_pg_timeout
+    rendezvous = rendezvous_for(given, timeout)
+    if rendezvous is None:
+        return {}
+    url = urlparse(rendezvous.init_method)
+    if rendezvous.store is None and url.scheme in ("env", "tcp"):
+        host = url.hostname or os.environ.get("MASTER_ADDR", "")
+        port = url.port or os.environ.get("MASTER_PORT")
+        if is_loopback_name(host) and not _means_first_host(host, way, rendezvous, worker):
+            return {}
+        of_run = dist.TCPStore(way.host, way.port, timeout=timeout)
+        # The hosts may know the first one by different names.
+        place = port if host in (way.master, way.host) else f"{host}:{port}"
+        store = dist.PrefixStore(f"{way.start}/children/{place}", of_run)
+        rendezvous = replace(rendezvous, store=store)
+    members = wait_for_workers(replace(rendezvous, advice=_ADVICE), timeout.total_seconds())
+    if len({peer.host for peer in members.peers}) > 1:
+        if any(members.gather("backend", opens_ports(given.get("backend")))):
+            members.leave()
+            raise UserError(
+                "the child processes of workers can only connect through the master port with "
+                f'gloo, but the backend is {given.get("backend") or "the default"}: pass "gloo"'
+            )
+        forwarding.forward_gloo(members, way, reports=False)
+    numbers = {"rank": rendezvous.rank, "world_size": rendezvous.size}
+    return {"init_method": None, "store": dist.PrefixStore("script", members.store), **numbers}
+
+
+def _means_first_host(
+    host: str, way: forwarding.Way, rendezvous: Rendezvous, worker: Identity
+) -> bool:
+    """Return whether a loopback address stands for the first host, as it does behind a tunnel."""
+    if (rendezvous.init_method[:4], host, rendezvous.size) != ("env:", way.master, worker.size):
+        return False
+    if rendezvous.rank != worker.rank:
+        # If each host had such a group, its members would meet those of the other hosts.
+        raise UserError(
+            f"a child of worker {worker.rank} has rank {rendezvous.rank} at the run's master "
+            f"address {host}: give it its worker's rank, or for a group within this host, pass "
+            'init_method="tcp://localhost:PORT"'
+        )
+    return True

@@ -1,0 +1,345 @@
+"""With shares, divide the batches of a DDP script's loaders, and find the one of a forward pass.
+
+All full steps of an epoch have the same counts. So we need not know how far a script or its
+framework reads ahead, unless the epoch ends with a short step.
+"""
+
+from __future__ import annotations
+
+import threading
+import weakref
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+import torch
+from torch import nn
+
+from arignote.base import internals
+from arignote.base.internals.loaders import patches_of_loaders
+from arignote.config.shares import counts_like, own_slice
+from arignote.data.base import tensors_in
+from arignote.session.batches import BatchInfo, Loop, batch_info, weigh_alike
+from arignote.session.process import process
+from arignote.session.samplers import kind_of, own_batch_sampler, warning_of_order
+from arignote.session.shares import WHOLE_BATCHES, Division, Epoch
+from arignote.unchanged.frameworks import trainer
+from arignote.unchanged.shares.samplers import global_batches
+
+_OWN_BATCHES = (
+    "draws its own batches",
+    "train on a map-style DataLoader with a batch_size and a DistributedSampler, or on one that "
+    "Accelerate or Lightning has prepared, and begin the loop after the model is wrapped",
+)
+Counts = tuple[int, ...]
+
+
+class Batch(NamedTuple):
+    """The batch of a forward pass."""
+
+    epoch: Epoch
+    info: BatchInfo
+    shapes: Sequence[torch.Size] = ()
+    """Those of the inputs, if they must differ between the workers."""
+
+
+class _History:
+    """What all iterations over one loader have shown."""
+
+    def __init__(self) -> None:
+        self.counts: set[Counts] = set()
+        """Those of its divided batches."""
+        self.is_read_ahead = False
+
+
+class Iteration:
+    """One iteration over a DataLoader; see `internals.loaders.Iteration`."""
+
+    def __init__(self, loaders: Loaders, loader: Any) -> None:
+        self._loaders = loaders
+        self._history = loaders.histories.setdefault(loader, _History())
+        self._ahead: deque[Counts] = deque()
+        self._counts: Counts = ()
+        self._rows = 0
+        """The rows of all tensors of the last batch, if they are its samples."""
+        self._iterator: Callable[[], object] = lambda: None
+        self.unused = 0
+        """The batches since the last forward pass."""
+        self.has_ended = False
+        self.shapes: list[torch.Size] = []
+        """Those of the tensors of the last batch."""
+        self.epoch: Epoch | None = None
+        """None if we cannot divide this loader."""
+        self._steps = global_batches(loader.batch_sampler, loaders.workers)
+        if name := _own_sampler(loader):
+            self.epoch = loaders.division.begin_epoch(
+                loader.dataset, in_training_mode=False, own_sampler=name
+            )
+        elif self._steps and self._steps.size and getattr(loader, "in_order", True):
+            self.epoch = loaders.begin_epoch(loader.dataset, self._steps.size)
+        if self.is_divided and (warning := warning_of_order(loader.batch_sampler)):
+            loaders.division.say(warning)
+
+    @property
+    def is_divided(self) -> bool:
+        """Whether its batches follow the shares."""
+        return self.epoch is not None and self.epoch.is_divided
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the script may take further batches."""
+        return not self.has_ended and self._iterator() is not None
+
+    @property
+    def may_train(self) -> bool:
+        """False if the script has left it undivided, as it does with a validation."""
+        return self.is_divided or self.is_open
+
+    def indices(self) -> Iterator[list[Any]] | None:
+        """See `internals.loaders.Iteration.indices`."""
+        return self._own_batches() if self.is_divided else None
+
+    def _own_batches(self) -> Iterator[list[Any]]:
+        assert self.epoch is not None
+        assert self._steps is not None
+        for indices in self._steps.draw():
+            counts = counts_like(self.epoch.full, len(indices))
+            self._ahead.append(counts)
+            yield indices[own_slice(counts, self._loaders.rank)]
+
+    def note_batch(self, batch: Any, iterator: object) -> None:
+        """See `internals.loaders.Iteration.note_batch`."""
+        self._iterator = weakref.ref(iterator)
+        self.unused += 1
+        self.shapes = _shapes(batch)
+        self._loaders.touch(self)
+        if not self.is_divided:
+            return
+        self._counts = self._ahead.popleft()
+        assert self.epoch is not None
+        self._loaders.division.note_batch(self.epoch, self._counts)
+        self._history.counts |= {self._counts}
+        if self.unused > 1 or threading.current_thread() is not threading.main_thread():
+            self._history.is_read_ahead = True
+        own = self._counts[self._loaders.rank]
+        rows = {shape[0] for shape in self.shapes}
+        self._rows = own if rows == {own} else 0
+
+    def note_end(self) -> None:
+        """See `internals.loaders.Iteration.note_end`."""
+        self.has_ended = True
+        self._loaders.touch(self)
+        if self.epoch is not None:
+            will_train = trainer.is_fetching_for_training()
+            self._loaders.division.end_epoch(self.epoch, will_train=will_train)
+
+    def batch_for(self, shapes: Sequence[torch.Size]) -> Batch:
+        """Return the batch from which inputs of these shapes were made.
+
+        Raises:
+            UserError: that is not known.
+        """
+        rank = self._loaders.rank
+        refusal = self._loaders.division.refusal
+        if self.epoch is None:
+            raise refusal(*_OWN_BATCHES)
+        if not self.is_divided:
+            return Batch(self.epoch, batch_info(self.epoch.full, rank))
+        possible = [self._counts]
+        if self._history.is_read_ahead or self.has_ended:
+            possible = list(self._history.counts)
+        if len(possible) > 1 and shapes:
+            possible = [counts for counts in possible if counts[rank] == shapes[0][0]]
+        if len(possible) != 1:
+            what = "reads batches ahead, among which we cannot tell the short last one"
+            raise refusal(what, "build the loader with drop_last=True")
+        info = batch_info(possible[0], rank)
+        must_differ = self._rows and info.share is not None
+        return Batch(self.epoch, info, shapes if must_differ else ())
+
+    def may_have_given(self, shapes: Sequence[torch.Size], samples: float) -> bool:
+        """Return whether inputs of these shapes can hold a whole batch of so many samples."""
+        return not (self._rows and shapes) or _can_hold(shapes, samples)
+
+    def seems_split(self, shapes: Sequence[torch.Size], info: BatchInfo) -> bool:
+        """Return whether these inputs look like some of the rows of a divided batch."""
+        if info.share is None or _can_hold(shapes, info.samples):
+            return False
+        rows = {shape[1:] for shape in self.shapes if shape[0] == info.samples}
+        parts = set(shapes) - set(self.shapes)
+        return any(shape[0] < info.samples and shape[1:] in rows for shape in parts)
+
+
+def _can_hold(shapes: Sequence[torch.Size], samples: float) -> bool:
+    # A script may flatten its batch, join several views of it, or put the time first.
+    return any(shape[0] % samples == 0 or samples in shape[1:2] for shape in shapes)
+
+
+def _own_sampler(loader: Any) -> str:
+    """Return the name of what makes the batches of `loader`, if that is the script's own."""
+    if loader.batch_sampler is not None:
+        return own_batch_sampler(loader.batch_sampler)
+    # With `batch_size=None`, a batch sampler is passed as the sampler.
+    is_candidate = kind_of(loader.sampler) in ("", "BatchSamplerShard")
+    return own_batch_sampler(loader.sampler) if is_candidate else ""
+
+
+def _shapes(inputs: Any) -> list[torch.Size]:
+    return [one.shape for one in tensors_in(inputs) if one.ndim and not one.is_nested]
+
+
+def _has_undivided_input(
+    shapes: Sequence[torch.Size], fresh: list[Iteration], found: dict[Iteration, Batch]
+) -> bool:
+    """Return whether an input has the shape of a new undivided batch, and suits none in `found`."""
+    suspects = {shape for one in fresh if not one.is_divided for shape in one.shapes}
+    suspects &= set(shapes)
+    together = sum(batch.info.samples for batch in found.values())
+    for iteration, batch in found.items():
+        samples = batch.info.samples
+        suspects = {shape for shape in suspects if shape[0] not in (samples, together)}
+        if iteration in fresh:
+            # Two views of a new batch may happen to be as large as a batch of the validation.
+            suspects = {one for one in suspects if not iteration.may_have_given([one], samples)}
+    return bool(suspects)
+
+
+class Loaders:
+    """The iterations over all loaders of this process.
+
+    Attributes:
+        loop: the sessions weigh gradients by its batch.
+        batches: how often a divided loader was read.
+    """
+
+    def __init__(self, division: Division) -> None:
+        self.division = division
+        self.rank = process().groups.workers.rank
+        self.workers = process().groups.workers.size
+        self._modules: weakref.WeakKeyDictionary[nn.Module, bool] = weakref.WeakKeyDictionary()
+        """Those whose mode tells whether a loop trains, and whether each has trained."""
+        self.histories: weakref.WeakKeyDictionary[Any, _History] = weakref.WeakKeyDictionary()
+        self.loop = Loop()
+        self.batches = 0
+        self._touched: deque[Iteration] = deque(maxlen=64)
+        """Those that were read since the last forward pass, the latest at the end."""
+        self._chosen: list[Iteration] = []
+        self._trained: list[Iteration] = []
+        """Those of the last forward pass, and of the last backward pass."""
+        self.hold = internals.Change(self._install).hold
+        """Loaders are followed for as long as a session holds this."""
+
+    def _install(self) -> Callable[[], None]:
+        patches = patches_of_loaders(lambda loader: Iteration(self, loader))
+        holders = [patch.hold() for patch in patches]
+        process().loops.take(self.loop, BatchInfo())
+
+        def undo() -> None:
+            self.loop.batch = BatchInfo()
+            self._modules.clear()
+            self._chosen = []
+            self._trained = []
+            process().loops.end(self.loop)
+            for holder in holders:
+                holder.remove()
+
+        return undo
+
+    def add_module(self, module: nn.Module) -> None:
+        """The script has wrapped `module`."""
+        for other, has_trained in list(self._modules.items()):
+            # The model of a finished training usually stays in training mode.
+            if has_trained:
+                del self._modules[other]
+        self._modules[module] = False
+
+    def begin_epoch(self, dataset: Any, samples: int) -> Epoch:
+        """A loop begins, in whose full steps all workers together take so many samples."""
+        is_training = any(layer.training for one in self._modules for layer in one.modules())
+        epoch = self.division.begin_epoch(dataset, in_training_mode=is_training)
+        if trainer.is_fetching_for_training():
+            epoch.is_divided = True
+        epoch.full = (samples // self.workers,) * self.workers
+        if epoch.is_divided:
+            self.division.divide(epoch, samples)
+        return epoch
+
+    def touch(self, iteration: Iteration) -> None:
+        """The script has read from `iteration`."""
+        self.batches += iteration.is_divided
+        is_latest = bool(self._touched) and self._touched[-1] is iteration
+        if not is_latest and (iteration.is_divided or torch.is_grad_enabled()):
+            self._touched.append(iteration)
+
+    def _choose(self, touched: list[Iteration]) -> list[Iteration]:
+        """Return the iterations whose batches the script is working on."""
+        for iteration in touched:
+            iteration.unused = 0
+        likely = [one for one in touched if one.may_train]
+        running = [one for one in likely if one.is_divided and one.is_open]
+        earlier = [one for one in self._chosen if one.may_train] or self._trained
+        # A script that reads ahead may have reached the end of its first loop already.
+        whole = [one for one in touched if one.epoch is not None and one.epoch.own_sampler]
+        self._chosen = running or likely[-1:] or earlier or whole[-1:]
+        return self._chosen
+
+    def note_training(self, module: nn.Module, batch: Batch) -> None:
+        """A backward pass for `batch` begins."""
+        self.loop.batch = batch.info
+        self._trained = self._chosen
+        for iteration in self._trained:
+            if iteration.epoch is not None and iteration.is_divided:
+                self.division.remember(iteration.epoch)
+                if batch.info.counts == batch.epoch.full:
+                    self.division.changed.note_training(iteration.epoch.full)
+        self._modules[module] = True
+
+    def batch_for(self, inputs: Any) -> Batch:
+        """Return the batch of a forward pass.
+
+        Raises:
+            UserError: no weight is known to be right for these inputs.
+        """
+        refusal = self.division.refusal
+        shapes = _shapes(inputs)
+        touched = [self._touched.popleft() for _ in range(len(self._touched))]
+        fresh = [one for one in touched if one.unused]
+        found = {one: one.batch_for(shapes) for one in self._choose(touched)}
+        if not found:
+            raise refusal(*_OWN_BATCHES)
+        batches = list(found.values())
+        if batches[0].epoch.own_sampler:
+            # No divided loader is running, so all inputs weigh as they do without shares.
+            return batches[0]
+        if not all(weigh_alike(one.info.counts, batches[0].info.counts) for one in batches):
+            advice = "give them the same batch size and drop_last=True"
+            raise refusal("trains on two loaders whose batches divide differently", advice)
+        if _has_undivided_input(shapes, fresh, found):
+            advice = "give each training loader a DistributedSampler, and use all from the start"
+            raise refusal("also trains on a loader that is not divided", advice)
+        together = sum(one.info.samples for one in batches)
+        for iteration, batch in found.items():
+            if any(iteration.may_have_given(shapes, n) for n in (batch.info.samples, together)):
+                if iteration.seems_split(shapes, batch.info):
+                    # The batch has tensors of other lengths too, so we cannot be sure.
+                    self.division.changed.warn(
+                        f"{self.division.shares.option} weights whole batches, but the script "
+                        f"seems to split them: {WHOLE_BATCHES}, or leave out the shares"
+                    )
+                return batch
+        what = (
+            f"trains on inputs of shape {tuple(shapes[0])} where its batch has {together} samples"
+        )
+        raise refusal(what, WHOLE_BATCHES)
+
+
+_loaders: Loaders | None = None
+
+
+def loaders_for(division: Division) -> Loaders:
+    """Return the `Loaders` that all sessions share."""
+    global _loaders
+    if _loaders is None:
+        _loaders = Loaders(division)
+    _loaders.division = division
+    return _loaders

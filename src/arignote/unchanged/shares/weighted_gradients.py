@@ -1,0 +1,167 @@
+"""With shares under qsgd, multiply this worker's gradients by the share of its batch.
+
+That happens as autograd accumulates each gradient, and so before the reducer sees it. So it is also
+right for an accumulation that ends in a short batch, and for a wrapper with a hook of its own.
+`shares.py` follows the batches, as it does for the other rules.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Sequence
+from functools import cache, partial
+from typing import Any
+
+from torch import Tensor, nn
+
+from arignote.base import internals
+from arignote.base.internals import reducer
+from arignote.base.internals.patches import Patch
+from arignote.replica.gradients.factors import accumulator_of
+from arignote.replica.gradients.passes import scaled
+from arignote.session.process import current_share, process
+from arignote.session.shares import Weighting, check_same_shares, division_among
+from arignote.unchanged.shares.shares import WeightedSteps
+from arignote.unchanged.unsupported import stop
+
+_of_wrapper: weakref.WeakKeyDictionary[Any, WeightedGradients] = weakref.WeakKeyDictionary()
+
+
+@internals.not_compiled
+class WeightedGradients:
+    """The hooks on the parameters of one wrapper."""
+
+    def __init__(self, ddp: Any, steps: WeightedSteps) -> None:
+        self._steps = steps
+        self._handles: list[Any] = []
+        self.ids: set[int] = set()
+        """Those of the parameters that have these hooks."""
+        self._factor: float | None = None
+        self._has_new_batch = False
+        self.is_weighted = weakref.WeakSet[nn.Module]()
+        """The layers of SyncBatchNorm, whose gradients `_around_sync_norm` weights."""
+        weakref.finalize(ddp, self.unhook).atexit = False
+        weakref.finalize(ddp.module, steps.close).atexit = False
+
+    def before_forward(self, ddp: Any, inputs: Any) -> None:
+        """A forward pass with gradients begins."""
+        if not self._handles:
+            self._hook(ddp)
+        self._steps.before_forward(inputs)
+        self._has_new_batch = True
+
+    def _hook(self, ddp: Any) -> None:
+        parameters = reducer.parameters_of_reducer(ddp).values()
+        self.ids = set(map(id, parameters))
+        # A module that is wrapped twice must be weighted once.
+        for other in list(_of_wrapper.values()):
+            if other is not self and not self.ids.isdisjoint(other.ids):
+                other.unhook()
+        layers = [one for one in ddp.module.modules() if isinstance(one, nn.SyncBatchNorm)]
+        self.is_weighted.update(layers)
+        if layers:
+            _patch_sync_norm()
+        of_layers = {id(one) for layer in layers for one in layer.parameters()}
+        for parameter in parameters:
+            hook = partial(self._weigh, id(parameter) not in of_layers)
+            self._handles.append(accumulator_of(parameter).register_prehook(hook))
+
+    def _weigh(self, is_due: bool, gradients: Sequence[Tensor | None]) -> tuple[Tensor] | None:
+        if self._has_new_batch:
+            self._has_new_batch = False
+            self._steps.on_pass()
+            self._factor = self._steps.share
+        if self._factor is None or gradients[0] is None or not is_due:
+            return None
+        return (scaled(gradients[0], self._factor),)
+
+    def unhook(self) -> None:
+        """Leave the gradients alone until the next forward pass."""
+        self.ids = set()
+        self.is_weighted.clear()
+        while self._handles:
+            self._handles.pop().remove()
+
+    def close(self) -> None:
+        """Leave the gradients and the loaders alone."""
+        self.unhook()
+        self._steps.close()
+
+
+def after_constructor(ddp: Any) -> None:
+    """Begin to divide the script's loaders, since it has wrapped a module; collective."""
+    workers = process().groups.workers
+    if ddp.process_group.size() == workers.size:
+        check_same_shares(workers)
+    _begin(ddp, is_new=True)
+
+
+def _begin(ddp: Any, *, is_new: bool) -> WeightedGradients | None:
+    workers = process().groups.workers
+    division = division_among(workers, is_new=is_new)
+    if division is None:
+        return None
+    if ddp.process_group.size() != workers.size:
+        _refuse("wraps a module for a part of the workers", "wrap it for all")
+    if reducer.uses_python_reducer(ddp):
+        _refuse("lets torch.compile use the Python reducer", "leave optimize_ddp as it is")
+    # These accumulate some gradients where no hook of ours lasts.
+    if reducer.delays_all_reduce(ddp) or ddp.mixed_precision is not None:
+        _refuse("gives DDP mixed_precision or delay_all_reduce_named_params", "leave that out")
+    steps = WeightedSteps(ddp.module, Weighting(division, workers))
+    _of_wrapper[ddp] = WeightedGradients(ddp, steps)
+    _watch_forward_passes()
+    return _of_wrapper[ddp]
+
+
+def _before_forward(ddp: Any, inputs: Any) -> None:
+    # A copy of a wrapper has come through no constructor.
+    weighted = _of_wrapper.get(ddp) or _begin(ddp, is_new=False)
+    if reducer.has_joined(ddp):
+        _refuse("uses join()", "give all workers the same number of batches")
+    if weighted is not None:
+        weighted.before_forward(ddp, inputs)
+
+
+def _refuse(what: str, advice: str) -> None:
+    division = division_among(process().groups.workers, is_new=False)
+    assert division is not None
+    stop(str(division.refusal(what, advice)))
+
+
+def serves(module: nn.Module) -> bool:
+    """Return whether the gradients of a wrapper of `module` are weighted here."""
+    return any(ddp.module is module for ddp in list(_of_wrapper))
+
+
+def close_all() -> None:
+    """Leave the weighting to the sessions, to which auto has handed over."""
+    while _of_wrapper:
+        _of_wrapper.popitem()[1].close()
+
+
+@cache
+def _watch_forward_passes() -> None:
+    reducer.patch_of_forward(_before_forward).hold()
+
+
+@cache
+def _patch_sync_norm() -> None:
+    def wrap(original: Callable[..., Tensor]) -> Callable[..., Tensor]:
+        return internals.not_compiled(lambda *arguments: _around_sync_norm(original, *arguments))
+
+    Patch(lambda: nn.SyncBatchNorm, "forward", wrap).hold()
+
+
+def _around_sync_norm(original: Callable[..., Tensor], layer: nn.Module, inputs: Tensor) -> Tensor:
+    """Weight the gradients within this layer, since its backward pass sums over the workers."""
+    share = current_share()
+    if share == 1 or not any(layer in one.is_weighted for one in list(_of_wrapper.values())):
+        return original(layer, inputs)
+    if inputs.requires_grad:
+        inputs = inputs.view_as(inputs)
+        inputs.register_hook(lambda gradient: gradient / share)  # type: ignore[no-untyped-call]
+    outputs = original(layer, inputs)
+    if outputs.requires_grad:
+        outputs.register_hook(lambda gradient: gradient * share)  # type: ignore[no-untyped-call]
+    return outputs

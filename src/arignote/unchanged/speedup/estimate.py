@@ -1,0 +1,147 @@
+"""Estimate what the other hosts gain, and find what costs most. `step_timer.py` has the timings.
+
+    gain = (the samples of all workers / the time of a step) / (the speed of the first host)
+
+A worker's speed is its samples, divided by the time that it would also need alone. That is its step
+without the exchange and without the script's own collectives. The slowest worker waits for nobody,
+so the least time that any worker spends in one of these two is what it really costs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from statistics import fmean
+from typing import NamedTuple
+
+from arignote.base import wording
+from arignote.config.shares import divide, fastest_counts, ratio_text, shares_option
+from arignote.unchanged.qsgd.decision import trickle_pays
+from arignote.unchanged.qsgd.step import Timing
+
+_COSTLY = 0.1
+"""A cause is named if it takes this share of a step."""
+_LONGEST_NAME = 12
+"""The line has no room for a longer name of a host."""
+_ASSUMED_BATCH = 16
+"""If the batch is unknown, the advised shares divide this many samples for each worker."""
+_NEARLY = 1.03
+"""We advise the simplest shares with which a step takes at most this many times the least time."""
+
+
+class Report(NamedTuple):
+    """The mean step of one worker, in seconds and samples."""
+
+    step: float
+    exchange: float = 0.0
+    """The part that the rule takes."""
+    link: float = 0.0
+    """The part of `exchange` for which the link is to blame."""
+    script: float = 0.0
+    """The part that the script's own collectives take."""
+    weight: float = 1.0
+    """The size of this worker's batch; only its ratio to those of the others counts."""
+    batch: int = 0
+    samples: int = 0
+    """The samples of one batch and of a whole step, if all workers had this one's loader; or 0."""
+
+    @property
+    def busy(self) -> float:
+        """The time that this worker would also need alone."""
+        return max(self.step - self.exchange - self.script, 1e-9)
+
+    @property
+    def speed(self) -> float:
+        """Its `weight` per second, if it were alone."""
+        return self.weight / self.busy
+
+
+class Remedies(NamedTuple):
+    """What the user of this run can still turn to."""
+
+    takes_shares: bool = True
+    auto: str = ""
+    """How to choose the rule auto, if that could hide the link."""
+
+
+def gain_of(reports: Sequence[Report], hosts: Sequence[str]) -> float:
+    """Return the speed of the run, divided by that of the first worker's host alone."""
+    own = (one for one, host in zip(reports, hosts, strict=True) if host == hosts[0])
+    together = sum(one.weight for one in reports) / max(one.step for one in reports)
+    return together / sum(one.speed for one in own)
+
+
+def verdict(
+    reports: Sequence[Report], hosts: Sequence[str], remedies: Remedies, callers: Sequence[str] = ()
+) -> str:
+    """Return the line for the user, from the report and the host of each worker.
+
+    Args:
+        callers: the modules that call the optimizer's step, which show the framework.
+    """
+    gain = gain_of(reports, hosts)
+    samples = round(fmean(one.samples for one in reports)) * all(one.samples for one in reports)
+    alone = round(reports[0].samples * hosts.count(hosts[0]) / len(hosts))
+    cause = _cause(reports, hosts, remedies, callers)
+    return wording.gain(len(set(hosts)), gain, (samples, alone), cause)
+
+
+def _cause(
+    reports: Sequence[Report], hosts: Sequence[str], remedies: Remedies, callers: Sequence[str]
+) -> list[str]:
+    step = max(one.step for one in reports)
+    balanced = sum(one.weight for one in reports) / sum(one.speed for one in reports)
+    slow = max(one.busy for one in reports) - balanced
+    exchange = min(one.exchange for one in reports)
+    # The sender of a script's large message may only wait for it in the next exchange.
+    script = min(one.exchange + one.script for one in reports) - exchange
+    most = max(slow, exchange, script)
+    if most < _COSTLY * step:
+        return []
+    if most == slow:
+        return _slow_worker(reports, hosts, remedies)
+    if most == script:
+        return [wording.script_waits(script / step)]
+    link = min(one.link for one in reports)
+    is_link = link >= exchange / 2
+    advice = wording.longer_steps(callers, is_sharded=not remedies.takes_shares)
+    if is_link and remedies.auto and trickle_pays(Timing(link, step), len(set(hosts))):
+        advice = f"use {remedies.auto}"
+    return [wording.exchange_costs((link if is_link else exchange) / step, advice, is_link=is_link)]
+
+
+def _slow_worker(reports: Sequence[Report], hosts: Sequence[str], remedies: Remedies) -> list[str]:
+    speeds = [one.speed for one in reports]
+    names = [host for host in hosts if hosts.count(host) == 1 and len(host) <= _LONGEST_NAME]
+    slow, fast = (
+        hosts[rank] if hosts[rank] in names else f"worker {rank}"
+        for rank in (speeds.index(min(speeds)), speeds.index(max(speeds)))
+    )
+    finding = partial(wording.is_slower, slow, fast, min(speeds) / max(speeds))
+    if not remedies.takes_shares:
+        return [finding(wording.NO_SHARES)]
+    batch = reports[0].batch or _ASSUMED_BATCH * len(reports)
+    ratio = _simplest_ratio(batch, speeds)
+    step, busy = max(one.step for one in reports), max(one.busy for one in reports)
+    weights = sum(one.weight for one in reports)
+    saved = busy - _seconds(divide(batch, ratio), speeds) * weights / batch
+    if _NEARLY * (step - saved) >= step:
+        return [finding(wording.TOO_FEW_FOR_SHARES)]
+    better = gain_of(reports, hosts) * step / (step - saved)
+    details = wording.about_shares(better, knows_loader=bool(reports[0].batch))
+    return [finding(f"use {shares_option(ratio_text(ratio))}"), *details]
+
+
+def _seconds(counts: Sequence[int], speeds: Sequence[float]) -> float:
+    return max(count / speed for count, speed in zip(counts, speeds, strict=True))
+
+
+def _simplest_ratio(batch: int, speeds: Sequence[float]) -> tuple[int, ...]:
+    """Return small numbers that divide `batch` about as well as any, such as 2,1 for 43 + 21."""
+    best = fastest_counts(batch, speeds)
+    for total in range(len(speeds), batch):
+        ratio = fastest_counts(total, speeds)
+        counts = divide(batch, ratio)
+        if all(counts) and _seconds(counts, speeds) <= _NEARLY * _seconds(best, speeds):
+            return ratio
+    return best

@@ -1,0 +1,313 @@
+"""Time some steps on each worker, so that worker 0 can say what the run gains (`estimate.py`).
+
+Once the rule has made its choice, each worker times *windows* of a few steps, which come ever more
+rarely. It sends worker 0 a note about each. Nobody waits for a note, and the line comes once, when
+enough have arrived. On a GPU the times are events, which are read when the GPU has passed them.
+
+A step lasts from one step of an optimizer to its next, so it includes an accumulation.
+"""
+
+from __future__ import annotations
+
+import inspect
+import math
+import threading
+import weakref
+from collections import defaultdict
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import cache, partial
+from statistics import fmean, median, median_low
+from traceback import walk_stack
+from typing import Any, Literal, TypeVar
+
+import torch
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+from arignote.base import accelerator, internals
+from arignote.base.file_traffic import FileTraffic
+from arignote.base.internals.ddp import ISEND, Collective, patch_of_waits
+from arignote.base.internals.loaders import patches_of_batches
+from arignote.comm.base import Communicator
+from arignote.comm.notes import Notes, Topic
+from arignote.comm.waiting import say
+from arignote.recorder.phases import Clock, HostClock
+from arignote.session import changed_batches
+from arignote.session.process import process
+from arignote.unchanged.qsgd.step import Timing
+from arignote.unchanged.shares.samplers import global_batches
+from arignote.unchanged.speedup import estimate
+from arignote.unchanged.speedup.estimate import Remedies, Report
+from arignote.unchanged.tracking import collectives
+
+T = TypeVar("T")
+Kind = Literal["exchange", "script"]
+_WINDOW = 8
+_LONGEST_PAUSE = 256
+"""At most this many steps lie between two windows."""
+_LEAST_SECONDS = 3.0
+"""A shorter training says little, and nobody minds its speed."""
+_UNUSUAL = 2.5
+"""A step that takes this many times the median has probably had an evaluation or a checkpoint."""
+_NO_STEPS = Report(step=-1.0)
+"""The report of a window in which files have filled the link all the time."""
+
+
+@dataclass
+class Source:
+    """What the meter must know of the rule that runs."""
+
+    device: torch.device
+    remedies: Remedies
+    link_seconds: Callable[[float], float]
+    """Gets the mean time of the exchange in the steps since its last call, and returns how much of
+    it has waited for messages."""
+    is_training: Callable[[], bool] = lambda: True
+    unsettled_steps: int = 0
+    """The steps that the rule still needs for its choice."""
+
+
+@dataclass
+class _Step:
+    begun: Any
+    ended: Any = None
+    spans: list[tuple[Kind, Any, Any]] = field(default_factory=list)
+    explained: list[float] = field(default_factory=list)
+    """Under qsgd, the longest wait that the link can cause in each backward pass."""
+    samples: int = 0
+    is_disturbed: bool = False
+    """Whether files have filled the link."""
+
+
+@internals.not_compiled
+class Meter:
+    """Follows the steps of this process, whatever model and rule they have.
+
+    Attributes:
+        is_timing: whether the running step lies in a window. Other steps cost next to nothing.
+    """
+
+    def __init__(self, workers: Communicator) -> None:
+        self._workers = workers
+        self._notes = Notes(workers, Topic.GAIN)
+        self._source: Source | None = None
+        self._stage = 0
+        """The number of calls of `begin`, which tells a note from a late one of an earlier call."""
+        self._arrived: dict[tuple[int, int], dict[int, Report]] = defaultdict(dict)
+        """Worker 0's incomplete sets of reports, by their stage and the end of their window."""
+        self._entered: Any = None
+        self._clock: Clock = HostClock()
+        self._traffic = FileTraffic()
+        self._is_on_gpu = False
+        self._batch = 0
+        self._times_waits = False
+        self._has_spoken = False
+        self._callers: list[str] = []
+        self._reset()
+
+    def _reset(self) -> None:
+        self.is_timing = False
+        self._owner: Callable[[], object] = lambda: None
+        self._count = -1
+        self._next_window: float = 0
+        self._steps: list[_Step] = []
+        self._windows: list[tuple[int, list[_Step]]] = []
+        """Those whose times the GPU may not have reached, each with the number of its last step."""
+        self._totals: list[Report] = []
+        self._covered = 0
+        """The steps for which the `_totals` of the workers stand."""
+
+    def begin(self, source: Source) -> None:
+        """Start anew, because a rule has made its choice; all workers must call this."""
+        self._reset()
+        self._stage += 1
+        self._source = source
+        self._count -= source.unsettled_steps
+        self._is_on_gpu = accelerator.is_gpu(source.device)
+        self._clock = accelerator.DeviceClock(source.device) if self._is_on_gpu else HostClock()
+
+    def pause(self) -> None:
+        """Time no step until `begin`, because a further model has begun to train."""
+        self.is_timing = False
+        self._steps = []
+        self._next_window = -math.inf
+
+    def enter(self) -> bool:
+        """Begin a time that a lone worker would not need; return whether `leave` must follow."""
+        if not self.is_timing or self._entered is not None or self._ends_for_graph():
+            return False
+        self._entered = self._clock.now()
+        return True
+
+    def leave(self, kind: Kind) -> None:
+        """End what `enter` has begun."""
+        entered, self._entered = self._entered, None
+        if self.is_timing and entered is not None:
+            self._steps[-1].spans.append((kind, entered, self._clock.now()))
+
+    def timed(self, kind: Kind, run: Callable[[], T]) -> T:
+        """Return `run()`, whose time a lone worker would not need."""
+        # Other threads run beside the step.
+        is_main = threading.current_thread() is threading.main_thread()
+        if not ((is_main or internals.is_in_backward()) and self.enter()):
+            return run()
+        try:
+            return run()
+        finally:
+            self.leave(kind)
+
+    def timed_collective(self, collective: Collective, run: Callable[[], T]) -> T:
+        """Return `run()`, which calls a collective of the script."""
+        has_work = collective.name == ISEND or not (collective.blocks or collective.is_functional)
+        if has_work and not self._times_waits:
+            # Our own threads wait often, so we patch only for a script that needs it.
+            self._times_waits = True
+            patch_of_waits(partial(self.timed, "script")).hold()
+        return self.timed("script", run)
+
+    def note_pass(self, timing: Timing | None) -> None:
+        """Count a backward pass of qsgd, which usually has this timing."""
+        if self._steps and timing:
+            self._steps[-1].explained.append(timing.explained)
+
+    def note_batch(self, batch_sampler: Any) -> None:
+        """Count a batch of a DataLoader, if it trains and we know those of the other workers."""
+        source, steps = self._source, self._steps
+        # A thread of the script may read the loader while `after_step` ends a window.
+        if not (self.is_timing and steps and torch.is_grad_enabled()):
+            return
+        batches = global_batches(batch_sampler, self._workers.size)
+        if batches is not None and source is not None and source.is_training():
+            self._batch = batches.size
+            steps[-1].samples += batches.size
+
+    def after_step(self, owner: object, *_: object) -> None:
+        """Note the step of an optimizer. If there are several, only the first one counts."""
+        if torch.compiler.is_compiling() or self._source is None:
+            return
+        if (first := self._owner()) is None:
+            self._owner = weakref.ref(owner)
+            frames = walk_stack(inspect.currentframe())
+            self._callers = [str(frame.f_globals.get("__name__")) for frame, _ in frames]
+        elif first is not owner:
+            return
+        self._count += 1
+        if self._traffic.has_disturbed() and self._steps:
+            self._steps[-1].is_disturbed = True
+        is_due = self.is_timing or self._count == self._next_window
+        if not (is_due or self._windows or self._arrived):
+            return
+        if self._is_on_gpu and self._ends_for_graph():
+            return
+        if is_due:
+            self._next_step(self._source)
+        if self._windows:
+            self._send_reports(self._source)
+        self.speak()
+
+    def speak(self) -> None:
+        """Say the gain once, if enough reports have arrived; this waits for nothing."""
+        if not self._arrived or self._source is None:
+            return
+        self._receive()
+        totals = self._totals
+        if totals and not self._has_spoken and self._covered * totals[0].step >= _LEAST_SECONDS:
+            self._has_spoken = True
+            hosts = [peer.host for peer in self._workers.peers]
+            say(estimate.verdict(totals, hosts, self._source.remedies, self._callers))
+
+    def _ends_for_graph(self) -> bool:
+        """Stop if a CUDA graph is being captured, because we could not time its replays."""
+        if self._is_on_gpu and self._source and accelerator.is_capturing(self._source.device):
+            self._source = None
+            self.is_timing = False
+        return self._source is None
+
+    def _next_step(self, source: Source) -> None:
+        now = self._clock.now()
+        self._entered = None
+        if self._steps:
+            self._steps[-1].ended = now
+        if len(self._steps) == _WINDOW:
+            self._windows.append((self._count, self._steps))
+            self._steps = []
+            pause = min(self._count - _WINDOW, _LONGEST_PAUSE) if self._count > _WINDOW else 0
+            self._next_window = self._count + pause
+        elif self._count == 0:
+            source.link_seconds(0.0)
+        self.is_timing = bool(self._steps) or self._count == self._next_window
+        if self.is_timing:
+            self._steps.append(_Step(now))
+
+    def _send_reports(self, source: Source) -> None:
+        while self._windows and (report := self._report(self._windows[0][1], source)):
+            key = self._stage, self._windows.pop(0)[0]
+            if self._workers.rank == 0:
+                self._arrived[key][0] = report
+            else:
+                self._notes.send([0], [key, report])
+
+    def _report(self, steps: list[_Step], source: Source) -> Report | None:
+        """Return the mean of the usual steps, or None if the GPU has not finished them."""
+        if not (steps := [step for step in steps if not step.is_disturbed]):
+            source.link_seconds(0.0)
+            return _NO_STEPS
+        rows = []
+        for step in reversed(steps):
+            row = {"step": 0.0, "exchange": 0.0, "script": 0.0}
+            for name, since, until in (("step", step.begun, step.ended), *step.spans):
+                if (seconds := self._clock.seconds(since, until, wait=False)) is None:
+                    return None
+                row[name] += seconds
+            rows.append(row)
+        longest = _UNUSUAL * median(row["step"] for row in rows)
+        usual = [row.values() for row in rows if row["step"] <= longest]
+        whole, exchange, script = map(fmean, zip(*usual, strict=True))
+        explained = median_low(sum(step.explained or [math.inf]) for step in steps)
+        link = min(source.link_seconds(exchange), exchange, explained)
+        changed = changed_batches.current
+        # Without shares, a script may still give each worker a batch size of its own.
+        weight = changed.own_samples if changed and changed.own_samples else self._batch or 1
+        samples = median_low(step.samples for step in steps)
+        return Report(whole, exchange, link, script, weight, samples and self._batch, samples)
+
+    def _receive(self) -> None:
+        for rank, note in self._notes.arrived("the times of a worker"):
+            (stage, end), report = note.value
+            self._arrived[stage, end][rank] = Report(*report)
+        for key in sorted(self._arrived):
+            stage, end = key
+            if stage < self._stage:
+                del self._arrived[key]
+            elif stage == self._stage and len(self._arrived[key]) == self._workers.size:
+                self._add([report for _, report in sorted(self._arrived.pop(key).items())], end)
+
+    def _add(self, reports: list[Report], end: int) -> None:
+        """Add a window to the means, for all steps since the last one."""
+        if _NO_STEPS in reports:
+            return
+        if not self._totals or [one.weight for one in reports] != [t.weight for t in self._totals]:
+            self._totals = reports
+        else:
+            part = 1 - self._covered / end
+            self._totals = [_mixed(*pair, part) for pair in zip(self._totals, reports, strict=True)]
+        self._covered = end
+
+
+def _mixed(old: Report, new: Report, part: float) -> Report:
+    times = ("step", "exchange", "link", "script")
+    return new._replace(
+        **{name: (1 - part) * getattr(old, name) + part * getattr(new, name) for name in times}
+    )
+
+
+@cache
+def meter() -> Meter:
+    """Return the meter of this process. The first call must lie outside of an optimizer's step."""
+    one = Meter(process().groups.workers)
+    register_optimizer_step_post_hook(one.after_step)
+    for patch in patches_of_batches(one.note_batch):
+        patch.hold()
+    collectives.timed = one.timed_collective
+    process().last_words.append(one.speak)
+    return one

@@ -1,0 +1,88 @@
+"""A DDP script does not name its optimizers, so we find them, and see their steps."""
+
+from __future__ import annotations
+
+import weakref
+from operator import attrgetter
+from typing import TYPE_CHECKING, Any, Protocol
+
+import torch
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from arignote.base import internals
+from arignote.base.internals.ddp import patch_of_optimizers
+from arignote.base.internals.fsdp import is_creating_state
+from arignote.unchanged.checks import unused
+from arignote.unchanged.frameworks import deepspeed, trainer
+from arignote.unchanged.unsupported import (
+    OTHER_SHARDING,
+    is_sharded,
+    refuse,
+    sharding,
+)
+
+if TYPE_CHECKING:
+    from arignote.session.session import Session
+    from arignote.unchanged.tracking.optimizer_order import Optimizers
+
+
+class Wrapped(Protocol):
+    """What follows the training of one module; see `ddp/steps.py`."""
+
+    session: Session
+    optimizers: Optimizers
+
+    def after_backward(self) -> None:
+        """A backward pass of the script has ended."""
+
+
+created: weakref.WeakKeyDictionary[Optimizer, None] = weakref.WeakKeyDictionary()
+"""All optimizers of this process, in the order of their creation."""
+reducers: weakref.WeakKeyDictionary[Any, None] = weakref.WeakKeyDictionary()
+"""They are offered each optimizer, and told of its steps.
+
+The rules of modules that share an optimizer run in this order, so all workers must have the same.
+"""
+_has_stepped: weakref.WeakSet[Optimizer] = weakref.WeakSet()
+
+
+def watch() -> None:
+    """See every optimizer that the script creates, and every step; refuse DeepSpeed's."""
+    patch_of_optimizers(_offer).hold()
+    deepspeed.watch()
+    register_optimizer_step_pre_hook(_before_step)
+
+
+def open_steps() -> list[Wrapped]:
+    """Return the `Steps` of the wrappers that train, in the order of `reducers`."""
+    return list(filter(None, map(attrgetter("steps"), reducers)))
+
+
+def _offer(optimizer: Optimizer) -> None:
+    created[optimizer] = None
+    for group in optimizer.param_groups:
+        if any(map(sharding.is_foreign, group["params"])):
+            refuse(*sharding.obstacle or OTHER_SHARDING)
+    parameters = (one for group in optimizer.param_groups for one in group["params"])
+    if sharding.hosts_differ and any(is_sharded(one) and one.requires_grad for one in parameters):
+        # A Trainer may have got a model that was sharded already. Adapters that it does not shard
+        # get no rule.
+        trainer.count_tokens_alone()
+    for steps in open_steps():
+        steps.optimizers.offer(optimizer)
+
+
+@internals.not_compiled
+def _before_step(optimizer: Optimizer, *_: object) -> None:
+    if torch.compiler.is_compiling() or (sharding.meshes and is_creating_state(optimizer)):
+        return
+    if optimizer not in _has_stepped:
+        _has_stepped.add(optimizer)
+        # It may be a copy, or may have got other parameters since it was created.
+        _offer(optimizer)
+        if any(is_sharded(one) for group in optimizer.param_groups for one in group["params"]):
+            unused.note_training()  # On one host, FSDP has no session that would say so.
+    unused.note_step()
+    for steps in open_steps():
+        steps.optimizers.note_step_of(optimizer)

@@ -1,0 +1,53 @@
+"""What all DDP modules of a process share: one `Progress`, and the end of the script."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+
+from arignote.comm import diagnosis
+from arignote.session.process import at_line, process
+from arignote.unchanged.checks.desync import Progress
+from arignote.unchanged.checks.journal import ENDED
+from arignote.unchanged.groups import process_group, warmup
+from arignote.unchanged.tracking import collectives
+
+
+def before_wrapper(call: str, group: Any, device: torch.device) -> None:
+    """Prepare the start of a session, which is a collective of the script like any other."""
+    timeout_seconds = process_group.timeout.total_seconds()
+    here = process()
+    workers = here.groups.workers
+    workers.timeout_seconds = timeout_seconds
+    workers.timeout_name = process_group.TIMEOUT_NAME
+    if workers.size == 1:
+        return
+    if collectives.progress is None:
+        collectives.progress = Progress(workers.split(0))
+        diagnosis.observers.append(collectives.progress.while_waiting)
+        here.before_leaving = _end_of_script
+    collectives.progress.comm.timeout_seconds = timeout_seconds
+    place = at_line(call)
+    collectives.progress.before_collective(place)
+    warmup.try_group(group, device, workers, place)
+
+
+def _end_of_script() -> bool:
+    """Announce the end, and return whether this worker has ended its sessions alone."""
+    progress = collectives.progress
+    assert progress is not None
+    # Exit handlers that run after ours may still call collectives.
+    collectives.progress = None
+    attachments = process().attachments
+    progress.announce_end(ENDED)
+    can_leave = progress.comm.uses_gloo and all(one.can_leave_alone for one in attachments)
+    if can_leave:
+        for attachment in attachments:
+            # A peer that has skipped its last step says so only at its own end.
+            with progress.without_deadline(attachment.rule.comm):
+                attachment.leave_alone()
+    else:
+        progress.wait_for_end_of_all()
+    diagnosis.observers.remove(progress.while_waiting)
+    return can_leave

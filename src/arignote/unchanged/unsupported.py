@@ -1,0 +1,125 @@
+"""Stop a script that uses something for which a rule cannot replace DDP's reducer."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from typing import Any, NamedTuple, NoReturn
+
+from torch.nn import SyncBatchNorm
+
+from arignote.base.control import RULE_VARIABLE, SHARES_VARIABLE
+from arignote.base.errors import UserError
+
+
+class Obstacle(NamedTuple):
+    """The arguments of `refuse`."""
+
+    feature: str
+    advice: str
+
+
+_OVER_A_PART = "DDP over a part of the workers"
+ONLY_FSDP = "shard only with fully_shard, on a mesh of all workers, or run it without a rule"
+OTHER_SHARDING = Obstacle("tensor or expert parallelism, or other DTensors of its own", ONLY_FSDP)
+_VERSION_2 = (
+    "use FSDP2, which is fully_shard in torch, fsdp_version: 2 in Accelerate, "
+    'fsdp_config={"version": 2} in the Trainer, and ModelParallelStrategy in Lightning'
+)
+FSDP1 = Obstacle("FSDP1 (FullyShardedDataParallel)", _VERSION_2)
+DEEPSPEED = Obstacle(
+    "DeepSpeed",
+    "leave it out to get DDP, or shard with FSDP2: in the arguments of the Trainer or of TRL, "
+    'replace deepspeed=... by fsdp=True, fsdp_config={"version": 2}; in Accelerate\'s '
+    "configuration, write distributed_type: FSDP, and fsdp_version: 2 under fsdp_config; give the "
+    "command trl --accelerate_config fsdp2; in Lightning, use ModelParallelStrategy",
+)
+
+
+def has_our_launcher() -> bool:
+    """Return whether `arignote run` has started the script."""
+    return "ARIGNOTE_STARTED" in os.environ
+
+
+def rule_option(rule: str = "") -> str:
+    """Return how this user chooses `rule`, or only the name of the flag or the variable."""
+    if has_our_launcher():
+        return f"--rule {rule}".strip()
+    return f"{RULE_VARIABLE}={rule}" if rule else RULE_VARIABLE
+
+
+def equal_weights_rule() -> str:
+    """Return how this user chooses the best rule under which all workers keep the same weights."""
+    return rule_option("qsgd")
+
+
+def refuse_without_reducer(feature: str) -> NoReturn:
+    """Stop the run, because `feature` needs torch's reducer, which only qsgd keeps."""
+    refuse(*_needs_reducer(feature))
+
+
+def _needs_reducer(feature: str) -> Obstacle:
+    # `shares/weighted_gradients.py` refuses these.
+    lacks_shares = feature in ("join()", _OVER_A_PART, "a delayed or compiled all_reduce")
+    shares = ", without shares" if lacks_shares and os.environ.get(SHARES_VARIABLE) else ""
+    return Obstacle(feature, f"use {rule_option('qsgd')}{shares}")
+
+
+def refuse(feature: str, advice: str = "") -> NoReturn:
+    """Stop the run with one line, because `feature` does not go with a rule."""
+    advice = advice or f"run the script without {rule_option()}"
+    stop(f"{rule_option()} cannot take over a script that uses {feature}: {advice}")
+
+
+def stop(line: str) -> NoReturn:
+    """Stop the run with this line."""
+    from arignote.session.process import process
+
+    # A member of the run reports an error in one line, and ends the others.
+    with suppress(UserError):
+        process()
+    raise UserError(line)
+
+
+def is_sharded(parameter: Any) -> bool:
+    """Return whether the workers hold different parts of `parameter`."""
+    return type(parameter).__name__ == "DTensor"
+
+
+class Sharding:
+    """The meshes whose DTensors may be trained, and why others may not; `fsdp/` sets them."""
+
+    def __init__(self) -> None:
+        self.meshes: set[Any] = set()
+        self.obstacle: Obstacle | None = None
+        self.hosts_differ = False
+
+    def is_foreign(self, parameter: Any) -> bool:
+        """Return whether `parameter` is sharded in a way that no rule can follow."""
+        return is_sharded(parameter) and parameter.device_mesh not in self.meshes
+
+
+sharding = Sharding()
+
+
+def check_wrapper(ddp: Any, workers: int) -> None:
+    """Raise a UserError unless all workers train all of the wrapper's module."""
+    if obstacle := obstacle_of_wrapper(ddp, workers):
+        refuse(*obstacle)
+
+
+def obstacle_of_wrapper(ddp: Any, workers: int) -> Obstacle | None:
+    """Return what `check_wrapper` would refuse."""
+    module = ddp.module
+    if ddp.process_group.size() != workers:
+        return _needs_reducer(_OVER_A_PART)
+    trained = {name for name, parameter in module.named_parameters() if parameter.requires_grad}
+    if trained & ddp.parameters_to_ignore:
+        return _needs_reducer("trained parameters that DDP is told to ignore")
+    if any(map(is_sharded, module.parameters())):
+        return Obstacle("DDP around sharded weights", ONLY_FSDP)
+    for layer in module.modules():
+        group = layer.process_group if isinstance(layer, SyncBatchNorm) else None
+        if group is not None and group.size() != workers:
+            return _needs_reducer("SyncBatchNorm over a part of the workers")
+    return None
