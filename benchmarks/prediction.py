@@ -23,7 +23,7 @@ from arignote.config.exchange_spec import ExchangeSpec
 from arignote.config.rule_spec import RuleSpec
 from arignote.recorder.events import read_events
 from arignote.recorder.summary import markdown_table
-from arignote.tools.predict.formulas import Cluster, CodecCosts, Costs, Link, predict
+from arignote.tools.predict.formulas import Cluster, CodecCosts, Costs, SwitchPort, predict
 
 ROOT = Path(__file__).parents[1]
 ARIGNOTE = (sys.executable, "-m", "arignote")
@@ -129,7 +129,7 @@ def theano_mpi() -> None:
         vector = CodecCosts(0.0, (two + exchange - compute) / steps)
         costs = Costs(parameters=1, compute_seconds=compute / steps, codecs={"fp32": vector})
         for workers, measured in ((4, four), (8, eight)):
-            step = predict(costs, Cluster(workers, Link(1.0, 0.0)), *choice)
+            step = predict(costs, Cluster(workers, SwitchPort(1.0, 0.0)), *choice)
             seconds = step.seconds * IMAGES / (workers * batch_size)
             errors[workers].append(seconds / measured - 1)
     table = [["GPUs", "predictions", "median size of the error", "worst error"]]

@@ -18,7 +18,7 @@ from arignote.compat.reports import doctor_keys
 if TYPE_CHECKING:
     from arignote.config.settings import Launch
     from arignote.ssh.job import Job
-    from arignote.tools.doctor.checks import Diagnosis, Link
+    from arignote.tools.doctor.checks import Diagnosis, LinkReport
 
 _NODE_OPTIONS = ("nnodes", "node_rank", "master_addr")
 _MOST_WORKERS = 1024
@@ -207,7 +207,7 @@ def _examine_together(
     return _echo_advice(found.advice)
 
 
-def _echo_links(links: Sequence[Link], left_out: int) -> None:
+def _echo_links(links: Sequence[LinkReport], left_out: int) -> None:
     for link in links:
         click.echo(
             f"link {link.first} - {link.second}: {link.there_mbit:,.0f} Mbit/s there, "

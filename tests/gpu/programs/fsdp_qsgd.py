@@ -17,7 +17,7 @@ from torch.distributed.fsdp._fully_shard import _fsdp_collectives as fsdp
 import arignote
 from arignote.base.internals.fsdp import running_reduction
 from arignote.unchanged.fsdp import hosts
-from arignote.unchanged.fsdp.link import Link
+from arignote.unchanged.fsdp.link import ShardExchange
 from common import difference, report, simulation
 
 RANK, BITS = int(os.environ["RANK"]), int(sys.argv[1])
@@ -38,7 +38,7 @@ torch.cuda.set_device(DEVICE)
 dist.init_process_group("nccl")
 GRID = hosts.grid()
 HOST_GROUP = hosts._group_of_host("nccl")
-link = Link(hosts.group_of_peers("nccl"), DEVICE, BITS)
+link = ShardExchange(hosts.group_of_peers("nccl"), DEVICE, BITS)
 scattering, reducing = streams.Stream(), streams.Stream()
 
 

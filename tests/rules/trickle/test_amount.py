@@ -11,7 +11,7 @@ from arignote.rules.trickle.amount import (
     LADDER,
     LONGEST_DELAY,
     Amount,
-    Link,
+    GatherCost,
     Senders,
     choose,
     link_from,
@@ -34,7 +34,7 @@ def test_each_rung_sends_less():
 @pytest.mark.parametrize("seconds", [0.05, 0.3, 2.0])
 @pytest.mark.parametrize("latency", [0.0, 0.025, 0.1])
 def test_the_link_is_busy_but_nobody_waits(seconds, latency):
-    link = Link(latency, 1.25e6)
+    link = GatherCost(latency, 1.25e6)
     chosen = choose(link, seconds, bytes_for, OPEN)
     transfer = bytes_for(chosen.one_in) / link.bytes_per_second
     assert 0.3 * seconds < transfer < seconds
@@ -42,27 +42,27 @@ def test_the_link_is_busy_but_nobody_waits(seconds, latency):
 
 
 def test_the_ends():
-    assert choose(Link(0.0, 1e10), 1.0, bytes_for, OPEN) == (DENSE, 1)
-    assert choose(Link(0.0, 1.0), 1.0, bytes_for, OPEN).one_in == LADDER[-1]
-    assert choose(Link(0.5, 1e8), 0.001, bytes_for, OPEN).delay == LONGEST_DELAY
+    assert choose(GatherCost(0.0, 1e10), 1.0, bytes_for, OPEN) == (DENSE, 1)
+    assert choose(GatherCost(0.0, 1.0), 1.0, bytes_for, OPEN).one_in == LADDER[-1]
+    assert choose(GatherCost(0.5, 1e8), 0.001, bytes_for, OPEN).delay == LONGEST_DELAY
 
 
 def test_an_option_fixes_its_part():
-    link = Link(0.5, 1.25e6)
+    link = GatherCost(0.5, 1.25e6)
     assert choose(link, 2.0, bytes_for, Amount(4000, 0)) == (4000, 1)
     assert choose(link, 1.0, bytes_for, Amount(0, 5)) == (90, 5)
 
 
 def test_a_sparser_message_is_better_than_a_further_step_of_delay():
     # One in 21 would fill 79 % of the step, and arrive too late for the next one.
-    assert choose(Link(0.0, 5.1e6), 1.0, bytes_for, OPEN) == (42, 1)
+    assert choose(GatherCost(0.0, 5.1e6), 1.0, bytes_for, OPEN) == (42, 1)
 
 
 def planned(weights, senders, mbit, seconds, latency=0.0, *, are_on_gpus=True):
     def size(one_in, is_sliced):
         return Code(one_in, [weights]).message_bytes * (2 / senders if is_sliced else 1)
 
-    link = Link(latency, mbit * 1e6 / 8 / (senders - 1))
+    link = GatherCost(latency, mbit * 1e6 / 8 / (senders - 1))
     chosen, used = plan(link, seconds, size, OPEN, Senders(senders, are_on_gpus, "auto"))
     return *chosen, used.hops == 2
 

@@ -17,7 +17,7 @@ from arignote.comm.gathers import Gathers
 from arignote.rules import trickle
 from arignote.rules.base import StepInput
 from arignote.rules.trickle import amount, choice
-from arignote.rules.trickle.amount import Amount, Link
+from arignote.rules.trickle.amount import Amount, GatherCost
 from arignote.rules.trickle.follower import Follower
 
 AMOUNTS = [Amount(3, 3), Amount(361, 1), Amount(1, 4), Amount(15, 2)]
@@ -45,7 +45,7 @@ def simulated(monkeypatch):
     own = Simulated()
     monkeypatch.setattr(trickle.Trickle, "_clock", staticmethod(lambda: own.now))
     monkeypatch.setattr(Gathers, "seconds_between", lambda *_: own.transfer_seconds)
-    monkeypatch.setattr(amount, "measure", lambda _, size: Link(0.0, 10 * size))
+    monkeypatch.setattr(amount, "measure", lambda _, size: GatherCost(0.0, 10 * size))
     return own
 
 
@@ -58,9 +58,9 @@ def restless(monkeypatch):
         if follower._steps % 3:
             return None
         follower.amount = AMOUNTS[(AMOUNTS.index(follower.amount) + 1) % len(AMOUNTS)]
-        return Link(0.0, 1e6), 1.0
+        return GatherCost(0.0, 1e6), 1.0
 
-    monkeypatch.setattr(amount, "measure", lambda *_: Link(0.0, 1e6))
+    monkeypatch.setattr(amount, "measure", lambda *_: GatherCost(0.0, 1e6))
     monkeypatch.setattr(amount, "choose", lambda *_: AMOUNTS[0])
     monkeypatch.setattr(Follower, "observe", observe)
 

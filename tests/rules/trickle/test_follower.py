@@ -8,7 +8,7 @@ from functools import cache, partial
 
 import pytest
 
-from arignote.rules.trickle.amount import LADDER, Amount, Link, choose
+from arignote.rules.trickle.amount import LADDER, Amount, GatherCost, choose
 from arignote.rules.trickle.code import Code
 from arignote.rules.trickle.follower import Baseline, Follower, Timing, reconsider
 
@@ -46,14 +46,18 @@ class World:
         return Timing(step + transfer * self.is_blocked, transfer)
 
     def best(self, fixed=OPEN):
-        return choose(Link(LATENCY, self.rate), self.work, self.bytes_for, fixed)
+        return choose(GatherCost(LATENCY, self.rate), self.work, self.bytes_for, fixed)
 
 
 def changes_in(*phases, fixed=OPEN):
     """Return the step and the new amount of each change, for pairs of a world and its steps."""
     first = phases[0][0]
     follower = Follower(
-        first.best(fixed), fixed, first.bytes_for, Link(LATENCY, first.rate), Baseline(first.work)
+        first.best(fixed),
+        fixed,
+        first.bytes_for,
+        GatherCost(LATENCY, first.rate),
+        Baseline(first.work),
     )
     generator = random.Random(0)
     changes = []
@@ -150,7 +154,7 @@ def test_a_link_that_recovers_in_two_stages_is_followed_to_the_end(steps_halfway
     slow, halfway = replace(fast, rate=1.25e5), replace(fast, rate=2.5e5)
     changes = changes_in((fast, 30), (slow, 30), (halfway, steps_halfway), (fast, 100))
     last = changes[-1][1]
-    assert reconsider(last, Link(LATENCY, fast.rate), fast.work, fast.bytes_for, OPEN) == last
+    assert reconsider(last, GatherCost(LATENCY, fast.rate), fast.work, fast.bytes_for, OPEN) == last
 
 
 @pytest.mark.parametrize("fixed", [Amount(100, 0), Amount(0, 3)])
@@ -162,5 +166,5 @@ def test_a_fixed_option_never_changes(fixed):
 
 
 def test_a_careful_try_is_never_more_harmful_than_the_amount_before():
-    follower = Follower(Amount(63, 1), OPEN, bytes_for, Link(0.0, 1e6), Baseline(1.0))
+    follower = Follower(Amount(63, 1), OPEN, bytes_for, GatherCost(0.0, 1e6), Baseline(1.0))
     assert follower._carefully(Amount(15, 2)) == Amount(31, 1)

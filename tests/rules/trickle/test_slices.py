@@ -18,7 +18,7 @@ from arignote.recorder.phases import Recorder
 from arignote.replica.torch_replica import TorchReplica
 from arignote.rules.base import StepInput
 from arignote.rules.trickle import amount
-from arignote.rules.trickle.amount import Amount, Link
+from arignote.rules.trickle.amount import Amount, GatherCost
 from arignote.rules.trickle.code import Code
 from arignote.rules.trickle.follower import Follower
 from arignote.rules.trickle.messages import HEADER_BYTES
@@ -98,9 +98,9 @@ def test_the_remainder_follows_its_elements_to_new_owners(monkeypatch):
     def observe(follower, _):
         follower.amount = amounts[(amounts.index(follower.amount) + 1) % len(amounts)]
         used.add(follower.amount)
-        return Link(0.0, 1e6), 1.0
+        return GatherCost(0.0, 1e6), 1.0
 
-    monkeypatch.setattr(amount, "measure", lambda *_: Link(0.0, 1e6))
+    monkeypatch.setattr(amount, "measure", lambda *_: GatherCost(0.0, 1e6))
     monkeypatch.setattr(amount, "choose", lambda *_: amounts[0])
     monkeypatch.setattr(Follower, "observe", observe)
     found = on_hosts(lambda comm: Worker(comm, "trickle:slices=on").train(30).end())
@@ -245,7 +245,7 @@ def test_the_printed_choice_repeats_the_bits(rule, hosts, one_in, is_sliced, mon
         printed.append(worker.rule._state.choice.announcement["message"].split()[-1])
         return worker.resumed(text).train(3).end()
 
-    monkeypatch.setattr(amount, "measure", lambda *_: Link(0.0, 1e6))
+    monkeypatch.setattr(amount, "measure", lambda *_: GatherCost(0.0, 1e6))
     monkeypatch.setattr(
         amount, "choose", lambda link, *_: Amount(one_in // link.hops**2, link.hops)
     )
@@ -256,6 +256,8 @@ def test_the_printed_choice_repeats_the_bits(rule, hosts, one_in, is_sliced, mon
 
 def test_each_hop_gets_its_latency():
     def delay(latency, hops):
-        return amount.choose(Link(latency, 1e6, hops), 1.0, lambda _: 700_000, Amount(0, 0)).delay
+        return amount.choose(
+            GatherCost(latency, 1e6, hops), 1.0, lambda _: 700_000, Amount(0, 0)
+        ).delay
 
     assert [delay(0.0, 1), delay(0.0, 2), delay(1.0, 1), delay(1.0, 2)] == [2, 3, 3, 5]

@@ -36,7 +36,7 @@ FEATURES, OUTPUTS, STEPS, LATER = 24, 4, 60, 12
 def pretend_link(share):
     """From now on, qsgd finds that a step takes a second, of which `share` waits for the link."""
     from arignote.unchanged.auto import trial
-    from arignote.unchanged.qsgd.step import Link, Timing
+    from arignote.unchanged.qsgd.step import MeasuredLink, Timing
     from arignote.unchanged.qsgd.timer import Timer
 
     agree = Timer.agree
@@ -46,7 +46,7 @@ def pretend_link(share):
         return Timing(share, 1.0)
 
     Timer.agree = agree_on_share
-    trial.measure_link = lambda: Link(1.0, 1.0)
+    trial.measure_link = lambda: MeasuredLink(1.0, 1.0)
 
 
 class Plain:
@@ -118,9 +118,9 @@ class OwnCheckpoints(FastLink):
 class BusyCores(Plain):
     def train(self):
         from arignote.unchanged.auto import trial
-        from arignote.unchanged.qsgd.step import Link
+        from arignote.unchanged.qsgd.step import MeasuredLink
 
-        trial.measure_link = lambda: Link(1.25e8, 0.001)
+        trial.measure_link = lambda: MeasuredLink(1.25e8, 0.001)
         super().train()
 
 

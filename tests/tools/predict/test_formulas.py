@@ -23,14 +23,14 @@ from arignote.tools.predict.formulas import (
     CodecCosts,
     Costs,
     Gradient,
-    Link,
     Step,
+    SwitchPort,
     predict,
 )
 
 # A step computes for a second, and the vector takes four seconds on the link.
 COSTS = Costs(10**9, 1.0, {"fp32": CodecCosts(0.0, 4e9), "int8": CodecCosts(0.25, 1e9)})
-LINK, FREE = Link(1e9, 0.0), Link(1e30, 0.0)
+LINK, FREE = SwitchPort(1e9, 0.0), SwitchPort(1e30, 0.0)
 
 
 def step(
@@ -55,7 +55,7 @@ def test_an_average_takes_as_long_as_its_bytes(workers: int) -> None:
 def test_buckets_hide_behind_backward_but_the_codec_does_not() -> None:
     costs = replace(COSTS, buckets=[(0.4, 0.9), (1.0, 0.1)])
     assert step("bsp", 2, costs=costs).seconds == about(0.4 + 4)
-    assert step("bsp", 2, costs=costs, link=Link(1e10, 0)).seconds == about(1 + 0.04)
+    assert step("bsp", 2, costs=costs, link=SwitchPort(1e10, 0)).seconds == about(1 + 0.04)
     assert step("bsp:overlap=off", 2, "asa:int8", costs, link=FREE).seconds == about(1.25)
     assert step("bsp", 2, "asa:int8", costs, link=FREE).seconds > 1.25
     assert step("bsp", 2, "asa:int8", link=FREE).seconds == about(1.25)
@@ -65,7 +65,7 @@ def test_a_dense_layer_with_few_rows_travels_as_factors() -> None:
     def seconds(rows: int, rule: str = "bsp", exchange: str = "auto") -> float:
         gradients = [Gradient(1.0, (1000, 1000), "dense", rows)]
         costs = Costs(10**6, 1.0, {"fp32": CodecCosts(0.0, 4e6)}, gradients=gradients)
-        return step(rule, 4, exchange, costs, link=Link(1e6, 0.0)).comm
+        return step(rule, 4, exchange, costs, link=SwitchPort(1e6, 0.0)).comm
 
     assert seconds(16) == about(3 * 16 * 2000 * 4 / 1e6)
     whole = about(2 * 3 / 4 * 4)
@@ -79,7 +79,7 @@ def test_sparseloco_sends_little_and_seldom() -> None:
 
 
 def test_trickle_hides_transfer_and_latency_unless_its_options_forbid_it() -> None:
-    slow = Link(2e7, 0.3)
+    slow = SwitchPort(2e7, 0.3)
     assert step("trickle", 2, link=slow) == Step(1.0, about(1e-4), 0.0)
     wire = 1.0625e9 / 10 / 2e7
     assert step("trickle:one_in=10", 2, link=slow).seconds == about(wire)
@@ -90,7 +90,7 @@ def test_trickle_hides_transfer_and_latency_unless_its_options_forbid_it() -> No
 
 
 def test_the_workers_of_a_host_share_its_link_or_its_message() -> None:
-    link, one = Link(2e7, 0.0), 1.0625e9 / 10 / 2e7
+    link, one = SwitchPort(2e7, 0.0), 1.0625e9 / 10 / 2e7
     assert step("trickle:one_in=10", 8, per_host=4, link=link).seconds == about(16 * one)
     assert step("bsp/trickle:one_in=10", 8, per_host=4, link=link).seconds == about(one)
     assert step("trickle:one_in=10", 4, per_host=4, link=link).seconds == about(1)
@@ -149,8 +149,8 @@ def test_gossip_skips_messages_instead_of_waiting() -> None:
 
 
 def test_the_request_for_the_next_batch_hides_behind_a_step() -> None:
-    assert step("gosgd", 64, link=Link(1e30, 0.05)).seconds == about(1)
-    assert step("gosgd", 2, link=Link(1e30, 2)).seconds == about(2 / (1 + 1 / 4))
+    assert step("gosgd", 64, link=SwitchPort(1e30, 0.05)).seconds == about(1)
+    assert step("gosgd", 2, link=SwitchPort(1e30, 2)).seconds == about(2 / (1 + 1 / 4))
 
 
 @pytest.mark.parametrize("rule", [entry.name.replace("two-level", "bsp/diloco") for entry in RULES])

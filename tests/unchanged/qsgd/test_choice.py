@@ -8,9 +8,9 @@ import pytest
 from arignote.base import wording
 from arignote.unchanged.qsgd.choice import Choice
 from arignote.unchanged.qsgd.report import Report
-from arignote.unchanged.qsgd.step import Link, Timing
+from arignote.unchanged.qsgd.step import MeasuredLink, Timing
 
-GIGABIT = Link(1.25e8, 0.0005)
+GIGABIT = MeasuredLink(1.25e8, 0.0005)
 
 
 def bits_of_passes(choice, passes, steps_on_link, fixed_cost=0.0):
@@ -89,7 +89,7 @@ def test_a_distant_host_is_no_reason_to_round_a_short_message():
 
 
 def test_a_longer_wait_has_the_link_measured_again_and_gets_a_line_if_it_rounds(capsys):
-    links = [GIGABIT, Link(1e5, 0.0005)]
+    links = [GIGABIT, MeasuredLink(1e5, 0.0005)]
     choice = Choice(measure=iter(links).__next__)
     report = Report("DDP(Net)", choice, 2, prints=True)
     for link, words in zip(links, ("unchanged: 32 kB", "in 4 bits: 4 kB"), strict=True):

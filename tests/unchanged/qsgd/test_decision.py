@@ -11,7 +11,7 @@ from arignote.comm import link_rate
 from arignote.recorder.phases import HostClock
 from arignote.unchanged.qsgd import timer as timers
 from arignote.unchanged.qsgd.decision import FIRST_LOOK, trickle_pays
-from arignote.unchanged.qsgd.step import Link, Timing
+from arignote.unchanged.qsgd.step import MeasuredLink, Timing
 
 
 @pytest.fixture
@@ -72,7 +72,7 @@ def test_more_hosts_need_a_longer_wait(hosts, link, pays):
     ],
 )
 def test_only_a_wait_that_the_link_explains_counts(mbit, round_trip, message_bytes, step, pays):
-    explained = Link(mbit / 8e-6, round_trip).explains(message_bytes)
+    explained = MeasuredLink(mbit / 8e-6, round_trip).explains(message_bytes)
     assert trickle_pays(Timing(step / 2, step, explained=explained), 2) is pays
 
 
@@ -118,5 +118,5 @@ def test_busy_cores_hardly_change_the_measured_link(monkeypatch, rate, round_tri
 
 
 def test_noise_hides_only_what_is_shorter():
-    link = Link(1e7, 0.02, noise_seconds=0.05)
+    link = MeasuredLink(1e7, 0.02, noise_seconds=0.05)
     assert link.explains(33e3) == 0 and link.explains(1e6) >= 0.1

@@ -82,7 +82,7 @@ from arignote.rules.consensus import restored
 from arignote.rules.periodic import Lockstep
 from arignote.rules.slots import Slots
 from arignote.rules.trickle import loads, skips, step, stored_messages
-from arignote.rules.trickle.amount import Amount, Link
+from arignote.rules.trickle.amount import Amount, GatherCost
 from arignote.rules.trickle.code import MOST_HEIGHT
 from arignote.rules.trickle.shared_link import SharedLink
 from arignote.rules.trickle.state import State
@@ -177,7 +177,7 @@ class Trickle(Lockstep):
             )
 
     @property
-    def link_load(self) -> tuple[Link, int] | None:
+    def link_load(self) -> tuple[GatherCost, int] | None:
         """The link, if this worker knows it, and the bytes of a message."""
         return self._state.choice.load
 

@@ -51,7 +51,7 @@ BURST_BYTES = 1 << 18
 _WHAT = "trickle's measurement of the link"
 
 
-class Link(NamedTuple):
+class GatherCost(NamedTuple):
     """What an all-gather takes: `latency_seconds`, and the time for the bytes of one message."""
 
     latency_seconds: float
@@ -80,12 +80,12 @@ class Amount(NamedTuple):
     delay: int
 
 
-def measure(gathers: Gathers, most_bytes: int) -> Link:
+def measure(gathers: Gathers, most_bytes: int) -> GatherCost:
     """Time all-gathers of growing messages, not much beyond `most_bytes`; collective."""
     return link_from(partial(_time_two_gathers, gathers), most_bytes)
 
 
-def link_from(time_two: Callable[[int], tuple[float, float]], most_bytes: int) -> Link:
+def link_from(time_two: Callable[[int], tuple[float, float]], most_bytes: int) -> GatherCost:
     """Return the link that `time_two` shows, which acts like `_time_two_gathers`."""
     latency = min(time_two(1)[0] for _ in range(2))
     start_seconds = _ENOUGH_LATENCIES * latency
@@ -103,7 +103,9 @@ def link_from(time_two: Callable[[int], tuple[float, float]], most_bytes: int) -
         return seconds_of_one(size) if seconds >= enough and size < BURST_BYTES else seconds
 
     largest = min(max(2 * most_bytes, BURST_BYTES), _MOST_BYTES)
-    return Link(latency, measure_rate(seconds_for, _LEAST_BYTES, largest, enough, skips_sizes=True))
+    return GatherCost(
+        latency, measure_rate(seconds_for, _LEAST_BYTES, largest, enough, skips_sizes=True)
+    )
 
 
 def _time_two_gathers(gathers: Gathers, size: int) -> tuple[float, float]:
@@ -142,7 +144,7 @@ def densest(
 
 
 def fitting(
-    link: Link, step_seconds: float, bytes_for: Callable[[int], int], fixed: Amount
+    link: GatherCost, step_seconds: float, bytes_for: Callable[[int], int], fixed: Amount
 ) -> list[Amount]:
     """Return the amounts whose messages need less than a step, each with the delay that it needs.
 
@@ -162,7 +164,7 @@ def fitting(
     ]
 
 
-def _delay(link: Link, step_seconds: float, message_bytes: int) -> int:
+def _delay(link: GatherCost, step_seconds: float, message_bytes: int) -> int:
     """Return the steps until a message is there."""
     transfer_seconds = message_bytes / link.bytes_per_second
     # If even that message takes longer than a step, the link sets the pace.
@@ -178,26 +180,26 @@ def _delay(link: Link, step_seconds: float, message_bytes: int) -> int:
 
 
 def choose(
-    link: Link, step_seconds: float, bytes_for: Callable[[int], int], fixed: Amount
+    link: GatherCost, step_seconds: float, bytes_for: Callable[[int], int], fixed: Amount
 ) -> Amount:
     """Return the least harmful of the amounts that are `fitting`."""
     return min(fitting(link, step_seconds, bytes_for, fixed), key=harm)
 
 
 def plan(
-    link: Link,
+    link: GatherCost,
     step_seconds: float,
     bytes_for: Callable[[int, bool], int],
     fixed: Amount,
     senders: Senders,
-) -> tuple[Amount, Link]:
+) -> tuple[Amount, GatherCost]:
     """Choose the first amount; return it, and the link with its `hops` and `densest`.
 
     Args:
         bytes_for: returns the bytes for each other sender, for `one_in` and whether it is sliced.
     """
 
-    def best(*, is_sliced: bool) -> tuple[Amount, Link]:
+    def best(*, is_sliced: bool) -> tuple[Amount, GatherCost]:
         def size(one_in: int) -> int:
             return bytes_for(one_in, is_sliced)
 

@@ -48,7 +48,7 @@ class Choice:
         self.amount: Amount | None = None
         self.announcement: dict[str, Any] = {}
         """What is to be said about the amount, as `Exchange.announcement`."""
-        self.load: tuple[amount.Link, int] | None = None
+        self.load: tuple[amount.GatherCost, int] | None = None
         """The link, if it was measured, and the bytes of a message."""
         self._repeats = 0
         self.trial_steps = 0
@@ -87,7 +87,7 @@ class Choice:
             self.amount = link.amount
             self.is_sliced = link.is_sliced
 
-    def _follow_from(self, chosen: Amount, link: amount.Link, baseline: Baseline) -> None:
+    def _follow_from(self, chosen: Amount, link: amount.GatherCost, baseline: Baseline) -> None:
         self._follower = Follower(chosen, self._given, self._bytes_for, link, baseline)
         self.load = link, self._bytes_for(chosen.one_in)
 
@@ -131,7 +131,7 @@ class Choice:
         step_seconds = max(seconds)
         senders = amount.Senders(transport.senders, all(has_gpu), self._slices)
         chosen, link = amount.plan(
-            amount.Link(*links[0]), step_seconds, self._bytes_of_host, given, senders
+            amount.GatherCost(*links[0]), step_seconds, self._bytes_of_host, given, senders
         )
         self.is_sliced = link.hops == 2
         self._follow_from(chosen, link, Baseline(step_seconds))
@@ -167,7 +167,7 @@ class Choice:
         )
         return self._use(chosen, reason, remark)
 
-    def _rate_text(self, link: amount.Link) -> str:
+    def _rate_text(self, link: amount.GatherCost) -> str:
         # In an all-gather, the link carries one message for each other sender.
         mbit = 8e-6 * link.bytes_per_second * (self._transport.senders - 1)
         return f"{mbit:,.0f} Mbit/s" if mbit >= 1 else f"{mbit:.1g} Mbit/s"
@@ -224,5 +224,5 @@ class Choice:
         if state.get("timings") and not all(self._given):
             latency_seconds, *seconds = state["timings"]
             densest = int(state.get("densest", amount.DENSE))
-            link = amount.Link(latency_seconds, math.inf, 1 + self.is_sliced, densest)
+            link = amount.GatherCost(latency_seconds, math.inf, 1 + self.is_sliced, densest)
             self._follow_from(wanted, link, Baseline(*seconds))

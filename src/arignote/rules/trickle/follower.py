@@ -20,7 +20,15 @@ from functools import cache
 from statistics import median
 from typing import NamedTuple
 
-from arignote.rules.trickle.amount import BURST_BYTES, LADDER, Amount, Link, choose, fitting, harm
+from arignote.rules.trickle.amount import (
+    BURST_BYTES,
+    LADDER,
+    Amount,
+    GatherCost,
+    choose,
+    fitting,
+    harm,
+)
 
 # No recorded measurement set these thresholds. On the simulated links of `test_follower.py`, they
 # must follow a change within 30 steps, and ignore noise, bursts and a few odd steps.
@@ -96,7 +104,7 @@ def _is_link_faster(timing: Timing, baseline: Baseline) -> bool:
     return is_faster and saved > _CLEAR_PART * timing.step_seconds
 
 
-def explain(known: Link, message_bytes: int, transfer_seconds: float) -> Link:
+def explain(known: GatherCost, message_bytes: int, transfer_seconds: float) -> GatherCost:
     """Return the link that explains a transfer with a burst, and changes its rate the least."""
     least_rate = (message_bytes - BURST_BYTES) / transfer_seconds
     rate = min(max(known.bytes_per_second, least_rate), message_bytes / transfer_seconds)
@@ -106,7 +114,7 @@ def explain(known: Link, message_bytes: int, transfer_seconds: float) -> Link:
 
 def reconsider(
     current: Amount,
-    link: Link,
+    link: GatherCost,
     step_seconds: float,
     bytes_for: Callable[[int], int],
     fixed: Amount,
@@ -135,7 +143,7 @@ class Follower:
         amount: Amount,
         fixed: Amount,
         bytes_for: Callable[[int], int],
-        link: Link,
+        link: GatherCost,
         baseline: Baseline,
     ) -> None:
         self.amount = amount
@@ -155,7 +163,7 @@ class Follower:
         self._earlier_rate = 0.0
         """The bytes per second that the last change was chosen for."""
 
-    def observe(self, timing: Timing) -> tuple[Link, float] | None:
+    def observe(self, timing: Timing) -> tuple[GatherCost, float] | None:
         """Note a step. If `amount` changes, return the link and the step that it is chosen for."""
         self._timings.append(timing)
         self._steps += 1
@@ -203,7 +211,7 @@ class Follower:
     def _baseline_at(self, timing: Timing) -> Baseline:
         return Baseline(*timing, timing.step_seconds - work_seconds(timing, self.baseline))
 
-    def _link(self, timing: Timing) -> Link:
+    def _link(self, timing: Timing) -> GatherCost:
         link = explain(self.link, self._bytes_for(self.amount.one_in), timing.transfer_seconds)
         never_rests = timing.transfer_seconds >= work_seconds(timing, self.baseline)
         # A burst shows only on a link that rests, and only beside a known rate.

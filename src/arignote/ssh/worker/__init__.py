@@ -12,9 +12,9 @@ from __future__ import annotations
 
 def install() -> None:
     """Make this process the worker if it may be, and patch Python's functions for files."""
-    from arignote.ssh.worker import agent_client, program, rank_env
+    from arignote.ssh.worker import agent_client, nested, program, rank_env
 
-    rank_env.take()
+    rank_env.take(nested.start)
     program.install()
     if agent_client.find() is not None:
         from arignote.ssh.worker import file_patches

@@ -12,9 +12,10 @@ import json
 import os
 import subprocess
 import sys
+from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from arignote.base.control import PLACE_VARIABLE
 from arignote.base.internals import launchers
@@ -72,17 +73,19 @@ def find() -> Place | None:
 
 
 @cache
-def take() -> None:
-    """Make this process the worker if it may be, and prepare it for a launcher or a group."""
+def take(start: Callable[[Any, Any, list[Any]], dict[int, Any]]) -> None:
+    """Make this process the worker if it may be, and prepare it for a launcher or a group.
+
+    Args:
+        start: takes the place of a torchrun within the command.
+    """
     if (place := find()) is None:
         return
     if any("from multiprocessing." in word for word in sys.orig_argv):
         after_import(launchers.GROUPS_MODULE, launchers.patch_of_default_group(_keep).hold)
         return
-    from arignote.ssh.worker import nested
-
     _undo_launcher(place)
-    after_import(launchers.LAUNCHER_MODULE, launchers.patch_of_launcher(nested.start).hold)
+    after_import(launchers.LAUNCHER_MODULE, launchers.patch_of_launcher(start).hold)
     launchers.prepare_launchers()
     if place.is_passed_on:
         os.environ[_STARTED] = str(os.getpid())

@@ -50,7 +50,7 @@ if comm.rank == 0:
 """
 
 
-class Link(BaseModel):
+class LinkReport(BaseModel):
     """The network between two hosts, measured with the messages that a run would send."""
 
     first: str
@@ -79,7 +79,7 @@ class Diagnosis(BaseModel):
     mpi: dict[str, Any]
     """The facts about the MPI job that was started on all hosts."""
     advice: list[str]
-    links: list[Link] = []
+    links: list[LinkReport] = []
     links_left_out: int = 0
     """The number of pairs of hosts whose link was not measured."""
     way: str = ""
@@ -128,7 +128,7 @@ def examine(settings: Launch, *, timeout_seconds: float, link_seconds: float = 0
             (notes if may_lack_mpi else advice).append(line)
     names = list(slots)
     links = [
-        Link(first=names[link.pop("first")], second=names[link.pop("second")], **link)
+        LinkReport(first=names[link.pop("first")], second=names[link.pop("second")], **link)
         for link in mpi.pop("links", [])
     ]
     clocks = mpi.pop("clocks", [])

@@ -17,7 +17,7 @@ from arignote.base import accelerator, topology
 from arignote.base.devices import ACCELERATOR, CPU
 from arignote.comm.base import Communicator
 from arignote.comm.links import measure_rate
-from arignote.tools.doctor.checks import Link
+from arignote.tools.doctor.checks import LinkReport
 
 _WHAT = "the measurement of the links"
 _TAG = 5
@@ -47,7 +47,9 @@ class Speed(NamedTuple):
         return Speed(fmean(rates), min(rates), max(rates))
 
 
-def measure_links(comm: Communicator, seconds: float, names: Sequence[str] = ()) -> list[Link]:
+def measure_links(
+    comm: Communicator, seconds: float, names: Sequence[str] = ()
+) -> list[LinkReport]:
     """Measure one pair of hosts after the other, and begin none after `seconds`; collective.
 
     Args:
@@ -60,7 +62,7 @@ def measure_links(comm: Communicator, seconds: float, names: Sequence[str] = ())
         if any(comm.allgather_object(time.monotonic() >= end, _WHAT)):
             break
         round_trip = median(_transfer(comm, first, second, 1) for _ in range(_PINGS))
-        link = Link(
+        link = LinkReport(
             first=names[first],
             second=names[second],
             there_mbit=_mbit(comm, first, second, round_trip),

@@ -35,7 +35,7 @@ from arignote.comm.interfaces import (
 from arignote.comm.rendezvous import Members, Rendezvous, dist, first_line, wait_for_workers
 from arignote.launch.network_check import missing_interfaces
 from arignote.tools.doctor import speeds
-from arignote.tools.doctor.checks import Link
+from arignote.tools.doctor.checks import LinkReport
 
 _MEASURE_SECONDS = 60.0
 """How much longer a host may take to answer while it measures."""
@@ -47,7 +47,7 @@ class Findings(BaseModel):
     """What the hosts have found together. It is the same on all of them."""
 
     hosts: dict[str, dict[str, Any]] = {}
-    links: list[Link] = []
+    links: list[LinkReport] = []
     links_left_out: int = 0
     variables: dict[str, dict[str, str]] = {}
     """What to set on each host."""

@@ -15,7 +15,13 @@ from arignote.base.topology import processor_name
 from arignote.config.load import read_config
 from arignote.config.settings import Settings
 from arignote.launch.script import prepare_bench, run_script
-from arignote.tools.predict.formulas import CodecCosts, Costs, Gradient, Link, expected_maximum
+from arignote.tools.predict.formulas import (
+    CodecCosts,
+    Costs,
+    Gradient,
+    SwitchPort,
+    expected_maximum,
+)
 from arignote.tools.views.history import read_histories, refuse_damage
 
 _PAYLOAD = 1448 / 1514
@@ -25,7 +31,7 @@ _NUMBER = r"(\d{1,9}(?:\.\d{1,9})?)"
 _LATENCY_SECONDS = 50e-6
 
 
-def parse_link(text: str) -> Link:
+def parse_link(text: str) -> SwitchPort:
     """Parse a link of the form `RATE[,LATENCY]`, such as `1gbit,50us`.
 
     Raises:
@@ -35,7 +41,7 @@ def parse_link(text: str) -> Link:
     if match is None or not float(match[1]):
         raise UserError(f"--link: got {text!r}, expected a rate and a latency, such as 1gbit,50us")
     latency = float(match[3]) * _UNITS[match[4]] if match[3] else _LATENCY_SECONDS
-    return Link(float(match[1]) * _UNITS[match[2]] / 8 * _PAYLOAD, latency)
+    return SwitchPort(float(match[1]) * _UNITS[match[2]] / 8 * _PAYLOAD, latency)
 
 
 def measure_costs(

@@ -12,8 +12,8 @@
     c  correlation between two steps of a worker        Costs.correlation
     z  expected maximum of n standard normal values     expected_maximum
     B  bytes of the encoded vector                      CodecCosts.wire_bytes
-    b  bytes per second of a host's link, each way      Link.bytes_per_second
-    a  its latency                                      Link.latency_seconds
+    b  bytes per second of a host's link, each way      SwitchPort.bytes_per_second
+    a  its latency                                      SwitchPort.latency_seconds
 
 Encoding and summing take time on a worker's own cores, so they hide behind the transfer but never
 behind computation. The switch is no bottleneck. All results are means over a long run.
@@ -125,7 +125,7 @@ class Costs:
 
 
 @dataclass(frozen=True)
-class Link:
+class SwitchPort:
     """The connection of each host to the switch."""
 
     bytes_per_second: float
@@ -138,7 +138,7 @@ class Cluster:
     """Workers that each have cores of their own."""
 
     workers: int
-    link: Link
+    link: SwitchPort
     per_host: int = 1
     servers: int = 0
     """The number of parameter servers, each on an extra host. With 0, worker 0 serves."""
@@ -433,7 +433,9 @@ class _Formulas:
         fixed = amount.Amount(options.one_in, options.delay)
         slowest = self.alone + self.lag + encoding
         on_cpus = amount.Senders(senders, are_on_gpus=False, slices=options.slices)
-        chosen, used = amount.plan(amount.Link(latency, rate), slowest, size_for, fixed, on_cpus)
+        chosen, used = amount.plan(
+            amount.GatherCost(latency, rate), slowest, size_for, fixed, on_cpus
+        )
         latency *= used.hops
         one_in, delay = chosen
         size = size_for(one_in, used.hops == 2)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 from weakref import WeakSet
 
@@ -12,7 +12,6 @@ from torch import Tensor
 from arignote.base.internals import reducer
 from arignote.base.internals.reducer import Wrapper
 from arignote.unchanged import unsupported
-from arignote.unchanged.ddp import patches
 from arignote.unchanged.tracking import optimizers
 from arignote.unchanged.tracking.optimizer_order import parameter_ids
 
@@ -23,7 +22,8 @@ trained: WeakSet[Any] = WeakSet()
 class LiveWrapper:
     """See `trial.Model`."""
 
-    def __init__(self, wrapper: Wrapper) -> None:
+    def __init__(self, wrapper: Wrapper, patch: Callable[[], None]) -> None:
+        self._patch = patch
         self._wrapper = wrapper
 
     def obstacle(self) -> str:
@@ -46,6 +46,8 @@ class LiveWrapper:
         from arignote.unchanged.checks import weight_check
         from arignote.unchanged.shares import weighted_gradients
 
+        self._patch()
+        replace_reducers()
         for check in list(weight_check.mail().checks):
             check.close()
         self._wrapper.ddp.reducer.ours.take_over()
@@ -76,7 +78,6 @@ def refused_feature() -> str:
 
 def replace_reducers() -> None:
     """Give our reducer to all wrappers. Each is then like a copy, which has no session yet."""
-    patches.replace_reducers()
     for ddp in reducer.live_wrappers():
         reducer.build_reducer_anew(ddp)
 

@@ -39,12 +39,11 @@ from arignote.session.process import process
 from arignote.unchanged.auto import handover, memory_check, step_hooks
 from arignote.unchanged.auto.eligibility import Watch, is_known
 from arignote.unchanged.auto.step_hooks import open_trials
-from arignote.unchanged.ddp import patches
 from arignote.unchanged.groups import process_group
 from arignote.unchanged.qsgd import decision
 from arignote.unchanged.qsgd.choice import TRIAL_PASSES, Choice
 from arignote.unchanged.qsgd.report import Report
-from arignote.unchanged.qsgd.step import Link, Timing
+from arignote.unchanged.qsgd.step import MeasuredLink, Timing
 from arignote.unchanged.qsgd.timer import Timer
 from arignote.unchanged.tracking import collectives
 from arignote.unchanged.unsupported import rule_option
@@ -70,7 +69,7 @@ class Model(Protocol):
         """Return whether the model keeps a copy of the gradients, which `hand_over` frees."""
 
     def hand_over(self, rule: str) -> None:
-        """Stop averaging the gradients, and start this rule; collective."""
+        """Replace the reducers of all wrappers, and start this rule; collective."""
 
 
 class _Phase(Enum):
@@ -280,20 +279,20 @@ class Trial:
         if self._workers.rank == 0:
             share = None if self._is_beside_trickle else timing.link / timing.step
             say(wording.auto_hands_over(self._report.name, rule, self.watch.steps + 1, share))
+        # Every worker has the same votes, and qsgd has left the same weights on all. So from here
+        # on none may turn back: one that stayed with qsgd would wait for gradients that never come.
         control.hand_over_to(rule)
         collectives.observer = None
         failure.advice = f"auto has handed over to {rule}, which {rule_option('qsgd')} avoids"
         # The script may step within `no_grad`, but a session looks at the graph.
         with torch.inference_mode(False), torch.enable_grad():
-            patches.watch_script()
-            handover.replace_reducers()
             self._model.hand_over(rule)
         logger.addFilter(_after_hand_over)
 
 
-def measure_link() -> Link:
+def measure_link() -> MeasuredLink:
     """Return the rate and the round trip between the hosts; collective."""
-    return Link(*measure_at_best(process().groups.workers))
+    return MeasuredLink(*measure_at_best(process().groups.workers))
 
 
 def _steps_of_sessions() -> int:

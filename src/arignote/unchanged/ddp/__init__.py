@@ -68,8 +68,7 @@ def install() -> None:
     if is_qsgd(os.environ.get(RULE_VARIABLE)):
         with_qsgd.install()
     else:
-        patches.watch_script()
-        patches.replace_reducers()
+        patches.prepare_for_sessions()
 
 
 def _on_new_child(parent: torch.nn.Module, name: str, child: Any) -> None:

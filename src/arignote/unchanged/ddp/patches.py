@@ -34,6 +34,12 @@ def replace_reducers() -> None:
             patch.hold()
 
 
+def prepare_for_sessions() -> None:
+    """Make all patches that a rule with a session needs."""
+    watch_script()
+    replace_reducers()
+
+
 def _is_ours(arguments: dict[str, Any] | None) -> bool:
     if arguments is not None and control.has_handed_over():
         from arignote.unchanged.auto import fallback

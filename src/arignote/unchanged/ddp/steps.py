@@ -28,7 +28,7 @@ from arignote.unchanged.checks.weight_check import WeightCheck, mail
 from arignote.unchanged.ddp.buffers import Receiver, Sender, follow_worker_0
 from arignote.unchanged.ddp.pass_start import PassStart
 from arignote.unchanged.frameworks import trainer
-from arignote.unchanged.qsgd.step import Link
+from arignote.unchanged.qsgd.step import MeasuredLink
 from arignote.unchanged.shares import weighted_gradients
 from arignote.unchanged.shares.shares import WeightedSteps
 from arignote.unchanged.speedup.estimate import Remedies
@@ -341,7 +341,9 @@ class _Waits:
         wait = (now[0] - seconds) / max(now[1] - steps, 1)
         if load := getattr(self._rule(), "link_load", None):
             link, size = load
-            return min(wait, Link(link.bytes_per_second, 2 * link.latency_seconds).explains(size))
+            return min(
+                wait, MeasuredLink(link.bytes_per_second, 2 * link.latency_seconds).explains(size)
+            )
         return wait
 
 

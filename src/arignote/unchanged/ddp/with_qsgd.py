@@ -152,7 +152,12 @@ class _Passes:
         report, self._trial = self._hook.report, None
         if self._has_all:
             parameters = reducer.averaged_parameters(wrapper.ddp.module)
-            self._trial = auto.trial_for(parameters, handover.LiveWrapper(wrapper), choice, report)
+            self._trial = auto.trial_for(
+                parameters,
+                handover.LiveWrapper(wrapper, patches.prepare_for_sessions),
+                choice,
+                report,
+            )
         elif control.is_auto(control.running_rule()):
             auto.stay(report, "it has only a part of the workers")
         if self._trial:

@@ -31,7 +31,7 @@ from arignote.unchanged.qsgd.sums import Sums
 from arignote.unchanged.qsgd.timer import Timer
 
 
-class Link:
+class ShardExchange:
     """The messages of this worker's shards; building it is collective.
 
     Args:

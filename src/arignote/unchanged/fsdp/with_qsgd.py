@@ -20,13 +20,14 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from arignote.base import control, internals
 from arignote.base.internals.fsdp import Reduction, has_gradient_hooks
 from arignote.comm.rendezvous import dist
-from arignote.unchanged.auto import trial
+from arignote.unchanged.auto import handover, trial
 from arignote.unchanged.checks import unused
+from arignote.unchanged.ddp import patches
 from arignote.unchanged.ddp.with_qsgd import given_bits, measure_gain
 from arignote.unchanged.frameworks import trainer
 from arignote.unchanged.fsdp import hosts
 from arignote.unchanged.fsdp.drift import Comparison
-from arignote.unchanged.fsdp.link import Link
+from arignote.unchanged.fsdp.link import ShardExchange
 from arignote.unchanged.fsdp.shards import Shard
 from arignote.unchanged.qsgd.choice import Choice
 from arignote.unchanged.speedup.step_timer import meter
@@ -52,7 +53,9 @@ def rule_for(mesh: Any, dimension: int) -> Qsgd | None:
         # The script may be building its model on the meta device.
         with torch.device("cpu"):
             group = hosts.group_of_peers(dist.get_backend(mesh.get_group(dimension)))
-            rules[key] = Qsgd(Link(group, torch.empty(0, device=mesh.device_type).device, choice))
+            rules[key] = Qsgd(
+                ShardExchange(group, torch.empty(0, device=mesh.device_type).device, choice)
+            )
     return rules[key]
 
 
@@ -64,7 +67,7 @@ class Qsgd:
         has_script_hook: whether the script has given any unit an all-reduce hook.
     """
 
-    def __init__(self, link: Link) -> None:
+    def __init__(self, link: ShardExchange) -> None:
         self.link = link
         self.sees_end = False
         self.has_script_hook = False
@@ -79,7 +82,7 @@ class Qsgd:
         """The ids of the parameters that were trained in the first pass."""
 
     def average(self, gradients: Tensor, names: object, later: Reduction | None) -> None:
-        """See `Link.average`; `names` tells these gradients from other ones of the same size."""
+        """See `ShardExchange.average`; `names` tells these gradients from other ones of the same size."""
         self._comparison.note_unit(names)
         average = functools.partial(self.link.average, gradients, later if self.sees_end else None)
         self._meter.timed("exchange", average)
@@ -136,6 +139,8 @@ class Qsgd:
 
     def hand_over(self, rule: str) -> None:
         """The next backward pass starts a session, as the first one does under that rule."""
+        patches.prepare_for_sessions()
+        handover.replace_reducers()
         self._trial = None
         trainer.count_tokens_alone()
         sharding.hosts_differ = True

@@ -13,7 +13,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-from arignote.unchanged.qsgd.step import Link, Timing
+from arignote.unchanged.qsgd.step import MeasuredLink, Timing
 
 BITS = (4, 8, 32)
 # Only `_HARDLY` was tuned, with the GPT of benchmarks/links/train.py.
@@ -43,10 +43,12 @@ class Choice:
         settled: the timing of the present bits; None during a survey.
     """
 
-    def __init__(self, fixed: int | None = None, measure: Callable[[], Link] | None = None) -> None:
+    def __init__(
+        self, fixed: int | None = None, measure: Callable[[], MeasuredLink] | None = None
+    ) -> None:
         self.is_fixed = fixed is not None
         self._measure = measure
-        self._link: Link | None = None
+        self._link: MeasuredLink | None = None
         self._survey(fixed or BITS[0])
 
     def _survey(self, bits: int = BITS[0]) -> None:

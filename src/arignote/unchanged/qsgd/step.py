@@ -20,7 +20,7 @@ _LEAST_SECONDS = 0.004
 """A round trip or a message that is shorter than this may only be the work of our own threads."""
 
 
-class Link(NamedTuple):
+class MeasuredLink(NamedTuple):
     """What a measurement has found between the hosts."""
 
     bytes_per_second: float

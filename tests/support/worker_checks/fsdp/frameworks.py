@@ -132,7 +132,7 @@ def main(folder, *names):
         from arignote.unchanged.qsgd import step, timer
 
         timer.Timer.agree = lambda *_, **__: step.Timing(0.9, 1.0)  # The link seems slow.
-        step.Link.explains = lambda *_: 1.0
+        step.MeasuredLink.explains = lambda *_: 1.0
     torch.distributed.init_process_group("gloo")
     results = {}
     for name in names:

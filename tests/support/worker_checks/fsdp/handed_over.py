@@ -15,7 +15,7 @@ from arignote.session.process import process
 from arignote.unchanged.auto import trial
 from arignote.unchanged.fsdp import with_qsgd
 from arignote.unchanged.qsgd import report
-from arignote.unchanged.qsgd.step import Link, Timing
+from arignote.unchanged.qsgd.step import MeasuredLink, Timing
 from arignote.unchanged.qsgd.timer import Timer
 from arignote.unchanged.tracking import collectives
 
@@ -24,7 +24,7 @@ from arignote.unchanged.tracking import collectives
 def decision(*words, share=0.9):
     """Let the block be a script of its own, whose one decision has these words."""
     Timer.agree = lambda *_, **__: Timing(share, 1.0)
-    trial.measure_link = lambda: Link(1.0, 1.0)
+    trial.measure_link = lambda: MeasuredLink(1.0, 1.0)
     control.hand_over_to("")
     with_qsgd.rules.clear()
     collectives.observer = trial._on_collective
