@@ -82,7 +82,7 @@ class Qsgd:
         """The ids of the parameters that were trained in the first pass."""
 
     def average(self, gradients: Tensor, names: object, later: Reduction | None) -> None:
-        """See `ShardExchange.average`; `names` tells these gradients from other ones of the same size."""
+        """See `ShardExchange.average`; `names` tells these gradients from others of one size."""
         self._comparison.note_unit(names)
         average = functools.partial(self.link.average, gradients, later if self.sees_end else None)
         self._meter.timed("exchange", average)
