@@ -12,6 +12,11 @@ from arignote.comm.stop_vote import StopVote
 NEVER = 1000
 
 
+@pytest.fixture(autouse=True)
+def no_batch_is_long(monkeypatch):
+    monkeypatch.setattr(stop_vote, "_LONG_SECONDS", 1000)
+
+
 def last_batch(vote, asks_at):
     return next(n for n in range(NEVER) if vote.is_last_batch("a test", wants_stop=n >= asks_at))
 
@@ -32,6 +37,12 @@ def test_all_stop_at_one_batch_in_each_loop(monkeypatch, asks_at, seconds):
     for loop, last in enumerate(lasts):
         asked = min(asks_at) + 20 * loop
         assert asked < last <= (3 * asked if seconds else asked) + 1
+
+
+def test_long_batches_stop_without_a_delay(monkeypatch):
+    monkeypatch.setattr(stop_vote, "_AHEAD_SECONDS", 0)
+    monkeypatch.setattr(stop_vote, "_LONG_SECONDS", 0)
+    assert on_workers(2, lambda notes, rank: last_batch(StopVote(notes, 0), 7 + 9 * rank)) == [7, 7]
 
 
 def test_nobody_waits_for_a_worker_that_is_still_in_the_previous_batch(monkeypatch):

@@ -33,6 +33,7 @@ class Topic(IntEnum):
     GAIN = 112
     WEIGHTS = 114
     STOP = 120
+    SIGNAL = 122
 
 
 class Note(NamedTuple):

@@ -15,6 +15,8 @@ from arignote.comm.notes import Notes
 
 _AHEAD_SECONDS = 0.5
 """A promise is renewed about this long before it ends, and at least one batch."""
+_LONG_SECONDS = 5.0
+"""After so long a batch, an early stop matters more than a wait, so a promise covers only one."""
 
 
 class _Promise(NamedTuple):
@@ -51,6 +53,7 @@ class StopVote:
     def _renew(self, *, wants_stop: bool) -> None:
         starts, comm = self._recent_starts, self._notes.comm
         starts.append(time.monotonic())
+        is_long = len(starts) > 1 and starts[-1] - starts[-2] > _LONG_SECONDS
         while starts[0] < starts[-1] - _AHEAD_SECONDS:
             starts.popleft()
         own = self._promises[comm.rank]
@@ -59,7 +62,7 @@ class StopVote:
         if wants_stop:
             own = _Promise(own.batch, is_final=True)
         elif own.batch <= self._batch + len(starts):
-            own = _Promise(self._batch + 2 * len(starts))
+            own = _Promise(self._batch + (1 if is_long else 2 * len(starts)))
         else:
             return
         self._promises[comm.rank] = own

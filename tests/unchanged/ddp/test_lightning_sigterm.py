@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 from pretended_hosts import run_on_hosts
+from torch_launch import started_workers
 
 SCRIPT = Path(__file__).parent / "user_scripts" / "terminated.py"
 
@@ -32,3 +33,9 @@ def test_all_workers_stop_at_the_same_step(cli, rule, package, way):
             "short validation": [12, 12],
             "long validation": [10, None],
         }
+
+
+@pytest.mark.slow
+def test_a_worker_with_fewer_batches_is_named(cli):
+    with started_workers(cli, 2, SCRIPT, "lightning", "uneven", ARIGNOTE_RULE="trickle") as waits:
+        assert "has left its loop" in waits[1]().stderr

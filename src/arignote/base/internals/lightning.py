@@ -109,9 +109,8 @@ class SigtermCheck(Protocol):
     def is_pending(self) -> bool:
         """Whether this worker has had a signal since `reset`."""
 
-    @property
-    def is_overdue(self) -> bool:
-        """Whether that signal cannot wait for the end of a validation."""
+    def must_leave_validation(self) -> bool:
+        """Return whether any worker's signal cannot wait for the end of this validation."""
 
     def serves(self, workers: int) -> bool:
         """Return whether it serves a Trainer with so many workers."""
@@ -183,7 +182,8 @@ class _SigtermPatches:
             trainer._signal_connector.received_sigterm = True
 
     def _validate_batch(self, trainer: Any, call: Callable[[], None]) -> None:
-        if self._check.is_overdue:
+        is_last = trainer.fit_loop.epoch_loop.val_loop.batch_progress.is_last_batch
+        if not is_last and self._check.must_leave_validation():
             trainer._signal_connector.received_sigterm = True
         call()
 

@@ -7,11 +7,9 @@ at its end. The vote uses no GPU, so it does not empty the GPU's queue either.
 
 from __future__ import annotations
 
-import itertools
-import math
 import time
 from functools import cache, partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from arignote.base.internals.ddp import Collective
 from arignote.base.internals.lightning import replace_sigterm_check
@@ -25,8 +23,8 @@ if TYPE_CHECKING:
 
 _CHECK = Collective("Lightning's check for SIGTERM", None, True, False, {})
 _VALIDATION_SECONDS = 5.0
-"""Workers may have unequal numbers of batches in a validation, so they cannot vote there. This long
-after its signal, a worker leaves a validation by itself, since torchrun kills it after 30 s."""
+"""Workers may have unequal numbers of batches in a validation, so they cannot vote there. They
+pass a signal on, and each leaves this much later by itself, since torchrun kills it after 30 s."""
 
 
 def prepare() -> None:
@@ -38,17 +36,22 @@ class _Sigterm:
     """See `internals.lightning.SigtermCheck`."""
 
     def __init__(self) -> None:
-        self._loops = itertools.count()
+        self.is_pending = False
+        self._loop = 0
         self._vote: StopVote | None = None
-        self._received_at = math.inf
+        self._leaves_at: float | None = None
 
-    @property
-    def is_pending(self) -> bool:
-        return self._received_at < math.inf
-
-    @property
-    def is_overdue(self) -> bool:
-        return time.monotonic() > self._received_at + _VALIDATION_SECONDS
+    def must_leave_validation(self) -> bool:
+        if self._vote is not None and self._leaves_at is None:
+            signals = _mail().signals
+            if self.is_pending:
+                signals.send(signals.comm.others, self._loop)
+            elif any(note.value == self._loop for _, note in signals.arrived(_CHECK.name)):
+                self.is_pending = True
+        if not self.is_pending:
+            return False
+        self._leaves_at = self._leaves_at or time.monotonic() + _VALIDATION_SECONDS
+        return time.monotonic() >= self._leaves_at
 
     def serves(self, workers: int) -> bool:
         from arignote.session.process import process
@@ -56,15 +59,16 @@ class _Sigterm:
         return of_process.rank is not None and 1 < workers == process().groups.workers.size
 
     def note_signal(self) -> None:
-        self._received_at = min(self._received_at, time.monotonic())
+        self.is_pending = True
 
     def is_last_batch(self) -> bool:
         from arignote.comm.stop_vote import StopVote
 
-        if collectives.progress is not None:
-            # A peer may need a step that this worker has skipped before it can renew its promise.
-            collectives.progress.before_collective(_CHECK.name, blocks=False)
-        self._vote = self._vote or StopVote(_notes(), next(self._loops))
+        self._leaves_at = None
+        _release_peers()
+        if self._vote is None:
+            self._loop += 1
+            self._vote = StopVote(_mail().promises, self._loop)
         ask = partial(self._vote.is_last_batch, _CHECK.name, wants_stop=self.is_pending)
         # A wait for a slower worker must not count as this worker's computation.
         begun = time.perf_counter()
@@ -74,16 +78,33 @@ class _Sigterm:
 
     def finish(self) -> None:
         if self._vote is not None:
-            _notes().close(_CHECK.name)
+            _mail().promises.close(_CHECK.name)
         self._vote = None  # The Tuner runs several loops within one `fit`.
 
     def reset(self) -> None:
-        self._vote = None
-        self._received_at = math.inf
+        self._vote = self._leaves_at = None
+        self.is_pending = False
+
+
+def _release_peers() -> None:
+    """A peer may wait in a step that this worker has skipped, and could not renew its promise."""
+    progress = collectives.progress
+    if progress is None:
+        return
+    # Slots need no position among the collectives, which would hide a peer that has left its loop.
+    for slots in progress.slots:
+        slots.before_collective()
+    if not progress.slots:
+        progress.before_collective(_CHECK.name, blocks=False)
+
+
+class _Mail(NamedTuple):
+    promises: Notes
+    signals: Notes
 
 
 @cache
-def _notes() -> Notes:
+def _mail() -> _Mail:
     """Return the notes of all votes; the first call is collective."""
     from arignote.comm.gloo import GlooCommunicator
     from arignote.comm.notes import Notes, Topic
@@ -93,4 +114,4 @@ def _notes() -> Notes:
     workers.timeout_seconds = process_group.timeout.total_seconds()
     workers.timeout_name = process_group.TIMEOUT_NAME
     comm = workers.for_script() if isinstance(workers, GlooCommunicator) else workers.split(0)
-    return Notes(comm, Topic.STOP)
+    return _Mail(Notes(comm, Topic.STOP), Notes(comm, Topic.SIGNAL))

@@ -13,7 +13,8 @@ from arignote.comm import stop_vote
 from arignote.unchanged.ddp import lightning_sigterm
 
 lightning = import_module(sys.argv[1])
-stop_vote._AHEAD_SECONDS = 0  # Every batch counts as long, so the steps do not depend on timing.
+# Every promise covers two batches, so the steps do not depend on timing.
+stop_vote._AHEAD_SECONDS, stop_vote._LONG_SECONDS = 0, 1000
 RANK = int(os.environ["RANK"])
 
 
@@ -55,18 +56,20 @@ class Skipping(Line):
             optimizer.step(closure)
 
 
-def fit(model, **options):
+def fit(model, samples=20, validated=20, **options):
     trainer = lightning.Trainer(
         accelerator="cpu", devices=2, strategy="ddp", max_epochs=2, barebones=True, **options
     )
-    loader = DataLoader(torch.randn(20, 4))
+    loaders = [DataLoader(torch.randn(count, 4)) for count in (samples, validated)]
     try:
-        trainer.fit(model, loader, loader)
+        trainer.fit(model, *loaders)
     except SystemExit:
         return trainer.global_step, model.seen_at
     return "finished"
 
 
+if "uneven" in sys.argv:
+    fit(Line([], None), samples=20 + 20 * RANK)
 ends = {
     "first": fit(Line([0], ("step", 3))),
     "second": fit(Line([1], ("step", 3))),
@@ -75,7 +78,7 @@ ends = {
     "start": fit(Line([0], ("start",))),
     "last step": fit(Line([1], ("step", 19))),
 }
-for name, seconds, ranks in (("short", 1000, [1]), ("long", 0, [0, 1])):
+for name, seconds, count in (("short", 1000, 20), ("long", 0, 200_000)):
     lightning_sigterm._VALIDATION_SECONDS = seconds
-    ends[f"{name} validation"] = fit(Line(ranks, ("validation", 2)))
+    ends[f"{name} validation"] = fit(Line([1], ("validation", 2)), validated=count)
 print("ENDS", json.dumps(ends))
