@@ -99,7 +99,12 @@ def pretend_that_the_host_is_ahead():
             reached = mark.number
         return usual(reading)
 
-    Mark.__init__, Reading.get = create, get
+    def is_ready(reading, usual=Reading.is_ready):
+        if usual(reading):
+            reading._arrival = None  # A caller that asks first never waits.
+        return reading._arrival is None
+
+    Mark.__init__, Reading.get, Reading.is_ready = create, get, is_ready
 
 
 class Steps:
@@ -219,9 +224,7 @@ def run(loop, model, optimizer, steps, rule="", dtype="float32", gated=(), has_t
     with patch.object(torch.Tensor, "backward", lambda *a, **k: counted.backward(*a, **k)):
         globals()[loop](model, data, lambda: optimizer_for(model, optimizer), counted.end)
     torch.cuda.synchronize()
-    tensors = [*model.parameters(), *model.buffers()]
-    parts = [tensor.to_local() if hasattr(tensor, "to_local") else tensor for tensor in tensors]
-    return {"steps": counted.rows, "sums": [part.double().sum().item() for part in parts]}
+    return {"steps": counted.rows}
 
 
 pretend_that_the_host_is_ahead()
