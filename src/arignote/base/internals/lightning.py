@@ -88,11 +88,21 @@ def watch(connect: Callable[[Connector], None], trains_alone: Callable[[str], No
         _patch(module, "_AcceleratorConnector", choice, partial(choose_devices, "Trainer"))
         module = f"{package}.strategies.strategy"
         _patch(module, "Strategy", "setup_optimizers", partial(set_up, "Trainer"))
+        _patch(f"{package}.trainer.trainer", "Trainer", "init_module", _init_weights)
     for package in _FABRICS:
         _patch(f"{package}.connector", "_Connector", choice, partial(choose_devices, "Fabric"))
         module = f"{package}.strategies.strategy"
         _patch(module, "Strategy", "setup_optimizer", partial(set_up, "Fabric"))
         _patch(f"{package}.fabric", "Fabric", "_validate_launched", _launch_first)
+        _patch(f"{package}.fabric", "Fabric", "init_module", _init_weights)
+
+
+def _init_weights(original: Any, owner: Any, empty_init: bool | None = None) -> Any:
+    """litgpt leaves its weights empty if it sees several workers, since it then expects FSDP."""
+    connector = getattr(owner, "_connector", None) or owner._accelerator_connector
+    is_spread = hasattr(connector, "is_spread_by_arignote")
+    has_ddp = type(owner.strategy).__name__ == "DDPStrategy"
+    return original(owner, None if is_spread and has_ddp else empty_init)
 
 
 def _launch_first(original: Any, fabric: Any) -> None:

@@ -89,9 +89,11 @@ REASONS: dict[str, dict[str, str]] = {
     "Lightning and Ultralytics use all workers": {
         "*Connector": "_set_parallel_devices_and_init_accelerator",
         "Strategy": "setup_optimizer*",
-        "Fabric": "_validate_launched",
+        "Fabric": "_validate_launched init_module",
+        "Trainer": "init_module",
         "BaseTrainer": "__init__",
-        "ultralytics": "get_save_dir RANK",
+        "Model": "val",
+        "ultralytics": "get_save_dir is_dir_writeable *RANK",
     },
     "Lightning agrees on SIGTERM without waiting": {
         "_SignalConnector": "_sigterm_notifier_fn",

@@ -34,7 +34,7 @@ from arignote.session.record import of_process
 from arignote.unchanged import precompile
 from arignote.unchanged.checks import unused
 from arignote.unchanged.ddp import lightning_sigterm, patches, with_qsgd
-from arignote.unchanged.frameworks import accelerate, lightning, resuming
+from arignote.unchanged.frameworks import accelerate, lightning, resuming, ultralytics
 from arignote.unchanged.groups import isolated_hosts, process_group
 from arignote.unchanged.unsupported import FSDP1, has_our_launcher, refuse, rule_option, stop
 
@@ -58,6 +58,7 @@ def install() -> None:
         isolated_hosts.prepare()  # Its patch must run before we join the run.
         lightning.prepare()
         resuming.prepare()
+        ultralytics.prepare()
     if not has_rule:
         return
     precompile.prepare()
