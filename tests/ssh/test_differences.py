@@ -10,6 +10,7 @@ from arignote.ssh.disk.listing import is_of_each_host
 from arignote.ssh.files import missing
 from arignote.ssh.host import defaults
 from arignote.ssh.host.usual_names import UsualNames
+from arignote.ssh.sync.final_merge import describes_model
 
 OWN_HOMES = """
 import pathlib
@@ -176,6 +177,12 @@ def test_a_refusal_of_the_hub_gets_advice():
     error = "huggingface_hub.errors.RepositoryNotFoundError: 401 Client Error."
     assert "HF_HUB_OFFLINE=1" in missing.about_token("b", error)
     assert not missing.about_token("b", "requests.HTTPError: 401 Client Error")
+
+
+def test_a_conflict_in_a_model_card_needs_no_line_but_one_in_the_weights_does(tmp_path):
+    assert not describes_model(tmp_path / "README.md")
+    (weights := tmp_path / "model.safetensors").touch()
+    assert describes_model(tmp_path / "README.md") and not describes_model(weights)
 
 
 def test_conflicts_in_what_each_host_writes_for_itself_need_no_line():

@@ -15,12 +15,13 @@ _NAMES = (
     *("HF_HOME", "TORCH_HOME", "XDG_CACHE_HOME", "TMPDIR", "MASTER_ADDR", "MASTER_PORT"),
     *("PYTHONHASHSEED", "PYTHONUNBUFFERED", "PYTHONWARNINGS"),
     *("CUDA_LAUNCH_BLOCKING", "CUDA_DEVICE_MAX_CONNECTIONS", "NVIDIA_TF32_OVERRIDE"),
+    *("USE_HUB_KERNELS", "DO_NOT_TRACK"),
 )
 _PREFIXES = ("ARIGNOTE_", "NCCL_", "UCX_", "FI_", "I_MPI_", "MPI4PY_")
 """These always go."""
 _LIBRARIES = (
     *("TORCH_", "PYTORCH_", "TORCHDYNAMO_", "TORCHINDUCTOR_", "TRITON_", "GLOO_"),
-    *("CUBLAS_", "CUDNN_", "PL_", "LIGHTNING_"),
+    *("CUBLAS_", "CUDNN_", "PL_", "LIGHTNING_", "AXOLOTL_", "YOLO_"),
     *("HF_", "HUGGINGFACE_", "HUGGING_FACE_", "TRANSFORMERS_", "TOKENIZERS_", "DATASETS_"),
     *("DIFFUSERS_", "SENTENCE_TRANSFORMERS_", "ACCELERATE_", "TRL_", "PEFT_", "TIKTOKEN_"),
     *("WANDB_", "MLFLOW_", "COMET_", "NEPTUNE_", "CLEARML_", "TENSORBOARD_", "TQDM_"),
@@ -53,7 +54,11 @@ def is_secret(name: str, value: str) -> bool:
 
 
 def for_other_hosts(environment: Mapping[str, str], asked: Collection[str]) -> dict[str, str]:
-    """Return the part of `environment` that goes to other hosts, with the names `asked` for."""
+    """Return the part of `environment` that goes to other hosts, with the names `asked` for.
+
+    >>> for_other_hosts({"USE_HUB_KERNELS": "NO", "AXOLOTL_DO_NOT_TRACK": "1", "MINE": "1"}, [])
+    {'USE_HUB_KERNELS': 'NO', 'AXOLOTL_DO_NOT_TRACK': '1'}
+    """
 
     def goes(name: str, value: str) -> bool:
         if name in asked or name in _NAMES or name.startswith(_PREFIXES):

@@ -221,7 +221,8 @@ class Folders:
         # Many programs ask git at their start, and go on without its answer.
         last_lines = "\n".join(error.splitlines()[-_LAST_LINES:])
         advice = host in self.mirrored and missing.about_git(host, last_lines, self.root)
-        return advice or (missing.about_token(host, error) if host in self._remote else "")
+        advice = advice or (host in self._remote and missing.about_token(host, error))
+        return advice or missing.about_kernels(host, error)
 
     def name_missing_files(self, host: str, message: str) -> None:
         """After a worker has failed, name the files that its host did not have."""

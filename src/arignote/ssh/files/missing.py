@@ -60,6 +60,16 @@ def about_token(host: str, error: str) -> str:
     )
 
 
+def about_kernels(host: str, error: str) -> str:
+    """Return the advice if a worker lacks the kernels that Transformers downloads on a GPU."""
+    if not re.search(r'transformers/integrations/hub_kernels\.py", line \d+, in kernelize', error):
+        return ""
+    return (
+        f"Transformers cannot load its kernels from the Hugging Face Hub on {host}: to train "
+        "without them, put USE_HUB_KERNELS=NO before our command"
+    )
+
+
 def how_to_copy(path: Path, link: AgentConnection, there: Path | None = None) -> str:
     """Return the commands that copy a path to the same one on a host, or to `there`."""
     there, home = there or path, Path(os.path.expanduser("~"))  # noqa: PTH111

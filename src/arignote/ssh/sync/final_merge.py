@@ -224,13 +224,23 @@ class FinalMerge:
             self._console.note_transfer(quantity(len(files), "file"), f"from {writers}", size)
         for kind, paths in self._kept.items():
             place = os.path.relpath(self._service.transition.aside.folder, self._session.root)
-            if named := [path for path in sorted(paths) if not is_of_each_host(path)]:
+            named = [path for path in sorted(paths) if not is_of_each_host(path)]
+            if kind == "conflict":
+                named = [path for path in named if not describes_model(self._session.root / path)]
+            if named:
                 self._console.say(_LINES[kind].format(shorten(named), place))
         if self._lacking:
             names = shorten(sorted({version.path for version in self._lacking}))
             self._console.say(
                 f"{names} could not be fetched ({next(iter(self._lacking.values()))})"
             )
+
+
+def describes_model(path: Path) -> bool:
+    """Return whether a file has a worker's own rank or timings, if all workers save one model."""
+    if path.name == "README.md":
+        return any(path.parent.glob("*.safetensors"))
+    return path.name == "training_args.bin"
 
 
 def _are_equal(first: Path, second: Path) -> bool:

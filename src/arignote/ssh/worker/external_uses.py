@@ -34,7 +34,7 @@ _PROBING_MODULES = (
     *("datasets.arrow_dataset", "datasets.builder"),
 )
 _PROBING_FUNCTIONS = frozenset({"realpath", "resolve", "makedirs", "mkdir", "which", "rmtree"})
-_HUB_ENTRY = re.compile(r"(/(models|datasets)--[^/]+)/.*")
+_HUB_ENTRY = re.compile(r"(/(models|datasets|kernels)--[^/]+)/.*")
 _SHARED_IN_HF_HOME = re.compile(r"(metrics|evaluate|lerobot)/|hub/\w+--")
 _BURST, _MOST_FOLDERS = 32, 1000
 
