@@ -258,7 +258,7 @@ def _list_patches(*, as_json: bool) -> int:
         raise UserError("--patches only prints a table: leave out --json")
     for reason, targets in REASONS.items():
         click.echo(reason)
-        _echo_rows(targets)
+        _echo_rows({f"{owner:<23}": names for owner, names in targets.items()})
     return 0
 
 

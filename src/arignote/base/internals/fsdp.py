@@ -206,7 +206,7 @@ class State:
             hook()
             return original(state, gradient)
 
-        state._pre_backward = pre_backward
+        registry.replace(state, "_pre_backward", pre_backward)
 
     @property
     def requires_all_reduce(self) -> bool:

@@ -93,4 +93,4 @@ def load_without_compiler(dispatcher: Any) -> None:
             finally:
                 registry.replace(environments, "_rebuild_env", rebuild)
 
-        cache.load_overload = load_overload
+        cache.load_overload = load_overload  # Only our own loop has this cache.

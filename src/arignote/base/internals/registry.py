@@ -45,7 +45,7 @@ REASONS: dict[str, dict[str, str]] = {
     "FSDP shards within each host": {
         "torch": "fully_shard distribute_tensor context_parallel _dtensor_init_helper",
         "FSDPModule": "unshard set_gradient_divide_factor set_all_reduce_hook",
-        "FSDPState": "_root_pre_forward wait_for_gradient_reduction",
+        "FSDPState": "_root_pre_forward _pre_backward wait_for_gradient_reduction",
         "DeviceMesh": "get_group get_local_rank",
         "DTensor": "from_local redistribute",
         "ShardingPropagator": "propagate_op_sharding*",

@@ -7,6 +7,7 @@ version that does not stay the head is a *loser*. Its bytes are kept until the r
 lie in `.arignote/aside`. A loser only goes earlier if its own host writes the path again, or if the
 path is deleted, because one disk would then have neither version.
 
+Of concurrent writes, the user's wins, and then that of the lowest rank. Otherwise the later does.
 So clocks may choose between two versions, but a wrong clock never destroys one.
 """
 

@@ -77,7 +77,7 @@ def refused_feature() -> str:
 
 
 def replace_reducers() -> None:
-    """Give our reducer to all wrappers. Each is then like a copy, which has no session yet."""
+    """Give our reducer to all wrappers, once DDP is patched. None of them has a session yet."""
     for ddp in reducer.live_wrappers():
         reducer.build_reducer_anew(ddp)
 

@@ -1,6 +1,9 @@
 """What we do for each framework. One that only uses DDP and torchrun's variables needs nothing.
 
-To add one, write a file here whose `prepare` waits for its import, and call that from `install` in
-`ddp/__init__.py`. Its private names belong in `base/internals`, and each replaced name gets a
-reason in `base/internals/registry.py`. `resuming.py` and `output_dir.py` serve the Trainer.
+To add one, write a file here whose `prepare` patches it with `after_import`. `install` in
+`ddp/__init__.py` calls that, under our launcher or under a rule. Its private names belong in
+`base/internals`. Give each replaced name a reason in `registry.py`, and run scripts/write-patches.
+
+`resuming.py` and `output_dir.py` serve the Trainer. `ddp/lightning_sigterm.py` lies above this
+folder, because it takes part in the order of collectives.
 """
