@@ -25,7 +25,7 @@ def collect() -> dict[str, str]:
         zone = "UTC"
     # The numbers of this host's GPUs would hide those of another.
     config = re.sub(
-        r"(?m)^gpu_ids: *\S[^\r\n]*", "gpu_ids: all", _text_of(accelerate_file(os.environ))
+        r"\bgpu_ids: *\S[^\r\n]*", "gpu_ids: all", _text_of(accelerate_file(os.environ))
     )
     return {"zone": zone, "rules": rules, "accelerate": config}
 
