@@ -49,7 +49,7 @@ from arignote.rules.first_values import broadcast_differing_
 from arignote.rules.slots import Slots
 from arignote.rules.trickle.background import Background
 from arignote.unchanged.ddp.buffer_snapshot import Snapshot, bytes_of
-from arignote.unchanged.ddp.constant_buffers import StillBuffers
+from arignote.unchanged.ddp.constant_buffers import BufferNames, StillBuffers
 
 # No measurement set these numbers. The manual promises what they give, and `test_buffers.py` has
 # the codebooks, queues and batch norms that they must serve.
@@ -141,6 +141,7 @@ class _Buffers:
         self._still: StillBuffers | None = None
         """It is set if the last look found that all small buffers had their known values."""
         self._still_values: dict[str, Tensor] = {}
+        self._names = BufferNames()
         present = self.present()
         tensors = [*present.values(), *module.parameters()]
         self.gpu = next(filter(is_gpu, (tensor.device for tensor in tensors)), None)
@@ -192,8 +193,10 @@ class _Buffers:
         return {name: values[name] for name in look.names}
 
     def _present_or_known(self) -> dict[str, Tensor]:
+        module = self._module()
+        present = {} if module is None else self._names.find(module, self.present)
         # A buffer that has vanished counts as empty, so that the others forget its last value.
-        return dict.fromkeys(self.known, torch.empty(0, device="cpu")) | self.present()
+        return dict.fromkeys(self.known, torch.empty(0, device="cpu")) | present
 
     def _look_later(self, skipped: Set[str], includes_large: bool) -> _Look | None:
         """Take a snapshot of the smallest buffers on GPUs; None if not even the small ones fit."""

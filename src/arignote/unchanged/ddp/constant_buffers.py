@@ -6,7 +6,7 @@ Most models have no buffers, or only constant ones such as masks and rotary freq
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from operator import attrgetter, methodcaller
 from typing import Any
 
@@ -50,6 +50,27 @@ class StillBuffers:
 
     def _checksums_now(self) -> list[int]:
         return [local_checksum(torch.cat(views)) for views in self._views.values()]
+
+
+class BufferNames:
+    """Remembers the names that a walk through a module has found, until its buffers move."""
+
+    def __init__(self) -> None:
+        self._layout: list[Any] | None = None
+        self._positions: dict[str, int] = {}
+
+    def find(self, module: nn.Module, walk: Callable[[], dict[str, Tensor]]) -> dict[str, Any]:
+        """Return what `walk` would return."""
+        keys, buffers = registered_buffers(module)
+        layout = _layout(keys, buffers)
+        if layout is not None and layout == self._layout:
+            return {name: buffers[position] for name, position in self._positions.items()}
+        found = walk()
+        positions = {id(buffer): position for position, buffer in enumerate(buffers)}
+        if positions.keys() >= set(map(id, found.values())):
+            self._layout = layout
+            self._positions = {name: positions[id(buffer)] for name, buffer in found.items()}
+        return found
 
 
 def _layout(keys: list[Any], buffers: list[Tensor | None]) -> list[Any] | None:
