@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 from pretended_hosts import run_on_hosts
-from torch_launch import started_workers
+from torch_launch import run_workers, started_workers
 
 SCRIPT = Path(__file__).parent / "user_scripts" / "terminated.py"
 
@@ -39,3 +39,10 @@ def test_all_workers_stop_at_the_same_step(cli, rule, package, way):
 def test_a_worker_with_fewer_batches_is_named(cli):
     with started_workers(cli, 2, SCRIPT, "lightning", "uneven", ARIGNOTE_RULE="trickle") as waits:
         assert "has left its loop" in waits[1]().stderr
+
+
+@pytest.mark.slow
+@pytest.mark.cold
+def test_lightning_may_be_what_imports_torch(cli):
+    script = "import pytorch_lightning as L; assert L.Trainer._teardown.__wrapped__"
+    run_workers(cli, 1, "-c", script, ARIGNOTE_RULE="trickle")

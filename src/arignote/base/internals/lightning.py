@@ -141,7 +141,8 @@ class SigtermCheck(Protocol):
 def replace_sigterm_check(check: SigtermCheck) -> None:
     """Patch Lightning when the script imports it."""
     for package in _TRAINERS:
-        after_import(package, _SigtermPatches(package, check).hold)
+        # The package itself may be what imports torch, and is then only half executed now.
+        after_import(f"{package}.trainer.trainer", _SigtermPatches(package, check).hold)
 
 
 class _SigtermPatches:
