@@ -3,6 +3,7 @@
 import fcntl
 import json
 import os
+import pty
 import re
 import signal
 import socket
@@ -328,3 +329,13 @@ def test_without_a_copy_it_runs_in_the_same_path(site):
     inside = [f"--data={site.project}/data"]
     out, _ = site.run("print(rank, os.getcwd())", "--set=launch.copy_gb=0", arguments=inside)
     assert out.count(str(site.project)) == 2 and not (site.homes / "b/.cache").exists()
+
+
+def test_ctrl_d_before_the_workers_start_is_the_end_of_their_input(site):
+    keyboard, terminal = pty.openpty()
+    try:
+        os.write(keyboard, b"\x04")
+        out, _ = site.run("rank or print(repr(sys.stdin.read()))", stdin=terminal)
+    finally:
+        os.close(keyboard), os.close(terminal)
+    assert out == "''\n"

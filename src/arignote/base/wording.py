@@ -294,7 +294,10 @@ def restarting(cause: str, number: int, most: int, *, has_trainer: bool) -> str:
 
 def trainer_takes_folder(folder: str) -> str:
     """Return the line for workers whose `output_dir` differs only in a date or a time."""
-    return f"the workers' output_dir differs in a date or time, so all take worker 0's: {folder}"
+    return (
+        f"output_dir differs in its time, so all take worker 0's: {folder}; read it from "
+        "trainer.args.output_dir"
+    )
 
 
 def trainer_has_two_folders(first: str, rank: int, other: str) -> str:

@@ -20,7 +20,7 @@ from arignote.ssh.hosts import Hosts
 from arignote.ssh.job import Job
 from arignote.ssh.worker.external_uses import LISTS, READS
 
-_MOST_LINES = 5
+_MOST_LINES = 10
 """We name so many paths of each kind, since a data set may have thousands of folders."""
 _PATH = re.compile(r"(?<![\w.])/[^,:;\n]*")
 _NUMBER = re.compile(r"(\d+)")
@@ -90,12 +90,14 @@ class Differences:
         # Workers that meet in a folder leave their locks there, and a copy would not help them.
         is_written = lack.is_new or path.suffix == ".lock"
         covered = named if is_written else [*named, *self._known]
-        if len(named) == _MOST_LINES or any(map(path.is_relative_to, covered)):
+        if len(named) > _MOST_LINES or any(map(path.is_relative_to, covered)):
             return
         shown, folder = with_tilde(path), path.parent if self._may_copy(path.parent) else path
         whole = folder if is_written else self._whole_of(lack)
         named.append(whole)
-        if is_written:
+        if len(named) > _MOST_LINES:
+            self._say(f"{host} also lacks {shown}; we name no further paths in this run")
+        elif is_written:
             has = "has read an old" if lack.use.how == READS else "does not see"
             self._say(
                 f"{host} {has} {shown}, which {lack.owner} has written: let the run write it into "

@@ -99,7 +99,10 @@ class Job:
         if not os.access(path, os.R_OK):
             raise UserError(f"--copy {path} is missing or cannot be read here: check the path")
         if why := privacy.why_never(path):
-            raise UserError(f"--copy {path} is refused ({why}): name only data or models")
+            raise UserError(
+                f"--copy {path} is refused ({why}): move what other hosts may see of it "
+                "into the working folder"
+            )
         if path.resolve() in Path.cwd().parents:
             raise UserError(
                 f"--copy {path} has the working folder in it: name the paths beside that"

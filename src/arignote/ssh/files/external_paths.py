@@ -129,7 +129,7 @@ class ExternalPaths:
     def send(self) -> None:
         """Send the files that `compare` has found."""
         for place, copies in self._copied:
-            copies.send(str(place).replace(str(place.root), with_tilde(place.root), 1))
+            copies.send(with_tilde(Path(str(place))))
 
     def left_out(self) -> dict[str, str]:
         """Return the paths that the copies lack, each with the reason."""

@@ -78,7 +78,10 @@ def _become_worker(folder: str, rank: int) -> None:
     with open(f"{folder}/{JOB}", "rb") as file:
         arguments, variables, is_command = json.load(file)
     for descriptor, mode in enumerate((os.O_RDONLY, os.O_WRONLY, os.O_WRONLY)):
-        stream = os.open(f"{folder}/{stream_file(rank, descriptor)}", mode | os.O_NOCTTY)
+        # After an early Ctrl-D, stdin's pipe has no writer, for which a plain open would wait.
+        flags = mode | os.O_NOCTTY | os.O_NONBLOCK
+        stream = os.open(f"{folder}/{stream_file(rank, descriptor)}", flags)
+        os.set_blocking(stream, True)
         os.dup2(stream, descriptor)
     # A shell lets its background jobs ignore Ctrl-C, and their children would inherit that.
     signal.signal(signal.SIGINT, signal.SIG_DFL)
