@@ -96,6 +96,22 @@ def test_fabric_needs_no_launch(cli, package):
     assert_together([fits[0] for fits in printed])
 
 
+EMPTY_INIT = """
+import json, lightning, sys, torch
+owner = getattr(lightning, sys.argv[1])(accelerator="cpu", devices=1)
+weight = torch.zeros(1)
+with owner.init_module(empty_init=owner.world_size > 1):
+    torch.nn.init.uniform_(weight, 1, 2)
+print(json.dumps({"workers": owner.world_size, "weight": weight.item()}))
+"""
+
+
+@pytest.mark.parametrize("kind", ["Fabric", "Trainer"])
+def test_a_script_for_one_device_never_gets_empty_weights_for_its_workers(cli, kind):
+    printed, _ = run(cli, [1, 1], "-c", EMPTY_INIT, kind)
+    assert [(facts["workers"], facts["weight"] >= 1) for (facts,) in printed] == [(2, True)] * 2
+
+
 ON_GPUS = """
 import json, os, torch
 import lightning as L

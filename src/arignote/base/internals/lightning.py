@@ -11,7 +11,7 @@ import signal
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial, wraps
+from functools import cache, partial, wraps
 from typing import Any, Protocol
 
 from arignote.base.internals.imports import after_import
@@ -51,6 +51,7 @@ class Connector:
         inner._num_nodes_flag = nodes
         inner._strategy_flag = _for_running_workers(inner._strategy_flag)
         inner.is_spread_by_arignote = True
+        _patch_public_classes()
 
 
 def _for_running_workers(strategy: Any) -> Any:
@@ -88,11 +89,18 @@ def watch(connect: Callable[[Connector], None], trains_alone: Callable[[str], No
         _patch(module, "_AcceleratorConnector", choice, partial(choose_devices, "Trainer"))
         module = f"{package}.strategies.strategy"
         _patch(module, "Strategy", "setup_optimizers", partial(set_up, "Trainer"))
-        _patch(f"{package}.trainer.trainer", "Trainer", "init_module", _init_weights)
     for package in _FABRICS:
         _patch(f"{package}.connector", "_Connector", choice, partial(choose_devices, "Fabric"))
         module = f"{package}.strategies.strategy"
         _patch(module, "Strategy", "setup_optimizer", partial(set_up, "Fabric"))
+
+
+@cache
+def _patch_public_classes() -> None:
+    """`watch` would be too early, because their own modules may be the first to import torch."""
+    for package in _TRAINERS:
+        _patch(f"{package}.trainer.trainer", "Trainer", "init_module", _init_weights)
+    for package in _FABRICS:
         _patch(f"{package}.fabric", "Fabric", "_validate_launched", _launch_first)
         _patch(f"{package}.fabric", "Fabric", "init_module", _init_weights)
 
