@@ -137,26 +137,29 @@ $(NEWEST)/.ready: pyproject.toml | $(READY)
 	@touch $@
 
 # Published programs on two emulated hosts. Their versions of other packages conflict, so each has
-# an environment of its own, and they share torch.
+# an environment of its own. They share torch and the stand-in for CUDA.
 WANTED   := tests/support/programs/requirements
 PROGRAMS ?= $(basename $(notdir $(wildcard $(WANTED)/*.txt)))
 
 test-programs: setup $(PROGRAMS:%=$(OTHERS)/%/.ready)
-	TESTS_PROGRAMS=$(OTHERS) $(PYTEST) tests/netlab/test_programs.py -k '$(subst $() , or ,$(PROGRAMS))'
+	$(OTHERS)/torch/bin/python tests/support/cuda_stand_in/install.py
+	TESTS_PROGRAMS=$(OTHERS) $(PYTEST) --cold tests/netlab/test_programs.py -k '$(subst $() , or ,$(PROGRAMS))'
 
-$(OTHERS)/torch/.installed:
+$(OTHERS)/torch/.shared:
 	@echo "setting up $(OTHERS) (a few minutes, 9 GB)"
 	@$(PYTHON) -m venv $(@D)
 	@$(@D)/bin/python $(PIP) torch==2.14.1 torchvision==0.29.1
-	@$(@D)/bin/python $(PIP) --no-deps torchaudio==2.11.1
+	@$(@D)/bin/python $(PIP) --no-deps torchaudio==2.11.1 'nvidia-cuda-crt==13.0.*' 'nvidia-cuda-cccl==13.0.*'
 	@touch $@
 
-$(OTHERS)/%/.ready: $(WANTED)/%.txt pyproject.toml $(OTHERS)/torch/.installed | $(READY)
+$(OTHERS)/%/.ready: $(WANTED)/%.txt pyproject.toml $(OTHERS)/torch/.shared | $(READY)
 	@$(PYTHON) -m venv --without-pip $(@D)
 	@$(BIN)/python $(UV) --python $(@D)/bin/python --requirement $< --editable . \
 	  --override tests/support/programs/shared.txt
-	@site=$$(echo $(@D)/lib/*/site-packages); \
-	  realpath $(OTHERS)/torch/lib/*/site-packages > $$site/torch.pth
+	@site=$$(echo $(@D)/lib/*/site-packages); shared=$$(realpath $(OTHERS)/torch/lib/*/site-packages); \
+	  echo "import site; site.addsitedir('$$shared')" > $$site/torch.pth
+	@sed 's|/torch/bin/python|/$*/bin/python|' $(OTHERS)/torch/bin/torchrun > $(@D)/bin/torchrun
+	@chmod +x $(@D)/bin/torchrun
 	@touch $@
 
 $(DOCS): $(READY)

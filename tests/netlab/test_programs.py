@@ -1,74 +1,155 @@
-"""Published programs train on two hosts with the command of their own README behind ours.
+"""Published programs train on two hosts, with their own command for one GPU behind ours.
 
-`make test-programs` installs them, and names the folder of their environments in TESTS_PROGRAMS.
+Each host has a compiler, and one device of the stand-in for CUDA. `make test-programs` installs the
+programs, and names the folder of their environments in TESTS_PROGRAMS.
 """
 
 import json
 import os
+import re
 import shutil
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
 ENVIRONMENTS = os.environ.get("TESTS_PROGRAMS")
 SUPPORT = Path(__file__).parents[1] / "support/programs"
 pytestmark = [
-    *(pytest.mark.slow, pytest.mark.cold, pytest.mark.timeout(600)),
+    *(pytest.mark.slow, pytest.mark.cold, pytest.mark.timeout(900)),
     pytest.mark.skipif(not ENVIRONMENTS, reason="`make test-programs` installs the programs"),
 ]
-OFFLINE = "HF_HUB_OFFLINE=1 WANDB_MODE=disabled AXOLOTL_DO_NOT_TRACK=1 YOLO_OFFLINE=true"
+OFFLINE = (
+    "HF_HUB_OFFLINE=1 USE_HUB_KERNELS=NO WANDB_MODE=disabled AXOLOTL_DO_NOT_TRACK=1 "
+    "YOLO_OFFLINE=true"
+)
+STAND_IN = "PYTORCH_STAND_IN_INTERFACE=eth0 PYTORCH_STAND_IN_TRITON=1"
+NEWS = ("copied ", "starting ", "auto keeps ", "2 hosts train ", "brought back ")
+"""How the lines begin that only say what the run does."""
+
+
+class Case(NamedTuple):
+    command: str
+    saved: str
+    """A pattern for the one result of the run."""
+    dtype: str = "bfloat16"
+    is_direct: bool = True
+    concerns: tuple[str, ...] = ()
+    """How those warnings begin for which this program gives cause."""
+
+
 TRL = (
     "trl sft --model_name_or_path model --dataset_name texts --output_dir out "
-    "--per_device_train_batch_size 1 --num_train_epochs 1 --bf16 false"
+    "--per_device_train_batch_size 1 --max_steps 7"
 )
-COMMANDS = {
-    "trl": TRL,
-    "trl-torchrun": f"{TRL} --nproc_per_node 8",
-    "llamafactory": "llamafactory-cli train llamafactory.yaml",
-    "llamafactory-torchrun": "env FORCE_TORCHRUN=1 NPROC_PER_NODE=8 "
-    "llamafactory-cli train llamafactory.yaml",
-    "torchtune": "tune run --nproc_per_node 2 full_finetune_distributed --config torchtune.yaml",
-    "litgpt": "litgpt finetune model --data JSON --data.json_path data/samples.json "
-    "--data.val_split_fraction 0.1 --out_dir out --train.epochs 1 --train.global_batch_size 2 "
-    "--train.lr_warmup_steps 1 --precision 32-true",
-    "hydra": "python app.py trainer.max_epochs=1",
+LLAMAFACTORY = "llamafactory-cli train llamafactory.yaml"
+YOLO = "yolo train data=boxes.yaml model=detector.yaml epochs=2 imgsz=64 batch=4 nbs=4 device=0"
+# The stand-in has no expandable segments, which axolotl and LLaMA-Factory's OPTIM_TORCH turn on.
+FIXED_SEGMENTS = " ".join(
+    f"PYTORCH_{name}_CONF=expandable_segments:False" for name in ("ALLOC", "CUDA_ALLOC")
+)
+ADAPTER = "out/adapter_model.safetensors"
+CASES = {
+    "trl": Case(TRL, "out/model.safetensors"),
+    "llamafactory": Case(LLAMAFACTORY, ADAPTER),
+    "axolotl": Case(f"env {FIXED_SEGMENTS} axolotl train axolotl.yaml", ADAPTER),
+    "torchtune": Case(
+        "tune run --nproc_per_node 1 full_finetune_distributed --config torchtune.yaml",
+        "out/epoch_0/*.safetensors",
+    ),
+    "litgpt": Case(
+        "litgpt finetune model --data JSON --data.json_path data/samples.json "
+        "--data.val_split_fraction 0.1 --out_dir out --train.epochs 1 --train.global_batch_size 2 "
+        "--train.lr_warmup_steps 1",
+        "out/final/lit_model.pth",
+    ),
+    "hydra": Case("python app.py trainer.max_epochs=1", "outputs/**/*.ckpt", "float16"),
+    "trl-torchrun": Case(f"{TRL} --nproc_per_node 8", "out/model.safetensors", is_direct=False),
+    "llamafactory-torchrun": Case(
+        f"env FORCE_TORCHRUN=1 NPROC_PER_NODE=8 OPTIM_TORCH=0 {LLAMAFACTORY}",
+        ADAPTER,
+        is_direct=False,
+    ),
+    "ultralytics": Case(YOLO, "runs/detect/train/weights/best.pt", "float16"),
+    "sentence_transformers": Case(
+        "python embed.py",
+        "out/pairs-*",
+        "float16",
+        concerns=("the workers' output_dir differs in a date",),
+    ),
+    "diffusers": Case(
+        "accelerate launch --mixed_precision fp16 lora.py",
+        "out/pytorch_lora_weights.safetensors",
+        "float16",
+    ),
 }
-YOLO = "yolo classify train data=images model=yolo11n-cls.yaml epochs=1 imgsz=32 device=cpu"
 
 
-def run(lab, program, command, code=0):
+def run(lab, program, command, *, is_direct=True, gpus=1, code=0):
     """Run a program's command in a folder that only the first host has; return the output."""
+    lab.installed.append(Path(ENVIRONMENTS).absolute())
     commands = Path(ENVIRONMENTS, program, "bin").absolute()
     shutil.copytree(SUPPORT / "job", lab.project, dirs_exist_ok=True)
+    prepare = "true" if program == "hydra" else f"{commands}/python {SUPPORT}/prepare.py {program}"
+    stand_in = f"PYTORCH_STAND_IN_GPUS={gpus} {STAND_IN}"
     lab(
-        f"""export {OFFLINE}; unset PYTHONPATH
-        {commands}/python {SUPPORT}/prepare.py {program} || exit
-        export PYTHONPATH={SUPPORT}/probe
-        note run {commands}/arignote run --hosts localhost,b --rule auto {command}"""
+        f"""export {OFFLINE}; unset PYTHONPATH PYTEST_CURRENT_TEST
+        {prepare} || exit
+        export {stand_in} PYTHONPATH={SUPPORT}/probe
+        echo export {stand_in} >> $TOP/disk1/.bashrc
+        {"for n in 0 1; do $ON h$n nft flush ruleset; done" if is_direct else ""}
+        note run {commands}/arignote run --hosts localhost,b --rule auto {command}""",
+        has_compiler=True,
+        timeout=800,
     )
     return lab.log("run", code)
 
 
-@pytest.mark.parametrize("name", COMMANDS)
+def check_lines(output, concerns=()):
+    assert "Traceback" not in output, output
+    ours = re.findall("arignote: .*", output)
+    expected = tuple(f"arignote: {start}" for start in (*NEWS, *concerns))
+    assert [line for line in ours if not line.startswith(expected)] == []
+    assert len(ours) <= 6 and max(map(len, ours)) <= 160, ours
+
+
+@pytest.mark.parametrize("name", CASES)
 def test_the_workers_get_different_samples_and_end_with_one_model(lab, name):
-    output = run(lab, name.partition("-")[0], COMMANDS[name])
+    case = CASES[name]
+    output = run(lab, name.partition("-")[0], case.command, is_direct=case.is_direct)
     here, there = (json.loads((lab.project / f"probe-{n}.json").read_text()) for n in range(2))
+    for record in (here, there):
+        assert f"torch.{case.dtype} on cuda:0" in record["precisions"]
+        assert "nccl" in record["backend"] or not case.is_direct
     assert here["samples"] and len(here["samples"]) == len(there["samples"])
     assert not set(here["samples"]) & set(there["samples"])
     assert len(set(here["weights"])) > 2, "the weights have not changed"
-    # On a busy machine, auto may hand over to trickle, under which the weights differ.
-    steps = 3 if "to trickle" in output else None
-    assert here["weights"][:steps] == there["weights"][:steps], output
-    assert "Traceback" not in output
-    saved = (one for one in lab.project.glob("out*/**/*") if one.is_file())
-    assert any(one.suffix in (".safetensors", ".pth", ".ckpt") for one in saved)
+    assert here["weights"] == there["weights"], output
+    assert len(list(lab.project.glob(case.saved))) == 1
+    check_lines(output, case.concerns)
 
 
-def test_ultralytics_fails_and_does_not_train_alone(lab):
-    """It only creates a process group if `device=` lists several GPUs of its own host."""
-    assert "process group has not been initialized" in run(lab, "ultralytics", YOLO, code=1)
+def test_trl_is_told_how_to_train_without_the_kernels_of_the_hub(lab):
+    """Only b looks for them here, and `OFFLINE` follows the advice."""
+    command = f"sh -c '[ $RANK = 0 ] || unset USE_HUB_KERNELS; {TRL}'"
+    advice = "Hub on b: to train without them, put USE_HUB_KERNELS=NO before our command"
+    assert advice in run(lab, "trl", command, code=1)
 
 
-def test_axolotl_starts_in_place_and_then_needs_a_gpu(lab):
-    output = run(lab, "axolotl", "axolotl train axolotl.yaml", code=1)
-    assert "the run has 2 workers" in output and "Found no NVIDIA driver" in output
+def test_a_script_for_ultralytics_gets_a_new_folder_and_the_best_model_on_four_workers(lab):
+    earlier = lab.project / "runs/train/results.csv"
+    earlier.parent.mkdir(parents=True)
+    earlier.write_text("epoch\n1\n")
+    check_lines(run(lab, "ultralytics", "detect.py", is_direct=False, gpus=2))
+    assert earlier.read_text() == "epoch\n1\n"
+    ends = [json.loads((lab.project / f"end-{rank}.json").read_text()) for rank in range(4)]
+    assert [end.pop("device") for end in ends] == ["cuda:0", "cuda:1"] * 2
+    assert ends == [ends[0]] * 4 and ends[0]["folder"] != "train" and ends[0]["batch"] == 2
+    assert ends[0]["boxes"] == [16, 16, 16]
+
+
+def test_ultralytics_stops_before_it_trains_if_a_host_cannot_read_its_folder(lab):
+    """`detect.py` follows the advice."""
+    output = run(lab, "ultralytics", f"{YOLO} project=/tmp/results", code=2)
+    assert "Ultralytics saves into /tmp/results/train, which worker 1 cannot read" in output
+    assert "Traceback" not in output and not list(lab.project.glob("probe-*"))

@@ -77,7 +77,7 @@ def runtime() -> ctypes.CDLL:
     return library
 
 
-ADAPTERS = {"torch": "operators", "triton": "interpreter"}
+ADAPTERS = {"torch": "operators", "torchvision": "vision", "triton": "interpreter"}
 """For each of these packages, our module whose `install` runs right after its import."""
 
 

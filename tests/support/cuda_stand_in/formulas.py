@@ -1,6 +1,6 @@
 """Operators whose CPU kernel is missing or does less, written with other operators on the device.
 
-Each function has the name and the arguments of its operator.
+Each function has the name and the arguments of its operator. Two underscores precede an overload.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ def formula(function):
 
 def install() -> None:
     for function in FORMULAS:
-        LIBRARY.impl(function.__name__, function, "CUDA", allow_override=True)
+        LIBRARY.impl(function.__name__.replace("__", "."), function, "CUDA", allow_override=True)
 
 
 def widened(tensor):
@@ -40,6 +40,12 @@ def native_dropout(x, p, train):
     kept = 1.0 if train is False else 1.0 - p
     mask = torch.empty_like(x, dtype=torch.bool).bernoulli_(kept)
     return aten.native_dropout_backward(x, mask, 1 / kept if kept else 0.0), mask
+
+
+@formula
+def addmm__dtype_out(total, first, second, out_dtype, *, beta=1, alpha=1, out):
+    operands = (operand.to(out_dtype) for operand in (total, first, second))
+    return out.copy_(torch.addmm(*operands, beta=beta, alpha=alpha))
 
 
 # Under autocast, a softmax takes float16 and returns float32.

@@ -16,6 +16,7 @@ from typing import Any
 
 import numpy as np
 from triton import JITFunction, language
+from triton.language.extra import libdevice
 from triton.runtime.interpreter import GridExecutor, InterpretedFunction, InterpreterBuilder
 
 from cuda_stand_in import runtime
@@ -45,11 +46,18 @@ def call_within_kernel(function: JITFunction, *arguments: Any, **options: Any) -
     return InterpretedFunction(function.fn)(*arguments, **options)
 
 
-def binary_op(*arguments: Any, usual: Any = InterpreterBuilder.binary_op) -> Any:
-    """The interpreter gives a comparison its operands' type, and then refuses it as a mask."""
-    result = usual(*arguments)
+def binary_op(
+    builder: Any, left: Any, right: Any, operation: Any, usual: Any = InterpreterBuilder.binary_op
+) -> Any:
+    # The interpreter would compute with the bits of bfloat16 as integers.
+    if is_narrow := left.dtype.scalar == language.bfloat16:
+        left, right = (builder.cast_impl(side, language.float32) for side in (left, right))
+    result = usual(builder, left, right, operation)
     if result.data.dtype == np.bool_:
+        # It gives a comparison its operands' type, and then refuses it as a mask.
         result.dtype = language.int1
+    elif is_narrow:
+        result = builder.cast_impl(result, language.bfloat16)
     return result
 
 
@@ -58,6 +66,8 @@ def install() -> None:
     # On a GPU, a minimum or a maximum drops a NaN.
     InterpreterBuilder.create_minnumf = lambda *arguments: binary_op(*arguments, np.fmin)
     InterpreterBuilder.create_maxnumf = lambda *arguments: binary_op(*arguments, np.fmax)
+    # The interpreter has none of NVIDIA's functions, and TRL's kernels use this one.
+    libdevice.expm1 = lambda x: language.exp(x) - 1
     JITFunction.run = launch
     JITFunction.__call__ = call_within_kernel
     GridExecutor._init_args_hst = lambda _, arguments, options: (arguments, options)

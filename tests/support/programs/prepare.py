@@ -9,32 +9,52 @@ from pathlib import Path
 
 import torch
 
-SAMPLES = [{"instruction": f"Add 1 to {n}.", "input": "", "output": str(n + 1)} for n in range(24)]
+SAMPLES = [{"instruction": f"Add 1 to {n}.", "input": "", "output": str(n + 1)} for n in range(48)]
 WIDTH, LAYERS, HEADS = 16, 2, 2
+END = "<|endoftext|>"
+TRANSFORMER = {
+    "hidden_size": WIDTH,
+    "intermediate_size": WIDTH,
+    "vocab_size": 257,
+    "num_hidden_layers": LAYERS,
+    "num_attention_heads": HEADS,
+    "bos_token_id": 0,
+    "eos_token_id": 0,
+}
 
 
-def tokenizer():
-    """Write a tokenizer of single bytes."""
+def write_texts():
+    """Write the samples, and a tokenizer of single bytes."""
     from tokenizers import ByteLevelBPETokenizer
 
+    Path("model").mkdir()
+    Path("data/samples.json").write_text(json.dumps(SAMPLES))
     made = ByteLevelBPETokenizer()
-    made.train_from_iterator([""], vocab_size=257, special_tokens=["<|endoftext|>"])
+    made.train_from_iterator([""], vocab_size=257, special_tokens=[END])
     made.save_model("model")
     made.save("model/tokenizer.json")
-    tokens = dict.fromkeys(("eos_token", "pad_token"), "<|endoftext|>")
+    tokens = dict.fromkeys(("eos_token", "pad_token"), END)
     settings = {"tokenizer_class": "PreTrainedTokenizerFast", **tokens}
     Path("model/tokenizer_config.json").write_text(json.dumps(settings))
 
 
 def for_transformers():
-    from transformers import LlamaConfig, LlamaForCausalLM
+    """Write a Llama without Transformers, whose import takes longer than the training."""
+    from safetensors.torch import save_file
 
-    sizes = {"hidden_size": WIDTH, "intermediate_size": WIDTH, "vocab_size": 257}
-    counts = {"num_hidden_layers": LAYERS, "num_attention_heads": HEADS}
-    tokens = {"bos_token_id": 0, "eos_token_id": 0}
-    LlamaForCausalLM(LlamaConfig(**sizes, **counts, **tokens)).save_pretrained("model")
+    weights = {name: torch.randn(257, WIDTH) / 8 for name in ("model.embed_tokens", "lm_head")}
+    weights["model.norm"] = torch.ones(WIDTH)
+    for layer in range(LAYERS):
+        for name in (*(f"self_attn.{part}" for part in "qkvo"), "mlp.gate", "mlp.up", "mlp.down"):
+            weights[f"model.layers.{layer}.{name}_proj"] = torch.randn(WIDTH, WIDTH) / 8
+        for name in ("input", "post_attention"):
+            weights[f"model.layers.{layer}.{name}_layernorm"] = torch.ones(WIDTH)
+    named = {f"{name}.weight": weight for name, weight in weights.items()}
+    save_file(named, "model/model.safetensors", {"format": "pt"})
+    config = {"model_type": "llama", "architectures": ["LlamaForCausalLM"], **TRANSFORMER}
+    Path("model/config.json").write_text(json.dumps(config))
     Path("texts").mkdir()
-    lines = (json.dumps({"text": f"{one['instruction']} {one['output']}"}) for one in SAMPLES)
+    lines = (json.dumps({"text": f"{row['instruction']} {row['output']}"}) for row in SAMPLES)
     Path("texts/train.jsonl").write_text("\n".join(lines))
 
 
@@ -43,8 +63,10 @@ def for_torchtune():
     from torchtune.models.qwen2 import qwen2
     from torchtune.models.qwen2._convert_weights import qwen2_tune_to_hf
 
-    # The special tokens of Qwen2 have fixed numbers.
-    model = qwen2(151_646, LAYERS, HEADS, HEADS, WIDTH, WIDTH, 512)
+    special = {0: END, 257: "<|im_start|>", 258: "<|im_end|>"}
+    added = [{"id": number, "content": token} for number, token in special.items()]
+    Path("model/special.json").write_text(json.dumps({"added_tokens": added}))
+    model = qwen2(260, LAYERS, HEADS, HEADS, WIDTH, WIDTH, 512)
     weights = qwen2_tune_to_hf(model.state_dict(), HEADS, HEADS, WIDTH)
     save_file(weights, "model/model.safetensors")
     heads = dict.fromkeys(("num_attention_heads", "num_key_value_heads"), HEADS)
@@ -63,26 +85,68 @@ def for_litgpt():
     save_config(config, Path("model"))
 
 
-def for_ultralytics():
+def for_sentence_transformers():
+    from transformers import BertConfig, BertModel
+
+    BertModel(BertConfig(**TRANSFORMER)).save_pretrained("model")
+
+
+def write_images(folder, count, side):
+    """Write images of noise, and return their paths."""
     from PIL import Image
 
-    for part in ("train", "val"):
-        for number in range(16):
-            folder = Path("images", part, str(number % 2))
-            folder.mkdir(parents=True, exist_ok=True)
-            pixels = torch.randint(256, (32, 32, 3), dtype=torch.uint8)
-            Image.fromarray(pixels.numpy()).save(folder / f"{number}.png")
+    folder.mkdir(parents=True)
+    paths = [folder / f"{number}.png" for number in range(count)]
+    for path in paths:
+        Image.fromarray(torch.randint(256, (side, side, 3), dtype=torch.uint8).numpy()).save(path)
+    return paths
+
+
+def for_diffusers():
+    import diffusers
+    from transformers import CLIPTextConfig, CLIPTextModel, CLIPTokenizer
+
+    sizes = {"block_out_channels": [WIDTH], "norm_num_groups": 2, "layers_per_block": 1}
+    unet = diffusers.UNet2DConditionModel(
+        sample_size=8,
+        down_block_types=["CrossAttnDownBlock2D"],
+        up_block_types=["UpBlock2D"],
+        cross_attention_dim=WIDTH,
+        attention_head_dim=HEADS,
+        **sizes,
+    )
+    words = CLIPTokenizer.from_pretrained("model", bos_token=END, model_max_length=16)
+    diffusers.StableDiffusionPipeline(
+        vae=diffusers.AutoencoderKL(**sizes),
+        text_encoder=CLIPTextModel(CLIPTextConfig(**TRANSFORMER)),
+        tokenizer=words,
+        unet=unet,
+        scheduler=diffusers.DDPMScheduler(steps_offset=1, clip_sample=False),
+        safety_checker=None,
+        feature_extractor=None,
+        requires_safety_checker=False,
+    ).save_pretrained("pipeline")
+    paths = write_images(Path("images"), 48, 8)
+    rows = (json.dumps({"file_name": path.name, "text": f"noise {path.stem}"}) for path in paths)
+    Path("images/metadata.jsonl").write_text("\n".join(rows))
+
+
+def for_ultralytics():
+    from ultralytics import settings
+
+    # By default, its folders lie in the Git repository around its environment, which is ours.
+    settings.update(runs_dir="runs", weights_dir="weights", datasets_dir="datasets")
+    for part, count in (("train", 32), ("val", 16)):
+        Path("labels", part).mkdir(parents=True)
+        for number, path in enumerate(write_images(Path("images", part), count, 64)):
+            Path("labels", part, f"{path.stem}.txt").write_text(f"{number % 2} 0.5 0.5 0.6 0.6")
 
 
 def main(program):
     torch.manual_seed(0)
-    if program == "ultralytics":
-        for_ultralytics()
-    elif program != "hydra":
-        Path("model").mkdir()
-        Path("data/samples.json").write_text(json.dumps(SAMPLES))
-        tokenizer()
-        {"torchtune": for_torchtune, "litgpt": for_litgpt}.get(program, for_transformers)()
+    if program != "ultralytics":
+        write_texts()
+    globals().get(f"for_{program}", for_transformers)()
 
 
 main(sys.argv[1])

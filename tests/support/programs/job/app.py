@@ -23,7 +23,7 @@ class Model(lightning.LightningModule):
 @hydra.main(config_path=".", config_name="app", version_base="1.3")
 def main(config):
     lightning.seed_everything(0)
-    loader = torch.utils.data.DataLoader(torch.randn(24, 4), 2, shuffle=True)
+    loader = torch.utils.data.DataLoader(torch.randn(800, 4), 2, shuffle=True)
     trainer = hydra.utils.instantiate(config.trainer)
     trainer.fit(Model(), loader)
     trainer.test(dataloaders=loader, ckpt_path="best")

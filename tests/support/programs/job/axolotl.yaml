@@ -11,7 +11,8 @@ lora_target_linear: true
 sequence_len: 256
 micro_batch_size: 1
 gradient_accumulation_steps: 2
-num_epochs: 1
-optimizer: adamw_torch
+max_steps: 8
+optimizer: adamw_torch_fused
 learning_rate: 1.0e-3
-bf16: false
+bf16: auto
+gradient_checkpointing: true

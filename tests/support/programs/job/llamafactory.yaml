@@ -8,6 +8,7 @@ template: alpaca
 output_dir: out
 per_device_train_batch_size: 1
 gradient_accumulation_steps: 2
-num_train_epochs: 1
+max_steps: 10
 learning_rate: 1.0e-3
+bf16: true
 report_to: none

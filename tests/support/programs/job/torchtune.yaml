@@ -3,13 +3,14 @@ tokenizer:
   _component_: torchtune.models.qwen2.qwen2_tokenizer
   path: model/vocab.json
   merges_file: model/merges.txt
+  special_tokens_path: model/special.json
 dataset:
   _component_: torchtune.datasets.alpaca_dataset
   source: json
   data_files: data/samples.json
 model:
   _component_: torchtune.models.qwen2.qwen2
-  vocab_size: 151646
+  vocab_size: 260
   num_layers: 2
   num_heads: 2
   num_kv_heads: 2
@@ -25,6 +26,7 @@ checkpointer:
 optimizer:
   _component_: torch.optim.AdamW
   lr: 1.0e-3
+  fused: true
 loss:
   _component_: torchtune.modules.loss.CEWithChunkedOutputLoss
 metric_logger:
@@ -34,7 +36,8 @@ seed: 0
 shuffle: true
 batch_size: 1
 epochs: 1
-max_steps_per_epoch: 4
+max_steps_per_epoch: 8
 gradient_accumulation_steps: 1
-device: cpu
-dtype: fp32
+device: cuda
+dtype: bf16
+log_peak_memory_stats: true
