@@ -180,6 +180,7 @@ def test_a_refusal_of_the_hub_gets_advice():
 
 
 def test_a_conflict_in_a_model_card_needs_no_line_but_one_in_the_weights_does(tmp_path):
+    assert describes_model(tmp_path / "adapter_config.json")
     assert not describes_model(tmp_path / "README.md")
     (weights := tmp_path / "model.safetensors").touch()
     assert describes_model(tmp_path / "README.md") and not describes_model(weights)

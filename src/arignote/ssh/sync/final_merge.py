@@ -237,10 +237,11 @@ class FinalMerge:
 
 
 def describes_model(path: Path) -> bool:
-    """Return whether a file has a worker's own rank or timings, if all workers save one model."""
+    """Return whether a file differs between workers that save one model, as in their timings."""
     if path.name == "README.md":
         return any(path.parent.glob("*.safetensors"))
-    return path.name == "training_args.bin"
+    # PEFT writes a set of modules, whose order differs between processes.
+    return path.name in ("training_args.bin", "adapter_config.json")
 
 
 def _are_equal(first: Path, second: Path) -> bool:
