@@ -145,6 +145,8 @@ def test_no_other_file_reaches_into_torch_or_python(find):
     found = {file: find(module) for file, module in trees(inside=False).items()}
     if find is patches:
         found |= {file: find(module) for file, module in trees(inside=True).items()}
+        # That file sets methods of our own class, in a variable that is torch's elsewhere.
+        found["base/internals/backend.py"].discard("torch._C._distributed_c10d.ProcessGroup.None")
     assert len(found) > 100
     assert {file: names for file, names in found.items() if names} == {}
 

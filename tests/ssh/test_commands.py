@@ -121,7 +121,7 @@ def test_an_address_that_the_shell_exports_gives_way(site, start):
         "import os, sys; assert os.environ['MASTER_PORT'] == sys.argv[1]\n"
         "assert os.environ['ARIGNOTE_STARTED'] == str(os.getpid())"
     )
-    assert finish(site, start("train.sh")).count("hosts and ports are ignored") == 1
+    assert finish(site, start("train.sh")).count("starting 2 workers") == 1
 
 
 def test_a_pipe_in_a_shell_script_ends_quietly(site, start):

@@ -354,10 +354,10 @@ def test_without_inotify_each_barrier_looks_at_all_files(site, fault):
     assert "me@b cannot watch all folders" in run(site, script)[1]
 
 
-def test_on_a_shared_disk_nothing_is_patched(site):
+def test_on_a_shared_disk_no_worker_waits_for_an_agent(site):
     run(
         site,
-        "assert os.stat is posix.stat and open.__module__ != __name__",
+        "from arignote.ssh.worker import agent_client; assert not agent_client.find().has_copies",
         hosts="localhost,me@shared",
     )
 

@@ -21,6 +21,7 @@ import threading
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import cache
+from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -32,7 +33,7 @@ from arignote.ssh.python.libraries import header_of
 if TYPE_CHECKING:
     from arignote.ssh.connection import AgentConnection
 
-_NAME = f"cuda_utils{sysconfig.get_config_var('EXT_SUFFIX')}"
+_NAME = f"cuda_utils{EXTENSION_SUFFIXES[0]}"
 """It tells the version of Python and the kind of processor."""
 _COMPILE_SECONDS = 120
 _building = threading.Lock()

@@ -12,6 +12,7 @@ from contextlib import suppress
 from types import FrameType
 from typing import Any
 
+from arignote.base.internals.compiler import INDUCTOR_MODULE
 from arignote.ssh.worker.reports import report
 
 MISSES, LISTS, READS, WRITES = "misses", "lists", "reads", "writes"
@@ -30,7 +31,7 @@ _CACHE_VARIABLES = (
 )
 _PROBING_MODULES = (
     *("importlib.metadata", "linecache", "inspect", "tempfile", "ctypes", "site", "pkg_resources"),
-    *("torch._inductor", "triton", "numba", "wandb", "git", "dotenv", "matplotlib"),
+    *(INDUCTOR_MODULE, "triton", "numba", "wandb", "git", "dotenv", "matplotlib"),
     *("datasets.arrow_dataset", "datasets.builder"),
 )
 _PROBING_FUNCTIONS = frozenset({"realpath", "resolve", "makedirs", "mkdir", "which", "rmtree"})
