@@ -77,8 +77,7 @@ def _outside_traces() -> Iterator[None]:
     core: Any = torch._C
     keys = core.DispatchKey
     with core.DisableTorchFunction(), ExitStack() as stack:
-        is_beforeINDUCTOR_MODULE = "torch._inductor"
-_dispatch = core._dispatch_tls_is_dispatch_key_included(keys.PreDispatch)
+        is_before_dispatch = core._dispatch_tls_is_dispatch_key_included(keys.PreDispatch)
         # Only then, because torch imports a part of its compiler to leave the modes.
         if is_before_dispatch or core._len_torch_dispatch_stack():
             stack.enter_context(_dispatch._disable_current_modes())
