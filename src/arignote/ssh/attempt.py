@@ -238,9 +238,7 @@ class Attempt:
             self._terminal = terminal
             self._hosts.tell_all("resize", size=terminal.size)
         with suppress(OSError):
-            # A read would stop a job in the background.
-            is_ours = self._reads_keyboard and os.tcgetpgrp(0) == os.getpgrp()
-            if is_ours and select.select([0], [], [], 0)[0]:
+            if self._reads_keyboard and not _is_in_background() and select.select([0], [], [], 0)[0]:
                 typed = os.read(0, select.PIPE_BUF)
                 self._reads_keyboard = bool(typed)
                 self._hosts.links[0].channel.send(Kind.KEYBOARD, typed)
@@ -286,3 +284,12 @@ def _error_in(log: str) -> str:
     lines = [line.strip() for line in log.splitlines() if any(map(str.isalnum, line))]
     telling = [one for one in lines if "error: " in one.lower() or "Exception: " in one]
     return (telling or lines or [""])[-1].removeprefix("arignote: error: ")
+
+
+def _is_in_background() -> bool:
+    """Return whether a read from the terminal would stop this job."""
+    try:
+        return os.tcgetpgrp(0) != os.getpgrp()
+    except OSError:
+        # After `setsid` or `su -c`, it is not our controlling terminal, and stops no reader.
+        return False

@@ -117,7 +117,7 @@ def test_the_warning_stays_if_the_module_does_not_fit(site, why):
     source = add_triton(site, "load_binary" if why == "old Triton" else "launch")
     on_b = {
         "source": "import arignote.ssh.python.prebuilt_cc as cc; cc.digest = lambda _: 'other'",
-        "Python": "import sysconfig; sysconfig.get_config_vars()['EXT_SUFFIX'] = '.other.so'",
+        "Python": "import importlib.machinery as m; m.EXTENSION_SUFFIXES.insert(0, '.other.so')",
         "glibc": "import platform; platform.libc_ver = lambda: ('glibc', '2.1')",
     }
     site.customize(f"if os.environ['HOME'].endswith('/b'): {on_b.get(why, 'pass')}")

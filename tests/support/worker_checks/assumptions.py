@@ -22,6 +22,8 @@ PATCHED = [
     "lightning.fabric.connector:_Connector._set_parallel_devices_and_init_accelerator",
     "lightning.fabric.strategies:Strategy.setup_optimizer",
     "lightning.fabric:Fabric._validate_launched",
+    "lightning.fabric:Fabric.init_module",
+    "lightning.pytorch:Trainer.init_module",
     "lightning.pytorch.loops:_TrainingEpochLoop._broadcast_sigterm_tensor",
     "lightning.pytorch.strategies:Strategy.setup_optimizers",
     "lightning.pytorch.trainer.connectors.accelerator_connector:"
@@ -81,6 +83,7 @@ fsdp.before_checkpoint(never_called)
 fsdp.replace_factories(never_called)
 fsdp.replace_question_of_generate(never_called)
 lightning.watch(never_called, never_called)
+lightning._patch_public_classes()
 lightning.replace_sigterm_check(None)
 for patch in (*rendezvous.patches_of_meshes(), *rendezvous.patches_of_default_device(never_called)):
     patch.hold()
