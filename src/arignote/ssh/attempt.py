@@ -75,7 +75,7 @@ class Attempt:
     def has_succeeded(self) -> bool:
         """Whether all workers have ended with the code 0, and none has reported an error."""
         # A shell script may go on after a failed training, whose traceback only we have.
-        if any(one.how is FailureKind.REPORTED for one in self._failures):
+        if any(failure.how is FailureKind.REPORTED for failure in self._failures):
             return False
         return len(self._codes) == self._workers and not any(self._codes.values())
 
@@ -89,7 +89,7 @@ class Attempt:
                     self._console.say(f"{name} lacks the {what} in {variable}, which is left out")
         self._watch(way, asked)
         if self._failures and not self.has_succeeded:
-            self.cause = first_cause(self._failures, [one.name for one in self._placed])
+            self.cause = first_cause(self._failures, [host.name for host in self._placed])
         self._hosts.obeyed = len(asked)
         # A script's helpers, such as an upload of its curves, may finish.
         patience = self._job.settings.grace_seconds if self.has_succeeded else 0
@@ -114,12 +114,12 @@ class Attempt:
             self.marks.add(fields["mark"])
             self._failures += self._failure_in(host, fields["mark"], fields.get("text", ""))
             # The parent of a spawned process answers that line with a traceback.
-            self._console.holds_errors |= any(one.is_alone for one in self._failures)
+            self._console.holds_errors |= any(failure.is_alone for failure in self._failures)
             self._mention_lone_launcher()
 
     def _mention_lone_launcher(self) -> None:
         """A launcher within the command waits for all workers, also for those that have ended."""
-        launches = Counter(one.split("_")[1] for one in self.marks if one.startswith(LAUNCHED))
+        launches = Counter(mark.split("_")[1] for mark in self.marks if mark.startswith(LAUNCHED))
         ended = [rank for rank, code in self._codes.items() if not code]
         fewest = min((launches[str(rank)] for rank in ended), default=math.inf)
         if not self._has_lone_launcher and max(launches.values(), default=0) > fewest:
@@ -200,15 +200,17 @@ class Attempt:
                     return
                 continue
             self._follow_terminal()
-            self._failures += [one for one in self._breaks(way) if one not in self._failures]
-            if any(one.how is FailureKind.REPORTED for one in self._failures):
+            self._failures += [
+                failure for failure in self._breaks(way) if failure not in self._failures
+            ]
+            if any(failure.how is FailureKind.REPORTED for failure in self._failures):
                 # A thread or NCCL may keep that worker from ever ending.
                 reported_at = reported_at or now
                 if now - reported_at > _REPORTED_GRACES * self._job.settings.grace_seconds:
                     return
             if any(
-                one.how not in (FailureKind.CALLED_EXIT, FailureKind.REPORTED)
-                for one in self._failures
+                failure.how not in (FailureKind.CALLED_EXIT, FailureKind.REPORTED)
+                for failure in self._failures
             ):
                 failed_at, self._console.holds_errors = failed_at or now, True
                 if now - failed_at > self._seconds_to_settle():
@@ -217,10 +219,10 @@ class Attempt:
     def _seconds_to_settle(self) -> float:
         if is_only_effect(self._failures):
             return _EFFECT_SECONDS
-        hosts = [one.name for one in self._placed]
+        hosts = [host.name for host in self._placed]
         cause = first_cause(self._failures, hosts)
         is_open = cause.error and not (cause.may_pass or cause.is_common)
-        has_silent_host = set(hosts) - {one.host for one in self._failures}
+        has_silent_host = set(hosts) - {failure.host for failure in self._failures}
         return _SAME_ERROR_SECONDS if is_open and has_silent_host else _SETTLE_SECONDS
 
     def _breaks(self, way: ConnectionPlan) -> Iterator[Failure]:
@@ -271,7 +273,9 @@ class Attempt:
             return False
         is_culprit = host == self.cause.host and self.cause.rank in (rank, None)
         # If we know no error, only some worker's text can tell why all have ended.
-        first = next((one for one in self._failures if one.rank is not None), self.cause)
+        first = next(
+            (failure for failure in self._failures if failure.rank is not None), self.cause
+        )
         is_culprit |= not self.cause.error and (first.host, first.rank) == (host, rank)
         return is_culprit and self.cause.how is not FailureKind.BROKE and not was_asked
 
@@ -282,7 +286,7 @@ def _error_in(log: str) -> str:
     if signals := re.findall(r"exitcode +: -(\d+)", log):
         return f"the parent of a worker was killed by signal {signals[-1]}"
     lines = [line.strip() for line in log.splitlines() if any(map(str.isalnum, line))]
-    telling = [one for one in lines if "error: " in one.lower() or "Exception: " in one]
+    telling = [line for line in lines if "error: " in line.lower() or "Exception: " in line]
     return (telling or lines or [""])[-1].removeprefix("arignote: error: ")
 
 

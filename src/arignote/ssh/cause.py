@@ -104,22 +104,26 @@ def first_cause(failures: Sequence[Failure], hosts: Collection[str] = ()) -> Fai
     Args:
         hosts: all hosts of the run.
     """
-    ranked = [(_weight(one, failures[:index]), index) for index, one in enumerate(failures)]
+    ranked = [(_weight(failure, failures[:index]), index) for index, failure in enumerate(failures)]
     cause = failures[min(ranked)[1]]
     if cause.may_pass or cause.is_effect or cause.code < 0:
         return cause
     if cause.is_alone:
         return replace(cause, is_common=True)
-    alike = [one for one in failures if _is_alike(one, cause, failures)]
+    alike = [failure for failure in failures if _is_alike(failure, cause, failures)]
     # The same exit code alone may be the answer of one host to the error of another.
-    errors = {one.error for one in alike if one.how is not FailureKind.CALLED_EXIT}
-    is_everywhere = len(hosts) > 1 and {one.host for one in alike} == set(hosts)
+    errors = {failure.error for failure in alike if failure.how is not FailureKind.CALLED_EXIT}
+    is_everywhere = len(hosts) > 1 and {failure.host for failure in alike} == set(hosts)
     is_common = is_everywhere and len(errors) == 1
     if cause.how is FailureKind.CALLED_EXIT and not is_common:
-        own = [one for one in alike if one.host == cause.host and one.how is FailureKind.ENDED]
+        own = [
+            failure
+            for failure in alike
+            if failure.host == cause.host and failure.how is FailureKind.ENDED
+        ]
         return replace(cause, rank=own[0].rank, why=own[0].why) if len(own) == 1 else cause
     # Worker 0's text has been shown already, so it stands for the others.
-    first = next((one for one in alike if one.rank == 0), cause)
+    first = next((failure for failure in alike if failure.rank == 0), cause)
     return replace(first, is_common=is_common)
 
 
@@ -156,4 +160,6 @@ def _is_told(end: Failure, failures: Sequence[Failure]) -> bool:
 
     A host only keeps the first report of its workers, which stands for the later ones.
     """
-    return any(one.host == end.host and one.how is FailureKind.REPORTED for one in failures)
+    return any(
+        failure.host == end.host and failure.how is FailureKind.REPORTED for failure in failures
+    )

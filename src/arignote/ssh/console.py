@@ -229,7 +229,7 @@ class Console:
         name = f"[worker {rank} on {host}] ".encode()
         own = self._repeats.own_lines(rank, lines)
         self._insert(
-            descriptor, [one if one.startswith(_ABOUT_THE_RUN) else name + one for one in own]
+            descriptor, [line if line.startswith(_ABOUT_THE_RUN) else name + line for line in own]
         )
 
     def _insert(self, descriptor: int, lines: list[bytes]) -> None:

@@ -66,10 +66,12 @@ def collect(
     facts = Facts(
         code=code_hash() if is_remote else "",
         torch=(torch or version_of("torch")) if is_remote else "",
-        packages={name: installed.exact_version(name, *one) for name, one in packages.items()},
+        packages={
+            name: installed.exact_version(name, *package) for name, package in packages.items()
+        },
         gpus=_count_gpus() if counts_gpus else 0,
-        addresses=[one for its in interface_addresses().values() for one in its],
-        ssh_addresses=[one.partition("%")[0] for one in connection[::2]],
+        addresses=[address for its in interface_addresses().values() for address in its],
+        ssh_addresses=[address.partition("%")[0] for address in connection[::2]],
         programs=[name for name in ("rsync", "tar") if shutil.which(name)],
         home=os.path.expanduser("~"),  # noqa: PTH111
         cuda=cuda,

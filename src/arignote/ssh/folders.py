@@ -103,7 +103,9 @@ class Folders:
                     token = stack.enter_context(file).name
             except OSError as error:
                 problem = str(error.strerror)
-            sees = self._hosts.each(lambda one: not one.is_remote or one.call("exists", path=token))
+            sees = self._hosts.each(
+                lambda link: not link.is_remote or link.call("exists", path=token)
+            )
         self._sharing = [name for name in sees if sees[name]]
         others = [name for name in sees if not sees[name]]
         if others and not self._most_gb:

@@ -128,7 +128,7 @@ class Job:
 
     def about_shell(self, placed: Sequence[Host]) -> str:
         """Return the line for a shell script that runs several times on a host; else nothing."""
-        host = max(placed, key=lambda one: one.slots)
+        host = max(placed, key=lambda host: host.slots)
         if host.slots == 1 or not command.is_shell_script(self.words):
             return ""
         return (
@@ -138,7 +138,7 @@ class Job:
 
     def place(self, gpus: Mapping[str, int]) -> tuple[Host, ...]:
         """Return the hosts that get workers, and how many; `gpus` has the counted hosts' GPUs."""
-        hosts = [Host(one.name, gpus.get(one.name) or one.slots) for one in self.hosts]
+        hosts = [Host(host.name, gpus.get(host.name) or host.slots) for host in self.hosts]
         slots = sum(host.slots for host in hosts)
         workers = self.settings.workers if self.has_total else slots
         if workers > slots:

@@ -42,7 +42,7 @@ class Repeats:
 
 def continues(before: bytes, line: bytes) -> bool:
     """Return whether two lines make no sense apart, as those of a traceback or a warning."""
-    before, line = (_PREFIX.sub(b"", one) for one in (before, line))
+    before, line = (_PREFIX.sub(b"", text) for text in (before, line))
     is_exception = before.startswith(b"  ") and re.match(rb"[\w.]+(Error|Exception)\b", line)
     return line.startswith((b"  ", b"\t")) or bool(is_exception)
 

@@ -83,8 +83,8 @@ def search_script(named: str, code: str) -> bytes:
     """
     # Arignote itself may only be found through this variable.
     folders = os.environ.get("PYTHONPATH", "").split(os.pathsep)
-    found = [_quoted(one) for one in folders if one and Path(one, "arignote").is_dir()]
-    lines = [f'export PYTHONPATH="${{PYTHONPATH:+$PYTHONPATH:}}"{one}' for one in found[:1]]
+    found = [_quoted(folder) for folder in folders if folder and Path(folder, "arignote").is_dir()]
+    lines = [f'export PYTHONPATH="${{PYTHONPATH:+$PYTHONPATH:}}"{folder}' for folder in found[:1]]
     if named:
         return script(*lines, *_tries([*map(_quoted, named.split(":"))], _IMPORT))
     test = f"{_IMPORT}; __version__ == {__version__!r} or sys.exit(1)"

@@ -171,7 +171,9 @@ class Run:
         self._console.flush_remarks()
         # A restart opens another port, which the user must know, but a tunnel is no news.
         if (how := way.describe()) and not (restarts and way.tunnels):
-            self._console.say(wording.starting({one.name: one.slots for one in self._placed}, how))
+            self._console.say(
+                wording.starting({host.name: host.slots for host in self._placed}, how)
+            )
         self._folders.begin(self._placed)
         self._differences.begin(self._folders.path_names(), self._folders.remarked)
         attempt = Attempt(self._job, self._placed, self._hosts, self._folders, self._console)

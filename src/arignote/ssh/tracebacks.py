@@ -30,7 +30,9 @@ def crashes_in(log: str) -> dict[str, str]:
     The errors of torch.distributed are left out. With those, torchrun only reports a lost peer
     or a failed child, and `cause.py` says that in one line.
     """
-    found = {one["error"] or one["fatal"]: one[0].rstrip() for one in _TRACEBACK.finditer(log)}
+    found = {
+        match["error"] or match["fatal"]: match[0].rstrip() for match in _TRACEBACK.finditer(log)
+    }
     return {
         error: text
         for error, text in found.items()
@@ -48,7 +50,7 @@ def error_in(text: str) -> str:
     found = list(_EXCEPTION.finditer(text))
     if found and text.count("\n", found[-1].end()) <= _MOST_LATER_LINES:
         # A launcher within the command only says that its child has failed.
-        own = [one for one in found if not _OF_A_PARENT.match(one[1])]
+        own = [traceback for traceback in found if not _OF_A_PARENT.match(traceback[1])]
         return (own or found)[-1][1].strip()
     complaints: list[str] = _COMPLAINT.findall("\n".join(text.splitlines()[-3:]))
     return complaints[-1] if complaints else ""

@@ -47,7 +47,7 @@ class Master(NamedTuple):
 
 def is_public(addresses: Iterable[str]) -> bool:
     """Return whether the internet may reach one of these addresses."""
-    return any(ip_address(one).is_global for one in addresses)
+    return any(ip_address(address).is_global for address in addresses)
 
 
 def why_no_open_port(links: Sequence[AgentConnection]) -> str:
@@ -74,8 +74,8 @@ def addresses_to_try(links: Sequence[AgentConnection]) -> list[str]:
     else:
         seen = [address for link in links for address in link.facts.ssh_addresses[:1]]
     found = map(ip_address, dict.fromkeys([*seen, *first.facts.addresses]))
-    usable = [one for one in found if not (one.is_loopback or one.is_link_local)]
-    return [str(one) for one in usable]
+    usable = [address for address in found if not (address.is_loopback or address.is_link_local)]
+    return [str(address) for address in usable]
 
 
 def options_for_speed(host: str) -> list[str]:
@@ -220,7 +220,7 @@ class ConnectionPlan:
         addresses = addresses_to_try([first, *others])
         seconds = _DIRECT_SECONDS if self.mode == AUTO else _ASKED_SECONDS
         trial = {"addresses": addresses, "port": port, "word": self._word, "seconds": seconds}
-        found = self._hosts.each(lambda one: one.call("dial", **trial), [n.name for n in others])
+        found = self._hosts.each(lambda link: link.call("dial", **trial), [n.name for n in others])
         if missing := [name for name, address in found.items() if address is None]:
             if self.mode == AUTO:
                 self.reason = (
@@ -233,7 +233,9 @@ class ConnectionPlan:
                 "with --master-port"
             )
         # Behind NAT, the first host does not have the address under which the others reach it.
-        own = [one for one in [*found.values(), *addresses] if one in first.facts.addresses]
+        own = [
+            address for address in [*found.values(), *addresses] if address in first.facts.addresses
+        ]
         found[first.name] = own[0] if own else LOOPBACK
         self.masters = {name: Master(address, port) for name, address in found.items()}
         return True
@@ -257,10 +259,14 @@ class ConnectionPlan:
     def _try_tunnel(self, link: AgentConnection) -> None:
         port = self.masters[link.name].port
         trial = {"addresses": [LOOPBACK], "port": port, "word": self._word}
-        used = [one for one in self.tunnels if one.host in (link.name, self._hosts.links[0].name)]
+        used = [
+            tunnel
+            for tunnel in self.tunnels
+            if tunnel.host in (link.name, self._hosts.links[0].name)
+        ]
         deadline = time.monotonic() + _TUNNEL_SECONDS
         while not link.call("dial", **trial, seconds=_TRIAL_SECONDS):
-            refused = [one for one in used if one.refusal()]
+            refused = [tunnel for tunnel in used if tunnel.refusal()]
             if refused or time.monotonic() > deadline:
                 tunnel = (refused or used)[-1]
                 raise LostHostError(

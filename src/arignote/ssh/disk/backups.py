@@ -42,7 +42,7 @@ class Aside:
             while target.is_symlink() or target.is_file():
                 target = target.with_name(f"{target.name}~")
         names = itertools.chain([name], (f"{name}~{number}" for number in itertools.count(2)))
-        target = next(target / one for one in names if not os.path.lexists(target / one))
+        target = next(target / name for name in names if not os.path.lexists(target / name))
         make_folder(target.parent)
         shutil.move(source, target)
         return target

@@ -43,26 +43,26 @@ def folders(environment: Mapping[str, str]) -> dict[str, Path]:
 def token_files() -> set[Path]:
     """Return the files in which `hf auth login` keeps this host's tokens."""
     tokens = {folders(os.environ)["token"], folders({})["token"]}
-    return tokens | {one.with_name("stored_tokens") for one in tokens}
+    return tokens | {token.with_name("stored_tokens") for token in tokens}
 
 
 def ids_in(words: Sequence[str]) -> set[str]:
     """Return all that could be an id, or a commit, in a command and in the files that it names."""
-    paths = [one for word in words for one in (word, word.partition("=")[2])]
-    paths += [one for word in words for one in _BETWEEN_PATHS.split(word)]
+    paths = [part for word in words for part in (word, word.partition("=")[2])]
+    paths += [part for word in words for part in _BETWEEN_PATHS.split(word)]
     if words[0] == "-m":
         paths += [words[1].replace(".", "/") + end for end in (".py", "/__main__.py")]
     files = list(filter(os.path.isfile, dict.fromkeys(map(os.path.expanduser, paths))))
     texts = [*words, *map(_text_of, files[:_MOST_FILES])]
     # JSON may escape a slash.
-    return {one for text in texts for one in _ID.findall(text.replace("\\/", "/"))}
+    return {found for text in texts for found in _ID.findall(text.replace("\\/", "/"))}
 
 
 def entries(ids: set[str]) -> Iterator[tuple[str, list[tuple[str, str]]]]:
     """Yield the title of each entry with one of these ids, and its folders as (cache, name)."""
     names: list[str] = []
     with suppress(OSError):
-        names = sorted(one.name for one in folders(os.environ)["hub"].iterdir())
+        names = sorted(entry.name for entry in folders(os.environ)["hub"].iterdir())
     for name in names:
         kind, *parts = name.split("--")
         if (its := "/".join(parts)) in ids and kind == "models":
@@ -75,8 +75,8 @@ def entries(ids: set[str]) -> Iterator[tuple[str, list[tuple[str, str]]]]:
 
 def refs_in(entry: Path) -> dict[str, str]:
     """Return the commit of each branch of an entry."""
-    refs = (one for one in (entry / "refs").rglob("*") if one.is_file())
-    return {str(one.relative_to(entry)): _text_of(str(one)).strip() for one in refs}
+    refs = (ref for ref in (entry / "refs").rglob("*") if ref.is_file())
+    return {str(ref.relative_to(entry)): _text_of(str(ref)).strip() for ref in refs}
 
 
 def is_needed(cache: str, path: str, commits: set[str]) -> bool:

@@ -120,5 +120,5 @@ def _known_paths(*_: str | None) -> tuple[set[Path], set[Path], set[Path]]:
     with suppress(KeyError):
         homes.append(Path(pwd.getpwuid(os.getuid()).pw_dir).resolve())
     settings = {home / ".local" for home in homes}
-    above = {one for home in homes for one in (home, *home.parents)}
+    above = {folder for home in homes for folder in (home, *home.parents)}
     return above, set(hub_cache.folders(os.environ).values()), hub_cache.token_files() | settings

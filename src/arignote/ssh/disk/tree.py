@@ -202,7 +202,9 @@ def digest(packed: bytes) -> str:
 
 def write(tree: Tree, file: IO[bytes]) -> None:
     """Write a tree: a line of JSON with the length of each folder, and then the folders."""
-    file.write(json.dumps({folder: len(one) for folder, one in tree.items()}).encode() + b"\n")
+    file.write(
+        json.dumps({folder: len(entries) for folder, entries in tree.items()}).encode() + b"\n"
+    )
     file.writelines(tree.values())
 
 

@@ -49,9 +49,9 @@ def paths_in(word: str, root: Path) -> Iterator[Named]:
 
 def rewritten(word: str, named: list[Named], place: Callable[[Named], str | None]) -> str:
     """Return an argument in which each path is replaced by its `place`, if it has one."""
-    for one in reversed(named):
-        if new := place(one):
-            word = word[: one.start] + new + word[one.end :]
+    for argument in reversed(named):
+        if new := place(argument):
+            word = word[: argument.start] + new + word[argument.end :]
     return word
 
 

@@ -21,13 +21,15 @@ def half_written(begun: Collection[Path], workers: int, since: float) -> Iterato
         workers: how many random states a whole one has here; 0 if some may be on other disks.
         since: the time of that start.
     """
-    for folder in sorted(one for one in begun if one.is_dir() and _step(one) is not None):
+    for folder in sorted(
+        checkpoint for checkpoint in begun if checkpoint.is_dir() and _step(checkpoint) is not None
+    ):
         is_worse = not _has_random_states(folder, workers) and _can_be_spared(folder, workers)
         if is_worse or not _has_state(folder) or _has_old_state(folder, since):
             yield folder
         else:
             # The Trainer can do without a random state, but not load a part of one.
-            yield from (one for one in _random_states(folder) if not zipfile.is_zipfile(one))
+            yield from (file for file in _random_states(folder) if not zipfile.is_zipfile(file))
 
 
 def _step(folder: Path) -> int | None:
@@ -49,7 +51,7 @@ def _has_old_state(folder: Path, since: float) -> bool:
     weights = [*folder.glob("*.safetensors"), *folder.glob("*.bin"), *folder.glob("optimizer.pt")]
     # Either sign alone may deceive: callbacks add weights later, and a file server has its clock.
     return state.st_ctime < since and any(
-        one.lstat().st_mtime_ns > state.st_mtime_ns for one in weights
+        file.lstat().st_mtime_ns > state.st_mtime_ns for file in weights
     )
 
 
@@ -65,7 +67,9 @@ def _has_random_states(folder: Path, workers: int) -> bool:
 
 def _can_be_spared(folder: Path, workers: int) -> bool:
     """Return whether it is the newest checkpoint, and the one before it is whole."""
-    steps = {step: one for one in folder.parent.iterdir() if (step := _step(one)) is not None}
+    steps = {
+        step: sibling for sibling in folder.parent.iterdir() if (step := _step(sibling)) is not None
+    }
     *older, newest = (steps[step] for step in sorted(steps))
     if newest != folder or not older:
         return False

@@ -52,10 +52,10 @@ class OutputCollector:
         """
         original = str(place.root)
         answer = self._ask(name, lambda link: link.call("written_in_mirror", original=original))
-        written = {path: one for path, one in listing_in(answer).items() if is_plain(path)}
-        files = {path: one for path, one in written.items() if one.type == Type.FILE}
+        written = {path: entry for path, entry in listing_in(answer).items() if is_plain(path)}
+        files = {path: entry for path, entry in written.items() if entry.type == Type.FILE}
         # A link from another host would make the next run copy what it leads to.
-        stayed = [path for path, one in written.items() if one.type == Type.LINK]
+        stayed = [path for path, entry in written.items() if entry.type == Type.LINK]
         kept: list[str] = []
         if files:
             is_ours = place.root in place.paths and os.access(place.root, os.W_OK)
@@ -68,7 +68,7 @@ class OutputCollector:
                     elif not self._put(place, name, path, entry, source):
                         kept.append(path)
         if written:
-            settled = {path: one for path, one in written.items() if path not in stayed}
+            settled = {path: entry for path, entry in written.items() if path not in stayed}
             # Each worker may have a checkpoint of its own, which the next run must find as it is.
             fields = {"written": settled, "rejected": kept}
             self._ask(name, lambda link: link.call("settle_mirror", original=original, **fields))

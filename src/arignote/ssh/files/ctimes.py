@@ -51,12 +51,14 @@ def put_in_order(root: Path, original: Tree) -> list[str]:
 def _of_newest_folders(tree: Tree) -> Listing:
     sums = {folder: totals(packed) for folder, packed in tree.items()}
     folders, room = [], _MOST_LOOKED_AT
-    for folder in sorted(sums, key=lambda one: -sums[one][2]):
+    for folder in sorted(sums, key=lambda path: -sums[path][2]):
         # The large folders of a data set leave room for the small ones.
         if sums[folder][0] <= room / 10:
             folders.append(folder)
             room -= sums[folder][0]
-    return {path: one for path, one in unpacked(tree, folders).items() if one.type != Type.LINK}
+    return {
+        path: entry for path, entry in unpacked(tree, folders).items() if entry.type != Type.LINK
+    }
 
 
 def _ctime(path: Path) -> int:

@@ -83,7 +83,9 @@ class ExternalPaths:
         self._of = {name: _Host() for name in names}
         self._named = [list(paths_in(word, root)) if names else [] for word in words]
         # A script needs the modules beside it, so one that lies outside is not copied alone.
-        self._named[0] = [one for one in self._named[0] if one.path.is_relative_to(root)]
+        self._named[0] = [
+            argument for argument in self._named[0] if argument.path.is_relative_to(root)
+        ]
         self._links: dict[tuple[str, str], Path] | None = None
         """Where each link, with its target as written, led at the first start."""
         self._paths: dict[Path, str] = {}
@@ -101,7 +103,7 @@ class ExternalPaths:
     def compare(self, links: Mapping[str, str]) -> dict[str, dict[str, str]]:
         """Find out what the hosts lack; return each one's targets for the folder's `links`."""
         if self._links is None:
-            reals = {one: Path(os.path.realpath(self._root / one[0])) for one in links.items()}
+            reals = {link: Path(os.path.realpath(self._root / link[0])) for link in links.items()}
             # wandb links to its logs, and no script reads them.
             self._links = {
                 link: real
@@ -168,7 +170,7 @@ class ExternalPaths:
             host = self._of[name]
             own = [n for n in named if n.path in host.own and not self._in_copy(name, n.path)]
             kept = [n for n in own if word[n.start : n.end] in host.spellings]
-            return rewritten(word, [one for one in named if one not in kept], place)
+            return rewritten(word, [argument for argument in named if argument not in kept], place)
 
         return list(map(for_word, self._words, self._named))
 
@@ -217,12 +219,12 @@ class ExternalPaths:
         for (path, target), real in (self._links or {}).items():
             yield os.path.normpath(self._root / parent_of(path) / target), real
         for word, named in zip(self._words, self._named, strict=True):
-            for one in named:
-                text = absolute(word[one.start : one.end] or "/")
-                if one.matches and not privacy.why_never(one.path):
-                    yield from ((f"{text}/{path.name}", path) for path in one.matches)
+            for argument in named:
+                text = absolute(word[argument.start : argument.end] or "/")
+                if argument.matches and not privacy.why_never(argument.path):
+                    yield from ((f"{text}/{path.name}", path) for path in argument.matches)
                 else:
-                    yield text, one.path
+                    yield text, argument.path
 
     def _choose(self) -> None:
         named = {text: p for text, p in self._spellings() if not p.is_relative_to(self._root)}
@@ -380,9 +382,9 @@ class ExternalPaths:
         host = self._of[name]
         paths = {host.own.get(p, str(p)): p for p, why in self._paths.items() if not why}
         for word, named in zip(self._words, self._named, strict=True):
-            for one in named:
-                if str(one.path) in paths and not self._there(name, one.path):
-                    paths.setdefault(word[one.start : one.end], one.path)
+            for argument in named:
+                if str(argument.path) in paths and not self._there(name, argument.path):
+                    paths.setdefault(word[argument.start : argument.end], argument.path)
         if not paths:
             return
         ask = methodcaller("call", "written_at", paths=list(paths), since_ns=host.begun_ns)
@@ -391,9 +393,9 @@ class ExternalPaths:
             # On a shared disk, this host has the same files.
             if files := [
                 path or here.name
-                for path, one in listing_in(entries).items()
+                for path, entry in listing_in(entries).items()
                 if (is_plain(path) or not path)
-                and not is_same(one, entry_at((here / path).parent, (here / path).name))
+                and not is_same(entry, entry_at((here / path).parent, (here / path).name))
             ]:
                 real = self._hosts.each(methodcaller("call", "real_paths", paths=[there]), [name])
                 command = refusals.rsync_command(here, name, real[name][0], is_back=True)

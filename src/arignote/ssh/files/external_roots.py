@@ -36,7 +36,7 @@ class ExternalRoot:
 
     def covers(self, path: Path) -> bool:
         """Return whether a path is one of ours, or lies in one."""
-        return any(one in self.paths for one in (path, *path.parents))
+        return any(ancestor in self.paths for ancestor in (path, *path.parents))
 
 
 def one_place(paths: Sequence[Path]) -> ExternalRoot:
@@ -97,10 +97,10 @@ class ExternalScan(Scan):
         above = [self.root / folder]
         while folder:
             above.append(self.root / (folder := parent_of(folder[:-1])))
-        resolved = [one.resolve() for one in above]
+        resolved = [folder.resolve() for folder in above]
         if resolved[0].is_relative_to(Path.cwd()) and not self.root.is_relative_to(Path.cwd()):
             return False  # In the working folder, another host may have made the link.
-        if any(one.is_relative_to(real) for one in resolved):
+        if any(folder.is_relative_to(real) for folder in resolved):
             return False  # The listing would never end.
         return bool(self._only) or resolved != above or not real.is_relative_to(self.root)
 

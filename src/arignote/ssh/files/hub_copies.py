@@ -59,17 +59,21 @@ class HubCopies:
         refs = hub_cache.refs_in(root)
         commits = {
             *refs.values(),
-            *(one.name for one in root.glob("snapshots/*") if one.name in (self._ids or ())),
+            *(
+                snapshot.name
+                for snapshot in root.glob("snapshots/*")
+                if snapshot.name in (self._ids or ())
+            ),
         }
         listed = dict(ExternalScan(ExternalRoot([root], root)).folders())
         # A link that has stayed one leads to a blob of this entry.
         sizes = {
             path: (root / path).stat().st_size
-            for path, one in tree.unpacked(listed, listed).items()
+            for path, entry in tree.unpacked(listed, listed).items()
             if hub_cache.is_needed(cache, path, commits)
-            and one.type != Type.FOLDER
+            and entry.type != Type.FOLDER
             and (root / path).is_file()
-            and not why_it_stays(root, path, one)
+            and not why_it_stays(root, path, entry)
         }
 
         def ask(link: AgentConnection) -> Any:

@@ -239,7 +239,9 @@ class Mirror:
         for path in withheld:
             _remove(self.work, path)
         if self._differing:
-            self.theirs = {f: one for f, one in self.theirs.items() if f not in self._differing}
+            self.theirs = {
+                f: digest for f, digest in self.theirs.items() if f not in self._differing
+            }
             self.theirs |= self._wanted
             self._set_times_of_folders(self._differing)
             renewed = ctimes.put_in_order(self.work, self.theirs)
@@ -277,7 +279,9 @@ class Mirror:
     def keep(self, written: Listing, rejected: Collection[str]) -> None:
         """Note that these files have come back. The `rejected` stay until the originals change."""
         self._our_changes |= written
-        self._their_changes |= {path: one for path, one in written.items() if path not in rejected}
+        self._their_changes |= {
+            path: entry for path, entry in written.items() if path not in rejected
+        }
         self._save()
 
     def _records(self, folders: Collection[str], journal: Journal) -> tuple[Listing, Listing]:
@@ -291,7 +295,7 @@ class Mirror:
         """The Trainer deletes the checkpoint whose folder is the oldest, so these times matter."""
         paths = {folder[:-1] for folder in folders if folder in self.theirs}
         entries = unpacked(self.theirs, set(map(parent_of, paths)))
-        paths |= {path for path, one in entries.items() if one.type == Type.FOLDER}
+        paths |= {path for path, entry in entries.items() if entry.type == Type.FOLDER}
         for path in paths & entries.keys():
             time_ns, ours = entries[path].mtime_ns, entry_at(self.work, path)
             if ours is not None and ours.mtime_ns != time_ns:

@@ -95,7 +95,7 @@ class MirrorSet:
             its = tree.relinked(whole, used.links, targets[link.name])
             digests = {folder: tree.digest(packed) for folder, packed in its.items()}
             differing = filter(its.__contains__, self._call(link, "compare", digests=digests))
-            folders = {one: base64.b64encode(its[one]).decode() for one in differing}
+            folders = {folder: base64.b64encode(its[folder]).decode() for folder in differing}
             outdated = (
                 caches.outdated(self.root, **found[link.name]["caches"]) if has_own_caches else []
             )

@@ -29,7 +29,11 @@ def about_arguments(
     That is no error, because worker 0 may be the only one that needs the path.
     """
     lines = []
-    named = {word[one.start : one.end]: one.path for word in words for one in paths_in(word, root)}
+    named = {
+        word[argument.start : argument.end]: argument.path
+        for word in words
+        for argument in paths_in(word, root)
+    }
     for text, path in named.items():
         if os.access(text, os.F_OK) and not path.is_relative_to(root):
             found = hosts.each(methodcaller("call", "exists", path=text), names)

@@ -104,7 +104,7 @@ def _interpreter(word: str) -> list[str]:
         is_for_shell = word.endswith((".sh", ".bash")) and not start.startswith(_BINARY)
         return ["bash"] if is_for_shell else []
     line = os.fsdecode(start[2:].partition(b"\n")[0]).strip()
-    names_shell = any(Path(one).name in _SHELLS for one in line.split())
+    names_shell = any(Path(word).name in _SHELLS for word in line.split())
     if not names_shell and ("python" in line or _is_valid_python(word)):
         return []
     # Linux passes the rest of the line as one argument.

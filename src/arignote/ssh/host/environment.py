@@ -68,8 +68,11 @@ def _has_interfaces(name: str, value: str) -> bool:
     # NCCL takes a list of prefixes. After `=` they are whole names, and `^` excludes them.
     if value.startswith("^"):
         return True
-    wanted = tuple(one.partition(":")[0] for one in value.removeprefix("=").split(",") if one)
-    return any(one in wanted if value[0] == "=" else one.startswith(wanted) for one in present)
+    wanted = tuple(item.partition(":")[0] for item in value.removeprefix("=").split(",") if item)
+    return any(
+        interface in wanted if value[0] == "=" else interface.startswith(wanted)
+        for interface in present
+    )
 
 
 def _gets_cache(name: str, value: str, environment: Mapping[str, str]) -> bool:
@@ -81,7 +84,10 @@ def _gets_cache(name: str, value: str, environment: Mapping[str, str]) -> bool:
     if name not in _CACHES or name in environment:
         return False
     default = Path(environment.get("XDG_CACHE_HOME") or Path.home() / ".cache")
-    if any(_exists(environment.get(one) or str(default / _HOMES[one])) for one in _CACHES[name]):
+    if any(
+        _exists(environment.get(variable) or str(default / _HOMES[variable]))
+        for variable in _CACHES[name]
+    ):
         return False
     parents = [str(parent) for parent in Path(value).parents][:-1]
     nearest = next(filter(_exists, parents), None)

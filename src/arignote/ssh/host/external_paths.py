@@ -96,9 +96,9 @@ class ExternalPaths:
 
     def _add_to_hub(self) -> None:
         assert self._stage is not None
-        paths = [one.relative_to(self._stage) for one in self._stage.rglob("*") if one.is_file()]
+        paths = [file.relative_to(self._stage) for file in self._stage.rglob("*") if file.is_file()]
         # A branch must not name a commit before its files are there.
-        for path in sorted(paths, key=lambda one: one.parts[0] == "refs"):
+        for path in sorted(paths, key=lambda file: file.parts[0] == "refs"):
             if not os.path.lexists(target := self._entry / path):
                 target.parent.mkdir(parents=True, exist_ok=True)
                 (self._stage / path).rename(target)

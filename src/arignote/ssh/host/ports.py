@@ -94,5 +94,12 @@ def dial(addresses: list[str], port: int, word: str, seconds: float) -> str | No
 
 def is_exposed(port: int) -> bool:
     """Return whether something listens on this port outside loopback."""
-    listeners = [one.laddr for one in psutil.net_connections("tcp") if one.status == "LISTEN"]
-    return any(one and one.port == port and not ip_address(one.ip).is_loopback for one in listeners)
+    listeners = [
+        connection.laddr
+        for connection in psutil.net_connections("tcp")
+        if connection.status == "LISTEN"
+    ]
+    return any(
+        address and address.port == port and not ip_address(address.ip).is_loopback
+        for address in listeners
+    )

@@ -49,7 +49,7 @@ class Bundle:
         self._texts: dict[str, tuple[str, bool]] = {}
         self._withhold()
         paths = [path for path, _ in self.files.values()]
-        compiled = [one for one in paths if _COMPILED.search(one) or contents.files[one][2]]
+        compiled = [path for path in paths if _COMPILED.search(path) or contents.files[path][2]]
         needs = Needs(compiled, {Path(path).name for path in compiled if is_in_site(path)})
         self.glibc = needs.glibc
         self.files = self._libraries(needs) | self.files
@@ -67,7 +67,7 @@ class Bundle:
         order = {
             "name": contents.name,
             "folders": [ROOT + path for path in contents.folders],
-            "files": [[path, _stamp(one), *one[1][:3]] for path, one in self.files.items()],
+            "files": [[path, _stamp(file), *file[1][:3]] for path, file in self.files.items()],
             "links": links,
             "texts": self._texts,
             "of_system": list(needs.of_system.keys() - needs.private.keys()),
@@ -82,7 +82,9 @@ class Bundle:
                 self.left_out[path] = why
                 self.files.pop(ROOT + path, None)
         # The system's packages have a few files that only root may read.
-        self.files = {path: one for path, one in self.files.items() if os.access(one[0], os.R_OK)}
+        self.files = {
+            path: file for path, file in self.files.items() if os.access(file[0], os.R_OK)
+        }
 
     def _libraries(self, needs: Needs) -> dict[str, tuple[str, File]]:
         named = needs.of_system | needs.private
@@ -181,8 +183,10 @@ class Bundle:
         def moved(*paths: str) -> str:
             return ":".join(f'"$copy"/{ROOT}{shlex.quote(path)}' for path in paths)
 
-        asked = [str(Path(one).absolute()) for one in os.environ.get("PYTHONPATH", "").split(":")]
-        asked = [one for one in search_path() if one in map(os.path.normpath, asked)]
+        asked = [
+            str(Path(folder).absolute()) for folder in os.environ.get("PYTHONPATH", "").split(":")
+        ]
+        asked = [folder for folder in search_path() if folder in map(os.path.normpath, asked)]
         folders = [str(Path(sys.executable).parent), sysconfig.get_path("scripts")]
         folders += [f"{site.getuserbase()}/bin"] if site.ENABLE_USER_SITE else []
         lines = [

@@ -90,7 +90,7 @@ class Contents:
                     self._add_own(self.reach(place))
         self._add_own(self.reach(str(Path(arignote.__file__).parent)))
         self._settle_links()
-        path = [one for one in path if os.path.realpath(one) in self.folders]
+        path = [folder for folder in path if os.path.realpath(folder) in self.folders]
         names = sorted(self.files)
         digest = xxhash.xxh3_64(ascii([sys.executable, path, sorted(self.links.items())]).encode())
         digest.update(os.fsencode("\0".join(names)))
@@ -110,7 +110,9 @@ class Contents:
     def _add_interpreter(self) -> None:
         library = self.reach(str(Path(os.__file__).parent))
         unused = re.compile("test|site-packages|config-.*")
-        self._skipped |= {f"{library}/{one}" for one in filter(unused.fullmatch, names_in(library))}
+        self._skipped |= {
+            f"{library}/{name}" for name in filter(unused.fullmatch, names_in(library))
+        }
         for path in (interpreter(), sys.executable, library, sysconfig.get_path("include")):
             self._add(self.reach(path))
         for name in ("python", "python3"):
@@ -182,13 +184,15 @@ class Contents:
         scan = tree.Scan(Path(os.path.realpath(path)), is_filtered=True)
         packed = dict(scan.folders())
         self.folders.add(path)
-        for name, one in tree.unpacked(packed, packed).items():
-            if one.type == listing.Type.FOLDER:
+        for name, entry in tree.unpacked(packed, packed).items():
+            if entry.type == listing.Type.FOLDER:
                 self.folders.add(f"{path}/{name}")
-            elif one.type == listing.Type.LINK:
-                self.links[f"{path}/{name}"] = os.path.normpath(f"{path}/{name}/../{one.target}")
+            elif entry.type == listing.Type.LINK:
+                self.links[f"{path}/{name}"] = os.path.normpath(f"{path}/{name}/../{entry.target}")
             else:
-                self.files[f"{path}/{name}"] = _version(one.size, one.mtime_ns, one.mode, one.inode)
+                self.files[f"{path}/{name}"] = _version(
+                    entry.size, entry.mtime_ns, entry.mode, entry.inode
+                )
                 self.unread.append(f"{path}/{name}")
         for name, why in scan.left_out.items():
             # A strict editable installation consists of links to modules.
@@ -250,4 +254,4 @@ class Contents:
         """Return where the copy has a file or a folder, or an empty text."""
         above = next(filter(self._followed.__contains__, map(str, Path(real, "_").parents)), "")
         places = real, self._followed.get(above, "") + real.removeprefix(above)
-        return next((one for one in places if one in self.files or one in self.folders), "")
+        return next((place for place in places if place in self.files or place in self.folders), "")

@@ -71,7 +71,7 @@ def exact_version(name: str, version: str, metadata: Path) -> str:
         # A clone may also have data sets and results, which differ between the hosts.
         is_code = folder == str(source) or Path(folder).name == "src" or "__init__.py" in names
         subfolders[:] = sorted(subfolders) if is_code and count < _MOST_FOLDERS else []
-        for file in sorted(one for one in names if is_code and one.endswith(".py")):
+        for file in sorted(name for name in names if is_code and name.endswith(".py")):
             hashed = zlib.crc32(text_of(Path(folder, file)).encode(errors="replace"), hashed)
     return f"{version} with source {hashed:08x}"
 
@@ -83,8 +83,10 @@ def editable_modules() -> dict[str, list[str]]:
         if editable_source(metadata):
             names |= {name.replace("-", "_"), *text_of(metadata / "top_level.txt").split()}
     # setuptools also maps parts of namespace packages, whose names have dots.
-    hooks = [one for name, one in list(sys.modules.items()) if name.startswith("__editable__")]
-    mapped = {name: path for one in hooks for name, path in getattr(one, "MAPPING", {}).items()}
+    hooks = [
+        module for name, module in list(sys.modules.items()) if name.startswith("__editable__")
+    ]
+    mapped = {name: path for hook in hooks for name, path in getattr(hook, "MAPPING", {}).items()}
     places = {name: [path] for name, path in mapped.items() if Path(path).exists()}
     return places | _places_of(names)
 
@@ -98,7 +100,7 @@ def in_working_folder(path: str) -> str:
         return ""
     relative = real.relative_to(root)
     above = [relative, *relative.parents][:-1]
-    return "" if any(is_cache(root / one) for one in above) else str(relative)
+    return "" if any(is_cache(root / parent) for parent in above) else str(relative)
 
 
 def working_modules() -> dict[str, list[str]]:
@@ -108,8 +110,8 @@ def working_modules() -> dict[str, list[str]]:
         if in_working_folder(folder):
             names |= {name.partition(".")[0] for name in names_in(folder)}
         elif is_in_site(folder):
-            links = (one for one in Path(folder).glob("*") if one.is_symlink())
-            names |= {one.stem for one in links if in_working_folder(str(one))}
+            links = (path for path in Path(folder).glob("*") if path.is_symlink())
+            names |= {link.stem for link in links if in_working_folder(str(link))}
     found = editable_modules() | _places_of(names)
     # Arignote runs before there is a working folder.
     found.pop("arignote", None)

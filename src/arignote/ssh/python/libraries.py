@@ -70,7 +70,7 @@ def _parse(data: mmap.mmap) -> Header:
     return Header(
         [value for tag, value in tags if tag == _NEEDED],
         next((value for tag, value in tags if tag != _NEEDED), ""),
-        max((tuple(map(int, one)) for one in glibc), default=()),
+        max((tuple(map(int, version)) for version in glibc), default=()),
     )
 
 

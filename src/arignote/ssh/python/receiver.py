@@ -72,7 +72,7 @@ class Receiver:
         self._copy, self._store = cache / order["name"], cache / "files"
         # Other programs get the copy's LD_LIBRARY_PATH too, and need this host's own libraries.
         own = {f"{LIBRARIES}/{name}" for name in system_libraries().keys() & order["of_system"]}
-        self._files = {n: one for n, one in enumerate(order["files"]) if one[0] not in own}
+        self._files = {n: file for n, file in enumerate(order["files"]) if file[0] not in own}
 
     def run(self) -> None:
         """Build the copy, unless another receiver has done so."""
@@ -147,7 +147,7 @@ class Receiver:
             with suppress(FileNotFoundError):
                 if not is_ours and time.time() - path.stat().st_mtime > _DAY:
                     shutil.rmtree(path, ignore_errors=True)
-        wanted = {one[1] for one in self._files.values()}
+        wanted = {file[1] for file in self._files.values()}
         for kept in (_KEPT_COPIES, 0):
             for index, (idle, path) in enumerate(self._copies()):
                 # An agent that has only just started does not hold its lock yet.
@@ -167,7 +167,7 @@ class Receiver:
     def _build(self, missing: dict[int, int], read: Callable[[int], bytes]) -> None:
         copy, order = self._copy, self._order
         threading.Thread(target=self._keep_flushing, daemon=True).start()
-        paths = [*(one[0] for one in self._files.values()), *order["links"], *order["texts"]]
+        paths = [*(file[0] for file in self._files.values()), *order["links"], *order["texts"]]
         folders = {LIBRARIES, *order["folders"], *(path.rpartition("/")[0] for path in paths)}
         for folder in sorted(folders):
             (copy / folder).mkdir(parents=True, exist_ok=True)

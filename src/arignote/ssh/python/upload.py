@@ -143,14 +143,19 @@ class Upload:
 
     def _examine(self) -> bool:
         """Raise a UserError if the host is unfit; return whether it has the starter."""
-        questions = [f"$({{ {one}; }} 2>&1 || echo FAILED) '|'" for one in compatibility.QUESTIONS]
+        questions = [
+            f"$({{ {question}; }} 2>&1 || echo FAILED) '|'" for question in compatibility.QUESTIONS
+        ]
         *answers, has_starter = self._ask(
             '(umask 077; mkdir -p "$cache"); set -f; echo',
             """run -c 'import ctypes' </dev/null >/dev/null 2>&1 || rm -rf "$starter" """,
             f'echo {login.GREETING} {" ".join(questions)} $([ -d "$starter" ] && echo yes)',
         ).split("|")
         # musl's ldd fails after it has said its name.
-        answers = ["" if "FAILED" in one and "musl" not in one else one.strip() for one in answers]
+        answers = [
+            "" if "FAILED" in answer and "musl" not in answer else answer.strip()
+            for answer in answers
+        ]
         machine = compatibility.Machine(*answers)
         is_strict = self._settings.check_hosts
         # Only a few files may need that glibc, and a container may make up for an old driver.
@@ -166,7 +171,7 @@ class Upload:
             self.lacks_compiler = not triton_module.will_fit(machine.libc)
         # With a starter, the host may have most files, and only the receiver can tell.
         files = *self._bundle.files.values(), *self._bundle.starter.values()
-        if not has_starter and (size := sum(one[0] for _, one in files)) > machine.free_bytes:
+        if not has_starter and (size := sum(file[0] for _, file in files)) > machine.free_bytes:
             raise compatibility.too_full(self._name, machine.free_bytes, size)
         return bool(has_starter)
 

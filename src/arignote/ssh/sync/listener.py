@@ -55,7 +55,7 @@ class WorkerSocket:
     def _serve(self, connection: socket.socket) -> None:
         with suppress(OSError), connection, connection.makefile("rb") as requests:
             # A worker that is killed may leave a part of a line.
-            for line in filter(lambda one: one.endswith(b"\n"), requests):
+            for line in filter(lambda line: line.endswith(b"\n"), requests):
                 try:
                     answer = {"value": self._answer(*json.loads(line))}
                 except OSError as error:

@@ -44,10 +44,10 @@ class Listings:
         def entries_of(path: Any, listed: Any) -> dict[str, Any]:
             with original(listed) as entries:
                 return {
-                    os.fsdecode(one.name): _Entry(path, one)
-                    if listed is not path or one.is_symlink()
-                    else one
-                    for one in entries
+                    os.fsdecode(entry.name): _Entry(path, entry)
+                    if listed is not path or entry.is_symlink()
+                    else entry
+                    for entry in entries
                 }
 
         def scandir(path: Any = None) -> Any:

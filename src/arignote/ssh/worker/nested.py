@@ -41,8 +41,8 @@ def start(
     mark(f"{wrapper.LAUNCHED}{rank}_{time.time_ns()}")
     # `torch.distributed.launch` passes the local rank as an argument.
     arguments = [
-        one.replace("${local_rank}", local_rank) if isinstance(one, str) else one
-        for one in arguments
+        argument.replace("${local_rank}", local_rank) if isinstance(argument, str) else argument
+        for argument in arguments
     ]
     if callable(entrypoint):
         os.environ.update(variables)

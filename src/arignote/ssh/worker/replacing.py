@@ -40,8 +40,8 @@ def replace(module: ModuleType, name: str, wrap: Callable[[Any], Callable[..., A
     replacement.place = module.__name__, name
     registry.replace(module, name, replacement)
     for other in filter(None, map(sys.modules.get, _WITH_OWN_NAMES)):
-        classes = (one for one in vars(other).values() if isinstance(one, type))
-        for owner in [other, *(one for one in classes if one.__module__ == other.__name__)]:
+        classes = (value for value in vars(other).values() if isinstance(value, type))
+        for owner in [other, *(cls for cls in classes if cls.__module__ == other.__name__)]:
             for alias, value in list(vars(owner).items()):
                 if value is original or (
                     type(value) is staticmethod and value.__func__ is original

@@ -61,9 +61,9 @@ class Watch:
         self._parameters = parameters
         self.ids = set(map(id, parameters))
         self._by_size: dict[int, list[Tensor]] = {}
-        for one in parameters:
-            if size := dense_values(one).numel():
-                self._by_size.setdefault(size, []).append(one)
+        for parameter in parameters:
+            if size := dense_values(parameter).numel():
+                self._by_size.setdefault(size, []).append(parameter)
         # Check the types first, because a subclass may lack the operations that take a sample.
         is_ordinary = all(map(_is_ordinary, parameters))
         self._obstacle = "" if is_ordinary else "it trains a complex parameter or a tensor subclass"
@@ -151,8 +151,13 @@ class Watch:
         We do not look for parts or copies, because that would slow the timed steps down.
         """
         alike = self._by_size.get(tensor.numel(), ())
-        own = (one for parameter in alike for one in (parameter, parameter.grad) if one is not None)
-        return any(dense_values(one).data_ptr() == tensor.data_ptr() for one in own)
+        own = (
+            candidate
+            for parameter in alike
+            for candidate in (parameter, parameter.grad)
+            if candidate is not None
+        )
+        return any(dense_values(candidate).data_ptr() == tensor.data_ptr() for candidate in own)
 
     def obstacle(self) -> str:
         """Return the first obstacle so far, or an empty text."""
@@ -166,8 +171,8 @@ class Watch:
 
     def weights(self) -> Tensor:
         """Return a sample of the weights on the CPU, which waits for their devices."""
-        tensors = (dense_values(one).detach() for one in self._parameters)
-        parts = [sample(one, _SAMPLED) for one in tensors if one.numel()]
+        tensors = (dense_values(parameter).detach() for parameter in self._parameters)
+        parts = [sample(tensor, _SAMPLED) for tensor in tensors if tensor.numel()]
         if not parts:
             return torch.zeros(0, device="cpu")
         joined = torch.cat([part.to(parts[0].device) for part in parts])
@@ -175,12 +180,16 @@ class Watch:
 
     def own_optimizers(self) -> list[Optimizer]:
         """Return the optimizers that hold some of the model's parameters."""
-        return [one for one in list(optimizers.created) if not self.ids.isdisjoint(_ids_in(one))]
+        return [
+            optimizer
+            for optimizer in list(optimizers.created)
+            if not self.ids.isdisjoint(_ids_in(optimizer))
+        ]
 
     def _obstacles_of_step(self, optimizer: Optimizer) -> Iterator[str]:
-        for one in (optimizer, *_calling_optimizers()):
-            if not is_known(one):
-                kind = type(one)
+        for involved in (optimizer, *_calling_optimizers()):
+            if not is_known(involved):
+                kind = type(involved)
                 yield f"it does not know the optimizer {kind.__name__} of {kind.__module__}"
         name = type(optimizer).__name__
         if internals.is_in_backward():
@@ -188,7 +197,10 @@ class Watch:
         if optimizer in self._stepped:
             yield f"{name} also steps without a synchronizing backward pass"
         for group in optimizer.param_groups:
-            if any(one.requires_grad and id(one) not in self.ids for one in group["params"]):
+            if any(
+                parameter.requires_grad and id(parameter) not in self.ids
+                for parameter in group["params"]
+            ):
                 yield f"{name} also updates other tensors, such as masters or a second model"
             is_decoupled = name in _WITH_ANY_DECAY or group.get("decoupled_weight_decay")
             if group.get("weight_decay") and not is_decoupled:
@@ -200,27 +212,29 @@ class Watch:
         for optimizer in self.own_optimizers():
             if optimizer not in self._stepped:
                 yield f"its optimizer {type(optimizer).__name__} does not take part in every step"
-        parts = [dense_values(one) for one in self._parameters]
-        for one in self._parameters:
-            if one.grad is not None and one.grad.layout != torch.strided:
+        parts = [dense_values(parameter) for parameter in self._parameters]
+        for parameter in self._parameters:
+            if parameter.grad is not None and parameter.grad.layout != torch.strided:
                 yield "it has sparse gradients"
-        addresses = [one.data_ptr() for one in parts if one.numel()]
+        addresses = [part.data_ptr() for part in parts if part.numel()]
         if len(set(addresses)) < len(addresses):
             yield "two of its parameters share their memory"
         # The median ignores an evaluation.
         carried = median_low(self._bytes)
-        gradients = sum(one.numel() * one.element_size() for one in self._parameters)
+        gradients = sum(
+            parameter.numel() * parameter.element_size() for parameter in self._parameters
+        )
         if carried > max(_SMALL_PART * gradients, _SMALL_BYTES):
             yield f"the script's own collectives carry {carried:,} bytes in a step"
 
     def learning_rate(self) -> float:
         """Return the sum of the rates of the optimizers that have just stepped."""
-        groups = (group for one in self._stepped for group in one.param_groups)
+        groups = (group for optimizer in self._stepped for group in optimizer.param_groups)
         return math.fsum(float(group.get("lr") or 0) for group in groups)
 
 
 def _ids_in(optimizer: Optimizer) -> set[int]:
-    return {id(one) for group in optimizer.param_groups for one in group["params"]}
+    return {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
 
 
 def _is_ordinary(parameter: Tensor) -> bool:

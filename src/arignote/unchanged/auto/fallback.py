@@ -40,7 +40,7 @@ def before_wrapper(module: nn.Module, group: Any) -> None:
     # All sharded models have one rule. And the other workers would not see a wrapper of only some.
     if sharding.meshes or (group is not None and group.size() != here.groups.workers.size):
         return
-    device = next((one.device for one in module.parameters()), torch.device("cpu"))
+    device = next((parameter.device for parameter in module.parameters()), torch.device("cpu"))
     workers.before_wrapper(
         "DistributedDataParallel", group or torch.distributed.group.WORLD, device
     )
@@ -63,8 +63,8 @@ def _level_scalers() -> None:
     Under qsgd, each worker divides the same gradients by its scale.
     """
     # A scaler registers nowhere. `isinstance` would wake up lazy modules.
-    found = (one for one in gc.get_objects() if issubclass(type(one), GradScaler))
-    states = {one: state for one in found if (state := one.state_dict())}
+    found = (candidate for candidate in gc.get_objects() if issubclass(type(candidate), GradScaler))
+    states = {scaler: state for scaler in found if (state := scaler.state_dict())}
     of_all = process().groups.workers.allgather_object(sorted(states.values(), key=str), _WHAT)
     if any(theirs != of_all[0] for theirs in of_all):
         # The state also counts the steps until the scale grows, so it is taken whole.
@@ -85,18 +85,24 @@ def before_first_pass(parameters: list[nn.Parameter]) -> None:
 
     gc.collect()
     own = set(map(id, parameters))
-    used = [one for one in list(optimizers.created) if one in _left and own & parameter_ids(one)]
-    tensors = [tensor for one in used for tensor in _state_of(one)]
+    used = [
+        optimizer
+        for optimizer in list(optimizers.created)
+        if optimizer in _left and own & parameter_ids(optimizer)
+    ]
+    tensors = [tensor for optimizer in used for tensor in _state_of(optimizer)]
     comm = process().groups.workers
-    sizes = comm.allgather_object([one.numel() for one in tensors], _WHAT)
+    sizes = comm.allgather_object([tensor.numel() for tensor in tensors], _WHAT)
     # Otherwise the weights come to differ, and `checks/weight_check.py` says so.
-    if tensors and all(one == sizes[0] for one in sizes):
+    if tensors and all(theirs == sizes[0] for theirs in sizes):
         with torch.no_grad():
             broadcast_differing_(tensors, comm, _WHAT)
     _left.difference_update(used)
 
 
 def _state_of(optimizer: Optimizer) -> list[Tensor]:
-    parameters = (one for group in optimizer.param_groups for one in group["params"])
-    values = (value for one in parameters for value in optimizer.state.get(one, {}).values())
-    return [one for one in values if isinstance(one, Tensor)]
+    parameters = (parameter for group in optimizer.param_groups for parameter in group["params"])
+    values = (
+        value for parameter in parameters for value in optimizer.state.get(parameter, {}).values()
+    )
+    return [value for value in values if isinstance(value, Tensor)]

@@ -28,11 +28,11 @@ def needed_bytes(
     needs_copy = len(optimizers) != 1 or type(optimizers[0]) not in (SGD, Adam, AdamW)
     messages = min(_MESSAGE_BYTES_PER_HOST * hosts, _MOST_MESSAGE_BYTES)
     total = 0.0
-    for one in weights:
-        size = one.element_size()
+    for weight in weights:
+        size = weight.element_size()
         # The common weights have at least 4 bytes, and narrower weights also get lower bits.
         kept = size if size >= 4 else 6
-        total += one.numel() * (kept + messages + size * (needs_copy - frees_buckets))
+        total += weight.numel() * (kept + messages + size * (needs_copy - frees_buckets))
     return total
 
 
@@ -52,9 +52,9 @@ def obstacle(
     frees_buckets: bool,
 ) -> str:
     """Return which GPU is too full, or an empty text; see `eligibility.py`."""
-    parts = [dense_values(one) for one in parameters]
-    for device in filter(accelerator.is_gpu, dict.fromkeys(one.device for one in parts)):
-        weights = [one for one in parts if one.device == device]
+    parts = [dense_values(parameter) for parameter in parameters]
+    for device in filter(accelerator.is_gpu, dict.fromkeys(part.device for part in parts)):
+        weights = [part for part in parts if part.device == device]
         needed = needed_bytes(weights, optimizers, hosts, frees_buckets=frees_buckets)
         spare = max(spare_bytes(device), 0)
         if needed > spare:

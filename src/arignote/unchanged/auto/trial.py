@@ -296,7 +296,7 @@ def measure_link() -> MeasuredLink:
 
 
 def _steps_of_sessions() -> int:
-    return sum(one.rule.steps for one in process().attachments)
+    return sum(session.rule.steps for session in process().attachments)
 
 
 def _after_hand_over(record: logging.LogRecord) -> bool:

@@ -140,7 +140,7 @@ class Progress:
 
     def _is_apart_at_save(self, peer: Worker) -> bool:
         """Return whether `peer` or this worker has come to the other's last save without saving."""
-        earlier, later = sorted((peer, self._own), key=lambda one: one.last_save)
+        earlier, later = sorted((peer, self._own), key=lambda peer: peer.last_save)
         return earlier.last_save < later.last_save <= earlier.position.collectives
 
     def _arrive_at(self, place: str) -> None:
@@ -248,7 +248,7 @@ class Progress:
     def _refuse_vanished_host(self, what: str) -> None:
         peers = self.comm.peers
         lost = [peer for peer in peers if self._keepalive.has_vanished(peer.host)]
-        busy = [peers[one.rank] for one in self._journal.peers if one.doing != ENDED]
+        busy = [peers[peer.rank] for peer in self._journal.peers if peer.doing != ENDED]
         # An error would make the launcher kill a worker that is still saving.
         if lost and (self._own.doing != ENDED or set(busy) <= set(lost)):
             raise LostWorkerError(

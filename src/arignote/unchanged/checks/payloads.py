@@ -49,7 +49,7 @@ def payload_of(collective: Collective, workers: int) -> Payload | None:
     given = inputs
     written = _tensors(arguments, _OUTPUTS) if "all_gather" in name else []
     is_sum = "reduce" in name
-    elements = sum(one.numel() for one in written or inputs)
+    elements = sum(tensor.numel() for tensor in written or inputs)
     if name in ("broadcast", "scatter"):
         written = [] if collective.is_functional else inputs
         if name == "scatter" and not collective.is_functional:
@@ -71,7 +71,7 @@ def dense_values(tensor: Tensor) -> Tensor:
 def _tensors(arguments: dict[str, Any], names: tuple[str, ...]) -> list[Tensor]:
     value = next((arguments[name] for name in names if name in arguments), None)
     values = value if isinstance(value, list | tuple) else [value]
-    return [dense_values(one) for one in values if isinstance(one, Tensor)]
+    return [dense_values(value) for value in values if isinstance(value, Tensor)]
 
 
 def _is_source(collective: Collective) -> bool:

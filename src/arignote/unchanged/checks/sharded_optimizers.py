@@ -135,21 +135,21 @@ def verdict_of(reports: Sequence[Report]) -> Verdict:
         return Verdict.NO
     summed, handed = reports[0].carried.summed, reports[0].carried.handed
     hidden = max(report.carried.hidden for report in reports)
-    sent_all = all(filled[one] + own[one] >= _WHOLE * gradient[one] for one in gradient)
+    sent_all = all(filled[key] + own[key] >= _WHOLE * gradient[key] for key in gradient)
     descriptions = _DESCRIPTION * len(reports) * len(reports[0].updates)
     may_be_hidden = hidden > min(_SMALL * common, descriptions) or (hidden and sent_all)
     # Parts may be padded, at worst with one tensor for each worker. If there is far more, the
     # collectives serve something else, and a few updates are equal by chance, as signs can be.
     padding = 2 * len(reports)
     if summed >= common:
-        has_gaps = any(filled[one] < _WHOLE * gradient[one] for one in gradient)
+        has_gaps = any(filled[key] < _WHOLE * gradient[key] for key in gradient)
         is_suspect = summed <= padding * common and has_gaps
         total = sum(filled.values())
         is_sure = total >= _COVERED * common and _filled_twice(reports) <= _SHARED * total
     else:
         # Muon may average the gradients of the embeddings, and divide only the other weights.
         rest = common - summed
-        is_enough = any(rest <= one <= padding * rest for one in (handed, hidden))
+        is_enough = any(rest <= count <= padding * rest for count in (handed, hidden))
         is_suspect = is_enough and min(own.values()) < rest
         # If all weights are handed over, large sums may have had their gradients in a short form.
         may_be_summed = summed > _SMALL * common and handed >= common
@@ -175,7 +175,9 @@ def _is_common(updates: Sequence[Update]) -> bool:
         return False
     if len({update.weights for update in updates}) == 1:
         return True
-    return all(math.dist(one.change, updates[0].change) <= _TOLERANCE * norm for one in updates)
+    return all(
+        math.dist(update.change, updates[0].change) <= _TOLERANCE * norm for update in updates
+    )
 
 
 class DividedUpdates:
@@ -232,11 +234,13 @@ class DividedUpdates:
                 carried.marks += map(_marks, payload.given)
         elif is_updating:
             tensors = payload.given or payload.written
-            if any(one.is_floating_point() for one in tensors):
+            if any(tensor.is_floating_point() for tensor in tensors):
                 carried.handed += payload.elements
                 if self._weights and not self._are_weights(payload.written):
                     # A worker that has no part in this turn often sends zeros.
-                    carried.own += sum(one.numel() for one in payload.given if _nonzero(one))
+                    carried.own += sum(
+                        tensor.numel() for tensor in payload.given if _nonzero(tensor)
+                    )
             else:
                 carried.hidden += payload.elements
         # All workers must count the same steps, and only these calls have one size on all.
@@ -300,14 +304,14 @@ class DividedUpdates:
         return any(session.is_updating for session in self._sessions())
 
     def _trained(self) -> list[Tensor]:
-        return [one for session in self._sessions() for one in session.replica.trained]
+        return [parameter for session in self._sessions() for parameter in session.replica.trained]
 
     def _are_weights(self, tensors: Sequence[Tensor]) -> bool:
         """Return whether one of them is a weight, or a part of one."""
         return not _storages(self._trained()).isdisjoint(_storages(tensors))
 
     def _read_weights(self) -> list[Tensor]:
-        return [_sample(one) for one in self._trained()]
+        return [_sample(parameter) for parameter in self._trained()]
 
     def _read_gradients(self) -> None:
         self._gradients = []
@@ -321,7 +325,7 @@ class DividedUpdates:
         own = [comm.rank, comm.peers[0].rank, astuple(self._carried), self._updates()]
         everyone: list[Any] = self._comm.allgather_object(own, "the comparison of the updates")
         reports = [
-            Report(replica, shard, Carried(*carried), [Update(*one) for one in updates])
+            Report(replica, shard, Carried(*carried), [Update(*fields) for fields in updates])
             for replica, shard, carried, updates in everyone
         ]
         # A worker that has skipped steps may have stopped taking samples at another time.
@@ -337,7 +341,7 @@ class DividedUpdates:
             change = (after - before).nan_to_num(0, 0, 0)
             angles = torch.arange(len(change), dtype=change.dtype, device=change.device)
             sums = [change.norm(), change @ angles.cos(), change @ angles.sin()]
-            summary = [float(one) for one in sums]
+            summary = [float(total) for total in sums]
             updates.append(Update(tensor.numel(), *gradient, checksum_of([after]), summary))
         return updates
 
@@ -354,7 +358,7 @@ def _nonzero(tensor: Tensor) -> int:
 def _marks(tensor: Tensor) -> tuple[int, str]:
     stride = tensor.numel() // _MARKS | 1  # An even one would meet only a few columns.
     is_filled = tensor.detach().reshape(-1)[::stride] != 0
-    return stride, "".join("01"[one] for one in is_filled.tolist())
+    return stride, "".join("01"[flag] for flag in is_filled.tolist())
 
 
 def _storages(tensors: Sequence[Tensor]) -> set[int]:

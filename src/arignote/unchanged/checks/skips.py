@@ -59,7 +59,7 @@ class Skips:
     def lacks_steps(self, rank: int, other: int, *, of_any_module: bool = False) -> bool:
         """Return whether worker `rank` lacks a step that worker `other` has begun."""
         modules = {module for _, module in self._steps} if of_any_module else self._modules
-        return any(self._steps[rank, one] < self._steps[other, one] for one in modules)
+        return any(self._steps[rank, module] < self._steps[other, module] for module in modules)
 
     def on_pass(self, module: int) -> None:
         """A synchronizing backward pass reaches a module. No rule may run now, so we take note."""

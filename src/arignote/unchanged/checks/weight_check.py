@@ -108,8 +108,8 @@ class Mail:
     def drop(self, key: str) -> None:
         """Free the notes of a check that has ended."""
         self.receive()
-        for one in [one for one in self.arrived if one[0] == key]:
-            del self.arrived[one]
+        for arrival in [arrival for arrival in self.arrived if arrival[0] == key]:
+            del self.arrived[arrival]
 
     @internals.not_compiled
     def after_step(self, *_: object) -> None:
@@ -204,7 +204,11 @@ class WeightCheck:
         if self._is_over:
             self._mail.drop(self._key)  # The other workers do not know that.
         if (now := self._read()) is not None:
-            readings = [one[1] for one in (now, earlier) if one is not None and one[0] == now[0]]
+            readings = [
+                reading[1]
+                for reading in (now, earlier)
+                if reading is not None and reading[0] == now[0]
+            ]
             step = self._steps + 1 if self._steps else self._passes
             self._taken.append(_Taken(self._passes, step, now[0], readings))
 
@@ -213,17 +217,23 @@ class WeightCheck:
         if module is None or self._is_over:
             return None
         # The script may have replaced a parameter, so we look for them anew.
-        named = ((name, one) for name, one in module.named_parameters() if name in self._names)
-        tensors = {name: real(one.data) for name, one in named if _can_sample(one)}
-        device = next((one.device for one in tensors.values()), None)
+        named = (
+            (name, parameter)
+            for name, parameter in module.named_parameters()
+            if name in self._names
+        )
+        tensors = {
+            name: real(parameter.data) for name, parameter in named if _can_sample(parameter)
+        }
+        device = next((tensor.device for tensor in tensors.values()), None)
         if device is None or accelerator.is_capturing(device):
             self.close()
             return None
         each = min(max(_ELEMENTS // len(tensors), _OF_EACH[0]), _OF_EACH[1])
-        parts = [sample(one, each).to(device, torch.float32) for one in tensors.values()]
+        parts = [sample(tensor, each).to(device, torch.float32) for tensor in tensors.values()]
         precisions = [
-            torch.finfo(one.dtype).eps if one.is_floating_point() else 0.0
-            for one in tensors.values()
+            torch.finfo(tensor.dtype).eps if tensor.is_floating_point() else 0.0
+            for tensor in tensors.values()
         ]
         self._device = device
         return Layout([*tensors], [*map(len, parts)], precisions), Reading(torch.cat(parts))
@@ -241,7 +251,9 @@ class WeightCheck:
             if is_first_worker and len(self._mail.arrived[key]) < len(self._ranks) - 1:
                 return
             self._taken.popleft()
-            own = np.stack([one.get().nan_to_num(0, 0, 0).numpy() for one in taken.readings])
+            own = np.stack(
+                [reading.get().nan_to_num(0, 0, 0).numpy() for reading in taken.readings]
+            )
             if is_first_worker:
                 self._judge(taken, own, self._mail.arrived.pop(key))
             else:
@@ -262,7 +274,9 @@ class WeightCheck:
             found = [differing(*pair, layout, first) for pair in pairs]
             if is_first and self._are_frozen:
                 self._always_apart.update(found[0])
-            names = [one for one in found[0] if one in found[-1] and one not in self._always_apart]
+            names = [
+                name for name in found[0] if name in found[-1] and name not in self._always_apart
+            ]
             is_equal = is_equal and not names
             # The first pass has no second sample, so the next one must confirm it.
             if names and not is_first:
@@ -273,7 +287,9 @@ class WeightCheck:
 
     def _warn(self, names: list[str], rank: int, taken: _Taken) -> None:
         peers = self._mail.workers.peers
-        first, other = (f"worker {one} on {peers[one].host}" for one in (self._ranks[0], rank))
+        first, other = (
+            f"worker {worker} on {peers[worker].host}" for worker in (self._ranks[0], rank)
+        )
         facts = self._title, names, (first, other), (self._equal_at, taken.step - 1)
         if self._are_frozen:
             say(wording.frozen_weights_differ(*facts, rule_option("qsgd")))

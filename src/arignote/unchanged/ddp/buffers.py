@@ -171,7 +171,11 @@ class _Buffers:
         if module is None:
             return {}
         found = buffers_of(module).items()
-        return {name: one for name, one in found if name not in self._ignored and _is_plain(one)}
+        return {
+            name: buffer
+            for name, buffer in found
+            if name not in self._ignored and _is_plain(buffer)
+        }
 
     def look(self, step: int, skipped: Set[str] = frozenset()) -> _Look:
         """Note the present values of the buffers that are due."""
@@ -225,11 +229,13 @@ class _Buffers:
             return self._look_at_each(skipped, includes_large=includes_large)
         if not includes_large:
             return self._still_values
-        return self._still_values | {name: self._value(name, one) for name, one in large.items()}
+        return self._still_values | {
+            name: self._value(name, buffer) for name, buffer in large.items()
+        }
 
     def _look_at_each(self, skipped: Set[str], *, includes_large: bool) -> dict[str, Tensor]:
         buffers = self._present_or_known()
-        large = {name: one for name, one in buffers.items() if one.nbytes > _LARGE_BYTES}
+        large = {name: buffer for name, buffer in buffers.items() if buffer.nbytes > _LARGE_BYTES}
         values = {}
         for name, buffer in buffers.items():
             if name not in skipped and (includes_large or name not in large):
@@ -406,7 +412,9 @@ class Sender:
         return max(share, _FLOOR_BYTES)
 
     def _warning(self, step: int) -> str:
-        is_late = any(step - one.step >= _TRANSFER_STEPS for one in self._transfers.values())
+        is_late = any(
+            step - transfer.step >= _TRANSFER_STEPS for transfer in self._transfers.values()
+        )
         if self._has_warned or not is_late:
             return ""
         self._has_warned = True

@@ -24,8 +24,12 @@ _checksums: weakref.WeakKeyDictionary[Any, dict[str, int]] = weakref.WeakKeyDict
 def take_over(ddp: Any) -> None:
     """Let DDP ignore such buffers, and broadcast them whenever they have changed; collective."""
     found = buffers_of(ddp.module).items()
-    buffers = {name: one for name, one in found if name not in ddp.parameters_to_ignore}
-    own = {name: str(one.dtype) for name, one in buffers.items() if not internals.is_wrapper(one)}
+    buffers = {name: buffer for name, buffer in found if name not in ddp.parameters_to_ignore}
+    own = {
+        name: str(buffer.dtype)
+        for name, buffer in buffers.items()
+        if not internals.is_wrapper(buffer)
+    }
     by_worker = process().groups.workers.allgather_object(own, _WHAT)
     names = []
     for name in buffers:
@@ -37,7 +41,9 @@ def take_over(ddp: Any) -> None:
     _checksums[ddp] = dict.fromkeys(names, 0)
     # DDP may know a shared buffer by another of its names.
     taken = {id(buffers[name]) for name in names}
-    ddp.parameters_to_ignore |= {n for n, one in ddp.module.named_buffers() if id(one) in taken}
+    ddp.parameters_to_ignore |= {
+        n for n, buffer in ddp.module.named_buffers() if id(buffer) in taken
+    }
     if len(names) == len(buffers):
         # DDP's broadcast fails if nothing is left for it.
         stop_broadcasting_buffers(ddp)
@@ -49,9 +55,9 @@ def _before_forward(ddp: Any, inputs: object) -> None:
     if ddp not in _checksums or not ddp.require_forward_param_sync:
         return
     checksums = _checksums[ddp]
-    buffers = {name: one for name, one in buffers_of(ddp.module).items() if name in checksums}
-    has_changed = any(local_checksum(one) != checksums[name] for name, one in buffers.items())
+    buffers = {name: buffer for name, buffer in buffers_of(ddp.module).items() if name in checksums}
+    has_changed = any(local_checksum(buffer) != checksums[name] for name, buffer in buffers.items())
     comm = process().groups.workers
     if comm.allreduce_scalars([has_changed], _WHAT)[0]:
         broadcast_at_start(list(buffers.values()), comm)
-        checksums.update({name: local_checksum(one) for name, one in buffers.items()})
+        checksums.update({name: local_checksum(buffer) for name, buffer in buffers.items()})

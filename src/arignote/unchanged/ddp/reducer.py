@@ -44,14 +44,18 @@ class Reducer:
         of_process.has_wrapper = True
         # The start of a rule gives all workers worker 0's tensors, which DDP does only if asked.
         ignored = ddp.parameters_to_ignore
-        kept = {id(one) for name, one in ddp.module.named_parameters() if name in ignored}
+        kept = {
+            id(parameter) for name, parameter in ddp.module.named_parameters() if name in ignored
+        }
         self._begin(ddp, kept, syncs_buffers=syncs_buffers)
 
     def take_over(self) -> None:
         """Go on where torch's reducer has stopped, between two steps; collective."""
         ddp: Any = self._ddp()
         # Only DDP's constructor sends frozen weights, but its next pass would send the buffers.
-        kept = {id(one) for one in ddp.module.parameters() if not one.requires_grad}
+        kept = {
+            id(parameter) for parameter in ddp.module.parameters() if not parameter.requires_grad
+        }
         self._begin(ddp, kept, syncs_buffers=internals_ddp.broadcasts_buffers(ddp))
 
     def _begin(self, ddp: Any, kept: set[int], *, syncs_buffers: bool) -> None:

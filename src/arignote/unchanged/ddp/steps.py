@@ -100,7 +100,7 @@ class Steps(EntryPoint):
         """Under `trickle`, say so if frozen weights come to differ, since it never sends them."""
         session = self.session
         parameters = common_parameters(session.module)
-        frozen = [name for name, one in parameters.items() if not one.requires_grad]
+        frozen = [name for name, parameter in parameters.items() if not parameter.requires_grad]
         if _trickles(session) and session.comm.size > 1:
             title, ranks = f"DDP({type(session.module).__name__})", range(session.comm.size)
             check = WeightCheck(title, session.module, frozen, ranks, mail(), are_frozen=True)
@@ -323,7 +323,9 @@ class Steps(EntryPoint):
 
     def _together(self) -> list[Steps]:
         sessions = self.session.stepping_together
-        return [one.entry_point for one in sessions if isinstance(one.entry_point, Steps)]
+        return [
+            session.entry_point for session in sessions if isinstance(session.entry_point, Steps)
+        ]
 
 
 class _Waits:
@@ -369,8 +371,12 @@ def _with_own_weights() -> list[Session]:
 
 def _gradient_bytes() -> int:
     """Return the size of all gradients that stay off the link; under FSDP, with all shards."""
-    trained = (optimized(one) for session in _with_own_weights() for one in session.replica.trained)
-    return sum(one.numel() * one.element_size() for one in trained)
+    trained = (
+        optimized(parameter)
+        for session in _with_own_weights()
+        for parameter in session.replica.trained
+    )
+    return sum(parameter.numel() * parameter.element_size() for parameter in trained)
 
 
 def _rows_of(inputs: Any) -> int:

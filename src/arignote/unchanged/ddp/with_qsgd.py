@@ -265,7 +265,9 @@ def _new_host_group(group: Any) -> Any:
     from arignote.unchanged.groups import process_group
 
     hosts = _hosts_of(None)
-    by_host = {host: [rank for rank, one in enumerate(hosts) if one == host] for host in hosts}
+    by_host = {
+        host: [rank for rank, its_host in enumerate(hosts) if its_host == host] for host in hosts
+    }
     backend = None if group is dist.group.WORLD else dist.get_backend(group)
     groups = {
         host: dist.new_group(ranks, process_group.timeout, backend)

@@ -32,7 +32,7 @@ def watch() -> None:
 def _gets_optimizer(given: dict[str, Any]) -> bool:
     if given.get("optimizer") is None or "model" not in given:
         return False
-    return any(one.requires_grad for one in given["model"].parameters())
+    return any(parameter.requires_grad for parameter in given["model"].parameters())
 
 
 def _is_on_in_accelerate() -> bool:

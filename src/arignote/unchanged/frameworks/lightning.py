@@ -106,7 +106,7 @@ def _is_of_library(frame: FrameType) -> bool:
     if frame.f_code.co_name == "__init__":
         # It may be that of a subclass of the Trainer or of LightningCLI.
         classes = type(frame.f_locals.get("self")).__mro__
-        return any(one.__module__.startswith(PACKAGES) for one in classes)
+        return any(cls.__module__.startswith(PACKAGES) for cls in classes)
     return module.partition(".")[0] in sys.stdlib_module_names
 
 

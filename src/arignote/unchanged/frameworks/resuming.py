@@ -104,7 +104,11 @@ def _digest_of_task(trainer: Any) -> int:
     facts: list[object] = [
         (k, v) for k, v in settings if type(v) in (int, float) and "rank" not in k
     ]
-    facts.append(sum(one.numel() for one in trainer.model.parameters() if one.requires_grad))
+    facts.append(
+        sum(
+            parameter.numel() for parameter in trainer.model.parameters() if parameter.requires_grad
+        )
+    )
     data = trainer.train_dataset
     if hasattr(data, "with_format") and hasattr(data, "__len__"):
         data = data.with_format(None)
@@ -122,7 +126,9 @@ def _break_seal(folder: Path) -> None:
 
 def _seal(trainer: Any, call: dict[str, str], task: int, folder: Path) -> None:
     # The Trainer can do without the random states, for which it does not wait.
-    names = sorted(one.name for one in folder.iterdir() if not one.name.startswith(("rng_", ".")))
+    names = sorted(
+        file.name for file in folder.iterdir() if not file.name.startswith(("rng_", "."))
+    )
     seal = {**call, "task": task, "step": trainer.state.global_step, "files": names}
     (folder / SEAL).write_text(json.dumps(seal | {"is_last": trainer.control.should_training_stop}))
 

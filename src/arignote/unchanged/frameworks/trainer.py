@@ -33,11 +33,15 @@ def count_tokens_together(wrapped: nn.Module) -> None:
     A running Trainer goes on as it is if one of its callbacks wraps another module.
     """
     own = set(map(id, wrapped.parameters()))
-    others = (one for one in _calling_trainers() if own.isdisjoint(map(id, one.model.parameters())))
-    running = {id(one.args) for one in others}
+    others = (
+        trainer
+        for trainer in _calling_trainers()
+        if own.isdisjoint(map(id, trainer.model.parameters()))
+    )
+    running = {id(other.args) for other in others}
     for arguments in _counting_alone:
         arguments.average_tokens_across_devices = id(arguments) not in running
-    _counting_alone[:] = [one for one in _counting_alone if id(one) in running]
+    _counting_alone[:] = [arguments for arguments in _counting_alone if id(arguments) in running]
 
 
 def weigh_tokens(share_of: Callable[[Any], float]) -> None:

@@ -55,7 +55,7 @@ class ShardDrift(DriftCheck):
         return super()._tolerance(rounding / _STRICTER if is_due else rounding)
 
     def _compare_weights(self, comm: Communicator, why: str = "") -> None:
-        weights = [one.data for one in self._parameters]
+        weights = [parameter.data for parameter in self._parameters]
         if broadcast_differing_(weights, comm, "the broadcast of shards that have drifted apart"):
             self._mended_at = self._step
 
@@ -112,10 +112,10 @@ class _Watched:
     @contextmanager
     def _held(self) -> Iterator[list[Tensor]]:
         owners = [one for reference in self._owners if (one := reference()) is not None]
-        parts = local_tensors([one for owner in owners for one in _trained_by(owner)])
+        parts = local_tensors([parameter for owner in owners for parameter in _trained_by(owner)])
         # A worker may have only empty shards.
         shards = list(filter(Tensor.numel, parts)) or [torch.zeros(1, device="cpu")]
-        self._optimizers[:] = [one for one in owners if isinstance(one, Optimizer)]
+        self._optimizers[:] = [owner for owner in owners if isinstance(owner, Optimizer)]
         self.drift.follow(shards)
         try:
             yield shards
@@ -128,8 +128,12 @@ def _trained_by(owner: Optimizer | Shard) -> list[Tensor]:
     if isinstance(owner, Shard):
         parameters = [owner.parameter()]
     else:
-        parameters = [one for group in owner.param_groups for one in group["params"]]
-    return [one for one in parameters if one.requires_grad and hosts.is_ours(one)]
+        parameters = [parameter for group in owner.param_groups for parameter in group["params"]]
+    return [
+        parameter
+        for parameter in parameters
+        if parameter.requires_grad and hosts.is_ours(parameter)
+    ]
 
 
 class _Sent(NamedTuple):
@@ -178,7 +182,7 @@ class Comparison:
             steps, units = self._steps % (1 << 20), self._units % (1 << 20)
             send = self._peers.iallreduce_scalars
             position = send([steps, steps**2, units, units**2])
-            fingerprints = {one: send(one.drift.numbers(0, 0)) for one in self._updated}
+            fingerprints = {watch: send(watch.drift.numbers(0, 0)) for watch in self._updated}
             self._sent = _Sent(position, fingerprints)
             self._updated.clear()
         self._units = zlib.crc32(repr(names).encode(), self._units)

@@ -20,7 +20,7 @@ def agree(model: Model) -> None:
     model.loads_seen = loads.common
     hosts.before_collective("the first use of a sharded model")
     parameters = [shard.parameter() for shard in model.shards]
-    layout = zlib.crc32(repr([one.shape for one in parameters]).encode())
+    layout = zlib.crc32(repr([parameter.shape for parameter in parameters]).encode())
     if len(set(hosts.grid().peers.allgather_object(layout, "the comparison of the models"))) > 1:
         stop(
             f"the parameters of {model.name} differ in shape or order: build it alike on all hosts"

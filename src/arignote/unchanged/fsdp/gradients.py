@@ -83,8 +83,11 @@ class NewGradients:
 
     def checksum(self) -> int:
         """Return a number that tells what `average` would send."""
-        plan = [(one.is_new, one.wire_dtype, one.earlier is None) for one in self._with_gradient()]
-        numbers = [one.number for one in self._with_gradient()]
+        plan = [
+            (shard.is_new, shard.wire_dtype, shard.earlier is None)
+            for shard in self._with_gradient()
+        ]
+        numbers = [shard.number for shard in self._with_gradient()]
         return zlib.crc32(repr((plan, numbers)).encode()) % ((1 << 20) - 1) + 1
 
     def average(self, what: str, *, is_agreed: bool) -> int:
@@ -105,7 +108,7 @@ class NewGradients:
         return sent
 
     def _with_gradient(self) -> list[Shard]:
-        return [one for one in self._shards if one.parameter().grad is not None]
+        return [shard for shard in self._shards if shard.parameter().grad is not None]
 
     def _choose_all(self, what: str) -> None:
         """The hosts have reduced different units, so send the whole gradients as they are."""
@@ -113,7 +116,7 @@ class NewGradients:
             shard.add_earlier()
             shard.is_new = True
             shard.wire_dtype = None
-        own = [one.parameter().grad is not None for one in self._shards]
+        own = [shard.parameter().grad is not None for shard in self._shards]
         everyone = self._exchange.route.comm.allgather_object(own, what)
         for shard, *votes in zip(self._shards, *everyone, strict=True):
             if len(set(votes)) > 1:
@@ -122,7 +125,7 @@ class NewGradients:
     def _average(
         self, gradients: list[Tensor], vector: Tensor, dtype: torch.dtype | None, what: str
     ) -> int:
-        lengths = [one.numel() for one in gradients]
+        lengths = [gradient.numel() for gradient in gradients]
         packed = vector[: sum(lengths)]
         places = torch.split(packed, lengths)
         for place, gradient in zip(places, gradients, strict=True):

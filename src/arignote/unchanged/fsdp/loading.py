@@ -31,7 +31,7 @@ def follow(modules: Sequence[nn.Module]) -> None:
     layers: list[Any] = [layer for module in modules for layer in module.modules()]
     for layer in layers:
         own = layer.named_parameters(recurse=False, remove_duplicate=False)
-        meshes = {name: one.device_mesh for name, one in own if hosts.is_ours(one)}
+        meshes = {name: tensor.device_mesh for name, tensor in own if hosts.is_ours(tensor)}
         if meshes:
             layer.register_load_state_dict_pre_hook(functools.partial(_before_load, meshes))
 

@@ -69,13 +69,22 @@ def shard_on_host(
     options: dict[str, Any],
 ) -> Any:
     """Call torch's `fully_shard`, which has its module already, with the mesh `own`."""
-    whole = {id(one): one for m in modules for one in m.parameters() if layout.is_replicated(one)}
+    whole = {
+        id(parameter): parameter
+        for m in modules
+        for parameter in m.parameters()
+        if layout.is_replicated(parameter)
+    }
     if layout.named is not None:
         options["dp_mesh_dims"] = type(layout.named)(shard=own.mesh_dim_names[0])
     before = set(map(id, filter(internals.is_sharded_module, modules)))
     with dtensor.replicated_on(own, whole.values()) as specs:
         returned = fully_shard(mesh=own, **options)
-    new = next(one for one in modules if internals.is_sharded_module(one) and id(one) not in before)
+    new = next(
+        module
+        for module in modules
+        if internals.is_sharded_module(module) and id(module) not in before
+    )
     state = internals.State(new)
     # The script's inputs are on its own mesh, so the gathered parameters must be there too.
     state.gather_as(specs)

@@ -139,25 +139,29 @@ class Model:
         if not any(map(_requires_grad, map(internals.sharded_parameter, self._idle))):
             return []
         self._idle = [shard.holder for shard in self.shards if shard.view is None]
-        return [one for one in self.shards if one.view is None and one.parameter().requires_grad]
+        return [
+            shard for shard in self.shards if shard.view is None and shard.parameter().requires_grad
+        ]
 
 
 def add(modules: Sequence[nn.Module], qsgd: with_qsgd.Qsgd | None, *, is_hybrid: bool) -> Unit:
     """Follow the modules of one call of `fully_shard`, which absorb the models within them."""
     layers = [layer for module in modules for layer in module.modules()]
     inner = list(dict.fromkeys(filter(None, map(unit_of, layers))))
-    new: list[Any] = [one for one in modules if not unit_of(one) and isinstance(one, FSDPModule)]
+    new: list[Any] = [
+        module for module in modules if not unit_of(module) and isinstance(module, FSDPModule)
+    ]
     unit = Unit(new[0], qsgd, is_hybrid=is_hybrid)
     _units.update({id(module): unit for module in new})
-    for one in inner:
-        models.pop(one.model, None)
+    for inner_unit in inner:
+        models.pop(inner_unit.model, None)
     model = Model(new[0], [*inner, unit])
     models[model] = None
-    for one in model.units:
-        one.model = model
+    for member in model.units:
+        member.model = model
     # In the module's own order, a rule does with one worker on a host what it does under DDP.
     named = [pair for module in modules for pair in module.named_parameters()]
-    places = {id(one): (number, name) for number, (name, one) in enumerate(named)}
+    places = {id(parameter): (number, name) for number, (name, parameter) in enumerate(named)}
     for shard in model.shards:
         shard.number, shard.name = places.get(id(shard.parameter()), (len(named), shard.name))
     model.shards.sort(key=lambda shard: shard.number)

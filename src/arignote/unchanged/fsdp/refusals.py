@@ -48,8 +48,8 @@ def obstacle_to(modules: Sequence[nn.Module], layout: Layout) -> Obstacle | None
     if layout.workers != sum(counts):
         feature = f"FSDP over {layout.workers} of {sum(counts)} workers"
         return Obstacle(f"{feature}, as with tensor, pipeline or expert parallelism", ONLY_FSDP)
-    parameters = (one for module in modules for one in module.parameters())
-    others = (one for one in parameters if not layout.is_replicated(one))
+    parameters = (parameter for module in modules for parameter in module.parameters())
+    others = (parameter for parameter in parameters if not layout.is_replicated(parameter))
     if (layout.mesh.ndim > 2 and layout.named is None) or any(map(sharding.is_foreign, others)):
         return sharding.obstacle or OTHER_SHARDING
     return None

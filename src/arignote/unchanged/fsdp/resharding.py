@@ -32,7 +32,7 @@ def resharded(value: Any, mesh: Any) -> Any:
         return value
     with torch.no_grad():
         whole = value.detach().to(value.device_mesh.device_type).full_tensor()
-    placements = [one for one in value.placements if one.is_shard()][-1:] or None
+    placements = [placement for placement in value.placements if placement.is_shard()][-1:] or None
     if placements and mesh in hosts.kept:
         placements = hosts.placements_on(mesh, placements[0])
     return dtensor.distribute_tensor(whole, mesh, placements, src_data_rank=None).to(value.device)
@@ -61,4 +61,6 @@ def _load_optimizer(original: Any, optimizer: Any, *arguments: Any, **options: A
     original(optimizer, *arguments, **options)
     for parameter, state in optimizer.state.items():
         if hosts.is_ours(parameter):
-            state.update({key: resharded(one, parameter.device_mesh) for key, one in state.items()})
+            state.update(
+                {key: resharded(value, parameter.device_mesh) for key, value in state.items()}
+            )

@@ -48,9 +48,11 @@ def check(saved: Any, call: str) -> None:
     suspects = set().union(*joined.values())
     others: list[tuple[str, str]] = []
     for path, shape in found:
-        named = [one for one in shards if f".{one.name}." in path] if shape in suspects else []
-        if not any(shape in _right_shapes(one) for one in named):
-            for shard in (one for one in named if shape in joined[one]):
+        named = (
+            [shard for shard in shards if f".{shard.name}." in path] if shape in suspects else []
+        )
+        if not any(shape in _right_shapes(shard) for shard in named):
+            for shard in (shard for shard in named if shape in joined[shard]):
                 before, _, after = path.rpartition(f".{shard.name}.")
                 if (before, after) not in others:
                     if not _is_other_model(dict(found), before, after, shards):
@@ -60,9 +62,11 @@ def check(saved: Any, call: str) -> None:
     right = set().union(*map(_right_shapes, shards))
     unexplained = {shape for _, shape in found} - right
     for model in list(models):
-        trained = (one for one in model.shards if one in joined and one.parameter().requires_grad)
-        telling = [one for one in trained if joined[one] - right]
-        if len(telling) > 1 and all(joined[one] & unexplained for one in telling):
+        trained = (
+            shard for shard in model.shards if shard in joined and shard.parameter().requires_grad
+        )
+        telling = [shard for shard in trained if joined[shard] - right]
+        if len(telling) > 1 and all(joined[shard] & unexplained for shard in telling):
             _refuse(call, telling[0], min(joined[telling[0]] & unexplained))
 
 
@@ -90,8 +94,8 @@ def _shapes_in(value: Any, path: str, seen: set[int]) -> Iterator[tuple[str, Sha
     elif isinstance(value, Mapping | list | tuple) and id(value) not in seen:
         seen.add(id(value))
         pairs = value.items() if isinstance(value, Mapping) else enumerate(value)
-        for key, one in pairs:
-            yield from _shapes_in(one, f"{path}{key}.", seen)
+        for key, item in pairs:
+            yield from _shapes_in(item, f"{path}{key}.", seen)
 
 
 def _right_shapes(shard: Shard) -> set[Shape]:
@@ -106,7 +110,7 @@ def _joined_shapes(shard: Shard) -> set[Shape]:
     shape = tuple(parameter.shape)
     dimension = parameter.placements[-1].dim
     padded = -(-shape[dimension] // grid.host.size)
-    counts = {grid.everyone.size, *(one.size(one.ndim - 1) for one in hosts.substitutes)}
+    counts = {grid.everyone.size, *(mesh.size(mesh.ndim - 1) for mesh in hosts.substitutes)}
     lengths = {shape[dimension] * grid.peers.size}
     lengths |= {padded * count for count in counts - {grid.host.size}}
     shapes = {(*shape[:dimension], length, *shape[dimension + 1 :]) for length in lengths}

@@ -49,7 +49,7 @@ def fully_shard(original: Any, module: Any, *, mesh: Any = None, **options: Any)
         _leave_to_torch()
         returned = original(module, mesh=mesh, **options)
         # With `dp_mesh_dims`, torch may join some of the mesh's dimensions.
-        parameters = (one for some in modules for one in some.parameters())
+        parameters = (parameter for some in modules for parameter in some.parameters())
         sharding.meshes.update({mesh, *map(mesh_of, parameters)} - {None})
         return returned
     is_kept = layout.shards_within_hosts()
@@ -68,8 +68,8 @@ def fully_shard(original: Any, module: Any, *, mesh: Any = None, **options: Any)
         wrapping.follow(shard.parameter() for shard in unit.shards)
     # NCCL's average over a single worker may lose gradients in torch 2.8 (pytorch#144045).
     if (own.device_type == "cpu" and _average_is_sum(dist.group.WORLD)) or own.size() == 1:
-        for one in filter(model.unit_of, modules):
-            one.set_force_sum_reduction_for_comms(True)  # type: ignore[operator]
+        for sharded in filter(model.unit_of, modules):
+            sharded.set_force_sum_reduction_for_comms(True)  # type: ignore[operator]
     loading.follow(modules)
     if steps.hosts_differ():
         # The Trainer counts the tokens of its first step before any forward pass.

@@ -184,7 +184,7 @@ class ShardedSteps(Steps):
             if gradient is not None:
                 gradient.copy_(mean)
             elif views.optimized(view).grad is None:
-                stop_for_uneven_gradient(next(one for one in self.shards if one.view is view))
+                stop_for_uneven_gradient(next(shard for shard in self.shards if shard.view is view))
 
     def after_backward(self) -> None:
         if self._link is not None and self.has_new_pass:

@@ -41,7 +41,7 @@ class Traffic:
     def report(self, parameters: Iterable[Tensor]) -> None:
         """A forward pass of a model with these parameters begins, so a load has ended."""
         if self._bytes and not self._has_reported:
-            size = sum(one.numel() * one.element_size() for one in parameters)
+            size = sum(parameter.numel() * parameter.element_size() for parameter in parameters)
             self._has_reported = self._bytes >= _LEAST_PART * size
             if self._has_reported:
                 hosts.say(

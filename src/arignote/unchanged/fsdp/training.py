@@ -119,7 +119,7 @@ def _end_pass(reached: Sequence[Model]) -> None:
         model.reduced.clear()
     if with_qsgd.is_running():
         for qsgd in with_qsgd.rules.values():
-            qsgd.end_pass(_name_of(reached), [one for model in reached for one in model.shards])
+            qsgd.end_pass(_name_of(reached), [shard for model in reached for shard in model.shards])
         return
     # The first start tries torch with backward passes of its own, which must find nothing due.
     _start(reached)
@@ -157,13 +157,13 @@ def _before_step(optimizer: Optimizer, *_: object) -> None:
 
 def _look_for_late_adapters(optimizer: Optimizer) -> None:
     """Say so if all that is trained was added to a model after its sharding."""
-    own = {id(one) for group in optimizer.param_groups for one in group["params"]}
+    own = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
     layers = (model.module() for model in models if model.has_run and not model.without_session())
     if any(
-        id(one) in own and not is_sharded(one)
+        id(parameter) in own and not is_sharded(parameter)
         for m in layers
         if m is not None
-        for one in m.parameters()
+        for parameter in m.parameters()
     ):
         # The general line would send the user to a DDP wrapper, which this script does not have.
         of_process.has_warned = True
@@ -178,8 +178,8 @@ def _look_for_late_adapters(optimizer: Optimizer) -> None:
 def _updated_by(optimizer: Optimizer, some: Sequence[Model]) -> list[Model]:
     if not some:
         return []
-    own = {id(one) for group in optimizer.param_groups for one in group["params"]}
-    return [model for model in some if any(id(one.parameter()) in own for one in model.shards)]
+    own = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
+    return [model for model in some if any(id(shard.parameter()) in own for shard in model.shards)]
 
 
 def _start(some: Sequence[Model]) -> None:
@@ -204,13 +204,13 @@ def _start_together(some: Sequence[Model]) -> None:
         model.steps.append(steps)
     if not steps.trickles_between_hosts:
         hosts.say(_description(some, steps))
-    sessions = [one.session for one in optimizers.open_steps()]
-    exchanged = {id(one) for session in sessions for one in session.replica.trained}
+    sessions = [steps.session for steps in optimizers.open_steps()]
+    exchanged = {id(parameter) for session in sessions for parameter in session.replica.trained}
     for optimizer in steps.session.optimizers:
         plain = (
             p for group in optimizer.param_groups for p in group["params"] if not is_sharded(p)
         )
-        if any(one.requires_grad and id(one) not in exchanged for one in plain):
+        if any(parameter.requires_grad and id(parameter) not in exchanged for parameter in plain):
             _mention_unsharded()
 
 

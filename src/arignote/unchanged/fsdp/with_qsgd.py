@@ -125,7 +125,7 @@ class Qsgd:
     def obstacle(self) -> str:
         """See `trial.Model.obstacle`."""
         parameters = [shard.parameter() for shard in self._shards]
-        if {id(one) for one in parameters if one.requires_grad} != self._first:
+        if {id(parameter) for parameter in parameters if parameter.requires_grad} != self._first:
             return "the script trains several models, or freezes, unfreezes or replaces layers"
         if self._comparison.has_mended:
             return "the hosts' shards drift apart"

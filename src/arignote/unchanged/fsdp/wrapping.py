@@ -65,7 +65,7 @@ def _from_local(
     is_own = not str(sys._getframe(2).f_globals.get("__name__")).startswith("torch.")
     if is_own and _is_shard_of_host(local_tensor, device_mesh, placements, options):
         device_mesh = hosts.substitutes.get(device_mesh) or list(hosts.substitutes.values())[-1]
-        placements = [one for one in placements if one.is_shard()]
+        placements = [placement for placement in placements if placement.is_shard()]
         if options.get("grad_placements"):
             options["grad_placements"] = options["grad_placements"][-1:]
     return original(local_tensor, device_mesh, placements, **options)
@@ -77,7 +77,7 @@ def _is_shard_of_host(
     """All workers get the same answer, or one of them stops the run."""
     grid = hosts.grid()
     shape = options.get("shape")
-    along = [number for number, one in enumerate(placements) if not one.is_replicate()]
+    along = [number for number, placement in enumerate(placements) if not placement.is_replicate()]
     if mesh in hosts.kept or mesh.size() != grid.everyone.size or len(along) != 1:
         return False
     placement = placements[along[0]]

@@ -58,7 +58,9 @@ class Route:
         self.group = group
         self.host_group = host_group
         self.rank: int = group.rank()
-        by_host = {host: [r for r, one in enumerate(hosts) if one == host] for host in hosts}
+        by_host = {
+            host: [r for r, its_host in enumerate(hosts) if its_host == host] for host in hosts
+        }
         self.hosts = len(by_host)
         self._has_neighbors = self.hosts < len(hosts)
         self._lanes = min(map(len, by_host.values()))

@@ -22,8 +22,8 @@ _MB_OF_DDP = 25
 
 def bucket_megabytes(module: nn.Module, hosts: int) -> float | None:
     """Return a `bucket_cap_mb` with which the module overlaps; None if DDP's default does."""
-    trained = (one for one in averaged_parameters(module) if not is_lazy(one))
-    megabytes = sum(one.numel() * one.element_size() for one in trained) / 2**20
+    trained = (parameter for parameter in averaged_parameters(module) if not is_lazy(parameter))
+    megabytes = sum(parameter.numel() * parameter.element_size() for parameter in trained) / 2**20
     return cap_for(megabytes, hosts)
 
 
@@ -46,4 +46,6 @@ def differing(tensors: Sequence[Tensor], group: Any) -> list[Tensor]:
     both = [own, [-checksum for checksum in own]]
     bounds = torch.tensor(both, dtype=torch.int64, device=tensors[0].device)
     dist.all_reduce(bounds, dist.ReduceOp.MAX, group)
-    return [one for one, high, low in zip(tensors, *bounds.tolist(), strict=True) if high != -low]
+    return [
+        tensor for tensor, high, low in zip(tensors, *bounds.tolist(), strict=True) if high != -low
+    ]

@@ -185,14 +185,16 @@ def _own_sampler(loader: Any) -> str:
 
 
 def _shapes(inputs: Any) -> list[torch.Size]:
-    return [one.shape for one in tensors_in(inputs) if one.ndim and not one.is_nested]
+    return [tensor.shape for tensor in tensors_in(inputs) if tensor.ndim and not tensor.is_nested]
 
 
 def _has_undivided_input(
     shapes: Sequence[torch.Size], fresh: list[Iteration], found: dict[Iteration, Batch]
 ) -> bool:
     """Return whether an input has the shape of a new undivided batch, and suits none in `found`."""
-    suspects = {shape for one in fresh if not one.is_divided for shape in one.shapes}
+    suspects = {
+        shape for iteration in fresh if not iteration.is_divided for shape in iteration.shapes
+    }
     suspects &= set(shapes)
     together = sum(batch.info.samples for batch in found.values())
     for iteration, batch in found.items():
@@ -200,7 +202,9 @@ def _has_undivided_input(
         suspects = {shape for shape in suspects if shape[0] not in (samples, together)}
         if iteration in fresh:
             # Two views of a new batch may happen to be as large as a batch of the validation.
-            suspects = {one for one in suspects if not iteration.may_have_given([one], samples)}
+            suspects = {
+                shape for shape in suspects if not iteration.may_have_given([shape], samples)
+            }
     return bool(suspects)
 
 
@@ -255,7 +259,7 @@ class Loaders:
 
     def begin_epoch(self, dataset: Any, samples: int) -> Epoch:
         """A loop begins, in whose full steps all workers together take so many samples."""
-        is_training = any(layer.training for one in self._modules for layer in one.modules())
+        is_training = any(layer.training for module in self._modules for layer in module.modules())
         epoch = self.division.begin_epoch(dataset, in_training_mode=is_training)
         if trainer.is_fetching_for_training():
             epoch.is_divided = True
@@ -275,11 +279,15 @@ class Loaders:
         """Return the iterations whose batches the script is working on."""
         for iteration in touched:
             iteration.unused = 0
-        likely = [one for one in touched if one.may_train]
-        running = [one for one in likely if one.is_divided and one.is_open]
-        earlier = [one for one in self._chosen if one.may_train] or self._trained
+        likely = [iteration for iteration in touched if iteration.may_train]
+        running = [iteration for iteration in likely if iteration.is_divided and iteration.is_open]
+        earlier = [iteration for iteration in self._chosen if iteration.may_train] or self._trained
         # A script that reads ahead may have reached the end of its first loop already.
-        whole = [one for one in touched if one.epoch is not None and one.epoch.own_sampler]
+        whole = [
+            iteration
+            for iteration in touched
+            if iteration.epoch is not None and iteration.epoch.own_sampler
+        ]
         self._chosen = running or likely[-1:] or earlier or whole[-1:]
         return self._chosen
 
@@ -303,21 +311,21 @@ class Loaders:
         refusal = self.division.refusal
         shapes = _shapes(inputs)
         touched = [self._touched.popleft() for _ in range(len(self._touched))]
-        fresh = [one for one in touched if one.unused]
-        found = {one: one.batch_for(shapes) for one in self._choose(touched)}
+        fresh = [iteration for iteration in touched if iteration.unused]
+        found = {iteration: iteration.batch_for(shapes) for iteration in self._choose(touched)}
         if not found:
             raise refusal(*_OWN_BATCHES)
         batches = list(found.values())
         if batches[0].epoch.own_sampler:
             # No divided loader is running, so all inputs weigh as they do without shares.
             return batches[0]
-        if not all(weigh_alike(one.info.counts, batches[0].info.counts) for one in batches):
+        if not all(weigh_alike(batch.info.counts, batches[0].info.counts) for batch in batches):
             advice = "give them the same batch size and drop_last=True"
             raise refusal("trains on two loaders whose batches divide differently", advice)
         if _has_undivided_input(shapes, fresh, found):
             advice = "give each training loader a DistributedSampler, and use all from the start"
             raise refusal("also trains on a loader that is not divided", advice)
-        together = sum(one.info.samples for one in batches)
+        together = sum(batch.info.samples for batch in batches)
         for iteration, batch in found.items():
             if any(iteration.may_have_given(shapes, n) for n in (batch.info.samples, together)):
                 if iteration.seems_split(shapes, batch.info):

@@ -104,7 +104,7 @@ def _check(call: Call) -> None:
             continue
         own = Claim(*size, changed.own_samples)
         if comm is not None:
-            first, *others = (Claim(*one) for one in comm.allgather_object(own, call.name))
+            first, *others = (Claim(*fields) for fields in comm.allgather_object(own, call.name))
         elif store is not None and channel.is_in_order:
             first = channel.first_claim(store, name, own)
             others = [own]

@@ -57,11 +57,11 @@ class WeightedGradients:
         for other in list(_of_wrapper.values()):
             if other is not self and not self.ids.isdisjoint(other.ids):
                 other.unhook()
-        layers = [one for one in ddp.module.modules() if isinstance(one, nn.SyncBatchNorm)]
+        layers = [layer for layer in ddp.module.modules() if isinstance(layer, nn.SyncBatchNorm)]
         self.is_weighted.update(layers)
         if layers:
             _patch_sync_norm()
-        of_layers = {id(one) for layer in layers for one in layer.parameters()}
+        of_layers = {id(parameter) for layer in layers for parameter in layer.parameters()}
         for parameter in parameters:
             hook = partial(self._weigh, id(parameter) not in of_layers)
             self._handles.append(accumulator_of(parameter).register_prehook(hook))
@@ -156,7 +156,9 @@ def _patch_sync_norm() -> None:
 def _around_sync_norm(original: Callable[..., Tensor], layer: nn.Module, inputs: Tensor) -> Tensor:
     """Weight the gradients within this layer, since its backward pass sums over the workers."""
     share = current_share()
-    if share == 1 or not any(layer in one.is_weighted for one in list(_of_wrapper.values())):
+    if share == 1 or not any(
+        layer in weighting.is_weighted for weighting in list(_of_wrapper.values())
+    ):
         return original(layer, inputs)
     if inputs.requires_grad:
         inputs = inputs.view_as(inputs)

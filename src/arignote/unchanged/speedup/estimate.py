@@ -66,9 +66,9 @@ class Remedies(NamedTuple):
 
 def gain_of(reports: Sequence[Report], hosts: Sequence[str]) -> float:
     """Return the speed of the run, divided by that of the first worker's host alone."""
-    own = (one for one, host in zip(reports, hosts, strict=True) if host == hosts[0])
-    together = sum(one.weight for one in reports) / max(one.step for one in reports)
-    return together / sum(one.speed for one in own)
+    own = (report for report, host in zip(reports, hosts, strict=True) if host == hosts[0])
+    together = sum(report.weight for report in reports) / max(report.step for report in reports)
+    return together / sum(report.speed for report in own)
 
 
 def verdict(
@@ -80,7 +80,9 @@ def verdict(
         callers: the modules that call the optimizer's step, which show the framework.
     """
     gain = gain_of(reports, hosts)
-    samples = round(fmean(one.samples for one in reports)) * all(one.samples for one in reports)
+    samples = round(fmean(report.samples for report in reports)) * all(
+        report.samples for report in reports
+    )
     alone = round(reports[0].samples * hosts.count(hosts[0]) / len(hosts))
     cause = _cause(reports, hosts, remedies, callers)
     return wording.gain(len(set(hosts)), gain, (samples, alone), cause)
@@ -89,12 +91,12 @@ def verdict(
 def _cause(
     reports: Sequence[Report], hosts: Sequence[str], remedies: Remedies, callers: Sequence[str]
 ) -> list[str]:
-    step = max(one.step for one in reports)
-    balanced = sum(one.weight for one in reports) / sum(one.speed for one in reports)
-    slow = max(one.busy for one in reports) - balanced
-    exchange = min(one.exchange for one in reports)
+    step = max(report.step for report in reports)
+    balanced = sum(report.weight for report in reports) / sum(report.speed for report in reports)
+    slow = max(report.busy for report in reports) - balanced
+    exchange = min(report.exchange for report in reports)
     # The sender of a script's large message may only wait for it in the next exchange.
-    script = min(one.exchange + one.script for one in reports) - exchange
+    script = min(report.exchange + report.script for report in reports) - exchange
     most = max(slow, exchange, script)
     if most < _COSTLY * step:
         return []
@@ -102,7 +104,7 @@ def _cause(
         return _slow_worker(reports, hosts, remedies)
     if most == script:
         return [wording.script_waits(script / step)]
-    link = min(one.link for one in reports)
+    link = min(report.link for report in reports)
     is_link = link >= exchange / 2
     advice = wording.longer_steps(callers, is_sharded=not remedies.takes_shares)
     if is_link and remedies.auto and trickle_pays(Timing(link, step), len(set(hosts))):
@@ -111,7 +113,7 @@ def _cause(
 
 
 def _slow_worker(reports: Sequence[Report], hosts: Sequence[str], remedies: Remedies) -> list[str]:
-    speeds = [one.speed for one in reports]
+    speeds = [report.speed for report in reports]
     names = [host for host in hosts if hosts.count(host) == 1 and len(host) <= _LONGEST_NAME]
     slow, fast = (
         hosts[rank] if hosts[rank] in names else f"worker {rank}"
@@ -122,8 +124,8 @@ def _slow_worker(reports: Sequence[Report], hosts: Sequence[str], remedies: Reme
         return [finding(wording.NO_SHARES)]
     batch = reports[0].batch or _ASSUMED_BATCH * len(reports)
     ratio = _simplest_ratio(batch, speeds)
-    step, busy = max(one.step for one in reports), max(one.busy for one in reports)
-    weights = sum(one.weight for one in reports)
+    step, busy = max(report.step for report in reports), max(report.busy for report in reports)
+    weights = sum(report.weight for report in reports)
     saved = busy - _seconds(divide(batch, ratio), speeds) * weights / batch
     if _NEARLY * (step - saved) >= step:
         return [finding(wording.TOO_FEW_FOR_SHARES)]

@@ -286,7 +286,9 @@ class Meter:
         """Add a window to the means, for all steps since the last one."""
         if _NO_STEPS in reports:
             return
-        if not self._totals or [one.weight for one in reports] != [t.weight for t in self._totals]:
+        if not self._totals or [report.weight for report in reports] != [
+            t.weight for t in self._totals
+        ]:
             self._totals = reports
         else:
             part = 1 - self._covered / end

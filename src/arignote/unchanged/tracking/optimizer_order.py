@@ -22,7 +22,9 @@ _RECENT_STEPS = 16
 
 def parameter_ids(optimizer: Optimizer) -> set[int]:
     """Return the ids of the tensors that `optimizer` updates."""
-    return {id(local(one)) for group in optimizer.param_groups for one in group["params"]}
+    return {
+        id(local(parameter)) for group in optimizer.param_groups for parameter in group["params"]
+    }
 
 
 class Optimizers:

@@ -64,8 +64,10 @@ def _offer(optimizer: Optimizer) -> None:
     for group in optimizer.param_groups:
         if any(map(sharding.is_foreign, group["params"])):
             refuse(*sharding.obstacle or OTHER_SHARDING)
-    parameters = (one for group in optimizer.param_groups for one in group["params"])
-    if sharding.hosts_differ and any(is_sharded(one) and one.requires_grad for one in parameters):
+    parameters = (parameter for group in optimizer.param_groups for parameter in group["params"])
+    if sharding.hosts_differ and any(
+        is_sharded(parameter) and parameter.requires_grad for parameter in parameters
+    ):
         # A Trainer may have got a model that was sharded already. Adapters that it does not shard
         # get no rule.
         trainer.count_tokens_alone()
@@ -81,7 +83,11 @@ def _before_step(optimizer: Optimizer, *_: object) -> None:
         _has_stepped.add(optimizer)
         # It may be a copy, or may have got other parameters since it was created.
         _offer(optimizer)
-        if any(is_sharded(one) for group in optimizer.param_groups for one in group["params"]):
+        if any(
+            is_sharded(parameter)
+            for group in optimizer.param_groups
+            for parameter in group["params"]
+        ):
             unused.note_training()  # On one host, FSDP has no session that would say so.
     unused.note_step()
     for steps in open_steps():

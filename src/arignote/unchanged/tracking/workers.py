@@ -41,7 +41,7 @@ def _end_of_script() -> bool:
     collectives.progress = None
     attachments = process().attachments
     progress.announce_end(ENDED)
-    can_leave = progress.comm.uses_gloo and all(one.can_leave_alone for one in attachments)
+    can_leave = progress.comm.uses_gloo and all(session.can_leave_alone for session in attachments)
     if can_leave:
         for attachment in attachments:
             # A peer that has skipped its last step says so only at its own end.
