@@ -127,15 +127,15 @@ def first_cause(failures: Sequence[Failure], hosts: Collection[str] = ()) -> Fai
     return replace(first, is_common=is_common)
 
 
-def _is_alike(one: Failure, cause: Failure, failures: Sequence[Failure]) -> bool:
-    if one.code != cause.code or one.is_effect:
+def _is_alike(failure: Failure, cause: Failure, failures: Sequence[Failure]) -> bool:
+    if failure.code != cause.code or failure.is_effect:
         return False
     if cause.how is FailureKind.CALLED_EXIT:
-        return one.how in (FailureKind.CALLED_EXIT, FailureKind.ENDED) and not _is_told(
-            one, failures
+        return failure.how in (FailureKind.CALLED_EXIT, FailureKind.ENDED) and not _is_told(
+            failure, failures
         )
-    is_own = one.how is FailureKind.REPORTED or not _is_told(one, failures)
-    return one.how is cause.how and is_own and one.error == cause.error
+    is_own = failure.how is FailureKind.REPORTED or not _is_told(failure, failures)
+    return failure.how is cause.how and is_own and failure.error == cause.error
 
 
 def is_only_effect(failures: Sequence[Failure]) -> bool:

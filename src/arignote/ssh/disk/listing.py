@@ -95,10 +95,10 @@ def entry_of(
 def entry_at(root: Path, path: str) -> Entry | None:
     """Return the entry of a path; None if there is nothing that we can copy."""
     with suppress(OSError):
-        one = os.lstat(f"{root}/{path}")
-        target = target_of(root, path) if stat.S_ISLNK(one.st_mode) else ""
-        times = one.st_mtime_ns, one.st_ctime_ns
-        return entry_of(one.st_mode, one.st_size, *times, one.st_ino, target)
+        status = os.lstat(f"{root}/{path}")
+        target = target_of(root, path) if stat.S_ISLNK(status.st_mode) else ""
+        times = status.st_mtime_ns, status.st_ctime_ns
+        return entry_of(status.st_mode, status.st_size, *times, status.st_ino, target)
     return None
 
 
@@ -119,9 +119,9 @@ def target_of(root: Path, path: str) -> str:
         return target
     # The last name may be that of a placeholder, which we must not follow.
     end = link.parent / target
-    for one in (Path(os.path.realpath(end.parent), end.name), Path(os.path.realpath(end))):
-        if one.name != ".." and one.is_relative_to(root):
-            return os.path.relpath(one, link.parent)
+    for resolved in (Path(os.path.realpath(end.parent), end.name), Path(os.path.realpath(end))):
+        if resolved.name != ".." and resolved.is_relative_to(root):
+            return os.path.relpath(resolved, link.parent)
     return target
 
 

@@ -42,9 +42,9 @@ def paths_in(word: str, root: Path) -> Iterator[Named]:
     done = 0
     for start in (found.start() for found in _START.finditer(word)):
         if start >= done and not _is_no_path(word, start):
-            one = _path_at(word[start : start + _MOST_CHARACTERS], root)
-            done = start + one.end
-            yield one._replace(start=start, end=done)
+            named = _path_at(word[start : start + _MOST_CHARACTERS], root)
+            done = start + named.end
+            yield named._replace(start=start, end=done)
 
 
 def rewritten(word: str, named: list[Named], place: Callable[[Named], str | None]) -> str:
@@ -84,7 +84,8 @@ def _path_at(text: str, root: Path) -> Named:
         is_whole = (cut == end or text[cut] == "/") and ".." not in text[cut:end].split("/")
         if is_whole and (path := real_path(text[:cut], root)).is_relative_to(root):
             return Named(0, cut, path)
-    if not existing and (found := _PATTERN.match(text[: end + (text[end : end + 1] in "]}")])):
+    pattern_end = end + 1 if text.startswith(("]", "}"), end) else end
+    if not existing and (found := _PATTERN.match(text[:pattern_end])):
         folder, pattern = real_path(found[1] or "/", root), re.sub(r"\{.*\}", "*", found[2])
         names = glob.glob(pattern, root_dir=folder)  # noqa: PTH207
         return Named(

@@ -62,7 +62,7 @@ def _random_states(folder: Path) -> list[Path]:
 def _has_random_states(folder: Path, workers: int) -> bool:
     states = _random_states(folder)
     # With `save_only_model`, there are none.
-    return not states or sum(map(zipfile.is_zipfile, states)) >= workers
+    return not states or len(list(filter(zipfile.is_zipfile, states))) >= workers
 
 
 def _can_be_spared(folder: Path, workers: int) -> bool:

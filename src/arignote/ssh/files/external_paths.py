@@ -159,12 +159,12 @@ class ExternalPaths:
     def words_for(self, name: str, mirror: str) -> list[str]:
         """Return the script and its arguments for a host that works in `mirror`."""
 
-        def place(one: Named) -> str | None:
-            if one.path.is_relative_to(self._root):
-                return str(mirror / one.path.relative_to(self._root))
-            if one.matches:
-                return (there := self._there(name, one.matches[0])) and os.path.dirname(there)  # noqa: PTH120
-            return self._there(name, one.path)
+        def place(argument: Named) -> str | None:
+            if argument.path.is_relative_to(self._root):
+                return str(mirror / argument.path.relative_to(self._root))
+            if argument.matches:
+                return (there := self._there(name, argument.matches[0])) and os.path.dirname(there)  # noqa: PTH120
+            return self._there(name, argument.path)
 
         def for_word(word: str, named: list[Named]) -> str:
             host = self._of[name]

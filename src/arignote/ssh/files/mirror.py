@@ -240,7 +240,7 @@ class Mirror:
             _remove(self.work, path)
         if self._differing:
             self.theirs = {
-                f: digest for f, digest in self.theirs.items() if f not in self._differing
+                f: packed for f, packed in self.theirs.items() if f not in self._differing
             }
             self.theirs |= self._wanted
             self._set_times_of_folders(self._differing)

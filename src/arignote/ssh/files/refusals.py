@@ -35,7 +35,7 @@ def allow(gb: float) -> str:
 
 def rsync_command(path: Path, host: str, there: str = "", *, is_back: bool = False) -> str:
     """Return the command, in backticks, that copies a path to the same one, or to `there`."""
-    options, end = ["-aLs", "--mkpath"], "/" * (is_folder(path))
+    options, end = ["-aLs", "--mkpath"], "/" if is_folder(path) else ""
     if host.startswith("ssh://"):
         address = urlsplit(host)
         host = address.netloc.removesuffix(f":{address.port}")

@@ -85,7 +85,7 @@ def upload(
         # rsync would take a name that begins with # for a comment.
         write_all(names, b"".join(b"./" + os.fsencode(path) + b"\0" for path in paths))
         names.seek(0)
-        pack = [_PACK[0], *["--dereference"] * follows_links, *_PACK[1:]]
+        pack = [_PACK[0], *(["--dereference"] if follows_links else []), *_PACK[1:]]
         if program == "rsync":
             near, errors, far, source, target = _start_rsync(names, folder, follows_links)
         else:
@@ -130,7 +130,7 @@ def _start_rsync(
         # rsync has its own rule for quotes.
         shell = " ".join("'" + word.replace("'", "''") + "'" for word in words)
         # The mirror has its folders already, and must not get their permissions.
-        ends = [*["--copy-links"] * follows_links, "--no-implied-dirs", ".", "h:."]
+        ends = [*(["--copy-links"] if follows_links else []), "--no-implied-dirs", ".", "h:."]
         command = [*_RSYNC, "--files-from=-", "-e", shell, *ends]
         process, errors = _start(command, folder, names, subprocess.DEVNULL, theirs.fileno())
         theirs.close()

@@ -36,8 +36,8 @@ class Differences:
         differing.sort(key=lambda name: (not (ours[name][1] / "REQUESTED").exists(), name))
         lacking = [name for name in differing if name not in theirs]
         others = [f"{n} {theirs[n]} (here {ours[n][0]})" for n in differing if n in theirs]
-        parts = [f"lacks {shorten(lacking)}"] * bool(lacking)
-        parts += [f"has {shorten(others)}"] * bool(others)
+        parts = [f"lacks {shorten(lacking)}"] if lacking else []
+        parts += [f"has {shorten(others)}"] if others else []
         if parts:
             self._found[host] = ", and ".join(parts)
 

@@ -22,7 +22,7 @@ _METADATA = re.compile(r"([^-]+)-([^-]+?)(?:-py.*)?\.(?:dist|egg)-info")
 def search_path() -> list[str]:
     """Return the existing entries of `sys.path`, without the one for the running program."""
     has_own = not (sys.flags.isolated or getattr(sys.flags, "safe_path", False))
-    entries = map(os.path.abspath, sys.path[has_own:])
+    entries = map(os.path.abspath, sys.path[1:] if has_own else sys.path)
     return list(dict.fromkeys(filter(os.path.exists, entries)))
 
 

@@ -33,6 +33,9 @@ def pointed_at_copy(offered: Mapping[str, str]) -> dict[str, str]:
             is_copied = folder.startswith("/") and os.access(moved, os.F_OK)
             # The copy only has a few files of a folder such as /usr/bin.
             is_replaced = is_copied and name in ("PYTHONPATH", *_PREFIXES)
-            folders += [moved] * is_copied + [folder] * (not is_replaced)
+            if is_copied:
+                folders.append(moved)
+            if not is_replaced:
+                folders.append(folder)
         variables[name] = os.pathsep.join(folders)
     return variables

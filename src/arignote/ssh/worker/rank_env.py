@@ -55,8 +55,9 @@ class Place(NamedTuple):
         if agent_client.find() is not None:
             return  # With other hosts, our launcher has said who starts.
         count = self.variables["WORLD_SIZE"]
+        workers = "worker" if count == "1" else "workers"
         self.say_once(
-            f"the run has {count} worker{'s' * (count != '1')}, so the command's own options for "
+            f"the run has {count} {workers}, so the command's own options for "
             "processes, hosts and ports are ignored; all its other options stay"
         )
 

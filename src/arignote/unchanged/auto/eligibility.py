@@ -127,7 +127,8 @@ class Watch:
         self._updating = None
         self._obstacle = self._obstacle or next(self._obstacles_of_step(optimizer), "")
         # One worker alone may train something else, and must not wait for a vote there.
-        self._calls += not self.ids.isdisjoint(_ids_in(optimizer))
+        if not self.ids.isdisjoint(_ids_in(optimizer)):
+            self._calls += 1
         self._stepped.add(optimizer)
 
     def on_collective(self, collective: Collective) -> None:

@@ -32,7 +32,8 @@ def needed_bytes(
         size = weight.element_size()
         # The common weights have at least 4 bytes, and narrower weights also get lower bits.
         kept = size if size >= 4 else 6
-        total += weight.numel() * (kept + messages + size * (needs_copy - frees_buckets))
+        copied, freed = size if needs_copy else 0, size if frees_buckets else 0
+        total += weight.numel() * (kept + messages + (copied - freed))
     return total
 
 

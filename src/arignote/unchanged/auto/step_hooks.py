@@ -110,6 +110,6 @@ def _after_step(optimizer: Optimizer, *_: object) -> None:
         return
     _remove_update_hooks(optimizer)
     # Two models that are both due must vote in the same order on all workers.
-    for trial in sorted(open_trials, key=lambda hooks: hooks.number):
+    for trial in sorted(open_trials, key=lambda trial: trial.number):
         trial.watch.after_step(optimizer)
         trial.after_step()

@@ -135,14 +135,16 @@ def verdict_of(reports: Sequence[Report]) -> Verdict:
         return Verdict.NO
     summed, handed = reports[0].carried.summed, reports[0].carried.handed
     hidden = max(report.carried.hidden for report in reports)
-    sent_all = all(filled[key] + own[key] >= _WHOLE * gradient[key] for key in gradient)
+    sent_all = all(
+        filled[replica] + own[replica] >= _WHOLE * gradient[replica] for replica in gradient
+    )
     descriptions = _DESCRIPTION * len(reports) * len(reports[0].updates)
     may_be_hidden = hidden > min(_SMALL * common, descriptions) or (hidden and sent_all)
     # Parts may be padded, at worst with one tensor for each worker. If there is far more, the
     # collectives serve something else, and a few updates are equal by chance, as signs can be.
     padding = 2 * len(reports)
     if summed >= common:
-        has_gaps = any(filled[key] < _WHOLE * gradient[key] for key in gradient)
+        has_gaps = any(filled[replica] < _WHOLE * gradient[replica] for replica in gradient)
         is_suspect = summed <= padding * common and has_gaps
         total = sum(filled.values())
         is_sure = total >= _COVERED * common and _filled_twice(reports) <= _SHARED * total
@@ -164,7 +166,7 @@ def _filled_twice(reports: Sequence[Report]) -> int:
     total = 0
     for marks in zip(*(report.carried.marks for report in reports), strict=False):
         places = zip(*(text for _, text in marks), strict=False)
-        total += marks[0][0] * sum(place.count("1") > 1 for place in places)
+        total += marks[0][0] * sum(1 for place in places if place.count("1") > 1)
     return total
 
 
@@ -275,7 +277,7 @@ class DividedUpdates:
             self._steps += 1
             if _is_due(self._steps):
                 verdict = self._compare()
-            self._looks_for = _QUIET_STEPS * _is_due(self._steps + 1)
+            self._looks_for = _QUIET_STEPS if _is_due(self._steps + 1) else 0
         else:
             self._looks_for -= 1
         self._weights = []
@@ -358,7 +360,7 @@ def _nonzero(tensor: Tensor) -> int:
 def _marks(tensor: Tensor) -> tuple[int, str]:
     stride = tensor.numel() // _MARKS | 1  # An even one would meet only a few columns.
     is_filled = tensor.detach().reshape(-1)[::stride] != 0
-    return stride, "".join("01"[flag] for flag in is_filled.tolist())
+    return stride, "".join("1" if flag else "0" for flag in is_filled.tolist())
 
 
 def _storages(tensors: Sequence[Tensor]) -> set[int]:

@@ -127,10 +127,10 @@ class Mail:
 @cache
 def mail() -> Mail:
     """Return the `Mail` of this process. The first call must lie outside of an optimizer's step."""
-    one = Mail(process().groups.workers)
-    register_optimizer_step_post_hook(one.after_step)
-    process().last_words.append(one.at_end)
-    return one
+    created = Mail(process().groups.workers)
+    register_optimizer_step_post_hook(created.after_step)
+    process().last_words.append(created.at_end)
+    return created
 
 
 @internals.not_compiled
@@ -191,7 +191,8 @@ class WeightCheck:
     def on_pass(self, *, may_speak: bool = True) -> None:
         """Note a synchronizing backward pass; without `may_speak`, a later one compares."""
         self._passes += 1
-        self._steps += self._has_stepped
+        if self._has_stepped:
+            self._steps += 1
         self._has_stepped = False
         if self._passes == self._next:
             self._next += min(self._passes, _RARELY)

@@ -142,7 +142,7 @@ def _description(session: Session) -> str:
     parameters = sum(parameter.numel() for parameter in session.replica.trained)
     what = (
         f"the exchange of DDP({type(session.module).__name__}): "
-        f"{parameters:,} parameters, {size} worker{'s' * (size > 1)}, {rule.description}"
+        f"{parameters:,} parameters, {size} worker{'s' if size > 1 else ''}, {rule.description}"
     )
     if size == 1:
         return wording.takes_over(["there is only one worker"], session.name, what)

@@ -74,9 +74,9 @@ class _Qsgd:
 
     def after_constructor(self, wrapper: Wrapper) -> None:
         if control.is_auto(control.running_rule()) and _spans_hosts(wrapper.group):
-            from arignote.unchanged.auto import trial as auto
+            from arignote.unchanged.auto import trial
 
-            auto.end_trials_of(wrapper.ddp.parameters())
+            trial.end_trials_of(wrapper.ddp.parameters())
         if _wants_host_group(wrapper) and wrapper.group not in self._host_groups:
             self._host_groups[wrapper.group] = _new_host_group(wrapper.group)
         if os.environ.get(control.SHARES_VARIABLE):
@@ -135,8 +135,7 @@ class _Passes:
     """The hook of one wrapper, with what else happens in its synchronizing backward passes."""
 
     def __init__(self, wrapper: Wrapper, route: Route, meter: Meter) -> None:
-        from arignote.unchanged.auto import handover
-        from arignote.unchanged.auto import trial as auto
+        from arignote.unchanged.auto import handover, trial
         from arignote.unchanged.checks import weight_check
         from arignote.unchanged.qsgd.hook import Hook
 
@@ -147,19 +146,19 @@ class _Passes:
         self._mail = weight_check.mail()
         self._check: weight_check.WeightCheck | None = None
         # Only all workers together can measure the link.
-        choice = Choice(given_bits(), auto.measure_link if self._has_all else None)
+        choice = Choice(given_bits(), trial.measure_link if self._has_all else None)
         self._hook = Hook(wrapper, route, choice)
         report, self._trial = self._hook.report, None
         if self._has_all:
             parameters = reducer.averaged_parameters(wrapper.ddp.module)
-            self._trial = auto.trial_for(
+            self._trial = trial.trial_for(
                 parameters,
                 handover.LiveWrapper(wrapper, patches.prepare_for_sessions),
                 choice,
                 report,
             )
         elif control.is_auto(control.running_rule()):
-            auto.stay(report, "it has only a part of the workers")
+            trial.stay(report, "it has only a part of the workers")
         if self._trial:
             self._hook.auto_is_deciding = self._trial.after_pass
         self._hook.on_pass = partial(_Passes.on_pass, weakref.proxy(self))

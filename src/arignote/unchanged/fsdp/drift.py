@@ -111,7 +111,7 @@ class _Watched:
 
     @contextmanager
     def _held(self) -> Iterator[list[Tensor]]:
-        owners = [one for reference in self._owners if (one := reference()) is not None]
+        owners = [owner for reference in self._owners if (owner := reference()) is not None]
         parts = local_tensors([parameter for owner in owners for parameter in _trained_by(owner)])
         # A worker may have only empty shards.
         shards = list(filter(Tensor.numel, parts)) or [torch.zeros(1, device="cpu")]

@@ -39,8 +39,9 @@ def follow(modules: Sequence[nn.Module]) -> None:
 def load(original: Any, *arguments: Any, **options: Any) -> Any:
     """Replace `torch.distributed.checkpoint.load`, which writes into the shards."""
     group = options.get("process_group")
-    if hosts.meshes and not options.get("no_dist"):
-        loads.common += group is None or group.size() == hosts.grid().everyone.size
+    is_collective = hosts.meshes and not options.get("no_dist")
+    if is_collective and (group is None or group.size() == hosts.grid().everyone.size):
+        loads.common += 1
     return original(*arguments, **options)
 
 
@@ -105,7 +106,8 @@ def _around_collective(collective: Collective, run: Callable[[], Any]) -> Any:
 def _before_load(
     meshes: dict[str, Any], _: nn.Module, state: dict[str, Any], prefix: str, *__: Any
 ) -> None:
-    loads.common += loads.has_broadcast
+    if loads.has_broadcast:
+        loads.common += 1
     for name, mesh in meshes.items():
         if prefix + name in state:
             state[prefix + name] = resharded(state[prefix + name], mesh)

@@ -127,8 +127,8 @@ def _end_pass(reached: Sequence[Model]) -> None:
         steps.note_pass()
     for steps in _steps_of(reached):
         steps.average()
-    for one in optimizers.open_steps():
-        one.after_backward()
+    for open_steps in optimizers.open_steps():
+        open_steps.after_backward()
 
 
 def _steps_of(some: Sequence[Model]) -> list[ShardedSteps]:
@@ -222,9 +222,10 @@ def _description(some: Sequence[Model], steps: ShardedSteps) -> str:
     grid = hosts.grid()
     session = steps.session
     parameters = sum(shard.parameter().numel() for shard in steps.shards)
+    workers = "workers" if grid.host.size > 1 else "worker"
     text = (
         f"the exchange of {_name_of(some)} between {grid.peers.size} "
-        f"hosts of {grid.host.size} worker{'s' * (grid.host.size > 1)}: {parameters:,} parameters, "
+        f"hosts of {grid.host.size} {workers}: {parameters:,} parameters, "
         f"{session.rule.description}"
     )
     if narrow := next(filter(None, (shard.wire_dtype for shard in steps.shards)), None):

@@ -78,7 +78,7 @@ class Channel:
         Args:
             is_eager: whether the messages have heads; it must be the same for all peers.
         """
-        group, size = self._group, self._head_bytes * is_eager
+        group, size = self._group, self._head_bytes if is_eager else 0
         targets = [part.view(-1).view(torch.uint8) for part in arriving]
         works, copies = [], []
         if is_eager:

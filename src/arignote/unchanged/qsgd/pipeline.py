@@ -55,12 +55,12 @@ class Pipeline:
         self._arriving: deque[_Paused] = deque()
         """The sums whose last message over the link has started."""
 
-    def begin(self, one: Sum, device: torch.device) -> None:
+    def begin(self, summation: Sum, device: torch.device) -> None:
         """Start a sum of values that the work on the current stream computes."""
         stream = self._stream_of(device)
         self._used_streams.add(stream)
         stream.follow()
-        self._advance(one, stream)
+        self._advance(summation, stream)
         if self._has_host_group:
             stream.join()
         if len(self._sending) > _LAG:
@@ -83,13 +83,13 @@ class Pipeline:
         paused = queue.popleft()
         self._advance(paused.sum, paused.stream)
 
-    def _advance(self, one: Sum, stream: SideStream) -> None:
+    def _advance(self, summation: Sum, stream: SideStream) -> None:
         """Run a sum up to its next pause, or to its end."""
         with stream.inside():
-            pause, work = next(one, (None, None))
+            pause, work = next(summation, (None, None))
         if pause is not None:
             queue = self._sending if pause is Pause.WILL_SEND_AGAIN else self._arriving
-            queue.append(_Paused(one, stream, pause, work))
+            queue.append(_Paused(summation, stream, pause, work))
 
 
 def _can_end_early(paused: _Paused) -> bool:

@@ -192,8 +192,8 @@ def _start_all_to_all(
 ) -> Any:
     """Start to send one part to each receiver and to get one from each sender; return the work."""
     size = leaving.shape[1:].numel()
-    sent = [size * (rank in receivers) for rank in range(group.size())]
-    received = [size * (rank in senders) for rank in range(group.size())]
+    sent = [size if rank in receivers else 0 for rank in range(group.size())]
+    received = [size if rank in senders else 0 for rank in range(group.size())]
     return dist.all_to_all_single(
         arriving.view(-1), leaving.view(-1), received, sent, group, async_op=True
     )

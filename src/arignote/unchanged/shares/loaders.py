@@ -270,7 +270,8 @@ class Loaders:
 
     def touch(self, iteration: Iteration) -> None:
         """The script has read from `iteration`."""
-        self.batches += iteration.is_divided
+        if iteration.is_divided:
+            self.batches += 1
         is_latest = bool(self._touched) and self._touched[-1] is iteration
         if not is_latest and (iteration.is_divided or torch.is_grad_enabled()):
             self._touched.append(iteration)

@@ -80,9 +80,8 @@ def verdict(
         callers: the modules that call the optimizer's step, which show the framework.
     """
     gain = gain_of(reports, hosts)
-    samples = round(fmean(report.samples for report in reports)) * all(
-        report.samples for report in reports
-    )
+    counts = [report.samples for report in reports]
+    samples = round(fmean(counts)) if all(counts) else 0
     alone = round(reports[0].samples * hosts.count(hosts[0]) / len(hosts))
     cause = _cause(reports, hosts, remedies, callers)
     return wording.gain(len(set(hosts)), gain, (samples, alone), cause)

@@ -306,10 +306,10 @@ def _mixed(old: Report, new: Report, part: float) -> Report:
 @cache
 def meter() -> Meter:
     """Return the meter of this process. The first call must lie outside of an optimizer's step."""
-    one = Meter(process().groups.workers)
-    register_optimizer_step_post_hook(one.after_step)
-    for patch in patches_of_batches(one.note_batch):
+    created = Meter(process().groups.workers)
+    register_optimizer_step_post_hook(created.after_step)
+    for patch in patches_of_batches(created.note_batch):
         patch.hold()
-    collectives.timed = one.timed_collective
-    process().last_words.append(one.speak)
-    return one
+    collectives.timed = created.timed_collective
+    process().last_words.append(created.speak)
+    return created

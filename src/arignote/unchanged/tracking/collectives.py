@@ -146,7 +146,7 @@ class Waits:
             f"in every step, which the rule cannot hide: {names}; "
             f"a step of {1e3 * seconds / steps:,.1f} ms has "
             f"{self._calls.total() / steps:.3g} of them, which take "
-            f"{'at least ' * self._has_untimed}"
+            f"{'at least ' if self._has_untimed else ''}"
             f"{1e3 * sum(self._seconds.values()) / steps:,.1f} ms; on a slow link, "
             + (", and ".join(advice) or "call them less often, or make the steps longer")
         )
