@@ -72,7 +72,7 @@ CODECS = Registry(
     int8      exchange.codecs.int8:INT8          one byte per element, with stochastic rounding
     onebit    exchange.codecs.onebit:OneBit      signs and one scale per block, with error feedback
     topk      exchange.codecs.topk:TopK          topk[,k=0.01,momentum=0]: top-k sparsification, with error feedback
-    powersgd  exchange.codecs.powersgd:PowerSGD  powersgd[,rank=4]: a low-rank approximation of each layer, with error feedback
+    powersgd  exchange.powersgd:PowerSGD         powersgd[,rank=4]: a low-rank approximation of each layer, with error feedback
     """,
     base="arignote.exchange.base:Codec",
 )

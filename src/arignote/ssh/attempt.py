@@ -240,7 +240,11 @@ class Attempt:
             self._terminal = terminal
             self._hosts.tell_all("resize", size=terminal.size)
         with suppress(OSError):
-            if self._reads_keyboard and not _is_in_background() and select.select([0], [], [], 0)[0]:
+            if (
+                self._reads_keyboard
+                and not _is_in_background()
+                and select.select([0], [], [], 0)[0]
+            ):
                 typed = os.read(0, select.PIPE_BUF)
                 self._reads_keyboard = bool(typed)
                 self._hosts.links[0].channel.send(Kind.KEYBOARD, typed)

@@ -13,9 +13,9 @@ from thread_communicator import run_threads, thread_comms
 
 from arignote.base.errors import UserError
 from arignote.comm.base import Communicator
-from arignote.exchange.codecs import powersgd
-from arignote.exchange.codecs.powersgd import PowerSGDExchange, matrices_of
+from arignote.exchange import powersgd
 from arignote.exchange.exchange import open_exchange
+from arignote.exchange.powersgd import PowerSGDExchange, matrices_of
 
 RANK = 2
 SHAPES = [[torch.Size(s) for s in ((24, 20), (24,), (8, 3, 5, 5), (3, 2), ())]]
