@@ -79,15 +79,15 @@ class Attempt:
             return False
         return len(self._codes) == self._workers and not any(self._codes.values())
 
-    def run(self, way: ConnectionPlan, run: str, restarts: int, asked: list[int]) -> None:
+    def run(self, plan: ConnectionPlan, run: str, restarts: int, asked: list[int]) -> None:
         """Start the workers, and return when no process is left on the hosts that answer."""
         with suppress(LostHostError):  # `_watch` finds that host.
-            lacking = self._hosts.each(lambda link: self._start(link, way, run, restarts))
+            lacking = self._hosts.each(lambda link: self._start(link, plan, run, restarts))
             for name, variables in lacking.items():
                 for variable in variables if not restarts else ():
                     what = "interface" if variable in INTERFACE_VARIABLES else "path"
                     self._console.say(f"{name} lacks the {what} in {variable}, which is left out")
-        self._watch(way, asked)
+        self._watch(plan, asked)
         if self._failures and not self.has_succeeded:
             self.cause = first_cause(self._failures, [host.name for host in self._placed])
         self._hosts.obeyed = len(asked)
@@ -142,13 +142,13 @@ class Attempt:
         self._console.printed(host, rank, descriptor, local if rank and descriptor == 2 else data)
 
     def _start(
-        self, link: AgentConnection, way: ConnectionPlan, run: str, restarts: int
+        self, link: AgentConnection, plan: ConnectionPlan, run: str, restarts: int
     ) -> list[str]:
         index = [host.name for host in self._placed].index(link.name)
         first, count = sum(host.slots for host in self._placed[:index]), self._placed[index].slots
         root, paths = str(self._folders.root), self._folders.paths
         required = self._job.required(count, is_remote=link.is_remote)
-        variables = moved(required, root, paths[link.name]) | {control.CONNECT_VARIABLE: way.mode}
+        variables = moved(required, root, paths[link.name]) | {control.CONNECT_VARIABLE: plan.mode}
         if self._job.settings.restarts:
             variables[control.RESTARTABLE_VARIABLE] = run
         if link.facts.compiler_problem:
@@ -158,7 +158,7 @@ class Attempt:
             variables[OUT_VARIABLE] = moved(required, root, paths[self._placed[0].name])[
                 OUT_VARIABLE
             ]
-        address, port = way.masters[link.name]
+        address, port = plan.masters[link.name]
         options = torchrun_options(
             self._placed, index, f"[{address}]" if ":" in address else address, port
         )
@@ -179,7 +179,7 @@ class Attempt:
         )
         return [name for name in lacking if name not in variables]
 
-    def _watch(self, way: ConnectionPlan, asked: list[int]) -> None:
+    def _watch(self, plan: ConnectionPlan, asked: list[int]) -> None:
         """Return when the workers have ended, or must be ended."""
         failed_at = asked_at = reported_at = None
         while len(self._codes) < self._workers:
@@ -201,7 +201,7 @@ class Attempt:
                 continue
             self._follow_terminal()
             self._failures += [
-                failure for failure in self._breaks(way) if failure not in self._failures
+                failure for failure in self._breaks(plan) if failure not in self._failures
             ]
             if any(failure.how is FailureKind.REPORTED for failure in self._failures):
                 # A thread or NCCL may keep that worker from ever ending.
@@ -225,11 +225,11 @@ class Attempt:
         has_silent_host = set(hosts) - {failure.host for failure in self._failures}
         return _SAME_ERROR_SECONDS if is_open and has_silent_host else _SETTLE_SECONDS
 
-    def _breaks(self, way: ConnectionPlan) -> Iterator[Failure]:
+    def _breaks(self, plan: ConnectionPlan) -> Iterator[Failure]:
         for link in self._hosts.links:
             if not link.is_open:
                 yield Failure(link.name, FailureKind.BROKE, why=link.why_closed)
-        for host in (tunnel.host for tunnel in way.tunnels if tunnel.has_broken):
+        for host in (tunnel.host for tunnel in plan.tunnels if tunnel.has_broken):
             yield Failure(host, FailureKind.BROKE, why=f"the ssh tunnel to {host} has broken")
 
     def _follow_terminal(self) -> None:

@@ -69,15 +69,15 @@ class Run:
         """Prepare the hosts, run the workers until no restart is due, and return the exit code."""
         try:
             self._prepare()
-            way = self._open_way()
+            plan = self._open_plan()
         except CrashError:
             raise
         except LostHostError as error:
             raise UserError(str(error)) from None
         restarts, most = 0, self._job.settings.restarts or 0
         while True:
-            with closing(way):
-                attempt = self._run_workers(way, restarts)
+            with closing(plan):
+                attempt = self._run_workers(plan, restarts)
             cause = attempt.cause
             # A script's own error would come again, and a restart would only hide its traceback.
             if cause is None or not cause.may_pass or self._asked or restarts == most:
@@ -87,7 +87,7 @@ class Run:
             self._console.say(
                 wording.restarting(cause.line(), restarts, most, has_trainer=has_trainer)
             )
-            way = self._recover(cause)
+            plan = self._recover(cause)
         if cause is not None and not self._asked:
             self._folders.name_missing_files(cause.host, cause.error)
         is_whole = self._collect_at_end(has_succeeded=attempt.has_succeeded)
@@ -157,20 +157,20 @@ class Run:
             variables=self._job.required(1, is_remote=link.is_remote),
         )
 
-    def _open_way(self) -> ConnectionPlan:
-        way = ConnectionPlan(self._hosts, self._mode, self._job.port)
+    def _open_plan(self) -> ConnectionPlan:
+        plan = ConnectionPlan(self._hosts, self._mode, self._job.port)
         try:
-            way.open()
+            plan.open()
         except BaseException:
-            way.close()
+            plan.close()
             raise
-        return way
+        return plan
 
-    def _run_workers(self, way: ConnectionPlan, restarts: int) -> Attempt:
+    def _run_workers(self, plan: ConnectionPlan, restarts: int) -> Attempt:
         self._console.summarize("copied")
         self._console.flush_remarks()
         # A restart opens another port, which the user must know, but a tunnel is no news.
-        if (how := way.describe()) and not (restarts and way.tunnels):
+        if (how := plan.describe()) and not (restarts and plan.tunnels):
             self._console.say(
                 wording.starting({host.name: host.slots for host in self._placed}, how)
             )
@@ -179,7 +179,7 @@ class Run:
         attempt = Attempt(self._job, self._placed, self._hosts, self._folders, self._console)
         self._attempt = attempt
         try:
-            attempt.run(way, self._name, restarts, self._asked)
+            attempt.run(plan, self._name, restarts, self._asked)
         finally:
             self._attempt = None
         self._differences.end()
@@ -187,7 +187,7 @@ class Run:
         return attempt
 
     def _recover(self, cause: Failure) -> ConnectionPlan:
-        """Bring all hosts and their folders to one state, and return the way for a new start."""
+        """Bring all hosts and their folders to one state, and return the plan for a new start."""
         tries_left = _MOST_TRIES
         restart = {"reason": cause.line(), "ended_at": time.time()}
         unrecorded = self._job.variables.get(OUT_VARIABLE)
@@ -208,7 +208,7 @@ class Run:
                     unrecorded = None
                 self._folders.send(is_first=False)
                 # The old tunnels may have broken with their host, so each start opens its own.
-                return self._open_way()
+                return self._open_plan()
             except LostHostError as error:
                 if not (tries_left := tries_left - 1):
                     raise

@@ -66,7 +66,7 @@ _of_rule = threading.local()
 _measured = threading.local()
 
 
-class Place(NamedTuple):
+class CallSite(NamedTuple):
     """A collective, and the line that has called it."""
 
     name: str
@@ -87,15 +87,15 @@ class Waits:
         self.total_seconds = 0.0
         self._has_reported = False
         self._has_reported_weights = False
-        self._calls: Counter[Place] = Counter()
-        self._seconds: dict[Place, float] = defaultdict(float)
+        self._calls: Counter[CallSite] = Counter()
+        self._seconds: dict[CallSite, float] = defaultdict(float)
         self._has_call = False
         self._has_untimed = False
         self._module = 0
         self._steps = 0
         self._begun = 0.0
 
-    def note(self, place: Place, seconds: float, *, is_timed: bool = True) -> None:
+    def note(self, place: CallSite, seconds: float, *, is_timed: bool = True) -> None:
         """A collective has returned; unless it `is_timed`, the script waits for it later."""
         self.total_seconds += seconds
         if not self.is_watching:
@@ -151,7 +151,7 @@ class Waits:
             + (", and ".join(advice) or "call them less often, or make the steps longer")
         )
 
-    def _report_weights(self, place: Place, seconds: float) -> None:
+    def _report_weights(self, place: CallSite, seconds: float) -> None:
         callers = [frame.f_globals.get("__name__", "") for frame, _ in walk_stack(None)]
         is_lightning = lightning.is_among(callers)
         if self._has_reported_weights or (is_lightning and seconds < lightning.HARMLESS_SECONDS):
@@ -308,7 +308,7 @@ def _place_text(name: str) -> str:
     return str(place_of(name))
 
 
-def place_of(name: str) -> Place:
+def place_of(name: str) -> CallSite:
     """Return where the script or its framework calls the function `name`."""
     for frame, line in walk_stack(inspect.currentframe()):
         module = frame.f_globals.get("__name__", "")
@@ -318,5 +318,5 @@ def place_of(name: str) -> Place:
             file = frame.f_code.co_filename.rpartition("/")[2]
             if "." in module:  # A library's file has its path within the package.
                 file = module.replace(".", "/") + ".py"
-            return Place(name, module, file, line)
-    return Place(name, "", "torch", 0)
+            return CallSite(name, module, file, line)
+    return CallSite(name, "", "torch", 0)
