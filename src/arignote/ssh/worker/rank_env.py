@@ -29,7 +29,7 @@ _USES_CPU = "ACCELERATE_USE_CPU"
 _SAID = "said"
 
 
-class Placement(NamedTuple):
+class RankEnv(NamedTuple):
     """What the wrapper has told the worker's processes."""
 
     folder: str
@@ -62,12 +62,12 @@ class Placement(NamedTuple):
         )
 
 
-def find() -> Placement | None:
+def find() -> RankEnv | None:
     """Return the worker's place; None if there is none, or another process trains in it."""
     # A script that calls `arignote.attach` joins the run without a process group.
     if PLACE_VARIABLE not in os.environ or "ARIGNOTE_JOINED" in os.environ:
         return None
-    place = Placement(*json.loads(os.environ[PLACE_VARIABLE]))
+    place = RankEnv(*json.loads(os.environ[PLACE_VARIABLE]))
     # A script may have copied its variables before it created its group.
     is_taken = any(map(wrapper.is_alive, wrapper.numbers(place.folder, wrapper.GROUP)))
     return None if is_taken or not os.path.isdir(place.folder) else place
@@ -94,7 +94,7 @@ def take(start: Callable[[Any, Any, list[Any]], dict[int, Any]]) -> None:
     after_import(launchers.GROUPS_MODULE, lambda: _watch_groups(place))
 
 
-def _undo_launcher(place: Placement) -> None:
+def _undo_launcher(place: RankEnv) -> None:
     """Restore what a shell has exported, or a launcher that starts only one process has set."""
     ours = place.variables
     if any(os.environ.get(name) != ours[name] for name in ("RANK", "WORLD_SIZE")):
@@ -117,7 +117,7 @@ def _undo_launcher(place: Placement) -> None:
             place.mention_options()
 
 
-def enough_gpus(place: Placement) -> dict[str, str]:
+def enough_gpus(place: RankEnv) -> dict[str, str]:
     """Return the variables that give each worker a GPU, if the command has listed too few."""
     workers, restored = int(place.variables["LOCAL_WORLD_SIZE"] or 1), {}
     for name in wrapper.VISIBLE:
@@ -133,7 +133,7 @@ def enough_gpus(place: Placement) -> dict[str, str]:
     return restored
 
 
-def _note_processes(place: Placement) -> None:
+def _note_processes(place: RankEnv) -> None:
     """Let the launcher find this process, and learn if a signal kills a child that trains."""
     pid = os.getpid()
     place.mark(f"{wrapper.RUNNING}{pid}")
@@ -157,7 +157,7 @@ def _process_of_psutil() -> object:
     return sys.modules["psutil"].Process
 
 
-def _watch_groups(place: Placement) -> None:
+def _watch_groups(place: RankEnv) -> None:
     def created(size: int) -> None:
         _keep(size)
         if os.environ.get(_STARTED) == str(os.getpid()):
