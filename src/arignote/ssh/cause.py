@@ -104,6 +104,8 @@ def first_cause(failures: Sequence[Failure], hosts: Collection[str] = ()) -> Fai
     Args:
         hosts: all hosts of the run.
     """
+    # The news of an effect may overtake that of its cause, which comes from another host. So the
+    # kind of a failure decides, and the order of arrival only breaks ties.
     ranked = [(_weight(failure, failures[:index]), index) for index, failure in enumerate(failures)]
     cause = failures[min(ranked)[1]]
     if cause.may_pass or cause.is_effect or cause.code < 0:

@@ -1,4 +1,18 @@
-"""A whole run over ssh: check the hosts, start the workers, restart them, and bring files back."""
+"""A whole run over ssh: check the hosts, start the workers, restart them, and bring files back.
+
+A restart is for all workers, and the script resumes from its own files. **Invariant: workers only
+start when all hosts show the same checkpoints in the working folder.** Otherwise they would resume
+from different steps. So a restart has this order:
+
+1. `Attempt.run` ends the processes on the hosts that answer. On a lost host they end by themselves,
+   and its new agent waits for the lock that the old one has on the mirror.
+2. All hosts must answer again. The run never goes on with fewer, which would change its batch.
+3. The mirrors' last files come back, since a mirror may have the only copy of a newer shard.
+4. The Trainer's half-written checkpoints go aside. Before step 3, a whole one could look like that.
+5. The user's folder goes to the mirrors.
+
+If a host is lost on the way, we begin again at step 2. `cause.py` says whether a restart can help.
+"""
 
 from __future__ import annotations
 
@@ -199,8 +213,6 @@ class Run:
                 raise failed(str(error)) from None
             try:
                 self._folders.enter()
-                # We fetch before we send. A mirror may have the only copy of a newer shard, and
-                # all workers must find the same checkpoints, or they resume from different steps.
                 self._collect(has_succeeded=False, is_last=False)
                 if unrecorded:
                     # Only now are worker 0's events here, if it runs on another host.

@@ -1,7 +1,9 @@
 """Everything that we may replace in other packages, with the reason, and the one way to do so.
 
 `arignote doctor --patches` prints this table, and `scripts/write-patches` puts it into the manual.
-Hooks and attributes on a script's own objects, such as its optimizer, are no replacements.
+Hooks and attributes on a script's own objects, such as its optimizer, are no replacements. Nor are
+import finders, the hooks that our agent sets in its own process, and `base/own_builtins.py`, which
+only puts Python's own functions back for a moment.
 """
 
 from __future__ import annotations

@@ -1,4 +1,11 @@
-"""The launcher's record of the heads, and of the disks that still lack each one."""
+"""The launcher's record of the heads, and of the disks that still lack each one.
+
+`reconcile.py` compares two versions. Here its outcome becomes tasks, and no bytes move. A task
+names a path, and no version: a slow disk skips the heads that have been replaced meanwhile.
+
+The bytes of a loser, or of a head that has not reached the user's folder, may exist on one disk
+only. `Broker.kept` names both kinds, so that a disk which replaces such a file holds on to it.
+"""
 
 from __future__ import annotations
 
@@ -148,19 +155,25 @@ class Broker:
         """Apply `reconcile.decide`. Unless it `is_there`, even its own disk lacks the change."""
         path, host = change.path, change.host
         if is_there and host != HOME and (move := self._move_after(change)):
+            # One disk would have moved this write too. So the version follows the move, and its
+            # host gets whatever the old path has now.
             self.assign(host, path)
             self._redirect(change, move)
             return
         # The user's folder already shows its own change, which then has no rival.
         head = self.heads.get(path, Change(path)) if host == HOME else self.head(path)
+        # A host that changes a path again has given up its own earlier version.
         self._drop_loser(host, path)
         outcome = decide(head, change, self._ranks)
         if outcome is Outcome.LOSES:
+            # Only this disk has left the head, so only it must get the head back.
             self.lose(change)
             self.assign(host, path)
             return
         if outcome is Outcome.WINS:
             self.lose(head)
+        # Losers share the fate of their path: they go with its removal, and follow its rename,
+        # which shows as known contents under a new name.
         before = self.paths.get(change.content_id, path) if change.is_file else path
         for disk in range(len(self.tasks)):
             if not change.entry:
@@ -212,5 +225,6 @@ class Broker:
                 version._replace(path=path, has_read_base=True), is_there=False, since=since
             )
         else:
+            # The version has no place left, but the mover has never seen it, so it must be kept.
             self._orphans.add(version.content_id)
             self.lose(version)

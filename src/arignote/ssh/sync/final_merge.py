@@ -1,4 +1,11 @@
-"""End a session: let the last files arrive, and put the versions that have no place aside."""
+"""End a session: let the last files arrive, and put the versions that have no place aside.
+
+Three kinds of versions may still be only on a mirror: losers, heads that the user's folder could
+not take, and torn files. Each goes aside, unless the user's folder has the same bytes at its path.
+
+**Invariant: a mirror only counts as returned if it has told its last changes, and none of them is
+lacking here.** Otherwise the next run looks there again (`recovery.py`).
+"""
 
 from __future__ import annotations
 
@@ -180,6 +187,8 @@ class FinalMerge:
             if not os.path.lexists(root / old.path):
                 self._kept["deleted"].add(old.path)
             elif (key.startswith(START) and has_succeeded) or _are_equal(place, root / old.path):
+                # A run that succeeds has meant to overwrite what it found. After a failure, the
+                # older file may be the last good one.
                 transition.delete_held(key)
             else:
                 self._kept["replaced" if key.startswith(START) else "conflict"].add(old.path)

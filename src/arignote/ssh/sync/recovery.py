@@ -57,6 +57,8 @@ def _submit(session: Session, merge: FinalMerge, host: int, leftovers: list[Any]
         is_unchanged = any(is_same(now.entry or ABSENT, Entry(*base)) for base in bases)
         has_folder = not folder or broker.home.shown(folder).entry
         if state == "open" or (state == "unknown" and now.entry):
+            # A file that may be cut off must not replace a whole one. If we cannot tell, and its
+            # place is free, it destroys nothing there.
             merge.torn.append(version)
         elif is_unchanged and has_folder:
             changes.append(version._replace(base=now.content_id, has_read_base=True))

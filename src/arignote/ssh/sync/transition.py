@@ -133,6 +133,8 @@ class Transition:
                 endpoint.blocked.add(path)
             return OPEN
         if endpoint.changed_at.get(path, 0) > seen or path in endpoint.unfinished:
+            # The broker has decided without this disk's latest change. To obey would destroy a
+            # version that it has never weighed, so it must hear of that one first.
             return LATER
         if not change.entry:
             return LATER if self.in_use.get(path, 0) > now else ""
@@ -159,6 +161,10 @@ class Transition:
             for version in versions[: len(ready)]:
                 self._unprepare(version, ready[version.path])
             return
+        # A reader may look at any moment. So files appear in the order of their writing, and an old
+        # checkpoint goes after the new one has come. Only a folder that becomes a file is emptied
+        # first. A version that fails holds up all that follows, unless its place is obstructed,
+        # which may last for the whole run.
         in_the_way = [change for change in removals if not files.isdisjoint(ancestors(change.path))]
         folders = sorted(version for version in versions if version.content_id == FOLDER)
         in_order = sorted((v for v in versions if v.path in files), key=lambda v: v.time)
@@ -304,6 +310,8 @@ def _swap_checked(
             is_file = new is not None and new.type == Type.FILE
             moved = entry_at(near.parent, near.name) if is_file else new
             return _swap_checked(near, theirs, expected, moved)
+    # A check before the swap would leave a gap for a write. Now no program can open the old file
+    # by its name anymore, so a writer either still has it open, or has changed it already.
     is_open = is_being_written(ours)
     taken = entry_at(ours.parent, ours.name)
     if taken and expected and taken.type == expected.type == Type.LINK:

@@ -3,6 +3,9 @@
 When a script wraps a module, nothing tells whether it will train its earlier model again. So that
 model keeps its session, unless the new one has some of its parameters. If it does train on, the new
 trial sees that, and hands over too (`trial.py`).
+
+qsgd only averages gradients, so equal weights stay equal only if all workers update alike. Under
+`trickle`, their scalers and their optimizers' states have come apart. So both are made equal here.
 """
 
 from __future__ import annotations
@@ -92,8 +95,9 @@ def before_first_pass(parameters: list[nn.Parameter]) -> None:
     ]
     tensors = [tensor for optimizer in used for tensor in _state_of(optimizer)]
     comm = process().groups.workers
+    # A worker without any state takes part too, since it cannot know that the others have none.
     sizes = comm.allgather_object([tensor.numel() for tensor in tensors], _WHAT)
-    # Otherwise the weights come to differ, and `checks/weight_check.py` says so.
+    # If the sizes differ, the weights come to differ, and `checks/weight_check.py` says so.
     if tensors and all(theirs == sizes[0] for theirs in sizes):
         with torch.no_grad():
             broadcast_differing_(tensors, comm, _WHAT)

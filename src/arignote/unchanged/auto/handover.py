@@ -46,8 +46,11 @@ class LiveWrapper:
         from arignote.unchanged.checks import weight_check
         from arignote.unchanged.shares import weighted_gradients
 
+        # The step has ended, so no sum of qsgd is under way, and torch's reducers can go. The
+        # patches come first, because they are what makes DDP build our reducer.
         self._patch()
         replace_reducers()
+        # From now on the weights differ by design, which these checks would report.
         for check in list(weight_check.mail().checks):
             check.close()
         self._wrapper.ddp.reducer.ours.take_over()

@@ -9,6 +9,10 @@ The first vote lies in the backward pass, because only that surely runs on all w
 skip the optimizer's step, and wait for the others in a collective of the script. So before the
 second vote, the workers check with a deadline that all have come to the step (`_call_roll`).
 
+**Invariant: all workers hand over after the same step, or none does.** The phase decides which
+collective comes next. So a worker never acts alone on its own clock or on an obstacle that it has
+found: it puts that into a vote, and all derive the next phase from the same votes.
+
 Each model has a trial of its own. But a hand-over is for all wrappers of the process, which from
 then on run as if the user had named that rule. A later wrapper begins with qsgd again
 (`fallback.py`). If an earlier model then goes on under `trickle`, the new one follows it there,
@@ -175,6 +179,8 @@ class Trial:
         if self._phase is not _Phase.DUE or not self.watch.is_step_complete:
             return
         if self._absence or not self._call_roll():
+            # An absent worker knows nothing of this, and will vote in the next pass. So the trial
+            # must stay open until then, and that vote ends it for all.
             self._absence = "the workers do not all make the same optimizer steps"
             return
         if self._last_obstacle():
@@ -194,6 +200,9 @@ class Trial:
 
         Each worker sends two notes: that it is here, and whether all others' first notes came in
         time. It only waits for their second notes if they did, so these are sure to come.
+
+        All who call get the same answer. If a worker never comes, all others miss it. If it comes
+        too late for only one of them, that one's second note says no to all, also to the late one.
         """
         assert self._roll is not None
         roll, others = self._roll, self._workers.others
@@ -230,6 +239,7 @@ class Trial:
 
     def _follow(self, votes: list[_Vote]) -> None:
         obstacles = [vote.obstacle for vote in votes]
+        # Beside a model under `trickle`, staying is no safer, so unusual steps are no reason to.
         if not self._is_beside_trickle:
             obstacles += [vote.obstacle_in_steps for vote in votes]
         obstacle = next(filter(None, obstacles), "")

@@ -63,6 +63,8 @@ class Pipeline:
         self._advance(summation, stream)
         if self._has_host_group:
             stream.join()
+        # Resuming starts a collective, so a count decides, which is the same on all workers. If we
+        # asked what has arrived, two workers could start two collectives in opposite orders.
         if len(self._sending) > _LAG:
             self._resume_first(self._sending)
         # Decoding comes last, so that the link has its next message meanwhile. While a CUDA graph
@@ -73,6 +75,7 @@ class Pipeline:
 
     def finish(self) -> None:
         """End all sums, and let the current stream follow them."""
+        # A sum moves from the first queue to the second, and never back.
         for queue in (self._sending, self._arriving):
             while queue:
                 self._resume_first(queue)
