@@ -13,7 +13,6 @@ import pytest
 import torch
 import torch.distributed as dist
 from attached_run import Run, build
-from changed_functions import PACKAGES
 from thread_communicator import run_threads, thread_comms
 from torch import nn
 from torch.utils.checkpoint import CheckpointFunction
@@ -38,8 +37,9 @@ NOT_OF_TORCH = {
 }
 MAY_BE_ASSIGNED = re.compile(
     r"sys\.(stdin|stdout|stderr|argv|path)|os\.environ|torch\.backends\.cudnn\.benchmark"
+    r"|threading\.excepthook"
 )
-"""The last one is a setting, which torch has no function for."""
+"""Torch has no function for that setting. The agent sets the hook, and runs no user's code."""
 
 
 @functools.cache
@@ -136,7 +136,7 @@ def patches(module):
             # The streams of sys are set in loops over their names.
             if owner != "sys" or isinstance(name, str):
                 found.add(f"{owner}.{name}")
-    foreign = {name for name in found if name.partition(".")[0] in PACKAGES}
+    foreign = {name for name in found if name.partition(".")[0] not in ("", "arignote")}
     return {name for name in foreign if not MAY_BE_ASSIGNED.fullmatch(name)}
 
 
@@ -167,6 +167,7 @@ def test_no_other_file_reaches_into_torch_or_python(find):
         (patches, "import os\nsetattr(os, '_exit', f)", {"os._exit"}),
         (patches, "from torch import nn\nnn.Linear.forward = f", {"torch.nn.Linear.forward"}),
         (patches, "import torch\nd = torch.distributed\nd.send = f", {"torch.distributed.send"}),
+        (patches, "from peft import Model\nModel.save = f", {"peft.Model.save"}),
         (patches, "import sys, os\nsys.argv = os.environ['A'] = sys.stdout = a.b = 1", set()),
     ],
 )

@@ -109,6 +109,7 @@ REASONS: dict[str, dict[str, str]] = {
         "AcceleratorState": "__init__",
     },
     "Compiled loops load quickly": {"numba": "_rebuild_env"},
+    "The doctor simulates hosts": {"platform": "node"},
 }
 """For each reason, the names by their class or package. A star stands for any text."""
 

@@ -21,6 +21,7 @@ from torch.nn.parallel import DistributedDataParallel
 from arignote.base import accelerator
 from arignote.base.control import CONNECT_VARIABLE
 from arignote.base.devices import ACCELERATOR, CPU, DEVICES_VARIABLE, any_accelerator
+from arignote.base.internals import registry
 from arignote.comm import connect_mode
 from arignote.comm.base import Communicator
 from arignote.comm.rendezvous import rendezvous_for
@@ -76,7 +77,7 @@ def main(task: Task) -> None:
 def _pose_as_own_host() -> None:
     """Let this worker count as a host, because auto leaves a model on one host to plain DDP."""
     name = f"{platform.node()}-{os.environ['RANK']}"
-    platform.node = lambda: name
+    registry.replace(platform, "node", lambda: name)
     # The torchrun of a single host has no relay, and these "hosts" need none to stay on loopback.
     connect_mode.keep_on_loopback()
     os.environ[CONNECT_VARIABLE] = connect_mode.DIRECT
