@@ -66,6 +66,14 @@ def test_the_help_leads_with_the_command_of_the_readme(call, words):
     assert out.index("ssh") < out.index(command) < out.index("MPI")
 
 
+def test_the_help_groups_all_commands_with_run_and_train_first(call):
+    _options, *sections = call("--help")[1].partition("Options:")[2].split("\n\n")
+    groups = [re.findall(r"(?m)^  (\w+) +\S", section) for section in sections]
+    assert groups[0] == ["run", "train"]
+    listed = [name for group in groups for name in group]
+    assert sorted(listed) == sorted(arignote.cli.arignote.commands)
+
+
 def test_the_options_of_mpi_come_last(call):
     first, _, last = call("run", "--help")[1].partition("Only over MPI:")
     assert re.findall(r"(?m)^  (--\S+)", last) == ["--servers", "--spares", "--min-workers"]

@@ -24,6 +24,7 @@ from arignote.cli.old_bench import centre, straggler
 from arignote.cli.predict import predict
 from arignote.cli.prepare import prepare
 from arignote.cli.run import run
+from arignote.cli.sections import SectionedGroup
 from arignote.cli.submit import submit
 from arignote.cli.train import resize, train
 
@@ -34,7 +35,17 @@ _NO_ARGUMENTS: Any = getattr(click.exceptions, "NoArgsIsHelpError", ())
 """Raised since click 8.2; before, click prints the help itself."""
 
 
-@click.group(context_settings={"help_option_names": ["-h", "--help"]})
+@click.group(
+    cls=SectionedGroup,
+    sections={
+        "Train": (run, train),
+        "Set up": (doctor, list_families, data, prepare, completion),
+        "Manage runs": (submit, resize, watch, report, plot),
+        "Use a trained model": (evaluate, infer, export),
+        "Measure": (compare, predict, bench, chaos),
+    },
+    context_settings={"help_option_names": ["-h", "--help"]},
+)
 @click.version_option(__version__, prog_name="arignote")
 @click.pass_context
 def arignote(context: click.Context) -> None:
@@ -53,12 +64,6 @@ def arignote(context: click.Context) -> None:
         require_linux()
 
 
-for command in (
-    *(train, run, submit, resize, evaluate, infer, export),
-    *(watch, report, plot, compare, predict, prepare, data, list_families, doctor, bench, chaos),
-    completion,
-):
-    arignote.add_command(command)
 for command in (straggler, centre):
     bench.add_command(command)
 

@@ -1,4 +1,4 @@
-"""A command whose help lists its options under headings."""
+"""Help pages that list options or commands under headings."""
 
 from __future__ import annotations
 
@@ -28,3 +28,26 @@ class Sectioned(click.Command):
         for heading, found in zip(self._sections, rows, strict=True):
             with formatter.section(heading):
                 formatter.write_dl([row for row in found if row is not None])
+
+
+class SectionedGroup(click.Group):
+    """A group of the commands in `sections`: each heading, with its commands in their order."""
+
+    def __init__(
+        self, name: str, sections: Mapping[str, Sequence[click.Command]], **options: Any
+    ) -> None:
+        commands = [command for section in sections.values() for command in section]
+        super().__init__(name, commands, **options)
+        self._sections = sections
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        # All sections share one column of names, and leave the margin that click leaves.
+        longest = max(map(len, self.commands))
+        limit = formatter.width - 6 - longest
+        for heading, commands in self._sections.items():
+            rows = [
+                (f"{command.name:{longest}}", command.get_short_help_str(limit))
+                for command in commands
+            ]
+            with formatter.section(heading):
+                formatter.write_dl(rows)
