@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from math import ceil
 from statistics import mean, median
 
 from links import plan
@@ -59,6 +58,10 @@ def _ratio(ratio: float) -> str:
 
 def _choices(runs: Iterable[Result]) -> str:
     return "; ".join(dict.fromkeys(choice_in(one["lines"]) for one in runs))
+
+
+def _versions(runs: Iterable[Result]) -> str:
+    return ", ".join(dict.fromkeys(run["version"] for run in runs))
 
 
 def sizes(results: Results) -> str:
@@ -138,20 +141,18 @@ def loss(results: Results) -> str:
         further = further_steps(results, mean(apart)) if apart and task == GPT else None
         steps = "" if further is None or further < 0.005 else f"{100 * further:.0f} %"
         title = _title(*kind[1:]) + (f": {_choices(runs)}" if kind.method == AUTO else "")
-        version = ", ".join(dict.fromkeys(one["version"] for one in runs))
-        rows.append([_task_title(task), title, scores, beside, steps, version])
+        rows.append([_task_title(task), title, scores, beside, steps, _versions(runs)])
     scores = "loss, or accuracy in %, by seed"
     return _table(["task", "method", scores, "beside DDP", "further steps", "version"], rows)
 
 
 def whole(results: Results) -> str:
-    """The GPT's runs from their launch to their last step."""
+    """The GPT's runs from their launch to their last step; `_kinds` says why R = 10 has no row."""
     rows = []
     for title, method, ratio in (
         ("one machine", ONE, LOOPBACK),
         ("DDP on loopback", DDP, LOOPBACK),
         (_title(AUTO, NEAR), AUTO, NEAR),
-        (_title(AUTO, FAR), AUTO, FAR),
         ("one machine, half the batch, twice the steps", plan.HALF, LOOPBACK),
     ):
         if not (runs := by_seed(results, Kind(GPT, method, ratio)).values()):
@@ -258,28 +259,28 @@ def machine(results: Results) -> str:
 
 
 def headline(results: Results) -> str:
-    """The README's sentences about the GPT, from R = 10 on."""
-    links = [link for link in links_of(results, GPT) if link.run.ratio >= FAR]
-    if not links:
-        return ""
-    over_one = median(median(link.over(AUTO)) for link in links)
-    over_ddp = int(min(min(link.over(AUTO, DDP)) for link in links))
-    text = (
-        f"**If sending the gradients takes {_ratio(links[0].ratio)} to {_ratio(links[-1].ratio)} "
-        f"times as long as a training step, two hosts train a small GPT {over_one:.1f} times as "
-        f"fast as one machine, and at least {over_ddp} times as fast as DDP.**"
-    )
-    kinds = Kind(GPT, plan.CHOSEN[2]), Kind(GPT, AUTO, plan.FARTHEST)
-    if all(harms := [beside_ddp(results, kind) for kind in kinds]):
-        most = ceil(10 * max(abs(mean(harm)) for harm in harms)) / 10
-        text += f"\nAt both ends of that range, its mean loss is within {most} % of DDP's."
-    speeds = [whole_over(results, AUTO, ratio, ONE) for ratio in (NEAR, FAR)]
+    """The README's sentences about the GPT. A speed and its loss come from the same runs."""
+    paragraphs = []
+    kind, speeds = Kind(GPT, AUTO, NEAR), whole_over(results, AUTO, NEAR, ONE)
     # A single whole run can be off by a third.
-    if min(map(len, speeds)) == len(plan.SEEDS):
-        least, most = sorted(map(median, speeds))
-        text += f"\nIf it takes {NEAR} to {FAR} times as long, whole runs with their start are "
-        text += f"{least:.1f} to {most:.1f} times as fast as on one idle machine."
-    return text
+    if len(speeds) == len(plan.SEEDS) and (apart := beside_ddp(results, kind)):
+        paragraphs.append(
+            "**If sending the gradients takes about as long as a training step, two hosts train a "
+            f"small GPT {_spread(speeds, '.1f')} times as fast as one idle machine.**\n"
+            f"These are whole runs of version {_versions(by_seed(results, kind).values())} under "
+            "torchrun, with their start. Their mean loss differs from DDP's by "
+            f"{mean(apart):+.2f} %."
+        )
+    if links := [link for link in links_of(results, GPT) if link.run.ratio >= FAR]:
+        over_one = median(median(link.over(AUTO)) for link in links)
+        paragraphs.append(
+            f"The chart times a few steps of version {_versions(link.result for link in links)}, "
+            "without the start. Its control is one machine that runs beside a copy of itself, "
+            f"which may slow it.\nIf sending takes {_ratio(links[0].ratio)} to "
+            f"{_ratio(links[-1].ratio)} times as long as a step, `auto` trains the GPT "
+            f"{over_one:.1f} times as fast as that control."
+        )
+    return "\n\n".join(paragraphs)
 
 
 def tables_of(results: Results) -> dict[str, str]:

@@ -485,7 +485,9 @@ def test_every_option_that_the_readme_names_exists() -> None:
 
 
 @pytest.mark.usefixtures("refresh")
-@pytest.mark.parametrize("name", ["README.md", "docs/benchmarks/across-hosts.md"])
+@pytest.mark.parametrize(
+    "name", ["README.md", "docs/benchmarks/across-hosts.md", "docs/benchmarks/loss.md"]
+)
 def test_the_figures_of_the_study_are_those_of_its_raw_results(name: str, tmp_path: Path) -> None:
     plan, report = import_module("links.plan"), import_module("links_report")
     text, page = (ROOT / name).read_text(), tmp_path / "page.md"

@@ -20,7 +20,7 @@ LADDER = (
 SPARSEST = 127
 """The largest measured `one_in` that kept most of a second worker's gain in the loss.
 
-See "The limit of trickle" in docs/benchmarks/across-hosts.md, from which `harm` follows too."""
+See "The limit of trickle" in docs/benchmarks/loss.md, from which `harm` follows too."""
 DENSE = 15
 """With two senders, denser messages did not lower the loss of a small GPT or of distilgpt2."""
 _STEEP_FROM = 63

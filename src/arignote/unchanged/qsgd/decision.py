@@ -13,7 +13,7 @@ from arignote.unchanged.qsgd.step import Timing
 
 EXTRA_STEPS_PER_HOST = 0.02
 """At R = 10, a small GPT needed 7 % more steps with four hosts, and 14 % with eight. See "The loss"
-in docs/benchmarks/across-hosts.md."""
+in docs/benchmarks/loss.md."""
 _BY_CHANCE = 0.05
 """So few passes may wait this much longer than the later ones. A hand-over must gain beyond it."""
 FIRST_LOOK = 2
