@@ -231,7 +231,8 @@ def parsed(words: list[str]) -> click.Context:
     command, words = arignote, [*words]
     while isinstance(command, click.Group):
         command = command.commands[words.pop(0)]
-    return command.make_context("arignote", words)
+    # Click keeps the help option of a command's first context, also for later tests.
+    return command.make_context("arignote", words, **arignote.context_settings)
 
 
 def test_commands_in_the_pages_parse(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
