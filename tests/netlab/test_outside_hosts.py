@@ -38,20 +38,21 @@ def test_data_and_a_model_come_along_and_the_last_advice_works(lab):
     (snapshot := hub / entry / "snapshots" / ("a" * 40)).mkdir(parents=True)
     (snapshot / "weights").symlink_to("../../../blobs/00/0")
     (lab.project / "labels").symlink_to("/tmp/labels")
+    remedy = "--copy ~/'unnamed files'"
     lab(
-        # rsync cannot get past a login script that prints.
-        f"""mkdir ../first ../last; rm $TOP/disk1/.bashrc
+        f"""mkdir ../first ../last
         unset HF_HOME HF_HUB_CACHE
         note first {RUN} train.py "../data sets" $HOME/first more
-        eval "$(sed -n 's/.*lacks .*`\\(rsync .*\\)`$/\\1/p' $TOP/first.log)"
         cp -a /tmp/labels/y $TOP/tmp1/labels
-        note last {RUN} train.py "../data sets" $HOME/last more""",
+        note last {RUN} {remedy} train.py "../data sets" $HOME/last more""",
         SCRIPT,
     )
     first, last = lab.log("first", code=1), lab.log("last")
     assert re.search("b uses its own .*/labels, whose files differ: 1 file with 5 bytes", first)
-    assert "of the model example/gated to b" in first and "rsync" in first.splitlines()[-1]
-    assert "arignote: copied" not in last and "differ" not in last
+    assert re.search("copied .* the model example/gated.* to b", first), first
+    assert f"which this host has: add {remedy}\n" in first
+    assert re.findall("arignote: copied (.*) to b", last) == ["~/unnamed files"], last
+    assert "differ" not in last
     seen = (here / "last/1").read_text()
     assert seen == (here / "last/0").read_text() and seen.startswith("[['3', 'label', 'model']")
     assert not (there / ".cache/huggingface/token").exists()
@@ -60,9 +61,13 @@ def test_data_and_a_model_come_along_and_the_last_advice_works(lab):
 def test_the_advice_for_a_path_in_our_home_works_under_another_user_name(lab):
     (lab.top / "disk0/data").mkdir()
     (lab.top / "disk0/data/x").write_text("data")
-    script = f"open('{HOME}/data/x').close()"
-    lab(f"note first {RUN} train.py", script)
-    copy, as_root = re.findall("`(.*?)`", lab.log("first", code=1).splitlines()[-1])
+    (lab.top / "shared").mkdir()
+    (lab.top / "shared/read.py").write_text(f"open('{HOME}/data/x').close()")
+    # If we may copy, the advice is --copy.
+    run = f"{RUN} --set launch.copy_gb=0 read.py"
+    lab(f"cd $TOP/shared; note first {run}")
+    [(copy, as_root)] = re.findall("copy it with `(.*)`, after `(.*)`", lab.log("first", code=1))
     as_root = shlex.quote(f"USER={GUEST}; {as_root.replace('sudo ', '')}")
-    lab(f"rm $TOP/disk1/.bashrc; $ON h1 {as_root}; {copy}; note last {RUN} train.py", script)
+    # rsync cannot get past a login script that prints.
+    lab(f"rm $TOP/disk1/.bashrc; $ON h1 {as_root}; {copy}; cd $TOP/shared; note last {run}")
     lab.log("last")
