@@ -10,13 +10,35 @@ from typing import Any
 
 import pytest
 
+from arignote.models.digits import DigitsCNN
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(500)]
+
+# A short timeout in the settings would also hold while the workers start or restart, which takes
+# longer on a busy machine. So it only holds from the third batch until the host is lost.
+IMPATIENT = f"""
+import itertools, os
+from arignote.comm.base import Communicator
+from arignote.models.digits import DigitsCNN
+
+batches = itertools.count(1)
+
+class Net(DigitsCNN):
+    defaults = {DigitsCNN.defaults}
+
+    def loss(self, batch):
+        if next(batches) == 3 and not os.path.exists("cut"):
+            Communicator.timeout_seconds = property(lambda _: 5, lambda *_: None)
+        return super().loss(batch)
+"""
 # The lab's ssh finds a host by the file with its process id.
 PROGRAM = """
 import json, os, pathlib, signal, subprocess, sys, time
 
 lab = pathlib.Path(os.environ["PATH"].partition(":")[0]).parent
-run = [sys.executable, "-m", "arignote", "train", "digits-cnn", *sys.argv[2:]]
-run += ["--epochs", "6", "--set", "train.timeout_seconds=5", "--set", "checkpoint.every_epochs=0"]
+model = "impatient.py:Net" if sys.argv[1] == "cut" else "digits-cnn"
+run = [sys.executable, "-m", "arignote", "train", model, *sys.argv[2:]]
+run += ["--epochs", "6", "--set", "checkpoint.every_epochs=0"]
 process = subprocess.Popen(run, text=True, stderr=subprocess.PIPE)
 events = pathlib.Path(sys.argv[-1], "events.jsonl")
 # The first step is recorded before its state is copied.
@@ -27,6 +49,7 @@ start = next(e for e in map(json.loads, events.read_text().splitlines()) if e["e
 host = (lab / "h1.pid").read_text()
 (lab / "h1.pid").unlink()
 if sys.argv[1] == "cut":
+    pathlib.Path("cut").touch()
     link = ["ip", "link", "set", "eth0", "down"]
     subprocess.run(["nsenter", "--target", host, "--net", *link], check=True)
 else:
@@ -34,11 +57,12 @@ else:
 print(process.communicate()[1])
 sys.exit(process.returncode)
 """
+_undisturbed = []
 
 
-@pytest.mark.slow
 def test_a_free_slot_or_fewer_workers_take_its_place(netlab: Any) -> None:
     (netlab.folder / "lose.py").write_text(PROGRAM)
+    (netlab.folder / "impatient.py").write_text(IMPATIENT)
     lab, hosts = ("3", "1gbit", "--", sys.executable, "lose.py"), ("--hosts", "h0:1,h1:1,h2:1")
     overlap = "--rule=bsp:overlap=on"  # as larger models do by default
     spare = netlab(*lab, "kill", *hosts, overlap, "--spares", "1", "--out", "spare")
@@ -52,16 +76,19 @@ def test_a_free_slot_or_fewer_workers_take_its_place(netlab: Any) -> None:
     assert "room for 2 of 3 workers: --min-workers lets a run go on with fewer" in ended.out
 
 
-@pytest.mark.slow
 def test_logical_workers_keep_their_bits_without_it(netlab: Any) -> None:
     (netlab.folder / "lose.py").write_text(PROGRAM)
+    (netlab.folder / "impatient.py").write_text(IMPATIENT)
     lab, hosts = ("3", "1gbit", "--", sys.executable), ("--hosts", "h0:1,h1:1,h2:1")
     logical = "--logical-workers=6", "--batch-size=8"
     netlab(*lab, "lose.py", "cut", *hosts, *logical, "--min-workers=2", "--out", "fewer")
     assert workers(netlab.folder / "fewer") == 2
     netlab(*lab, "-m", "arignote", "train", "digits-cnn", *logical, "--epochs=6", "--out", "alone")
-    summaries = [(netlab.folder / run / "summary.json").read_text() for run in ("fewer", "alone")]
-    assert len({json.loads(summary)["weights_sha256"] for summary in summaries}) == 1
+    assert weights(netlab.folder / "fewer") == weights(netlab.folder / "alone")
+
+
+def weights(run: Path) -> str:
+    return json.loads((run / "summary.json").read_text())["weights_sha256"]
 
 
 def workers(run: Path) -> int:
@@ -84,8 +111,6 @@ def run_script(netlab, out, hosts, kill="", death="SIGKILL", code=0):
     return [*map(int, re.findall(r"from step (\d+)", done.out))], done.err
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(500)
 @pytest.mark.parametrize(
     ("hosts", "death"),
     [
@@ -97,17 +122,17 @@ def run_script(netlab, out, hosts, kill="", death="SIGKILL", code=0):
     ],
 )
 def test_a_script_goes_on_from_the_memory_of_its_hosts(netlab, hosts, death):
-    run_script(netlab, "undisturbed", hosts)
+    if not _undisturbed:
+        run_script(netlab, "undisturbed", hosts)
+        _undisturbed.append(weights(netlab.folder / "undisturbed"))
     (first, second), said = run_script(netlab, "run", hosts, "30", death)
     assert 0 == first < second
-    summaries = [(netlab.folder / run / "summary.json") for run in ("run", "undisturbed")]
-    assert len({json.loads(one.read_text())["weights_sha256"] for one in summaries}) == 1
+    assert [weights(netlab.folder / "run")] == _undisturbed
     assert (netlab.folder / "saved").exists() == (death in ("host", "link")), said
     if death == "host":
         assert "saved in saved after a failure" in run_script(netlab, "again", "h1:1,h2:1")[1]
 
 
-@pytest.mark.slow
 def test_an_error_of_a_script_on_another_host_is_not_repeated(netlab):
     steps, said = run_script(netlab, "run", "h0:1,h1:1", "5", "error", code=1)
     assert steps == [0]

@@ -14,9 +14,9 @@ SAY_FOLDER = 'dirname "$(dirname "$(command -v ssh)")"; '
 """A shell command that prints the folder of the lab it runs in."""
 
 
-def assert_gone(folder: str) -> None:
+def assert_gone(folder: str, parent: Path = Path("/tmp")) -> None:
     """Assert that nothing is left of the lab that had this folder."""
-    assert folder.startswith("/tmp/arignote-netlab-")
+    assert folder.startswith(f"{parent}/arignote-netlab-")
     assert not Path(folder).exists()
     assert folder not in Path("/proc/self/mounts").read_text()
     assert not list(Path("/sys/class/net").glob("port-h*"))
@@ -171,6 +171,10 @@ def test_a_command_may_take_long_to_stop(netlab: Any) -> None:
 
 
 def test_what_a_killed_netlab_leaves_is_removed_by_the_next(netlab: Any, wait_until: Any) -> None:
+    # In /tmp, the netlab of another test could be the next.
+    text = netlab.script.read_text().replace('Path("/tmp")', f"Path({str(netlab.folder)!r})")
+    netlab.script = netlab.folder / "netlab"
+    netlab.script.write_text(text)
     command = f"{SAY_FOLDER} setsid sleep 600 & ssh h1 sleep 601 & exec sleep 602"
     process = netlab.start("2", "1gbit", "--", "sh", "-c", command)
     folder = process.stdout.readline().strip()
@@ -181,7 +185,7 @@ def test_what_a_killed_netlab_leaves_is_removed_by_the_next(netlab: Any, wait_un
     wait_until(lambda: not processes_in(folder), 10, "processes outlive their netlab")
     assert Path(folder).exists()
     netlab("1", "1gbit", "--", "true")
-    assert_gone(folder)
+    assert_gone(folder, netlab.folder)
 
 
 def test_two_labs_at_once_are_separate(netlab: Any) -> None:

@@ -34,6 +34,7 @@ class Netlab:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
+        self.script = SCRIPT
         self.environment = {k: v for k, v in os.environ.items() if not k.startswith("ARIGNOTE_")}
         # By this a test session knows its own worker processes.
         self.environment["ARIGNOTE_TEST"] = str(os.getpid())
@@ -45,7 +46,7 @@ class Netlab:
     def start(self, *arguments: str) -> subprocess.Popen[str]:
         """Start it and return at once."""
         return subprocess.Popen(
-            [sys.executable, str(SCRIPT), *arguments],
+            [sys.executable, str(self.script), *arguments],
             cwd=self.folder,
             env=self.environment,
             stdin=subprocess.DEVNULL,
@@ -54,7 +55,7 @@ class Netlab:
             text=True,
         )
 
-    def __call__(self, *arguments: str, code: int = 0, timeout: float = 100) -> Ended:
+    def __call__(self, *arguments: str, code: int = 0, timeout: float = 230) -> Ended:
         """Run it to its end, which must come with exit code `code`."""
         process = self.start(*arguments)
         try:

@@ -1,7 +1,8 @@
 """A DDP script on two hosts of netlab, which changes its own link and the length of its steps.
 
-Each argument is a phase STEPS:MBIT:SECONDS. A step sleeps, so other load on the machine matters
-little. With a fourth field, each step ends with an all-reduce of the script.
+Each argument is a phase STEPS:MBIT:SECONDS. On the clock of trickle, a step takes exactly that
+long, however busy the machine is. The transfers take their real time. With a fourth field, each
+step ends with an all-reduce of the script.
 """
 
 from __future__ import annotations
@@ -14,6 +15,8 @@ import time
 import torch
 import torch.distributed as dist
 
+from arignote.rules.trickle import Trickle
+
 WIDTH = 2000
 
 
@@ -25,6 +28,8 @@ def set_rate(mbit):
 
 
 def main():
+    slept = []
+    Trickle._clock = staticmethod(lambda: sum(slept))
     dist.init_process_group("gloo")
     torch.manual_seed(0)
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(WIDTH, WIDTH))
@@ -39,6 +44,7 @@ def main():
             loss = model(torch.randn(1, WIDTH)).square().mean()
             loss.backward()
             time.sleep(float(seconds))
+            slept.append(float(seconds))
             optimizer.step()
             if reduces:
                 dist.all_reduce(loss.detach())

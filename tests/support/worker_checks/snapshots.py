@@ -17,6 +17,7 @@ import torch  # noqa: E402
 from torch import nn  # noqa: E402
 
 import arignote  # noqa: E402
+from arignote.comm.base import Communicator  # noqa: E402
 from arignote.engine import memory  # noqa: E402
 
 
@@ -45,8 +46,7 @@ def main():
     model = nn.Sequential(nn.Linear(8, 16), nn.BatchNorm1d(16), nn.Dropout(), nn.Linear(16, 3))
     optimizer = torch.optim.Adam(model.parameters())
     rule = "diloco:period=4" if WAY == "diloco" else "bsp"
-    seconds = 10 if os.environ.get("DEATH") in ("link", "SIGSTOP") else 300
-    replica = arignote.attach(model, optimizer, rule=rule, timeout_seconds=seconds)
+    replica = arignote.attach(model, optimizer, rule=rule)
     more = {"num_workers": 1, "persistent_workers": True} if WAY == "processes" else {}
     loader = replica.shard(torch.utils.data.DataLoader(data, 4, shuffle=True, **more))
     torch.manual_seed(arignote.rank())
@@ -55,6 +55,7 @@ def main():
     state = arignote.load("saved", **things)
     arignote.print("from step", replica.steps)
     passes = state.get("passes", 0)
+    is_first_start = passes == 0
     for epoch in range(state.get("epoch", 0), 3):
         arignote.snapshot("saved", **things, epoch=epoch, passes=passes)
         for inputs, targets in loader:
@@ -70,6 +71,9 @@ def main():
                 return
             mark = Path(f"killed-{passes}")
             is_due = str(passes) in os.environ.get("KILL", "").split() and not mark.exists()
+            if is_first_start and passes == 3 and os.environ.get("DEATH") in ("link", "SIGSTOP"):
+                # On a busy machine, a start or a restart may take longer than this.
+                Communicator.timeout_seconds = property(lambda _: 10, lambda *_: None)
             if is_due and arignote.rank() == arignote.size() - 1:
                 mark.touch()
                 die(os.environ.get("DEATH", "SIGKILL"))
